@@ -21,19 +21,20 @@ import (
 // operations, such as a drain, must not cause any error. After unplanned faults the errors must end soon.
 
 const (
-	appKeyspaceName = "application" // the keyspace that application clients use
+	AppKeyspaceName = "application" // the keyspace that application clients use
 	appTimeout      = time.Second
 	appWorkers      = 4
-	appPause        = 10 * time.Millisecond
-	appLeaseShare   = 4 // one call in appLeaseShare grants a lease
-	maxAppErrors    = 5 // maximum number of errors that a report quotes
+	// AppPause is the pause between two calls of an application.
+	AppPause      = 10 * time.Millisecond
+	appLeaseShare = 4 // one call in appLeaseShare grants a lease
+	maxAppErrors  = 5 // maximum number of errors that a report quotes
 )
 
 // appClient is a running application client.
 type appClient struct {
-	dialer
+	Dialer
 	client *goclient.Client
-	group  *shardGroup   // if set, odd-numbered workers write to this group's shards
+	group  *ShardGroup   // if set, odd-numbered workers write to this group's shards
 	pause  time.Duration // how long each worker waits between calls
 	stop   context.CancelFunc
 	wg     sync.WaitGroup
@@ -48,9 +49,9 @@ type appClient struct {
 	lastSuccess [appWorkers]time.Time // by worker: start of the last successful call
 }
 
-// newClient returns a Go client of the cluster.
-func (c *Cluster) newClient(ctx context.Context, keyspace string, dialTimeout time.Duration) (*goclient.Client, error) {
-	addresses, options := c.clientEndpoints(ctx)
+// NewClient returns a Go client of the cluster.
+func (c *Cluster) NewClient(ctx context.Context, keyspace string, dialTimeout time.Duration) (*goclient.Client, error) {
+	addresses, options := c.ClientEndpoints(ctx)
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
 	return goclient.New(goclient.Config{
 		Endpoints:      addresses,
@@ -58,36 +59,36 @@ func (c *Cluster) newClient(ctx context.Context, keyspace string, dialTimeout ti
 		Batching:       goclient.BatchingOn,
 		Keyspace:       keyspace,
 		DialTimeout:    dialTimeout,
-		RequestTimeout: c.scaleTimeout(changeTimeout),
+		RequestTimeout: c.ScaleTimeout(ChangeTimeout),
 		Credentials:    c.credentials,
 	})
 }
 
 // newAppClient starts an application client, and waits until all of its workers have succeeded.
-func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
-	if c.appKeyspace.Load() == 0 {
-		id, err := c.CreateKeyspace(ctx, appKeyspaceName)
+func newAppClient(ctx context.Context, c *Cluster) (*appClient, error) {
+	if c.AppKeyspace.Load() == 0 {
+		id, err := c.CreateKeyspace(ctx, AppKeyspaceName)
 		if err != nil {
 			return nil, err
 		}
-		c.appKeyspace.Store(uint64(id))
+		c.AppKeyspace.Store(uint64(id))
 	}
-	cl, err := c.newClient(ctx, appKeyspaceName, appTimeout/4)
+	cl, err := c.NewClient(ctx, AppKeyspaceName, appTimeout/4)
 	if err != nil {
 		return nil, err
 	}
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
-	app := &appClient{dialer: c.dialer, client: cl, group: c.group, pause: c.probePause(), stop: stop}
+	app := &appClient{Dialer: c.Dialer, client: cl, group: c.Group, pause: probePause(c), stop: stop}
 	// Use new connections to the shards: an existing connection may still lead to a machine that has lost power.
-	if c.group != nil && c.sql == nil {
-		own := *c.group
-		own.kv = own.newShardkvClient()
+	if c.Group != nil && c.SQL == nil {
+		own := *c.Group
+		own.KV = own.NewShardkvClient()
 		app.group, app.ownsGroup = &own, true
 	}
 	for i := range appWorkers {
 		app.wg.Go(func() { app.work(running, i) })
 	}
-	if c.machines != nil {
+	if c.Machines != nil {
 		app.wg.Go(func() { app.runScripts(running, c) })
 	}
 	if err := app.waitForAll(ctx, time.Now()); err != nil {
@@ -101,13 +102,13 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 }
 
 func (app *appClient) work(ctx context.Context, i int) {
-	key := fmt.Sprint(appKeyspaceName, "/", i)
-	for n := 0; sleep(ctx, app.pause); n++ {
+	key := fmt.Sprint(AppKeyspaceName, "/", i)
+	for n := 0; Sleep(ctx, app.pause); n++ {
 		start := time.Now()
-		call, done := app.withTimeout(context.WithoutCancel(ctx), appTimeout)
+		call, done := app.WithTimeout(context.WithoutCancel(ctx), appTimeout)
 		what, err := "a write to a shard", error(nil)
 		if app.group != nil && i%2 == 1 {
-			err = app.group.probe(call, app.group.shards[n%len(app.group.shards)])
+			err = app.group.Probe(call, app.group.Shards[n%len(app.group.Shards)])
 		} else {
 			what, err = appRequest(call, app.client, key, n)
 		}
@@ -124,9 +125,9 @@ func (app *appClient) work(ctx context.Context, i int) {
 func appRequest(ctx context.Context, client *goclient.Client, key string, n int) (what string, err error) {
 	switch {
 	case n%appLeaseShare == 1:
-		return "a grant", onlyError(client.Grant(ctx, time.Second))
+		return "a grant", OnlyError(client.Grant(ctx, time.Second))
 	case n%2 == 0:
-		return "a put", onlyError(client.Put(ctx, key, fmt.Append(nil, n)))
+		return "a put", OnlyError(client.Put(ctx, key, fmt.Append(nil, n)))
 	}
 	_, _, err = client.Get(ctx, key)
 	return "a get", err
@@ -135,9 +136,9 @@ func appRequest(ctx context.Context, client *goclient.Client, key string, n int)
 // runScripts imitates short-lived scripts: whenever a node logs something, it creates a client and sends one request.
 // Unlike the workers' client, a new client has not learned which nodes to avoid.
 func (app *appClient) runScripts(ctx context.Context, c *Cluster) {
-	for n := 0; c.awaitStep(ctx, func(e virtual.Event) bool { return e.Output != "" }) != nil; n++ {
+	for n := 0; c.AwaitStep(ctx, func(e virtual.Event) bool { return e.Output != "" }) != nil; n++ {
 		start := time.Now()
-		client, err := c.newClient(ctx, appKeyspaceName, dialTimeout)
+		client, err := c.NewClient(ctx, AppKeyspaceName, DialTimeout)
 		what := "a new client"
 		if err == nil {
 			what, err = appRequest(context.WithoutCancel(ctx), client, "script", n)
@@ -178,7 +179,7 @@ func (app *appClient) waitForAll(ctx context.Context, since time.Time) error {
 		if late == 0 {
 			return nil
 		}
-		if !sleep(ctx, appPause) {
+		if !Sleep(ctx, AppPause) {
 			return fmt.Errorf("%d of %d workers of the application client did not succeed: %w",
 				late, appWorkers, ctx.Err())
 		}
@@ -190,27 +191,27 @@ func (app *appClient) end() {
 	app.wg.Wait()
 	_ = app.client.Close() // no call is in progress
 	if app.ownsGroup {
-		app.group.kv.Close()
+		app.group.KV.Close()
 	}
 }
 
 // stopAppClient stops the client, and reports its errors as a violation unless other nemeses were active.
-func (c *Cluster) stopAppClient(app *appClient, nemesis string) {
+func stopAppClient(c *Cluster, app *appClient, nemesis string) {
 	app.end()
-	if app.failed > 0 && c.isOnlyNemesis() {
-		c.recordViolation("no failed request", "%s: %d of %d calls with a timeout of %s failed: %v",
+	if app.failed > 0 && c.IsOnlyNemesis() {
+		c.RecordViolation("no failed request", "%s: %d of %d calls with a timeout of %s failed: %v",
 			nemesis, app.failed, app.calls.Load(), appTimeout, app.errors)
 	}
-	c.logger.Info("application client stopped",
+	c.Logger.Info("application client stopped",
 		"nemesis", nemesis, "calls", app.calls.Load(), "failed", app.failed,
 		"batched", app.client.Stats().Batched, "longest", app.longest.Round(time.Millisecond))
 }
 
 // withoutClientErrors wraps a nemesis that applications must not notice. An application client runs from before the
 // fault until after the heal, and none of its calls may fail.
-func withoutClientErrors(name string, begin beginFunc) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		app, err := c.newAppClient(ctx)
+func withoutClientErrors(name string, begin BeginFunc) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+		app, err := newAppClient(ctx, c)
 		if err != nil {
 			return "", nil, fmt.Errorf("start the application client: %w", err)
 		}
@@ -219,7 +220,7 @@ func withoutClientErrors(name string, begin beginFunc) beginFunc {
 			if heal != nil {
 				err = heal(ctx)
 			}
-			c.stopAppClient(app, name)
+			stopAppClient(c, app, name)
 			return err
 		}, err
 	}
@@ -227,8 +228,8 @@ func withoutClientErrors(name string, begin beginFunc) beginFunc {
 
 // startLoadBalancer acts as a load balancer in front of a node, until stop is called. It checks the health of the node
 // once a second, and relies on the result until the next check. It does not repeat a request.
-func (c *Cluster) startLoadBalancer(ctx context.Context, n *Node) (stop func()) {
-	if c.machines == nil || !c.isOnlyNemesis() {
+func startLoadBalancer(ctx context.Context, c *Cluster, n *Node) (stop func()) {
+	if c.Machines == nil || !c.IsOnlyNemesis() {
 		return func() {}
 	}
 	running, cancel := context.WithCancel(ctx)
@@ -236,19 +237,19 @@ func (c *Cluster) startLoadBalancer(ctx context.Context, n *Node) (stop func()) 
 	balancer.Go(func() {
 		for running.Err() == nil {
 			var health *healthpb.HealthCheckResponse
-			_ = c.callKV(ctx, n, func(ctx context.Context, k *nodeConn) (err error) { // an error means not serving
-				health, err = healthpb.NewHealthClient(k.conn).Check(ctx, &healthpb.HealthCheckRequest{})
+			_ = c.CallKV(ctx, n, func(ctx context.Context, k *NodeConn) (err error) { // an error means not serving
+				health, err = healthpb.NewHealthClient(k.Conn).Check(ctx, &healthpb.HealthCheckRequest{})
 				return err
 			})
-			sleep(ctx, time.Second)
+			Sleep(ctx, time.Second)
 			if health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
 				continue
 			}
-			err := c.callKV(ctx, n, func(ctx context.Context, k *nodeConn) error {
-				return onlyError(k.call(ctx, &pb.RangeRequest{Key: []byte(probeKey)}))
+			err := c.CallKV(ctx, n, func(ctx context.Context, k *NodeConn) error {
+				return OnlyError(k.Call(ctx, &pb.RangeRequest{Key: []byte(ProbeKey)}))
 			})
 			if err != nil && ctx.Err() == nil {
-				c.recordViolation("no failed request", "a read through a load balancer at %s: %v", n.Name, err)
+				c.RecordViolation("no failed request", "a read through a load balancer at %s: %v", n.Name, err)
 			}
 		}
 	})

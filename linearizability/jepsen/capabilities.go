@@ -18,8 +18,8 @@ const Namespaces Capability = "namespaces"
 // AllNemeses returns all nemeses.
 func AllNemeses() []Nemesis {
 	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(),
-		diskNemeses(), machineNemeses(), membershipNemeses(), operatorNemeses(), storeCopyNemeses(), rangeNemeses(),
-		shardNemeses(), singleFaults(), drills(), cutNemeses(), postgresNemeses(), smallDiskNemeses())
+		diskNemeses(), machineNemeses(), membershipNemeses(), OfOperators(), storeCopyNemeses(), OfRanges(),
+		shardNemeses(), SingleFaults(), Drills(), AtCuts(), postgresNemeses(), smallDiskNemeses())
 }
 
 // MissingCapabilities tests which capabilities this machine lacks, and returns them with the reasons.

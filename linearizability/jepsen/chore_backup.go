@@ -19,13 +19,13 @@ import (
 
 // backUp saves a snapshot, restores it on the spare machine, and compares a keyspace with its mirror.
 func backUp(ctx context.Context, c *Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, oneIn(r, 2) /* single */, func(m *mirror) error {
+	return withMirror(ctx, c, r, OneIn(r, 2) /* single */, func(m *mirror) error {
 		if err := m.change(ctx, 12); err != nil {
 			return err
 		}
-		file := c.newPath("snapshot")
+		file := c.NewPath("snapshot")
 		defer os.Remove(file)
-		if _, err := c.runCLI(ctx, r, "snapshot save %s", file); err != nil {
+		if _, err := c.RunCLI(ctx, r, "snapshot save %s", file); err != nil {
 			return err
 		}
 		if err := m.restore(ctx, file); err != nil {
@@ -39,14 +39,14 @@ func backUp(ctx context.Context, c *Cluster, r *base.Rand) error {
 // the mirror's keys and leases.
 func (m *mirror) restore(ctx context.Context, file string) error {
 	c := m.cluster
-	address := net.JoinHostPort(c.spare.IP, fmt.Sprint(8000+c.lastName.Add(1)))
-	n := c.newSoloNode(c.spare.Index, address, c.newPath("restored"))
-	if c.config.Secure { // a snapshot has no certificates
-		n.args = append(n.args, "--insecure")
+	address := net.JoinHostPort(c.Spare.IP, fmt.Sprint(8000+c.LastName.Add(1)))
+	n := c.NewSoloNode(c.Spare.Index, address, c.NewPath("restored"))
+	if c.Config.Secure { // a snapshot has no certificates
+		n.Args = append(n.Args, "--insecure")
 	}
-	line := "snapshot restore " + file + " --store " + n.store +
-		oneOf(m.rand, "", " --bump-revision 1000000000 --mark-compacted")
-	if _, err := c.command(ctx, strings.Fields(line)...); err != nil {
+	line := "snapshot restore " + file + " --store " + n.Store +
+		OneOf(m.rand, "", " --bump-revision 1000000000 --mark-compacted")
+	if _, err := c.Command(ctx, strings.Fields(line)...); err != nil {
 		return err
 	}
 	defer os.RemoveAll(n.Dir)
@@ -55,7 +55,7 @@ func (m *mirror) restore(ctx context.Context, file string) error {
 		return err
 	}
 	defer client.Close()
-	if err = n.start(); err == nil {
+	if err = n.Start(); err == nil {
 		kv := client.Keyspace(m.kv.Name())
 		err = m.retry(ctx, "read", func() error { return m.compare(ctx, kv) })
 		for _, id := range m.leases {
@@ -63,25 +63,25 @@ func (m *mirror) restore(ctx context.Context, file string) error {
 			err = errors.Join(err, missing)
 		}
 	}
-	return errors.Join(err, n.stop(), errors.Join(n.problems()...))
+	return errors.Join(err, n.Stop(), errors.Join(n.Problems()...))
 }
 
 // saveLocally saves the replicas of one node. If the node has a replica of sys, the snapshot must list every keyspace.
 func (m *mirror) saveLocally(ctx context.Context, file string) error {
-	c, n := m.cluster, oneOf(m.rand, m.cluster.Nodes...)
+	c, n := m.cluster, OneOf(m.rand, m.cluster.Nodes...)
 	hasSys := func() bool {
-		st, err := c.status(ctx, n.Index)
+		st, err := c.Status(ctx, n.Index)
 		if err != nil {
 			return false
 		}
-		sys := descriptorsOf(st, base.KeyspaceSys)
-		return len(sys) > 0 && hasReplicaAt(st.Nodes, sys[0], n.ClientAddr)
+		sys := DescriptorsOf(st, base.KeyspaceSys)
+		return len(sys) > 0 && HasReplicaAt(st.Nodes, sys[0], n.ClientAddr)
 	}
 	before := hasSys()
-	if _, err := c.runCLIAt(ctx, n, "snapshot save %s --local", file); err != nil {
+	if _, err := c.RunCLIAt(ctx, n, "snapshot save %s --local", file); err != nil {
 		return err
 	}
-	out, err := c.command(ctx, "snapshot", "status", file)
+	out, err := c.Command(ctx, "snapshot", "status", file)
 	if err != nil {
 		return wrongf("%v", err)
 	}
@@ -113,7 +113,7 @@ const NoDatabase Capability = "alone"
 func recoverCluster(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return withMirror(ctx, c, r, singleKeyspace, func(single *mirror) error {
 		return withMirror(ctx, c, r, shardedKeyspace, func(sharded *mirror) error {
-			for range oneOf(r, 1, 2, 2) {
+			for range OneOf(r, 1, 2, 2) {
 				d := &disaster{cluster: c, rand: r, mirrors: []*mirror{single, sharded}}
 				if err := d.play(ctx); err != nil {
 					return err
@@ -145,7 +145,7 @@ func (d *disaster) play(ctx context.Context) error {
 	steps := []func(context.Context) error{
 		d.prepare, d.loseMajority, d.makePlan, d.apply, d.replaceLost, d.dropNameless, d.heal, d.verify,
 	}
-	if oneIn(d.rand, 4) {
+	if OneIn(d.rand, 4) {
 		steps = []func(context.Context) error{d.prepare, d.loseMajority, d.makePlan, d.falseAlarm, d.verify}
 	}
 	for _, step := range steps {
@@ -170,14 +170,14 @@ func (d *disaster) prepare(ctx context.Context) error {
 			}
 		}
 		for _, m := range append(d.mirrors, doomed) { // with one replica, a range can be lost even among three nodes
-			if err := m.setReplicas(ctx, oneOf(d.rand, "1", "1", "default")); err != nil {
+			if err := m.setReplicas(ctx, OneOf(d.rand, "1", "1", "default")); err != nil {
 				return err
 			}
 		}
-		if err := c.awaitQuiet(ctx); err != nil { // every replica has the content of the mirrors
+		if err := c.AwaitQuiet(ctx); err != nil { // every replica has the content of the mirrors
 			return err
 		}
-		if err := d.chooseLost(ctx); err != nil || oneIn(d.rand, 3) {
+		if err := d.chooseLost(ctx); err != nil || OneIn(d.rand, 3) {
 			return err
 		}
 		return c.Kill(d.survivor)
@@ -186,7 +186,7 @@ func (d *disaster) prepare(ctx context.Context) error {
 }
 
 func (m *mirror) setReplicas(ctx context.Context, n string) error {
-	return m.cluster.retryCommand(ctx, m.rand, "policy set --keyspace %s replicas=%s", m.kv.Name(), n)
+	return m.cluster.RetryCommand(ctx, m.rand, "policy set --keyspace %s replicas=%s", m.kv.Name(), n)
 }
 
 // heal restores the default number of replicas for the mirrors, and waits until the cluster is healthy.
@@ -197,7 +197,7 @@ func (d *disaster) heal(ctx context.Context) error {
 		}
 	}
 	// Drop the keyspace again, because the survivor may have missed the first drop.
-	return errors.Join(d.drop(ctx, d.dropped), d.cluster.awaitHealth(ctx))
+	return errors.Join(d.drop(ctx, d.dropped), d.cluster.AwaitHealth(ctx))
 }
 
 // loseMajority cuts the power of all machines while clients write, and restarts only the survivors.
@@ -205,7 +205,7 @@ func (d *disaster) loseMajority(ctx context.Context) (err error) {
 	c := d.cluster
 	d.byID = make(map[uint64]*Node)
 	for i, n := range c.Nodes {
-		record, err := c.nodeRecord(ctx, n)
+		record, err := c.NodeRecord(ctx, n)
 		if err != nil {
 			return err
 		}
@@ -220,16 +220,16 @@ func (d *disaster) loseMajority(ctx context.Context) (err error) {
 	r := base.NewRand(d.rand.Uint64())
 	// This chore is interrupted, so it leaves a keyspace at a random point between its creation and its drop.
 	clients.Go(func() { _ = keyspaceLifecycle(writing, c, r) })
-	sleep(ctx, time.Duration(d.rand.Int63n(int64(c.scaleTimeout(oneOf(d.rand, time.Second, 4*time.Second))))))
+	Sleep(ctx, time.Duration(d.rand.Int63n(int64(c.ScaleTimeout(OneOf(d.rand, time.Second, 4*time.Second))))))
 	for i := range c.Nodes {
-		err = errors.Join(err, c.losePower(i))
+		err = errors.Join(err, c.LosePower(i))
 	}
 	stop()
 	clients.Wait()
 	for _, m := range d.mirrors { // the first write on a connection to a rebooted machine would be ambiguous
 		err = errors.Join(err, m.client.Close(), m.connect(ctx, m.kv.Name()))
 	}
-	for _, i := range nodesExcept(c.Len(), d.lost) {
+	for _, i := range NodesExcept(c.Len(), d.lost) {
 		err = errors.Join(err, c.Restart(ctx, i))
 	}
 	return err
@@ -239,16 +239,16 @@ func (d *disaster) loseMajority(ctx context.Context) (err error) {
 // cluster could otherwise only be restored from a backup.
 func (d *disaster) chooseLost(ctx context.Context) error {
 	c := d.cluster
-	st, err := c.status(ctx, 0 /* node */)
+	st, err := c.Status(ctx, 0 /* node */)
 	if err != nil {
 		return err
 	}
 	const draws = 100
 	for range draws {
-		d.lost = drawNodes(c, d.rand, c.Len()/2+1)
-		survivors := nodesExcept(c.Len(), d.lost)
+		d.lost = DrawNodes(c, d.rand, c.Len()/2+1)
+		survivors := NodesExcept(c.Len(), d.lost)
 		isLost := func(r *clusterpb.RangeEntry) bool {
-			holds := func(i int) bool { return hasReplicaAt(st.Nodes, r.Descriptor_, c.Nodes[i].ClientAddr) }
+			holds := func(i int) bool { return HasReplicaAt(st.Nodes, r.Descriptor_, c.Nodes[i].ClientAddr) }
 			own := base.KeyspaceID(r.Descriptor_.KeyspaceId) < base.KeyspaceDefault
 			return own && !slices.ContainsFunc(survivors, holds)
 		}
@@ -264,7 +264,7 @@ func (d *disaster) chooseLost(ctx context.Context) error {
 // prefix of these writes, first >= second.
 func countUp(ctx context.Context, kv goclient.KV) {
 	revision, err := kv.Put(ctx, "first", nil)
-	for n := 0; err == nil && sleep(ctx, appPause); n++ {
+	for n := 0; err == nil && Sleep(ctx, AppPause); n++ {
 		value := fmt.Appendf(nil, "%d-%09d", revision/1e6, n)
 		var result *goclient.TxnResult
 		result, err = kv.Txn(ctx, goclient.Txn{
@@ -280,25 +280,25 @@ func countUp(ctx context.Context, kv goclient.KV) {
 
 // makePlan runs cairn recover plan, either on the stores of the stopped survivors or against a running survivor.
 func (d *disaster) makePlan(ctx context.Context) error {
-	c, survivors := d.cluster, nodesExcept(d.cluster.Len(), d.lost)
-	d.plan = c.newPath("plan")
+	c, survivors := d.cluster, NodesExcept(d.cluster.Len(), d.lost)
+	d.plan = c.NewPath("plan")
 	line := []string{"recover", "plan", d.plan, "--lost", strings.Join(d.lostIDs, ","), "-o", "json"}
-	if host := c.Nodes[d.survivor]; oneIn(d.rand, 2) {
+	if host := c.Nodes[d.survivor]; OneIn(d.rand, 2) {
 		for _, i := range survivors {
-			line = append(line, "--store", c.Nodes[i].store)
+			line = append(line, "--store", c.Nodes[i].Store)
 			if c.Kill(i) != nil {
 				return fmt.Errorf("cannot kill %s", c.Nodes[i].Name)
 			}
 		}
 	} else {
-		sleep(ctx, c.scaleTimeout(5*time.Second))
-		if c.config.Secure {
-			line = append(line, "--host", host.store)
+		Sleep(ctx, c.ScaleTimeout(5*time.Second))
+		if c.Config.Secure {
+			line = append(line, "--host", host.Store)
 		} else {
 			line = append(line, "--host", host.ClientAddr)
 		}
 	}
-	out, err := c.command(ctx, line...)
+	out, err := c.Command(ctx, line...)
 	if err != nil {
 		return err
 	}
@@ -306,10 +306,10 @@ func (d *disaster) makePlan(ctx context.Context) error {
 }
 
 func (d *disaster) applyAt(ctx context.Context, n *Node) error {
-	if err := n.stop(); err != nil {
+	if err := n.Stop(); err != nil {
 		return err
 	}
-	_, err := d.cluster.command(ctx, "recover", "apply", d.plan, "--store", n.store)
+	_, err := d.cluster.Command(ctx, "recover", "apply", d.plan, "--store", n.Store)
 	return err
 }
 
@@ -320,7 +320,7 @@ func (d *disaster) apply(ctx context.Context) (err error) {
 			applied[step.Node], err = true, errors.Join(err, d.applyAt(ctx, d.byID[step.Node]))
 		}
 	}
-	for _, i := range nodesExcept(d.cluster.Len(), d.lost) {
+	for _, i := range NodesExcept(d.cluster.Len(), d.lost) {
 		err = errors.Join(err, d.cluster.Restart(ctx, i))
 	}
 	return err
@@ -329,22 +329,22 @@ func (d *disaster) apply(ctx context.Context) (err error) {
 func (d *disaster) replaceLost(ctx context.Context) error {
 	c := d.cluster
 	for _, i := range d.lost {
-		if err := c.removeStore(c.Nodes[i]); err != nil {
+		if err := c.RemoveStore(c.Nodes[i]); err != nil {
 			return err
 		}
 	}
-	limit, cancel := c.withTimeout(ctx, operationTimeout)
+	limit, cancel := c.WithTimeout(ctx, OperationTimeout)
 	defer cancel()
 	for _, id := range d.lostIDs {
-		err := eventually(limit, func(ctx context.Context) error {
-			return onlyError(c.runCLIAt(ctx, c.Nodes[d.survivor], "node rm %[1]s --yes-it-is-dead %[1]s", id))
+		err := Eventually(limit, func(ctx context.Context) error {
+			return OnlyError(c.RunCLIAt(ctx, c.Nodes[d.survivor], "node rm %[1]s --yes-it-is-dead %[1]s", id))
 		})
 		if err != nil {
 			return err
 		}
 	}
 	for _, i := range d.lost {
-		if err := c.rejoin(limit, c.Nodes[i]); err != nil {
+		if err := c.Rejoin(limit, c.Nodes[i]); err != nil {
 			return err
 		}
 	}
@@ -381,7 +381,7 @@ func (d *disaster) falseAlarm(ctx context.Context) (err error) {
 	}
 	steps := d.steps
 	d.steps = nil
-	if err = errors.Join(err, d.heal(ctx), d.mirrors[0].put(ctx), d.cluster.awaitQuiet(ctx)); err != nil {
+	if err = errors.Join(err, d.heal(ctx), d.mirrors[0].put(ctx), d.cluster.AwaitQuiet(ctx)); err != nil {
 		return err
 	}
 	for _, step := range steps {
@@ -389,7 +389,7 @@ func (d *disaster) falseAlarm(ctx context.Context) (err error) {
 			if d.applyAt(ctx, n) == nil {
 				return wrongf("%s accepts a plan although %s was written since", n.Name, step.Keyspace)
 			}
-			return errors.Join(n.start(), d.cluster.awaitHealth(ctx))
+			return errors.Join(n.Start(), d.cluster.AwaitHealth(ctx))
 		}
 	}
 	return nil

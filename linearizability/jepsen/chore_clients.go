@@ -34,17 +34,17 @@ type contest struct {
 // compete lets clients take turns holding a lock or winning an election. Their timeouts are random and often short, so
 // calls are canceled at every step of the protocol.
 func compete(ctx context.Context, c *Cluster, r *base.Rand) error {
-	if _, err := c.CreateKeyspace(ctx, appKeyspaceName); err != nil {
+	if _, err := c.CreateKeyspace(ctx, AppKeyspaceName); err != nil {
 		return err
 	}
-	k := &contest{cluster: c, name: c.newName("lock"), election: oneIn(r, 3)}
+	k := &contest{cluster: c, name: c.NewName("lock"), election: OneIn(r, 3)}
 	return concurrently(r, 3, func(r *base.Rand) error { return k.compete(ctx, r) })
 }
 
 // compete runs one competing client, which uses several sessions in turn. An additional idle session stays open
 // throughout.
 func (k *contest) compete(ctx context.Context, r *base.Rand) (err error) {
-	client, err := k.cluster.newClient(ctx, appKeyspaceName, dialTimeout)
+	client, err := k.cluster.NewClient(ctx, AppKeyspaceName, DialTimeout)
 	if err != nil {
 		return err
 	}
@@ -54,7 +54,7 @@ func (k *contest) compete(ctx context.Context, r *base.Rand) (err error) {
 	}
 	for range 4 {
 		s, failure := client.NewSession(ctx,
-			k.cluster.scaleTimeout(oneOf(r, 2*time.Second, 5*time.Second, 30*time.Second)))
+			k.cluster.ScaleTimeout(OneOf(r, 2*time.Second, 5*time.Second, 30*time.Second)))
 		for turn := 0; turn < 4 && failure == nil; turn++ {
 			failure = errors.Join(k.takeTurn(ctx, client, s, r), s.Err())
 		}
@@ -74,7 +74,7 @@ func (k *contest) takeTurn(ctx context.Context, client *goclient.Client, s *gocl
 		held, release = election.Held, election.Resign
 	}
 	impatient := func() (context.Context, context.CancelFunc) {
-		return k.cluster.withTimeout(ctx, time.Millisecond<<r.Int63n(14))
+		return k.cluster.WithTimeout(ctx, time.Millisecond<<r.Int63n(14))
 	}
 	waiting, cancel := impatient()
 	token, err := acquire(waiting)
@@ -85,7 +85,7 @@ func (k *contest) takeTurn(ctx context.Context, client *goclient.Client, s *gocl
 	if err := k.recordOwner(s, token); err != nil {
 		return err
 	}
-	sleep(ctx, time.Millisecond<<r.Int63n(13)) // sometimes longer than the lease
+	Sleep(ctx, time.Millisecond<<r.Int63n(13)) // sometimes longer than the lease
 	guarded := goclient.Txn{If: goclient.If(held()), Then: goclient.Do(goclient.PutOp("owner", nil))}
 	result, err := client.Txn(ctx, guarded)
 	if err == nil && !result.Succeeded && s.Err() == nil {
@@ -119,12 +119,12 @@ func (k *contest) recordOwner(s *goclient.Session, token int64) error {
 }
 
 // newEtcdClient returns etcd's own client, for a keyspace.
-func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg clientv3.Config) (*clientv3.Client, error) {
+func newEtcdClient(ctx context.Context, c *Cluster, keyspace string, cfg clientv3.Config) (*clientv3.Client, error) {
 	inKeyspace := func(ctx context.Context) context.Context {
 		return metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, keyspace)
 	}
-	cfg.Endpoints, _ = c.clientEndpoints(ctx) // etcd's client dials only these addresses, so it needs no firewall
-	cfg.Logger, cfg.DialTimeout = zap.NewNop(), c.scaleTimeout(statusTimeout)
+	cfg.Endpoints, _ = c.ClientEndpoints(ctx) // etcd's client dials only these addresses, so it needs no firewall
+	cfg.Logger, cfg.DialTimeout = zap.NewNop(), c.ScaleTimeout(StatusTimeout)
 	cfg.DialOptions = []grpc.DialOption{
 		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn,
 			invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -135,9 +135,9 @@ func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg client
 			return open(inKeyspace(ctx), desc, conn, method, opts...)
 		}),
 	}
-	if c.certs != "" && cfg.TLS == nil {
+	if c.Certs != "" && cfg.TLS == nil {
 		var err error
-		cfg.TLS, err = goclient.LoadTLS(c.certs)
+		cfg.TLS, err = goclient.LoadTLS(c.Certs)
 		if err != nil {
 			return nil, err
 		}
@@ -148,10 +148,10 @@ func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg client
 // useEtcdClient takes a lock with etcd's client, abandons the session, and watches the lock's key being created and
 // deleted. Then it sends maintenance requests to a node.
 func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
-	ctx, cancel := c.withTimeout(ctx, watchTimeout)
+	ctx, cancel := c.WithTimeout(ctx, watchTimeout)
 	defer cancel()
-	return withMirror(ctx, c, r, oneIn(r, 2) /* single */, func(m *mirror) error {
-		client, err := c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
+	return withMirror(ctx, c, r, OneIn(r, 2) /* single */, func(m *mirror) error {
+		client, err := newEtcdClient(ctx, c, m.kv.Name(), clientv3.Config{})
 		if err != nil {
 			return err
 		}
@@ -178,8 +178,8 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 			}
 			if kinds == "PUT DELETE " { // the lease has expired
 				// The request may fail: only the leader of a single-range keyspace accepts it.
-				_, _ = client.MoveLeader(ctx, uint64(1+r.Int63n(zones)))
-				return sendMaintenanceRequests(ctx, client, oneOf(r, c.Nodes...).ClientAddr)
+				_, _ = client.MoveLeader(ctx, uint64(1+r.Int63n(Zones)))
+				return sendMaintenanceRequests(ctx, client, OneOf(r, c.Nodes...).ClientAddr)
 			}
 			err = update.Err()
 		}
@@ -190,13 +190,14 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 // sendMaintenanceRequests sends each of etcd's maintenance and listing requests once.
 func sendMaintenanceRequests(ctx context.Context, client *clientv3.Client, address string) error {
 	return errors.Join(
-		onlyError(client.MemberList(ctx)), onlyError(client.AlarmList(ctx)), onlyError(client.Leases(ctx)),
-		onlyError(client.Status(ctx, address)), onlyError(client.Defragment(ctx, address)),
-		onlyError(client.AuthStatus(ctx)),
+		OnlyError(client.MemberList(ctx)), OnlyError(client.AlarmList(ctx)), OnlyError(client.Leases(ctx)),
+		OnlyError(client.Status(ctx, address)), OnlyError(client.Defragment(ctx, address)),
+		OnlyError(client.AuthStatus(ctx)),
 	)
 }
 
-func onlyError[T any](_ T, err error) error { return err }
+// OnlyError drops the first result of a call.
+func OnlyError[T any](_ T, err error) error { return err }
 
 // httpRequests are requests that succeed in a healthy cluster. A body makes a request a POST.
 var httpRequests = []struct{ path, body string }{
@@ -233,19 +234,19 @@ func readEvents(ctx context.Context, client *http.Client, url string, length tim
 
 // useHTTP sends some requests to a node.
 func useHTTP(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
-	transport, origin := &http.Transport{ForceAttemptHTTP2: oneIn(r, 2)}, "http://"
+	transport, origin := &http.Transport{ForceAttemptHTTP2: OneIn(r, 2)}, "http://"
 	defer transport.CloseIdleConnections()
-	if c.certs != "" {
+	if c.Certs != "" {
 		origin = "https://"
-		transport.TLSClientConfig, err = goclient.LoadTLS(c.certs)
+		transport.TLSClientConfig, err = goclient.LoadTLS(c.Certs)
 		if err != nil {
 			return err
 		}
 	}
-	origin += oneOf(r, c.Nodes...).ClientAddr
-	client := &http.Client{Transport: transport, Timeout: c.scaleTimeout(watchTimeout)}
+	origin += OneOf(r, c.Nodes...).ClientAddr
+	client := &http.Client{Transport: transport, Timeout: c.ScaleTimeout(watchTimeout)}
 	for range 4 {
-		request, method := oneOf(r, httpRequests...), http.MethodGet
+		request, method := OneOf(r, httpRequests...), http.MethodGet
 		if request.body != "" {
 			method = http.MethodPost
 		}
@@ -262,5 +263,5 @@ func useHTTP(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
 			return errors.Join(fmt.Errorf("%s %s: %s: %.200s", method, req.URL, resp.Status, body), err)
 		}
 	}
-	return readEvents(ctx, client, origin+oneOf(r, eventStreams...), c.scaleTimeout(4*time.Second))
+	return readEvents(ctx, client, origin+OneOf(r, eventStreams...), c.ScaleTimeout(4*time.Second))
 }

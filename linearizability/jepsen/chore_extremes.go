@@ -24,7 +24,7 @@ import (
 func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 	const leases, requestOverhead = 48, 1 << 10
 	return withMirror(ctx, c, r, shardedKeyspace, func(m *mirror) error {
-		suffix := strings.Repeat(oneOf(r, "\x00", "x", "\xff"), oneOf(r, 1<<10, 100<<10))
+		suffix := strings.Repeat(OneOf(r, "\x00", "x", "\xff"), OneOf(r, 1<<10, 100<<10))
 		for _, key := range []string{"a", "f", "l"} {
 			if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key+suffix); err != nil {
 				return err
@@ -34,8 +34,8 @@ func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 			if err := m.grant(ctx); err != nil {
 				return err
 			}
-			version := keyVersion{value: c.newName("v"), lease: m.leases[len(m.leases)-1]}
-			if err := m.putVersion(ctx, c.newName(drawKey(r)), version); err != nil {
+			version := keyVersion{value: c.NewName("v"), lease: m.leases[len(m.leases)-1]}
+			if err := m.putVersion(ctx, c.NewName(drawKey(r)), version); err != nil {
 				return err
 			}
 		}
@@ -43,12 +43,12 @@ func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 		if err := m.putValue(ctx, drawKey(r)+suffix, largest); err != nil {
 			return err
 		}
-		file := c.newPath("snapshot")
+		file := c.NewPath("snapshot")
 		defer os.Remove(file)
-		if _, err := c.runCLI(ctx, r, "snapshot save %s", file); err != nil {
+		if _, err := c.RunCLI(ctx, r, "snapshot save %s", file); err != nil {
 			return err
 		}
-		return errors.Join(m.restore(ctx, file), m.change(ctx, 8), c.awaitHealth(ctx))
+		return errors.Join(m.restore(ctx, file), m.change(ctx, 8), c.AwaitHealth(ctx))
 	})
 }
 
@@ -56,18 +56,18 @@ func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
 func surviveOutage(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return withMirror(ctx, c, r, shardedKeyspace, func(m *mirror) error {
 		// With one or two replicas, the loss of any replica costs the quorum.
-		replicas := oneOf(r, "1", "2", "2")
-		err := errors.Join(m.split(ctx), m.change(ctx, 8), m.setReplicas(ctx, replicas), c.awaitQuiet(ctx))
+		replicas := OneOf(r, "1", "2", "2")
+		err := errors.Join(m.split(ctx), m.change(ctx, 8), m.setReplicas(ctx, replicas), c.AwaitQuiet(ctx))
 		if err != nil {
 			return err
 		}
-		nodes := drawNodes(c, r, 2)
+		nodes := DrawNodes(c, r, 2)
 		victim, gateway := c.Nodes[nodes[0]], c.Nodes[nodes[1]]
-		err = m.useDuringOutage(withGateway(ctx, gateway), victim)
+		err = m.useDuringOutage(WithGateway(ctx, gateway), victim)
 		if err = errors.Join(err, c.Restart(ctx, victim.Index)); err != nil {
 			return err
 		}
-		return errors.Join(m.setReplicas(ctx, "default"), c.awaitHealth(ctx), m.verify(ctx))
+		return errors.Join(m.setReplicas(ctx, "default"), c.AwaitHealth(ctx), m.verify(ctx))
 	})
 }
 
@@ -75,13 +75,13 @@ func surviveOutage(ctx context.Context, c *Cluster, r *base.Rand) error {
 // range has no replica on the victim.
 func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
 	c := m.cluster
-	ctx, cancel := c.withTimeout(clientv3.WithRequireLeader(ctx), watchTimeout)
+	ctx, cancel := c.WithTimeout(clientv3.WithRequireLeader(ctx), watchTimeout)
 	defer cancel()
-	st, err := c.status(ctx, victim.Index)
+	st, err := c.Status(ctx, victim.Index)
 	if err != nil {
 		return err
 	}
-	client, err := c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
+	client, err := newEtcdClient(ctx, c, m.kv.Name(), clientv3.Config{})
 	if err != nil {
 		return err
 	}
@@ -93,7 +93,7 @@ func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
 		isLost := func(r *clusterpb.RangeEntry) bool {
 			d := r.Descriptor_
 			return r.Keyspace == m.kv.Name() && desc.Contains(d, base.KeyspaceID(d.KeyspaceId), []byte(key)) &&
-				hasReplicaAt(st.Nodes, d, victim.ClientAddr)
+				HasReplicaAt(st.Nodes, d, victim.ClientAddr)
 		}
 		if slices.ContainsFunc(st.Ranges, isLost) {
 			client.Watch(untilOutage, key)
@@ -105,12 +105,12 @@ func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
 	if err := c.Kill(victim.Index); err != nil {
 		return err
 	}
-	sleep(ctx, c.scaleTimeout(lastingFault))
+	Sleep(ctx, c.ScaleTimeout(LastingFault))
 	for key, updates := range spared {
-		version := keyVersion{value: c.newName("v")}
+		version := keyVersion{value: c.NewName("v")}
 		err := m.write(ctx, "put while another range has no quorum",
 			map[string]keyVersion{key: version}, func() (int64, error) {
-				return 0, onlyError(client.Put(ctx, key, version.value))
+				return 0, OnlyError(client.Put(ctx, key, version.value))
 			})
 		if err != nil {
 			return err
@@ -129,11 +129,11 @@ const hibernationTime = 25 * time.Second
 // wakeUp lets the ranges of a mirror hibernate. Then it wakes them with concurrent reads and a split, merge or
 // conversion.
 func (m *mirror) wakeUp(ctx context.Context) error {
-	sleep(ctx, hibernationTime)
+	Sleep(ctx, hibernationTime)
 	read, r := make(chan error, 1), base.NewRand(m.rand.Uint64())
 	go func() {
 		read <- concurrently(r, 4, func(r *base.Rand) error {
-			sleep(ctx, time.Duration(r.Int63n(int64(m.cluster.scaleTimeout(100*time.Millisecond)))))
+			Sleep(ctx, time.Duration(r.Int63n(int64(m.cluster.ScaleTimeout(100*time.Millisecond)))))
 			reader := &mirror{rand: r, keys: m.keys}
 			return reader.compare(ctx, m.kv)
 		})
@@ -145,7 +145,7 @@ func (m *mirror) wakeUp(ctx context.Context) error {
 // It uses gRPC directly: the client libraries queue responses, so the node would not see a slow consumer.
 func (m *mirror) replaySlowly(ctx context.Context, first int64) error {
 	const watches = 3
-	client, err := m.cluster.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
+	client, err := newEtcdClient(ctx, m.cluster, m.kv.Name(), clientv3.Config{})
 	if err != nil {
 		return err
 	}
@@ -159,7 +159,7 @@ func (m *mirror) replaySlowly(ctx context.Context, first int64) error {
 			missing += events
 		}
 	}
-	sleep(ctx, time.Second)
+	Sleep(ctx, time.Second)
 	for reached := make(map[int64]int64); missing > 0 && err == nil; {
 		var resp *pb.WatchResponse
 		if resp, err = stream.Recv(); resp.GetCompactRevision() > 0 {

@@ -58,7 +58,7 @@ func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use 
 		keys:    make(map[string]keyVersion),
 		unseen:  make(map[string][]keyVersion),
 	}
-	if err := m.connect(ctx, c.newName("mirror")); err != nil {
+	if err := m.connect(ctx, c.NewName("mirror")); err != nil {
 		return err
 	}
 	err := m.create(ctx)
@@ -70,8 +70,8 @@ func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use 
 
 // create creates the keyspace, sometimes with overlapping requests, as the processes of a starting application do.
 func (m *mirror) create(ctx context.Context) error {
-	return concurrently(m.rand, oneOf(m.rand, 1, 3), func(r *base.Rand) error {
-		sleep(ctx, time.Duration(r.Int63n(int64(m.cluster.scaleTimeout(50*time.Millisecond)))))
+	return concurrently(m.rand, OneOf(m.rand, 1, 3), func(r *base.Rand) error {
+		Sleep(ctx, time.Duration(r.Int63n(int64(m.cluster.ScaleTimeout(50*time.Millisecond)))))
 		_, err := m.client.CreateKeyspace(ctx, m.kv.Name(), !m.sharded)
 		if status.Code(err) == codes.AlreadyExists {
 			return nil
@@ -81,7 +81,7 @@ func (m *mirror) create(ctx context.Context) error {
 }
 
 func (m *mirror) connect(ctx context.Context, keyspace string) error {
-	client, err := m.cluster.newClient(ctx, "" /* keyspace */, dialTimeout)
+	client, err := m.cluster.NewClient(ctx, "" /* keyspace */, DialTimeout)
 	if err == nil {
 		m.client, m.kv = client, client.Keyspace(keyspace)
 	}
@@ -89,7 +89,7 @@ func (m *mirror) connect(ctx context.Context, keyspace string) error {
 }
 
 func (m *mirror) drop(ctx context.Context) error {
-	return eventually(ctx, func(ctx context.Context) error {
+	return Eventually(ctx, func(ctx context.Context) error {
 		_, err := m.client.DropKeyspace(ctx, m.kv.Name())
 		if _, gone := errors.AsType[*goclient.NoKeyspace](err); gone {
 			return nil
@@ -102,7 +102,7 @@ func (m *mirror) drop(ctx context.Context) error {
 // no fault can explain into a wrongResult.
 func (m *mirror) retry(ctx context.Context, what string, call func() error) error {
 	err := call()
-	for _, again := errors.AsType[*goclient.Unavailable](err); again && sleep(ctx, time.Second); {
+	for _, again := errors.AsType[*goclient.Unavailable](err); again && Sleep(ctx, time.Second); {
 		err = call()
 		_, again = errors.AsType[*goclient.Unavailable](err)
 	}
@@ -157,13 +157,13 @@ func (m *mirror) deletions(gone func(key string, version keyVersion) bool) map[s
 // mirrorKeys has one letter for each key.
 const mirrorKeys = "abcdefghijkl"
 
-func drawKey(r *base.Rand) string { return string(oneOf(r, []byte(mirrorKeys)...)) }
+func drawKey(r *base.Rand) string { return string(OneOf(r, []byte(mirrorKeys)...)) }
 
 func (m *mirror) drawValue() string {
-	if oneIn(m.rand, 40) {
-		return m.cluster.newName(strings.Repeat("large", int(m.rand.Int63n(140_000))))
+	if OneIn(m.rand, 40) {
+		return m.cluster.NewName(strings.Repeat("large", int(m.rand.Int63n(140_000))))
 	}
-	return m.cluster.newName("v")
+	return m.cluster.NewName("v")
 }
 
 // change makes n random changes of keys, leases and ranges.
@@ -173,7 +173,7 @@ func (m *mirror) change(ctx context.Context, n int) error {
 		m.reshape, m.reshapeUnderLoad, m.verify, m.readStale,
 	}
 	for range n {
-		if err := oneOf(m.rand, steps...)(ctx); err != nil {
+		if err := OneOf(m.rand, steps...)(ctx); err != nil {
 			return err
 		}
 	}
@@ -183,7 +183,7 @@ func (m *mirror) change(ctx context.Context, n int) error {
 // fill makes the keyspace so large that ranges may split by size, and that a deletion needs several log entries.
 func (m *mirror) fill(ctx context.Context) error {
 	for key := 'a'; key < 'h'; key++ {
-		if err := m.putValue(ctx, string(key), m.cluster.newName(strings.Repeat("large", 140_000))); err != nil {
+		if err := m.putValue(ctx, string(key), m.cluster.NewName(strings.Repeat("large", 140_000))); err != nil {
 			return err
 		}
 	}
@@ -198,7 +198,7 @@ func (m *mirror) put(ctx context.Context) error {
 }
 
 func (m *mirror) putValue(ctx context.Context, key, value string) error {
-	return m.putVersion(ctx, key, keyVersion{value: value, lease: oneOf(m.rand, append(m.leases, 0)...)})
+	return m.putVersion(ctx, key, keyVersion{value: value, lease: OneOf(m.rand, append(m.leases, 0)...)})
 }
 
 func (m *mirror) putVersion(ctx context.Context, key string, version keyVersion) error {
@@ -215,8 +215,8 @@ func (m *mirror) txn(ctx context.Context) error {
 	}
 	for range 3 {
 		changes[drawKey(m.rand)] = keyVersion{
-			value: m.cluster.newName("t"),
-			lease: oneOf(m.rand, append(m.leases, 0)...),
+			value: m.cluster.NewName("t"),
+			lease: OneOf(m.rand, append(m.leases, 0)...),
 		}
 	}
 	for key, version := range changes {
@@ -283,7 +283,7 @@ func (m *mirror) revoke(ctx context.Context) error {
 
 // split gives a new sharded keyspace two to four ranges.
 func (m *mirror) split(ctx context.Context) error {
-	for _, key := range sample(m.rand, []string{"c", "e", "g", "j"}, 1+m.rand.Int63n(3)) {
+	for _, key := range Sample(m.rand, []string{"c", "e", "g", "j"}, 1+m.rand.Int63n(3)) {
 		if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key); err != nil {
 			return err
 		}
@@ -294,13 +294,13 @@ func (m *mirror) split(ctx context.Context) error {
 // reshape splits or merges ranges, or converts the keyspace. The cluster may refuse, and the content stays the same.
 func (m *mirror) reshape(ctx context.Context) error {
 	switch {
-	case m.sharded && oneIn(m.rand, 3):
+	case m.sharded && OneIn(m.rand, 3):
 		_, _ = m.client.MergeRange(ctx, m.kv.Name(), drawKey(m.rand))
 	case m.sharded:
 		_, _, _ = m.client.SplitRange(ctx, m.kv.Name(), drawKey(m.rand))
 	default:
-		step := oneOf(m.rand, "--sharded --yes", "--single", "--finish --yes")
-		_, err := m.cluster.runCLI(ctx, m.rand, "keyspace convert %s %s", m.kv.Name(), step)
+		step := OneOf(m.rand, "--sharded --yes", "--single", "--finish --yes")
+		_, err := m.cluster.RunCLI(ctx, m.rand, "keyspace convert %s %s", m.kv.Name(), step)
 		m.sharded = err == nil && step == "--finish --yes"
 	}
 	return nil
@@ -311,10 +311,10 @@ func (m *mirror) reshape(ctx context.Context) error {
 func (m *mirror) reshapeUnderLoad(ctx context.Context) error {
 	const writesPerKey = 5
 	var writers errgroup.Group
-	for _, key := range sample(m.rand, strings.Split(mirrorKeys, ""), 4) {
+	for _, key := range Sample(m.rand, strings.Split(mirrorKeys, ""), 4) {
 		writers.Go(func() (err error) {
 			for i := 0; i < writesPerKey && err == nil; i++ {
-				err = m.putVersion(ctx, key, keyVersion{value: m.cluster.newName("v")})
+				err = m.putVersion(ctx, key, keyVersion{value: m.cluster.NewName("v")})
 			}
 			return err
 		})
@@ -330,7 +330,7 @@ func (m *mirror) verify(ctx context.Context) error {
 // compare checks that a keyspace has the content of the map.
 func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 	var got []goclient.KeyValue
-	if oneIn(m.rand, 2) {
+	if OneIn(m.rand, 2) {
 		for found, err := range kv.Scan(ctx, goclient.ScanOptions{Span: goclient.All()}) {
 			if err != nil {
 				return err
@@ -365,7 +365,7 @@ func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 // readStale reads from any replica, at a revision that the cluster has returned. It first waits for a second, in which
 // all replicas reach that revision unless a fault is active.
 func (m *mirror) readStale(ctx context.Context) error {
-	sleep(ctx, m.cluster.scaleTimeout(time.Second))
+	Sleep(ctx, m.cluster.ScaleTimeout(time.Second))
 	for range 4 {
 		query := goclient.Query{Span: goclient.Key(drawKey(m.rand)), Revision: m.lastRevision, Stale: true}
 		if _, err := m.kv.GetRange(ctx, query); err != nil {
@@ -384,7 +384,7 @@ func (m *mirror) checkWatch(ctx context.Context, from int64, slowness time.Durat
 		if err != nil {
 			return err
 		}
-		sleep(ctx, slowness)
+		Sleep(ctx, slowness)
 	}
 	return ctx.Err()
 }
@@ -420,18 +420,18 @@ const watchTimeout = time.Minute
 
 // keyspaceLifecycle creates a keyspace, changes it while a watch follows the changes, and then compacts and drops it.
 func keyspaceLifecycle(ctx context.Context, c *Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, oneIn(r, 3) /* single */, func(m *mirror) error {
+	return withMirror(ctx, c, r, OneIn(r, 3) /* single */, func(m *mirror) error {
 		_, start, err := m.kv.Count(ctx, goclient.All())
 		if err != nil {
 			return err
 		}
 		watching, stop := context.WithCancel(ctx)
-		ended, slowness := make(chan error, 1), oneOf(r, 0, 300*time.Millisecond)
+		ended, slowness := make(chan error, 1), OneOf(r, 0, 300*time.Millisecond)
 		go func() { ended <- m.checkWatch(watching, start+1, slowness) }()
-		if err = m.change(ctx, 30); err == nil && oneIn(r, 8) {
+		if err = m.change(ctx, 30); err == nil && OneIn(r, 8) {
 			err = m.fill(ctx)
 		}
-		if err == nil && oneIn(r, 6) {
+		if err == nil && OneIn(r, 6) {
 			err = m.wakeUp(ctx)
 		}
 		if err == nil {
@@ -448,9 +448,9 @@ func keyspaceLifecycle(ctx context.Context, c *Cluster, r *base.Rand) error {
 // compactAndDrop waits until the watch of a mirror has caught up, compacts the keyspace, and drops it. The drop must
 // end the watch, whose result arrives on ended. first is the revision at which the watch started.
 func (m *mirror) compactAndDrop(ctx context.Context, first int64, ended <-chan error) error {
-	ctx, cancel := m.cluster.withTimeout(ctx, watchTimeout)
+	ctx, cancel := m.cluster.WithTimeout(ctx, watchTimeout)
 	defer cancel()
-	err := eventually(ctx, func(context.Context) error {
+	err := Eventually(ctx, func(context.Context) error {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		if len(m.unseen) > 0 && len(ended) == 0 {
@@ -492,7 +492,7 @@ func (m *mirror) cancelWatch(ctx context.Context, from int64) error {
 		if err == nil && watching.Err() != nil && ctx.Err() == nil {
 			return wrongf("a watch of %s continues after the end of its context", m.kv.Name())
 		}
-		sleep(ctx, time.Second)
+		Sleep(ctx, time.Second)
 		cancel()
 	}
 	return nil

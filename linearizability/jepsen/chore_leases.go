@@ -36,7 +36,7 @@ func churnLeases(ctx context.Context, c *Cluster, r *base.Rand) error {
 		}
 		// The transaction that ends a lease has its ranges to itself, and takes several round trips. So slow links
 		// get fewer clients.
-		clients := max(1, 24/(1+int(c.roundTrip/(4*time.Millisecond))))
+		clients := max(1, 24/(1+int(c.RoundTrip/(4*time.Millisecond))))
 		return concurrently(r, clients, func(r *base.Rand) (err error) {
 			for turn := 0; turn < 2 && err == nil; turn++ {
 				err = m.leaseLifecycle(ctx, r)
@@ -55,8 +55,8 @@ func (m *mirror) leaseLifecycle(ctx context.Context, r *base.Rand) error {
 	}
 	var reads []*pb.RequestOp
 	for range 1 + r.Int63n(3) {
-		key := m.cluster.newName(drawKey(r))
-		put := func() error { return onlyError(m.kv.PutLeased(ctx, key, nil, lease.ID)) }
+		key := m.cluster.NewName(drawKey(r))
+		put := func() error { return OnlyError(m.kv.PutLeased(ctx, key, nil, lease.ID)) }
 		if err := m.retry(ctx, "put", put); err != nil {
 			return err
 		}
@@ -96,16 +96,16 @@ type serviceLock struct {
 
 // useServices lets clients with short timeouts take turns holding a serviceLock. Their leases outlast the chore.
 func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
-	ctx, cancel := c.withTimeout(ctx, watchTimeout)
+	ctx, cancel := c.WithTimeout(ctx, watchTimeout)
 	defer cancel()
-	return withMirror(ctx, c, r, oneIn(r, 2) /* single */, func(m *mirror) error {
-		client, err := c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
+	return withMirror(ctx, c, r, OneIn(r, 2) /* single */, func(m *mirror) error {
+		client, err := newEtcdClient(ctx, c, m.kv.Name(), clientv3.Config{})
 		if err != nil {
 			return err
 		}
 		defer client.Close()
 		l := &serviceLock{cluster: c, client: client, name: []byte("lock")}
-		turn := oneOf(r, l.lock, l.lead)
+		turn := OneOf(r, l.lock, l.lead)
 		return concurrently(r, 3, func(r *base.Rand) error {
 			lease, err := client.Grant(ctx, int64(mirrorTTL.Seconds()))
 			for i := 0; i < 3 && err == nil; i++ {
@@ -118,8 +118,8 @@ func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
 
 // retry repeats a call until it succeeds. Each attempt has a random timeout, which is often too short on purpose.
 func (l *serviceLock) retry(ctx context.Context, r *base.Rand, call func(context.Context) error) error {
-	return eventually(ctx, func(ctx context.Context) error {
-		ctx, cancel := l.cluster.withTimeout(ctx, 4*time.Millisecond<<r.Int63n(12))
+	return Eventually(ctx, func(ctx context.Context) error {
+		ctx, cancel := l.cluster.WithTimeout(ctx, 4*time.Millisecond<<r.Int63n(12))
 		defer cancel()
 		return call(ctx)
 	})
@@ -135,7 +135,7 @@ func (l *serviceLock) hold(ctx context.Context, r *base.Rand, token int64) error
 		return wrongf("the lock was granted with token %d after token %d (still held by the previous owner: %t)",
 			token, previous, held)
 	}
-	sleep(ctx, time.Millisecond<<r.Int63n(10))
+	Sleep(ctx, time.Millisecond<<r.Int63n(10))
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.held = false
@@ -156,7 +156,7 @@ func (l *serviceLock) lock(ctx context.Context, r *base.Rand, lease int64) error
 		return err
 	}
 	return l.retry(ctx, r, func(ctx context.Context) error {
-		return onlyError(service.Unlock(ctx, &lockpb.UnlockRequest{Key: got.Key, Rev: got.Rev}))
+		return OnlyError(service.Unlock(ctx, &lockpb.UnlockRequest{Key: got.Key, Rev: got.Rev}))
 	})
 }
 
@@ -174,7 +174,7 @@ func (l *serviceLock) lead(ctx context.Context, r *base.Rand, lease int64) error
 		return err
 	}
 	return l.retry(ctx, r, func(ctx context.Context) error {
-		return onlyError(service.Resign(ctx, &electionpb.ResignRequest{Leader: got.Leader}))
+		return OnlyError(service.Resign(ctx, &electionpb.ResignRequest{Leader: got.Leader}))
 	})
 }
 
@@ -182,7 +182,7 @@ func (l *serviceLock) lead(ctx context.Context, r *base.Rand, lease int64) error
 func (l *serviceLock) proclaim(ctx context.Context, s electionpb.ElectionClient, leader *electionpb.LeaderKey) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	question, value := &electionpb.LeaderRequest{Name: l.name}, []byte(l.cluster.newName("value"))
+	question, value := &electionpb.LeaderRequest{Name: l.name}, []byte(l.cluster.NewName("value"))
 	observed, err := s.Observe(ctx, question)
 	if err != nil {
 		return err

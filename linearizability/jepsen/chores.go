@@ -61,25 +61,25 @@ const (
 	// choreInterval scales the random pause between runs of a chore: before run n, the pause is below n*choreInterval.
 	// The pauses grow so that a long wait for an operation is not filled with repetitions.
 	choreInterval = 2 * time.Second
-	// choreTimeout limits one run of a chore.
-	choreTimeout = 10 * time.Minute
+	// ChoreTimeout limits one run of a chore.
+	ChoreTimeout = 10 * time.Minute
 )
 
 // startChores repeats each chore until stop is called. stop waits for the current runs. In virtual time, a chore starts
-// when a node does something unusual (see awaitRareStep), and often talks only to that node.
+// when a node does something unusual (see AwaitRareStep), and often talks only to that node.
 func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 	idle, stopped := context.WithCancel(ctx)
 	var all sync.WaitGroup
 	for _, task := range r.Chores {
 		c, rand := r.cluster, base.NewRand(rand.Uint64())
 		all.Go(func() {
-			for runs := int64(1); sleep(idle, time.Duration(rand.Int63n(runs*int64(choreInterval)))); runs++ {
+			for runs := int64(1); Sleep(idle, time.Duration(rand.Int63n(runs*int64(choreInterval)))); runs++ {
 				var gateway *Node
-				if c.machines != nil {
-					gateway = oneOf(rand, nil, c.awaitRareStep(idle, rand))
+				if c.Machines != nil {
+					gateway = OneOf(rand, nil, c.AwaitRareStep(idle, rand))
 				}
 				if idle.Err() == nil {
-					_ = task.run(withGateway(ctx, gateway), c, rand) // a chore may fail during a fault
+					_ = task.Run(WithGateway(ctx, gateway), c, rand) // a chore may fail during a fault
 				}
 			}
 		})
@@ -92,17 +92,17 @@ func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 
 type gatewayKey struct{}
 
-// withGateway returns a context in which new clients can reach only the gateway. If gateway is nil, they reach all
+// WithGateway returns a context in which new clients can reach only the gateway. If gateway is nil, they reach all
 // nodes.
-func withGateway(ctx context.Context, gateway *Node) context.Context {
+func WithGateway(ctx context.Context, gateway *Node) context.Context {
 	return context.WithValue(ctx, gatewayKey{}, gateway)
 }
 
-// clientEndpoints returns the endpoints and the options for a new client.
-func (c *Cluster) clientEndpoints(ctx context.Context) ([]string, []grpc.DialOption) {
+// ClientEndpoints returns the endpoints and the options for a new client.
+func (c *Cluster) ClientEndpoints(ctx context.Context) ([]string, []grpc.DialOption) {
 	gateway, _ := ctx.Value(gatewayKey{}).(*Node)
 	if gateway == nil {
-		return c.endpoints(), nil
+		return c.Endpoints(), nil
 	}
 	firewall := func(ctx context.Context, address string) (net.Conn, error) {
 		if address != gateway.ClientAddr {
@@ -113,18 +113,18 @@ func (c *Cluster) clientEndpoints(ctx context.Context) ([]string, []grpc.DialOpt
 	return []string{gateway.ClientAddr}, []grpc.DialOption{grpc.WithContextDialer(firewall)}
 }
 
-// run runs the chore once, and records a wrong result. It returns other errors.
-func (chore Chore) run(ctx context.Context, c *Cluster, rand *base.Rand) error {
-	ctx, cancel := c.withTimeout(ctx, choreTimeout)
+// Run runs the chore once, and records a wrong result. It returns other errors.
+func (chore Chore) Run(ctx context.Context, c *Cluster, rand *base.Rand) error {
+	ctx, cancel := c.WithTimeout(ctx, ChoreTimeout)
 	defer cancel()
-	addresses, _ := c.clientEndpoints(ctx)
-	c.logger.Info("chore started", "chore", chore.Name, "endpoints", addresses)
-	c.choresStarted.Add(1)
+	addresses, _ := c.ClientEndpoints(ctx)
+	c.Logger.Info("chore started", "chore", chore.Name, "endpoints", addresses)
+	c.ChoresStarted.Add(1)
 	err := chore.Do(ctx, c, rand)
-	c.choresEnded.Add(1)
-	c.logger.Info("chore ended", "chore", chore.Name, "error", err)
+	c.ChoresEnded.Add(1)
+	c.Logger.Info("chore ended", "chore", chore.Name, "error", err)
 	if _, wrong := errors.AsType[*wrongResult](err); wrong {
-		c.recordViolation("chore "+chore.Name, "%v", err)
+		c.RecordViolation("chore "+chore.Name, "%v", err)
 		return nil
 	}
 	return err
@@ -134,7 +134,7 @@ func (chore Chore) run(ctx context.Context, c *Cluster, rand *base.Rand) error {
 // and stop cleanly.
 func (r *run) finishChores(ctx context.Context) {
 	c, rand := r.cluster, base.NewRand(r.Seed)
-	reportViolations := func() { r.report.addViolations(wholeRun, c.takeViolations()) }
+	reportViolations := func() { r.report.addViolations(wholeRun, c.TakeViolations()) }
 	defer reportViolations()
 	check := func(name string, do func() error) {
 		reportViolations()
@@ -145,16 +145,16 @@ func (r *run) finishChores(ctx context.Context) {
 			r.report.fail(wholeRun, name, "%v", err)
 		}
 	}
-	if c.machines != nil && !r.skipIdle {
-		check("the cluster becomes idle", func() error { return c.awaitQuiet(ctx) })
+	if c.Machines != nil && !r.skipIdle {
+		check("the cluster becomes idle", func() error { return c.AwaitQuiet(ctx) })
 	}
-	c.faultFreeSince.Store(0) // a finale may inject faults
+	c.FaultFreeSince.Store(0) // a finale may inject faults
 	for _, task := range slices.Concat(r.Chores, r.Finale) {
-		check("chore "+task.Name+" succeeds without faults", func() error { return task.run(ctx, c, rand) })
+		check("chore "+task.Name+" succeeds without faults", func() error { return task.Run(ctx, c, rand) })
 	}
-	if c.machines != nil {
-		check("nodes stop gracefully", c.stopAll)
-		for _, stacks := range c.config.World.Leaks() {
+	if c.Machines != nil {
+		check("nodes stop gracefully", c.StopAll)
+		for _, stacks := range c.Config.World.Leaks() {
 			r.report.fail(wholeRun, "no leaked goroutines", "%s", stacks)
 		}
 	}
@@ -163,30 +163,30 @@ func (r *run) finishChores(ctx context.Context) {
 // inspect runs some of the read-only commands.
 func inspect(ctx context.Context, c *Cluster, r *base.Rand) error {
 	for range 4 {
-		line := oneOf(r, c.readOnlyCommands(r)...)
-		_, err := c.runCLI(ctx, r, "%s -o %s", line, oneOf(r, "table", "json"))
-		if line == "debug check" && exitCode(err) == exitInconsistent {
+		line := OneOf(r, readOnlyCommands(c, r)...)
+		_, err := c.RunCLI(ctx, r, "%s -o %s", line, OneOf(r, "table", "json"))
+		if line == "debug check" && ExitCode(err) == ExitInconsistent {
 			return wrongf("%v", err)
 		}
-		if code := exitCode(err); code != 0 && code <= exitUsage { // higher codes are answers, such as "not safe"
+		if code := ExitCode(err); code != 0 && code <= ExitUsage { // higher codes are answers, such as "not safe"
 			return err
 		}
 	}
-	if !oneIn(r, 8) {
+	if !OneIn(r, 8) {
 		return nil
 	}
-	bundle := c.newPath("bundle") + ".tar.gz"
-	if _, err := c.runCLI(ctx, r, "debug bundle %s", bundle); err != nil {
+	bundle := c.NewPath("bundle") + ".tar.gz"
+	if _, err := c.RunCLI(ctx, r, "debug bundle %s", bundle); err != nil {
 		return err
 	}
-	if _, err := c.command(ctx, "replay", bundle); exitCode(err) == exitInconsistent {
+	if _, err := c.Command(ctx, "replay", bundle); ExitCode(err) == ExitInconsistent {
 		return wrongf("%v", err)
 	}
 	return nil
 }
 
-func (c *Cluster) readOnlyCommands(r *base.Rand) []string {
-	node, ownRange := oneOf(r, c.Nodes...).Name, 2+r.Int63n(3) // r1 is not in the index
+func readOnlyCommands(c *Cluster, r *base.Rand) []string {
+	node, ownRange := OneOf(r, c.Nodes...).Name, 2+r.Int63n(3) // r1 is not in the index
 	lines := []string{
 		"status --ranges", "node ls", "node matrix", "node safe-to-stop " + node, "keyspace ls", "range ls",
 		fmt.Sprint("range show ", ownRange), fmt.Sprint("range why ", ownRange), "op ls --all", "events --limit 50",
@@ -194,12 +194,12 @@ func (c *Cluster) readOnlyCommands(r *base.Rand) []string {
 		"what-if replicas=3",
 		"upgrade status", "config ls", "debug check", "debug records", "debug metrics", "shard-group ls",
 	}
-	if c.group != nil {
-		shard := c.group.shardName(oneOf(r, c.group.shards...))
-		lines = append(lines, "shard ls "+groupName, "shard-group show "+groupName,
+	if c.Group != nil {
+		shard := c.Group.ShardName(OneOf(r, c.Group.Shards...))
+		lines = append(lines, "shard ls "+GroupName, "shard-group show "+GroupName,
 			"shard show "+shard, "shard why "+shard)
 	}
-	if c.config.Secure {
+	if c.Config.Secure {
 		lines = append(lines, "ca status", "cert ls", "token ls", "user ls")
 	}
 	return lines

@@ -20,7 +20,7 @@ type stageWorkload struct {
 	name, prefix string
 	observer     bool // the workload only observes the cluster and writes nothing
 	usesLeases   bool // the clients hold leases, and wait for pauseLease when they have no request
-	keyspace     keyspace
+	keyspace     Keyspace
 	splitKey     func(key []byte) []byte // as in linearizability.Kind
 
 	mu       sync.Mutex
@@ -41,7 +41,7 @@ func (w *stageWorkload) ended(op *linearizability.Op) {
 
 // clientPool contains the clients of a stage and their shared state.
 type clientPool struct {
-	dialer
+	Dialer
 	endpoints func() []string // addresses of the nodes, read again for each new connection
 	recorder  *recorder
 	meter     *meter        // counts all operations of the run
@@ -62,7 +62,7 @@ type clientPool struct {
 // Pauses of a client after a failure: long enough to avoid a busy loop, but short compared with a fault.
 const (
 	pauseNoConnection = 50 * time.Millisecond
-	pauseRefused      = 10 * time.Millisecond
+	PauseRefused      = 10 * time.Millisecond
 	pauseIdle         = 2 * time.Millisecond
 	// pauseLease is how long a client with a lease waits when its workload has no request for it. A few dozen such
 	// pauses exceed the TTL.
@@ -84,7 +84,7 @@ func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients i
 		}
 		c.caller.workloadIndex = stageIndex / len(pool.workloads)
 		c.caller.newNumber()
-		if i := c.caller.workloadIndex; i%2 == 1 && w.keyspace.group == nil { // the others make unary calls
+		if i := c.caller.workloadIndex; i%2 == 1 && w.keyspace.Group == nil { // the others make unary calls
 			if i/2/batchGroupSize == len(groups) {
 				groups = append(groups, newBatchGroup(c.caller.node))
 			}
@@ -142,7 +142,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 	for shouldContinue(ctx, stop) {
 		if err := c.caller.connect(ctx); err != nil {
 			c.caller.nextNode()
-			sleepUnlessStopped(ctx, stop, pauseNoConnection)
+			SleepUnlessStopped(ctx, stop, pauseNoConnection)
 			continue
 		}
 		req := c.workload.next(c.caller.id, c.rand)
@@ -151,7 +151,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			if c.workload.usesLeases {
 				idle = pauseLease
 			}
-			sleepUnlessStopped(ctx, stop, max(idle, c.pool.pause/10))
+			SleepUnlessStopped(ctx, stop, max(idle, c.pool.pause/10))
 			continue
 		}
 		start := time.Now()
@@ -172,13 +172,13 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			c.caller.nextNode()
 		case retryElsewhere(err):
 			c.caller.nextNode()
-			sleepUnlessStopped(ctx, stop, pauseRefused)
+			SleepUnlessStopped(ctx, stop, PauseRefused)
 		}
 		if pause := c.pool.pause; pause > 0 {
 			if c.caller.batchGroup != nil {
 				pause = time.Until(time.Now().Add(pause).Round(pause)) // clients that wake together share a batch
 			}
-			sleepUnlessStopped(ctx, stop, pause)
+			SleepUnlessStopped(ctx, stop, pause)
 		}
 	}
 }
@@ -186,16 +186,16 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 // caller is a connection to a node, with the client number for the history. It is not safe for concurrent use.
 type caller struct {
 	pool          *clientPool
-	keyspace      keyspace
+	keyspace      Keyspace
 	id            int // number in the history
 	workloadIndex int // constant index among the clients of the workload
 	node          int
-	conn          *nodeConn   // nil if not connected
+	conn          *NodeConn   // nil if not connected
 	batchGroup    *batchGroup // nil if the caller has its own connection
 }
 
 // newCaller returns a caller for a keyspace. It first connects to the node with the given index.
-func (pool *clientPool) newCaller(node int, ks keyspace) *caller {
+func (pool *clientPool) newCaller(node int, ks Keyspace) *caller {
 	c := &caller{pool: pool, keyspace: ks, node: node}
 	c.newNumber()
 	return c
@@ -206,23 +206,23 @@ func (c *caller) connect(ctx context.Context) (err error) {
 	if c.batchGroup != nil {
 		return c.batchGroup.connect(ctx, c)
 	}
-	if c.conn == nil && c.keyspace.group == nil {
+	if c.conn == nil && c.keyspace.Group == nil {
 		c.conn, err = c.dial(ctx)
 	}
 	return err
 }
 
-func (c *caller) dial(ctx context.Context, options ...grpc.DialOption) (*nodeConn, error) {
+func (c *caller) dial(ctx context.Context, options ...grpc.DialOption) (*NodeConn, error) {
 	all := c.pool.endpoints()
-	return c.pool.dial(ctx, all[c.node%len(all)], c.keyspace, options...)
+	return c.pool.Dial(ctx, all[c.node%len(all)], c.keyspace, options...)
 }
 
 // do executes a request over the open connection, and records it. final marks the requests that follow the last fault.
 func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
-	op := c.pool.recorder.invoke(c.id, c.keyspace.id, req, final)
+	op := c.pool.recorder.invoke(c.id, c.keyspace.ID, req, final)
 	resp, err := c.execute(ctx, req)
 	if answer, ok := resp.(*historypb.AskResponse); ok && final && !answer.Served {
-		resp, err = nil, fmt.Errorf("%w: node %d: %s", errNotServed, answer.NodeId, answer.Refusal)
+		resp, err = nil, fmt.Errorf("%w: node %d: %s", ErrNotServed, answer.NodeId, answer.Refusal)
 	}
 	text := ""
 	if err != nil {
@@ -234,12 +234,12 @@ func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linear
 
 func (c *caller) execute(ctx context.Context, req proto.Message) (proto.Message, error) {
 	if f, ok := req.(*historypb.WatchRequest); ok {
-		return asMessage(c.runWatch(ctx, f))
+		return AsMessage(c.runWatch(ctx, f))
 	}
-	if g := c.keyspace.group; g != nil {
-		return g.call(ctx, c.pool.splitKey(firstKey(req)), req)
+	if g := c.keyspace.Group; g != nil {
+		return g.Call(ctx, c.pool.splitKey(FirstKey(req)), req)
 	}
-	return c.conn.call(ctx, req)
+	return c.conn.Call(ctx, req)
 }
 
 // streamBroke reports whether a response is that of a watch with a broken stream.
@@ -270,7 +270,7 @@ func (c *caller) close() {
 	case c.batchGroup != nil:
 		c.batchGroup.release(c.node)
 	default:
-		c.conn.close()
+		c.conn.Close()
 	}
 	c.conn = nil
 }
@@ -287,13 +287,13 @@ func shouldContinue(ctx context.Context, stop <-chan struct{}) bool {
 	}
 }
 
-// sleep waits for d. It returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	return sleepUnlessStopped(ctx, nil /* stop */, d)
+// Sleep waits for d. It returns false if ctx ends first.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	return SleepUnlessStopped(ctx, nil /* stop */, d)
 }
 
-// sleepUnlessStopped is like sleep, but also returns false as soon as stop is closed.
-func sleepUnlessStopped(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
+// SleepUnlessStopped is like sleep, but also returns false as soon as stop is closed.
+func SleepUnlessStopped(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()
 	select {

@@ -20,18 +20,18 @@ import (
 // errAnotherProcess means that the node was restarted during the request.
 var errAnotherProcess = errors.New("the process changed during the request")
 
-// errNotServed means that a node has refused a request in the final phase of a stage. The caller retries the request.
-var errNotServed = errors.New("request refused")
+// ErrNotServed means that a node has refused a request in the final phase of a stage. The caller retries the request.
+var ErrNotServed = errors.New("request refused")
 
-// askNode sends a read to the node that an AskRequest names, over a new connection, and reports whether the node served
+// AskNode sends a read to the node that an AskRequest names, over a new connection, and reports whether the node served
 // the read. A refusal by the node is part of the response. Network errors are returned as errors.
-func (d dialer) askNode(ctx context.Context, req *historypb.AskRequest) (*historypb.AskResponse, error) {
-	conn, err := d.dial(ctx, req.Address, keyspace{id: base.KeyspaceID(req.KeyspaceId), name: req.Keyspace})
+func (d Dialer) AskNode(ctx context.Context, req *historypb.AskRequest) (*historypb.AskResponse, error) {
+	conn, err := d.Dial(ctx, req.Address, Keyspace{ID: base.KeyspaceID(req.KeyspaceId), Name: req.Keyspace})
 	if err != nil {
 		return nil, err
 	}
-	defer conn.close()
-	cluster := clusterpb.NewClusterClient(conn.conn)
+	defer conn.Close()
+	cluster := clusterpb.NewClusterClient(conn.Conn)
 	before, err := cluster.Identity(ctx, &clusterpb.IdentityRequest{})
 	if err != nil {
 		return nil, err
@@ -77,15 +77,15 @@ func failureIn(err error) *clusterpb.Failure {
 }
 
 // callCluster executes requests to the Cluster service, and AskRequests.
-func (c *nodeConn) callCluster(ctx context.Context, req proto.Message) (proto.Message, error) {
-	cluster := clusterpb.NewClusterClient(c.conn)
+func (c *NodeConn) callCluster(ctx context.Context, req proto.Message) (proto.Message, error) {
+	cluster := clusterpb.NewClusterClient(c.Conn)
 	switch r := req.(type) {
 	case *clusterpb.ListNodesRequest:
-		return asMessage(cluster.ListNodes(ctx, r))
+		return AsMessage(cluster.ListNodes(ctx, r))
 	case *clusterpb.ListRangesRequest:
-		return asMessage(cluster.ListRanges(ctx, r))
+		return AsMessage(cluster.ListRanges(ctx, r))
 	case *historypb.AskRequest:
-		return asMessage(c.askNode(ctx, r))
+		return AsMessage(c.AskNode(ctx, r))
 	}
 	return c.callLease(ctx, req)
 }

@@ -24,7 +24,7 @@ type batchGroup struct {
 }
 
 type sharedConn struct {
-	*nodeConn
+	*NodeConn
 	users int
 }
 
@@ -57,11 +57,11 @@ func (g *batchGroup) connect(ctx context.Context, c *caller) error {
 			g.leave(c.node) // before the next caller tries the same node
 			return err
 		}
-		g.conns[c.node] = &sharedConn{nodeConn: conn}
+		g.conns[c.node] = &sharedConn{NodeConn: conn}
 	}
 	g.conns[c.node].users++
-	conn := *g.conns[c.node].nodeConn
-	conn.keyspace, c.conn = c.keyspace, &conn
+	conn := *g.conns[c.node].NodeConn
+	conn.Keyspace, c.conn = c.keyspace, &conn
 	return nil
 }
 
@@ -75,7 +75,7 @@ func (g *batchGroup) release(node int) {
 	conn := g.conns[node]
 	conn.users--
 	if conn.users == 0 {
-		conn.close()
+		conn.Close()
 		delete(g.conns, node)
 	}
 }

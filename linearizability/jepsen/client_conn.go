@@ -20,11 +20,11 @@ import (
 )
 
 const (
-	// requestTimeout is well above the duration of an election, so that slow responses are not lost, and well below
+	// RequestTimeout is well above the duration of an election, so that slow responses are not lost, and well below
 	// that of a fault, so that clients notice faults.
-	requestTimeout = 2 * time.Second
-	// dialTimeout is the timeout of a connection attempt.
-	dialTimeout = time.Second
+	RequestTimeout = 2 * time.Second
+	// DialTimeout is the timeout of a connection attempt.
+	DialTimeout = time.Second
 	// maxResponseBytes limits the size of a response. Reads of a whole prefix are large.
 	maxResponseBytes = 64 << 20
 )
@@ -32,60 +32,61 @@ const (
 // errNoConnection means that no request was sent.
 var errNoConnection = errors.New("no connection")
 
-// dialer connects to the nodes of a cluster, and scales timeouts to the cluster's latency. The zero value suits an
+// Dialer connects to the nodes of a cluster, and scales timeouts to the cluster's latency. The zero value suits an
 // insecure cluster on one machine.
-type dialer struct {
+type Dialer struct {
 	credentials credentials.TransportCredentials // nil without TLS
-	roundTrip   time.Duration                    // latency between zones
+	RoundTrip   time.Duration                    // latency between zones
 }
 
-// scaleTimeout scales a timeout to the latency of the cluster: timeout * (1 + roundTrip/100ms).
-func (d dialer) scaleTimeout(timeout time.Duration) time.Duration {
-	return timeout + timeout/100*time.Duration(d.roundTrip.Milliseconds())
+// ScaleTimeout scales a timeout to the latency of the cluster: timeout * (1 + RoundTrip/100ms).
+func (d Dialer) ScaleTimeout(timeout time.Duration) time.Duration {
+	return timeout + timeout/100*time.Duration(d.RoundTrip.Milliseconds())
 }
 
-func (d dialer) withTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(ctx, d.scaleTimeout(timeout))
+// WithTimeout is context.WithTimeout with a timeout that ScaleTimeout has scaled.
+func (d Dialer) WithTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, d.ScaleTimeout(timeout))
 }
 
-func (d dialer) transport() credentials.TransportCredentials {
+func (d Dialer) transport() credentials.TransportCredentials {
 	if d.credentials == nil {
 		return insecure.NewCredentials()
 	}
 	return d.credentials
 }
 
-// nodeConn is a connection to one node. It sends each request once: gRPC's retries are disabled.
-type nodeConn struct {
-	dialer
-	address  string
-	conn     *grpc.ClientConn
+// NodeConn is a connection to one node. It sends each request once: gRPC's retries are disabled.
+type NodeConn struct {
+	Dialer
+	Address  string
+	Conn     *grpc.ClientConn
 	kv       pb.KVClient
-	keyspace keyspace
+	Keyspace Keyspace
 }
 
-// dial opens a connection and waits until it is ready. A stopped node is thus detected before a request is sent, which
+// Dial opens a connection and waits until it is ready. A stopped node is thus detected before a request is sent, which
 // avoids an unknown outcome.
-func (d dialer) dial(ctx context.Context, address string, ks keyspace, options ...grpc.DialOption) (*nodeConn, error) {
+func (d Dialer) Dial(ctx context.Context, address string, ks Keyspace, options ...grpc.DialOption) (*NodeConn, error) {
 	conn, err := grpc.NewClient("passthrough:///"+address, append(options,
 		grpc.WithTransportCredentials(d.transport()),
 		grpc.WithNoProxy(),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: dialTimeout}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: DialTimeout}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
 	)...)
 	if err != nil {
 		return nil, fmt.Errorf("%w to %s: %w", errNoConnection, address, err)
 	}
-	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	ctx, cancel := context.WithTimeout(ctx, DialTimeout)
 	defer cancel()
 	conn.Connect()
 	for {
 		state := conn.GetState()
 		switch {
 		case state == connectivity.Ready:
-			return &nodeConn{d, address, conn, pb.NewKVClient(conn), ks}, nil
+			return &NodeConn{d, address, conn, pb.NewKVClient(conn), ks}, nil
 		case state == connectivity.TransientFailure || !conn.WaitForStateChange(ctx, state):
 			_ = conn.Close() // no request was sent on the connection
 			return nil, fmt.Errorf("%w to %s", errNoConnection, address)
@@ -93,32 +94,32 @@ func (d dialer) dial(ctx context.Context, address string, ks keyspace, options .
 	}
 }
 
-func (c *nodeConn) close() { _ = c.conn.Close() } // pending calls end with an error
+func (c *NodeConn) Close() { _ = c.Conn.Close() } // pending calls end with an error
 
-// call sends a request once, and returns the response.
-func (c *nodeConn) call(ctx context.Context, req proto.Message) (proto.Message, error) {
-	ctx, cancel := c.withTimeout(ctx, requestTimeout)
+// Call sends a request once, and returns the response.
+func (c *NodeConn) Call(ctx context.Context, req proto.Message) (proto.Message, error) {
+	ctx, cancel := c.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
-	if c.keyspace.name != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, c.keyspace.name)
+	if c.Keyspace.Name != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, c.Keyspace.Name)
 	}
 	switch r := req.(type) {
 	case *pb.RangeRequest:
-		return asMessage(c.kv.Range(ctx, r))
+		return AsMessage(c.kv.Range(ctx, r))
 	case *pb.PutRequest:
-		return asMessage(c.kv.Put(ctx, r))
+		return AsMessage(c.kv.Put(ctx, r))
 	case *pb.DeleteRangeRequest:
-		return asMessage(c.kv.DeleteRange(ctx, r))
+		return AsMessage(c.kv.DeleteRange(ctx, r))
 	case *pb.TxnRequest:
-		return asMessage(c.kv.Txn(ctx, r))
+		return AsMessage(c.kv.Txn(ctx, r))
 	case *pb.CompactionRequest:
-		return asMessage(c.kv.Compact(ctx, r))
+		return AsMessage(c.kv.Compact(ctx, r))
 	}
 	return c.callCluster(ctx, req)
 }
 
-// asMessage converts the response of a typed call. It avoids a non-nil interface with a nil pointer.
-func asMessage[M proto.Message](m M, err error) (proto.Message, error) {
+// AsMessage converts the response of a typed call. It avoids a non-nil interface with a nil pointer.
+func AsMessage[M proto.Message](m M, err error) (proto.Message, error) {
 	if err != nil {
 		return nil, err
 	}

@@ -11,17 +11,17 @@ import (
 
 // callLease executes a request to the Lease service. Each keep-alive uses a new stream, so that its response cannot be
 // confused with that of another keep-alive.
-func (c *nodeConn) callLease(ctx context.Context, req proto.Message) (proto.Message, error) {
-	leases := pb.NewLeaseClient(c.conn)
+func (c *NodeConn) callLease(ctx context.Context, req proto.Message) (proto.Message, error) {
+	leases := pb.NewLeaseClient(c.Conn)
 	switch r := req.(type) {
 	case *pb.LeaseGrantRequest:
-		return asMessage(leases.LeaseGrant(ctx, r))
+		return AsMessage(leases.LeaseGrant(ctx, r))
 	case *pb.LeaseRevokeRequest:
-		return asMessage(leases.LeaseRevoke(ctx, r))
+		return AsMessage(leases.LeaseRevoke(ctx, r))
 	case *pb.LeaseTimeToLiveRequest:
-		return asMessage(leases.LeaseTimeToLive(ctx, r))
+		return AsMessage(leases.LeaseTimeToLive(ctx, r))
 	case *pb.LeaseLeasesRequest:
-		return asMessage(leases.LeaseLeases(ctx, r))
+		return AsMessage(leases.LeaseLeases(ctx, r))
 	case *pb.LeaseKeepAliveRequest:
 		ctx, cancel := context.WithCancel(ctx) // ends the stream
 		defer cancel()
@@ -30,7 +30,7 @@ func (c *nodeConn) callLease(ctx context.Context, req proto.Message) (proto.Mess
 			return nil, err
 		}
 		_ = in.Send(r) // if Send fails, Recv returns the error
-		return asMessage(in.Recv())
+		return AsMessage(in.Recv())
 	}
 	return nil, fmt.Errorf("unsupported request: %T", req)
 }

@@ -25,7 +25,7 @@ func outcomeOf(req proto.Message, err error) linearizability.Outcome {
 	switch {
 	case err == nil:
 		return linearizability.OK
-	case isReadOnly(req), hadNoEffect(err):
+	case IsReadOnly(req), hadNoEffect(err):
 		return linearizability.Failed
 	}
 	return linearizability.Unknown
@@ -81,8 +81,8 @@ func retryElsewhere(err error) bool {
 	return true
 }
 
-// isReadOnly reports whether a request is read-only.
-func isReadOnly(req proto.Message) bool {
+// IsReadOnly reports whether a request is read-only.
+func IsReadOnly(req proto.Message) bool {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
 		return true
@@ -101,7 +101,7 @@ func allReadOnly(ops []*pb.RequestOp) bool {
 		switch r := op.Request.(type) {
 		case *pb.RequestOp_RequestRange:
 		case *pb.RequestOp_RequestTxn:
-			if !isReadOnly(r.RequestTxn) {
+			if !IsReadOnly(r.RequestTxn) {
 				return false
 			}
 		default:

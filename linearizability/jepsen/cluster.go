@@ -52,59 +52,59 @@ type Config struct {
 	RoundTrip time.Duration
 	Logger    *slog.Logger
 
-	failoverMillis *uint64 // the policy failover_after; nil: the default
-	// disturbFormation, if set, injects and heals faults while the nodes start. It needs a World.
-	disturbFormation func(context.Context, *Cluster, *base.Rand) error
-	// firstChores each run once, as soon as some node serves. They need a World.
-	firstChores []func(context.Context, *Cluster, *base.Rand) error
+	FailoverMillis *uint64 // the policy failover_after; nil: the default
+	// DisturbFormation, if set, injects and heals faults while the nodes start. It needs a World.
+	DisturbFormation func(context.Context, *Cluster, *base.Rand) error
+	// FirstChores each run once, as soon as some node serves. They need a World.
+	FirstChores []func(context.Context, *Cluster, *base.Rand) error
 }
 
 // Cluster is a set of nodes that run as processes on this machine. Its methods are safe for concurrent use.
 type Cluster struct {
-	dialer
+	Dialer
 	Nodes          []*Node
-	config         Config
+	Config         Config
 	binary         string
 	network        *network           // nil on the loopback interface, and in virtual time
 	links          links              // nil on the loopback interface
-	machines       []*virtual.Machine // by node index; nil unless time is virtual
-	certs          string             // directory with the credentials of the harness; empty without TLS
-	steps          map[string]int     // occurrences of each log message and file change, by stepName
-	logger         *slog.Logger
-	rangeChanges   rangeChangeState
-	group          *shardGroup    // nil without a database
-	audit          *audit         // nil unless the group has a witness
-	cutter         *cutter        // nil without Config.Splits
-	sql            *sqlClient     // the group's client; nil without PostgreSQL
-	admin          *administrator // nil without Config.BusyAdmin
-	disks          []tmpfs        // empty without Config.SmallDisks
+	Machines       []*virtual.Machine // by node index; nil unless time is virtual
+	Certs          string             // directory with the credentials of the harness; empty without TLS
+	steps          map[string]int     // occurrences of each log message and file change, by StepName
+	Logger         *slog.Logger
+	RangeChanges   RangeChangeState
+	Group          *ShardGroup    // nil without a database
+	Audit          *Audit         // nil unless the group has a witness
+	Cutter         *Cutter        // nil without Config.Splits
+	SQL            *SQLClient     // the group's client; nil without PostgreSQL
+	Admin          *Administrator // nil without Config.BusyAdmin
+	Disks          []Tmpfs        // empty without Config.SmallDisks
 	sockets        string         // directory with short links to the nodes' directories
-	spare          *Node          // joins only in the nemesis join-one
-	faultsOverlap  atomic.Bool    // concurrent nemeses are active
-	faultFreeSince atomic.Int64   // Unix nanoseconds at which the heal began; 0 during a fault, or if faults overlapped
+	Spare          *Node          // joins only in the nemesis join-one
+	FaultsOverlap  atomic.Bool    // concurrent nemeses are active
+	FaultFreeSince atomic.Int64   // Unix nanoseconds at which the heal began; 0 during a fault, or if faults overlapped
 	clockFaults    atomic.Bool    // a nemesis has changed a clock, which then stays wrong
-	forming        atomic.Bool    // the nemeses of Config.disturbFormation are being injected
-	rotations      atomic.Int64   // number of attempts to rotate the CA
-	lastName       atomic.Int64   // counter from which newName makes unique names
-	appKeyspace    atomic.Uint64  // keyspace of application clients; 0 if not created yet
+	Forming        atomic.Bool    // the nemeses of Config.DisturbFormation are being injected
+	Rotations      atomic.Int64   // number of attempts to rotate the CA
+	LastName       atomic.Int64   // counter from which NewName makes unique names
+	AppKeyspace    atomic.Uint64  // keyspace of application clients; 0 if not created yet
 
-	choresStarted, choresEnded atomic.Int64
+	ChoresStarted, ChoresEnded atomic.Int64
 
-	clocksWereWrong atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
+	ClocksWereWrong atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
 
 	mu         sync.Mutex
 	operations operationCounts
-	turns      map[string]int              // see nextTurn
-	violations []linearizability.Violation // violated guarantees, see recordViolation
+	turns      map[string]int              // see NextTurn
+	violations []linearizability.Violation // violated guarantees, see RecordViolation
 }
 
 const (
 	// startTimeout limits the time until a new cluster has leaders and all replicas.
 	startTimeout = 2 * time.Minute
-	// pollInterval is the interval between status requests.
-	pollInterval = 250 * time.Millisecond
-	// statusTimeout limits a status request. A node waits two seconds for the other nodes.
-	statusTimeout = 5 * time.Second
+	// PollInterval is the interval between status requests.
+	PollInterval = 250 * time.Millisecond
+	// StatusTimeout limits a status request. A node waits two seconds for the other nodes.
+	StatusTimeout = 5 * time.Second
 )
 
 // Start starts a cluster and waits until every range has a leader and its replicas.
@@ -117,8 +117,8 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("cluster: %w", err)
 	}
-	c = &Cluster{config: cfg, binary: cfg.Binary, logger: cfg.Logger}
-	c.roundTrip, c.turns = cfg.RoundTrip, map[string]int{}
+	c = &Cluster{Config: cfg, binary: cfg.Binary, Logger: cfg.Logger}
+	c.RoundTrip, c.turns = cfg.RoundTrip, map[string]int{}
 	if c.binary == "" {
 		c.binary, err = c.build(ctx, "cairn")
 		if err != nil {
@@ -142,7 +142,7 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 			return nil, err
 		}
 		if i == cfg.Nodes {
-			c.spare = n
+			c.Spare = n
 			break
 		}
 		c.Nodes = append(c.Nodes, n)
@@ -170,8 +170,8 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 
 // startNodes starts the first nodes, and obtains the credentials of the harness.
 func (c *Cluster) startNodes(ctx context.Context) error {
-	if c.config.Secure {
-		token, err := c.command(ctx, "token", "create", "--bootstrap")
+	if c.Config.Secure {
+		token, err := c.Command(ctx, "token", "create", "--bootstrap")
 		if err != nil {
 			return err
 		}
@@ -180,25 +180,25 @@ func (c *Cluster) startNodes(ctx context.Context) error {
 		}
 	}
 	var err error
-	if c.machines != nil {
+	if c.Machines != nil {
 		err = c.formCluster(ctx)
 	} else {
 		for _, n := range c.Nodes {
-			err = errors.Join(err, n.start())
+			err = errors.Join(err, n.Start())
 		}
 	}
-	if err != nil || !c.config.Secure {
+	if err != nil || !c.Config.Secure {
 		return err
 	}
-	return c.logIn(ctx)
+	return c.LogIn(ctx)
 }
 
 // build builds a command of this module into the cluster's directory, and returns its path.
 func (c *Cluster) build(ctx context.Context, name string) (string, error) {
-	if c.config.World != nil {
+	if c.Config.World != nil {
 		return filepath.Join(virtual.BinDir, name), nil
 	}
-	binary := filepath.Join(c.config.Dir, name)
+	binary := filepath.Join(c.Config.Dir, name)
 	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-o", binary, packageOf(name))
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
@@ -209,7 +209,7 @@ func (c *Cluster) build(ctx context.Context, name string) (string, error) {
 
 // createAddresses returns an address for each node, in its own namespace or on the loopback interface.
 func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int) (addresses []string, err error) {
-	if c.config.World != nil {
+	if c.Config.World != nil {
 		return c.addMachines(nodes), nil
 	}
 	if loopback {
@@ -220,7 +220,7 @@ func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int)
 		return nil, fmt.Errorf("remove the network of an earlier run: %w", err)
 	}
 	for _, name := range removed {
-		c.logger.Info("removed the network of a killed run", "name", name)
+		c.Logger.Info("removed the network of a killed run", "name", name)
 	}
 	c.network = newNetwork("" /* suffix */)
 	c.links = c.network
@@ -245,7 +245,7 @@ func (c *Cluster) newNode(i int, address, dir string, all []string) (*Node, erro
 	}
 	n := &Node{
 		Name: name, Index: i, IP: host, ClientAddr: address, Dir: filepath.Join(dir, name),
-		Log: filepath.Join(dir, name+".log"), binary: c.binary, store: filepath.Join(dir, name),
+		Log: filepath.Join(dir, name+".log"), binary: c.binary, Store: filepath.Join(dir, name),
 	}
 	if err := c.mountSmallDisk(n); err != nil {
 		return nil, err
@@ -257,36 +257,36 @@ func (c *Cluster) newNode(i int, address, dir string, all []string) (*Node, erro
 		// ip replaces itself by the binary, so signals reach the node.
 		n.commandPrefix = []string{"ip", "netns", "exec", c.network.namespace(i)}
 	}
-	if c.machines != nil {
-		n.env = []string{c.machines[i].Env()}
+	if c.Machines != nil {
+		n.env = []string{c.Machines[i].Env()}
 	}
-	n.args = []string{
+	n.Args = []string{
 		"start", "--store", n.Dir, "--listen", address, "--advertise", address, "--join", strings.Join(all, ","),
-		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", "zone=" + c.zone(i), "--unsafe-testing",
+		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", "zone=" + c.Zone(i), "--unsafe-testing",
 		"--split-qps", "0", // a load-based split could separate keys that a workload needs in one range
 	}
-	n.args = slices.Concat(n.args, c.securityFlags(), c.config.Flags)
+	n.Args = slices.Concat(n.Args, c.securityFlags(), c.Config.Flags)
 	return n, nil
 }
 
 // waitReady waits until every range has a leader and its initial number of voters.
 func (c *Cluster) waitReady(ctx context.Context) error {
-	ctx, cancel := c.withTimeout(ctx, startTimeout)
+	ctx, cancel := c.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	want := min(len(c.Nodes), 3)
 	for {
-		st, err := c.status(ctx, 0 /* node */)
+		st, err := c.Status(ctx, 0 /* node */)
 		if err == nil {
 			err = checkReplicated(st, want)
 		}
 		// A node whose clock was corrected takes a few seconds to replace a certificate that is not valid yet.
-		for i := 1; i < len(c.Nodes) && err == nil && c.config.Secure && c.clocksWereWrong.Load(); i++ {
-			_, err = c.status(ctx, i)
+		for i := 1; i < len(c.Nodes) && err == nil && c.Config.Secure && c.ClocksWereWrong.Load(); i++ {
+			_, err = c.Status(ctx, i)
 		}
 		if err == nil {
 			return nil
 		}
-		if !sleep(ctx, pollInterval) {
+		if !Sleep(ctx, PollInterval) {
 			return fmt.Errorf("cluster not ready after %s: %w; end of a log:\n%s",
 				startTimeout, err, lastLines(c.Nodes[0].Log, 10))
 		}
@@ -305,9 +305,9 @@ func checkReplicated(st *clusterpb.StatusResponse, want int) error {
 	return nil
 }
 
-// status returns the state of the cluster as seen by a node.
-func (c *Cluster) status(ctx context.Context, node int) (st *clusterpb.StatusResponse, err error) {
-	err = c.callNode(ctx, node, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
+// Status returns the state of the cluster as seen by a node.
+func (c *Cluster) Status(ctx context.Context, node int) (st *clusterpb.StatusResponse, err error) {
+	err = c.CallNode(ctx, node, StatusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
 		st, err = cl.Status(ctx, &clusterpb.StatusRequest{Ranges: true})
 		return err
 	})
@@ -325,7 +325,7 @@ func (c *Cluster) Leader(ctx context.Context, ks base.KeyspaceID) (int, error) {
 	for i := range c.Nodes {
 		go func() {
 			var a answer
-			if st, err := c.status(ctx, i); err == nil {
+			if st, err := c.Status(ctx, i); err == nil {
 				a.term, a.address = leaderOf(st, ks)
 			}
 			answers <- a
@@ -364,20 +364,20 @@ func (c *Cluster) Len() int { return len(c.Nodes) }
 
 // allNodes returns the nodes, including the spare node.
 func (c *Cluster) allNodes() []*Node {
-	if c.spare == nil {
+	if c.Spare == nil {
 		return c.Nodes
 	}
-	return append(slices.Clone(c.Nodes), c.spare)
+	return append(slices.Clone(c.Nodes), c.Spare)
 }
 
-// processes returns all nodes, and the processes of their databases.
-func (c *Cluster) processes() (out []*Node) {
+// Processes returns all nodes, and the processes of their databases.
+func (c *Cluster) Processes() (out []*Node) {
 	for _, n := range c.allNodes() {
 		out = append(out, n)
-		if n.agent != nil {
-			out = append(out, n.agent)
+		if n.Agent != nil {
+			out = append(out, n.Agent)
 		}
-		if n.machine != nil {
+		if n.Postgres != nil {
 			out = append(out, n.postgresLogs()...)
 		}
 	}
@@ -388,16 +388,16 @@ func (c *Cluster) processes() (out []*Node) {
 func (c *Cluster) All() []*Node { return c.Nodes }
 
 // Kill sends SIGKILL to a node's process, paused or not, and waits for its end.
-func (c *Cluster) Kill(i int) error { return c.Nodes[i].end(syscall.SIGKILL) }
+func (c *Cluster) Kill(i int) error { return c.Nodes[i].End(syscall.SIGKILL) }
 
 // Restart starts a process on a node's store. It does not wait until the node serves.
-func (c *Cluster) Restart(_ context.Context, i int) error { return c.Nodes[i].start() }
+func (c *Cluster) Restart(_ context.Context, i int) error { return c.Nodes[i].Start() }
 
 // Pause stops a node's process with SIGSTOP.
-func (c *Cluster) Pause(i int) error { return c.Nodes[i].setPaused(true) }
+func (c *Cluster) Pause(i int) error { return c.Nodes[i].SetPaused(true) }
 
 // Resume continues a paused process.
-func (c *Cluster) Resume(i int) error { return c.Nodes[i].setPaused(false) }
+func (c *Cluster) Resume(i int) error { return c.Nodes[i].SetPaused(false) }
 
 // links changes the links between nodes. Either end may be Clients.
 type links interface {
@@ -410,8 +410,8 @@ type links interface {
 // errNoNetwork is returned for links of nodes on the loopback interface.
 var errNoNetwork = errors.New("links on the loopback interface cannot be changed")
 
-// canCutLinks reports whether Cut and Shape can work.
-func (c *Cluster) canCutLinks() bool { return c.links != nil }
+// CanCutLinks reports whether Cut and Shape can work.
+func (c *Cluster) CanCutLinks() bool { return c.links != nil }
 
 // Cut drops all packets from one node to another until Mend. Either end may be Clients.
 func (c *Cluster) Cut(from, to int) error {
@@ -447,8 +447,8 @@ func (c *Cluster) Unshape(from, to int) error {
 
 // Findings returns unexpected exits and panics of processes.
 func (c *Cluster) Findings() (found []error) {
-	for _, n := range c.processes() {
-		found = append(found, n.problems()...)
+	for _, n := range c.Processes() {
+		found = append(found, n.Problems()...)
 	}
 	return found
 }
@@ -457,19 +457,19 @@ func (c *Cluster) Findings() (found []error) {
 func (c *Cluster) Close() error {
 	var errs []error
 	for _, n := range c.allNodes() {
-		errs = append(errs, n.end(syscall.SIGKILL))
+		errs = append(errs, n.End(syscall.SIGKILL))
 	}
-	for _, disk := range c.disks {
+	for _, disk := range c.Disks {
 		errs = append(errs, syscall.Unmount(disk.dir, syscall.MNT_DETACH))
 	}
-	if c.cutter != nil {
-		c.cutter.close()
+	if c.Cutter != nil {
+		c.Cutter.close()
 	}
-	if c.audit != nil {
-		c.audit.stop()
+	if c.Audit != nil {
+		c.Audit.stop()
 	}
-	if c.group != nil {
-		errs = append(errs, c.group.close())
+	if c.Group != nil {
+		errs = append(errs, c.Group.close())
 	}
 	if c.network != nil {
 		errs = append(errs, c.network.remove())

@@ -34,8 +34,8 @@ const adminSocket = "admin.sock"
 
 // Exit codes of cairn. See docs/reference/exit-codes.md.
 const (
-	exitUsage        = 2
-	exitInconsistent = 3 // cairn debug check has found an inconsistency
+	ExitUsage        = 2
+	ExitInconsistent = 3 // cairn debug check has found an inconsistency
 )
 
 // commandError is the failure of a command.
@@ -49,8 +49,8 @@ func (e *commandError) Error() string {
 	return fmt.Sprintf("cairn %s: exit code %d: %s", e.line, e.code, strings.TrimSpace(e.output))
 }
 
-// exitCode returns the exit code of a command; -1 for other errors.
-func exitCode(err error) int {
+// ExitCode returns the exit code of a command; -1 for other errors.
+func ExitCode(err error) int {
 	if failed, ok := errors.AsType[*commandError](err); ok {
 		return failed.code
 	}
@@ -60,8 +60,8 @@ func exitCode(err error) int {
 	return 0
 }
 
-// command runs cairn, and returns its standard output. The end of ctx interrupts it.
-func (c *Cluster) command(ctx context.Context, args ...string) (string, error) {
+// Command runs cairn, and returns its standard output. The end of ctx interrupts it.
+func (c *Cluster) Command(ctx context.Context, args ...string) (string, error) {
 	var out, errOut bytes.Buffer
 	cmd := exec.CommandContext(ctx, c.binary, args...)
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &out, &errOut, interruptTimeout
@@ -69,15 +69,15 @@ func (c *Cluster) command(ctx context.Context, args ...string) (string, error) {
 	if err := cmd.Start(); err != nil {
 		return "", err
 	}
-	hangs := time.AfterFunc(c.scaleTimeout(commandTimeout), func() { _ = cmd.Process.Signal(syscall.SIGQUIT) })
+	hangs := time.AfterFunc(c.ScaleTimeout(commandTimeout), func() { _ = cmd.Process.Signal(syscall.SIGQUIT) })
 	err := cmd.Wait()
 	failure := &commandError{strings.Join(args, " "), cmd.ProcessState.ExitCode(), errOut.String()}
 	switch status := cmd.ProcessState.Sys().(syscall.WaitStatus); {
 	case !hangs.Stop(), status.Signaled() && status.Signal() == syscall.SIGKILL:
-		c.recordViolation("commands end", "%v", failure)
+		c.RecordViolation("commands end", "%v", failure)
 	// An unknown node is no mistake in the arguments, because the node may have left the cluster.
-	case failure.code == exitUsage && !strings.Contains(failure.output, "unknown node"):
-		c.recordViolation("commands accept valid arguments", "%v", failure)
+	case failure.code == ExitUsage && !strings.Contains(failure.output, "unknown node"):
+		c.RecordViolation("commands accept valid arguments", "%v", failure)
 	case failure.code == 0:
 		return out.String(), nil
 	}
@@ -91,62 +91,62 @@ func ignoreExit(err error) error {
 	return err
 }
 
-// runCLIAt runs a command against a node. The line is split at spaces after it is formatted.
-func (c *Cluster) runCLIAt(ctx context.Context, n *Node, format string, args ...any) (string, error) {
+// RunCLIAt runs a command against a node. The line is split at spaces after it is formatted.
+func (c *Cluster) RunCLIAt(ctx context.Context, n *Node, format string, args ...any) (string, error) {
 	line := append(strings.Fields(fmt.Sprintf(format, args...)), "--host", n.ClientAddr)
-	if c.certs != "" {
-		line = append(line, "--certs", c.certs)
+	if c.Certs != "" {
+		line = append(line, "--certs", c.Certs)
 	}
-	return c.command(ctx, line...)
+	return c.Command(ctx, line...)
 }
 
-// runCLI runs a command against a random node.
-func (c *Cluster) runCLI(ctx context.Context, r *base.Rand, format string, args ...any) (string, error) {
-	return c.runCLIAt(ctx, c.Nodes[c.randomNode(r)], format, args...)
+// RunCLI runs a command against a random node.
+func (c *Cluster) RunCLI(ctx context.Context, r *base.Rand, format string, args ...any) (string, error) {
+	return c.RunCLIAt(ctx, c.Nodes[c.RandomNode(r)], format, args...)
 }
 
-// runCLIJSON runs a command against a random node, and decodes its output into v.
-func (c *Cluster) runCLIJSON(ctx context.Context, r *base.Rand, v any, format string, args ...any) error {
-	out, err := c.runCLI(ctx, r, format+" -o json", args...)
+// RunCLIJSON runs a command against a random node, and decodes its output into v.
+func (c *Cluster) RunCLIJSON(ctx context.Context, r *base.Rand, v any, format string, args ...any) error {
+	out, err := c.RunCLI(ctx, r, format+" -o json", args...)
 	if err != nil {
 		return err
 	}
 	return json.Unmarshal([]byte(out), v)
 }
 
-// runCLIOnSocket tries a command on the admin socket of each node in turn, until the command succeeds.
-func (c *Cluster) runCLIOnSocket(ctx context.Context, args ...string) (out string, err error) {
-	ctx, cancel := c.withTimeout(ctx, startTimeout)
+// RunCLIOnSocket tries a command on the admin socket of each node in turn, until the command succeeds.
+func (c *Cluster) RunCLIOnSocket(ctx context.Context, args ...string) (out string, err error) {
+	ctx, cancel := c.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		for _, n := range c.Nodes {
-			if _, missing := os.Stat(filepath.Join(n.store, adminSocket)); missing != nil || !n.Running() {
+			if _, missing := os.Stat(filepath.Join(n.Store, adminSocket)); missing != nil || !n.Running() {
 				continue
 			}
-			if out, err = c.command(ctx, slices.Concat(args, []string{"--host", n.store})...); err == nil {
+			if out, err = c.Command(ctx, slices.Concat(args, []string{"--host", n.Store})...); err == nil {
 				return out, nil
 			}
 		}
-		if !sleep(ctx, time.Second) {
+		if !Sleep(ctx, time.Second) {
 			return "", errors.Join(err, fmt.Errorf("cairn %s: %w", strings.Join(args, " "), ctx.Err()))
 		}
 	}
 }
 
 func (c *Cluster) securityFlags() []string {
-	if c.config.Secure {
+	if c.Config.Secure {
 		return nil
 	}
 	return []string{"--insecure"}
 }
 
-// logIn gives the harness a new certificate of an admin. Existing clients use it for their next connection.
-func (c *Cluster) logIn(ctx context.Context) error {
-	dir := filepath.Join(c.config.Dir, "harness")
-	limit, cancel := c.withTimeout(ctx, operationTimeout)
+// LogIn gives the harness a new certificate of an admin. Existing clients use it for their next connection.
+func (c *Cluster) LogIn(ctx context.Context) error {
+	dir := filepath.Join(c.Config.Dir, "harness")
+	limit, cancel := c.WithTimeout(ctx, OperationTimeout)
 	defer cancel()
-	err := eventually(limit, func(ctx context.Context) error {
-		if _, err := c.runCLIOnSocket(ctx, "user", "add", "harness", "--role", "admin", "--out", dir); err != nil {
+	err := Eventually(limit, func(ctx context.Context) error {
+		if _, err := c.RunCLIOnSocket(ctx, "user", "add", "harness", "--role", "admin", "--out", dir); err != nil {
 			return err
 		}
 		pair, err := tls.LoadX509KeyPair(filepath.Join(dir, goclient.CertFile), filepath.Join(dir, goclient.KeyFile))
@@ -156,8 +156,8 @@ func (c *Cluster) logIn(ctx context.Context) error {
 		}
 		return err
 	})
-	if err == nil && c.certs == "" {
-		c.certs = dir
+	if err == nil && c.Certs == "" {
+		c.Certs = dir
 		c.credentials, err = goclient.LoadCredentials(dir)
 	}
 	return err
@@ -165,17 +165,17 @@ func (c *Cluster) logIn(ctx context.Context) error {
 
 // joinToken returns a token for a new node; "" if the cluster is insecure.
 func (c *Cluster) joinToken(ctx context.Context) (string, error) {
-	if !c.config.Secure {
+	if !c.Config.Secure {
 		return "", nil
 	}
-	out, err := c.runCLIOnSocket(ctx, "token", "create")
+	out, err := c.RunCLIOnSocket(ctx, "token", "create")
 	return strings.TrimSpace(out), err
 }
 
-// newName returns a name that is unique in the run.
-func (c *Cluster) newName(prefix string) string { return fmt.Sprint(prefix, c.lastName.Add(1)) }
+// NewName returns a name that is unique in the run.
+func (c *Cluster) NewName(prefix string) string { return fmt.Sprint(prefix, c.LastName.Add(1)) }
 
-// newPath returns the path of a file that does not exist yet.
-func (c *Cluster) newPath(prefix string) string {
-	return filepath.Join(c.config.Dir, c.newName(prefix))
+// NewPath returns the path of a file that does not exist yet.
+func (c *Cluster) NewPath(prefix string) string {
+	return filepath.Join(c.Config.Dir, c.NewName(prefix))
 }

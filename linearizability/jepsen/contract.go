@@ -33,13 +33,13 @@ type Nemesis struct {
 	About string // one line
 	Needs []Capability
 	// Begin injects the fault.
-	Begin beginFunc
+	Begin BeginFunc
 }
 
-// beginFunc injects a fault. It returns a description for the timeline, and a function that heals the fault. heal may
+// BeginFunc injects a fault. It returns a description for the timeline, and a function that heals the fault. heal may
 // be nil if there is nothing to undo.
-type beginFunc func(ctx context.Context, c *Cluster, r *base.Rand) (what string, heal healFunc, err error)
+type BeginFunc func(ctx context.Context, c *Cluster, r *base.Rand) (what string, heal HealFunc, err error)
 
-// healFunc undoes a fault. It is called once, even if the run was interrupted. When it returns, the fault is gone, but
+// HealFunc undoes a fault. It is called once, even if the run was interrupted. When it returns, the fault is gone, but
 // the cluster may not have recovered yet.
-type healFunc = func(context.Context) error
+type HealFunc = func(context.Context) error

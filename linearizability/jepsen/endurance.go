@@ -22,9 +22,9 @@ import (
 // from the cluster and from the harness, and measures the nodes. A quantity that keeps growing nevertheless is a leak.
 
 const (
-	// survivors is the number of nodes that are never restarted, because a restart would hide their leaks. They are the
+	// Survivors is the number of nodes that are never restarted, because a restart would hide their leaks. They are the
 	// nodes with the lowest indexes.
-	survivors = 2
+	Survivors = 2
 	// enduranceStage is the length of a stage, and so the time between two measurements.
 	enduranceStage = 20 * time.Second
 	// enduranceHistory is the retention of automatic compaction. It is longer than a stage with a slow recovery,
@@ -43,21 +43,21 @@ func (c *Cluster) addEnduranceFlags() error {
 		return err
 	}
 	for i, n := range c.allNodes() {
-		n.pprof = addresses[i]
-		n.args = append(n.args, "--pprof", n.pprof, "--auto-compaction-retention", enduranceHistory.String(),
+		n.PprofAddr = addresses[i]
+		n.Args = append(n.Args, "--pprof", n.PprofAddr, "--auto-compaction-retention", enduranceHistory.String(),
 			"--support-interval", "250ms", "--support-duration", "1s")
 	}
 	return nil
 }
 
-// enduranceNemeses adapts the requested nemeses to an endurance run. It keeps a selection of those that restart no
+// ForEndurance adapts the requested nemeses to an endurance run. It keeps a selection of those that restart no
 // node, replaces others by variants that spare the survivors, and drops the rest. The variants run no appClient,
 // because during a long run on a shared machine some call would time out by chance.
-func enduranceNemeses(asked []Nemesis) (out []Nemesis) {
+func ForEndurance(asked []Nemesis) (out []Nemesis) {
 	nonSurvivor := func(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-		return []int{survivors + int(r.Int63n(int64(c.Len()-survivors)))}, nil
+		return []int{Survivors + int(r.Int63n(int64(c.Len()-Survivors)))}, nil
 	}
-	variants := map[string]beginFunc{
+	variants := map[string]BeginFunc{
 		"kill-one": kill(nonSurvivor), "stop-one": stop(nonSurvivor), "replace-one": replace(nonSurvivor),
 		"join-one": joinOne, "decommission-one": decommission("decommission-one", nonSurvivor),
 	}
@@ -80,7 +80,7 @@ func enduranceNemeses(asked []Nemesis) (out []Nemesis) {
 // fixed order, so that all parts of the run are alike.
 func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages []stage) {
 	r := base.NewRand(seed)
-	nemeses = shuffled(r, enduranceNemeses(nemeses))
+	nemeses = shuffled(r, ForEndurance(nemeses))
 	for i := range int(length/enduranceStage) + 1 {
 		s := stage{Name: nemesisNone, Length: enduranceStage}
 		if len(nemeses) > 0 {
@@ -89,7 +89,7 @@ func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages
 		s.Number = i
 		s.Rounds = slices.Insert(s.Rounds, 0, round{
 			Quiet:        time.Second,
-			Nemeses:      rangeNemeses()[:1],
+			Nemeses:      OfRanges()[:1],
 			Hold:         enduranceSplits,
 			SkipRecovery: true,
 		})
@@ -145,7 +145,7 @@ func (r *run) cleanUp(ctx context.Context, number int, earlier []*linearizabilit
 			r.report.fail(data.stage, "data of earlier stages", "%v", err)
 		}
 		remove := func(ctx context.Context) error { return data.remove(ctx, r.endpoints()[0]) }
-		if err := eventually(ctx, remove); err != nil {
+		if err := Eventually(ctx, remove); err != nil {
 			return fmt.Errorf("deleting the data of stage %d: %w", data.stage, err)
 		}
 	}
@@ -158,16 +158,16 @@ func (r *run) cleanUp(ctx context.Context, number int, earlier []*linearizabilit
 		}
 		rep.Pictures, rep.History = nil, ""
 	}
-	return eventually(ctx, func(ctx context.Context) error { return r.mergeExcept(ctx, stagePrefix(number)) })
+	return Eventually(ctx, func(ctx context.Context) error { return r.mergeExcept(ctx, stagePrefix(number)) })
 }
 
 // allowCompaction tells the checkers of the next stage that automatic compaction may reach the last revision of the
 // given stage. It does so by adding a compaction with an unknown outcome to the history.
 func (r *run) allowCompaction(data stageData) {
-	if data.keyspace.group == nil {
-		compact := &pb.CompactionRequest{Revision: data.content.revision}
+	if data.keyspace.Group == nil {
+		compact := &pb.CompactionRequest{Revision: data.content.Revision}
 		r.unknownWrites = append(r.unknownWrites, &linearizability.Op{
-			Keyspace: uint64(data.keyspace.id),
+			Keyspace: uint64(data.keyspace.ID),
 			Request:  compact,
 		})
 	}
@@ -175,19 +175,19 @@ func (r *run) allowCompaction(data stageData) {
 
 // remove deletes the data of a stage.
 func (data stageData) remove(ctx context.Context, address string) error {
-	from, to := []byte(data.prefix), prefixEnd(data.prefix)
-	g := data.keyspace.group
+	from, to := []byte(data.prefix), PrefixEnd(data.prefix)
+	g := data.keyspace.Group
 	if g == nil {
-		conn, err := dialer{}.dial(ctx, address, data.keyspace)
+		conn, err := Dialer{}.Dial(ctx, address, data.keyspace)
 		if err != nil {
 			return err
 		}
-		defer conn.close()
-		_, err = conn.call(ctx, &pb.DeleteRangeRequest{Key: from, RangeEnd: to})
+		defer conn.Close()
+		_, err = conn.Call(ctx, &pb.DeleteRangeRequest{Key: from, RangeEnd: to})
 		return err
 	}
-	for _, id := range g.shards {
-		found, err := g.kv.Do(ctx, id, &kvpb.Txn{ReadFrom: from, ReadTo: to})
+	for _, id := range g.Shards {
+		found, err := g.KV.Do(ctx, id, &kvpb.Txn{ReadFrom: from, ReadTo: to})
 		if err != nil {
 			return err
 		}
@@ -195,30 +195,30 @@ func (data stageData) remove(ctx context.Context, address string) error {
 		for _, item := range found.Items {
 			txn.Deletes = append(txn.Deletes, item.Key)
 		}
-		if _, err := g.kv.Do(ctx, id, txn); err != nil {
+		if _, err := g.KV.Do(ctx, id, txn); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// mergeExcept merges the ranges of manyRangesKeyspace, and keeps only the boundaries that start with prefix.
+// mergeExcept merges the ranges of ManyRangesKeyspace, and keeps only the boundaries that start with prefix.
 func (r *run) mergeExcept(ctx context.Context, prefix string) error {
 	all, err := r.waitIndexComplete(ctx)
 	// Go backward, so that each range still has its listed end key when it is merged.
 	for _, rg := range slices.Backward(all) {
 		d := rg.Descriptor_
-		if rg.Keyspace != manyRangesKeyspace || len(d.End) == 0 || strings.HasPrefix(string(d.End), prefix) {
+		if rg.Keyspace != ManyRangesKeyspace || len(d.End) == 0 || strings.HasPrefix(string(d.End), prefix) {
 			continue
 		}
 		mergeWithNext := func(ctx context.Context, cl clusterpb.ClusterClient) error {
-			outcome, err := merge(ctx, cl, d.Start)
+			outcome, err := MergeRanges(ctx, cl, d.Start)
 			if err == nil {
-				r.report.Stages[len(r.report.Stages)-1].Changes.add(outcome)
+				r.report.Stages[len(r.report.Stages)-1].Changes.Add(outcome)
 			}
 			return err
 		}
-		err = errors.Join(err, r.cluster.callNode(ctx, 0 /* node */, changeTimeout, mergeWithNext))
+		err = errors.Join(err, r.cluster.CallNode(ctx, 0 /* node */, ChangeTimeout, mergeWithNext))
 	}
 	return err
 }

@@ -28,7 +28,7 @@ type gauges struct {
 	ranges, harness, p50, p99, rate, machineLoad   growth.Quantity
 	cpu, versions, entries, keptEvents             growth.Quantity
 
-	cpuSeconds [survivors]float64 // CPU time that each survivor had used at the previous measurement
+	cpuSeconds [Survivors]float64 // CPU time that each survivor had used at the previous measurement
 }
 
 func newGauges() *gauges {
@@ -77,7 +77,7 @@ func (g *gauges) recordLatency(at float64, b *bucket) {
 func (r *run) measure(ctx context.Context) error {
 	g, at := r.gauges, r.now()
 	for _, n := range r.cluster.Nodes {
-		if err := eventually(ctx, func(ctx context.Context) error { return r.measureNode(ctx, n, at) }); err != nil {
+		if err := Eventually(ctx, func(ctx context.Context) error { return r.measureNode(ctx, n, at) }); err != nil {
 			return fmt.Errorf("measuring %s: %w", n.Name, err)
 		}
 	}
@@ -105,8 +105,8 @@ func (r *run) measure(ctx context.Context) error {
 func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	// Each heap profile collects garbage, and a sync.Pool takes two collections to empty.
 	for _, profile := range []string{"goroutine", "heap", "heap"} {
-		raw, err := httpGet(ctx, n.pprof+"/debug/pprof/"+profile+"?gc=1")
-		if err == nil && n.Index < survivors {
+		raw, err := httpGet(ctx, n.PprofAddr+"/debug/pprof/"+profile+"?gc=1")
+		if err == nil && n.Index < Survivors {
 			err = os.WriteFile(filepath.Join(r.Dir, n.Name+"-"+profile+".pprof"), raw, 0o644)
 		}
 		if err != nil {
@@ -118,10 +118,10 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 		return err
 	}
 	g, metrics := r.gauges, parseMetrics(string(text))
-	if started := metrics["process_start_time_seconds"]; n.Index < survivors && started > float64(r.start.Unix()+1) {
+	if started := metrics["process_start_time_seconds"]; n.Index < Survivors && started > float64(r.start.Unix()+1) {
 		r.report.fail(wholeRun, "endurance", "%s was restarted, which hides its leaks", n.Name)
 	}
-	values, err := g.diskUsage(n.args[slices.Index(n.args, "--store")+1])
+	values, err := g.diskUsage(n.Args[slices.Index(n.Args, "--store")+1])
 	if err != nil {
 		return err
 	}
@@ -141,13 +141,13 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	values[&g.openFiles] = metrics["process_open_fds"]
 	values[&g.series] = float64(len(metrics))
 	// Unlike latency, the CPU time per request hardly depends on other programs on the machine.
-	if used := metrics["process_cpu_seconds_total"]; n.Index < survivors {
+	if used := metrics["process_cpu_seconds_total"]; n.Index < Survivors {
 		requests := max(1, r.report.Stages[len(r.report.Stages)-1].Checked)
 		values[&g.cpu] = 1000 * (used - g.cpuSeconds[n.Index]) / float64(requests)
 		g.cpuSeconds[n.Index] = used
 	}
 	for q, v := range values {
-		q.Add(n.Name, at, v).Exempt = n.Index >= survivors
+		q.Add(n.Name, at, v).Exempt = n.Index >= Survivors
 	}
 	return nil
 }
@@ -214,6 +214,6 @@ func httpGet(ctx context.Context, url string) ([]byte, error) {
 func (r *Report) writeCurves(dir string) error {
 	caption := fmt.Sprintf("%d nodes, %d workloads, %d stages. "+
 		"Blue: checked; of the nodes, the %d that are never restarted. Gray: not checked.",
-		r.Nodes, len(r.Workloads), len(r.Stages), survivors)
+		r.Nodes, len(r.Workloads), len(r.Stages), Survivors)
 	return os.WriteFile(filepath.Join(dir, curvesFile), growth.SVG(caption, r.Growth), 0o644)
 }

@@ -83,8 +83,8 @@ func clockNemeses() []Nemesis {
 
 // nodeFaults returns a nemesis that injects faults at the chosen nodes. The heal removes them, and restarts nodes that
 // have stopped.
-func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*nodepb.SetFaultsRequest, string)) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*nodepb.SetFaultsRequest, string)) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
 			return "", nil, err
@@ -92,7 +92,7 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*nodepb.SetFaultsRequ
 		req, what := draw(r)
 		heal := func(ctx context.Context) (err error) {
 			for _, i := range chosen {
-				if e := c.SetFaults(ctx, i, &nodepb.SetFaultsRequest{}); e != nil || endsNode(req.GetDisk()) {
+				if e := c.SetFaults(ctx, i, &nodepb.SetFaultsRequest{}); e != nil || EndsNode(req.GetDisk()) {
 					// The node has stopped, is about to, or does not respond. A new process starts without faults.
 					err = errors.Join(err, c.Kill(i), c.Restart(ctx, i))
 				}
@@ -102,12 +102,12 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*nodepb.SetFaultsRequ
 		for _, i := range chosen {
 			// Another nemesis may have stopped the node, and a disk fault may stop it before it has responded.
 			e := c.SetFaults(ctx, i, req)
-			if stopped := endsNode(req.GetDisk()) &&
-				status.Code(e) == codes.Unavailable; c.isOnlyNemesis() && !stopped {
+			if stopped := EndsNode(req.GetDisk()) &&
+				status.Code(e) == codes.Unavailable; c.IsOnlyNemesis() && !stopped {
 				err = errors.Join(err, e)
 			}
 		}
-		return c.names(chosen) + ": " + what, heal, err
+		return c.Names(chosen) + ": " + what, heal, err
 	}
 }
 
@@ -116,8 +116,8 @@ func (c *Cluster) SetFaults(ctx context.Context, i int, req *nodepb.SetFaultsReq
 	if req.Clock != nil {
 		c.clockFaults.Store(true)
 	}
-	c.Nodes[i].expectExitIf(endsNode(req.GetDisk()))
-	ctx, cancel := c.withTimeout(ctx, statusTimeout)
+	c.Nodes[i].expectExitIf(EndsNode(req.GetDisk()))
+	ctx, cancel := c.WithTimeout(ctx, StatusTimeout)
 	defer cancel()
 	conn, err := membership.DialerWith(c.transport())(c.Nodes[i].ClientAddr)
 	if err != nil {
@@ -128,7 +128,7 @@ func (c *Cluster) SetFaults(ctx context.Context, i int, req *nodepb.SetFaultsReq
 	return err
 }
 
-// endsNode reports whether the given disk faults force a node to exit.
-func endsNode(d *nodepb.Disk) bool {
+// EndsNode reports whether the given disk faults force a node to exit.
+func EndsNode(d *nodepb.Disk) bool {
 	return d.GetFailReads() || d.GetFailWrites() || d.GetFailSyncs() || d.GetFull()
 }

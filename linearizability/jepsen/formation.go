@@ -20,8 +20,8 @@ import (
 // The formation of a cluster, in its first seconds, exercises code that an established cluster never runs. In virtual
 // time, the harness therefore injects faults and runs chores during the formation too.
 
-// formationNemeses are the nemeses that need no working cluster.
-var formationNemeses = []string{
+// DuringFormation are the nemeses that need no working cluster.
+var DuringFormation = []string{
 	"power-at-step", "kill-at-step", "pause-at-step", "starve-at-step", "isolate-at-step", "machine-disk-stall-at-step",
 	"starve-all", "late-peers", "flap",
 }
@@ -29,54 +29,54 @@ var formationNemeses = []string{
 // formationMessages is about the number of messages that a node logs until it has joined.
 const formationMessages = 8
 
-// formCluster starts the initial nodes at random times. Meanwhile it runs Config.disturbFormation and
-// Config.firstChores.
+// formCluster starts the initial nodes at random times. Meanwhile it runs Config.DisturbFormation and
+// Config.FirstChores.
 func (c *Cluster) formCluster(ctx context.Context) error {
 	var all errgroup.Group
 	for _, n := range c.allNodes() {
-		if n.args[0] == "start" {
-			n.args = append(n.args, "--config-file", "document="+fileDocument+",path="+n.configFile())
+		if n.Args[0] == "start" {
+			n.Args = append(n.Args, "--config-file", "document="+FileDocument+",path="+n.ConfigFile())
 		}
 	}
-	c.faultsOverlap.Store(true) // no nemesis may expect a healthy cluster
-	if disturb := c.config.disturbFormation; disturb != nil {
+	c.FaultsOverlap.Store(true) // no nemesis may expect a healthy cluster
+	if disturb := c.Config.DisturbFormation; disturb != nil {
 		all.Go(func() error { return disturb(ctx, c, base.NewRand(rand.Uint64())) })
 	}
 	for _, n := range c.Nodes {
 		all.Go(func() error {
-			sleep(ctx, time.Millisecond+rand.N(time.Second)*time.Duration(rand.IntN(2)))
-			return n.start()
+			Sleep(ctx, time.Millisecond+rand.N(time.Second)*time.Duration(rand.IntN(2)))
+			return n.Start()
 		})
 	}
-	for _, chore := range c.config.firstChores {
+	for _, chore := range c.Config.FirstChores {
 		all.Go(func() error {
-			limit, cancel := c.withTimeout(ctx, startTimeout)
+			limit, cancel := c.WithTimeout(ctx, startTimeout)
 			defer cancel()
 			r := base.NewRand(rand.Uint64())
-			machine := oneOf(r, c.machines[:c.Len()]...)
-			serves := func(e virtual.Event) bool { return e.Machine == machine && stepName(e) == "node is serving" }
-			_ = chore(withGateway(ctx, c.awaitStep(limit, serves)), c, r) // a chore may fail during a fault
+			machine := OneOf(r, c.Machines[:c.Len()]...)
+			serves := func(e virtual.Event) bool { return e.Machine == machine && StepName(e) == "node is serving" }
+			_ = chore(WithGateway(ctx, c.AwaitStep(limit, serves)), c, r) // a chore may fail during a fault
 			return nil
 		})
 	}
 	return all.Wait()
 }
 
-// disturbFormation injects, holds and heals the faults of the round while the nodes start.
+// DisturbFormation injects, holds and heals the faults of the round while the nodes start.
 func (rd round) disturbFormation(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
-	c.forming.Store(true)
+	c.Forming.Store(true)
 	for _, n := range rd.Nemeses {
 		what, heal, failure := n.Begin(ctx, c, r)
-		c.logger.Info("fault injected", "nemesis", n.Name, "what", what)
+		c.Logger.Info("fault injected", "nemesis", n.Name, "what", what)
 		if err = errors.Join(err, failure); heal != nil {
 			defer func() {
 				err = errors.Join(err, heal(ctx))
-				c.logger.Info("fault healed", "nemesis", n.Name)
+				c.Logger.Info("fault healed", "nemesis", n.Name)
 			}()
 		}
 	}
-	c.forming.Store(false)
-	sleep(ctx, rd.Hold)
+	c.Forming.Store(false)
+	Sleep(ctx, rd.Hold)
 	return err
 }
 
@@ -84,44 +84,44 @@ func (rd round) disturbFormation(ctx context.Context, c *Cluster, r *base.Rand) 
 // group that the workloads use later thus reuses the name of a dropped group.
 func (c *Cluster) createAndDropGroup(ctx context.Context, client *goclient.Client, r *base.Rand) error {
 	var cordoned []uint64
-	for _, i := range drawNodes(c, r, int(r.Int63n(3))) {
-		record, err := c.nodeRecord(ctx, c.Nodes[i])
+	for _, i := range DrawNodes(c, r, int(r.Int63n(3))) {
+		record, err := c.NodeRecord(ctx, c.Nodes[i])
 		if err == nil {
-			err = c.retryCommand(ctx, r, "node cordon n%d", record.NodeId)
+			err = c.RetryCommand(ctx, r, "node cordon n%d", record.NodeId)
 		}
 		cordoned = append(cordoned, record.GetNodeId())
 		if err != nil {
 			return err
 		}
 	}
-	copies := min(oneOf(r, 1, 1, 3, base.MaxVoters), (c.Len()-len(cordoned)-1)|1)
-	group, err := client.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{
+	copies := min(OneOf(r, 1, 1, 3, base.MaxVoters), (c.Len()-len(cordoned)-1)|1)
+	group, err := client.CreateShardGroup(ctx, GroupName, goclient.ShardGroupOptions{
 		Shards:   4,
 		Replicas: uint32(copies),
 	})
 	if err != nil {
 		return fmt.Errorf("create a group with %d copies: %w", copies, err)
 	}
-	st, err := c.status(ctx, 0 /* node */)
+	st, err := c.Status(ctx, 0 /* node */)
 	if err != nil {
 		return err
 	}
-	for _, d := range descriptorsOf(st, base.KeyspaceID(group.ID)) {
+	for _, d := range DescriptorsOf(st, base.KeyspaceID(group.ID)) {
 		isCordoned := func(x *metapb.Replica) bool { return slices.Contains(cordoned, x.NodeId) }
 		if len(slices.DeleteFunc(slices.Clone(d.Replicas), isCordoned)) < copies {
-			c.recordViolation("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v",
+			c.RecordViolation("cordoned nodes get no replicas", "%v are cordoned, but a new shard is on %v",
 				cordoned, d.Replicas)
 		}
 	}
-	sleep(ctx, time.Millisecond<<r.Int63n(12))
-	err = c.retryCommand(ctx, r, "shard-group drop %[1]s --yes-delete-all-of %[1]s --force", groupName)
+	Sleep(ctx, time.Millisecond<<r.Int63n(12))
+	err = c.RetryCommand(ctx, r, "shard-group drop %[1]s --yes-delete-all-of %[1]s --force", GroupName)
 	for _, n := range c.Nodes { // the next group repeats the IDs and the epochs of these shards
-		log, errLog := os.ReadFile(n.database().Log)
+		log, errLog := os.ReadFile(n.Database().Log)
 		n.probeStart = int64(len(log))
 		err = errors.Join(err, errLog)
 	}
 	for _, id := range cordoned {
-		err = errors.Join(err, c.retryCommand(ctx, r, "node uncordon n%d", id))
+		err = errors.Join(err, c.RetryCommand(ctx, r, "node uncordon n%d", id))
 	}
 	return err
 }

@@ -13,14 +13,15 @@ import (
 // At the end the cluster must report itself as healthy: all nodes are active, every replica is a voter on an active
 // node, no operation is stuck, and `cairn debug check` finds nothing.
 
-// condition is a property of a healthy cluster.
-type condition struct {
-	name  string
-	holds func(context.Context) error
+// Condition is a property of a healthy cluster.
+type Condition struct {
+	Name  string
+	Holds func(context.Context) error
 }
 
-func (c *Cluster) healthConditions() []condition {
-	return []condition{
+// HealthConditions returns the conditions that must hold after the last fault.
+func (c *Cluster) HealthConditions() []Condition {
+	return []Condition{
 		{"all nodes are healthy", c.allActive},
 		{"replicas are on healthy nodes", c.replicasOnActiveNodes},
 		{"no operation is stuck", c.noStuckOperation},
@@ -30,32 +31,32 @@ func (c *Cluster) healthConditions() []condition {
 }
 
 // checkConditions waits for each condition, and reports the conditions that are not met within the recovery limit.
-func (r *run) checkConditions(ctx context.Context, all []condition) {
+func (r *run) checkConditions(ctx context.Context, all []Condition) {
 	for _, p := range all {
 		if err := r.withinRecoveryLimit(ctx, func(limit context.Context) error {
-			return eventually(limit, p.holds)
+			return Eventually(limit, p.Holds)
 		}); err != nil {
-			r.report.fail(wholeRun, p.name, "%v", err)
+			r.report.fail(wholeRun, p.Name, "%v", err)
 		}
 	}
 }
 
-// awaitHealth waits until all health conditions hold. After a timeout, the error names the first unmet condition.
-func (c *Cluster) awaitHealth(ctx context.Context) error {
-	ctx, cancel := c.withTimeout(ctx, operationTimeout)
+// AwaitHealth waits until all health conditions hold. After a timeout, the error names the first unmet condition.
+func (c *Cluster) AwaitHealth(ctx context.Context) error {
+	ctx, cancel := c.WithTimeout(ctx, OperationTimeout)
 	defer cancel()
-	for _, p := range c.healthConditions() {
-		if err := eventually(ctx, p.holds); err != nil {
-			return fmt.Errorf("%s: %w", p.name, err)
+	for _, p := range c.HealthConditions() {
+		if err := Eventually(ctx, p.Holds); err != nil {
+			return fmt.Errorf("%s: %w", p.Name, err)
 		}
 	}
 	return nil
 }
 
-// eventually calls try until it succeeds or limit ends, and returns its last error.
-func eventually(limit context.Context, try func(context.Context) error) error {
+// Eventually calls try until it succeeds or limit ends, and returns its last error.
+func Eventually(limit context.Context, try func(context.Context) error) error {
 	err := try(limit)
-	for err != nil && sleep(limit, pollInterval) {
+	for err != nil && Sleep(limit, PollInterval) {
 		// If the deadline interrupted the call, keep the previous error, which is more informative.
 		if latest := try(limit); latest == nil || limit.Err() == nil {
 			err = latest
@@ -68,11 +69,11 @@ func eventually(limit context.Context, try func(context.Context) error) error {
 func (c *Cluster) allActive(ctx context.Context) error {
 	var errs []error
 	for _, n := range c.Nodes {
-		r, err := c.nodeRecord(ctx, n)
+		r, err := c.NodeRecord(ctx, n)
 		switch {
 		case err != nil:
 			errs = append(errs, err)
-		case !isActive(r) || r.Cordoned || r.Draining:
+		case !IsActive(r) || r.Cordoned || r.Draining:
 			errs = append(errs, fmt.Errorf("%s: n%d is %s (%s), cordoned %t, draining %t",
 				n.Name, r.NodeId, r.State, r.Reason, r.Cordoned, r.Draining))
 		}
@@ -83,28 +84,28 @@ func (c *Cluster) allActive(ctx context.Context) error {
 // replicasOnActiveNodes checks that every replica in the index is a voter on an active node, and that no range has too
 // few replicas.
 func (c *Cluster) replicasOnActiveNodes(ctx context.Context) error {
-	all, err := c.nodeRecords(ctx)
+	all, err := c.NodeRecords(ctx)
 	if err != nil {
 		return err
 	}
 	var live []uint64
 	for _, m := range all {
-		if isActive(m.Record) {
+		if IsActive(m.Record) {
 			live = append(live, m.Record.NodeId)
 		}
 	}
-	ranges, err := c.waitIndexComplete(ctx)
+	ranges, err := c.WaitIndexComplete(ctx)
 	if err != nil {
 		return err
 	}
 	var errs []error
 	for _, r := range ranges {
 		d := r.Descriptor_
-		if len(d.GetReplicas()) < min(len(c.Nodes), zones) {
+		if len(d.GetReplicas()) < min(len(c.Nodes), Zones) {
 			errs = append(errs, fmt.Errorf("range %d has %d replicas", d.GetRangeId(), len(d.GetReplicas())))
 		}
 		for _, x := range d.GetReplicas() {
-			if !slices.Contains(live, x.NodeId) || !isSettled(x) {
+			if !slices.Contains(live, x.NodeId) || !IsSettled(x) {
 				errs = append(errs, fmt.Errorf("range %d: replica %d on n%d is %s; healthy nodes: %v",
 					d.GetRangeId(), x.ReplicaId, x.NodeId, x.Role, live))
 			}
@@ -115,11 +116,11 @@ func (c *Cluster) replicasOnActiveNodes(ctx context.Context) error {
 
 // noStuckOperation checks that each active operation reports what it waits for.
 func (c *Cluster) noStuckOperation(ctx context.Context) error {
-	ops, err := c.runningOperations(ctx)
+	ops, err := c.RunningOperations(ctx)
 	for _, op := range ops {
-		if !operationEnded(op) && op.Waiting == "" {
+		if !OperationEnded(op) && op.Waiting == "" {
 			err = errors.Join(err,
-				fmt.Errorf("operation %d does not report what it waits for: %s", op.OpId, opText(op)))
+				fmt.Errorf("operation %d does not report what it waits for: %s", op.OpId, OpText(op)))
 		}
 	}
 	return err
@@ -128,7 +129,7 @@ func (c *Cluster) noStuckOperation(ctx context.Context) error {
 // debugCheck runs the checks of `cairn debug check`.
 func (c *Cluster) debugCheck(ctx context.Context) error {
 	var findings []error
-	err := c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+	err := c.CallAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		findings = nil
 		in, err := cl.Check(ctx, &clusterpb.CheckRequest{})
 		if err != nil {

@@ -21,16 +21,16 @@ func killNemeses() []Nemesis {
 type chooseNodes func(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error)
 
 func anyNode(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	return drawNodes(c, r, 1), nil
+	return DrawNodes(c, r, 1), nil
 }
 
 // leader chooses the node that leads the range of the default keyspace. If another fault has left that range without a
 // leader, it chooses any node. With a database, it chooses the node that leads the most shards.
 func leader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	if c.group != nil {
-		return []int{c.leaderOfMostShards(drawNodes(c, r, c.Len()))}, nil
+	if c.Group != nil {
+		return []int{c.LeaderOfMostShards(DrawNodes(c, r, c.Len()))}, nil
 	}
-	ask, cancel := c.withTimeout(ctx, statusTimeout)
+	ask, cancel := c.WithTimeout(ctx, StatusTimeout)
 	defer cancel()
 	i, err := c.Leader(ask, base.KeyspaceDefault)
 	if err != nil {
@@ -40,19 +40,19 @@ func leader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 }
 
 func minority(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	return drawNodes(c, r, (c.Len()-1)/2), nil
+	return DrawNodes(c, r, (c.Len()-1)/2), nil
 }
 
 func majority(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	return drawNodes(c, r, c.Len()/2+1), nil
+	return DrawNodes(c, r, c.Len()/2+1), nil
 }
 
 func everyNode(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	return drawNodes(c, r, c.Len()), nil
+	return DrawNodes(c, r, c.Len()), nil
 }
 
-// drawNodes returns n random nodes.
-func drawNodes(c *Cluster, r *base.Rand, n int) []int {
+// DrawNodes returns n random nodes.
+func DrawNodes(c *Cluster, r *base.Rand, n int) []int {
 	all := make([]int, c.Len())
 	for i := range all {
 		all[i] = i
@@ -64,7 +64,7 @@ func drawNodes(c *Cluster, r *base.Rand, n int) []int {
 	return all[:n]
 }
 
-func kill(choose chooseNodes) beginFunc {
+func kill(choose chooseNodes) BeginFunc {
 	return applyTo("killed", choose, (*Cluster).Kill, func(ctx context.Context, c *Cluster, i int) error {
 		return c.Restart(ctx, i)
 	})
@@ -74,8 +74,8 @@ func kill(choose chooseNodes) beginFunc {
 // has failed. The fault is described by verb and the names of the nodes, as in "killed node1".
 func applyTo(
 	verb string, choose chooseNodes, do func(*Cluster, int) error, undo func(context.Context, *Cluster, int) error,
-) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
 			return "", nil, err
@@ -89,6 +89,6 @@ func applyTo(
 		for _, i := range chosen {
 			err = errors.Join(err, do(c, i))
 		}
-		return verb + " " + c.names(chosen), heal, err
+		return verb + " " + c.Names(chosen), heal, err
 	}
 }

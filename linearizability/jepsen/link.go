@@ -259,14 +259,14 @@ func linkNemeses() []Nemesis {
 }
 
 // shapeLinks returns a nemesis that shapes the links between the chosen nodes and all others, in both directions.
-func shapeLinks(choose chooseNodes, draw func(*base.Rand) LinkRule) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func shapeLinks(choose chooseNodes, draw func(*base.Rand) LinkRule) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
 			return "", nil, err
 		}
 		rule := draw(r)
-		links := linksBetween(chosen, nodesExcept(c.Len(), chosen))
+		links := linksBetween(chosen, NodesExcept(c.Len(), chosen))
 		if len(chosen) == c.Len() {
 			links = linksBetween(chosen, chosen)
 		}
@@ -283,17 +283,17 @@ func shapeLinks(choose chooseNodes, draw func(*base.Rand) LinkRule) beginFunc {
 				err = errors.Join(err, c.Shape(l[0], l[1], rule))
 			}
 		}
-		return fmt.Sprintf("links of %s: %+v", c.names(chosen), rule), heal, err
+		return fmt.Sprintf("links of %s: %+v", c.Names(chosen), rule), heal, err
 	}
 }
 
 // flap repeatedly isolates a node and reconnects it.
-func flap(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func flap(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 	chosen, err := anyNode(ctx, c, r)
 	if err != nil {
 		return "", nil, err
 	}
-	links := linksBetween(chosen, nodesExcept(c.Len(), chosen))
+	links := linksBetween(chosen, NodesExcept(c.Len(), chosen))
 	every := time.Duration(100+r.Int63n(1900)) * time.Millisecond
 	stop, ended := make(chan struct{}), make(chan error, 1)
 	all := func(do func(from, to int) error) (err error) {
@@ -324,5 +324,5 @@ func flap(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, erro
 		close(stop)
 		return <-ended
 	}
-	return fmt.Sprintf("the links of %s fail and recover every %s", c.names(chosen), every), heal, nil
+	return fmt.Sprintf("the links of %s fail and recover every %s", c.Names(chosen), every), heal, nil
 }

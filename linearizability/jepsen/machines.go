@@ -27,8 +27,8 @@ const needsVirtual = "needs virtual time: see jepsen search"
 // addMachines creates a simulated machine for each node, and returns the addresses of the nodes.
 func (c *Cluster) addMachines(nodes int) (addresses []string) {
 	for i := range nodes {
-		m := c.config.World.AddMachine(fmt.Sprint("node", i+1), netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
-		c.machines, addresses = append(c.machines, m), append(addresses, net.JoinHostPort(m.IP.String(), nodePort))
+		m := c.Config.World.AddMachine(fmt.Sprint("node", i+1), netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
+		c.Machines, addresses = append(c.Machines, m), append(addresses, net.JoinHostPort(m.IP.String(), nodePort))
 	}
 	c.links = virtualLinks{c}
 	c.countSteps()
@@ -43,11 +43,11 @@ func (c *Cluster) addMachines(nodes int) (addresses []string) {
 
 // probePause returns the pause between the calls of a client that probes for outages. The pause is longer in virtual
 // time, because each call is expensive to simulate.
-func (c *Cluster) probePause() time.Duration {
-	if c.machines != nil {
-		return 20 * appPause
+func probePause(c *Cluster) time.Duration {
+	if c.Machines != nil {
+		return 20 * AppPause
 	}
-	return appPause
+	return AppPause
 }
 
 // virtualLinks implements links for simulated machines. The latency between zones does not apply to clients.
@@ -56,9 +56,9 @@ type virtualLinks struct{ cluster *Cluster }
 func (v virtualLinks) link(from, to int) *virtual.Link {
 	machine := func(i int) *virtual.Machine {
 		if i == Clients {
-			return v.cluster.config.World.Home()
+			return v.cluster.Config.World.Home()
 		}
-		return v.cluster.machines[i]
+		return v.cluster.Machines[i]
 	}
 	return machine(from).LinkTo(machine(to))
 }
@@ -74,8 +74,8 @@ func (v virtualLinks) mend(from, to int) error {
 }
 
 func (v virtualLinks) shape(from, to int, rule LinkRule) error {
-	if from != Clients && to != Clients && v.cluster.zone(from) != v.cluster.zone(to) {
-		rule.Delay += v.cluster.roundTrip / 2
+	if from != Clients && to != Clients && v.cluster.Zone(from) != v.cluster.Zone(to) {
+		rule.Delay += v.cluster.RoundTrip / 2
 	}
 	l := v.link(from, to)
 	l.Delay, l.Jitter, l.Loss, l.BytesPerSecond = rule.Delay, rule.Jitter, rule.Loss, rule.BytesPerSecond
@@ -85,9 +85,9 @@ func (v virtualLinks) shape(from, to int, rule LinkRule) error {
 func (v virtualLinks) unshape(from, to int) error { return v.shape(from, to, LinkRule{}) }
 
 // machineNemeses disturb simulated machines. Those named *-at-step strike just when a node does something unusual: see
-// awaitRareStep.
+// AwaitRareStep.
 func machineNemeses() []Nemesis {
-	row := func(name, class, about string, begin beginFunc) Nemesis {
+	row := func(name, class, about string, begin BeginFunc) Nemesis {
 		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Virtual}, Begin: begin}
 	}
 	return []Nemesis{
@@ -112,13 +112,13 @@ func machineNemeses() []Nemesis {
 		row("firewall-leader", partitionClass,
 			"isolates the leader, and resets the connections to it as if it had died",
 			firewall),
-		row(lateClients, oneWayClass, "connections of clients break, and their last requests arrive late",
+		row(LateClients, oneWayClass, "connections of clients break, and their last requests arrive late",
 			breakLate(false /* fromNodes */)),
 		row("late-peers", oneWayClass, "connections between nodes break, and their last messages arrive late",
 			breakLate(true /* fromNodes */)),
 		row("machine-clock", clockClass, "a machine's clock is wrong by up to two days, until NTP sets it",
 			setClocks(anyNode)),
-		row(wrongClocks, membershipClass, "all clocks are wrong by up to two days, sometimes by the same amount",
+		row(WrongClocks, membershipClass, "all clocks are wrong by up to two days, sometimes by the same amount",
 			setClocks(everyNode)),
 		row("machine-disk-stall", diskClass, "all syncs of a machine block", stallDisk(anyNode)),
 		row("machine-disk-stall-at-step", diskClass,
@@ -143,32 +143,32 @@ func machineNemeses() []Nemesis {
 	}
 }
 
-// losePower cuts the power of a node's machine, and waits until its processes have ended.
-func (c *Cluster) losePower(i int) error {
+// LosePower cuts the power of a node's machine, and waits until its processes have ended.
+func (c *Cluster) LosePower(i int) error {
 	n := c.allNodes()[i]
-	n.expectExit()
-	n.database().expectExit()
-	c.machines[i].LosePower()
-	return n.end(syscall.SIGKILL)
+	n.ExpectExit()
+	n.Database().ExpectExit()
+	c.Machines[i].LosePower()
+	return n.End(syscall.SIGKILL)
 }
 
-func cutPower(choose chooseNodes) beginFunc {
+func cutPower(choose chooseNodes) BeginFunc {
 	restart := func(ctx context.Context, c *Cluster, i int) error { return c.Restart(ctx, i) }
-	return applyTo("cut the power of", choose, (*Cluster).losePower, restart)
+	return applyTo("cut the power of", choose, (*Cluster).LosePower, restart)
 }
 
 // onMachines returns a nemesis that calls set with true for each chosen machine, and with false to heal it.
-func onMachines(verb string, choose chooseNodes, set func(m *virtual.Machine, faulty bool)) beginFunc {
+func onMachines(verb string, choose chooseNodes, set func(m *virtual.Machine, faulty bool)) BeginFunc {
 	return applyTo(verb, choose, func(c *Cluster, i int) error {
-		set(c.machines[i], true)
+		set(c.Machines[i], true)
 		return nil
 	}, func(_ context.Context, c *Cluster, i int) error {
-		set(c.machines[i], false)
+		set(c.Machines[i], false)
 		return nil
 	})
 }
 
-func starve(choose chooseNodes) beginFunc {
+func starve(choose chooseNodes) BeginFunc {
 	return onMachines("overloaded", choose, func(m *virtual.Machine, faulty bool) {
 		longest := time.Duration(0)
 		if faulty {
@@ -178,31 +178,31 @@ func starve(choose chooseNodes) beginFunc {
 	})
 }
 
-func stallDisk(choose chooseNodes) beginFunc {
+func stallDisk(choose chooseNodes) BeginFunc {
 	return onMachines("stalled the disk of", choose, (*virtual.Machine).StallDisk)
 }
 
-func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	chosen := drawNodes(c, r, 1)
-	c.machines[chosen[0]].ResetConnections()
-	return "reset the connections of " + c.names(chosen), nil, nil
+func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	chosen := DrawNodes(c, r, 1)
+	c.Machines[chosen[0]].ResetConnections()
+	return "reset the connections of " + c.Names(chosen), nil, nil
 }
 
 // firewall isolates the leader and resets all connections. The other nodes can then replace the leader at once, as if
 // it had died, while the leader still waits for their responses.
-func firewall(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func firewall(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 	what, heal, err := cut(isolated(leader))(ctx, c, r)
-	for _, m := range c.machines {
+	for _, m := range c.Machines {
 		m.ResetConnections()
 	}
 	return what + ", with resets", heal, err
 }
 
-func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 	var cut *virtual.Machine
 	what, heal, err := disturbOneProcess("reset the connection to the agent of", func(n *Node) error {
-		cut = c.machines[n.Index]
-		cut.RefuseUnixConnections(oneIn(r, 2))
+		cut = c.Machines[n.Index]
+		cut.RefuseUnixConnections(OneIn(r, 2))
 		cut.ResetUnixConnections()
 		return nil
 	})(ctx, c, r)
@@ -214,56 +214,58 @@ func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc
 
 // deleteCredentials deletes the TLS files of a running node, and later cuts its power. The node must have rewritten and
 // synced the files by then, or it cannot restart.
-func deleteCredentials(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := oneOf(r, c.Nodes...)
-	err := os.RemoveAll(filepath.Join(n.store, "tls"))
-	sleep(ctx, lastingFault)
+func deleteCredentials(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	n := OneOf(r, c.Nodes...)
+	err := os.RemoveAll(filepath.Join(n.Store, "tls"))
+	Sleep(ctx, LastingFault)
 	restart := func(ctx context.Context) error { return c.Restart(ctx, n.Index) }
-	return "deleted the credentials of " + n.Name, restart, errors.Join(err, c.losePower(n.Index))
+	return "deleted the credentials of " + n.Name, restart, errors.Join(err, c.LosePower(n.Index))
 }
 
-const wrongClocks = "machine-clocks"
+// WrongClocks is the name of the nemesis that sets the clocks of all machines.
+const WrongClocks = "machine-clocks"
 
 // setClocks returns a nemesis that sets the wall clocks of machines to a wrong time. The heal corrects them.
-func setClocks(choose chooseNodes) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func setClocks(choose chooseNodes) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		const most = 48 * time.Hour
 		var wrongBy []time.Duration
-		for agree := oneIn(r, 2); len(wrongBy) < len(chosen); {
+		for agree := OneIn(r, 2); len(wrongBy) < len(chosen); {
 			d := time.Duration(r.Int63n(int64(2*most))) - most
-			if c.config.Secure && c.forming.Load() { // correcting a slow clock would let the first join token expire
+			if c.Config.Secure && c.Forming.Load() { // correcting a slow clock would let the first join token expire
 				d = d.Abs()
 			}
 			if agree && len(wrongBy) > 0 {
 				d = wrongBy[0]
 			}
-			c.machines[chosen[len(wrongBy)]].SetClock(d)
+			c.Machines[chosen[len(wrongBy)]].SetClock(d)
 			wrongBy = append(wrongBy, d.Round(time.Second))
 		}
-		c.clocksWereWrong.Store(true)
-		return fmt.Sprintf("the clocks of %s are wrong by %v", c.names(chosen), wrongBy), func(context.Context) error {
+		c.ClocksWereWrong.Store(true)
+		return fmt.Sprintf("the clocks of %s are wrong by %v", c.Names(chosen), wrongBy), func(context.Context) error {
 			for _, i := range chosen {
-				c.machines[i].SetClock(0)
+				c.Machines[i].SetClock(0)
 			}
 			return nil
 		}, err
 	}
 }
 
-const lateClients = "late-clients"
+// LateClients is the name of the nemesis under which requests arrive after their connections have broken.
+const LateClients = "late-clients"
 
 // breakLate returns a nemesis under which some writes break their connection, but still arrive late (see
 // virtual.Link.Breaks). It affects the links between nodes if fromNodes is set, and otherwise the links from clients.
-func breakLate(fromNodes bool) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		senders, percent := []*virtual.Machine{c.config.World.Home()}, oneOf[int64](r, 2, 5, 10)
+func breakLate(fromNodes bool) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+		senders, percent := []*virtual.Machine{c.Config.World.Home()}, OneOf[int64](r, 2, 5, 10)
 		if fromNodes {
-			senders, percent = c.machines, oneOf[int64](r, 1, 2)
+			senders, percent = c.Machines, OneOf[int64](r, 1, 2)
 		}
 		set := func(percent int64) {
 			for _, from := range senders {
-				for _, to := range c.machines {
+				for _, to := range c.Machines {
 					if from != to {
 						from.LinkTo(to).Breaks = percent
 					}
@@ -271,7 +273,7 @@ func breakLate(fromNodes bool) beginFunc {
 			}
 		}
 		set(percent)
-		sleep(ctx, 4*time.Second) // even a short round must break some connections
+		Sleep(ctx, 4*time.Second) // even a short round must break some connections
 		return fmt.Sprintf("%d %% of the writes break their connection", percent), func(context.Context) error {
 			set(0)
 			return nil
@@ -280,21 +282,21 @@ func breakLate(fromNodes bool) beginFunc {
 }
 
 // fillMachineDisk fills a disk. The node may exit, and the heal restarts it.
-func fillMachineDisk(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	i := c.randomNode(r)
-	c.Nodes[i].expectExit()
-	c.Nodes[i].diskFull.Store(true)
-	c.machines[i].FillDisk(true)
+func fillMachineDisk(_ context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	i := c.RandomNode(r)
+	c.Nodes[i].ExpectExit()
+	c.Nodes[i].DiskFull.Store(true)
+	c.Machines[i].FillDisk(true)
 	return "filled the disk of " + c.Nodes[i].Name, func(ctx context.Context) error {
-		c.machines[i].FillDisk(false)
-		c.Nodes[i].diskFull.Store(false)
+		c.Machines[i].FillDisk(false)
+		c.Nodes[i].DiskFull.Store(false)
 		return errors.Join(c.Kill(i), c.Restart(ctx, i))
 	}, nil
 }
 
 // systemLeader chooses the leader of the range index or of the sys keyspace, or any node if there is no leader.
 func systemLeader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	if i, err := c.Leader(ctx, oneOf(r, base.KeyspaceMeta, base.KeyspaceSys)); err == nil {
+	if i, err := c.Leader(ctx, OneOf(r, base.KeyspaceMeta, base.KeyspaceSys)); err == nil {
 		return []int{i}, nil
 	}
 	return anyNode(ctx, c, r)
@@ -305,37 +307,37 @@ const stepTimeout = 8 * time.Second
 
 // atRareStep chooses a node at the moment at which it makes a rare step. After stepTimeout, it chooses any node.
 func atRareStep(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	if n := c.awaitRareStep(ctx, r); n != nil {
+	if n := c.AwaitRareStep(ctx, r); n != nil {
 		return []int{n.Index}, nil
 	}
 	return anyNode(ctx, c, r)
 }
 
-// awaitRareStep waits until a node logs a message or changes a directory, and returns that node. It favors rare steps:
+// AwaitRareStep waits until a node logs a message or changes a directory, and returns that node. It favors rare steps:
 // a step that has occurred n times in this run is chosen with probability 1/(2+n/2). It returns nil after stepTimeout.
-func (c *Cluster) awaitRareStep(ctx context.Context, r *base.Rand) *Node {
+func (c *Cluster) AwaitRareStep(ctx context.Context, r *base.Rand) *Node {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 	// While the cluster forms, all steps are rare, and an early step would always win. Skip a random number of messages
 	// instead.
-	if c.forming.Load() {
+	if c.Forming.Load() {
 		left := r.Int63n(formationMessages * int64(c.Len()))
-		return c.awaitStep(ctx, func(e virtual.Event) bool {
+		return c.AwaitStep(ctx, func(e virtual.Event) bool {
 			if e.Output != "" {
 				left--
 			}
 			return left < 0
 		})
 	}
-	return c.awaitStep(ctx, func(e virtual.Event) bool { return r.Int63n(int64(2+c.steps[stepName(e)]/2)) == 0 })
+	return c.AwaitStep(ctx, func(e virtual.Event) bool { return r.Int63n(int64(2+c.steps[StepName(e)]/2)) == 0 })
 }
 
-// awaitStep returns the first node that makes a step for which matches returns true, or nil if ctx ends first. matches
+// AwaitStep returns the first node that makes a step for which matches returns true, or nil if ctx ends first. matches
 // must neither block nor take a lock.
-func (c *Cluster) awaitStep(ctx context.Context, matches func(virtual.Event) bool) (chosen *Node) {
+func (c *Cluster) AwaitStep(ctx context.Context, matches func(virtual.Event) bool) (chosen *Node) {
 	found, waiting := make(chan struct{}), true
-	c.config.World.Observe(func(e virtual.Event) bool {
-		if i := slices.Index(c.machines[:c.Len()], e.Machine); waiting && i >= 0 && matches(e) {
+	c.Config.World.Observe(func(e virtual.Event) bool {
+		if i := slices.Index(c.Machines[:c.Len()], e.Machine); waiting && i >= 0 && matches(e) {
 			chosen, waiting = c.Nodes[i], false
 			close(found)
 		}
@@ -352,16 +354,16 @@ func (c *Cluster) awaitStep(ctx context.Context, matches func(virtual.Event) boo
 // countSteps counts the steps of the nodes from now on.
 func (c *Cluster) countSteps() {
 	c.steps = make(map[string]int)
-	c.config.World.Observe(func(e virtual.Event) bool {
-		if e.Machine != c.config.World.Home() {
-			c.steps[stepName(e)]++
+	c.Config.World.Observe(func(e virtual.Event) bool {
+		if e.Machine != c.Config.World.Home() {
+			c.steps[StepName(e)]++
 		}
 		return true
 	})
 }
 
-// stepName returns the message of a log line, or the name of a file without its digits.
-func stepName(e virtual.Event) string {
+// StepName returns the message of a log line, or the name of a file without its digits.
+func StepName(e virtual.Event) string {
 	if e.File != "" {
 		return "file " + strings.Trim(e.File, "0123456789")
 	}
@@ -374,7 +376,8 @@ func stepName(e virtual.Event) string {
 	return message
 }
 
-func oneOf[T any](r *base.Rand, choices ...T) T { return choices[r.Int63n(int64(len(choices)))] }
+// OneOf returns a random choice.
+func OneOf[T any](r *base.Rand, choices ...T) T { return choices[r.Int63n(int64(len(choices)))] }
 
-// oneIn returns true with a probability of 1/n.
-func oneIn(r *base.Rand, n int64) bool { return r.Int63n(n) == 0 }
+// OneIn returns true with a probability of 1/n.
+func OneIn(r *base.Rand, n int64) bool { return r.Int63n(n) == 0 }

@@ -104,7 +104,7 @@ func membershipNemeses() []Nemesis {
 	}
 }
 
-func stop(choose chooseNodes) beginFunc {
+func stop(choose chooseNodes) BeginFunc {
 	return applyTo("stopped", choose, (*Cluster).Stop, func(ctx context.Context, c *Cluster, i int) error {
 		return c.Restart(ctx, i)
 	})
@@ -112,13 +112,13 @@ func stop(choose chooseNodes) beginFunc {
 
 // replace returns a nemesis that deletes the stores of nodes. To avoid a loss of data, it does nothing unless all
 // ranges are fully replicated. That is the case after every recovery, but not always while another nemesis is active.
-func replace(choose chooseNodes) beginFunc {
-	admit := func(ctx context.Context, c *Cluster, i int) error { return c.startAsNewNode(ctx, c.Nodes[i]) }
+func replace(choose chooseNodes) BeginFunc {
+	admit := func(ctx context.Context, c *Cluster, i int) error { return c.StartAsNewNode(ctx, c.Nodes[i]) }
 	lose := applyTo("deleted the stores of", choose, (*Cluster).DestroyStore, admit)
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		soon, cancel := c.withTimeout(ctx, statusTimeout)
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+		soon, cancel := c.WithTimeout(ctx, StatusTimeout)
 		defer cancel()
-		if err := c.waitReplicated(soon); err != nil {
+		if err := c.WaitReplicated(soon); err != nil {
 			return "skipped: some ranges may lack replicas", nil, nil
 		}
 		return lose(ctx, c, r)
@@ -127,30 +127,30 @@ func replace(choose chooseNodes) beginFunc {
 
 // Stop sends SIGTERM to a node's process and waits for its end. The exit code must be 0. It does nothing if the process
 // is paused or has ended.
-func (c *Cluster) Stop(i int) error { return c.Nodes[i].stop() }
+func (c *Cluster) Stop(i int) error { return c.Nodes[i].Stop() }
 
-// DestroyStore kills a node's process and removes its store. A later call of startAsNewNode starts a new node at the
+// DestroyStore kills a node's process and removes its store. A later call of StartAsNewNode starts a new node at the
 // same address.
 func (c *Cluster) DestroyStore(i int) error {
 	if err := c.Kill(i); err != nil {
 		return err
 	}
-	c.Nodes[i].markLost()
-	return c.Nodes[i].removeFiles()
+	c.Nodes[i].MarkLost()
+	return c.Nodes[i].RemoveFiles()
 }
 
-// markLost keeps a stopped node from starting, until startAsNewNode replaces it.
-func (n *Node) markLost() {
+// MarkLost keeps a stopped node from starting, until StartAsNewNode replaces it.
+func (n *Node) MarkLost() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if !slices.Contains(n.args, replaceLost) {
-		n.args = append(n.args, replaceLost)
+	if !slices.Contains(n.Args, replaceLost) {
+		n.Args = append(n.Args, replaceLost)
 	}
 	n.retired = true
 }
 
-// startAsNewNode starts a node whose store is empty.
-func (c *Cluster) startAsNewNode(ctx context.Context, n *Node) error {
+// StartAsNewNode starts a node whose store is empty.
+func (c *Cluster) StartAsNewNode(ctx context.Context, n *Node) error {
 	token, err := c.joinToken(ctx)
 	if err != nil {
 		return err
@@ -158,28 +158,28 @@ func (c *Cluster) startAsNewNode(ctx context.Context, n *Node) error {
 	n.mu.Lock()
 	n.retired, n.token = false, token
 	n.mu.Unlock()
-	return n.start()
+	return n.Start()
 }
 
-// removeFiles removes the node's store, and the data of its database.
-func (n *Node) removeFiles() error {
-	if n.machine != nil {
-		return errors.Join(os.RemoveAll(n.Dir), n.machine.remove("*/*"), n.machine.remove("[^0-9]*"))
+// RemoveFiles removes the node's store, and the data of its database.
+func (n *Node) RemoveFiles() error {
+	if n.Postgres != nil {
+		return errors.Join(os.RemoveAll(n.Dir), n.Postgres.Remove("*/*"), n.Postgres.Remove("[^0-9]*"))
 	}
 	return os.RemoveAll(n.Dir)
 }
 
 const replaceLost = "--replace-lost"
 
-// stop ends the process gracefully.
-func (n *Node) stop() error {
+// Stop ends the process gracefully.
+func (n *Node) Stop() error {
 	n.mu.Lock()
 	paused := n.paused
 	n.mu.Unlock()
 	if paused {
 		return nil
 	}
-	if err := n.end(syscall.SIGTERM); err != nil {
+	if err := n.End(syscall.SIGTERM); err != nil {
 		return err
 	}
 	n.mu.Lock()
@@ -192,20 +192,20 @@ func (n *Node) stop() error {
 	return nil
 }
 
-// waitReplicated waits until each range has the initial number of voters, all of them on nodes that are still members.
-func (c *Cluster) waitReplicated(ctx context.Context) error {
+// WaitReplicated waits until each range has the initial number of voters, all of them on nodes that are still members.
+func (c *Cluster) WaitReplicated(ctx context.Context) error {
 	want := min(len(c.Nodes), 3)
-	return eventually(ctx, func(ctx context.Context) error {
+	return Eventually(ctx, func(ctx context.Context) error {
 		var errs []error
 		for i := range c.Nodes { // some nodes may be down or have old information
-			st, err := c.status(ctx, i)
+			st, err := c.Status(ctx, i)
 			if err == nil {
-				err = errors.Join(checkReplicated(st, want), checkCopiesComplete(st), c.checkTopology(st))
+				err = errors.Join(checkReplicated(st, want), CheckCopiesComplete(st), c.CheckTopology(st))
 			}
 			if err == nil {
 				err = c.allVotersOnMembers(ctx, st)
 			}
-			if err == nil && c.sql != nil {
+			if err == nil && c.SQL != nil {
 				err = c.checkStandbysCaughtUp(ctx)
 			}
 			if err == nil {
@@ -218,17 +218,17 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 }
 
 func (c *Cluster) allVotersOnMembers(ctx context.Context, st *clusterpb.StatusResponse) error {
-	nodes, err := c.nodeRecords(ctx) // the status may not know yet that a node was replaced
+	nodes, err := c.NodeRecords(ctx) // the status may not know yet that a node was replaced
 	if err != nil {
 		return err
 	}
 	gone := make(map[uint64]bool)
 	for _, n := range nodes {
-		gone[n.Record.NodeId] = hasLeftForGood(n.Record)
+		gone[n.Record.NodeId] = HasLeftForGood(n.Record)
 	}
 	for _, r := range st.Ranges {
 		for _, rep := range r.Descriptor_.GetReplicas() {
-			if gone[rep.NodeId] || !isSettled(rep) {
+			if gone[rep.NodeId] || !IsSettled(rep) {
 				return fmt.Errorf("range %d: replica %d on node %d is %s",
 					r.Descriptor_.GetRangeId(), rep.ReplicaId, rep.NodeId, rep.Role)
 			}

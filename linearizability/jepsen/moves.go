@@ -30,18 +30,18 @@ const (
 
 // moveRanges relocates ranges and transfers leaderships in the background. The heal cancels the relocations that do not
 // complete within moveGracePeriod.
-func moveRanges(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func moveRanges(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 	work, end := context.WithCancel(context.WithoutCancel(ctx)) // the workers run until the heal
 	stop := make(chan struct{})
 	var wg sync.WaitGroup
 	for range moveWorkers {
 		r := base.NewRand(r.Uint64())
 		wg.Go(func() {
-			for sleepUnlessStopped(work, stop, changePause) {
+			for SleepUnlessStopped(work, stop, changePause) {
 				if r.Int63n(3) == 0 {
-					c.transferOnce(work, r)
+					transferOnce(work, c, r)
 				} else {
-					c.moveOnce(work, r)
+					moveOnce(work, c, r)
 				}
 			}
 		})
@@ -52,26 +52,26 @@ func moveRanges(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc
 		wg.Wait()
 		late.Stop()
 		end()
-		return c.cancelMoves(ctx)
+		return cancelMoves(ctx, c)
 	}
 	return fmt.Sprintf("%d workers relocate ranges and transfer leaderships", moveWorkers), heal, nil
 }
 
 // cancelMoves cancels every active relocation.
-func (c *Cluster) cancelMoves(ctx context.Context) error {
-	ops, err := c.runningOperations(ctx)
+func cancelMoves(ctx context.Context, c *Cluster) error {
+	ops, err := c.RunningOperations(ctx)
 	for _, op := range ops {
 		if op.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE {
-			err = errors.Join(err, c.cancelOperation(ctx, op.OpId))
+			err = errors.Join(err, c.CancelOperation(ctx, op.OpId))
 		}
 	}
 	return err
 }
 
 // drawRange returns a random range from the index, excluding Cairn's own ranges. It returns nil if there is none.
-func (c *Cluster) drawRange(ctx context.Context, r *base.Rand) (*metapb.RangeDescriptor, error) {
+func drawRange(ctx context.Context, c *Cluster, r *base.Rand) (*metapb.RangeDescriptor, error) {
 	var all []*clusterpb.IndexedRange
-	err := c.callNode(ctx, c.randomNode(r), changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+	err := c.CallNode(ctx, c.RandomNode(r), ChangeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
 		all = slices.DeleteFunc(resp.GetRanges(), func(x *clusterpb.IndexedRange) bool {
 			return base.KeyspaceID(x.Descriptor_.GetKeyspaceId()) < base.KeyspaceDefault
@@ -84,69 +84,69 @@ func (c *Cluster) drawRange(ctx context.Context, r *base.Rand) (*metapb.RangeDes
 	return all[r.Int63n(int64(len(all)))].Descriptor_, nil
 }
 
-// randomNode returns the index of a random node.
-func (c *Cluster) randomNode(r *base.Rand) int { return int(r.Int63n(int64(len(c.Nodes)))) }
+// RandomNode returns the index of a random node.
+func (c *Cluster) RandomNode(r *base.Rand) int { return int(r.Int63n(int64(len(c.Nodes)))) }
 
 // moveOnce relocates a range to random nodes, sometimes with a chosen leader, and counts the outcome.
-func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
-	d, err := c.drawRange(ctx, r)
+func moveOnce(ctx context.Context, c *Cluster, r *base.Rand) {
+	d, err := drawRange(ctx, c, r)
 	if d == nil || err != nil {
 		return
 	}
-	ask, cancel := c.withTimeout(ctx, changeTimeout)
-	all, err := c.nodeRecords(ask)
+	ask, cancel := c.WithTimeout(ctx, ChangeTimeout)
+	all, err := c.NodeRecords(ask)
 	cancel()
 	if err != nil {
 		return
 	}
 	var candidates []uint64
 	for _, m := range all {
-		if isActive(m.Record) && !m.Record.Cordoned {
+		if IsActive(m.Record) && !m.Record.Cordoned {
 			candidates = append(candidates, m.Record.NodeId)
 		}
 	}
-	if len(candidates) < zones {
+	if len(candidates) < Zones {
 		return
 	}
-	for i := range zones { // shuffle the first three
+	for i := range Zones { // shuffle the first three
 		j := i + int(r.Int63n(int64(len(candidates)-i)))
 		candidates[i], candidates[j] = candidates[j], candidates[i]
 	}
 	op := &metapb.Operation{
 		Kind:    metapb.OperationKind_OPERATION_KIND_RELOCATE,
 		RangeId: d.GetRangeId(),
-		Voters:  candidates[:zones],
+		Voters:  candidates[:Zones],
 	}
 	if r.Int63n(2) == 0 {
-		op.Leader = candidates[r.Int63n(zones)]
+		op.Leader = candidates[r.Int63n(Zones)]
 	}
-	wait, cancel := c.withTimeout(ctx, moveTimeout)
+	wait, cancel := c.WithTimeout(ctx, moveTimeout)
 	defer cancel()
-	id, err := c.startOperation(wait, op)
+	id, err := c.StartOperation(wait, op)
 	if err == nil && r.Int63n(5) == 0 { // the operation may be active or not started yet
-		c.countChange(Changes{Moves: 1}, c.cancelOperation(wait, id))
+		countChange(c, Changes{Moves: 1}, c.CancelOperation(wait, id))
 		return
 	}
 	var got *metapb.Operation
 	if err == nil {
-		got, err = c.watchOperation(wait, id, operationEnded)
+		got, err = c.WatchOperation(wait, id, OperationEnded)
 	}
 	if err == nil && got.State == metapb.OperationState_OPERATION_STATE_DONE {
-		c.checkMoved(ctx, d.GetRangeId(), op, got)
+		checkMoved(ctx, c, d.GetRangeId(), op, got)
 	}
-	c.countChange(Changes{Moves: 1}, err)
+	countChange(c, Changes{Moves: 1}, err)
 	if err != nil && id != 0 && ctx.Err() == nil {
-		undo, cancel := c.withTimeout(ctx, changeTimeout)
+		undo, cancel := c.WithTimeout(ctx, ChangeTimeout)
 		defer cancel()
-		_ = c.cancelOperation(undo, id) // if this fails, the heal cancels the operation
+		_ = c.CancelOperation(undo, id) // if this fails, the heal cancels the operation
 	}
 }
 
 // checkMoved checks that a completed relocation has moved the range. A later decision may have moved it again, so only
 // a descriptor without any of the requested nodes is a violation.
-func (c *Cluster) checkMoved(ctx context.Context, id uint64, want, got *metapb.Operation) {
+func checkMoved(ctx context.Context, c *Cluster, id uint64, want, got *metapb.Operation) {
 	var current *metapb.RangeDescriptor
-	err := c.callNode(ctx, 0 /* node */, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+	err := c.CallNode(ctx, 0 /* node */, ChangeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
 		for _, r := range resp.GetRanges() {
 			if r.Descriptor_.GetRangeId() == id {
@@ -160,28 +160,28 @@ func (c *Cluster) checkMoved(ctx context.Context, id uint64, want, got *metapb.O
 	}
 	isRequested := func(r *metapb.Replica) bool { return slices.Contains(want.Voters, r.NodeId) }
 	if !slices.ContainsFunc(current.Replicas, isRequested) {
-		c.recordViolation("completed relocations take effect", "range %d was relocated to %v (%s), but is on %v",
+		c.RecordViolation("completed relocations take effect", "range %d was relocated to %v (%s), but is on %v",
 			id, want.Voters, got.Outcome, current.Replicas)
 	}
 }
 
 // transferOnce transfers the leadership of a range to a random voter.
-func (c *Cluster) transferOnce(ctx context.Context, r *base.Rand) {
-	d, err := c.drawRange(ctx, r)
+func transferOnce(ctx context.Context, c *Cluster, r *base.Rand) {
+	d, err := drawRange(ctx, c, r)
 	if d == nil || err != nil {
 		return
 	}
 	to := d.Replicas[r.Int63n(int64(len(d.Replicas)))].NodeId
-	err = c.callNode(ctx, c.randomNode(r), changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+	err = c.CallNode(ctx, c.RandomNode(r), ChangeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		_, err := cl.TransferRange(ctx, &clusterpb.TransferRangeRequest{RangeId: d.GetRangeId(), ToNode: to})
 		return err
 	})
-	c.countChange(Changes{Transfers: 1}, err)
+	countChange(c, Changes{Transfers: 1}, err)
 }
 
 // countChange counts a change by its outcome.
-func (c *Cluster) countChange(done Changes, err error) {
-	var refused *refusal
+func countChange(c *Cluster, done Changes, err error) {
+	var refused *Refusal
 	switch code := status.Code(err); {
 	case err == nil:
 	case errors.As(err, &refused), code == codes.FailedPrecondition, code == codes.Aborted,
@@ -190,5 +190,5 @@ func (c *Cluster) countChange(done Changes, err error) {
 	default:
 		done = Changes{Unanswered: 1}
 	}
-	c.rangeChanges.add(done)
+	c.RangeChanges.Add(done)
 }

@@ -14,7 +14,7 @@ import (
 // directions.
 func TestRing(t *testing.T) {
 	for n := 3; n <= 9; n++ {
-		lost := ringEdges(drawNodes(&Cluster{Nodes: make([]*Node, n)}, newRand(), n))
+		lost := ringEdges(DrawNodes(&Cluster{Nodes: make([]*Node, n)}, newRand(), n))
 		for i := range n {
 			reached := 1
 			for j := range n {

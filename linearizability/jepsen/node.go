@@ -24,19 +24,19 @@ type Node struct {
 	Log        string // log file of all its processes
 
 	binary        string
-	args          []string
+	Args          []string
 	env           []string // added to the environment
 	token         string   // join token for a secure cluster
-	store         string   // directory of Cairn's store, which may be below Dir
+	Store         string   // directory of Cairn's store, which may be below Dir
 	commandPrefix []string // command that runs the binary in the node's namespace; empty on the loopback interface
 
-	pprof      string   // address of the profiles; empty except in an endurance run
-	endpoint   string   // address of the node's database; empty without a database
-	probeStart int64    // offset in the log of the database; earlier output of its probe is about a dropped group
-	agent      *Node    // the database's process; nil unless shardkv runs as a separate process
-	machine    *machine // nil without PostgreSQL
+	PprofAddr  string           // address of the profiles; empty except in an endurance run
+	Endpoint   string           // address of the node's database; empty without a database
+	probeStart int64            // offset in the log of the database; earlier output of its probe is about a dropped group
+	Agent      *Node            // the database's process; nil unless shardkv runs as a separate process
+	Postgres   *PostgresMachine // nil without PostgreSQL
 
-	diskFull atomic.Bool // the disk is full, so a newly started process may exit too
+	DiskFull atomic.Bool // the disk is full, so a newly started process may exit too
 
 	mu            sync.Mutex
 	cmd           *exec.Cmd
@@ -71,12 +71,12 @@ func (n *Node) running() bool {
 	}
 }
 
-// start starts the node's processes, except those that are running.
-func (n *Node) start() error {
+// Start starts the node's processes, except those that are running.
+func (n *Node) Start() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.agent != nil && !n.retired {
-		if err := n.agent.start(); err != nil {
+	if n.Agent != nil && !n.retired {
+		if err := n.Agent.Start(); err != nil {
 			return err
 		}
 	}
@@ -88,7 +88,7 @@ func (n *Node) start() error {
 		return fmt.Errorf("%s: %w", n.Name, err)
 	}
 	defer func() { _ = log.Close() }() // the process has its own file descriptor
-	line := append(append([]string{}, n.commandPrefix...), append([]string{n.binary}, n.args...)...)
+	line := append(append([]string{}, n.commandPrefix...), append([]string{n.binary}, n.Args...)...)
 	cmd := exec.Command(line[0], line[1:]...)
 	cmd.Env = slices.Concat(os.Environ(), n.env, []string{"CAIRN_TOKEN=" + n.token})
 	cmd.Stdout, cmd.Stderr = log, log
@@ -98,7 +98,7 @@ func (n *Node) start() error {
 		return fmt.Errorf("%s: %w", n.Name, err)
 	}
 	done := make(chan struct{})
-	n.cmd, n.done, n.exitRequested, n.exitExpected, n.paused = cmd, done, false, n.diskFull.Load(), false
+	n.cmd, n.done, n.exitRequested, n.exitExpected, n.paused = cmd, done, false, n.DiskFull.Load(), false
 	go n.wait(cmd, done)
 	return nil
 }
@@ -115,8 +115,8 @@ func (n *Node) wait(cmd *exec.Cmd, done chan struct{}) {
 	close(done)
 }
 
-// expectExit permits the process to exit by itself, until the next start.
-func (n *Node) expectExit() { n.expectExitIf(true) }
+// ExpectExit permits the process to exit by itself, until the next start.
+func (n *Node) ExpectExit() { n.expectExitIf(true) }
 
 func (n *Node) expectExitIf(expected bool) {
 	n.mu.Lock()
@@ -124,22 +124,23 @@ func (n *Node) expectExitIf(expected bool) {
 	n.mu.Unlock()
 }
 
-// end sends a signal to the node, then to its agent, and waits until each has ended. PostgreSQL is killed.
-func (n *Node) end(s syscall.Signal) error {
-	if n.machine != nil {
-		err := n.endProcess(s)
+// End sends a signal to the node, then to its agent, and waits until each has ended. PostgreSQL is killed.
+func (n *Node) End(s syscall.Signal) error {
+	if n.Postgres != nil {
+		err := n.EndProcess(s)
 		if s == syscall.SIGQUIT { // the agent logs its goroutines
-			err = errors.Join(err, n.machine.end(roleAgent, s))
+			err = errors.Join(err, n.Postgres.End(RoleAgent, s))
 		}
-		return errors.Join(err, n.machine.end(roleAny, syscall.SIGKILL))
+		return errors.Join(err, n.Postgres.End(roleAny, syscall.SIGKILL))
 	}
-	if n.agent == nil {
-		return n.endProcess(s)
+	if n.Agent == nil {
+		return n.EndProcess(s)
 	}
-	return errors.Join(n.endProcess(s), n.agent.setPaused(false), n.agent.end(s))
+	return errors.Join(n.EndProcess(s), n.Agent.SetPaused(false), n.Agent.End(s))
 }
 
-func (n *Node) endProcess(s syscall.Signal) error {
+// EndProcess sends a signal only to the node's own process, if it runs, and waits until it has ended.
+func (n *Node) EndProcess(s syscall.Signal) error {
 	n.mu.Lock()
 	if !n.running() {
 		n.mu.Unlock()
@@ -162,19 +163,19 @@ func (n *Node) endProcess(s syscall.Signal) error {
 	}
 }
 
-// setPaused stops or continues the node and its database.
-func (n *Node) setPaused(stop bool) error {
-	if n.machine != nil {
-		return errors.Join(n.setProcessPaused(stop), n.machine.setPaused(roleAny, stop))
+// SetPaused stops or continues the node and its database.
+func (n *Node) SetPaused(stop bool) error {
+	if n.Postgres != nil {
+		return errors.Join(n.SetProcessPaused(stop), n.Postgres.SetPaused(roleAny, stop))
 	}
-	if n.agent == nil {
-		return n.setProcessPaused(stop)
+	if n.Agent == nil {
+		return n.SetProcessPaused(stop)
 	}
-	return errors.Join(n.setProcessPaused(stop), n.agent.setPaused(stop))
+	return errors.Join(n.SetProcessPaused(stop), n.Agent.SetPaused(stop))
 }
 
-// setProcessPaused stops or continues the process. It does nothing if another nemesis has killed the process.
-func (n *Node) setProcessPaused(stop bool) error {
+// SetProcessPaused stops or continues the process. It does nothing if another nemesis has killed the process.
+func (n *Node) SetProcessPaused(stop bool) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !n.running() || n.paused == stop {
@@ -191,8 +192,8 @@ func (n *Node) setProcessPaused(stop bool) error {
 	return nil
 }
 
-// problems returns unexpected exits of the node's processes, and log lines that indicate a bug.
-func (n *Node) problems() []error {
+// Problems returns unexpected exits of the node's processes, and log lines that indicate a bug.
+func (n *Node) Problems() []error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return append(append([]error{}, n.findings...), bugsInLog(n.Name, n.Log)...)

@@ -15,8 +15,8 @@ func newRand() *base.Rand { return base.NewRand(11) }
 // newProcess returns a node whose process is a shell script.
 func newProcess(t *testing.T, script string) *Node {
 	t.Helper()
-	n := &Node{Name: "node1", Log: filepath.Join(t.TempDir(), "log"), binary: "bash", args: []string{"-c", script}}
-	if err := n.start(); err != nil {
+	n := &Node{Name: "node1", Log: filepath.Join(t.TempDir(), "log"), binary: "bash", Args: []string{"-c", script}}
+	if err := n.Start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = (&Cluster{Nodes: []*Node{n}}).Close() })

@@ -136,7 +136,7 @@ func newFakeCluster(t *testing.T, f *fakeCluster) *Cluster {
 	}
 	return &Cluster{
 		Nodes:  []*Node{{Name: "node1", ClientAddr: addresses[0]}, {Name: "node2", Index: 1, ClientAddr: addresses[1]}},
-		logger: slog.New(slog.DiscardHandler),
+		Logger: slog.New(slog.DiscardHandler),
 	}
 }
 
@@ -146,7 +146,7 @@ const (
 	opFailed  = metapb.OperationState_OPERATION_STATE_FAILED
 )
 
-// runOperation distinguishes success, failure, timeout and refusal. A run fails if all operations of a nemesis were
+// RunOperation distinguishes success, failure, timeout and refusal. A run fails if all operations of a nemesis were
 // refused.
 func TestRunOperation(t *testing.T) {
 	for _, c := range []struct {
@@ -165,13 +165,13 @@ func TestRunOperation(t *testing.T) {
 			cl := newFakeCluster(t, c.fake)
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
-			err := cl.runOperation(ctx, &metapb.Operation{})
-			var no *refusal
+			err := cl.RunOperation(ctx, &metapb.Operation{})
+			var no *Refusal
 			if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) ||
 				errors.As(err, &no) != c.refused {
 				t.Fatalf("got error %v, want %q", err, c.want)
 			}
-			whyRefused, failed := cl.recordOutcome("drain-one", err)
+			whyRefused, failed := cl.RecordOutcome("drain-one", err)
 			if (whyRefused != "") != c.refused || (failed != nil) != (err != nil && !c.refused) {
 				t.Errorf("recordOutcome: got %q, %v", whyRefused, failed)
 			}
@@ -231,7 +231,7 @@ func TestCheckHealthyReportsProblems(t *testing.T) {
 			healthy(cl, f)
 			c.damage(f)
 			r := &run{Options: Options{Limits: Limits{Recovery: 3 * time.Second}}, cluster: cl, report: &Report{}}
-			r.checkConditions(t.Context(), r.cluster.healthConditions())
+			r.checkConditions(t.Context(), r.cluster.HealthConditions())
 			found := false
 			for _, x := range r.report.Failures {
 				found = found || x.Checker == c.property && strings.Contains(x.What, c.want)
@@ -265,7 +265,7 @@ func TestAskNode(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			cl := newFakeCluster(t, c.fake)
-			got, err := dialer{}.askNode(t.Context(), &historypb.AskRequest{
+			got, err := Dialer{}.AskNode(t.Context(), &historypb.AskRequest{
 				Address: cl.Nodes[1].ClientAddr, Keyspace: "k", Key: []byte("a"), RangeId: 9, Generation: 4,
 			})
 			if (err == nil) != (c.want != nil) || c.want.String() != got.String() && c.want != nil {

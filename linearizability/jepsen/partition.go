@@ -12,7 +12,7 @@ import (
 
 // partitionNemeses cut links. A cut drops packets silently, so neither end gets an error.
 func partitionNemeses() []Nemesis {
-	row := func(name, class, about string, begin beginFunc) Nemesis {
+	row := func(name, class, about string, begin BeginFunc) Nemesis {
 		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Namespaces}, Begin: begin}
 	}
 	return []Nemesis{
@@ -49,8 +49,8 @@ type edges [][2]int
 type drawPartition func(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error)
 
 // cut returns a nemesis that cuts the drawn links until the heal.
-func cut(draw drawPartition) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func cut(draw drawPartition) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		lost, what, err := draw(ctx, c, r)
 		if err != nil {
 			return "", nil, err
@@ -77,8 +77,8 @@ func linksBetween(some, others []int) (out edges) {
 	return out
 }
 
-// nodesExcept returns the indexes in [0, n) that are not in excluded.
-func nodesExcept(n int, excluded []int) (out []int) {
+// NodesExcept returns the indexes in [0, n) that are not in excluded.
+func NodesExcept(n int, excluded []int) (out []int) {
 	for i := range n {
 		if !slices.Contains(excluded, i) {
 			out = append(out, i)
@@ -90,19 +90,19 @@ func nodesExcept(n int, excluded []int) (out []int) {
 func isolated(choose chooseNodes) drawPartition {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 		chosen, err := choose(ctx, c, r)
-		return linksBetween(chosen, nodesExcept(c.Len(), chosen)), "isolated " + c.names(chosen), err
+		return linksBetween(chosen, NodesExcept(c.Len(), chosen)), "isolated " + c.Names(chosen), err
 	}
 }
 
 func halves(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
-	all := drawNodes(c, r, c.Len())
+	all := DrawNodes(c, r, c.Len())
 	few, many := all[:(c.Len()-1)/2], all[(c.Len()-1)/2:]
-	return linksBetween(few, many), c.names(few) + " | " + c.names(many), nil
+	return linksBetween(few, many), c.Names(few) + " | " + c.Names(many), nil
 }
 
 func ring(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
-	circle := drawNodes(c, r, c.Len())
-	return ringEdges(circle), "ring: " + c.names(circle), nil
+	circle := DrawNodes(c, r, c.Len())
+	return ringEdges(circle), "ring: " + c.Names(circle), nil
 }
 
 // ringEdges returns the links to cut so that each node of a ring reaches only its nearest neighbors. Each node keeps
@@ -121,20 +121,20 @@ func ringEdges(circle []int) (out edges) {
 }
 
 func bridge(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
-	all := drawNodes(c, r, c.Len())
+	all := DrawNodes(c, r, c.Len())
 	middle, rest := all[0], all[1:]
 	left, right := rest[:len(rest)/2], rest[len(rest)/2:]
-	what := fmt.Sprintf("%s | %s, connected by %s", c.names(left), c.names(right), c.Nodes[middle].Name)
+	what := fmt.Sprintf("%s | %s, connected by %s", c.Names(left), c.Names(right), c.Nodes[middle].Name)
 	return linksBetween(left, right), what, nil
 }
 
 func pairOnly(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
-	two := drawNodes(c, r, 2)
-	return linksBetween(two[:1], two[1:]), "cut the link between " + c.names(two), nil
+	two := DrawNodes(c, r, 2)
+	return linksBetween(two[:1], two[1:]), "cut the link between " + c.Names(two), nil
 }
 
 func oneWayPair(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
-	two := drawNodes(c, r, 2)
+	two := DrawNodes(c, r, 2)
 	what := fmt.Sprintf("%s receives nothing from %s", c.Nodes[two[1]].Name, c.Nodes[two[0]].Name)
 	return edges{{two[0], two[1]}}, what, nil
 }
@@ -150,7 +150,7 @@ func oneWay(choose chooseNodes, deaf bool) drawPartition {
 			return nil, "", err
 		}
 		var out edges
-		for _, other := range nodesExcept(c.Len(), chosen) {
+		for _, other := range NodesExcept(c.Len(), chosen) {
 			e := [2]int{chosen[0], other}
 			if deaf {
 				e = [2]int{other, chosen[0]}
@@ -158,37 +158,37 @@ func oneWay(choose chooseNodes, deaf bool) drawPartition {
 			out = append(out, e)
 		}
 		if deaf {
-			return out, c.names(chosen) + " receives nothing from other nodes", nil
+			return out, c.Names(chosen) + " receives nothing from other nodes", nil
 		}
-		return out, "other nodes receive nothing from " + c.names(chosen), nil
+		return out, "other nodes receive nothing from " + c.Names(chosen), nil
 	}
 }
 
 func clientsOff(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
-	chosen := drawNodes(c, r, 1)
-	return linksBetween([]int{Clients}, chosen), "clients do not reach " + c.names(chosen), nil
+	chosen := DrawNodes(c, r, 1)
+	return linksBetween([]int{Clients}, chosen), "clients do not reach " + c.Names(chosen), nil
 }
 
 func clientsUnanswered(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
-	chosen := drawNodes(c, r, 1)
-	return edges{{chosen[0], Clients}}, "clients receive nothing from " + c.names(chosen), nil
+	chosen := DrawNodes(c, r, 1)
+	return edges{{chosen[0], Clients}}, "clients receive nothing from " + c.Names(chosen), nil
 }
 
 // halfOpen restarts a node while its links are cut. The resets of its connections are lost, so the other nodes and the
 // clients continue to use connections to the old process until the links are mended or the connections time out.
-func halfOpen(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	chosen := drawNodes(c, r, 1)
-	lost := linksBetween(chosen, append(nodesExcept(c.Len(), chosen), Clients))
+func halfOpen(_ context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	chosen := DrawNodes(c, r, 1)
+	lost := linksBetween(chosen, append(NodesExcept(c.Len(), chosen), Clients))
 	err := lost.each(c.Cut)
 	if err == nil {
-		err = errors.Join(c.Kill(chosen[0]), c.Nodes[chosen[0]].start())
+		err = errors.Join(c.Kill(chosen[0]), c.Nodes[chosen[0]].Start())
 	}
 	heal := func(context.Context) error { return lost.each(c.Mend) }
-	return "restarted " + c.names(chosen) + " behind cut links", heal, err
+	return "restarted " + c.Names(chosen) + " behind cut links", heal, err
 }
 
-// names returns the names of nodes.
-func (c *Cluster) names(nodes []int) string {
+// Names returns the names of nodes.
+func (c *Cluster) Names(nodes []int) string {
 	var out []string
 	for _, i := range nodes {
 		out = append(out, c.Nodes[i].Name)

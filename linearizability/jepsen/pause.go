@@ -24,7 +24,7 @@ func pauseNemeses() []Nemesis {
 	}
 }
 
-func pauseNodes(choose chooseNodes) beginFunc {
+func pauseNodes(choose chooseNodes) BeginFunc {
 	return applyTo("paused", choose, (*Cluster).Pause, func(_ context.Context, c *Cluster, i int) error {
 		return c.Resume(i)
 	})

@@ -15,31 +15,31 @@ import (
 // This file contains the nemeses that make planned membership changes, as an operator would.
 
 // joinOne starts the spare node, which joins the cluster. The heal decommissions it.
-func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, error) {
-	n := c.spare
-	if err := c.startAsNewNode(ctx, n); err != nil {
+func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, HealFunc, error) {
+	n := c.Spare
+	if err := c.StartAsNewNode(ctx, n); err != nil {
 		return "", nil, err
 	}
 	heal := func(ctx context.Context) error {
-		whyRefused, err := c.decommissionNode(ctx, "join-one", n)
+		whyRefused, err := decommissionNode(ctx, c, "join-one", n)
 		for err == nil && whyRefused != "" {
 			// The cluster has refused. A relocation to this node blocks the decommission. Cancel it, as the refusal
 			// suggests.
-			if !sleep(ctx, pollInterval) {
+			if !Sleep(ctx, PollInterval) {
 				err = fmt.Errorf("%s cannot be decommissioned: %s", n.Name, whyRefused)
 				break
 			}
-			if err = c.cancelMoves(ctx); err == nil {
-				whyRefused, err = c.decommissionNode(ctx, "join-one", n)
+			if err = cancelMoves(ctx, c); err == nil {
+				whyRefused, err = decommissionNode(ctx, c, "join-one", n)
 			}
 		}
-		return errors.Join(err, c.removeStore(n))
+		return errors.Join(err, c.RemoveStore(n))
 	}
-	r, err := c.waitForRecord(ctx, n, "active", isActive)
+	r, err := c.WaitForRecord(ctx, n, "active", IsActive)
 	if err != nil {
 		return n.Name + " did not join", heal, err
 	}
-	holds := c.waitForReplica(ctx, r.NodeId)
+	holds := waitForReplica(ctx, c, r.NodeId)
 	return fmt.Sprintf("%s joined as n%d and received replicas of %d ranges", n.Name, r.NodeId, holds), heal, nil
 }
 
@@ -47,139 +47,139 @@ func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, e
 const firstReplicaTimeout = 10 * time.Second
 
 // waitForReplica waits until a node has a replica, and returns the number of its ranges.
-func (c *Cluster) waitForReplica(ctx context.Context, node uint64) int {
-	ctx, cancel := c.withTimeout(ctx, firstReplicaTimeout)
+func waitForReplica(ctx context.Context, c *Cluster, node uint64) int {
+	ctx, cancel := c.WithTimeout(ctx, firstReplicaTimeout)
 	defer cancel()
 	for {
-		ids, err := c.rangesOn(ctx, node, len(c.Nodes)+1)
-		if err == nil && len(ids) > 0 || !sleep(ctx, pollInterval) {
+		ids, err := c.RangesOn(ctx, node, len(c.Nodes)+1)
+		if err == nil && len(ids) > 0 || !Sleep(ctx, PollInterval) {
 			return len(ids)
 		}
 	}
 }
 
 // decommission decommissions a node. The heal starts a new node in its place.
-func decommission(name string, choose chooseNodes) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func decommission(name string, choose chooseNodes) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		chosen, err := choose(ctx, c, r)
 		if err != nil {
 			return "", nil, err
 		}
 		n := c.Nodes[chosen[0]]
-		whyRefused, err := c.decommissionNode(ctx, name, n)
+		whyRefused, err := decommissionNode(ctx, c, name, n)
 		if err != nil || whyRefused != "" {
 			return whyRefused, nil, err
 		}
-		return "decommissioned " + n.Name, func(ctx context.Context) error { return c.rejoin(ctx, n) }, nil
+		return "decommissioned " + n.Name, func(ctx context.Context) error { return c.Rejoin(ctx, n) }, nil
 	}
 }
 
 // decommissionNode decommissions a node and ends its process. If the cluster refuses, it returns a description of the
 // refusal and no error.
-func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node) (whyRefused string, err error) {
-	ctx, cancel := c.withTimeout(ctx, operationTimeout)
+func decommissionNode(ctx context.Context, c *Cluster, nemesis string, n *Node) (whyRefused string, err error) {
+	ctx, cancel := c.WithTimeout(ctx, OperationTimeout)
 	defer cancel()
-	r, err := c.nodeRecord(ctx, n)
+	r, err := c.NodeRecord(ctx, n)
 	if err != nil {
 		return "", err
 	}
-	n.expectExit() // a node exits when it learns that it has left
-	defer c.startLoadBalancer(ctx, n)()
-	err = c.runOperation(ctx, &metapb.Operation{
+	n.ExpectExit() // a node exits when it learns that it has left
+	defer startLoadBalancer(ctx, c, n)()
+	err = c.RunOperation(ctx, &metapb.Operation{
 		Kind:  metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
 		Nodes: []uint64{r.NodeId},
 	})
-	if whyRefused, err = c.recordOutcome(nemesis, err); err != nil || whyRefused != "" {
+	if whyRefused, err = c.RecordOutcome(nemesis, err); err != nil || whyRefused != "" {
 		if whyRefused != "" {
-			n.revokeExpectedExit() // the node remains a member
+			n.RevokeExpectedExit() // the node remains a member
 		}
 		return whyRefused, err
 	}
-	n.retire()
-	holding, err := c.rangesOn(ctx, r.NodeId, len(c.Nodes)+1)
+	n.Retire()
+	holding, err := c.RangesOn(ctx, r.NodeId, len(c.Nodes)+1)
 	if err == nil && len(holding) > 0 {
-		c.recordViolation("decommissioned nodes have no replicas",
+		c.RecordViolation("decommissioned nodes have no replicas",
 			"n%d was decommissioned, but has replicas of ranges %v",
 			r.NodeId, holding)
 	}
-	return "", errors.Join(err, n.end(syscall.SIGTERM))
+	return "", errors.Join(err, n.End(syscall.SIGTERM))
 }
 
-// rejoin starts a new node in place of one that has left.
-func (c *Cluster) rejoin(ctx context.Context, n *Node) error {
-	if err := c.removeStore(n); err != nil {
+// Rejoin starts a new node in place of one that has left.
+func (c *Cluster) Rejoin(ctx context.Context, n *Node) error {
+	if err := c.RemoveStore(n); err != nil {
 		return err
 	}
-	if err := c.startAsNewNode(ctx, n); err != nil {
+	if err := c.StartAsNewNode(ctx, n); err != nil {
 		return err
 	}
-	_, err := c.waitForRecord(ctx, n, "active", isActive)
+	_, err := c.WaitForRecord(ctx, n, "active", IsActive)
 	return err
 }
 
-// removeStore ends the process of a node, and removes its store.
-func (c *Cluster) removeStore(n *Node) error {
-	if err := n.end(syscall.SIGKILL); err != nil {
+// RemoveStore ends the process of a node, and removes its store.
+func (c *Cluster) RemoveStore(n *Node) error {
+	if err := n.End(syscall.SIGKILL); err != nil {
 		return err
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.retired = true
-	return n.removeFiles()
+	return n.RemoveFiles()
 }
 
-// revokeExpectedExit undoes expectExit.
-func (n *Node) revokeExpectedExit() {
+// RevokeExpectedExit undoes ExpectExit.
+func (n *Node) RevokeExpectedExit() {
 	n.mu.Lock()
 	n.exitExpected = false
 	n.mu.Unlock()
 }
 
-// retire marks the store of a node that has left the cluster. No process may be started on it.
-func (n *Node) retire() {
+// Retire marks the store of a node that has left the cluster. No process may be started on it.
+func (n *Node) Retire() {
 	n.mu.Lock()
 	n.retired, n.exitExpected = true, true
 	n.mu.Unlock()
 }
 
 // recommission starts to decommission a node, and cancels that when the first replica has moved.
-func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := c.Nodes[drawNodes(c, r, 1)[0]]
-	rec, err := c.nodeRecord(ctx, n)
+func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	n := c.Nodes[DrawNodes(c, r, 1)[0]]
+	rec, err := c.NodeRecord(ctx, n)
 	if err != nil {
 		return "", nil, err
 	}
-	id, err := c.startOperation(ctx, &metapb.Operation{
+	id, err := c.StartOperation(ctx, &metapb.Operation{
 		Kind:  metapb.OperationKind_OPERATION_KIND_DECOMMISSION,
 		Nodes: []uint64{rec.NodeId},
 	})
-	if whyRefused, err := c.recordOutcome("recommission", err); err != nil || whyRefused != "" {
+	if whyRefused, err := c.RecordOutcome("recommission", err); err != nil || whyRefused != "" {
 		return whyRefused, nil, err
 	}
-	n.expectExit()
+	n.ExpectExit()
 	moved := func(op *metapb.Operation) bool { return op.Total > 0 && op.Left < op.Total }
-	waitCtx, cancel := c.withTimeout(ctx, operationTimeout)
+	waitCtx, cancel := c.WithTimeout(ctx, OperationTimeout)
 	defer cancel()
-	op, err := c.watchOperation(waitCtx, id, moved)
+	op, err := c.WatchOperation(waitCtx, id, moved)
 	if err != nil {
 		return "", nil, err
 	}
-	if err := c.changeNode(ctx, rec.NodeId, clusterpb.NodeChange_NODE_CHANGE_RECOMMISSION); err != nil {
-		var refused *refusal
+	if err := c.ChangeNode(ctx, rec.NodeId, clusterpb.NodeChange_NODE_CHANGE_RECOMMISSION); err != nil {
+		var refused *Refusal
 		if !errors.As(err, &refused) {
 			return "", nil, err
 		}
 		// The node has already left.
-		n.retire()
-		rejoin := func(ctx context.Context) error { return c.rejoin(ctx, n) }
+		n.Retire()
+		rejoin := func(ctx context.Context) error { return c.Rejoin(ctx, n) }
 		return n.Name + " left before the decommission could be canceled", rejoin, nil
 	}
-	n.revokeExpectedExit()
+	n.RevokeExpectedExit()
 	heal := func(ctx context.Context) error {
-		_, err := c.waitForRecord(ctx, n, "active", func(r *metapb.NodeRecord) bool {
-			return isActive(r) && r.NodeId == rec.NodeId
+		_, err := c.WaitForRecord(ctx, n, "active", func(r *metapb.NodeRecord) bool {
+			return IsActive(r) && r.NodeId == rec.NodeId
 		})
-		if e := c.changeNode(ctx, rec.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON); err == nil {
+		if e := c.ChangeNode(ctx, rec.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON); err == nil {
 			err = e
 		}
 		return err
@@ -189,39 +189,39 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, healFu
 }
 
 // drainOne drains a node and stops it. The heal starts and uncordons it.
-func drainOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := c.Nodes[drawNodes(c, r, 1)[0]]
-	rec, whyRefused, err := c.drain(ctx, "drain-one", n)
+func drainOne(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	n := c.Nodes[DrawNodes(c, r, 1)[0]]
+	rec, whyRefused, err := drain(ctx, c, "drain-one", n)
 	if err != nil || whyRefused != "" {
 		return whyRefused, nil, err
 	}
-	heal := func(ctx context.Context) error { return c.restartDrained(ctx, n, rec) }
-	return "drained and stopped " + n.Name, heal, n.stop()
+	heal := func(ctx context.Context) error { return restartDrained(ctx, c, n, rec) }
+	return "drained and stopped " + n.Name, heal, n.Stop()
 }
 
 // drain transfers all leaderships away from a node. If the cluster refuses, it returns a description of the refusal and
 // no error.
-func (c *Cluster) drain(
-	ctx context.Context, nemesis string, n *Node,
+func drain(
+	ctx context.Context, c *Cluster, nemesis string, n *Node,
 ) (rec *metapb.NodeRecord, whyRefused string, err error) {
-	if rec, err = c.nodeRecord(ctx, n); err != nil {
+	if rec, err = c.NodeRecord(ctx, n); err != nil {
 		return nil, "", err
 	}
-	err = c.runOperation(ctx, &metapb.Operation{
+	err = c.RunOperation(ctx, &metapb.Operation{
 		Kind:  metapb.OperationKind_OPERATION_KIND_DRAIN,
 		Nodes: []uint64{rec.NodeId},
 	})
-	if whyRefused, err = c.recordOutcome(nemesis, err); err != nil || whyRefused != "" {
+	if whyRefused, err = c.RecordOutcome(nemesis, err); err != nil || whyRefused != "" {
 		return nil, whyRefused, err
 	}
-	for _, i := range nodesExcept(len(c.Nodes), []int{n.Index}) { // ask another node
-		st, err := c.status(ctx, i)
+	for _, i := range NodesExcept(len(c.Nodes), []int{n.Index}) { // ask another node
+		st, err := c.Status(ctx, i)
 		if err != nil {
 			continue
 		}
 		for _, r := range st.Ranges {
 			if r.LeaderNode == rec.NodeId {
-				c.recordViolation("drained nodes lead no ranges", "n%d was drained, but leads range %d",
+				c.RecordViolation("drained nodes lead no ranges", "n%d was drained, but leads range %d",
 					rec.NodeId, r.Descriptor_.GetRangeId())
 			}
 		}
@@ -231,32 +231,32 @@ func (c *Cluster) drain(
 }
 
 // restartDrained starts a drained node and uncordons it.
-func (c *Cluster) restartDrained(ctx context.Context, n *Node, previous *metapb.NodeRecord) error {
-	if err := n.start(); err != nil {
+func restartDrained(ctx context.Context, c *Cluster, n *Node, previous *metapb.NodeRecord) error {
+	if err := n.Start(); err != nil {
 		return err
 	}
-	_, err := c.waitForRecord(ctx, n, "active again", func(r *metapb.NodeRecord) bool {
-		return isActive(r) && r.NodeId == previous.NodeId && r.Incarnation > previous.Incarnation
+	_, err := c.WaitForRecord(ctx, n, "active again", func(r *metapb.NodeRecord) bool {
+		return IsActive(r) && r.NodeId == previous.NodeId && r.Incarnation > previous.Incarnation
 	})
-	return errors.Join(err, c.changeNode(ctx, previous.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON))
+	return errors.Join(err, c.ChangeNode(ctx, previous.NodeId, clusterpb.NodeChange_NODE_CHANGE_UNCORDON))
 }
 
 // rollingRestart restarts every node, one after the other, each when the cluster reports that it is safe to stop.
-func rollingRestart(ctx context.Context, c *Cluster, _ *base.Rand) (string, healFunc, error) {
+func rollingRestart(ctx context.Context, c *Cluster, _ *base.Rand) (string, HealFunc, error) {
 	start := time.Now()
 	for _, n := range c.Nodes {
-		rec, err := c.nodeRecord(ctx, n)
+		rec, err := c.NodeRecord(ctx, n)
 		if err == nil {
-			err = c.waitSafeToStop(ctx, rec.NodeId)
+			err = c.WaitSafeToStop(ctx, rec.NodeId)
 		}
 		if err != nil {
 			return "", nil, fmt.Errorf("%s: %w", n.Name, err)
 		}
-		rec, whyRefused, err := c.drain(ctx, "rolling", n)
+		rec, whyRefused, err := drain(ctx, c, "rolling", n)
 		if err != nil || whyRefused != "" {
 			return whyRefused, nil, err
 		}
-		if err := errors.Join(n.stop(), c.restartDrained(ctx, n, rec)); err != nil {
+		if err := errors.Join(n.Stop(), restartDrained(ctx, c, n, rec)); err != nil {
 			return "", nil, fmt.Errorf("%s: %w", n.Name, err)
 		}
 	}

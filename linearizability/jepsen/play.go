@@ -56,7 +56,7 @@ func Play() error {
 	var failure error
 	err = virtual.Run(s.Seed, log, func(w *virtual.World) {
 		w.Observe(func(e virtual.Event) bool {
-			if name := stepName(e); e.Output != "" && !slices.Contains(out.Reached, name) {
+			if name := StepName(e); e.Output != "" && !slices.Contains(out.Reached, name) {
 				out.Reached = append(out.Reached, name)
 			}
 			return true

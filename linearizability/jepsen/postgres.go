@@ -92,17 +92,17 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 		}
 	}
 	if cfg.BusyAdmin {
-		c.admin = newAdministrator(c)
+		c.Admin = newAdministrator(c)
 	}
-	for _, n := range c.databaseNodes() {
+	for _, n := range c.DatabaseNodes() {
 		m := c.network.machine(n.Index)
-		n.machine, n.endpoint = m, serverAddress(n.IP, 0)
+		n.Postgres, n.Endpoint = m, serverAddress(n.IP, 0)
 		file := filepath.Join(cfg.Dir, n.Name+".yaml")
-		n.args = append(n.args, "--postgres", file)
+		n.Args = append(n.Args, "--postgres", file)
 		if cfg.BusyAdmin {
-			n.args = append(n.args, "--support-duration", adminLease.String())
+			n.Args = append(n.Args, "--support-duration", adminLease.String())
 		}
-		text := fmt.Appendf(nil, postgresConfig, groupName, m.disk, n.endpoint, n.IP, password, module)
+		text := fmt.Appendf(nil, postgresConfig, GroupName, m.disk, n.Endpoint, n.IP, password, module)
 		if err := errors.Join(os.WriteFile(file, text, 0o644), m.createDisk(cfg.BlockDevices)); err != nil {
 			return err
 		}
@@ -113,17 +113,17 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 // connectPostgres creates the group's client, and the table in each shard.
 func (c *Cluster) connectPostgres(ctx context.Context, flaw Flaw) (err error) {
 	var hosts []string
-	for _, n := range c.databaseNodes() {
+	for _, n := range c.DatabaseNodes() {
 		hosts = append(hosts, n.IP)
 	}
-	c.sql, err = newSQLClient(hosts, flaw, c.logger)
+	c.SQL, err = newSQLClient(hosts, flaw, c.Logger)
 	if err != nil {
 		return err
 	}
-	c.group.kv = c.sql
-	for _, id := range c.group.shards {
-		create := func(ctx context.Context) error { return c.sql.exec(ctx, id, createTable) }
-		if err := eventually(ctx, create); err != nil {
+	c.Group.KV = c.SQL
+	for _, id := range c.Group.Shards {
+		create := func(ctx context.Context) error { return c.SQL.Exec(ctx, id, createTable) }
+		if err := Eventually(ctx, create); err != nil {
 			return fmt.Errorf("create the table in shard %d: %w; end of an agent's log:\n%s",
 				id, err, lastLines(c.Nodes[0].postgresLogs()[0].Log, 10))
 		}
@@ -138,22 +138,22 @@ func serverAddress(host string, id shard.ID) string {
 // postgresLogs returns the log files of a node's agent and servers. Each is wrapped in a Node that has only a name and
 // a log, because the harness does not start these processes.
 func (n *Node) postgresLogs() []*Node {
-	out := []*Node{{Name: n.Name + "-agent", Log: filepath.Join(n.machine.disk, "agent.log")}}
+	out := []*Node{{Name: n.Name + "-agent", Log: filepath.Join(n.Postgres.disk, "agent.log")}}
 	for id := range postgresShards {
 		out = append(out, &Node{
 			Name: fmt.Sprint(n.Name, "-server", id),
-			Log:  filepath.Join(n.machine.disk, strconv.Itoa(id), "server.log"),
+			Log:  filepath.Join(n.Postgres.disk, strconv.Itoa(id), "server.log"),
 		})
 	}
 	return out
 }
 
-// listShards returns the state of all shards, as in cairn shard show.
-func (c *Cluster) listShards(ctx context.Context) (shards []*clusterpb.ShardStatus, err error) {
-	err = c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+// ListShards returns the state of all shards, as in cairn shard show.
+func (c *Cluster) ListShards(ctx context.Context) (shards []*clusterpb.ShardStatus, err error) {
+	err = c.CallAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{
-			Group: groupName,
-			Limit: uint32(len(c.group.shards)),
+			Group: GroupName,
+			Limit: uint32(len(c.Group.Shards)),
 		})
 		shards = resp.GetShards()
 		return err
@@ -164,7 +164,7 @@ func (c *Cluster) listShards(ctx context.Context) (shards []*clusterpb.ShardStat
 // checkStandbysCaughtUp returns an error unless each shard has a primary that serves, and all other copies have caught
 // up with it.
 func (c *Cluster) checkStandbysCaughtUp(ctx context.Context) error {
-	shards, err := c.listShards(ctx)
+	shards, err := c.ListShards(ctx)
 	for _, s := range shards {
 		isWitness := func(r *metapb.Replica) bool { return r.Kind == desc.Witness }
 		copies := slices.DeleteFunc(slices.Clone(s.Descriptor_.GetReplicas()), isWitness)
@@ -180,29 +180,29 @@ func (c *Cluster) checkStandbysCaughtUp(ctx context.Context) error {
 	return err
 }
 
-// checkCopiesIdentical returns an error unless all copies of each shard have the same rows.
-func (c *Cluster) checkCopiesIdentical(ctx context.Context) error {
-	for _, id := range c.group.shards {
-		copies := c.group.routes.Route(id).Copies
+// CheckCopiesIdentical returns an error unless all copies of each shard have the same rows.
+func (c *Cluster) CheckCopiesIdentical(ctx context.Context) error {
+	for _, id := range c.Group.Shards {
+		copies := c.Group.Routes.Route(id).Copies
 		digests := map[string][]string{}
 		for _, member := range copies {
 			host, _, _ := net.SplitHostPort(member.Endpoint) // digest rejects an empty host
-			digest, err := c.sql.digest(ctx, id, host)
+			digest, err := c.SQL.digest(ctx, id, host)
 			if err != nil {
 				return fmt.Errorf("shard %d on %s: %w", id, member.Endpoint, err)
 			}
 			digests[digest] = append(digests[digest], host)
 		}
-		if want := cmp.Or(c.config.Topology.Copies, zones); len(digests) != 1 || len(copies) < want {
+		if want := cmp.Or(c.Config.Topology.Copies, Zones); len(digests) != 1 || len(copies) < want {
 			return fmt.Errorf("shard %d: want %d identical copies, got %v", id, want, digests)
 		}
 	}
 	return nil
 }
 
-// changePostgresBlock changes the routing rules that drop PostgreSQL's packets from one node to another. verb is "add"
+// ChangePostgresBlock changes the routing rules that drop PostgreSQL's packets from one node to another. verb is "add"
 // or "del".
-func (c *Cluster) changePostgresBlock(verb string, from, to int) (err error) {
+func (c *Cluster) ChangePostgresBlock(verb string, from, to int) (err error) {
 	for _, end := range []string{"sport", "dport"} {
 		err = errors.Join(err, runIP(fmt.Sprintf("-n %s rule %s to %s ipproto tcp %s %d-%d blackhole",
 			c.network.namespace(from), verb, c.network.address(to), end, postgresPort, postgresPort+postgresShards-1)))

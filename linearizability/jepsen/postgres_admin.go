@@ -41,10 +41,10 @@ type AdminReport struct {
 	LeaderSeconds []float64      `json:"leader_seconds"` // for each fault, the time until all shards accepted writes
 }
 
-// administrator runs the chores, and checks the failovers. It is safe for concurrent use.
-type administrator struct {
+// Administrator runs the chores, and checks the failovers. It is safe for concurrent use.
+type Administrator struct {
 	cluster     *Cluster
-	paused      atomic.Bool // while set, no new chore starts
+	Paused      atomic.Bool // while set, no new chore starts
 	failingOver atomic.Bool // set from a fault until all shards accept writes
 
 	mu       sync.Mutex
@@ -54,21 +54,21 @@ type administrator struct {
 	repaired [postgresShards]time.Time // when a postgresql.conf was last corrected
 }
 
-func newAdministrator(c *Cluster) *administrator {
-	return &administrator{cluster: c, report: AdminReport{Chores: map[string]int{}}, failures: map[string][]error{}}
+func newAdministrator(c *Cluster) *Administrator {
+	return &Administrator{cluster: c, report: AdminReport{Chores: map[string]int{}}, failures: map[string][]error{}}
 }
 
-// start starts the chores. stop ends them, and returns when their effects are undone.
-func (a *administrator) start(ctx context.Context, r *base.Rand) (stop func()) {
+// Start starts the chores. stop ends them, and returns when their effects are undone.
+func (a *Administrator) Start(ctx context.Context, r *base.Rand) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
-	for _, id := range a.cluster.group.shards {
+	for _, id := range a.cluster.Group.Shards {
 		r := base.NewRand(r.Uint64())
 		wg.Go(func() {
-			for sleep(ctx, chorePause) {
+			for Sleep(ctx, chorePause) {
 				// Repair the files each time, because a clone or a rewind may have copied badLine.
 				a.repairFiles(id)
-				if !a.paused.Load() {
+				if !a.Paused.Load() {
 					a.work(ctx, id, r)
 				}
 			}
@@ -81,7 +81,7 @@ func (a *administrator) start(ctx context.Context, r *base.Rand) (stop func()) {
 }
 
 // work does the next chore on a shard. Each shard cycles through the list of chores, from a different starting point.
-func (a *administrator) work(ctx context.Context, id shard.ID, r *base.Rand) {
+func (a *Administrator) work(ctx context.Context, id shard.ID, r *base.Rand) {
 	all := adminChores()
 	a.mu.Lock()
 	chore := all[(a.started[id]+int(id)*len(all)/postgresShards)%len(all)]
@@ -91,8 +91,8 @@ func (a *administrator) work(ctx context.Context, id shard.ID, r *base.Rand) {
 	if primary == nil || len(standbys) == 0 {
 		return
 	}
-	w := choreTarget{administrator: a, id: id, rand: r, primary: primary, standby: pick(r, standbys)}
-	a.cluster.logger.Info("chore started", "shard", id, "chore", chore.name,
+	w := choreTarget{Administrator: a, id: id, rand: r, primary: primary, standby: pick(r, standbys)}
+	a.cluster.Logger.Info("chore started", "shard", id, "chore", chore.name,
 		"primary", primary.Name, "standby", w.standby.Name)
 	limit, cancel := context.WithTimeout(ctx, choreTime)
 	defer cancel()
@@ -101,46 +101,46 @@ func (a *administrator) work(ctx context.Context, id shard.ID, r *base.Rand) {
 	defer a.mu.Unlock()
 	if err == nil {
 		a.report.Chores[chore.name]++
-	} else if ctx.Err() == nil && !a.paused.Load() {
+	} else if ctx.Err() == nil && !a.Paused.Load() {
 		a.failures[chore.name] = append(a.failures[chore.name], err)
 	}
 }
 
 // copiesOf returns the nodes of a shard's primary and standbys.
 func (c *Cluster) copiesOf(id shard.ID) (primary *Node, standbys []*Node) {
-	route := c.group.routes.Route(id)
+	route := c.Group.Routes.Route(id)
 	for _, n := range c.Nodes {
-		if n.endpoint == route.Leader.Endpoint {
+		if n.Endpoint == route.Leader.Endpoint {
 			primary = n
-		} else if slices.ContainsFunc(route.Copies, func(m shard.Member) bool { return m.Endpoint == n.endpoint }) {
+		} else if slices.ContainsFunc(route.Copies, func(m shard.Member) bool { return m.Endpoint == n.Endpoint }) {
 			standbys = append(standbys, n)
 		}
 	}
 	return primary, standbys
 }
 
-// checkLeaders records a violation unless each shard accepts a write within leaderLimit after a fault. With one copy
+// CheckLeaders records a violation unless each shard accepts a write within leaderLimit after a fault. With one copy
 // gone, a shard needs both others, and a server with a bad postgresql.conf can neither lead nor follow a new leader. If
 // the administrator has broken that file, the time therefore counts from its repair.
-func (a *administrator) checkLeaders(ctx context.Context, fault string) {
+func (a *Administrator) CheckLeaders(ctx context.Context, fault string) {
 	injected := time.Now()
 	a.failingOver.Store(true)
 	defer a.failingOver.Store(false)
 	ctx, cancel := context.WithTimeout(ctx, choreTime+2*leaderLimit)
 	defer cancel()
-	if !sleep(ctx, adminLease+leaseTime) { // until then, a write may succeed at the former primary
+	if !Sleep(ctx, adminLease+LeaseTime) { // until then, a write may succeed at the former primary
 		return
 	}
 	took := make([]time.Duration, postgresShards)
 	var wg sync.WaitGroup
-	for _, id := range a.cluster.group.shards {
+	for _, id := range a.cluster.Group.Shards {
 		wg.Go(func() {
-			err := a.cluster.group.waitServing(ctx, []shard.ID{id})
+			err := a.cluster.Group.WaitServing(ctx, []shard.ID{id})
 			a.mu.Lock()
 			took[id] = min(time.Since(injected), time.Since(a.repaired[id]))
 			a.mu.Unlock()
 			if err != nil || took[id] > leaderLimit {
-				a.cluster.recordViolation("a leader soon after a fault",
+				a.cluster.RecordViolation("a leader soon after a fault",
 					"%s; shard %d accepted no write for %.1f s, want at most %s: %v",
 					fault, id, took[id].Seconds(), leaderLimit, err)
 			}
@@ -152,11 +152,11 @@ func (a *administrator) checkLeaders(ctx context.Context, fault string) {
 	a.report.LeaderSeconds = append(a.report.LeaderSeconds, slices.Max(took).Seconds())
 }
 
-// checkNoFailover records a violation for each failover at a quiet time. Times are relative to start.
-func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, isQuiet func(time.Duration) bool) error {
-	filter := &clusterpb.Filter{Group: groupName, Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_LEADER_CHANGED}}
+// CheckNoFailover records a violation for each failover at a quiet time. Times are relative to start.
+func (a *Administrator) CheckNoFailover(ctx context.Context, start time.Time, isQuiet func(time.Duration) bool) error {
+	filter := &clusterpb.Filter{Group: GroupName, Kinds: []clusterpb.Kind{clusterpb.Kind_KIND_LEADER_CHANGED}}
 	var resp *clusterpb.ListEventsResponse
-	err := a.cluster.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
+	err := a.cluster.CallAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
 		resp, err = cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter})
 		return err
 	})
@@ -166,15 +166,15 @@ func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, is
 	for _, e := range resp.Events {
 		at := time.UnixMicro(e.UnixMicros).Sub(start)
 		if isQuiet(at) && e.Message != "planned hand-over" {
-			a.cluster.recordViolation("no failover without a fault", "shard %d at %.1f s: %s",
+			a.cluster.RecordViolation("no failover without a fault", "shard %d at %.1f s: %s",
 				e.GetShard(), at.Seconds(), e.Message)
 		}
 	}
 	return nil
 }
 
-// finish returns the administrator's work, and a violation for each chore that has always failed.
-func (a *administrator) finish() (work *AdminReport, found []linearizability.Violation) {
+// Finish returns the administrator's work, and a violation for each chore that has always failed.
+func (a *Administrator) Finish() (work *AdminReport, found []linearizability.Violation) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for name, errs := range a.failures {

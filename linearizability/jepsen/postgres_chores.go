@@ -27,7 +27,7 @@ type adminChore struct {
 
 // choreTarget is the shard on which a chore works, with its primary and a standby as of the start of the chore.
 type choreTarget struct {
-	*administrator
+	*Administrator
 	id               shard.ID
 	rand             *base.Rand
 	primary, standby *Node
@@ -84,7 +84,7 @@ func (w choreTarget) repeat(ctx context.Context, statements []string) error {
 		return err
 	}
 	worked := false
-	for i := 0; !conn.IsClosed() && sleep(ctx, pollInterval); i++ {
+	for i := 0; !conn.IsClosed() && Sleep(ctx, PollInterval); i++ {
 		_, err = conn.Exec(ctx, statements[i%len(statements)])
 		worked = worked || err == nil
 	}
@@ -127,29 +127,29 @@ func (w choreTarget) exhaustConnections(ctx context.Context) error {
 // breakConfig appends badLine to a configuration file of a server, and makes the server reload the file.
 func (w choreTarget) breakConfig(ctx context.Context, file string) error {
 	n := w.anyCopy()
-	f, err := os.OpenFile(filepath.Join(n.machine.dataDir(w.id), file), os.O_WRONLY|os.O_APPEND, 0)
+	f, err := os.OpenFile(filepath.Join(n.Postgres.dataDir(w.id), file), os.O_WRONLY|os.O_APPEND, 0)
 	if err != nil {
 		return err
 	}
 	defer w.repairFiles(w.id)
 	_, err = f.WriteString(badLine)
 	if err = errors.Join(err, f.Close()); err == nil {
-		n.machine.reload(w.id)
+		n.Postgres.reload(w.id)
 		<-ctx.Done()
 	}
 	return err
 }
 
 // repairFiles removes the bad line from the files of all copies of a shard. It truncates, which works on a full disk.
-func (a *administrator) repairFiles(id shard.ID) {
-	for _, n := range a.cluster.databaseNodes() {
+func (a *Administrator) repairFiles(id shard.ID) {
+	for _, n := range a.cluster.DatabaseNodes() {
 		for _, file := range []string{"postgresql.conf", "pg_hba.conf"} {
-			path := filepath.Join(n.machine.dataDir(id), file)
+			path := filepath.Join(n.Postgres.dataDir(id), file)
 			text, _ := os.ReadFile(path) // a nemesis may have deleted the file
 			if !bytes.HasSuffix(text, []byte(badLine)) || os.Truncate(path, int64(len(text)-len(badLine))) != nil {
 				continue
 			}
-			n.machine.reload(id)
+			n.Postgres.reload(id)
 			if file == "postgresql.conf" {
 				a.mu.Lock()
 				a.repaired[id] = time.Now()
@@ -165,7 +165,7 @@ func (w choreTarget) stopReplay(ctx context.Context) error {
 	return w.suspend(w.standby, "startup", func() {
 		<-ctx.Done()
 		for w.failingOver.Load() {
-			<-time.After(pollInterval)
+			<-time.After(PollInterval)
 		}
 	})
 }
@@ -181,7 +181,7 @@ func (w choreTarget) stopAuxiliary(ctx context.Context) error {
 
 // suspend pauses the server process with the given title until wait returns.
 func (w choreTarget) suspend(n *Node, title string, wait func()) error {
-	pids := n.machine.serverPIDs(w.id, roleBackend)
+	pids := n.Postgres.serverPIDs(w.id, roleBackend)
 	i := slices.IndexFunc(pids, func(pid int) bool {
 		line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // empty if the process has exited
 		return strings.HasPrefix(string(line), "postgres: "+title)
@@ -197,19 +197,21 @@ func (w choreTarget) suspend(n *Node, title string, wait func()) error {
 	return nil
 }
 
-func (m *machine) dataDir(id shard.ID) string { return filepath.Join(m.disk, fmt.Sprint(id), "data") }
+func (m *PostgresMachine) dataDir(id shard.ID) string {
+	return filepath.Join(m.disk, fmt.Sprint(id), "data")
+}
 
 // serverPIDs returns the processes of one shard's server.
-func (m *machine) serverPIDs(id shard.ID, roles role) []int {
-	pids, _ := m.pids(roles) // callers handle a server without processes
+func (m *PostgresMachine) serverPIDs(id shard.ID, roles ProcessRole) []int {
+	pids, _ := m.PIDs(roles) // callers handle a server without processes
 	return slices.DeleteFunc(pids, func(pid int) bool {
 		dir, _ := os.Readlink(fmt.Sprintf("/proc/%d/cwd", pid))
 		return dir != m.dataDir(id)
 	})
 }
 
-func (m *machine) reload(id shard.ID) {
-	for _, pid := range m.serverPIDs(id, rolePostmaster) {
+func (m *PostgresMachine) reload(id shard.ID) {
+	for _, pid := range m.serverPIDs(id, RolePostmaster) {
 		_ = syscall.Kill(pid, syscall.SIGHUP) // it may have exited
 	}
 }

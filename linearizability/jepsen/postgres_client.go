@@ -47,15 +47,15 @@ const (
 	// cancelAfter is the time after which a client cancels a commit. It is shorter than a lease, so an isolated primary
 	// still serves reads when the commit is canceled.
 	cancelAfter = 100 * time.Millisecond
-	// staleSessions is the number of sessions that are kept open for doStale. While a server is paused, one session is
+	// staleSessions is the number of sessions that are kept open for DoStale. While a server is paused, one session is
 	// lost every attemptTimeout, and some sessions must be left when the server resumes.
 	staleSessions = 8
 	maxSessions   = 40 // per pool; two pools fit into the default max_connections
 )
 
-// sqlClient is the databaseClient for PostgreSQL. It finds a primary as libpq does with several hosts: by trying one
+// SQLClient is the DatabaseClient for PostgreSQL. It finds a primary as libpq does with several hosts: by trying one
 // after the other.
-type sqlClient struct {
+type SQLClient struct {
 	hosts   []string
 	servers [postgresShards][]*sqlServer // by index in hosts
 	primary [postgresShards]atomic.Int64 // index of the server to try next, modulo the number of hosts
@@ -67,11 +67,11 @@ type sqlClient struct {
 // sqlServer has the sessions of one server.
 type sqlServer struct {
 	current, stale *pgxpool.Pool
-	staleBusy      sync.Mutex // held during doStale, so that an unreachable server delays only one client
+	staleBusy      sync.Mutex // held during DoStale, so that an unreachable server delays only one client
 }
 
-func newSQLClient(hosts []string, flaw Flaw, logger *slog.Logger) (*sqlClient, error) {
-	c := &sqlClient{hosts: hosts, logger: logger}
+func newSQLClient(hosts []string, flaw Flaw, logger *slog.Logger) (*SQLClient, error) {
+	c := &SQLClient{hosts: hosts, logger: logger}
 	for id := range shard.ID(postgresShards) {
 		for _, host := range hosts {
 			current, err1 := newPool(serverAddress(host, id), 0 /* minSessions */, flaw)
@@ -91,7 +91,7 @@ func newPool(address string, minSessions int32, flaw Flaw) (*pgxpool.Pool, error
 		return nil, err
 	}
 	cfg.MinConns, cfg.MaxConns = minSessions, maxSessions
-	cfg.HealthCheckPeriod, cfg.ConnConfig.ConnectTimeout = time.Second, dialTimeout
+	cfg.HealthCheckPeriod, cfg.ConnConfig.ConnectTimeout = time.Second, DialTimeout
 	// Do not ping before a request: the request itself must be waiting when a paused server resumes.
 	cfg.ShouldPing = func(context.Context, pgxpool.ShouldPingParams) bool { return false }
 	cfg.ConnConfig.RuntimeParams = map[string]string{
@@ -106,8 +106,8 @@ func newPool(address string, minSessions int32, flaw Flaw) (*pgxpool.Pool, error
 	return pgxpool.NewWithConfig(context.Background(), cfg)
 }
 
-// Close implements databaseClient.
-func (c *sqlClient) Close() {
+// Close implements DatabaseClient.
+func (c *SQLClient) Close() {
 	c.logger.Info("SQL client closed",
 		"commits", c.commits.Load(), "cancels", c.cancels.Load(), "stale_attempts", c.staleAttempts.Load())
 	for _, s := range slices.Concat(c.servers[:]...) {
@@ -116,9 +116,9 @@ func (c *sqlClient) Close() {
 	}
 }
 
-// Do implements databaseClient. A transaction without conditions is repeated even after an unknown outcome: the earlier
+// Do implements DatabaseClient. A transaction without conditions is repeated even after an unknown outcome: the earlier
 // attempt has locked its rows, so it cannot take effect after the later one.
-func (c *sqlClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result *kvpb.Result, err error) {
+func (c *SQLClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result *kvpb.Result, err error) {
 	var unknown error
 	for {
 		err = c.onPrimary(id, func(pool *pgxpool.Pool) (err error) {
@@ -131,14 +131,14 @@ func (c *sqlClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (result 
 		switch {
 		case err == nil:
 			return result, nil
-		case unknown != nil && len(txn.Conditions) > 0, !sleep(ctx, pauseRefused):
+		case unknown != nil && len(txn.Conditions) > 0, !Sleep(ctx, PauseRefused):
 			return nil, cmp.Or(unknown, err)
 		}
 	}
 }
 
-// doStale implements databaseClient. It uses a session that may be older than the last failover.
-func (c *sqlClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
+// DoStale implements DatabaseClient. It uses a session that may be older than the last failover.
+func (c *SQLClient) DoStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	s := c.servers[id][rand.IntN(len(c.hosts))]
 	// Unconditional writes belong to the setup of a workload, which must not risk an unknown outcome.
 	if len(txn.Puts) > 0 && len(txn.Conditions) == 0 || !s.staleBusy.TryLock() {
@@ -150,7 +150,7 @@ func (c *sqlClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*k
 }
 
 // onPrimary calls do for the presumed primary. If that fails, later calls try the next server.
-func (c *sqlClient) onPrimary(id shard.ID, do func(*pgxpool.Pool) error) error {
+func (c *SQLClient) onPrimary(id shard.ID, do func(*pgxpool.Pool) error) error {
 	i := c.primary[id].Load()
 	err := do(c.servers[id][int(i)%len(c.hosts)].current)
 	if e := serverError(err); err != nil && e.Code != serializationFailure {
@@ -160,7 +160,7 @@ func (c *sqlClient) onPrimary(id shard.ID, do func(*pgxpool.Pool) error) error {
 }
 
 // attempt runs a transaction once.
-func (c *sqlClient) attempt(ctx context.Context, pool *pgxpool.Pool, txn *kvpb.Txn) (*kvpb.Result, error) {
+func (c *SQLClient) attempt(ctx context.Context, pool *pgxpool.Pool, txn *kvpb.Txn) (*kvpb.Result, error) {
 	soon, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
 	conn, err := pool.Acquire(soon)
@@ -223,7 +223,7 @@ func execute(ctx context.Context, conn *pgxpool.Conn, txn *kvpb.Txn) (*kvpb.Resu
 
 // commit commits, and cancels the COMMIT statement after cancelAfter. Plain PostgreSQL then reports success with a
 // warning, without waiting for a standby. This client ignores the warning, as applications do.
-func (c *sqlClient) commit(ctx context.Context, conn *pgxpool.Conn) error {
+func (c *SQLClient) commit(ctx context.Context, conn *pgxpool.Conn) error {
 	session := conn.Conn().PgConn()
 	cancelTimer := time.AfterFunc(cancelAfter, func() {
 		c.cancels.Add(1)
@@ -244,9 +244,9 @@ func serverError(err error) *pgconn.PgError {
 	return e
 }
 
-// exec runs a statement once, on the presumed primary.
-func (c *sqlClient) exec(ctx context.Context, id shard.ID, statement string) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+// Exec runs a statement once, on the presumed primary.
+func (c *SQLClient) Exec(ctx context.Context, id shard.ID, statement string) error {
+	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
 	return c.onPrimary(id, func(pool *pgxpool.Pool) error {
 		_, err := pool.Exec(ctx, statement)
@@ -255,7 +255,7 @@ func (c *sqlClient) exec(ctx context.Context, id shard.ID, statement string) err
 }
 
 // digest summarizes all rows of a copy, which may be a standby.
-func (c *sqlClient) digest(ctx context.Context, id shard.ID, host string) (digest string, err error) {
+func (c *SQLClient) digest(ctx context.Context, id shard.ID, host string) (digest string, err error) {
 	i := slices.Index(c.hosts, host)
 	if i < 0 {
 		return "", fmt.Errorf("unknown host %q", host)

@@ -18,7 +18,7 @@ import (
 // postgresNemeses disturb the machine of a primary, or of a standby. All shards must accept writes again before the
 // heal.
 func postgresNemeses() []Nemesis {
-	row := func(name, class, about string, begin beginFunc) Nemesis {
+	row := func(name, class, about string, begin BeginFunc) Nemesis {
 		return Nemesis{
 			Name:  name,
 			Class: class,
@@ -29,23 +29,23 @@ func postgresNemeses() []Nemesis {
 	}
 	return []Nemesis{
 		row("pg-kill-postmaster", killClass, "kills a primary's postmaster, but not its children",
-			disturb("killed the postmasters of", leader, killRoles(rolePostmaster))),
+			disturb("killed the postmasters of", leader, killRoles(RolePostmaster))),
 		row("pg-kill-server", killClass, "kills all processes of a primary's server",
-			disturb("killed the servers of", leader, killRoles(roleServer))),
+			disturb("killed the servers of", leader, killRoles(RoleServer))),
 		row("pg-kill-agent", killClass, "kills a primary's agent",
-			disturb("killed the agent of", leader, killRoles(roleAgent))),
+			disturb("killed the agent of", leader, killRoles(RoleAgent))),
 		row("pg-kill-node", killClass, "kills a primary's Cairn node",
-			disturb("killed only the node of", leader, func(n *Node) error { return n.endProcess(syscall.SIGKILL) })),
+			disturb("killed only the node of", leader, func(n *Node) error { return n.EndProcess(syscall.SIGKILL) })),
 		row("pg-kill-machine", killClass, "kills a primary's server, agent and node at once",
 			disturb("killed", leader, killMachine)),
 		row("pg-kill-standby", killClass, "kills a standby's server, agent and node at once",
 			disturb("killed", standby, killMachine)),
 		row("pg-pause-server", pauseClass, "pauses all processes of a primary's server",
-			disturb("paused the servers of", leader, pauseRoles(roleServer))),
+			disturb("paused the servers of", leader, pauseRoles(RoleServer))),
 		row("pg-pause-agent", pauseClass, "pauses a primary's agent",
-			disturb("paused the agent of", leader, pauseRoles(roleAgent))),
+			disturb("paused the agent of", leader, pauseRoles(RoleAgent))),
 		row("pg-pause-node", pauseClass, "pauses a primary's Cairn node",
-			disturb("paused only the node of", leader, func(n *Node) error { return n.setProcessPaused(true) })),
+			disturb("paused only the node of", leader, func(n *Node) error { return n.SetProcessPaused(true) })),
 		row("pg-pause-machine", pauseClass, "pauses a primary's server, agent and node", pauseNodes(leader)),
 		row("pg-pause-standby", pauseClass, "pauses a standby's server, agent and node", pauseNodes(standby)),
 		row("pg-isolate", partitionClass, "cuts a primary off from all other nodes, but not from clients",
@@ -80,21 +80,21 @@ func postgresNemeses() []Nemesis {
 	}
 }
 
-// leaseTime is longer than a primary's lease. For this long, a write may still succeed at a primary that has lost its
+// LeaseTime is longer than a primary's lease. For this long, a write may still succeed at a primary that has lost its
 // Cairn node.
-const leaseTime = 600 * time.Millisecond
+const LeaseTime = 600 * time.Millisecond
 
 // awaitingFailover wraps a nemesis so that it waits until all shards accept writes again. A former primary therefore
 // has stale data by the time of the heal.
-func awaitingFailover(begin beginFunc) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func awaitingFailover(begin BeginFunc) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		what, heal, err := begin(ctx, c, r)
 		switch {
-		case err != nil || !c.isOnlyNemesis():
-		case c.admin != nil:
-			c.admin.checkLeaders(ctx, what)
-		case sleep(ctx, leaseTime):
-			c.checkFailover(ctx, what, c.group.shards)
+		case err != nil || !c.IsOnlyNemesis():
+		case c.Admin != nil:
+			c.Admin.CheckLeaders(ctx, what)
+		case Sleep(ctx, LeaseTime):
+			checkFailover(ctx, c, what, c.Group.Shards)
 		}
 		return what, heal, err
 	}
@@ -102,10 +102,10 @@ func awaitingFailover(begin beginFunc) beginFunc {
 
 // standby chooses a node with a standby of shard 0, or any node if there is none.
 func standby(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	route := c.group.route(0)
-	for _, i := range drawNodes(c, r, c.Len()) {
+	route := c.Group.Route(0)
+	for _, i := range DrawNodes(c, r, c.Len()) {
 		isStandby := func(m shard.Member) bool {
-			return m.Endpoint == c.Nodes[i].endpoint && m.Node != route.Leader.Node && !m.Observer
+			return m.Endpoint == c.Nodes[i].Endpoint && m.Node != route.Leader.Node && !m.Observer
 		}
 		if slices.ContainsFunc(route.Copies, isStandby) {
 			return []int{i}, nil
@@ -116,56 +116,58 @@ func standby(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 
 // disturb returns a nemesis that calls do for the chosen node. The heal resumes the node's processes and starts Cairn,
 // which must bring the agent and the servers back.
-func disturb(verb string, choose chooseNodes, do func(*Node) error) beginFunc {
+func disturb(verb string, choose chooseNodes, do func(*Node) error) BeginFunc {
 	return applyTo(verb, choose, func(c *Cluster, i int) error { return do(c.Nodes[i]) },
 		func(ctx context.Context, c *Cluster, i int) error { return errors.Join(c.Resume(i), c.Restart(ctx, i)) })
 }
 
-func killRoles(roles role) func(*Node) error {
+func killRoles(roles ProcessRole) func(*Node) error {
 	return func(n *Node) error {
-		_, err := n.machine.signal(roles, syscall.SIGKILL)
+		_, err := n.Postgres.Signal(roles, syscall.SIGKILL)
 		return err
 	}
 }
 
-func pauseRoles(roles role) func(*Node) error {
-	return func(n *Node) error { return n.machine.setPaused(roles, true) }
+func pauseRoles(roles ProcessRole) func(*Node) error {
+	return func(n *Node) error { return n.Postgres.SetPaused(roles, true) }
 }
 
 // killMachine kills all processes of a node. It pauses them first, so that none reacts to the death of another.
-func killMachine(n *Node) error { return errors.Join(n.setPaused(true), n.end(syscall.SIGKILL)) }
+func killMachine(n *Node) error { return errors.Join(n.SetPaused(true), n.End(syscall.SIGKILL)) }
 
 // deleteData kills the servers of a node and deletes their data. It pauses the agent meanwhile, so that the agent does
 // not start a server on a half-deleted directory.
 func deleteData(n *Node) error {
-	m := n.machine
-	return errors.Join(m.setPaused(roleAgent, true), m.end(roleServer, syscall.SIGKILL),
-		m.remove("*/data"), m.setPaused(roleAgent, false))
+	m := n.Postgres
+	return errors.Join(m.SetPaused(RoleAgent, true), m.End(RoleServer, syscall.SIGKILL),
+		m.Remove("*/data"), m.SetPaused(RoleAgent, false))
 }
 
 // emptyDisk deletes the files of a machine's shards. It restarts the machine at once, so that the empty copies take
 // part in the choice of the next primaries.
-func emptyDisk(n *Node) error { return errors.Join(killMachine(n), n.machine.remove("*/*"), n.start()) }
+func emptyDisk(n *Node) error {
+	return errors.Join(killMachine(n), n.Postgres.Remove("*/*"), n.Start())
+}
 
 func unplugged(ctx context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
 	chosen, err := leader(ctx, c, r)
-	return linksBetween(chosen, append(nodesExcept(c.Len(), chosen), Clients)), "unplugged " + c.names(chosen), err
+	return linksBetween(chosen, append(NodesExcept(c.Len(), chosen), Clients)), "unplugged " + c.Names(chosen), err
 }
 
 // cutPostgresPorts drops the packets of all connections to servers at the other site, with routing rules.
-func cutPostgresPorts(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func cutPostgresPorts(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 	links, what, err := betweenSites(ctx, c, r)
 	changeRules := func(verb string) (err error) {
 		for _, link := range links {
-			err = errors.Join(err, c.changePostgresBlock(verb, link[0], link[1]))
+			err = errors.Join(err, c.ChangePostgresBlock(verb, link[0], link[1]))
 		}
 		return err
 	}
 	what += ", only for PostgreSQL's ports"
-	shrinks := c.audit.report().Shrinks
+	shrinks := c.Audit.Report().Shrinks
 	heal := func(context.Context) error {
-		if c.isOnlyNemesis() && !c.config.Topology.needsAllCopies() && c.audit.report().Shrinks == shrinks {
-			c.recordViolation("nemeses have an effect", "%s, but no copy has left the in-sync set", what)
+		if c.IsOnlyNemesis() && !c.Config.Topology.NeedsAllCopies() && c.Audit.Report().Shrinks == shrinks {
+			c.RecordViolation("nemeses have an effect", "%s, but no copy has left the in-sync set", what)
 		}
 		return changeRules("del")
 	}
@@ -176,21 +178,21 @@ func cutPostgresPorts(ctx context.Context, c *Cluster, r *base.Rand) (string, he
 const hungDiskTimeout = 35 * time.Second
 
 // hangDisk lets the device of a primary hang at least until all shards accept writes again.
-func hangDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func hangDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 	chosen, err := leader(ctx, c, r)
 	if err != nil {
 		return "", nil, err
 	}
-	resume, err := c.Nodes[chosen[0]].machine.device().Hang()
+	resume, err := c.Nodes[chosen[0]].Postgres.Device().Hang()
 	if err != nil {
 		return "", nil, err
 	}
-	what := "hung the disk of " + c.names(chosen)
-	if c.isOnlyNemesis() && !c.config.Topology.needsAllCopies() {
-		soon, cancel := c.withTimeout(ctx, hungDiskTimeout)
+	what := "hung the disk of " + c.Names(chosen)
+	if c.IsOnlyNemesis() && !c.Config.Topology.NeedsAllCopies() {
+		soon, cancel := c.WithTimeout(ctx, hungDiskTimeout)
 		defer cancel()
-		if err := c.group.waitServing(soon, c.group.shards); err != nil {
-			c.recordViolation("shards with a majority serve", "%s; %s later %v", what, hungDiskTimeout, err)
+		if err := c.Group.WaitServing(soon, c.Group.Shards); err != nil {
+			c.RecordViolation("shards with a majority serve", "%s; %s later %v", what, hungDiskTimeout, err)
 		}
 	}
 	return what, func(context.Context) error { return resume() }, nil
@@ -199,30 +201,30 @@ func hangDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 // maxSpareSegments exceeds the number of WAL segments that a server has allocated in advance.
 const maxSpareSegments = 16
 
-// fillDisk fills the disk of a primary. The server notices only when it has used its spare WAL segments, so the nemesis
+// FillDisk fills the disk of a primary. The server notices only when it has used its spare WAL segments, so the nemesis
 // skips to the next segment until a postmaster has exited.
-func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := c.Nodes[c.leaderOfMostShards(drawNodes(c, r, c.Len()))]
-	before, err := n.machine.pids(rolePostmaster)
-	free, fillErr := n.machine.fillDisk()
+func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	n := c.Nodes[c.LeaderOfMostShards(DrawNodes(c, r, c.Len()))]
+	before, err := n.Postgres.PIDs(RolePostmaster)
+	free, fillErr := n.Postgres.FillDisk()
 	what, heal := "filled the disk of "+n.Name, func(context.Context) error { return free() }
-	if err = errors.Join(err, fillErr); err != nil || !c.isOnlyNemesis() {
+	if err = errors.Join(err, fillErr); err != nil || !c.IsOnlyNemesis() {
 		return what, heal, err
 	}
 	for range maxSpareSegments {
-		for _, id := range c.group.shards {
+		for _, id := range c.Group.Shards {
 			// The statement is expected to fail once the spare segments are used up.
-			_ = c.sql.exec(ctx, id, "SELECT pg_logical_emit_message(true, 'jepsen', ''), pg_switch_wal()")
+			_ = c.SQL.Exec(ctx, id, "SELECT pg_logical_emit_message(true, 'jepsen', ''), pg_switch_wal()")
 		}
-		now, err := n.machine.pids(rolePostmaster)
+		now, err := n.Postgres.PIDs(RolePostmaster)
 		if err != nil || slices.ContainsFunc(before, func(pid int) bool { return !slices.Contains(now, pid) }) {
 			return what, heal, err
 		}
 	}
 	// A server should have failed, unless Cairn has just moved the primaries to other nodes.
-	isPrimaryHere := func(id shard.ID) bool { return c.group.routes.Route(id).Leader.Endpoint == n.endpoint }
-	if slices.ContainsFunc(c.group.shards, isPrimaryHere) {
-		c.recordViolation("nemeses have an effect", "%s, but no server failed within %d WAL segments",
+	isPrimaryHere := func(id shard.ID) bool { return c.Group.Routes.Route(id).Leader.Endpoint == n.Endpoint }
+	if slices.ContainsFunc(c.Group.Shards, isPrimaryHere) {
+		c.RecordViolation("nemeses have an effect", "%s, but no server failed within %d WAL segments",
 			what, maxSpareSegments)
 	}
 	return what, heal, nil
@@ -230,10 +232,10 @@ func fillDisk(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 
 // transferPrimaries transfers each shard to a random standby, as cairn shard transfer does. Only another nemesis may
 // make that fail.
-func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 	ctx, cancel := context.WithTimeout(ctx, failoverTimeout)
 	defer cancel()
-	shards, err := c.listShards(ctx)
+	shards, err := c.ListShards(ctx)
 	for _, s := range shards {
 		d := s.Descriptor_
 		standbys := slices.DeleteFunc(d.GetReplicas(), func(x *metapb.Replica) bool {
@@ -247,14 +249,14 @@ func transferPrimaries(ctx context.Context, c *Cluster, r *base.Rand) (string, h
 			RangeId: d.RangeId,
 			ToNode:  standbys[r.Int63n(int64(len(standbys)))].NodeId,
 		}
-		err = errors.Join(err, eventually(ctx, func(ctx context.Context) error {
-			return c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+		err = errors.Join(err, Eventually(ctx, func(ctx context.Context) error {
+			return c.CallAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 				_, err := cl.TransferRange(ctx, req)
 				return err
 			})
 		}))
 	}
-	if err != nil && !c.isOnlyNemesis() {
+	if err != nil && !c.IsOnlyNemesis() {
 		return fmt.Sprint("another fault prevented a transfer: ", err), nil, nil
 	}
 	return fmt.Sprintf("transferred %d shards", len(shards)), nil, err

@@ -13,9 +13,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// rangeNemeses split, merge and move ranges near the keys that clients use. On their own they must not disturb clients.
+// OfRanges split, merge and move ranges near the keys that clients use. On their own they must not disturb clients.
 // With other nemeses, a node may fail at any step of a change.
-func rangeNemeses() []Nemesis {
+func OfRanges() []Nemesis {
 	return []Nemesis{
 		{
 			Name:  "splits",
@@ -29,7 +29,7 @@ func rangeNemeses() []Nemesis {
 			Class: rangeClass,
 			About: "splits and merges ranges next to keys in use",
 			Needs: []Capability{Ranges},
-			Begin: changeRanges(split, merge),
+			Begin: changeRanges(split, MergeRanges),
 		},
 		{
 			Name:  "moves",
@@ -46,34 +46,35 @@ const (
 	changeWorkers = 3
 	// changePause is a worker's pause between changes, in which clients use the result.
 	changePause = 100 * time.Millisecond
-	// changeTimeout limits a change. A merge may have to move replicas first.
-	changeTimeout = 10 * time.Second
+	// ChangeTimeout limits a change. A merge may have to move replicas first.
+	ChangeTimeout = 10 * time.Second
 )
 
 // change splits or merges the range that contains a key.
 type change func(ctx context.Context, cl clusterpb.ClusterClient, key []byte) (Changes, error)
 
 func split(ctx context.Context, cl clusterpb.ClusterClient, key []byte) (Changes, error) {
-	_, err := cl.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: manyRangesKeyspace, Key: key})
+	_, err := cl.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: ManyRangesKeyspace, Key: key})
 	return Changes{Splits: 1}, err
 }
 
-func merge(ctx context.Context, cl clusterpb.ClusterClient, key []byte) (Changes, error) {
-	_, err := cl.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: manyRangesKeyspace, Key: key})
+// MergeRanges requests one merge at a key of the keyspace with many ranges. It returns the change to count on success.
+func MergeRanges(ctx context.Context, cl clusterpb.ClusterClient, key []byte) (Changes, error) {
+	_, err := cl.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: ManyRangesKeyspace, Key: key})
 	return Changes{Merges: 1}, err
 }
 
 // changeRanges returns a nemesis that makes random changes of the given kinds. The heal waits for changes in progress.
-func changeRanges(kinds ...change) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func changeRanges(kinds ...change) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		work := context.WithoutCancel(ctx) // the workers run until the heal
 		stop := make(chan struct{})
 		var wg sync.WaitGroup
 		for range changeWorkers {
 			r := base.NewRand(r.Uint64())
 			wg.Go(func() {
-				for sleepUnlessStopped(work, stop, changePause) {
-					c.changeOnce(work, kinds[r.Int63n(int64(len(kinds)))], r)
+				for SleepUnlessStopped(work, stop, changePause) {
+					changeOnce(work, c, kinds[r.Int63n(int64(len(kinds)))], r)
 				}
 			})
 		}
@@ -87,14 +88,14 @@ func changeRanges(kinds ...change) beginFunc {
 }
 
 // changeOnce makes a change, and counts it.
-func (c *Cluster) changeOnce(ctx context.Context, do change, r *base.Rand) {
-	key := c.rangeChanges.splitKey(r)
+func changeOnce(ctx context.Context, c *Cluster, do change, r *base.Rand) {
+	key := c.RangeChanges.SplitKey(r)
 	if len(key) == 0 {
 		return
 	}
 	var outcome Changes
-	node := c.randomNode(r)
-	err := c.callNode(ctx, node, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
+	node := c.RandomNode(r)
+	err := c.CallNode(ctx, node, ChangeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
 		outcome, err = do(ctx, cl, key)
 		return err
 	})
@@ -105,5 +106,5 @@ func (c *Cluster) changeOnce(ctx context.Context, do change, r *base.Rand) {
 	default:
 		outcome = Changes{Unanswered: 1}
 	}
-	c.rangeChanges.add(outcome)
+	c.RangeChanges.Add(outcome)
 }

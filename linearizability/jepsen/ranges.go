@@ -23,20 +23,21 @@ import (
 // Ranges is the capability of a run with a workload that supports splits. Nemeses that split and merge ranges need it.
 const Ranges Capability = "ranges"
 
-// keyspace identifies a keyspace of a run.
-type keyspace struct {
-	id    base.KeyspaceID
-	name  string      // name in requests; empty for default
-	group *shardGroup // set if the keys are in a database
+// Keyspace identifies a keyspace of a run.
+type Keyspace struct {
+	ID    base.KeyspaceID
+	Name  string      // name in requests; empty for default
+	Group *ShardGroup // set if the keys are in a database
 }
 
-func defaultKeyspace() keyspace { return keyspace{id: base.KeyspaceDefault} }
+// DefaultKeyspace returns the keyspace with a single range.
+func DefaultKeyspace() Keyspace { return Keyspace{ID: base.KeyspaceDefault} }
 
-// manyRangesKeyspace is the name of the keyspace with many ranges.
-const manyRangesKeyspace = "ranges"
+// ManyRangesKeyspace is the name of the keyspace with many ranges.
+const ManyRangesKeyspace = "ranges"
 
-// rangeChangeState draws split keys, and counts changes of ranges. It is safe for concurrent use.
-type rangeChangeState struct {
+// RangeChangeState draws split keys, and counts changes of ranges. It is safe for concurrent use.
+type RangeChangeState struct {
 	mu      sync.Mutex
 	drawKey func(*base.Rand) []byte // returns a split key next to a key in use; nil if there is none
 	changes Changes
@@ -52,14 +53,15 @@ type Changes struct {
 	Unanswered int `json:"unanswered"` // without a response, so they may have taken effect
 }
 
-func (c *Changes) add(o Changes) {
+// Add adds other counts to c.
+func (c *Changes) Add(o Changes) {
 	c.Splits, c.Merges = c.Splits+o.Splits, c.Merges+o.Merges
 	c.Moves, c.Transfers = c.Moves+o.Moves, c.Transfers+o.Transfers
 	c.Refused, c.Unanswered = c.Refused+o.Refused, c.Unanswered+o.Unanswered
 }
 
-// reset sets the function that draws split keys, and returns the changes since the previous call.
-func (s *rangeChangeState) reset(drawKey func(*base.Rand) []byte) Changes {
+// Reset sets the function that draws split keys, and returns the changes since the previous call.
+func (s *RangeChangeState) Reset(drawKey func(*base.Rand) []byte) Changes {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	previous := s.changes
@@ -67,7 +69,15 @@ func (s *rangeChangeState) reset(drawKey func(*base.Rand) []byte) Changes {
 	return previous
 }
 
-func (s *rangeChangeState) splitKey(r *base.Rand) []byte {
+// Changes returns the changes since the last call of Reset.
+func (s *RangeChangeState) Changes() Changes {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.changes
+}
+
+// SplitKey draws a split key. It returns nil if no key is in use.
+func (s *RangeChangeState) SplitKey(r *base.Rand) []byte {
 	s.mu.Lock()
 	drawKey := s.drawKey
 	s.mu.Unlock()
@@ -77,19 +87,20 @@ func (s *rangeChangeState) splitKey(r *base.Rand) []byte {
 	return drawKey(r)
 }
 
-func (s *rangeChangeState) add(c Changes) {
+// Add counts changes.
+func (s *RangeChangeState) Add(c Changes) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.changes.add(c)
+	s.changes.Add(c)
 }
 
 // CreateKeyspace creates a keyspace with many ranges.
 func (c *Cluster) CreateKeyspace(ctx context.Context, name string) (id base.KeyspaceID, err error) {
-	ctx, cancel := c.withTimeout(ctx, startTimeout)
+	ctx, cancel := c.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		for i := range c.Nodes {
-			err = c.callNode(ctx, i, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+			err = c.CallNode(ctx, i, StatusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 				resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: name})
 				id = base.KeyspaceID(resp.GetKeyspace().GetKeyspaceId())
 				if status.Code(err) == codes.AlreadyExists { // an attempt that timed out has succeeded
@@ -101,7 +112,7 @@ func (c *Cluster) CreateKeyspace(ctx context.Context, name string) (id base.Keys
 				return id, nil
 			}
 		}
-		if !sleep(ctx, pollInterval) {
+		if !Sleep(ctx, PollInterval) {
 			return 0, fmt.Errorf("cannot create keyspace %s: %w", name, err)
 		}
 	}
@@ -117,11 +128,11 @@ func findKeyspace(ctx context.Context, cl clusterpb.ClusterClient, name string) 
 	return 0, cmp.Or(err, errors.New("it exists, but is not listed"))
 }
 
-// callNode sends a request to the Cluster service of a node, with a timeout.
-func (c *Cluster) callNode(
+// CallNode sends a request to the Cluster service of a node, with a timeout.
+func (c *Cluster) CallNode(
 	ctx context.Context, node int, limit time.Duration, call func(context.Context, clusterpb.ClusterClient) error,
 ) error {
-	ctx, cancel := c.withTimeout(ctx, limit)
+	ctx, cancel := c.WithTimeout(ctx, limit)
 	defer cancel()
 	conn, err := membership.DialerWith(c.transport())(c.Nodes[node].ClientAddr)
 	if err != nil {
@@ -131,14 +142,14 @@ func (c *Cluster) callNode(
 	return call(ctx, clusterpb.NewClusterClient(conn))
 }
 
-// waitIndexComplete waits until the ranges in the index cover each keyspace once, and returns them. The index may lag
+// WaitIndexComplete waits until the ranges in the index cover each keyspace once, and returns them. The index may lag
 // behind for a moment.
-func (c *Cluster) waitIndexComplete(ctx context.Context) ([]*clusterpb.IndexedRange, error) {
+func (c *Cluster) WaitIndexComplete(ctx context.Context) ([]*clusterpb.IndexedRange, error) {
 	for {
 		var errs []error
 		for i := range c.Nodes { // some nodes may be down
 			var all []*clusterpb.IndexedRange
-			err := c.callNode(ctx, i, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+			err := c.CallNode(ctx, i, StatusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 				resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
 				all = resp.GetRanges()
 				return err
@@ -151,7 +162,7 @@ func (c *Cluster) waitIndexComplete(ctx context.Context) ([]*clusterpb.IndexedRa
 			}
 			errs = append(errs, fmt.Errorf("%s: %w", c.Nodes[i].Name, err))
 		}
-		if !sleep(ctx, pollInterval) {
+		if !Sleep(ctx, PollInterval) {
 			return nil, errors.Join(errs...)
 		}
 	}

@@ -54,22 +54,22 @@ func TestDrawSplitKey(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	spread := keyspace{id: 9, name: manyRangesKeyspace}
+	spread := Keyspace{ID: 9, Name: ManyRangesKeyspace}
 	l := &clientPool{recorder: rec}
 	for _, name := range []string{"register", "spread", "spread-append"} {
 		k, _ := workloads.Named(name)
 		l.workloads = append(l.workloads, newStageWorkload(k, stagePrefix(0)+name+"/", spread))
 	}
 	rand := base.NewRand(1)
-	if key := l.drawSplitKey(spread.id, rand); key != nil {
+	if key := l.drawSplitKey(spread.ID, rand); key != nil {
 		t.Errorf("got split key %q before any request, want none", key)
 	}
 	rec.invoke(1, base.KeyspaceDefault, &etcdserverpb.RangeRequest{Key: []byte("s000/register/r/0.1")}, false)
-	rec.invoke(1, spread.id, &etcdserverpb.RangeRequest{Key: []byte("s000/spread/r/0.1")}, false)
-	rec.invoke(1, spread.id, &etcdserverpb.PutRequest{Key: []byte("s000/spread-append/a/0.1/2")}, false)
+	rec.invoke(1, spread.ID, &etcdserverpb.RangeRequest{Key: []byte("s000/spread/r/0.1")}, false)
+	rec.invoke(1, spread.ID, &etcdserverpb.PutRequest{Key: []byte("s000/spread-append/a/0.1/2")}, false)
 	drawn := map[string]bool{}
 	for range 100 {
-		drawn[string(l.drawSplitKey(spread.id, rand))] = true
+		drawn[string(l.drawSplitKey(spread.ID, rand))] = true
 	}
 	delete(drawn, "") // recent requests may all be for the other keyspace
 	if len(drawn) != 2 || !drawn["s000/spread/r/0.1"] || !drawn["s000/spread-append/a/0.1/"] {

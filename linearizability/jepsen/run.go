@@ -52,13 +52,13 @@ const maxPasses = 3
 // run is the state of a run.
 type run struct {
 	Options
-	dialer
+	Dialer
 	cluster           *Cluster
 	endpoints         func() []string             // addresses of the nodes
 	waitReplicated    func(context.Context) error // waits until each range has its replicas
 	waitIndexComplete func(context.Context) ([]*clusterpb.IndexedRange, error)
-	manyRanges        keyspace // keyspace with many ranges, if a workload supports it
-	shards            keyspace // shard group of the database, if there is one
+	manyRanges        Keyspace // keyspace with many ranges, if a workload supports it
+	shards            Keyspace // shard group of the database, if there is one
 	gauges            *gauges  // nil except in an endurance run
 
 	report        *Report
@@ -81,9 +81,9 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 	if o.stages != nil {
 		return newRun(c, o).runStages(ctx, o.stages)
 	}
-	if c.config.Endurance {
+	if c.Config.Endurance {
 		o.Skipped = slices.DeleteFunc(o.Skipped, func(s Skip) bool {
-			return enduranceNemeses([]Nemesis{{Name: s.Nemesis}}) == nil
+			return ForEndurance([]Nemesis{{Name: s.Nemesis}}) == nil
 		})
 		return newRun(c, o).runStages(ctx, planEndurance(o.Nemeses, o.Length, o.Seed))
 	}
@@ -95,11 +95,11 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 func newRun(c *Cluster, o Options) *run {
 	r := &run{
 		Options:           o,
-		dialer:            c.dialer,
+		Dialer:            c.Dialer,
 		cluster:           c,
-		endpoints:         c.endpoints,
-		waitReplicated:    c.waitReplicated,
-		waitIndexComplete: c.waitIndexComplete,
+		endpoints:         c.Endpoints,
+		waitReplicated:    c.WaitReplicated,
+		waitIndexComplete: c.WaitIndexComplete,
 		start:             time.Now(),
 	}
 	r.meter, r.leaders = newMeter(r.start), newLeaderLog(r.start)
@@ -118,29 +118,29 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 	if err := os.MkdirAll(r.Dir, 0o755); err != nil {
 		return nil, fmt.Errorf("report: %w", err)
 	}
-	if g := r.cluster.group; g != nil {
-		r.shards = keyspace{id: g.id, name: groupName, group: g}
+	if g := r.cluster.Group; g != nil {
+		r.shards = Keyspace{ID: g.ID, Name: GroupName, Group: g}
 	}
 	needsManyRanges := func(k linearizability.Kind) bool { return k.SplitKey != nil && !r.onShards(k) }
 	if slices.ContainsFunc(r.Workloads, needsManyRanges) {
-		id, err := r.cluster.CreateKeyspace(ctx, manyRangesKeyspace)
+		id, err := r.cluster.CreateKeyspace(ctx, ManyRangesKeyspace)
 		if err != nil {
 			return nil, err
 		}
-		r.manyRanges = keyspace{id: id, name: manyRangesKeyspace}
+		r.manyRanges = Keyspace{ID: id, Name: ManyRangesKeyspace}
 	}
 	watchCtx, stopWatch := context.WithCancel(ctx)
 	watched := make(chan struct{})
 	go func() {
 		defer close(watched)
-		if r.cluster.machines == nil { // in virtual time, polling would cost more than the workloads
+		if r.cluster.Machines == nil { // in virtual time, polling would cost more than the workloads
 			r.leaders.watch(watchCtx, func(ctx context.Context) (int, error) {
 				return r.cluster.Leader(ctx, base.KeyspaceDefault)
 			})
 		}
 	}()
 	loop := r.repeat
-	if r.cluster.config.Endurance {
+	if r.cluster.Config.Endurance {
 		loop = r.endure
 	}
 	ran, planned := loop(ctx, stages)
@@ -153,7 +153,7 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 
 // onShards reports whether a workload runs on the shards of the database.
 func (r *run) onShards(k linearizability.Kind) bool {
-	return r.shards.group != nil && slices.Contains(r.shards.group.workloads, k.Name)
+	return r.shards.Group != nil && slices.Contains(r.shards.Group.Workloads, k.Name)
 }
 
 // repeat runs the stages, and repeats them to reach Options.MinOK. It returns the number of completed stages, and the
@@ -180,7 +180,7 @@ func (r *run) finish() {
 		rep.Checked += s.Checked
 		rep.Events += s.Events
 		rep.CheckSeconds += s.Check
-		rep.Changes.add(s.Changes)
+		rep.Changes.Add(s.Changes)
 		s.Verdict = "pass"
 		if rep.failed(s.Number) {
 			s.Verdict = "fail"
@@ -214,28 +214,28 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 			}
 		}
 	}
-	if r.cluster.cutter != nil {
+	if r.cluster.Cutter != nil {
 		r.checkCuts(ctx, ran == stages)
 	}
-	defer func() { r.report.addViolations(wholeRun, r.cluster.checkLeaders()) }()
+	defer func() { r.report.addViolations(wholeRun, r.cluster.CheckLeaders()) }()
 	if ran == stages {
 		r.checkRanges(ctx)
-		r.checkConditions(ctx, r.cluster.healthConditions())
+		r.checkConditions(ctx, r.cluster.HealthConditions())
 		r.checkOperations()
 		r.finishChores(ctx)
 	}
-	if r.cluster.audit != nil {
-		r.report.Roles = r.cluster.audit.report()
+	if r.cluster.Audit != nil {
+		r.report.Roles = r.cluster.Audit.Report()
 	}
-	if r.cluster.admin != nil {
-		work, violations := r.cluster.admin.finish()
+	if r.cluster.Admin != nil {
+		work, violations := r.cluster.Admin.Finish()
 		r.report.Admin = work
 		r.report.addViolations(wholeRun, violations)
 	}
 	for _, err := range r.cluster.Findings() {
 		r.report.fail(wholeRun, "processes", "%v", err)
 	}
-	for _, n := range r.cluster.processes() {
+	for _, n := range r.cluster.Processes() {
 		name := n.Name + ".log"
 		if _, err := os.Stat(n.Log); errors.Is(err, os.ErrNotExist) {
 			continue // the process was never started
@@ -260,7 +260,7 @@ func (r *run) checkRanges(ctx context.Context) {
 	var total Changes
 	wantSplits, wantMoves := false, false
 	for _, s := range r.report.Stages {
-		total.add(s.Changes)
+		total.Add(s.Changes)
 		wantSplits = wantSplits || strings.Contains(s.Name, "splits")
 		wantMoves = wantMoves || strings.Contains(s.Name, "moves")
 	}
@@ -272,19 +272,19 @@ func (r *run) checkRanges(ctx context.Context) {
 // checkOperations checks that at least one operation of each nemesis was not refused. Otherwise the nemesis has tested
 // nothing.
 func (r *run) checkOperations() {
-	r.report.NemesisOperations = r.cluster.outcomes()
+	r.report.NemesisOperations = r.cluster.Outcomes()
 	for name, a := range r.report.NemesisOperations {
 		// Refusals are tolerated in virtual time, where a random scenario may ask for the impossible, such as
 		// decommissioning one of only three nodes.
-		if a.Done == 0 && a.Refused > 0 && r.cluster.machines == nil {
+		if a.Done == 0 && a.Refused > 0 && r.cluster.Machines == nil {
 			r.report.fail(wholeRun, "nemeses have an effect", "all %[2]d operations of %[1]s were refused: %[3]s",
 				name, a.Refused, a.Last)
 		}
 	}
 }
 
-// endpoints returns the addresses of the nodes, without the spare node.
-func (c *Cluster) endpoints() []string {
+// Endpoints returns the addresses of the nodes, without the spare node.
+func (c *Cluster) Endpoints() []string {
 	var out []string
 	for _, n := range c.All() {
 		out = append(out, n.ClientAddr)

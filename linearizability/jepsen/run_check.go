@@ -63,7 +63,7 @@ func findViolations(works []*stageWorkload, h *linearizability.History) (out []l
 	var all []task
 	for _, w := range works {
 		for _, c := range w.workload.Checkers() {
-			if own := byKeyspace[w.keyspace.id]; own != nil {
+			if own := byKeyspace[w.keyspace.ID]; own != nil {
 				all = append(all, task{c, own})
 			}
 		}

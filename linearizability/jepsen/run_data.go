@@ -67,7 +67,7 @@ const finalReads = 20
 
 // waitServes waits until a node serves a linearizable read of a key. The read is part of the history, so that checkers
 // see its revision.
-func (pool *clientPool) waitServes(limit context.Context, node int, ks keyspace, key []byte) error {
+func (pool *clientPool) waitServes(limit context.Context, node int, ks Keyspace, key []byte) error {
 	c := pool.newCaller(node, ks)
 	defer c.close()
 	for {
@@ -78,14 +78,14 @@ func (pool *clientPool) waitServes(limit context.Context, node int, ks keyspace,
 			}
 		}
 		c.close()
-		if !sleep(limit, pauseNoConnection) {
+		if !Sleep(limit, pauseNoConnection) {
 			return err
 		}
 	}
 }
 
-// probeKey sorts before every stage's prefix and is never written.
-const probeKey = "probe"
+// ProbeKey sorts before every stage's prefix and is never written.
+const ProbeKey = "probe"
 
 // doWithRetries executes a request until its outcome is not Failed. After each failure it switches to the next node.
 func (c *caller) doWithRetries(limit context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
@@ -99,45 +99,45 @@ func (c *caller) doWithRetries(limit context.Context, req proto.Message, final b
 			}
 		}
 		c.nextNode()
-		if !sleep(limit, pauseNoConnection) {
+		if !Sleep(limit, pauseNoConnection) {
 			return nil, err
 		}
 	}
 }
 
-// snapshot contains the keys below a prefix at one revision, each with a hash of its value and metadata.
-type snapshot struct {
-	revision int64
-	keys     map[string]uint64
-	leased   []string // keys with a lease
+// Snapshot contains the keys below a prefix at one revision, each with a hash of its value and metadata.
+type Snapshot struct {
+	Revision int64
+	Keys     map[string]uint64
+	Leased   []string // keys with a lease
 }
 
 // pageKeys is the number of keys per page.
 const pageKeys = 1000
 
 // readPrefix reads the keys below a prefix. With revision 0, it uses the newest revision for all pages.
-func readPrefix(ctx context.Context, k *nodeConn, prefix string, revision int64, serializable bool) (*snapshot, error) {
-	out := &snapshot{revision: revision, keys: make(map[string]uint64)}
+func readPrefix(ctx context.Context, k *NodeConn, prefix string, revision int64, serializable bool) (*Snapshot, error) {
+	out := &Snapshot{Revision: revision, Keys: make(map[string]uint64)}
 	req := &pb.RangeRequest{
 		Key:          []byte(prefix),
-		RangeEnd:     prefixEnd(prefix),
+		RangeEnd:     PrefixEnd(prefix),
 		Limit:        pageKeys,
 		Serializable: serializable,
 	}
 	for {
-		req.Revision = out.revision
-		m, err := k.call(ctx, req)
+		req.Revision = out.Revision
+		m, err := k.Call(ctx, req)
 		if err != nil {
 			return nil, err
 		}
 		resp := m.(*pb.RangeResponse)
-		if out.revision == 0 {
-			out.revision = resp.Header.GetRevision()
+		if out.Revision == 0 {
+			out.Revision = resp.Header.GetRevision()
 		}
 		for _, kv := range resp.Kvs {
-			out.keys[string(kv.Key)] = fingerprint(kv)
+			out.Keys[string(kv.Key)] = Fingerprint(kv)
 			if kv.Lease != 0 {
-				out.leased = append(out.leased, string(kv.Key))
+				out.Leased = append(out.Leased, string(kv.Key))
 			}
 		}
 		if !resp.More {
@@ -150,7 +150,8 @@ func readPrefix(ctx context.Context, k *nodeConn, prefix string, revision int64,
 	}
 }
 
-func fingerprint(kv *mvcc.KeyValue) uint64 {
+// Fingerprint returns a hash of a key's value and metadata.
+func Fingerprint(kv *mvcc.KeyValue) uint64 {
 	var b []byte
 	for _, n := range []int64{kv.CreateRevision, kv.ModRevision, kv.Version, kv.Lease} {
 		b = binary.BigEndian.AppendUint64(b, uint64(n))
@@ -158,8 +159,8 @@ func fingerprint(kv *mvcc.KeyValue) uint64 {
 	return xxhash.Sum64(append(b, kv.Value...))
 }
 
-// prefixEnd returns the end of the span of keys with a prefix, which must not end with 0xff.
-func prefixEnd(prefix string) []byte {
+// PrefixEnd returns the end of the span of keys with a prefix, which must not end with 0xff.
+func PrefixEnd(prefix string) []byte {
 	end := []byte(prefix)
 	end[len(end)-1]++
 	return end
@@ -168,16 +169,16 @@ func prefixEnd(prefix string) []byte {
 // stageData is the data of a completed stage, for a comparison at the end of the run. No client writes to it.
 type stageData struct {
 	stage    int
-	keyspace keyspace
+	keyspace Keyspace
 	prefix   string
-	content  *snapshot
+	content  *Snapshot
 	// mayChange contains the keys with a lease, and the keys of writes with an unknown outcome, which may still take
 	// effect.
 	mayChange keySet
 }
 
 // saveData reads the data of a stage from each node at the same revision, and compares the results.
-func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks keyspace) (stageData, error) {
+func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks Keyspace) (stageData, error) {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	data := stageData{
@@ -187,22 +188,22 @@ func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks key
 		mayChange: writtenKeys(pool.recorder.carriedOver()),
 	}
 	for i, address := range pool.endpoints() {
-		own, err := r.readFrom(limit, address, ks, data.prefix, data.content)
+		own, err := readFrom(limit, r.Dialer, address, ks, data.prefix, data.content)
 		if err != nil {
 			return data, fmt.Errorf("reading all keys from node %d: %w", i+1, err)
 		}
 		if data.content == nil {
 			data.content = own
-			if ks.group != nil {
+			if ks.Group != nil {
 				break // only the leaders of shards serve reads
 			}
 			continue
 		}
-		if d := data.content.diff(own, keySet{}); d != "" {
-			r.report.fail(number, "replicas are identical", "nodes 1 and %d at revision %d: %s", i+1, own.revision, d)
+		if d := diffSnapshots(data.content, own, keySet{}); d != "" {
+			r.report.fail(number, "replicas are identical", "nodes 1 and %d at revision %d: %s", i+1, own.Revision, d)
 		}
 	}
-	for _, key := range data.content.leased {
+	for _, key := range data.content.Leased {
 		data.mayChange.keys[key] = struct{}{} // the key is deleted when its lease expires
 	}
 	return data, nil
@@ -210,45 +211,45 @@ func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks key
 
 // readFrom reads a prefix from one node, and retries until it succeeds. If reference is not nil, it waits until the
 // node's replica has caught up, and then reads from that replica at the revision of reference.
-func (d dialer) readFrom(
-	limit context.Context, address string, ks keyspace, prefix string, reference *snapshot,
-) (*snapshot, error) {
+func readFrom(
+	limit context.Context, d Dialer, address string, ks Keyspace, prefix string, reference *Snapshot,
+) (*Snapshot, error) {
 	for {
-		got, err := d.readOnce(limit, address, ks, prefix, reference)
+		got, err := readOnce(limit, d, address, ks, prefix, reference)
 		if err == nil {
 			return got, nil
 		}
-		if !sleep(limit, pauseNoConnection) {
+		if !Sleep(limit, pauseNoConnection) {
 			return nil, err
 		}
 	}
 }
 
-func (d dialer) readOnce(
-	ctx context.Context, address string, ks keyspace, prefix string, reference *snapshot,
-) (*snapshot, error) {
-	if ks.group != nil {
-		return ks.group.read(ctx, prefix)
+func readOnce(
+	ctx context.Context, d Dialer, address string, ks Keyspace, prefix string, reference *Snapshot,
+) (*Snapshot, error) {
+	if ks.Group != nil {
+		return ks.Group.Read(ctx, prefix)
 	}
-	k, err := d.dial(ctx, address, ks)
+	k, err := d.Dial(ctx, address, ks)
 	if err != nil {
 		return nil, err
 	}
-	defer k.close()
+	defer k.Close()
 	if reference == nil {
 		return readPrefix(ctx, k, prefix, 0 /* revision */, false /* serializable */)
 	}
-	if _, err := k.call(ctx, &pb.RangeRequest{Key: []byte(probeKey)}); err != nil {
+	if _, err := k.Call(ctx, &pb.RangeRequest{Key: []byte(ProbeKey)}); err != nil {
 		return nil, err
 	}
-	return readPrefix(ctx, k, prefix, reference.revision, true /* serializable */)
+	return readPrefix(ctx, k, prefix, reference.Revision, true /* serializable */)
 }
 
-// diff describes the keys that differ between two snapshots, except the ignored keys. It returns "" if none differs.
-func (c *snapshot) diff(o *snapshot, ignored keySet) string {
+// diffSnapshots describes the keys that differ between two snapshots, except the ignored keys. It returns "" if none differs.
+func diffSnapshots(c *Snapshot, o *Snapshot, ignored keySet) string {
 	var out []string
-	for key, hash := range c.keys {
-		other, exists := o.keys[key]
+	for key, hash := range c.Keys {
+		other, exists := o.Keys[key]
 		switch {
 		case exists && other == hash || ignored.has(key):
 		case exists:
@@ -257,8 +258,8 @@ func (c *snapshot) diff(o *snapshot, ignored keySet) string {
 			out = append(out, key+" is missing")
 		}
 	}
-	for key := range o.keys {
-		if _, exists := c.keys[key]; !exists && !ignored.has(key) {
+	for key := range o.Keys {
+		if _, exists := c.Keys[key]; !exists && !ignored.has(key) {
 			out = append(out, key+" is new")
 		}
 	}
@@ -277,13 +278,13 @@ func (data stageData) checkUnchanged(ctx context.Context, r *run) error {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	all := r.endpoints()
-	now, err := r.readFrom(limit, all[data.stage%len(all)], data.keyspace, data.prefix, nil /* reference */)
+	now, err := readFrom(limit, r.Dialer, all[data.stage%len(all)], data.keyspace, data.prefix, nil /* reference */)
 	if err != nil {
 		return err
 	}
-	if d := data.content.diff(now, data.mayChange); d != "" {
+	if d := diffSnapshots(data.content, now, data.mayChange); d != "" {
 		return fmt.Errorf("data changed between revisions %d and %d without a writer: %s",
-			data.content.revision, now.revision, d)
+			data.content.Revision, now.Revision, d)
 	}
 	return nil
 }

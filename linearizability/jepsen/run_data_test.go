@@ -28,21 +28,21 @@ func TestReadOnceReturnsAllPages(t *testing.T) {
 	for _, outside := range []string{"s000/z", "s0010", "s002/a"} {
 		fakes[0].data.keys[outside] = &mvccpb.KeyValue{Key: []byte(outside)}
 	}
-	got, err := dialer{}.readOnce(t.Context(), fakes[0].address, defaultKeyspace(), "s001/", nil)
-	if err != nil || len(got.keys) != 2*pageKeys+500 || got.revision != 1 {
-		t.Fatalf("got %d keys, error %v", len(got.keys), err)
+	got, err := readOnce(t.Context(), Dialer{}, fakes[0].address, DefaultKeyspace(), "s001/", nil)
+	if err != nil || len(got.Keys) != 2*pageKeys+500 || got.Revision != 1 {
+		t.Fatalf("got %d keys, error %v", len(got.Keys), err)
 	}
-	again, err := dialer{}.readOnce(t.Context(), fakes[0].address, defaultKeyspace(), "s001/", got)
-	if err != nil || got.diff(again, keySet{}) != "" {
-		t.Errorf("second read: got difference %q, error %v, want none", got.diff(again, keySet{}), err)
+	again, err := readOnce(t.Context(), Dialer{}, fakes[0].address, DefaultKeyspace(), "s001/", got)
+	if err != nil || diffSnapshots(got, again, keySet{}) != "" {
+		t.Errorf("second read: got difference %q, error %v, want none", diffSnapshots(got, again, keySet{}), err)
 	}
 }
 
 // diff describes missing, new and changed keys, except those that a write with an unknown outcome may have changed.
 func TestSnapshotDiff(t *testing.T) {
-	before := &snapshot{keys: map[string]uint64{"a": 1, "b": 2, "c": 3, "d": 4}}
-	after := &snapshot{keys: map[string]uint64{"a": 1, "b": 20, "d": 4, "e": 5}}
-	if got, want := before.diff(after, keySet{}), "b differs, c is missing, e is new"; got != want {
+	before := &Snapshot{Keys: map[string]uint64{"a": 1, "b": 2, "c": 3, "d": 4}}
+	after := &Snapshot{Keys: map[string]uint64{"a": 1, "b": 20, "d": 4, "e": 5}}
+	if got, want := diffSnapshots(before, after, keySet{}), "b differs, c is missing, e is new"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	put := func(key string) *etcdserverpb.RequestOp {
@@ -57,18 +57,18 @@ func TestSnapshotDiff(t *testing.T) {
 		{Request: &etcdserverpb.TxnRequest{Success: []*etcdserverpb.RequestOp{
 			{Request: &etcdserverpb.RequestOp_RequestTxn{RequestTxn: inner}}}}},
 	})
-	if got := before.diff(after, maybe); got != "" {
+	if got := diffSnapshots(before, after, maybe); got != "" {
 		t.Errorf("got difference %q, want none, since the writes may have taken effect", got)
 	}
 	if maybe.has("d") || maybe.has("a") {
 		t.Error("written contains keys that no operation writes")
 	}
 
-	many := &snapshot{keys: map[string]uint64{}}
+	many := &Snapshot{Keys: map[string]uint64{}}
 	for i := range 2 * maxNamed {
-		many.keys[fmt.Sprint(i)] = 1
+		many.Keys[fmt.Sprint(i)] = 1
 	}
-	if got := many.diff(&snapshot{}, keySet{}); !strings.HasSuffix(got, fmt.Sprintf("and %d more", maxNamed)) {
+	if got := diffSnapshots(many, &Snapshot{}, keySet{}); !strings.HasSuffix(got, fmt.Sprintf("and %d more", maxNamed)) {
 		t.Errorf("got %q, want a shortened list", got)
 	}
 }

@@ -37,7 +37,7 @@ func (r *run) writePictures(
 	}
 	keys := make(map[string][]*linearizability.Op)
 	for _, op := range h.Ops {
-		if key := firstKey(op.Request); isOrdered(op) && strings.HasPrefix(key, stagePrefix(number)) {
+		if key := FirstKey(op.Request); isOrdered(op) && strings.HasPrefix(key, stagePrefix(number)) {
 			keys[key] = append(keys[key], op)
 		}
 	}
@@ -49,7 +49,7 @@ func (r *run) writePictures(
 	key := ""
 	for _, v := range found {
 		for _, op := range v.Ops {
-			if k := firstKey(op.Request); len(keys[k]) > 0 {
+			if k := FirstKey(op.Request); len(keys[k]) > 0 {
 				key = k
 			}
 		}
@@ -75,7 +75,7 @@ func isOrdered(op *linearizability.Op) bool {
 	case *historypb.WatchRequest:
 		return false
 	}
-	return op.Outcome == linearizability.OK || op.Outcome == linearizability.Unknown && !isReadOnly(op.Request)
+	return op.Outcome == linearizability.OK || op.Outcome == linearizability.Unknown && !IsReadOnly(op.Request)
 }
 
 // attachesLease reports whether a request attaches a key to a lease.

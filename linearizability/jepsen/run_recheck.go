@@ -65,12 +65,12 @@ var errNoWorkload = errors.New("no key belongs to a workload: this is not the hi
 func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int, err error) {
 	stage = -1
 	var found, observers []string
-	keyspaceOf := make(map[string]keyspace) // by workload
+	keyspaceOf := make(map[string]Keyspace) // by workload
 	for _, op := range h.Ops {
 		if name := observerOf(op.Request); name != "" && !slices.Contains(observers, name) {
 			observers = append(observers, name)
 		}
-		key := firstKey(op.Request)
+		key := FirstKey(op.Request)
 		var number int
 		if _, err := fmt.Sscanf(key, "s%d/", &number); err != nil {
 			continue
@@ -85,10 +85,10 @@ func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int,
 		if !slices.Contains(found, name) {
 			found = append(found, name)
 		}
-		keyspaceOf[name] = keyspace{id: base.KeyspaceID(op.Keyspace)}
+		keyspaceOf[name] = Keyspace{ID: base.KeyspaceID(op.Keyspace)}
 	}
 	for _, name := range observers {
-		found, keyspaceOf[name] = append(found, name), keyspace{id: base.KeyspaceSys}
+		found, keyspaceOf[name] = append(found, name), Keyspace{ID: base.KeyspaceSys}
 	}
 	if len(found) == 0 {
 		return nil, 0, errNoWorkload
@@ -123,8 +123,8 @@ func observerOf(req proto.Message) string {
 	return ""
 }
 
-// firstKey returns a key of a request; "" if it has none.
-func firstKey(req proto.Message) string {
+// FirstKey returns a key of a request; "" if it has none.
+func FirstKey(req proto.Message) string {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
 		return string(r.Key)
@@ -142,13 +142,13 @@ func firstKey(req proto.Message) string {
 			var key string
 			switch x := op.Request.(type) {
 			case *pb.RequestOp_RequestRange:
-				key = firstKey(x.RequestRange)
+				key = FirstKey(x.RequestRange)
 			case *pb.RequestOp_RequestPut:
-				key = firstKey(x.RequestPut)
+				key = FirstKey(x.RequestPut)
 			case *pb.RequestOp_RequestDeleteRange:
-				key = firstKey(x.RequestDeleteRange)
+				key = FirstKey(x.RequestDeleteRange)
 			case *pb.RequestOp_RequestTxn:
-				key = firstKey(x.RequestTxn)
+				key = FirstKey(x.RequestTxn)
 			}
 			if key != "" {
 				return key

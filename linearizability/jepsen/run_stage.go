@@ -39,7 +39,7 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 		return false
 	}
 	pool := &clientPool{
-		dialer:    r.dialer,
+		Dialer:    r.Dialer,
 		endpoints: r.endpoints,
 		recorder:  record,
 		meter:     r.meter,
@@ -49,12 +49,12 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 		workloads: r.workloads(s.Number),
 	}
 	if r.cluster != nil {
-		r.cluster.rangeChanges.reset(func(rand *base.Rand) []byte { return pool.drawSplitKey(r.manyRanges.id, rand) })
+		r.cluster.RangeChanges.Reset(func(rand *base.Rand) []byte { return pool.drawSplitKey(r.manyRanges.ID, rand) })
 	}
 	err = r.drive(ctx, s, pool, &rep)
 	if r.cluster != nil {
-		rep.Changes = r.cluster.rangeChanges.reset(nil)
-		r.report.addViolations(s.Number, r.cluster.takeViolations())
+		rep.Changes = r.cluster.RangeChanges.Reset(nil)
+		r.report.addViolations(s.Number, r.cluster.TakeViolations())
 	}
 	if err != nil {
 		r.report.fail(s.Number, "stage", "%v", err)
@@ -66,8 +66,8 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 	rep.To, rep.Batched = r.now(), pool.batched.Load()
 	carried := len(r.unknownWrites)
 	r.unknownWrites = record.carriedOver()
-	if r.cluster != nil && r.cluster.cutter != nil {
-		r.cluster.cutter.reviewHistory(record.history.Ops)
+	if r.cluster != nil && r.cluster.Cutter != nil {
+		r.cluster.Cutter.ReviewHistory(record.history.Ops)
 	}
 	r.check(s.Number, pool.workloads, &record.history, carried, &rep)
 	r.report.Stages = append(r.report.Stages, rep)
@@ -95,11 +95,11 @@ func (r *run) workloads(number int) []*stageWorkload {
 }
 
 // newStageWorkload returns a workload of a stage. If it supports splits, it uses the keyspace with many ranges.
-func newStageWorkload(k linearizability.Kind, prefix string, spread keyspace) *stageWorkload {
+func newStageWorkload(k linearizability.Kind, prefix string, spread Keyspace) *stageWorkload {
 	w := &stageWorkload{
 		name:       k.Name,
 		prefix:     prefix,
-		keyspace:   defaultKeyspace(),
+		keyspace:   DefaultKeyspace(),
 		splitKey:   k.SplitKey,
 		workload:   k.New(prefix, 0 /* size */),
 		observer:   k.ObservesCluster,
@@ -107,7 +107,7 @@ func newStageWorkload(k linearizability.Kind, prefix string, spread keyspace) *s
 	}
 	switch {
 	case k.ObservesCluster: // it reads Cairn's own keyspaces
-		w.keyspace = keyspace{id: base.KeyspaceSys}
+		w.keyspace = Keyspace{ID: base.KeyspaceSys}
 	case k.SplitKey != nil:
 		w.keyspace = spread
 	}
@@ -115,7 +115,7 @@ func newStageWorkload(k linearizability.Kind, prefix string, spread keyspace) *s
 }
 
 // keyspaces returns the keyspaces that workloads write to.
-func keyspaces(works []*stageWorkload) (out []keyspace) {
+func keyspaces(works []*stageWorkload) (out []Keyspace) {
 	for _, w := range works {
 		if !w.observer && !slices.Contains(out, w.keyspace) {
 			out = append(out, w.keyspace)
@@ -127,10 +127,10 @@ func keyspaces(works []*stageWorkload) (out []keyspace) {
 // drawSplitKey returns a split key for the keyspace with many ranges, next to a recently used key; nil if there is
 // none.
 func (pool *clientPool) drawSplitKey(spread base.KeyspaceID, rand *base.Rand) []byte {
-	return pool.splitKey(firstKey(pool.recorder.recentRequest(spread, rand)))
+	return pool.splitKey(FirstKey(pool.recorder.recentRequest(spread, rand)))
 }
 
-// splitKey returns the split key nearest to key that the key's workload allows (see linearizability.Kind.SplitKey). It
+// SplitKey returns the split key nearest to key that the key's workload allows (see linearizability.Kind.SplitKey). It
 // returns nil if the workload does not support splits.
 func (pool *clientPool) splitKey(key string) []byte {
 	for _, w := range pool.workloads {
@@ -158,7 +158,7 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 		close(ended)
 	}()
 	var p phases
-	stopChores, stopCuts := r.startChores(ctx, rand), r.cluster.startCuts(ctx, rand)
+	stopChores, stopCuts := r.startChores(ctx, rand), r.cluster.StartCuts(ctx, rand)
 	err := r.withAdmin(ctx, rand, &p, func() error { return r.runRounds(ctx, s, pool, rand, rep, &p) })
 	stopCuts()
 	stopChores()
@@ -181,9 +181,9 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 		}
 		r.savedData = append(r.savedData, k)
 	}
-	if c := r.cluster; c != nil && c.sql != nil {
+	if c := r.cluster; c != nil && c.SQL != nil {
 		return r.withinRecoveryLimit(ctx, func(ctx context.Context) error {
-			return eventually(ctx, c.checkCopiesIdentical)
+			return Eventually(ctx, c.CheckCopiesIdentical)
 		})
 	}
 	return nil
@@ -191,17 +191,17 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 
 // withAdmin runs the rounds of a stage beside the busy administrator, if there is one.
 func (r *run) withAdmin(ctx context.Context, rand *base.Rand, p *phases, rounds func() error) error {
-	if r.cluster == nil || r.cluster.admin == nil {
+	if r.cluster == nil || r.cluster.Admin == nil {
 		return rounds()
 	}
-	stop := r.cluster.admin.start(ctx, rand)
+	stop := r.cluster.Admin.Start(ctx, rand)
 	err := rounds()
 	stop()
 	if err != nil {
 		return err
 	}
-	check := func(ctx context.Context) error { return r.cluster.admin.checkNoFailover(ctx, r.start, p.isQuiet) }
-	return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return eventually(ctx, check) })
+	check := func(ctx context.Context) error { return r.cluster.Admin.CheckNoFailover(ctx, r.start, p.isQuiet) }
+	return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return Eventually(ctx, check) })
 }
 
 // withinRecoveryLimit runs a phase without faults, with the recovery limit as its timeout.
@@ -230,7 +230,7 @@ func (r *run) runRounds(
 // runWithoutFaults lets the clients run without faults for d, and records that interval in p.
 func (r *run) runWithoutFaults(ctx context.Context, d time.Duration, p *phases) error {
 	from := time.Since(r.start)
-	if !sleep(ctx, d) {
+	if !Sleep(ctx, d) {
 		return errInterrupted
 	}
 	p.quiet = append(p.quiet, interval{from, time.Since(r.start)})
@@ -248,14 +248,14 @@ func (r *run) runRound(
 	var active []Band
 	var failed error
 	if r.cluster != nil {
-		r.cluster.faultFreeSince.Store(0)
-		r.cluster.faultsOverlap.Store(len(rd.Nemeses) > 1 || r.unrecovered)
-		if admin := r.cluster.admin; admin != nil {
-			admin.paused.Store(true)
-			defer admin.paused.Store(false)
+		r.cluster.FaultFreeSince.Store(0)
+		r.cluster.FaultsOverlap.Store(len(rd.Nemeses) > 1 || r.unrecovered)
+		if admin := r.cluster.Admin; admin != nil {
+			admin.Paused.Store(true)
+			defer admin.Paused.Store(false)
 		}
-		if r.cluster.machines != nil && r.cluster.group != nil && !slices.ContainsFunc(rd.Nemeses, needsHealth) {
-			defer r.cluster.checkFencing(ctx, rand)()
+		if r.cluster.Machines != nil && r.cluster.Group != nil && !slices.ContainsFunc(rd.Nemeses, NeedsHealth) {
+			defer CheckFencing(ctx, r.cluster, rand)()
 		}
 	}
 	for _, n := range rd.Nemeses {
@@ -272,13 +272,13 @@ func (r *run) runRound(
 		}
 	}
 	out.What = strings.Join(what, "; and ")
-	if failed == nil && !sleep(ctx, rd.Hold) {
+	if failed == nil && !Sleep(ctx, rd.Hold) {
 		failed = errInterrupted
 	}
 	if failed == nil && r.cluster != nil {
 		rd.checkProblemReported(ctx, r.cluster, out.What)
-		if r.cluster.isOnlyNemesis() {
-			r.cluster.faultFreeSince.Store(time.Now().UnixNano())
+		if r.cluster.IsOnlyNemesis() {
+			r.cluster.FaultFreeSince.Store(time.Now().UnixNano())
 		}
 	}
 	out.Heal = r.now()
@@ -305,15 +305,15 @@ func (r *run) runRound(
 }
 
 // begin injects the fault of a nemesis, with a timeout.
-func (r *run) begin(ctx context.Context, n Nemesis, rand *base.Rand) (string, healFunc, error) {
-	ctx, cancel := r.withTimeout(ctx, nemesisTimeout)
+func (r *run) begin(ctx context.Context, n Nemesis, rand *base.Rand) (string, HealFunc, error) {
+	ctx, cancel := r.WithTimeout(ctx, nemesisTimeout)
 	defer cancel()
 	return n.Begin(ctx, r.cluster, rand)
 }
 
 // runHeal heals a fault, with a timeout. It runs even after an interruption, so that no fault remains on this machine.
 func (r *run) runHeal(ctx context.Context, heal func(context.Context) error) error {
-	ctx, cancel := r.withTimeout(context.WithoutCancel(ctx), nemesisTimeout)
+	ctx, cancel := r.WithTimeout(context.WithoutCancel(ctx), nemesisTimeout)
 	defer cancel()
 	return heal(ctx)
 }
@@ -333,7 +333,7 @@ func (r *run) awaitRecovery(ctx context.Context, pool *clientPool) error {
 			r.Limits.Recovery, pool.notRecovered(), r.Clients)
 	}
 	for i := range pool.endpoints() {
-		if err := pool.waitServes(limit, i, defaultKeyspace(), []byte(probeKey)); err != nil {
+		if err := pool.waitServes(limit, i, DefaultKeyspace(), []byte(ProbeKey)); err != nil {
 			return fmt.Errorf("%s after the heal, node %d does not serve linearizable reads: %w",
 				r.Limits.Recovery, i+1, err)
 		}
@@ -341,9 +341,9 @@ func (r *run) awaitRecovery(ctx context.Context, pool *clientPool) error {
 	if err := r.waitRangesServe(limit, pool); err != nil {
 		return fmt.Errorf("%s after the heal, %w", r.Limits.Recovery, err)
 	}
-	if c := r.cluster; c != nil && c.cutter != nil {
-		defer c.cutter.pauseOperators()()
-		if err := eventually(limit, c.cutter.checkSettled); err != nil {
+	if c := r.cluster; c != nil && c.Cutter != nil {
+		defer c.Cutter.PauseOperators()()
+		if err := Eventually(limit, c.Cutter.CheckSettled); err != nil {
 			return fmt.Errorf("%s after the heal, %w", r.Limits.Recovery, err)
 		}
 	}
@@ -360,24 +360,24 @@ func (r *run) waitRangesServe(limit context.Context, pool *clientPool) error {
 	if err != nil {
 		return fmt.Errorf("ranges do not cover their keyspaces: %w", err)
 	}
-	if g := r.shards.group; g != nil {
-		if err := g.waitServing(limit, g.shards); err != nil {
+	if g := r.shards.Group; g != nil {
+		if err := g.WaitServing(limit, g.Shards); err != nil {
 			return err
 		}
-		if a := r.cluster.audit; a != nil {
-			if err := eventually(limit, a.checkLedger); err != nil {
+		if a := r.cluster.Audit; a != nil {
+			if err := Eventually(limit, a.CheckLedger); err != nil {
 				return err
 			}
 		}
 	}
 	for i, rg := range all {
 		d := rg.Descriptor_
-		if rg.Keyspace != r.manyRanges.name || r.manyRanges.name == "" {
+		if rg.Keyspace != r.manyRanges.Name || r.manyRanges.Name == "" {
 			continue
 		}
 		key := d.GetStart()
 		if len(key) == 0 {
-			key = []byte(probeKey)
+			key = []byte(ProbeKey)
 		}
 		// A start key that ends with a zero byte comes from a split within a workload's group of keys. Read a key
 		// outside the group: the checkers compare the revisions within a group, but revisions of two ranges are not

@@ -47,7 +47,7 @@ func silence(fakes []*fakeNode, healError error, heals bool) Nemesis {
 	return Nemesis{
 		Name:  "mute",
 		Class: "F06",
-		Begin: func(context.Context, *Cluster, *base.Rand) (string, healFunc, error) {
+		Begin: func(context.Context, *Cluster, *base.Rand) (string, HealFunc, error) {
 			set(behaveSilent)
 			return "silenced some", func(context.Context) error {
 				if heals {
@@ -83,7 +83,7 @@ func TestStagePassesIfOneNodeIsSilent(t *testing.T) {
 	if rep.Checked < w.ended || rep.Operations.Unknown != w.outcomes.Unknown {
 		t.Errorf("got counts %+v, want those of the workload, %+v", rep.Operations, w.outcomes)
 	}
-	if len(r.savedData) != 1 || len(r.savedData[0].content.keys) != 7 {
+	if len(r.savedData) != 1 || len(r.savedData[0].content.Keys) != 7 {
 		t.Fatalf("got saved data %+v, want 7 keys of one stage", r.savedData)
 	}
 	if err := r.savedData[0].checkUnchanged(t.Context(), r); err != nil {
@@ -113,7 +113,7 @@ func TestStageReportsFailures(t *testing.T) {
 			r.Limits.Recovery = 3 * time.Second
 			return Nemesis{
 				Name: "stop",
-				Begin: func(context.Context, *Cluster, *base.Rand) (string, healFunc, error) {
+				Begin: func(context.Context, *Cluster, *base.Rand) (string, HealFunc, error) {
 					f[1].server.Stop()
 					return "stopped one", func(context.Context) error { return nil }, nil
 				},
@@ -126,7 +126,7 @@ func TestStageReportsFailures(t *testing.T) {
 		{"injection fails", func(*run, []*fakeNode) Nemesis {
 			return Nemesis{
 				Name: "broken",
-				Begin: func(context.Context, *Cluster, *base.Rand) (string, healFunc, error) {
+				Begin: func(context.Context, *Cluster, *base.Rand) (string, HealFunc, error) {
 					return "", nil, errors.New("no such link")
 				},
 			}
@@ -164,7 +164,7 @@ func TestInterruptedStageHealsFaults(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	n := silence(fakes, nil, true)
 	begin := n.Begin
-	n.Begin = func(ctx context.Context, c *Cluster, rand *base.Rand) (string, healFunc, error) {
+	n.Begin = func(ctx context.Context, c *Cluster, rand *base.Rand) (string, HealFunc, error) {
 		cancel()
 		return begin(ctx, c, rand)
 	}

@@ -45,15 +45,13 @@ func TestRun(t *testing.T) {
 		Limits:  Limits{Rate: 20, QuietRate: 5, Recovery: time.Minute},
 		Skipped: []Skip{{"halves", "namespaces: the nodes are on the loopback interface"}},
 	})
-	leaderDies, ranges := killNemeses()[1], rangeNemeses()[1]
+	leaderDies, ranges := AllNemeses()[1], OfRanges()[1]
 	change := ranges.Begin
-	ranges.Begin = func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+	ranges.Begin = func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		what, heal, err := change(ctx, c, r)
 		// On a busy machine, none may succeed once the leader is dead.
-		for split := false; !split && sleep(ctx, changePause); {
-			c.rangeChanges.mu.Lock()
-			split = c.rangeChanges.changes.Splits > 0
-			c.rangeChanges.mu.Unlock()
+		for split := false; !split && Sleep(ctx, PollInterval); {
+			split = c.RangeChanges.Changes().Splits > 0
 		}
 		return what, heal, err
 	}

@@ -53,8 +53,8 @@ type Round struct {
 
 // The harness has a web server. It discards the traces of nodes, and answers the checks of rollouts.
 const (
-	webAddress                 = "10.0.255.1:4318"
-	healthyPath, unhealthyPath = "/healthy", "/ill"
+	WebAddress                 = "10.0.255.1:4318"
+	healthyPath, UnhealthyPath = "/healthy", "/ill"
 )
 
 // RandomSize, as the number of nodes, lets Draw choose that number.
@@ -71,17 +71,17 @@ func Draw(seed uint64, nodes int) Scenario {
 	s := Scenario{
 		Seed:            seed,
 		Nodes:           drawSize(r),
-		Secure:          oneIn(r, 3),
-		Database:        oneOf(r, "", "", "", "", "", "", Embedded, Agent, Mixed),
-		RoundTripMillis: oneOf(r, 0, 0, 0, 0, 0, 2, 2, 10, 40, 1+r.Int63n(300)),
+		Secure:          OneIn(r, 3),
+		Database:        OneOf(r, "", "", "", "", "", "", Embedded, Agent, Mixed),
+		RoundTripMillis: OneOf(r, 0, 0, 0, 0, 0, 2, 2, 10, 40, 1+r.Int63n(300)),
 	}
 	if nodes > 0 {
 		s.Nodes = nodes
 	}
-	for _, k := range sample(r, workloads.Kinds(), 1+r.Int63n(2)) {
+	for _, k := range Sample(r, workloads.Kinds(), 1+r.Int63n(2)) {
 		s.Workloads = append(s.Workloads, k.Name)
 	}
-	if onShards := oneOf(r, s.Database.Workloads()...); s.Database != "" && !slices.Contains(s.Workloads, onShards) {
+	if onShards := OneOf(r, s.Database.Workloads()...); s.Database != "" && !slices.Contains(s.Workloads, onShards) {
 		s.Workloads[0] = onShards
 	}
 	if s.Database == "" && seed%2 == 0 {
@@ -95,16 +95,16 @@ func Draw(seed uint64, nodes int) Scenario {
 	s.Finale = append(s.Finale, s.drawChores(r, finales, 1)...)
 	s.drawRounds(r)
 	s.drawFormation(r)
-	s.FailoverMillis = oneOf(r, nil, nil, new(uint64(0)), new(uint64(r.Int63n(6000))))
+	s.FailoverMillis = OneOf(r, nil, nil, new(uint64(0)), new(uint64(r.Int63n(6000))))
 	return s
 }
 
 func (s *Scenario) drawFormation(r *base.Rand) {
-	if oneIn(r, 3) {
-		s.Formation.Nemeses = []string{wrongClocks}
+	if OneIn(r, 3) {
+		s.Formation.Nemeses = []string{WrongClocks}
 	}
-	if !oneIn(r, 4) {
-		s.Formation.Nemeses = append(s.Formation.Nemeses, oneOf(r, formationNemeses...))
+	if !OneIn(r, 4) {
+		s.Formation.Nemeses = append(s.Formation.Nemeses, OneOf(r, DuringFormation...))
 	}
 	if len(s.Formation.Nemeses) > 0 {
 		s.Formation.HoldMillis = 100 << r.Int63n(8)
@@ -117,14 +117,14 @@ func (s *Scenario) drawFormation(r *base.Rand) {
 // drawSize draws the number of nodes, which is usually small. The cost of a run grows with the square of that number,
 // and three nodes suffice for most failures (Yuan et al., Simple Testing Can Prevent Most Critical Failures, 2014).
 func drawSize(r *base.Rand) int {
-	if oneIn(r, 25) {
+	if OneIn(r, 25) {
 		return 6 + int(r.Int63n(4))
 	}
-	return oneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 5)
+	return OneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 5)
 }
 
-// sample returns n random elements of a slice, or all elements if it has fewer.
-func sample[T any](r *base.Rand, items []T, n int64) (out []T) {
+// Sample returns n random elements of a slice, or all elements if it has fewer.
+func Sample[T any](r *base.Rand, items []T, n int64) (out []T) {
 	for items = slices.Clone(items); int64(len(out)) < n && len(items) > 0; {
 		i := int(r.Int63n(int64(len(items))))
 		out, items = append(out, items[i]), slices.Delete(items, i, i+1)
@@ -134,14 +134,14 @@ func sample[T any](r *base.Rand, items []T, n int64) (out []T) {
 
 func (s *Scenario) drawFlags(r *base.Rand) {
 	flags := []string{
-		"--log-level=debug", "--otlp-endpoint=http://" + webAddress, "--watch-progress-notify-interval=1s",
+		"--log-level=debug", "--otlp-endpoint=http://" + WebAddress, "--watch-progress-notify-interval=1s",
 		"--support-duration=1s", "--quota-backend-bytes=8000000000", "--attribute=ssd",
 	}
 	// Automatic splits and compactions are possible only if every workload tolerates them.
 	if !slices.ContainsFunc(s.Workloads, func(w string) bool { return !slices.Contains(tolerantWorkloads, w) }) {
 		flags = append(flags, "--split-qps=5", "--split-bytes=1048576", "--auto-compaction-retention=1m")
 	}
-	s.Flags = sample(r, flags, r.Int63n(4))
+	s.Flags = Sample(r, flags, r.Int63n(4))
 }
 
 // tolerantWorkloads are the workloads whose checkers need not know where ranges split, or which revisions are
@@ -153,38 +153,38 @@ func (s *Scenario) drawChores(r *base.Rand, all []Chore, n int64) (names []strin
 	all = slices.DeleteFunc(all, func(c Chore) bool {
 		return slices.ContainsFunc(c.Needs, func(need Capability) bool { return missing[need] != "" })
 	})
-	for _, c := range sample(r, all, n) {
+	for _, c := range Sample(r, all, n) {
 		names = append(names, c.Name)
 	}
 	return names
 }
 
-// needsHealth reports whether a nemesis must begin in a healthy cluster.
-func needsHealth(n Nemesis) bool { return n.Class == membershipClass || n.Class == rangeClass }
+// NeedsHealth reports whether a nemesis must begin in a healthy cluster.
+func NeedsHealth(n Nemesis) bool { return n.Class == membershipClass || n.Class == rangeClass }
 
 func (s *Scenario) drawRounds(r *base.Rand) {
 	all, _ := runnable(AllNemeses(), s.missingCapabilities())
-	faults := sample(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(4))
-	changes := slices.DeleteFunc(slices.Clone(all), func(n Nemesis) bool { return !needsHealth(n) })
-	changes = sample(r, changes, 1+r.Int63n(2))
-	changes = append(changes, oneOf(r, operatorNemeses()...))
-	if oneIn(r, 3) { // favor this fault, because no other fault tests the retries of clients
-		faults = append(faults, Nemesis{Name: lateClients})
+	faults := Sample(r, slices.DeleteFunc(slices.Clone(all), NeedsHealth), 2+r.Int63n(4))
+	changes := slices.DeleteFunc(slices.Clone(all), func(n Nemesis) bool { return !NeedsHealth(n) })
+	changes = Sample(r, changes, 1+r.Int63n(2))
+	changes = append(changes, OneOf(r, OfOperators()...))
+	if OneIn(r, 3) { // favor this fault, because no other fault tests the retries of clients
+		faults = append(faults, Nemesis{Name: LateClients})
 	}
 	ofAgents := slices.DeleteFunc(all, func(n Nemesis) bool { return !slices.Contains(n.Needs, Agents) })
-	faults = append(faults, sample(r, ofAgents, 2)...) // favor these too, because few scenarios can run them
+	faults = append(faults, Sample(r, ofAgents, 2)...) // favor these too, because few scenarios can run them
 	rounds := 4 + int(r.Int63n(3))
 	for i, recovered := 0, true; i < rounds; i++ {
-		round := Round{HoldMillis: 100 << r.Int63n(7), SkipRecovery: i < rounds-1 && oneIn(r, 4)}
+		round := Round{HoldMillis: 100 << r.Int63n(7), SkipRecovery: i < rounds-1 && OneIn(r, 4)}
 		round.HoldMillis += r.Int63n(round.HoldMillis)
-		if oneIn(r, 10) {
-			round.HoldMillis = lastingFault.Milliseconds() + r.Int63n(20_000)
+		if OneIn(r, 10) {
+			round.HoldMillis = LastingFault.Milliseconds() + r.Int63n(20_000)
 		}
-		count := oneOf[int64](r, 1, 1, 2)
-		if recovered && oneIn(r, 3) {
-			round.Nemeses, count = []string{oneOf(r, changes...).Name}, count-r.Int63n(2)
+		count := OneOf[int64](r, 1, 1, 2)
+		if recovered && OneIn(r, 3) {
+			round.Nemeses, count = []string{OneOf(r, changes...).Name}, count-r.Int63n(2)
 		}
-		for _, n := range sample(r, faults, count) {
+		for _, n := range Sample(r, faults, count) {
 			round.Nemeses = append(round.Nemeses, n.Name)
 		}
 		s.Rounds, recovered = append(s.Rounds, round), !round.SkipRecovery
@@ -198,7 +198,7 @@ func (s *Scenario) missingCapabilities() map[Capability]string {
 	for capability, has := range map[Capability]bool{
 		SmallDisks:      false,
 		Secure:          s.Secure,
-		Cuts:            s.Splits.enabled(),
+		Cuts:            s.Splits.Enabled(),
 		NoDatabase:      s.Database == "",
 		Shards:          s.Database != "" && s.Database != Postgres,
 		PostgresServers: s.Database == Postgres,
@@ -252,7 +252,7 @@ func (s *Scenario) config() (cfg Config, err error) {
 		Secure:         s.Secure,
 		Flags:          s.Flags,
 		RoundTrip:      time.Duration(s.RoundTripMillis) * time.Millisecond,
-		failoverMillis: s.FailoverMillis,
+		FailoverMillis: s.FailoverMillis,
 	}
 	if err := s.Topology.Validate(s.Nodes, s.Database); err != nil {
 		return cfg, err
@@ -261,8 +261,8 @@ func (s *Scenario) config() (cfg Config, err error) {
 		return cfg, err
 	}
 	for _, name := range s.Formation.Nemeses {
-		if name != wrongClocks && !slices.Contains(formationNemeses, name) {
-			return cfg, fmt.Errorf("%s needs a running cluster: use %s or %v", name, wrongClocks, formationNemeses)
+		if name != WrongClocks && !slices.Contains(DuringFormation, name) {
+			return cfg, fmt.Errorf("%s needs a running cluster: use %s or %v", name, WrongClocks, DuringFormation)
 		}
 	}
 	if s.Database == Postgres && (s.RoundTripMillis > 0 || len(s.Formation.Nemeses)+len(s.FirstChores) > 0) {
@@ -276,10 +276,10 @@ func (s *Scenario) config() (cfg Config, err error) {
 		return cfg, err
 	}
 	formation := round{Nemeses: nemeses, Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond}
-	cfg.disturbFormation = formation.disturbFormation
+	cfg.DisturbFormation = formation.disturbFormation
 	chores, err := lookUpByName(s, AllChores(), s.FirstChores, describeChore)
 	for _, first := range chores {
-		cfg.firstChores = append(cfg.firstChores, first.run)
+		cfg.FirstChores = append(cfg.FirstChores, first.Run)
 	}
 	return cfg, err
 }
@@ -287,8 +287,8 @@ func (s *Scenario) config() (cfg Config, err error) {
 // plan returns the options and the only stage of a scenario, or the reason why it is invalid.
 func (s *Scenario) plan() (o Options, only stage, err error) {
 	const maxNodes = 200 // each node needs an address in 10.0.0.0/24
-	if s.Nodes < zones || s.Nodes > maxNodes || len(s.Workloads) == 0 || s.RoundTripMillis < 0 {
-		return o, only, fmt.Errorf("a scenario needs %d to %d nodes, and a workload", zones, maxNodes)
+	if s.Nodes < Zones || s.Nodes > maxNodes || len(s.Workloads) == 0 || s.RoundTripMillis < 0 {
+		return o, only, fmt.Errorf("a scenario needs %d to %d nodes, and a workload", Zones, maxNodes)
 	}
 	if !slices.Contains([]Database{"", Embedded, Agent, Mixed, Postgres}, s.Database) {
 		return o, only, fmt.Errorf("unknown database %q: use embedded, agent, mixed or postgres", s.Database)
@@ -307,7 +307,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		return o, only, err
 	}
 	only = stage{Name: "scenario", Rest: time.Second, Length: 40 * time.Second}
-	if s.Splits.enabled() {
+	if s.Splits.Enabled() {
 		only.Length = 0 // cuts make each second expensive
 	}
 	for i, rd := range s.Rounds {
@@ -319,7 +319,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		next.SkipRecovery = rd.SkipRecovery && i < len(s.Rounds)-1
 		if i > 0 && s.Rounds[i-1].SkipRecovery {
 			next.Quiet = next.Hold / 16
-			only.Rounds[i-1].SkipRecovery = !slices.ContainsFunc(nemeses, needsHealth)
+			only.Rounds[i-1].SkipRecovery = !slices.ContainsFunc(nemeses, NeedsHealth)
 		}
 		only.Rounds = append(only.Rounds, next)
 	}
@@ -344,7 +344,7 @@ func (s *Scenario) Apply(cfg *Config, o *Options) error {
 		return err
 	}
 	cfg.Nodes, cfg.Database, cfg.Topology = s.Nodes, s.Database, s.Topology
-	cfg.Secure, cfg.Flags, cfg.failoverMillis = s.Secure, s.Flags, s.FailoverMillis
+	cfg.Secure, cfg.Flags, cfg.FailoverMillis = s.Secure, s.Flags, s.FailoverMillis
 	o.Workloads, o.Chores, o.Finale, o.Skipped = planned.Workloads, planned.Chores, planned.Finale, nil
 	o.stages = []stage{{Name: nemesisNone, Rest: minStage}}
 	for i, rd := range only.Rounds {
@@ -368,13 +368,13 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 	if s.Database == Postgres {
 		return nil, errors.New("PostgreSQL cannot run in virtual time: use jepsen run --scenario")
 	}
-	web, err := net.Listen("tcp", webAddress)
+	web, err := net.Listen("tcp", WebAddress)
 	if err != nil {
 		return nil, err
 	}
 	go http.Serve(web, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
-		if r.URL.Path == unhealthyPath {
+		if r.URL.Path == UnhealthyPath {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}
 	}))
@@ -385,7 +385,7 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 	if err != nil {
 		return &Report{Failures: []Failure{{wholeRun, "the cluster starts", err.Error()}}}, nil
 	}
-	o.Dir, o.Logger, o.Limits.Recovery = ".", logger, c.scaleTimeout(virtualRecovery)
+	o.Dir, o.Logger, o.Limits.Recovery = ".", logger, c.ScaleTimeout(virtualRecovery)
 	return newRun(c, o).runStages(ctx, []stage{only})
 }
 
@@ -398,10 +398,10 @@ func (s Scenario) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "seed %d: %d nodes, secure %t, database %q, round trip %d ms, flags %v\n",
 		s.Seed, s.Nodes, s.Secure, s.Database, s.RoundTripMillis, s.Flags)
-	if s.Topology.hasWitness() {
+	if s.Topology.HasWitness() {
 		fmt.Fprintf(&b, "topology %+v\n", s.Topology)
 	}
-	if s.Splits.enabled() {
+	if s.Splits.Enabled() {
 		fmt.Fprintf(&b, "splits %+v\n", s.Splits)
 	}
 	fmt.Fprintf(&b, "formation %v, first chores %v\n", s.Formation.Nemeses, s.FirstChores)

@@ -100,7 +100,7 @@ func drawStage(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
 func drawPair(r *base.Rand, nemeses []Nemesis) []Nemesis {
 	order := shuffled(r, nemeses)
 	for _, other := range order[1:] {
-		if needsHealth(other) && !needsHealth(order[0]) {
+		if NeedsHealth(other) && !NeedsHealth(order[0]) {
 			return []Nemesis{other, order[0]}
 		} else if other.Class != order[0].Class {
 			return []Nemesis{order[0], other}

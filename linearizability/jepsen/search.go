@@ -100,9 +100,9 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 	}
 	sum.Batched += out.Batched
 	sum.Combined += out.Combined
-	sum.Cuts.add(out.Cuts)
+	sum.Cuts.Add(out.Cuts)
 	if out.Roles != nil {
-		sum.Roles.add(out.Roles)
+		sum.Roles.Add(out.Roles)
 	}
 	for _, message := range out.Reached {
 		sum.reached[message] = true
@@ -173,7 +173,7 @@ func (s Scenario) reductions() (all []Scenario) {
 	half := len(s.Rounds) / 2
 	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[:half] })
 	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[half:] })
-	add(s.Nodes > zones, func(s *Scenario) { s.Nodes = zones })
+	add(s.Nodes > Zones, func(s *Scenario) { s.Nodes = Zones })
 	add(s.Database != "", func(s *Scenario) { s.Database = "" })
 	add(s.Topology.Observers > 0, func(s *Scenario) { s.Nodes, s.Topology.Observers = s.Nodes-s.Topology.Observers, 0 })
 	add(s.Splits.Automatic, func(s *Scenario) { s.Splits.Automatic = false })

@@ -39,26 +39,28 @@ const (
 )
 
 const (
-	groupName    = "orders"
-	groupShards  = 12 // few enough that each shard is busy, and enough that each node leads some shards
-	databasePort = 7500
+	// GroupName is the name of the database's shard group.
+	GroupName   = "orders"
+	groupShards = 12 // few enough that each shard is busy, and enough that each node leads some shards
+	// DatabasePort is the port of shardkv, unless the nodes run on the loopback interface.
+	DatabasePort = 7500
 )
 
-// shardGroup is the shard group of a cluster, with a client.
-type shardGroup struct {
-	dialer
-	id     base.KeyspaceID
+// ShardGroup is the shard group of a cluster, with a client.
+type ShardGroup struct {
+	Dialer
+	ID     base.KeyspaceID
 	cairn  *goclient.Client
-	routes *goclient.ShardMap
+	Routes *goclient.ShardMap
 	splits Splits
-	shards []shard.ID // or buckets, if the shards split
-	kv     databaseClient
+	Shards []shard.ID // or buckets, if the shards split
+	KV     DatabaseClient
 
-	workloads []string // names of the workloads that can run on the group
+	Workloads []string // names of the workloads that can run on the group
 }
 
 // hasProbes reports whether shardkv runs inside a probe, which prints when its process may serve a shard.
-func (c Config) hasProbes() bool { return c.Splits.enabled() || c.World != nil && c.Database != "" }
+func (c Config) hasProbes() bool { return c.Splits.Enabled() || c.World != nil && c.Database != "" }
 
 // addDatabases builds the database, and makes all nodes run it.
 func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
@@ -73,7 +75,7 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if err != nil {
 		return err
 	}
-	addresses, err := c.otherAddresses(fmt.Sprint(databasePort))
+	addresses, err := c.otherAddresses(fmt.Sprint(DatabasePort))
 	if err != nil {
 		return err
 	}
@@ -81,9 +83,9 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if err != nil { // cfg.Dir may be too long for a socket's path
 		return err
 	}
-	for _, n := range c.databaseNodes() {
+	for _, n := range c.DatabaseNodes() {
 		c.addDatabase(n, cfg.Database, binary, addresses[n.Index])
-		if cfg.Splits.enabled() {
+		if cfg.Splits.Enabled() {
 			c.addProbeFlags(n)
 		}
 		// Link to the node's directory, so that the files next to the socket are deleted or moved with the node's data.
@@ -96,27 +98,27 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 
 // addDatabase makes a node run shardkv at an endpoint.
 func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
-	n.endpoint = endpoint
-	serve := []string{"serve", "--dir", n.Dir, "--group", groupName, "--listen", endpoint}
-	n.store = filepath.Join(n.Dir, "cairn")
+	n.Endpoint = endpoint
+	serve := []string{"serve", "--dir", n.Dir, "--group", GroupName, "--listen", endpoint}
+	n.Store = filepath.Join(n.Dir, "cairn")
 	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
 		n.binary = binary
-		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(c.endpoints(), ","),
-			"--locality", "zone="+c.zone(n.Index), "--unsafe-testing")
-		n.args = append(n.args, c.securityFlags()...)
+		n.Args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(c.Endpoints(), ","),
+			"--locality", "zone="+c.Zone(n.Index), "--unsafe-testing")
+		n.Args = append(n.Args, c.securityFlags()...)
 		return
 	}
 	socket := c.socket(n)
-	n.args[slices.Index(n.args, n.Dir)] = n.store
-	n.args = append(n.args, "--agent", agentFlag(groupName, socket, endpoint))
-	n.agent = &Node{
+	n.Args[slices.Index(n.Args, n.Dir)] = n.Store
+	n.Args = append(n.Args, "--agent", agentFlag(GroupName, socket, endpoint))
+	n.Agent = &Node{
 		Name:          n.Name + "-agent",
 		Log:           n.Dir + "-agent.log",
 		binary:        binary,
-		args:          append(serve, "--socket", socket),
+		Args:          append(serve, "--socket", socket),
 		commandPrefix: n.commandPrefix,
 	}
-	n.agent.env = n.env
+	n.Agent.env = n.env
 }
 
 func (c *Cluster) socket(n *Node) string { return filepath.Join(c.sockets, n.Name, "agent.sock") }
@@ -138,77 +140,78 @@ func (c *Cluster) otherAddresses(port string) (out []string, err error) {
 	return out, nil
 }
 
-// database returns the process that has the node's database.
-func (n *Node) database() *Node {
-	if n.agent != nil {
-		return n.agent
+// Database returns the process that has the node's database.
+func (n *Node) Database() *Node {
+	if n.Agent != nil {
+		return n.Agent
 	}
 	return n
 }
 
-func (n *Node) databaseDir() string { return filepath.Join(n.Dir, "data") }
+// DatabaseDir returns the directory of shardkv's data.
+func (n *Node) DatabaseDir() string { return filepath.Join(n.Dir, "data") }
 
 // createShardGroup creates the group, and waits until its shards have all copies.
 func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) {
-	ctx, cancel := c.withTimeout(ctx, startTimeout)
+	ctx, cancel := c.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for _, n := range c.Nodes {
-		if _, err := c.waitForRecord(ctx, n, "active", isActive); err != nil {
+		if _, err := c.WaitForRecord(ctx, n, "active", IsActive); err != nil {
 			return err
 		}
 	}
-	g := &shardGroup{dialer: c.dialer, shards: shardIDs(groupShards), workloads: cfg.Database.Workloads()}
+	g := &ShardGroup{Dialer: c.Dialer, Shards: shardIDs(groupShards), Workloads: cfg.Database.Workloads()}
 	g.splits = cfg.Splits
 	if cfg.Database == Postgres {
-		g.shards = shardIDs(postgresShards)
-	} else if cfg.Topology.hasWitness() || cfg.Splits.enabled() && c.machines != nil {
-		g.shards = shardIDs(topologyShards)
+		g.Shards = shardIDs(postgresShards)
+	} else if cfg.Topology.HasWitness() || cfg.Splits.Enabled() && c.Machines != nil {
+		g.Shards = shardIDs(topologyShards)
 	}
-	g.cairn, err = c.newClient(ctx, "" /* keyspace */, dialTimeout)
+	g.cairn, err = c.NewClient(ctx, "" /* keyspace */, DialTimeout)
 	if err != nil {
 		return err
 	}
 	id, err := c.createShards(ctx, g)
 	if err == nil {
-		g.routes, err = g.cairn.ShardMap(ctx, groupName, "" /* cache */)
+		g.Routes, err = g.cairn.ShardMap(ctx, GroupName, "" /* cache */)
 	}
 	if err != nil {
 		return errors.Join(err, g.cairn.Close())
 	}
-	g.id, c.group = id, g
+	g.ID, c.Group = id, g
 	if cfg.Database != Postgres {
-		g.kv = g.newShardkvClient()
+		g.KV = g.NewShardkvClient()
 	} else if err := c.connectPostgres(ctx, cfg.Flaw); err != nil {
 		return err
 	}
-	if cfg.Topology.hasWitness() {
-		c.audit = c.startAudit()
+	if cfg.Topology.HasWitness() {
+		c.Audit = c.startAudit()
 	}
-	if err = g.waitServing(ctx, g.shards); err == nil && cfg.Splits.enabled() {
+	if err = g.WaitServing(ctx, g.Shards); err == nil && cfg.Splits.Enabled() {
 		err = c.addCutter(ctx)
 	}
-	return errors.Join(err, c.waitReplicated(ctx))
+	return errors.Join(err, c.WaitReplicated(ctx))
 }
 
 // createShards creates the group, and returns its ID.
-func (c *Cluster) createShards(ctx context.Context, g *shardGroup) (base.KeyspaceID, error) {
-	if c.config.Topology.hasWitness() || g.splits.enabled() {
-		if err := c.createByCommand(ctx, len(g.shards)); err != nil {
+func (c *Cluster) createShards(ctx context.Context, g *ShardGroup) (base.KeyspaceID, error) {
+	if c.Config.Topology.HasWitness() || g.splits.Enabled() {
+		if err := c.createByCommand(ctx, len(g.Shards)); err != nil {
 			return 0, err
 		}
-		return c.findGroup(ctx, groupName)
+		return c.findGroup(ctx, GroupName)
 	}
-	if c.machines != nil && rand.IntN(2) == 0 {
+	if c.Machines != nil && rand.IntN(2) == 0 {
 		if err := c.createAndDropGroup(ctx, g.cairn, base.NewRand(rand.Uint64())); err != nil {
 			return 0, err
 		}
 	}
-	record, err := g.cairn.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})
+	record, err := g.cairn.CreateShardGroup(ctx, GroupName, goclient.ShardGroupOptions{Shards: uint32(len(g.Shards))})
 	return base.KeyspaceID(record.ID), err
 }
 
 func (c *Cluster) findGroup(ctx context.Context, name string) (id base.KeyspaceID, err error) {
-	err = c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+	err = c.CallAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: name})
 		id = base.KeyspaceID(resp.GetGroup().GetRecord().GetKeyspaceId())
 		return err
@@ -216,11 +219,11 @@ func (c *Cluster) findGroup(ctx context.Context, name string) (id base.KeyspaceI
 	return id, err
 }
 
-func (g *shardGroup) close() error {
-	if g.kv != nil {
-		g.kv.Close()
+func (g *ShardGroup) close() error {
+	if g.KV != nil {
+		g.KV.Close()
 	}
-	g.routes.Close()
+	g.Routes.Close()
 	return g.cairn.Close()
 }
 
@@ -231,25 +234,25 @@ func shardIDs(n shard.ID) (ids []shard.ID) {
 	return ids
 }
 
-// leaderOfMostShards returns the node among candidates that leads the most shards.
-func (c *Cluster) leaderOfMostShards(candidates []int) int {
+// LeaderOfMostShards returns the node among candidates that leads the most shards.
+func (c *Cluster) LeaderOfMostShards(candidates []int) int {
 	leads := map[string]int{}
-	for _, id := range c.group.shards {
-		leads[c.group.route(id).Leader.Endpoint]++
+	for _, id := range c.Group.Shards {
+		leads[c.Group.Route(id).Leader.Endpoint]++
 	}
 	leads[""] = -1 // a node without a database
 	return slices.MaxFunc(candidates, func(a, b int) int {
-		return leads[c.Nodes[a].endpoint] - leads[c.Nodes[b].endpoint]
+		return leads[c.Nodes[a].Endpoint] - leads[c.Nodes[b].Endpoint]
 	})
 }
 
-// checkCopiesComplete returns an error if a shard has no leader, or a copy that has not caught up.
-func checkCopiesComplete(st *clusterpb.StatusResponse) error {
+// CheckCopiesComplete returns an error if a shard has no leader, or a copy that has not caught up.
+func CheckCopiesComplete(st *clusterpb.StatusResponse) error {
 	for _, r := range st.Ranges {
 		behind := slices.ContainsFunc(r.Replicas, func(x *clusterpb.ReplicaEntry) bool {
 			return x.Copying || !x.Reachable
 		})
-		if r.Keyspace == groupName && (behind || r.Descriptor_.GetShardLeader().GetNodeId() != r.LeaderNode) {
+		if r.Keyspace == GroupName && (behind || r.Descriptor_.GetShardLeader().GetNodeId() != r.LeaderNode) {
 			return fmt.Errorf("range %d: shard leader %v, copies %v",
 				r.Descriptor_.GetRangeId(), r.Descriptor_.GetShardLeader(), r.Replicas)
 		}

@@ -32,13 +32,13 @@ func (d Database) Workloads() []string {
 	return []string{"spread", "spread-append", "spread-bank"}
 }
 
-// databaseClient runs transactions on the shards of a database. After an error other than shardkv.ErrUnknown, the
+// DatabaseClient runs transactions on the shards of a database. After an error other than shardkv.ErrUnknown, the
 // transaction has had no effect.
-type databaseClient interface {
+type DatabaseClient interface {
 	// Do runs a transaction on the leader, and retries until ctx ends.
 	Do(context.Context, shard.ID, *kvpb.Txn) (*kvpb.Result, error)
-	// doStale tries a transaction briefly on a random copy, as a client with an old route would.
-	doStale(context.Context, shard.ID, *kvpb.Txn) (*kvpb.Result, error)
+	// DoStale tries a transaction briefly on a random copy, as a client with an old route would.
+	DoStale(context.Context, shard.ID, *kvpb.Txn) (*kvpb.Result, error)
 	Close()
 }
 
@@ -50,19 +50,20 @@ const (
 	staleTimeout = 50 * time.Millisecond
 )
 
-// shardkvClient is the databaseClient for shardkv.
+// shardkvClient is the DatabaseClient for shardkv.
 type shardkvClient struct {
 	current *shardkv.Client
 	stale   *shardkv.Client // uses staleRoutes
 	buckets bool
 }
 
-func (g *shardGroup) newShardkvClient() shardkvClient {
-	stale := &staleRoutes{ShardMap: g.routes}
-	return shardkvClient{shardkv.NewClient(g.routes), shardkv.NewClient(stale), g.splits.cutsDatabase()}
+// NewShardkvClient returns an additional client of the group, which the caller must close.
+func (g *ShardGroup) NewShardkvClient() DatabaseClient {
+	stale := &staleRoutes{ShardMap: g.Routes}
+	return shardkvClient{shardkv.NewClient(g.Routes), shardkv.NewClient(stale), g.splits.CutsDatabase()}
 }
 
-// Do implements databaseClient.
+// Do implements DatabaseClient.
 func (c shardkvClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	if c.buckets {
 		return doInBucket(ctx, c.current, id, txn)
@@ -70,8 +71,8 @@ func (c shardkvClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvp
 	return c.current.Do(ctx, id, txn)
 }
 
-// doStale implements databaseClient. It refuses writes: with the short timeout, too many would have an unknown outcome.
-func (c shardkvClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
+// DoStale implements DatabaseClient. It refuses writes: with the short timeout, too many would have an unknown outcome.
+func (c shardkvClient) DoStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	if len(txn.Puts)+len(txn.Deletes) > 0 {
 		return nil, errNoConnection
 	}
@@ -83,7 +84,7 @@ func (c shardkvClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) 
 	return c.stale.Do(ctx, id, txn)
 }
 
-// Close implements databaseClient.
+// Close implements DatabaseClient.
 func (c shardkvClient) Close() {
 	c.current.Close()
 	c.stale.Close()
@@ -109,19 +110,19 @@ func withRandomLeader(r goclient.ShardRoute) goclient.ShardRoute {
 	return r
 }
 
-// call executes a request on the shard of a key.
-func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (proto.Message, error) {
-	ctx, cancel := g.withTimeout(ctx, requestTimeout)
+// Call executes a request on the shard of a key.
+func (g *ShardGroup) Call(ctx context.Context, key []byte, req proto.Message) (proto.Message, error) {
+	ctx, cancel := g.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
-	id, txn := goclient.ShardOf(string(key), len(g.shards)), &kvpb.Txn{}
+	id, txn := goclient.ShardOf(string(key), len(g.Shards)), &kvpb.Txn{}
 	translate(txn, req)
 	var result *kvpb.Result
 	err := errNoConnection
 	if rand.IntN(staleOneIn) == 0 {
-		result, err = g.kv.doStale(ctx, id, txn)
+		result, err = g.KV.DoStale(ctx, id, txn)
 	}
-	if err != nil && (isReadOnly(req) || !errors.Is(err, shardkv.ErrUnknown)) {
-		result, err = g.kv.Do(ctx, id, txn)
+	if err != nil && (IsReadOnly(req) || !errors.Is(err, shardkv.ErrUnknown)) {
+		result, err = g.KV.Do(ctx, id, txn)
 	}
 	switch {
 	case errors.Is(err, shardkv.ErrUnknown):
@@ -197,34 +198,34 @@ func keyValue(i *kvpb.Item) *mvcc.KeyValue {
 	}
 }
 
-// read reads the keys below a prefix from the leaders of all shards.
-func (g *shardGroup) read(ctx context.Context, prefix string) (*snapshot, error) {
-	out := &snapshot{keys: make(map[string]uint64)}
-	for _, id := range g.shards {
-		result, err := g.kv.Do(ctx, id, &kvpb.Txn{ReadFrom: []byte(prefix), ReadTo: prefixEnd(prefix)})
+// Read reads the keys below a prefix from the leaders of all shards.
+func (g *ShardGroup) Read(ctx context.Context, prefix string) (*Snapshot, error) {
+	out := &Snapshot{Keys: make(map[string]uint64)}
+	for _, id := range g.Shards {
+		result, err := g.KV.Do(ctx, id, &kvpb.Txn{ReadFrom: []byte(prefix), ReadTo: PrefixEnd(prefix)})
 		if err != nil {
 			return nil, err
 		}
 		for _, item := range result.Items {
-			out.keys[string(item.Key)] = fingerprint(keyValue(item))
+			out.Keys[string(item.Key)] = Fingerprint(keyValue(item))
 		}
 	}
 	return out, nil
 }
 
-// probe writes a key that no workload uses.
-func (g *shardGroup) probe(ctx context.Context, id shard.ID) error {
-	ctx, cancel := g.withTimeout(ctx, requestTimeout)
+// Probe writes a key that no workload uses.
+func (g *ShardGroup) Probe(ctx context.Context, id shard.ID) error {
+	ctx, cancel := g.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
-	_, err := g.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
+	_, err := g.KV.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(ProbeKey)}}})
 	return err
 }
 
-// waitServing waits until each of the shards has accepted a write.
-func (g *shardGroup) waitServing(ctx context.Context, ids []shard.ID) error {
+// WaitServing waits until each of the shards has accepted a write.
+func (g *ShardGroup) WaitServing(ctx context.Context, ids []shard.ID) error {
 	for _, id := range ids {
-		for err := g.probe(ctx, id); err != nil; err = g.probe(ctx, id) {
-			if !sleep(ctx, pauseRefused) {
+		for err := g.Probe(ctx, id); err != nil; err = g.Probe(ctx, id) {
+			if !Sleep(ctx, PauseRefused) {
 				return fmt.Errorf("a shard accepts no writes: %w", err)
 			}
 		}

@@ -25,7 +25,7 @@ func shardNemeses() []Nemesis {
 	return []Nemesis{
 		{Name: "kill-agent", Class: killClass, About: "kills a database while its node lives", Needs: agents,
 			Begin: disturbOneProcess("killed the agent of", func(n *Node) error {
-				return n.agent.end(syscall.SIGKILL)
+				return n.Agent.End(syscall.SIGKILL)
 			})},
 		{
 			Name:  "restart-agent",
@@ -33,20 +33,20 @@ func shardNemeses() []Nemesis {
 			About: "kills a database and restarts it at once, within its lease",
 			Needs: agents,
 			Begin: disturbOneProcess("restarted the agent of", func(n *Node) error {
-				return errors.Join(n.agent.end(syscall.SIGKILL), n.agent.start())
+				return errors.Join(n.Agent.End(syscall.SIGKILL), n.Agent.Start())
 			}),
 		},
 		{Name: "stop-agent", Class: killClass, About: "stops a database gracefully while its node lives", Needs: agents,
-			Begin: disturbOneProcess("stopped the agent of", func(n *Node) error { return n.agent.stop() })},
+			Begin: disturbOneProcess("stopped the agent of", func(n *Node) error { return n.Agent.Stop() })},
 		{Name: "pause-agent", Class: pauseClass, About: "pauses a database while its node runs", Needs: agents,
-			Begin: disturbOneProcess("paused the agent of", func(n *Node) error { return n.agent.setPaused(true) })},
+			Begin: disturbOneProcess("paused the agent of", func(n *Node) error { return n.Agent.SetPaused(true) })},
 		{Name: "kill-node-only", Class: killClass, About: "kills a node while its database lives", Needs: agents,
 			Begin: disturbOneProcess("killed only the node of", func(n *Node) error {
-				return n.endProcess(syscall.SIGKILL)
+				return n.EndProcess(syscall.SIGKILL)
 			})},
 		{Name: "pause-node-only", Class: pauseClass, About: "pauses a node while its database runs", Needs: agents,
 			Begin: disturbOneProcess("paused only the node of", func(n *Node) error {
-				return n.setProcessPaused(true)
+				return n.SetProcessPaused(true)
 			})},
 		{
 			Name:  "old-agent-state",
@@ -81,58 +81,58 @@ func shardNemeses() []Nemesis {
 
 // disturbOneProcess returns a nemesis that disturbs either a Cairn node or its database. Among the nodes whose database
 // is a separate process, it picks the node that leads the most shards. All shards must serve during the fault.
-func disturbOneProcess(verb string, do func(*Node) error) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		hasNoAgent := func(i int) bool { return c.Nodes[i].agent == nil }
-		n := c.Nodes[c.leaderOfMostShards(slices.DeleteFunc(drawNodes(c, r, c.Len()), hasNoAgent))]
+func disturbOneProcess(verb string, do func(*Node) error) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+		hasNoAgent := func(i int) bool { return c.Nodes[i].Agent == nil }
+		n := c.Nodes[c.LeaderOfMostShards(slices.DeleteFunc(DrawNodes(c, r, c.Len()), hasNoAgent))]
 		what, err := verb+" "+n.Name, do(n)
-		if err == nil && c.isOnlyNemesis() {
-			c.checkFailover(ctx, what, c.group.shards)
+		if err == nil && c.IsOnlyNemesis() {
+			checkFailover(ctx, c, what, c.Group.Shards)
 		}
-		return what, func(context.Context) error { return errors.Join(n.setPaused(false), n.start()) }, err
+		return what, func(context.Context) error { return errors.Join(n.SetPaused(false), n.Start()) }, err
 	}
 }
 
 // checkFailover records a violation unless the shards serve soon.
-func (c *Cluster) checkFailover(ctx context.Context, after string, ids []shard.ID) {
-	if c.config.Topology.needsAllCopies() {
+func checkFailover(ctx context.Context, c *Cluster, after string, ids []shard.ID) {
+	if c.Config.Topology.NeedsAllCopies() {
 		return
 	}
-	soon, cancel := c.withTimeout(ctx, failoverTimeout)
+	soon, cancel := c.WithTimeout(ctx, failoverTimeout)
 	defer cancel()
-	if err := c.group.waitServing(soon, ids); err != nil {
-		c.recordViolation("shards with a majority serve", "%s; %s later %v", after, failoverTimeout, err)
+	if err := c.Group.WaitServing(soon, ids); err != nil {
+		c.RecordViolation("shards with a majority serve", "%s; %s later %v", after, failoverTimeout, err)
 	}
 }
 
 const (
-	// fencingShards is the number of shards that checkFencing uses: enough that most nodes lead one of them.
+	// fencingShards is the number of shards that CheckFencing uses: enough that most nodes lead one of them.
 	fencingShards = 6
-	// fencingTime is how long checkFencing runs. It is longer than a failover.
+	// fencingTime is how long CheckFencing runs. It is longer than a failover.
 	fencingTime = 2 * time.Second
-	// fencingStep scales the pauses and timeouts of checkFencing. It is much shorter than a lease.
+	// fencingStep scales the pauses and timeouts of CheckFencing. It is much shorter than a lease.
 	fencingStep = 30 * time.Millisecond
 )
 
-// checkFencing writes to some shards in the background, and reads from random copies after each write. A former leader
+// CheckFencing writes to some shards in the background, and reads from random copies after each write. A former leader
 // that still serves would return stale data. The workloads send too few requests to catch that. wait blocks until the
 // check has ended.
-func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) {
-	ctx, cancel := c.withTimeout(ctx, fencingTime)
+func CheckFencing(ctx context.Context, c *Cluster, r *base.Rand) (wait func()) {
+	ctx, cancel := c.WithTimeout(ctx, fencingTime)
 	var all sync.WaitGroup
-	for _, id := range sample(r, c.group.shards, fencingShards) {
+	for _, id := range Sample(r, c.Group.Shards, fencingShards) {
 		r := base.NewRand(r.Uint64())
 		all.Go(func() {
 			// The pauses grow, because a former leader is most likely to serve just after the fault.
-			for turn := int64(1); sleep(ctx, time.Duration(r.Int63n(turn*int64(c.scaleTimeout(fencingStep))))); turn++ {
+			for turn := int64(1); Sleep(ctx, time.Duration(r.Int63n(turn*int64(c.ScaleTimeout(fencingStep))))); turn++ {
 				// Use a short timeout, because a write at a former leader blocks until that copy stops leading.
-				soon, cancel := c.withTimeout(ctx, 2*fencingStep)
-				written, err := c.group.kv.Do(soon, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
+				soon, cancel := c.WithTimeout(ctx, 2*fencingStep)
+				written, err := c.Group.KV.Do(soon, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(ProbeKey)}}})
 				cancel()
 				for i := 0; i < 2 && err == nil; i++ {
-					read, failure := c.group.kv.doStale(ctx, id, &kvpb.Txn{ReadFrom: []byte("a"), ReadTo: []byte("b")})
-					if failure == nil && isOlder(read, written, c.config.Splits.Async) {
-						c.recordViolation("only one copy serves",
+					read, failure := c.Group.KV.DoStale(ctx, id, &kvpb.Txn{ReadFrom: []byte("a"), ReadTo: []byte("b")})
+					if failure == nil && isOlder(read, written, c.Config.Splits.Async) {
+						c.RecordViolation("only one copy serves",
 							"shard %d: a read returns position %d/%d after a write at %d/%d",
 							id, read.Epoch, read.Offset, written.Epoch, written.Offset)
 					}
@@ -154,12 +154,12 @@ func isOlder(read, written *kvpb.Result, async bool) bool {
 
 // exclusive wraps a nemesis that needs control of all processes. The result does nothing if another fault is active,
 // and otherwise first waits until all ranges and shards are fully replicated.
-func exclusive(begin beginFunc) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		if !c.isOnlyNemesis() {
+func exclusive(begin BeginFunc) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+		if !c.IsOnlyNemesis() {
 			return "skipped: another fault is active", nil, nil
 		}
-		if err := c.waitReplicated(ctx); err != nil {
+		if err := c.WaitReplicated(ctx); err != nil {
 			return "", nil, err
 		}
 		return begin(ctx, c, r)
@@ -168,24 +168,24 @@ func exclusive(begin beginFunc) beginFunc {
 
 // replaceDisk deletes the data of a database. It restarts the database at once, so that the empty copies take part in
 // the choice of the next leaders.
-func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := c.Nodes[c.leaderOfMostShards(drawNodes(c, r, c.Len()))]
-	err := errors.Join(n.database().end(syscall.SIGKILL), os.RemoveAll(n.databaseDir()), n.start())
-	return "deleted the data of " + n.database().Name, nil, err
+func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	n := c.Nodes[c.LeaderOfMostShards(DrawNodes(c, r, c.Len()))]
+	err := errors.Join(n.Database().End(syscall.SIGKILL), os.RemoveAll(n.DatabaseDir()), n.Start())
+	return "deleted the data of " + n.Database().Name, nil, err
 }
 
 // restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. Before the
 // restart, each shard has to accept a write: a restore is safe only if all other voters have the writes that the backup
 // lacks (see docs/how-to/agents.md).
-func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	n := c.Nodes[c.leaderOfMostShards(drawNodes(c, r, c.Len()))]
-	db, dir := n.database(), n.databaseDir()
+func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	n := c.Nodes[c.LeaderOfMostShards(DrawNodes(c, r, c.Len()))]
+	db, dir := n.Database(), n.DatabaseDir()
 	backup := dir + ".backup"
-	err := errors.Join(db.end(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.start(),
-		c.group.waitServing(ctx, c.group.shards), c.waitReplicated(ctx))
+	err := errors.Join(db.End(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.Start(),
+		c.Group.WaitServing(ctx, c.Group.Shards), c.WaitReplicated(ctx))
 	if err == nil {
-		err = errors.Join(db.end(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir),
-			c.group.waitServing(ctx, c.group.shards), n.start())
+		err = errors.Join(db.End(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir),
+			c.Group.WaitServing(ctx, c.Group.Shards), n.Start())
 	}
 	return "restored a backup of the data of " + db.Name, nil, err
 }
@@ -195,93 +195,93 @@ const ballastItems, ballastBytes = 32, 512 << 10
 
 // breakCopy moves a copy of a large shard, and kills one of the two databases when the target logs that it has started
 // to receive data.
-func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 	const id = 0
 	deleteBallast := &kvpb.Txn{}
 	for i := range ballastItems {
 		item := &kvpb.Item{Key: fmt.Append(nil, "ballast/", i), Value: make([]byte, ballastBytes)}
 		_, _ = rand.Read(item.Value) // never fails
-		if _, err := c.group.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{item}}); err != nil {
+		if _, err := c.Group.KV.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{item}}); err != nil {
 			return "", nil, err
 		}
 		deleteBallast.Deletes = append(deleteBallast.Deletes, item.Key)
 	}
-	move, source, target, err := c.planMove(ctx)
-	if whyRefused, err := c.recordOutcome("break-copy", err); err != nil || whyRefused != "" {
+	move, source, target, err := planMove(ctx, c)
+	if whyRefused, err := c.RecordOutcome("break-copy", err); err != nil || whyRefused != "" {
 		return whyRefused, nil, err
 	}
 	logged := func(message string) int {
-		raw, _ := os.ReadFile(target.database().Log) // the wait below reports a missing log
+		raw, _ := os.ReadFile(target.Database().Log) // the wait below reports a missing log
 		return strings.Count(string(raw), message)
 	}
-	name := fmt.Sprint("shard=", c.group.route(id).ID)
+	name := fmt.Sprint("shard=", c.Group.Route(id).ID)
 	started, completed := "copy started "+name+"\n", "copy ended "+name+" error=<nil>"
 	starts, completions := logged(started), logged(completed)
-	op, err := c.startOperation(ctx, move)
+	op, err := c.StartOperation(ctx, move)
 	if err != nil {
 		return "", nil, err
 	}
 	moving, moved := context.WithCancel(ctx)
 	defer moved()
 	go func() {
-		_, _ = c.watchOperation(moving, op, operationEnded) // fails only if moving ends
+		_, _ = c.WatchOperation(moving, op, OperationEnded) // fails only if moving ends
 		moved()
 	}()
 	for logged(started) == starts {
-		if sleep(moving, time.Millisecond) {
+		if Sleep(moving, time.Millisecond) {
 			continue
 		}
-		if _, err := c.group.kv.Do(ctx, id, deleteBallast); err != nil {
+		if _, err := c.Group.KV.Do(ctx, id, deleteBallast); err != nil {
 			return "", nil, fmt.Errorf("%s started no copy: %w", target.Name, err)
 		}
 		return "skipped: the allocator had just moved a copy to " + target.Name, nil, nil
 	}
-	victim := []*Node{source, target}[r.Int63n(2)].database()
+	victim := []*Node{source, target}[r.Int63n(2)].Database()
 	heal := func(ctx context.Context) error {
-		if err := victim.start(); err != nil {
+		if err := victim.Start(); err != nil {
 			return err
 		}
-		got, err := c.watchOperation(ctx, op, operationEnded)
+		got, err := c.WatchOperation(ctx, op, OperationEnded)
 		if err != nil || got.State != metapb.OperationState_OPERATION_STATE_DONE {
-			return errors.Join(err, fmt.Errorf("the move did not complete: %s", opText(got)))
+			return errors.Join(err, fmt.Errorf("the move did not complete: %s", OpText(got)))
 		}
-		result, err := c.group.kv.Do(ctx, id, deleteBallast)
+		result, err := c.Group.KV.Do(ctx, id, deleteBallast)
 		if err == nil && result.Deleted != ballastItems {
-			c.recordViolation("acknowledged writes survive", "the new copy has %d of %d items",
+			c.RecordViolation("acknowledged writes survive", "the new copy has %d of %d items",
 				result.Deleted, ballastItems)
 		}
 		return err
 	}
-	if err = victim.end(syscall.SIGKILL); logged(completed) > completions {
-		c.recordViolation("nemeses have an effect", "the copy was complete before %s was killed", victim.Name)
+	if err = victim.End(syscall.SIGKILL); logged(completed) > completions {
+		c.RecordViolation("nemeses have an effect", "the copy was complete before %s was killed", victim.Name)
 	}
 	return fmt.Sprintf("killed %s during a copy from %s to %s", victim.Name, source.Name, target.Name), heal, err
 }
 
 // planMove returns an operation that replaces a follower of shard 0 by a new copy, which then leads.
-func (c *Cluster) planMove(ctx context.Context) (move *metapb.Operation, source, target *Node, err error) {
-	st, err := c.status(ctx, 0 /* node */)
+func planMove(ctx context.Context, c *Cluster) (move *metapb.Operation, source, target *Node, err error) {
+	st, err := c.Status(ctx, 0 /* node */)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	d := c.group.descriptor(st, 0)
+	d := c.Group.Descriptor(st, 0)
 	move = &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, RangeId: d.RangeId}
 	var follower uint64
 	for _, n := range c.Nodes {
-		rec, err := c.nodeRecord(ctx, n)
+		rec, err := c.NodeRecord(ctx, n)
 		switch {
 		case err != nil:
 			return nil, nil, nil, err
 		case rec.NodeId == d.ShardLeader.GetNodeId():
 			source = n
-		case hasReplicaAt(st.Nodes, d, n.ClientAddr):
+		case HasReplicaAt(st.Nodes, d, n.ClientAddr):
 			follower = rec.NodeId
 		default:
 			target, move.Leader = n, rec.NodeId
 		}
 	}
 	if source == nil || target == nil {
-		return nil, nil, nil, &refusal{"the shard has no leader, or every node has a copy"}
+		return nil, nil, nil, &Refusal{"the shard has no leader, or every node has a copy"}
 	}
 	move.Voters = []uint64{d.ShardLeader.NodeId, follower, move.Leader}
 	return move, source, target, nil

@@ -21,23 +21,23 @@ const indexOutage = time.Minute
 // loseIndex kills a majority of the nodes that hold the index range. Shards that keep a majority must fail over, and
 // then accept every write. Halfway through the outage, loseIndex kills and restarts one more node. With seven nodes or
 // more, some shard has to fail over from that node too.
-func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	st, err := c.status(ctx, 0 /* node */)
+func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	st, err := c.Status(ctx, 0 /* node */)
 	if err != nil {
 		return "", nil, err
 	}
 	holders := func(d *metapb.RangeDescriptor) []int {
-		return slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool {
-			return !hasReplicaAt(st.Nodes, d, c.Nodes[i].ClientAddr)
+		return slices.DeleteFunc(DrawNodes(c, r, c.Len()), func(i int) bool {
+			return !HasReplicaAt(st.Nodes, d, c.Nodes[i].ClientAddr)
 		})
 	}
-	index := holders(descriptorsOf(st, base.KeyspaceMeta)[0])
-	spared := holders(c.group.descriptor(st, 0)) // these nodes are sorted last, so that they survive if possible
+	index := holders(DescriptorsOf(st, base.KeyspaceMeta)[0])
+	spared := holders(c.Group.Descriptor(st, 0)) // these nodes are sorted last, so that they survive if possible
 	slices.SortStableFunc(index, func(a, b int) int { return slices.Index(spared, a) - slices.Index(spared, b) })
 	lost := index[:len(index)/2+1]
 	withMajority := func() (ids []shard.ID) {
-		for _, id := range c.group.shards {
-			d := c.group.descriptor(st, id)
+		for _, id := range c.Group.Shards {
+			d := c.Group.Descriptor(st, id)
 			running := slices.DeleteFunc(holders(d), func(i int) bool { return !c.Nodes[i].Running() })
 			if 2*len(running) > len(d.Replicas) {
 				ids = append(ids, id)
@@ -56,42 +56,42 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc,
 	}
 	serving := withMajority()
 	if err == nil && len(serving) == 0 {
-		err = &refusal{"no shard has a majority without the nodes of the index: use five nodes or more"}
+		err = &Refusal{"no shard has a majority without the nodes of the index: use five nodes or more"}
 	}
-	if whyRefused, err := c.recordOutcome("lose-index", err); err != nil || whyRefused != "" {
+	if whyRefused, err := c.RecordOutcome("lose-index", err); err != nil || whyRefused != "" {
 		return whyRefused, heal, err
 	}
-	c.checkServing(ctx, "killed the index", serving)
+	checkServing(ctx, c, "killed the index", serving)
 	extra := spared[len(spared)-1]
 	for _, i := range spared {
-		if c.Nodes[i].endpoint == c.group.route(0).Leader.Endpoint && c.Nodes[i].Running() {
+		if c.Nodes[i].Endpoint == c.Group.Route(0).Leader.Endpoint && c.Nodes[i].Running() {
 			extra = i
 		}
 	}
 	name := c.Nodes[extra].Name
 	err = c.Kill(extra)
 	fewer := withMajority()
-	c.checkFailover(ctx, "killed "+name+" without the index", fewer)
+	checkFailover(ctx, c, "killed "+name+" without the index", fewer)
 	err = errors.Join(err, c.Restart(ctx, extra))
-	c.checkServing(ctx, "restarted "+name+" without the index", serving)
+	checkServing(ctx, c, "restarted "+name+" without the index", serving)
 	return fmt.Sprintf("killed %s: checked %d shards, and %d while %s was down too",
-		c.names(lost), len(serving), len(fewer), name), heal, err
+		c.Names(lost), len(serving), len(fewer), name), heal, err
 }
 
 // checkServing records a violation unless the shards serve soon, and then accept every write for half of indexOutage.
-func (c *Cluster) checkServing(ctx context.Context, after string, ids []shard.ID) {
-	c.checkFailover(ctx, after, ids)
-	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && sleep(ctx, c.probePause()); i++ {
-		if err := c.group.probe(ctx, ids[i%len(ids)]); err != nil {
-			c.recordViolation("shards outlive the index", "%s; %s later a write failed: %v",
+func checkServing(ctx context.Context, c *Cluster, after string, ids []shard.ID) {
+	checkFailover(ctx, c, after, ids)
+	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && Sleep(ctx, probePause(c)); i++ {
+		if err := c.Group.Probe(ctx, ids[i%len(ids)]); err != nil {
+			c.RecordViolation("shards outlive the index", "%s; %s later a write failed: %v",
 				after, time.Since(start).Round(time.Second), err)
 			return
 		}
 	}
 }
 
-// descriptorsOf returns the ranges of a keyspace in the order of their keys.
-func descriptorsOf(st *clusterpb.StatusResponse, ks base.KeyspaceID) (out []*metapb.RangeDescriptor) {
+// DescriptorsOf returns the ranges of a keyspace in the order of their keys.
+func DescriptorsOf(st *clusterpb.StatusResponse, ks base.KeyspaceID) (out []*metapb.RangeDescriptor) {
 	for _, r := range st.Ranges {
 		if base.KeyspaceID(r.Descriptor_.GetKeyspaceId()) == ks {
 			out = append(out, r.Descriptor_)

@@ -22,7 +22,7 @@ const smallDiskBytes = 512 << 20
 
 // smallDiskNemeses fill real file systems. No node may exit.
 func smallDiskNemeses() []Nemesis {
-	row := func(name, about string, begin beginFunc) Nemesis {
+	row := func(name, about string, begin BeginFunc) Nemesis {
 		return Nemesis{Name: name, Class: diskClass, About: about, Needs: []Capability{SmallDisks}, Begin: begin}
 	}
 	return []Nemesis{
@@ -35,27 +35,27 @@ func smallDiskNemeses() []Nemesis {
 
 // mountSmallDisk moves the store of a new node to a new file system, if the configuration asks for that.
 func (c *Cluster) mountSmallDisk(n *Node) error {
-	if !c.config.SmallDisks {
+	if !c.Config.SmallDisks {
 		return nil
 	}
-	disk := tmpfs{n.Dir, smallDiskBytes}
+	disk := Tmpfs{n.Dir, smallDiskBytes}
 	if err := os.Mkdir(disk.dir, 0o755); err != nil {
 		return err
 	}
 	if err := disk.mount(0 /* flags */, disk.bytes); err != nil {
 		return err
 	}
-	c.disks = append(c.disks, disk)
+	c.Disks = append(c.Disks, disk)
 	n.Dir = filepath.Join(disk.dir, "store")
-	n.store = n.Dir
+	n.Store = n.Dir
 	return nil
 }
 
-func fillAllDisks(restart bool) beginFunc {
-	return func(ctx context.Context, c *Cluster, _ *base.Rand) (_ string, _ healFunc, err error) {
+func fillAllDisks(restart bool) BeginFunc {
+	return func(ctx context.Context, c *Cluster, _ *base.Rand) (_ string, _ HealFunc, err error) {
 		heal := func(context.Context) (err error) {
 			for i := range c.Nodes {
-				err = errors.Join(err, c.disks[i].free())
+				err = errors.Join(err, c.Disks[i].Free())
 			}
 			return err
 		}
@@ -63,39 +63,39 @@ func fillAllDisks(restart bool) beginFunc {
 			if restart {
 				err = errors.Join(err, c.Kill(i))
 			}
-			err = errors.Join(err, c.disks[i].allocateRest())
+			err = errors.Join(err, c.Disks[i].AllocateRest())
 		}
 		if restart {
 			for i := range c.Nodes {
 				err = errors.Join(err, c.Restart(ctx, i))
 			}
 		}
-		if err == nil && c.isOnlyNemesis() {
-			c.checkOnlyPutsAreRefused(ctx)
+		if err == nil && c.IsOnlyNemesis() {
+			checkOnlyPutsAreRefused(ctx, c)
 		}
 		return "filled all disks", heal, err
 	}
 }
 
-func (c *Cluster) checkOnlyPutsAreRefused(ctx context.Context) {
-	ctx, cancel := c.withTimeout(ctx, changeTimeout)
+func checkOnlyPutsAreRefused(ctx context.Context, c *Cluster) {
+	ctx, cancel := c.WithTimeout(ctx, ChangeTimeout)
 	defer cancel()
 	key := []byte("full")
-	check := func(ctx context.Context, k *nodeConn) error {
+	check := func(ctx context.Context, k *NodeConn) error {
 		for req, want := range map[proto.Message]error{
 			&pb.PutRequest{Key: key}:         rpctypes.ErrGRPCNoSpace,
 			&pb.RangeRequest{Key: key}:       nil,
 			&pb.DeleteRangeRequest{Key: key}: nil,
 		} {
-			if _, err := k.call(ctx, req); !errors.Is(err, want) {
+			if _, err := k.Call(ctx, req); !errors.Is(err, want) {
 				return fmt.Errorf("%T: got %v, want %v", req, err, want)
 			}
 		}
 		return nil
 	}
 	for _, n := range c.Nodes {
-		if err := eventually(ctx, func(ctx context.Context) error { return c.callKV(ctx, n, check) }); err != nil {
-			c.recordViolation("full disks refuse only puts", "%s: %v", n.Name, err)
+		if err := Eventually(ctx, func(ctx context.Context) error { return c.CallKV(ctx, n, check) }); err != nil {
+			c.RecordViolation("full disks refuse only puts", "%s: %v", n.Name, err)
 		}
 	}
 }

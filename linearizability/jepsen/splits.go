@@ -35,35 +35,39 @@ type Splits struct {
 const Cuts Capability = "cuts"
 
 const (
-	byKey, byHash = "key", "hash"
+	// ByKey and ByHash are the values of Splits.Partition.
+	ByKey, ByHash = "key", "hash"
 	ownersName    = "jobs"
-	// asyncWorkload is the only workload whose requests do not build on values that a failover may have discarded.
-	asyncWorkload = "spread"
+	// AsyncWorkload is the only workload whose requests do not build on values that a failover may have discarded.
+	AsyncWorkload = "spread"
 )
 
 // Validate returns an error unless the settings fit a cluster.
 func (s Splits) Validate(database Database, t Topology, workloads []string) error {
 	switch {
 	case s == Splits{}:
-	case s.Partition != byKey && s.Partition != byHash:
+	case s.Partition != ByKey && s.Partition != ByHash:
 		return errors.New("the partition must be key or hash")
 	case database == "" || database == Postgres:
 		return errors.New("splits need the database embedded, agent or mixed")
-	case s.Async && s.Owners, (s.Async || s.Owners) && t.hasWitness():
+	case s.Async && s.Owners, (s.Async || s.Owners) && t.HasWitness():
 		return errors.New("async, owners and a topology exclude each other")
-	case s.Async && !slices.Equal(workloads, []string{asyncWorkload}):
-		return fmt.Errorf("an async group supports only the workload %s", asyncWorkload)
+	case s.Async && !slices.Equal(workloads, []string{AsyncWorkload}):
+		return fmt.Errorf("an async group supports only the workload %s", AsyncWorkload)
 	}
 	return nil
 }
 
-func (s Splits) enabled() bool      { return s.Partition != "" }
-func (s Splits) cutsDatabase() bool { return s.enabled() && !s.Owners }
+// Enabled reports whether the shards of some group split and merge.
+func (s Splits) Enabled() bool { return s.Partition != "" }
+
+// CutsDatabase reports whether the shards of the database split and merge.
+func (s Splits) CutsDatabase() bool { return s.Enabled() && !s.Owners }
 
 // createFlags returns the flags with which cairn shard-group create makes the group that is cut.
 func (s Splits) createFlags() string {
 	flags := "--partition " + s.Partition
-	if s.Partition == byHash {
+	if s.Partition == ByHash {
 		flags += " --shards 2"
 	}
 	if s.Async {
@@ -77,14 +81,14 @@ func (s Splits) createFlags() string {
 
 // point returns the place of a key among the spans of the shards.
 func (s Splits) point(key string) string {
-	if s.Partition == byHash {
+	if s.Partition == ByHash {
 		return goclient.Hash(key)
 	}
 	return key
 }
 
-// cutter splits and merges the shards of a group, and checks the results. It is safe for concurrent use.
-type cutter struct {
+// Cutter splits and merges the shards of a group, and checks the results. It is safe for concurrent use.
+type Cutter struct {
 	Splits
 	cluster    *Cluster
 	group      string
@@ -106,36 +110,36 @@ type cutter struct {
 
 // addProbeFlags completes the command lines of a node whose database is linearizability/cmd/probe.
 func (c *Cluster) addProbeFlags(n *Node) {
-	db := n.database()
-	db.args = append(db.args, "--fault", n.faultFile())
-	if !c.config.Splits.Owners {
+	db := n.Database()
+	db.Args = append(db.Args, "--fault", n.faultFile())
+	if !c.Config.Splits.Owners {
 		return
 	}
-	db.args = append(db.args, "--owners", ownersName, "--load", c.loadFile())
-	if n.agent != nil {
-		n.args = append(n.args, "--agent", agentFlag(ownersName, c.socket(n)+ownersName, n.endpoint))
+	db.Args = append(db.Args, "--owners", ownersName, "--load", c.loadFile())
+	if n.Agent != nil {
+		n.Args = append(n.Args, "--agent", agentFlag(ownersName, c.socket(n)+ownersName, n.Endpoint))
 	}
 }
 
 func (n *Node) faultFile() string   { return n.Dir + ".fault" }
-func (c *Cluster) loadFile() string { return filepath.Join(c.config.Dir, "load") }
+func (c *Cluster) loadFile() string { return filepath.Join(c.Config.Dir, "load") }
 
 // addCutter prepares the group that is cut. The database's group must serve.
 func (c *Cluster) addCutter(ctx context.Context) (err error) {
-	t, r := &cutter{
-		Splits:   c.config.Splits,
+	t, r := &Cutter{
+		Splits:   c.Config.Splits,
 		cluster:  c,
 		limits:   highLimits,
-		group:    groupName,
-		routes:   c.group.routes,
+		group:    GroupName,
+		routes:   c.Group.Routes,
 		journal:  splitprobe.NewJournal(),
 		logBytes: map[string]int64{},
 		ended:    map[shard.ID]bool{},
 	}, base.NewRand(1)
 	if t.Owners {
 		t.group = ownersName
-		if _, err = c.runCLI(ctx, r, "shard-group create %s %s", t.group, t.createFlags()); err == nil {
-			t.routes, err = c.group.cairn.ShardMap(ctx, t.group, "" /* cache */)
+		if _, err = c.RunCLI(ctx, r, "shard-group create %s %s", t.group, t.createFlags()); err == nil {
+			t.routes, err = c.Group.cairn.ShardMap(ctx, t.group, "" /* cache */)
 		}
 	} else {
 		t.scanner, err = newScanner(ctx, t)
@@ -147,11 +151,11 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	t.stopWatch, c.cutter = c.watchDescriptors(t.id, t.countCut), t
+	t.stopWatch, c.Cutter = c.watchDescriptors(t.id, t.countCut), t
 	if t.Automatic {
 		t.limits = lowLimits
 	}
-	err = c.retryCommand(ctx, r, "policy set --keyspace %s %s merge_after=1s max_shards=%d",
+	err = c.RetryCommand(ctx, r, "policy set --keyspace %s %s merge_after=1s max_shards=%d",
 		t.group, t.limits, 2*t.usualShards())
 	if err != nil || !t.Automatic {
 		return err
@@ -161,12 +165,12 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 
 // warmUp waits for some automatic splits, so that the first faults can meet merges of their results. It does not count
 // these splits.
-func (t *cutter) warmUp(ctx context.Context, r *base.Rand) error {
+func (t *Cutter) warmUp(ctx context.Context, r *base.Rand) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*lowTime)
 	defer cancel()
 	err := t.moveHotSpot(r)
 	for want := t.routes.Len() + 2; t.routes.Len() < want && ctx.Err() == nil; {
-		sleep(ctx, time.Second)
+		Sleep(ctx, time.Second)
 	}
 	t.cycleStart = time.Now().Add(-min(lowTime, rand.N(2*lowTime)))
 	t.mu.Lock()
@@ -176,9 +180,9 @@ func (t *cutter) warmUp(ctx context.Context, r *base.Rand) error {
 }
 
 // usualShards is the number of shards at which a split and a merge by an operator are equally likely.
-func (t *cutter) usualShards() int { return len(t.cluster.group.shards) + 1 }
+func (t *Cutter) usualShards() int { return len(t.cluster.Group.Shards) + 1 }
 
-func (t *cutter) close() {
+func (t *Cutter) close() {
 	t.stopWatch()
 	if t.Owners {
 		t.routes.Close()
@@ -186,14 +190,14 @@ func (t *cutter) close() {
 }
 
 // withJournal reads the new output of all probes, and calls f while it holds t.mu.
-func (t *cutter) withJournal(f func(*splitprobe.Journal)) {
+func (t *Cutter) withJournal(f func(*splitprobe.Journal)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, n := range t.cluster.databaseNodes() {
-		path := n.database().Log
+	for _, n := range t.cluster.DatabaseNodes() {
+		path := n.Database().Log
 		lines, err := readLines(path, t.logBytes[path])
 		if err != nil && !errors.Is(err, os.ErrNotExist) { // the spare node may never have run
-			t.cluster.recordViolation("harness", "%v", err)
+			t.cluster.RecordViolation("harness", "%v", err)
 		}
 		t.logBytes[path] += int64(len(lines))
 		t.journal.Read(n.Name, string(lines))

@@ -45,27 +45,27 @@ func doInBucket(ctx context.Context, kv *shardkv.Client, id shard.ID, txn *kvpb.
 	return result, err
 }
 
-// route returns the route of a shard or a bucket.
-func (g *shardGroup) route(id shard.ID) goclient.ShardRoute {
-	if g.splits.cutsDatabase() {
-		return g.routes.Find(bucketPrefix(id))
+// Route returns the route of a shard or a bucket.
+func (g *ShardGroup) Route(id shard.ID) goclient.ShardRoute {
+	if g.splits.CutsDatabase() {
+		return g.Routes.Find(bucketPrefix(id))
 	}
-	return g.routes.Route(id)
+	return g.Routes.Route(id)
 }
 
-// shardName returns the name that commands use for a shard, or for the present shard of a bucket.
-func (g *shardGroup) shardName(id shard.ID) string { return fmt.Sprint(groupName, "/", g.route(id).ID) }
+// ShardName returns the name that commands use for a shard, or for the present shard of a bucket.
+func (g *ShardGroup) ShardName(id shard.ID) string { return fmt.Sprint(GroupName, "/", g.Route(id).ID) }
 
 // isDescribedBy reports whether a descriptor of the group is that of a shard or a bucket.
-func (g *shardGroup) isDescribedBy(id shard.ID, d *metapb.RangeDescriptor) bool {
-	if g.splits.cutsDatabase() {
+func (g *ShardGroup) isDescribedBy(id shard.ID, d *metapb.RangeDescriptor) bool {
+	if g.splits.CutsDatabase() {
 		return spanOf(d).Contains([]byte(g.splits.point(bucketPrefix(id))))
 	}
 	return shardOf(d) == id
 }
 
 // newest returns the newest descriptor of a shard or a bucket among some of the group, or nil.
-func (g *shardGroup) newest(id shard.ID, all []*metapb.RangeDescriptor) (newest *metapb.RangeDescriptor) {
+func (g *ShardGroup) newest(id shard.ID, all []*metapb.RangeDescriptor) (newest *metapb.RangeDescriptor) {
 	for _, d := range all {
 		if g.isDescribedBy(id, d) && d.Generation >= newest.GetGeneration() {
 			newest = d
@@ -74,9 +74,9 @@ func (g *shardGroup) newest(id shard.ID, all []*metapb.RangeDescriptor) (newest 
 	return newest
 }
 
-// descriptor returns the descriptor of a shard or a bucket in a status, or nil.
-func (g *shardGroup) descriptor(st *clusterpb.StatusResponse, id shard.ID) *metapb.RangeDescriptor {
-	return g.newest(id, descriptorsOf(st, g.id))
+// Descriptor returns the descriptor of a shard or a bucket in a status, or nil.
+func (g *ShardGroup) Descriptor(st *clusterpb.StatusResponse, id shard.ID) *metapb.RangeDescriptor {
+	return g.newest(id, DescriptorsOf(st, g.ID))
 }
 
 func shardOf(d *metapb.RangeDescriptor) shard.ID { return shard.ID(desc.ShardNumber(d)) }

@@ -38,7 +38,8 @@ type CutCounts struct {
 // CutTotals has the counts for each kind of group: majority, async, witness or ownership.
 type CutTotals map[string]CutCounts
 
-func (all CutTotals) add(other CutTotals) {
+// Add adds other totals to all.
+func (all CutTotals) Add(other CutTotals) {
 	for kind, o := range other {
 		c := all[kind]
 		c.Runs, c.Operations = c.Runs+o.Runs, c.Operations+o.Operations
@@ -79,20 +80,21 @@ func (all CutTotals) String() string {
 	return b.String()
 }
 
-func (s Splits) kind(t Topology) string {
+// Kind returns the kind of the group that is cut, which is its key in CutTotals.
+func (s Splits) Kind(t Topology) string {
 	switch {
 	case s.Async:
 		return "async"
 	case s.Owners:
 		return "ownership"
-	case t.hasWitness():
+	case t.HasWitness():
 		return "witness"
 	}
 	return "majority"
 }
 
 // countCut counts the cut that has created a shard, unless it is known.
-func (t *cutter) countCut(d *metapb.RangeDescriptor) {
+func (t *Cutter) countCut(d *metapb.RangeDescriptor) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	origin := d.GetShard().GetOrigin()
@@ -110,16 +112,16 @@ func (t *cutter) countCut(d *metapb.RangeDescriptor) {
 	}
 }
 
-// reviewHistory counts the operations on the group. In an async group, it marks those as failed whose results a
+// ReviewHistory counts the operations on the group. In an async group, it marks those as failed whose results a
 // failover has discarded. All other operations must be linearizable.
-func (t *cutter) reviewHistory(ops []*linearizability.Op) {
+func (t *Cutter) ReviewHistory(ops []*linearizability.Op) {
 	t.withJournal(func(j *splitprobe.Journal) {
 		for _, op := range ops {
 			resp, ok := op.Response.(interface{ GetHeader() *pb.ResponseHeader })
 			if !ok || base.KeyspaceID(op.Keyspace) != t.id {
 				continue
 			}
-			header, id := resp.GetHeader(), goclient.ShardOf(firstKey(op.Request), len(t.cluster.group.shards))
+			header, id := resp.GetHeader(), goclient.ShardOf(FirstKey(op.Request), len(t.cluster.Group.Shards))
 			at := shard.Position{Epoch: shard.Epoch(header.RaftTerm), Offset: uint64(header.Revision)}
 			if t.Async && j.Discarded(t.point(bucketPrefix(id)), at) {
 				op.Outcome, op.Response, op.Err = linearizability.Failed, nil, "discarded by a failover"
@@ -131,20 +133,20 @@ func (t *cutter) reviewHistory(ops []*linearizability.Op) {
 	})
 }
 
-// checkSettled returns an error unless the cluster, the client's map and the storages agree on a set of settled shards.
-func (t *cutter) checkSettled(ctx context.Context) error {
+// CheckSettled returns an error unless the cluster, the client's map and the storages agree on a set of settled shards.
+func (t *Cutter) CheckSettled(ctx context.Context) error {
 	c := t.cluster
-	st, err := c.status(ctx, 0 /* node */)
+	st, err := c.Status(ctx, 0 /* node */)
 	if err != nil {
 		return err
 	}
 	names := map[uint64]string{}
-	for id, i := range c.nodeIndexes(st) {
+	for id, i := range c.NodeIndexes(st) {
 		if i >= 0 && i < c.Len() {
 			names[id] = c.Nodes[i].Name
 		}
 	}
-	t.withJournal(func(j *splitprobe.Journal) { err = checkShards(descriptorsOf(st, t.id), t.routes.All(), names, j) })
+	t.withJournal(func(j *splitprobe.Journal) { err = checkShards(DescriptorsOf(st, t.id), t.routes.All(), names, j) })
 	return err
 }
 
@@ -185,51 +187,51 @@ func checkShards(
 	return nil
 }
 
-// totals returns what this run has tested so far.
-func (t *cutter) totals() CutTotals {
+// Totals returns what this run has tested so far.
+func (t *Cutter) Totals() CutTotals {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	counts := t.counts
 	counts.Runs = 1
-	return CutTotals{t.kind(t.cluster.config.Topology): counts}
+	return CutTotals{t.Kind(t.cluster.Config.Topology): counts}
 }
 
-// finalConditions returns the checks that shards still split and merge after the last fault. They must run in order.
-func (t *cutter) finalConditions(rand *base.Rand) []condition {
-	conditions := []condition{
+// FinalConditions returns the checks that shards still split and merge after the last fault. They must run in order.
+func (t *Cutter) FinalConditions(rand *base.Rand) []Condition {
+	conditions := []Condition{
 		{"the limits can be reset", func(ctx context.Context) error { return t.setLimits(ctx, rand, highLimits) }},
 		{"a shard splits without faults", func(ctx context.Context) error { return t.complete(ctx, rand, false) }},
 		{"shards merge without faults", func(ctx context.Context) error { return t.complete(ctx, rand, true) }},
-		{"shards settle", t.checkSettled},
+		{"shards settle", t.CheckSettled},
 	}
 	if t.scanner != nil {
 		scan := func(ctx context.Context) error { return t.scanner.scan(ctx, rand) }
-		conditions = append(conditions, condition{"a scan succeeds without faults", scan})
+		conditions = append(conditions, Condition{"a scan succeeds without faults", scan})
 	}
 	return conditions
 }
 
 // checkCuts reports the cuts of the stages. If the cluster has recovered, its shards must still split and merge.
 func (r *run) checkCuts(ctx context.Context, recovered bool) {
-	r.report.Cuts = r.cluster.cutter.totals()
+	r.report.Cuts = r.cluster.Cutter.Totals()
 	// The faults of one short scenario may prevent all cuts. So a search checks its totals instead.
-	if err := r.report.Cuts.Check(false /* drawn */); err != nil && r.cluster.machines == nil {
+	if err := r.report.Cuts.Check(false /* drawn */); err != nil && r.cluster.Machines == nil {
 		r.report.fail(wholeRun, "shards split and merge", "%v", err)
 	}
 	if recovered {
-		r.checkConditions(ctx, r.cluster.cutter.finalConditions(base.NewRand(r.Seed)))
+		r.checkConditions(ctx, r.cluster.Cutter.FinalConditions(base.NewRand(r.Seed)))
 	}
 }
 
-// checkLeaders returns the violations in the output of the probes, if the cluster has any.
-func (c *Cluster) checkLeaders() (found []linearizability.Violation) {
-	if !c.config.hasProbes() {
+// CheckLeaders returns the violations in the output of the probes, if the cluster has any.
+func (c *Cluster) CheckLeaders() (found []linearizability.Violation) {
+	if !c.Config.hasProbes() {
 		return nil
 	}
 	j := splitprobe.NewJournal()
-	j.FixedShards = !c.config.Splits.enabled()
-	for _, n := range c.databaseNodes() {
-		lines, err := readLines(n.database().Log, n.probeStart)
+	j.FixedShards = !c.Config.Splits.Enabled()
+	for _, n := range c.DatabaseNodes() {
+		lines, err := readLines(n.Database().Log, n.probeStart)
 		if err != nil && !errors.Is(err, os.ErrNotExist) { // the spare node may never have run
 			found = append(found, linearizability.Violation{Checker: "harness", What: err.Error()})
 		}

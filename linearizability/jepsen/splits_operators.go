@@ -29,9 +29,9 @@ const (
 	automaticOneIn       = 8
 )
 
-// startCuts starts two operators who cut shards, and the clients that go with them. It does nothing without Splits.
-func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
-	if c == nil || c.cutter == nil {
+// StartCuts starts two operators who cut shards, and the clients that go with them. It does nothing without Splits.
+func (c *Cluster) StartCuts(ctx context.Context, r *base.Rand) (stop func()) {
+	if c == nil || c.Cutter == nil {
 		return func() {}
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -39,12 +39,12 @@ func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
 	repeat := func(limit time.Duration, do func(r *base.Rand) error) {
 		r := base.NewRand(r.Uint64())
 		all.Go(func() {
-			for ; ctx.Err() == nil; sleep(ctx, time.Duration(r.Int63n(int64(limit)))) {
+			for ; ctx.Err() == nil; Sleep(ctx, time.Duration(r.Int63n(int64(limit)))) {
 				_ = do(r) // anything may fail during a fault
 			}
 		})
 	}
-	t := c.cutter
+	t := c.Cutter
 	for range 2 {
 		repeat(operatorPause, func(r *base.Rand) error { return t.operate(ctx, r) })
 	}
@@ -74,16 +74,16 @@ func (c *Cluster) startCuts(ctx context.Context, r *base.Rand) (stop func()) {
 }
 
 // moveHotSpot chooses the point whose owner reports load.
-func (t *cutter) moveHotSpot(r *base.Rand) error {
+func (t *Cutter) moveHotSpot(r *base.Rand) error {
 	return os.WriteFile(t.cluster.loadFile(), t.drawPoint(r), 0o644)
 }
 
 // setLimits changes the group's policy. It never interrupts the command, which could then take effect late.
-func (t *cutter) setLimits(ctx context.Context, r *base.Rand, limits string) error {
+func (t *Cutter) setLimits(ctx context.Context, r *base.Rand, limits string) error {
 	if t.limits == limits {
 		return nil
 	}
-	_, err := t.cluster.runCLI(context.WithoutCancel(ctx), r, "policy set --keyspace %s %s", t.group, limits)
+	_, err := t.cluster.RunCLI(context.WithoutCancel(ctx), r, "policy set --keyspace %s %s", t.group, limits)
 	t.limits = limits
 	if err != nil {
 		t.limits = ""
@@ -91,15 +91,15 @@ func (t *cutter) setLimits(ctx context.Context, r *base.Rand, limits string) err
 	return err
 }
 
-// pauseOperators stops manual cuts until resume is called.
-func (t *cutter) pauseOperators() (resume func()) {
+// PauseOperators stops manual cuts until resume is called.
+func (t *Cutter) PauseOperators() (resume func()) {
 	t.pauses.Add(1)
 	return func() { t.pauses.Add(-1) }
 }
 
 // operate starts a split or a merge. The more shards there are, the more likely it is a merge.
-func (t *cutter) operate(ctx context.Context, r *base.Rand) error {
-	if t.pauses.Load() > 0 || t.Automatic && !t.awaited.Load() && !oneIn(r, automaticOneIn) {
+func (t *Cutter) operate(ctx context.Context, r *base.Rand) error {
+	if t.pauses.Load() > 0 || t.Automatic && !t.awaited.Load() && !OneIn(r, automaticOneIn) {
 		return nil
 	}
 	_, err := t.request(ctx, r, 1+r.Int63n(int64(2*t.usualShards()-2)) < int64(t.routes.Len()))
@@ -107,15 +107,15 @@ func (t *cutter) operate(ctx context.Context, r *base.Rand) error {
 }
 
 // request asks a random node to split or merge a random shard.
-func (t *cutter) request(ctx context.Context, r *base.Rand, merge bool) (started *clusterpb.Reshard, err error) {
+func (t *Cutter) request(ctx context.Context, r *base.Rand, merge bool) (started *clusterpb.Reshard, err error) {
 	c, point, all := t.cluster, t.drawPoint(r), t.routes.All()
 	id := t.routes.At(string(point)).ID
 	if merge {
-		id, point = oneOf(r, all[:max(1, len(all)-1)]...).ID, nil
-	} else if oneIn(r, 4) || t.routes.Route(id).Span.Start == string(point) {
+		id, point = OneOf(r, all[:max(1, len(all)-1)]...).ID, nil
+	} else if OneIn(r, 4) || t.routes.Route(id).Span.Start == string(point) {
 		point = nil // the storage chooses
 	}
-	err = c.callNode(ctx, c.randomNode(r), requestTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+	err = c.CallNode(ctx, c.RandomNode(r), RequestTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		if merge {
 			resp, err := cl.MergeShards(ctx, &clusterpb.MergeShardsRequest{Group: t.group, Shard: uint32(id)})
 			started = resp.GetReshard()
@@ -125,23 +125,23 @@ func (t *cutter) request(ctx context.Context, r *base.Rand, merge bool) (started
 		started = resp.GetReshard()
 		return err
 	})
-	c.logger.Info("cut requested", "shard", id, "merge", merge, "key", point, "error", err)
+	c.Logger.Info("cut requested", "shard", id, "merge", merge, "key", point, "error", err)
 	return started, err
 }
 
 // drawPoint returns the point of a bucket, or of one of the scanner's keys.
-func (t *cutter) drawPoint(r *base.Rand) []byte {
-	return []byte(t.point(oneOf(r, bucketPrefix(oneOf(r, t.cluster.group.shards...)), scanKey(r.Int63n(scanKeys)))))
+func (t *Cutter) drawPoint(r *base.Rand) []byte {
+	return []byte(t.point(OneOf(r, bucketPrefix(OneOf(r, t.cluster.Group.Shards...)), scanKey(r.Int63n(scanKeys)))))
 }
 
 // complete starts a split or a merge, and returns an error unless it succeeds.
-func (t *cutter) complete(ctx context.Context, r *base.Rand, merge bool) error {
+func (t *Cutter) complete(ctx context.Context, r *base.Rand, merge bool) error {
 	change, err := t.request(ctx, r, merge)
 	for err == nil && change.GetState() != clusterpb.ReshardState_RESHARD_STATE_DONE {
 		if change.GetState() == clusterpb.ReshardState_RESHARD_STATE_CANCELLED {
 			return fmt.Errorf("cancelled: %v", change)
 		}
-		err = t.cluster.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+		err = t.cluster.CallAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 			resp, err := cl.AwaitReshard(ctx, &clusterpb.AwaitReshardRequest{Reshard: change})
 			if err != nil {
 				return fmt.Errorf("%v: %w", change, err)
@@ -154,16 +154,16 @@ func (t *cutter) complete(ctx context.Context, r *base.Rand, merge bool) error {
 }
 
 // withoutCuts wraps a nemesis that needs the shards to stay as they are, from its start until its heal.
-func withoutCuts(begin beginFunc) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		if !c.config.Splits.cutsDatabase() {
+func withoutCuts(begin BeginFunc) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+		if !c.Config.Splits.CutsDatabase() {
 			return begin(ctx, c, r)
 		}
-		resume, nodes := c.cutter.pauseOperators(), c.databaseNodes()
-		err := setStorageFault(nodes, splitprobe.Fault{Step: splitprobe.AtPrepare})
-		sleep(ctx, c.scaleTimeout(changeTimeout)) // a cut that has started may still move replicas, or commit
-		what, heal := "", healFunc(nil)
-		if err = errors.Join(err, c.waitReplicated(ctx)); err == nil {
+		resume, nodes := c.Cutter.PauseOperators(), c.DatabaseNodes()
+		err := SetStorageFault(nodes, splitprobe.Fault{Step: splitprobe.AtPrepare})
+		Sleep(ctx, c.ScaleTimeout(ChangeTimeout)) // a cut that has started may still move replicas, or commit
+		what, heal := "", HealFunc(nil)
+		if err = errors.Join(err, c.WaitReplicated(ctx)); err == nil {
 			what, heal, err = begin(ctx, c, r)
 		}
 		return what, func(ctx context.Context) (err error) {
@@ -171,7 +171,7 @@ func withoutCuts(begin beginFunc) beginFunc {
 			if heal != nil {
 				err = heal(ctx)
 			}
-			return errors.Join(err, setStorageFault(nodes, splitprobe.Fault{}))
+			return errors.Join(err, SetStorageFault(nodes, splitprobe.Fault{}))
 		}, err
 	}
 }

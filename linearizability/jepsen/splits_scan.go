@@ -17,7 +17,7 @@ import (
 // scanner overwrites a fixed set of keys, between which shards split, and checks scans over all of them. It is safe for
 // concurrent use.
 type scanner struct {
-	cutter *cutter
+	cutter *Cutter
 	kv     *shardkv.Client
 
 	mu      sync.Mutex
@@ -36,10 +36,10 @@ const (
 func scanKey(i int64) string { return fmt.Sprintf("%s%02d", scanPrefix, i%scanKeys) }
 
 // newScanner creates all keys.
-func newScanner(ctx context.Context, t *cutter) (*scanner, error) {
-	s := &scanner{cutter: t, kv: t.cluster.group.kv.(shardkvClient).current, written: map[string]shard.Position{}}
+func newScanner(ctx context.Context, t *Cutter) (*scanner, error) {
+	s := &scanner{cutter: t, kv: t.cluster.Group.KV.(shardkvClient).current, written: map[string]shard.Position{}}
 	for i := range int64(scanKeys) {
-		if err := eventually(ctx, func(ctx context.Context) error { return s.write(ctx, i) }); err != nil {
+		if err := Eventually(ctx, func(ctx context.Context) error { return s.write(ctx, i) }); err != nil {
 			return nil, err
 		}
 	}
@@ -48,7 +48,7 @@ func newScanner(ctx context.Context, t *cutter) (*scanner, error) {
 
 // write makes the nth write. It must not be called concurrently.
 func (s *scanner) write(ctx context.Context, n int64) error {
-	ctx, cancel := s.cutter.cluster.withTimeout(ctx, requestTimeout)
+	ctx, cancel := s.cutter.cluster.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
 	key, value := scanKey(n), make([]byte, scanValueBytes)
 	result, err := s.kv.DoKey(ctx, key, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: value}}})
@@ -63,24 +63,24 @@ func (s *scanner) write(ctx context.Context, n int64) error {
 // scan reads all keys, and records a wrong result. It returns an error if the scan did not finish.
 func (s *scanner) scan(ctx context.Context, r *base.Rand) error {
 	t := s.cutter
-	ctx, cancel := t.cluster.withTimeout(ctx, changeTimeout)
+	ctx, cancel := t.cluster.WithTimeout(ctx, ChangeTimeout)
 	defer cancel()
 	s.mu.Lock()
 	written := maps.Clone(s.written)
 	s.mu.Unlock()
 	var items []*kvpb.Item
-	for item, err := range s.kv.Scan(ctx, scanPrefix, string(prefixEnd(scanPrefix))) {
+	for item, err := range s.kv.Scan(ctx, scanPrefix, string(PrefixEnd(scanPrefix))) {
 		if err != nil {
 			return err
 		}
 		items = append(items, item)
-		sleep(ctx, time.Duration(r.Int63n(int64(slowReader))))
+		Sleep(ctx, time.Duration(r.Int63n(int64(slowReader))))
 	}
 	t.withJournal(func(j *splitprobe.Journal) {
 		t.counts.Scans++
 		discarded := func(key string) bool { return t.Async && j.Discarded(t.point(key), written[key]) }
 		if err := checkScan(items, written, discarded); err != nil {
-			t.cluster.recordViolation(scansSeeKeysOnce, "%v", err)
+			t.cluster.RecordViolation(scansSeeKeysOnce, "%v", err)
 		}
 	})
 	return nil

@@ -11,29 +11,29 @@ import (
 func DrawWithSplits(seed uint64) Scenario {
 	r := base.NewRand(^seed) // independent of the choices of DrawWithWitness
 	s := DrawWithWitness(seed)
-	s.Splits = Splits{Partition: oneOf(r, byKey, byHash), Automatic: oneIn(r, 2)}
+	s.Splits = Splits{Partition: OneOf(r, ByKey, ByHash), Automatic: OneIn(r, 2)}
 	s.Splits.Async, s.Splits.Owners = seed%4 == 2, seed%4 == 0
 	if seed%4 != 3 {
-		s.Topology, s.Nodes = Topology{}, oneOf(r, 3, 3, 3, 3, 3, 4, 4, 5)
+		s.Topology, s.Nodes = Topology{}, OneOf(r, 3, 3, 3, 3, 3, 4, 4, 5)
 	}
-	s.Workloads = sample(r, s.Database.Workloads(), 2)
+	s.Workloads = Sample(r, s.Database.Workloads(), 2)
 	if s.Splits.Async || s.Splits.Owners {
-		s.Workloads = []string{asyncWorkload}
+		s.Workloads = []string{AsyncWorkload}
 	}
 	s.drawCutRounds(r)
-	s.SkipIdle = !oneIn(r, 5)
+	s.SkipIdle = !OneIn(r, 5)
 	return s
 }
 
 func (s *Scenario) drawCutRounds(r *base.Rand) {
 	all, _ := runnable(AllNemeses(), s.missingCapabilities())
-	aimed, _ := runnable(cutNemeses(), s.missingCapabilities())
-	faults := slices.DeleteFunc(slices.Clone(all), needsHealth)
-	changes := slices.DeleteFunc(all, func(n Nemesis) bool { return !needsHealth(n) })
-	if s.Topology.hasWitness() { // the other changes assume that any node can replace any other
-		changes, _ = runnable(drills(), s.missingCapabilities())
+	aimed, _ := runnable(AtCuts(), s.missingCapabilities())
+	faults := slices.DeleteFunc(slices.Clone(all), NeedsHealth)
+	changes := slices.DeleteFunc(all, func(n Nemesis) bool { return !NeedsHealth(n) })
+	if s.Topology.HasWitness() { // the other changes assume that any node can replace any other
+		changes, _ = runnable(Drills(), s.missingCapabilities())
 	}
-	if t := s.Topology; (t.Convertible || t.needsAllCopies()) && oneIn(r, 2) { // few scenarios can run these drills
+	if t := s.Topology; (t.Convertible || t.NeedsAllCopies()) && OneIn(r, 2) { // few scenarios can run these drills
 		changes = slices.DeleteFunc(changes, func(n Nemesis) bool {
 			return !slices.Contains(n.Needs, Convertible) && !slices.Contains(n.Needs, MinCopies)
 		})
@@ -41,11 +41,11 @@ func (s *Scenario) drawCutRounds(r *base.Rand) {
 	s.Rounds = nil
 	add := func(skipRecovery bool, from ...[]Nemesis) {
 		round := Round{HoldMillis: 100 + r.Int63n(200<<r.Int63n(6)), SkipRecovery: skipRecovery}
-		if oneIn(r, 20) {
-			round.HoldMillis += lastingFault.Milliseconds()
+		if OneIn(r, 20) {
+			round.HoldMillis += LastingFault.Milliseconds()
 		}
 		for _, nemeses := range from {
-			round.Nemeses = append(round.Nemeses, oneOf(r, nemeses...).Name)
+			round.Nemeses = append(round.Nemeses, OneOf(r, nemeses...).Name)
 		}
 		s.Rounds = append(s.Rounds, round)
 	}
@@ -56,10 +56,10 @@ func (s *Scenario) drawCutRounds(r *base.Rand) {
 		func() { add(false, faults, aimed) },
 		func() { // the second round hits nodes that have missed cuts
 			add(true, aimed)
-			add(false, oneOf(r, faults, aimed))
+			add(false, OneOf(r, faults, aimed))
 		},
 	}
-	for _, addRounds := range sample(r, kinds, 3) {
+	for _, addRounds := range Sample(r, kinds, 3) {
 		addRounds()
 	}
 }

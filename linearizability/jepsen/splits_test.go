@@ -22,7 +22,7 @@ func TestSeedsWithSplitsDrawEveryKindAndNemesis(t *testing.T) {
 		if err := s.Validate(); err != nil {
 			t.Fatalf("%v: %v", s, err)
 		}
-		kinds[fmt.Sprint(s.Splits.kind(s.Topology), s.Splits, s.Database)] = true
+		kinds[fmt.Sprint(s.Splits.Kind(s.Topology), s.Splits, s.Database)] = true
 		for _, rd := range s.Rounds {
 			for _, name := range rd.Nemeses {
 				drawn[name] = true

@@ -17,9 +17,9 @@ import (
 // This file checks two properties. cairn status must report a problem during a lasting fault, and none after the
 // recovery. And a cluster without faults and clients must become idle.
 
-// problems returns the problems that cairn status reports at a node.
-func (c *Cluster) problems(ctx context.Context, n *Node) (causes []string, err error) {
-	out, err := c.runCLIAt(ctx, n, "status -o json")
+// Problems returns the problems that cairn status reports at a node.
+func (c *Cluster) Problems(ctx context.Context, n *Node) (causes []string, err error) {
+	out, err := c.RunCLIAt(ctx, n, "status -o json")
 	if err != nil {
 		return nil, err
 	}
@@ -33,11 +33,11 @@ func (c *Cluster) problems(ctx context.Context, n *Node) (causes []string, err e
 
 // noProblem checks that no node reports a problem.
 func (c *Cluster) noProblem(ctx context.Context) error {
-	if c.machines == nil { // real nodes that share a busy machine may be slow, and are right to report that
+	if c.Machines == nil { // real nodes that share a busy machine may be slow, and are right to report that
 		return nil
 	}
 	for _, n := range c.Nodes {
-		causes, err := c.problems(ctx, n)
+		causes, err := c.Problems(ctx, n)
 		if err != nil {
 			return err
 		}
@@ -47,12 +47,12 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 				return true
 			}
 			if strings.Contains(cause, "ahead of the time") {
-				return c.clockFaults.Load() || c.clocksWereWrong.Load()
+				return c.clockFaults.Load() || c.ClocksWereWrong.Load()
 			}
 			return c.clockFaults.Load() && strings.Contains(cause, "the clock of")
 		})
 		if len(causes) > 0 {
-			sleep(ctx, time.Second) // poll less often, because each poll starts a process
+			Sleep(ctx, time.Second) // poll less often, because each poll starts a process
 			return fmt.Errorf("%s reports: %s", n.Name, strings.Join(causes, "; "))
 		}
 	}
@@ -62,11 +62,11 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 // detectFalseFailures records a violation if a node is declared failed although its process started after the last
 // fault and has served since.
 func (c *Cluster) detectFalseFailures() {
-	// For each machine, these hold the value of faultFreeSince at the start of its process. served is 0 until the
+	// For each machine, these hold the value of FaultFreeSince at the start of its process. served is 0 until the
 	// process serves.
 	started, served := make(map[*virtual.Machine]int64), make(map[*virtual.Machine]int64)
-	c.config.World.Observe(func(e virtual.Event) bool {
-		switch calm, m := c.faultFreeSince.Load(), e.Machine; stepName(e) {
+	c.Config.World.Observe(func(e virtual.Event) bool {
+		switch calm, m := c.FaultFreeSince.Load(), e.Machine; StepName(e) {
 		case "node started":
 			started[m], served[m] = calm, 0
 		case "node is serving":
@@ -74,18 +74,18 @@ func (c *Cluster) detectFalseFailures() {
 		case "node stopped serving":
 			if calm != 0 && served[m] == calm && strings.Contains(e.Output, "declared failed") {
 				// An observer must not lock.
-				go c.recordViolation("no failure without a fault", "%s: %s", m.Name, e.Output)
+				go c.RecordViolation("no failure without a fault", "%s: %s", m.Name, e.Output)
 			}
 		}
 		return true
 	})
 }
 
-// lastingFault is the time after which every node must report a fault that stops a node or a link.
-const lastingFault = 15 * time.Second
+// LastingFault is the time after which every node must report a fault that stops a node or a link.
+const LastingFault = 15 * time.Second
 
-// stopsNodeOrLink reports whether a nemesis stops a node or a link, which cairn status must then report.
-func (n Nemesis) stopsNodeOrLink(c *Cluster) bool {
+// StopsNodeOrLink reports whether a nemesis stops a node or a link, which cairn status must then report.
+func (n Nemesis) StopsNodeOrLink(c *Cluster) bool {
 	if strings.Contains(n.Name, "disk-stall") { // in a larger cluster, the node may have no replica to write
 		return c.Len() <= base.MaxVoters
 	}
@@ -96,12 +96,12 @@ func (n Nemesis) stopsNodeOrLink(c *Cluster) bool {
 
 // checkProblemReported checks, before the heal of a lasting fault, that each node that answers reports a problem.
 func (rd round) checkProblemReported(ctx context.Context, c *Cluster, what string) {
-	if !c.isOnlyNemesis() || rd.Hold < c.scaleTimeout(lastingFault) || !rd.Nemeses[0].stopsNodeOrLink(c) {
+	if !c.IsOnlyNemesis() || rd.Hold < c.ScaleTimeout(LastingFault) || !rd.Nemeses[0].StopsNodeOrLink(c) {
 		return
 	}
 	for _, n := range c.Nodes {
-		if causes, err := c.problems(ctx, n); err == nil && len(causes) == 0 {
-			c.recordViolation("cairn status reports lasting problems", "%s; %s later, %s reports none",
+		if causes, err := c.Problems(ctx, n); err == nil && len(causes) == 0 {
+			c.RecordViolation("cairn status reports lasting problems", "%s; %s later, %s reports none",
 				what, rd.Hold, n.Name)
 		}
 	}
@@ -114,15 +114,15 @@ const (
 	quietTimeout = 5 * time.Minute
 )
 
-// awaitQuiet waits for a window in which no range changes its replicas or its leader, and no node logs anything.
-func (c *Cluster) awaitQuiet(ctx context.Context) error {
-	ctx, cancel := c.withTimeout(ctx, quietTimeout)
+// AwaitQuiet waits for a window in which no range changes its replicas or its leader, and no node logs anything.
+func (c *Cluster) AwaitQuiet(ctx context.Context) error {
+	ctx, cancel := c.WithTimeout(ctx, quietTimeout)
 	defer cancel()
 	before, err := c.activity(ctx)
 	for changed := []string(nil); err == nil; {
-		if !sleep(ctx, quietWindow) {
+		if !Sleep(ctx, quietWindow) {
 			return fmt.Errorf("after %s without clients and faults, these still change: %q",
-				c.scaleTimeout(quietTimeout), changed)
+				c.ScaleTimeout(quietTimeout), changed)
 		}
 		var after map[string]uint64
 		after, err = c.activity(context.WithoutCancel(ctx))
@@ -138,7 +138,7 @@ func (c *Cluster) awaitQuiet(ctx context.Context) error {
 
 // activity returns counters that stand still while the cluster is idle.
 func (c *Cluster) activity(ctx context.Context) (map[string]uint64, error) {
-	st, err := c.status(ctx, 0 /* node */)
+	st, err := c.Status(ctx, 0 /* node */)
 	counters := make(map[string]uint64)
 	for _, r := range st.GetRanges() {
 		counters[fmt.Sprint("generation of r", r.Descriptor_.GetRangeId())] = r.Descriptor_.GetGeneration()
@@ -152,10 +152,10 @@ func (c *Cluster) activity(ctx context.Context) (map[string]uint64, error) {
 	return counters, err
 }
 
-// stopAll stops all nodes gracefully. In virtual time, that shows whether they leak goroutines.
-func (c *Cluster) stopAll() (err error) {
+// StopAll stops all nodes gracefully. In virtual time, that shows whether they leak goroutines.
+func (c *Cluster) StopAll() (err error) {
 	for _, n := range c.allNodes() {
-		err = errors.Join(err, n.stop())
+		err = errors.Join(err, n.Stop())
 	}
 	return err
 }

@@ -44,11 +44,11 @@ const (
 // default keyspace is down. Finally the store is replaced by the copy. Together with the replica that was down, the
 // node would form a majority without those writes, so it must refuse to run. The heal replaces the node as described in
 // docs/how-to/troubleshoot/damaged-data.md#a-store-is-lost-or-corrupt.
-func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	if !c.isOnlyNemesis() {
+func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	if !c.IsOnlyNemesis() {
 		return "skipped: another fault may stop the nodes that would detect the copy", nil, nil
 	}
-	if err := c.waitReplicated(ctx); err != nil {
+	if err := c.WaitReplicated(ctx); err != nil {
 		return "", nil, err
 	}
 	two, err := twoOfThree(ctx, c, r)
@@ -56,75 +56,75 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, healFun
 		return "", nil, err
 	}
 	n, down := c.Nodes[two[0]], two[1]
-	rec, err := c.nodeRecord(ctx, n)
+	rec, err := c.NodeRecord(ctx, n)
 	if err != nil {
 		return "", nil, err
 	}
-	client, err := c.newClient(ctx, "" /* keyspace */, statusTimeout)
+	client, err := c.NewClient(ctx, "" /* keyspace */, StatusTimeout)
 	if err != nil {
 		return "", nil, err
 	}
 	value := fmt.Appendf(nil, "after start %d of n%d", rec.Incarnation, rec.NodeId)
 	heal := func(ctx context.Context) error {
 		defer func() { _ = client.Close() }() // no call is in progress
-		err := errors.Join(c.DestroyStore(two[0]), c.Restart(ctx, down), c.startAsNewNode(ctx, n))
+		err := errors.Join(c.DestroyStore(two[0]), c.Restart(ctx, down), c.StartAsNewNode(ctx, n))
 		if err == nil {
-			_, err = c.waitForRecord(ctx, n, "a new node", func(now *metapb.NodeRecord) bool {
-				return isActive(now) && now.NodeId != rec.NodeId
+			_, err = c.WaitForRecord(ctx, n, "a new node", func(now *metapb.NodeRecord) bool {
+				return IsActive(now) && now.NodeId != rec.NodeId
 			})
 		}
 		if err == nil {
-			err = c.checkMarker(ctx, client, value)
+			err = checkMarker(ctx, c, client, value)
 		}
 		return err
 	}
-	restore, err := n.copyStore()
+	restore, err := n.CopyStore()
 	if err == nil {
-		err = n.start()
+		err = n.Start()
 	}
 	if err == nil {
-		_, err = c.waitForRecord(ctx, n, "active again", func(now *metapb.NodeRecord) bool {
-			return isActive(now) && now.Incarnation > rec.Incarnation
+		_, err = c.WaitForRecord(ctx, n, "active again", func(now *metapb.NodeRecord) bool {
+			return IsActive(now) && now.Incarnation > rec.Incarnation
 		})
 	}
 	if err == nil {
-		err = errors.Join(c.waitReplicated(ctx), c.Kill(down))
+		err = errors.Join(c.WaitReplicated(ctx), c.Kill(down))
 	}
 	if err == nil {
 		err = writeMarker(ctx, client, value)
 	}
 	if err == nil {
-		err = errors.Join(c.Kill(two[0]), restore(), n.start(), c.Restart(ctx, down))
+		err = errors.Join(c.Kill(two[0]), restore(), n.Start(), c.Restart(ctx, down))
 	}
 	if err != nil {
 		return "", heal, err
 	}
-	if err := n.waitRefused(ctx, " copy of the store"); err != nil {
-		c.recordViolation("stale store copies are rejected", "%v", err)
+	if err := n.WaitRefused(ctx, " copy of the store"); err != nil {
+		c.RecordViolation("stale store copies are rejected", "%v", err)
 	}
 	return "restored a stale copy of the store of " + n.Name + " while " + c.Nodes[down].Name + " was down", heal, nil
 }
 
-// copyStore stops the node and copies its store. restore replaces the store by the copy.
-func (n *Node) copyStore() (restore func() error, err error) {
-	if err := n.stop(); err != nil {
+// CopyStore stops the node and copies its store. restore replaces the store by the copy.
+func (n *Node) CopyStore() (restore func() error, err error) {
+	if err := n.Stop(); err != nil {
 		return nil, err
 	}
 	backup := n.Dir + ".copy"
-	if err := os.RemoveAll(filepath.Join(n.store, engine.ReserveFile)); err != nil { // it is large, and has no content
+	if err := os.RemoveAll(filepath.Join(n.Store, engine.ReserveFile)); err != nil { // it is large, and has no content
 		return nil, err
 	}
-	socket := filepath.Join(n.store, adminSocket) // a socket cannot be copied
+	socket := filepath.Join(n.Store, adminSocket) // a socket cannot be copied
 	if err := errors.Join(os.RemoveAll(backup), os.RemoveAll(socket), os.CopyFS(backup, os.DirFS(n.Dir))); err != nil {
 		return nil, err
 	}
 	return func() error { return errors.Join(os.RemoveAll(n.Dir), os.Rename(backup, n.Dir)) }, nil
 }
 
-// waitRefused waits for the exit of a process that must refuse to run. It returns an error if the process keeps
+// WaitRefused waits for the exit of a process that must refuse to run. It returns an error if the process keeps
 // running, or if the end of its log lacks the given reason.
-func (n *Node) waitRefused(ctx context.Context, reason string) error {
-	n.expectExit()
+func (n *Node) WaitRefused(ctx context.Context, reason string) error {
+	n.ExpectExit()
 	n.mu.Lock()
 	done := n.done
 	n.mu.Unlock()
@@ -146,17 +146,17 @@ func writeMarker(ctx context.Context, client *goclient.Client, value []byte) err
 	for {
 		_, err := client.Put(ctx, markerKey, value)
 		var ambiguous *goclient.Ambiguous
-		if err == nil || !errors.As(err, &ambiguous) || !sleep(ctx, pollInterval) {
+		if err == nil || !errors.As(err, &ambiguous) || !Sleep(ctx, PollInterval) {
 			return err
 		}
 	}
 }
 
 // checkMarker checks that the acknowledged write still exists.
-func (c *Cluster) checkMarker(ctx context.Context, client *goclient.Client, value []byte) error {
+func checkMarker(ctx context.Context, c *Cluster, client *goclient.Client, value []byte) error {
 	kv, _, err := client.Get(ctx, markerKey)
 	if err == nil && string(kv.Value) != string(value) {
-		c.recordViolation("acknowledged writes survive", "key %s: value %q was acknowledged, but a read returns %q",
+		c.RecordViolation("acknowledged writes survive", "key %s: value %q was acknowledged, but a read returns %q",
 			markerKey, value, kv.Value)
 	}
 	return err
@@ -164,36 +164,36 @@ func (c *Cluster) checkMarker(ctx context.Context, client *goclient.Client, valu
 
 // swapAddresses exchanges the stores of two nodes. Each store is then at the address of the other, as with restarted
 // containers.
-func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	if !c.isOnlyNemesis() {
+func swapAddresses(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	if !c.IsOnlyNemesis() {
 		return "skipped: another fault may start a node while its store is moved", nil, nil
 	}
-	two := drawNodes(c, r, 2)
+	two := DrawNodes(c, r, 2)
 	a, b := c.Nodes[two[0]], c.Nodes[two[1]]
-	recA, err := c.nodeRecord(ctx, a)
+	recA, err := c.NodeRecord(ctx, a)
 	if err != nil {
 		return "", nil, err
 	}
-	recB, err := c.nodeRecord(ctx, b)
+	recB, err := c.NodeRecord(ctx, b)
 	if err != nil {
 		return "", nil, err
 	}
 	heal := func(ctx context.Context) error {
 		awaitNodeAt := func(n *Node, previous *metapb.NodeRecord) error {
-			_, err := c.waitForRecord(ctx, n,
+			_, err := c.WaitForRecord(ctx, n,
 				fmt.Sprintf("node n%d", previous.NodeId), func(now *metapb.NodeRecord) bool {
-					return isActive(now) && now.NodeId == previous.NodeId && now.Incarnation > previous.Incarnation
+					return IsActive(now) && now.NodeId == previous.NodeId && now.Incarnation > previous.Incarnation
 				})
 			return err
 		}
 		return errors.Join(awaitNodeAt(a, recB), awaitNodeAt(b, recA))
 	}
-	err = errors.Join(a.stop(), b.stop())
+	err = errors.Join(a.Stop(), b.Stop())
 	if err == nil {
 		err = swapStores(a, b)
 	}
 	what := fmt.Sprintf("exchanged the stores of n%d and n%d: %s, %s", recA.NodeId, recB.NodeId, a.Name, b.Name)
-	return what, heal, errors.Join(err, a.start(), b.start())
+	return what, heal, errors.Join(err, a.Start(), b.Start())
 }
 
 func swapStores(a, b *Node) error {

@@ -8,16 +8,16 @@ import (
 	"syscall"
 )
 
-// tmpfs is a disk that a nemesis can fill.
-type tmpfs struct {
+// Tmpfs is a disk that a nemesis can fill.
+type Tmpfs struct {
 	dir   string // the mount point
 	bytes int64
 }
 
-func (d tmpfs) ballast() string { return filepath.Join(d.dir, "ballast") }
+func (d Tmpfs) ballast() string { return filepath.Join(d.dir, "ballast") }
 
 // mount mounts the disk or, with MS_REMOUNT, changes its size.
-func (d tmpfs) mount(flags uintptr, bytes int64) error {
+func (d Tmpfs) mount(flags uintptr, bytes int64) error {
 	if err := syscall.Mount("tmpfs", d.dir, "tmpfs", flags, fmt.Sprint("mode=755,size=", bytes)); err != nil {
 		return fmt.Errorf("mount %s: %w", d.dir, err)
 	}
@@ -28,7 +28,7 @@ func (d tmpfs) mount(flags uintptr, bytes int64) error {
 const ballastLimit = 64 << 20
 
 // fill shrinks the disk, and allocates the remaining space to the file ballast.
-func (d tmpfs) fill() error {
+func (d Tmpfs) fill() error {
 	var fs syscall.Statfs_t
 	if err := syscall.Statfs(d.dir, &fs); err != nil {
 		return err
@@ -37,10 +37,11 @@ func (d tmpfs) fill() error {
 	if err := d.mount(syscall.MS_REMOUNT, size); err != nil {
 		return err
 	}
-	return d.allocateRest()
+	return d.AllocateRest()
 }
 
-func (d tmpfs) allocateRest() error {
+// AllocateRest fills the file system until Free is called.
+func (d Tmpfs) AllocateRest() error {
 	f, err := os.Create(d.ballast())
 	if err != nil {
 		return err
@@ -59,7 +60,7 @@ func (d tmpfs) allocateRest() error {
 	return nil
 }
 
-// free undoes fill.
-func (d tmpfs) free() error {
+// Free undoes fill.
+func (d Tmpfs) Free() error {
 	return errors.Join(d.mount(syscall.MS_REMOUNT, d.bytes), os.RemoveAll(d.ballast()))
 }

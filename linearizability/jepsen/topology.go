@@ -33,8 +33,10 @@ const (
 )
 
 const (
-	firstSite, secondSite     = "z1", "z2"
-	witnessSite, observerSite = "z3", "z4"
+	// FirstSite and SecondSite are the zones with the voting copies.
+	FirstSite, SecondSite = "z1", "z2"
+	// WitnessSite is the zone of the witness.
+	WitnessSite, observerSite = "z3", "z4"
 	// topologyShards is the number of shards of shardkv in a Topology: enough that a fault hits leaders and standbys.
 	topologyShards = 3
 )
@@ -47,8 +49,8 @@ func (t Topology) Validate(nodes int, database Database) error {
 		return errors.New("a topology needs a database")
 	case t.Copies != 2 && t.Copies != 4, t.MinCopies < 0, t.MinCopies > 2, t.Observers < 0:
 		return errors.New("a topology has 2 or 4 copies, and min_copies is at most 2")
-	case nodes < t.replicas():
-		return fmt.Errorf("the topology needs %d nodes", t.replicas())
+	case nodes < t.Replicas():
+		return fmt.Errorf("the topology needs %d nodes", t.Replicas())
 	case t.Convertible && (t.Copies != 2 || t.MinCopies > 0):
 		return errors.New("a convertible topology has 2 copies, and no min_copies")
 	}
@@ -58,91 +60,97 @@ func (t Topology) Validate(nodes int, database Database) error {
 // MissingCapabilities returns the capabilities that a cluster with this topology lacks, with the reasons.
 func (t Topology) MissingCapabilities() map[Capability]string {
 	missing := map[Capability]string{Witnesses: "needs a topology with a witness"}
-	if t.hasWitness() {
+	if t.HasWitness() {
 		missing = map[Capability]string{EqualCopies: "needs a topology without a witness"}
 	}
 	if !t.Convertible {
 		missing[Convertible] = "needs a convertible topology"
 	}
-	if !t.needsAllCopies() {
+	if !t.NeedsAllCopies() {
 		missing[MinCopies] = "needs two copies with min_copies=2"
 	}
 	return missing
 }
 
-func (t Topology) hasWitness() bool     { return t.Copies > 0 }
-func (t Topology) needsAllCopies() bool { return t.hasWitness() && t.MinCopies == t.Copies }
-func (t Topology) replicas() int        { return t.Copies + 1 + t.Observers }
+// HasWitness reports whether the group has a witness. The zero Topology has none.
+func (t Topology) HasWitness() bool { return t.Copies > 0 }
 
-// zone returns the zone of the node with an index.
-func (c *Cluster) zone(i int) string {
-	if cfg := &c.config; i < cfg.Nodes && i >= cfg.Nodes-cfg.Topology.Observers {
+// NeedsAllCopies reports whether min_copies stops the writes as soon as one copy is lost.
+func (t Topology) NeedsAllCopies() bool { return t.HasWitness() && t.MinCopies == t.Copies }
+
+// Replicas returns the number of replicas of a shard, including its witness and its observers.
+func (t Topology) Replicas() int { return t.Copies + 1 + t.Observers }
+
+// Zone returns the zone of the node with an index.
+func (c *Cluster) Zone(i int) string {
+	if cfg := &c.Config; i < cfg.Nodes && i >= cfg.Nodes-cfg.Topology.Observers {
 		return observerSite
 	}
-	return fmt.Sprint("z", i%zones+1)
+	return fmt.Sprint("z", i%Zones+1)
 }
 
-// nodesIn returns the indexes of the nodes in some zones.
-func (c *Cluster) nodesIn(names ...string) []int {
-	return slices.DeleteFunc(nodesExcept(c.Len(), nil), func(i int) bool { return !slices.Contains(names, c.zone(i)) })
+// NodesIn returns the indexes of the nodes in some zones.
+func (c *Cluster) NodesIn(names ...string) []int {
+	return slices.DeleteFunc(NodesExcept(c.Len(), nil), func(i int) bool { return !slices.Contains(names, c.Zone(i)) })
 }
 
-// databaseNodes returns the nodes that run the database, including the spare node.
-func (c *Cluster) databaseNodes() []*Node {
-	t := c.config.Topology
+// DatabaseNodes returns the nodes that run the database, including the spare node.
+func (c *Cluster) DatabaseNodes() []*Node {
+	t := c.Config.Topology
 	return slices.DeleteFunc(slices.Clone(c.allNodes()), func(n *Node) bool {
-		return t.hasWitness() && !t.Convertible && c.zone(n.Index) == witnessSite
+		return t.HasWitness() && !t.Convertible && c.Zone(n.Index) == WitnessSite
 	})
 }
 
 // createByCommand creates the group as an operator would. It gives constraints only if the nodes leave a choice.
 func (c *Cluster) createByCommand(ctx context.Context, shards int) error {
-	t, r := c.config.Topology, base.NewRand(1)
-	line := fmt.Sprintf("shard-group create %s --shards %d", groupName, shards)
-	if s := c.config.Splits; s.cutsDatabase() {
-		line = fmt.Sprintf("shard-group create %s %s", groupName, s.createFlags())
+	t, r := c.Config.Topology, base.NewRand(1)
+	line := fmt.Sprintf("shard-group create %s --shards %d", GroupName, shards)
+	if s := c.Config.Splits; s.CutsDatabase() {
+		line = fmt.Sprintf("shard-group create %s %s", GroupName, s.createFlags())
 	}
 	if t.Observers > 0 {
 		line += fmt.Sprintf(" --observers %d --observer-constraint=+zone=%s --constraint=-zone=%[2]s",
 			t.Observers, observerSite)
 	}
-	if t.hasWitness() && !t.Convertible {
+	if t.HasWitness() && !t.Convertible {
 		line += fmt.Sprintf(" --replicas %d --witnesses 1 --min-copies %d", t.Copies, t.MinCopies)
 	}
-	if _, err := c.runCLI(ctx, r, "%s", line); err != nil || !t.Convertible {
+	if _, err := c.RunCLI(ctx, r, "%s", line); err != nil || !t.Convertible {
 		return err
 	}
-	return c.setGroupPolicy(ctx, r, twoCopiesAndWitness)
+	return c.SetGroupPolicy(ctx, r, TwoCopiesAndWitness)
 }
 
 // The policies between which a convertible group changes.
 const (
-	twoCopiesAndWitness = "replicas=2 witnesses=1 witness_constraints=+zone=" + witnessSite
-	threeCopies         = "replicas=3 witnesses=0"
+	TwoCopiesAndWitness = "replicas=2 witnesses=1 witness_constraints=+zone=" + WitnessSite
+	ThreeCopies         = "replicas=3 witnesses=0"
 )
 
-func (c *Cluster) setGroupPolicy(ctx context.Context, r *base.Rand, settings string) error {
-	return c.retryCommand(ctx, r, "policy set --keyspace %s %s", groupName, settings)
+// SetGroupPolicy changes policies of the database's group. settings has words of the form KEY=VALUE.
+func (c *Cluster) SetGroupPolicy(ctx context.Context, r *base.Rand, settings string) error {
+	return c.RetryCommand(ctx, r, "policy set --keyspace %s %s", GroupName, settings)
 }
 
-// checkTopology returns an error unless each shard has the replicas of the topology at their sites, and all its
+// CheckTopology returns an error unless each shard has the replicas of the topology at their sites, and all its
 // copies are in sync.
-func (c *Cluster) checkTopology(st *clusterpb.StatusResponse) error {
-	t := c.config.Topology
-	if !t.hasWitness() || c.group == nil {
+func (c *Cluster) CheckTopology(st *clusterpb.StatusResponse) error {
+	t := c.Config.Topology
+	if !t.HasWitness() || c.Group == nil {
 		return nil
 	}
 	want := slices.Concat(
-		slices.Repeat([]string{"in sync at " + firstSite, "in sync at " + secondSite}, t.Copies/2),
+		slices.Repeat([]string{"in sync at " + FirstSite, "in sync at " + SecondSite}, t.Copies/2),
 		slices.Repeat([]string{"observer at " + observerSite}, t.Observers),
-		[]string{"witness at " + witnessSite},
+		[]string{"witness at " + WitnessSite},
 	)
 	slices.Sort(want)
-	indexes := c.nodeIndexes(st)
-	for _, d := range descriptorsOf(st, c.group.id) {
+	indexes := c.NodeIndexes(st)
+	for _, d := range DescriptorsOf(st, c.Group.ID) {
 		var got []string
 		for _, r := range d.Replicas {
-			got = append(got, roleName(r)+" at "+c.zone(indexes[r.NodeId]))
+			got = append(got, roleName(r)+" at "+c.Zone(indexes[r.NodeId]))
 		}
 		slices.Sort(got)
 		if !slices.Equal(got, want) {
@@ -152,8 +160,8 @@ func (c *Cluster) checkTopology(st *clusterpb.StatusResponse) error {
 	return nil
 }
 
-// nodeIndexes maps the IDs of nodes to their indexes.
-func (c *Cluster) nodeIndexes(st *clusterpb.StatusResponse) map[uint64]int {
+// NodeIndexes maps the IDs of nodes to their indexes.
+func (c *Cluster) NodeIndexes(st *clusterpb.StatusResponse) map[uint64]int {
 	indexes := map[uint64]int{}
 	for _, entry := range st.Nodes {
 		indexes[entry.Node.GetNodeId()] = slices.IndexFunc(c.allNodes(), func(n *Node) bool {
@@ -177,7 +185,7 @@ func roleName(r *metapb.Replica) string {
 	return "out"
 }
 
-// isSettled reports whether a replica takes no part in a change of members.
-func isSettled(r *metapb.Replica) bool {
+// IsSettled reports whether a replica takes no part in a change of members.
+func IsSettled(r *metapb.Replica) bool {
 	return r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER || r.Kind == desc.Observer
 }

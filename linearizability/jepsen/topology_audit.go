@@ -21,13 +21,13 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// audit checks a group with a witness beside the workloads. It follows the descriptors of the shards in the range
+// Audit checks a group with a witness beside the workloads. It follows the descriptors of the shards in the range
 // index, and keeps a ledger of the writes that nemeses make at critical moments. It is safe for concurrent use.
-type audit struct {
+type Audit struct {
 	cluster *Cluster
 	// kv is not the client of the workloads. That client has short timeouts, after which it tries other copies than the
 	// leader first, so its writes may hang at a silent standby.
-	kv      databaseClient
+	kv      DatabaseClient
 	timeout time.Duration // of a write; with shardkv, it outlasts the wait for a silent standby
 	stop    func()
 
@@ -52,16 +52,16 @@ type Roles struct {
 
 const ledgerPrefix = "ledger/"
 
-func (c *Cluster) startAudit() *audit {
-	a := &audit{cluster: c, descriptors: map[shard.ID]*metapb.RangeDescriptor{}}
-	a.kv, a.timeout = c.group.kv, requestTimeout
-	if c.sql == nil {
-		a.kv, a.timeout = c.group.newShardkvClient(), requestTimeout+c.failoverAfter()
+func (c *Cluster) startAudit() *Audit {
+	a := &Audit{cluster: c, descriptors: map[shard.ID]*metapb.RangeDescriptor{}}
+	a.kv, a.timeout = c.Group.KV, RequestTimeout
+	if c.SQL == nil {
+		a.kv, a.timeout = c.Group.NewShardkvClient(), RequestTimeout+c.FailoverAfter()
 	}
-	stopWatch := c.watchDescriptors(c.group.id, a.observe)
+	stopWatch := c.watchDescriptors(c.Group.ID, a.observe)
 	a.stop = func() {
 		stopWatch()
-		if c.sql == nil {
+		if c.SQL == nil {
 			a.kv.Close()
 		}
 	}
@@ -73,7 +73,7 @@ func (c *Cluster) watchDescriptors(group base.KeyspaceID, observe func(*metapb.R
 	ctx, cancel := context.WithCancel(context.Background())
 	var watcher sync.WaitGroup
 	watcher.Go(func() {
-		for sleep(ctx, pauseRefused) {
+		for Sleep(ctx, PauseRefused) {
 			c.watchIndex(ctx, group, observe)
 		}
 	})
@@ -87,7 +87,7 @@ func (c *Cluster) watchDescriptors(group base.KeyspaceID, observe func(*metapb.R
 func (c *Cluster) watchIndex(ctx context.Context, group base.KeyspaceID, observe func(*metapb.RangeDescriptor)) {
 	start, end := route.IndexSpan(group, nil)
 	options := goclient.WatchOptions{Span: goclient.Span{Start: string(start), End: string(end)}}
-	for update, err := range c.group.cairn.Keyspace(base.KeyspaceMeta.String()).Watch(ctx, options) {
+	for update, err := range c.Group.cairn.Keyspace(base.KeyspaceMeta.String()).Watch(ctx, options) {
 		if err != nil {
 			return
 		}
@@ -99,7 +99,7 @@ func (c *Cluster) watchIndex(ctx context.Context, group base.KeyspaceID, observe
 	}
 }
 
-func (a *audit) observe(d *metapb.RangeDescriptor) {
+func (a *Audit) observe(d *metapb.RangeDescriptor) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	id := shardOf(d)
@@ -112,14 +112,14 @@ func (a *audit) observe(d *metapb.RangeDescriptor) {
 	for _, r := range d.Replicas {
 		replicas = append(replicas, fmt.Sprintf("%d on n%d %s (%s)", r.ReplicaId, r.NodeId, roleName(r), r.Role))
 	}
-	a.cluster.logger.Info("descriptor published", "shard", id, "generation", d.Generation, "epoch", d.ShardLeader.Epoch,
+	a.cluster.Logger.Info("descriptor published", "shard", id, "generation", d.Generation, "epoch", d.ShardLeader.Epoch,
 		"leader", d.ShardLeader.ReplicaId, "closed", d.ShardLeader.Closed, "replicas", replicas)
 	if before == nil {
 		return
 	}
 	a.roles.count(before, d)
 	if err := checkSuccessor(before, d); err != nil {
-		a.cluster.recordViolation("replicas keep to their roles", "shard %d: %v: from {%v} to {%v}", id, err, before, d)
+		a.cluster.RecordViolation("replicas keep to their roles", "shard %d: %v: from {%v} to {%v}", id, err, before, d)
 	}
 }
 
@@ -152,18 +152,18 @@ func checkSuccessor(before, after *metapb.RangeDescriptor) error {
 	return nil
 }
 
-// descriptor returns the latest descriptor that the index has published for a shard, or nil.
-func (a *audit) descriptor(id shard.ID) *metapb.RangeDescriptor {
+// Descriptor returns the latest descriptor that the index has published for a shard, or nil.
+func (a *Audit) Descriptor(id shard.ID) *metapb.RangeDescriptor {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.cluster.group.newest(id, slices.Collect(maps.Values(a.descriptors)))
+	return a.cluster.Group.newest(id, slices.Collect(maps.Values(a.descriptors)))
 }
 
-// write writes a new key, and enters it into the ledger if the shard acknowledges it.
-func (a *audit) write(ctx context.Context, id shard.ID) error {
-	ctx, cancel := a.cluster.withTimeout(ctx, a.timeout)
+// Write writes a new key, and enters it into the ledger if the shard acknowledges it.
+func (a *Audit) Write(ctx context.Context, id shard.ID) error {
+	ctx, cancel := a.cluster.WithTimeout(ctx, a.timeout)
 	defer cancel()
-	key := a.cluster.newName(fmt.Sprint(ledgerPrefix, id, "/"))
+	key := a.cluster.NewName(fmt.Sprint(ledgerPrefix, id, "/"))
 	_, err := a.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key)}}})
 	if err == nil {
 		a.mu.Lock()
@@ -173,39 +173,40 @@ func (a *audit) write(ctx context.Context, id shard.ID) error {
 	return err
 }
 
-// writeEventually repeats write until it succeeds, or ctx ends.
-func (a *audit) writeEventually(ctx context.Context, id shard.ID) error {
-	return eventually(ctx, func(ctx context.Context) error { return a.write(ctx, id) })
+// WriteEventually repeats write until it succeeds, or ctx ends.
+func (a *Audit) WriteEventually(ctx context.Context, id shard.ID) error {
+	return Eventually(ctx, func(ctx context.Context) error { return a.Write(ctx, id) })
 }
 
-// checkLedger records a violation if an acknowledged key is missing. It returns an error if it cannot read the keys.
-func (a *audit) checkLedger(ctx context.Context) error {
+// CheckLedger records a violation if an acknowledged key is missing. It returns an error if it cannot read the keys.
+func (a *Audit) CheckLedger(ctx context.Context) error {
 	a.mu.Lock()
 	keys := slices.Clone(a.ledger)
 	a.mu.Unlock()
-	found, err := a.cluster.group.read(ctx, ledgerPrefix)
+	found, err := a.cluster.Group.Read(ctx, ledgerPrefix)
 	if err != nil {
 		return err
 	}
-	lost := slices.DeleteFunc(keys, func(key string) bool { _, ok := found.keys[key]; return ok })
+	lost := slices.DeleteFunc(keys, func(key string) bool { _, ok := found.Keys[key]; return ok })
 	if len(lost) > 0 {
-		a.cluster.recordViolation("acknowledged writes survive", "%d keys are lost, such as %s", len(lost), lost[0])
+		a.cluster.RecordViolation("acknowledged writes survive", "%d keys are lost, such as %s", len(lost), lost[0])
 	}
 	return nil
 }
 
-func (a *audit) recordOutage(fault string, outage time.Duration) {
+// RecordOutage records how long a fault has stopped the writes.
+func (a *Audit) RecordOutage(fault string, outage time.Duration) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.roles.add(&Roles{Outages: map[string][]time.Duration{fault: {outage}}})
+	a.roles.Add(&Roles{Outages: map[string][]time.Duration{fault: {outage}}})
 }
 
-// report returns a copy of the counts.
-func (a *audit) report() *Roles {
+// Report returns a copy of the counts.
+func (a *Audit) Report() *Roles {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	out := &Roles{}
-	out.add(&a.roles)
+	out.Add(&a.roles)
 	return out
 }
 
@@ -231,7 +232,8 @@ func (r *Roles) count(before, after *metapb.RangeDescriptor) {
 	}
 }
 
-func (r *Roles) add(other *Roles) {
+// Add adds other counts and outages to r.
+func (r *Roles) Add(other *Roles) {
 	r.Shrinks += other.Shrinks
 	r.Grows += other.Grows
 	r.NewLeaders += other.NewLeaders

@@ -31,15 +31,15 @@ type drill struct {
 	near, far       []int // the copies at the leader's site, including the leader, and those at the other site
 
 	steps []string
-	undo  []healFunc
+	undo  []HealFunc
 	err   error
 }
 
 // runDrill returns a nemesis that plays a drill on a random shard of a healthy cluster.
-func runDrill(play func(*drill)) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		d := &drill{Cluster: c, ctx: ctx, rand: r, shard: oneOf(r, c.group.shards...)}
-		if err := eventually(ctx, d.findReplicas); err != nil {
+func runDrill(play func(*drill)) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+		d := &drill{Cluster: c, ctx: ctx, rand: r, shard: OneOf(r, c.Group.Shards...)}
+		if err := Eventually(ctx, d.findReplicas); err != nil {
 			return "", nil, err
 		}
 		d.note("%s leads shard %d", c.Nodes[d.leader].Name, d.shard)
@@ -49,25 +49,25 @@ func runDrill(play func(*drill)) beginFunc {
 }
 
 func (d *drill) findReplicas(ctx context.Context) error {
-	st, err := d.status(ctx, d.randomNode(d.rand))
+	st, err := d.Status(ctx, d.RandomNode(d.rand))
 	if err == nil {
-		err = errors.Join(checkCopiesComplete(st), d.checkTopology(st))
+		err = errors.Join(CheckCopiesComplete(st), d.CheckTopology(st))
 	}
 	if err != nil {
 		return err
 	}
-	current := d.group.descriptor(st, d.shard)
+	current := d.Group.Descriptor(st, d.shard)
 	if current == nil {
 		return fmt.Errorf("the status lacks shard %d", d.shard)
 	}
-	d.indexes = d.nodeIndexes(st)
+	d.indexes = d.NodeIndexes(st)
 	d.leader = d.indexes[current.ShardLeader.GetNodeId()]
 	for _, r := range current.Replicas {
 		switch i := d.indexes[r.NodeId]; {
 		case r.Kind == desc.Witness:
 			d.witness = i
 		case r.Kind == desc.Observer:
-		case d.zone(i) == d.zone(d.leader):
+		case d.Zone(i) == d.Zone(d.leader):
 			d.near = append(d.near, i)
 		default:
 			d.far = append(d.far, i)
@@ -86,17 +86,17 @@ func (d *drill) heal(ctx context.Context) (err error) {
 // note adds a step to the description of the drill.
 func (d *drill) note(format string, args ...any) {
 	d.steps = append(d.steps, fmt.Sprintf(format, args...))
-	d.logger.Info("drill", "step", d.steps[len(d.steps)-1])
+	d.Logger.Info("drill", "step", d.steps[len(d.steps)-1])
 }
 
 func (d *drill) keep(err error) { d.err = errors.Join(d.err, err) }
 
 func (d *drill) violate(property string, err error) {
-	d.recordViolation(property, "%s: %v", strings.Join(d.steps, "; "), err)
+	d.RecordViolation(property, "%s: %v", strings.Join(d.steps, "; "), err)
 }
 
 // inject begins a fault, which lasts until the heal of the drill or a call of end.
-func (d *drill) inject(begin beginFunc) (end func()) {
+func (d *drill) inject(begin BeginFunc) (end func()) {
 	what, heal, err := begin(d.ctx, d.Cluster, d.rand)
 	d.note("%s", what)
 	d.keep(err)
@@ -115,14 +115,14 @@ func (d *drill) crash(nodes ...int) (restart func()) { return d.inject(crash(the
 
 // lose kills or isolates some machines, or cuts their power.
 func (d *drill) lose(nodes ...int) (end func()) {
-	ways := []beginFunc{crash(these(nodes...))}
-	if d.canCutLinks() {
+	ways := []BeginFunc{crash(these(nodes...))}
+	if d.CanCutLinks() {
 		ways = append(ways, cut(isolated(these(nodes...))))
 	}
-	if d.machines != nil {
+	if d.Machines != nil {
 		ways = append(ways, cutPower(these(nodes...)))
 	}
-	return d.inject(oneOf(d.rand, ways...))
+	return d.inject(OneOf(d.rand, ways...))
 }
 
 // disturbPort applies a rule to the database's connections between some nodes and all others.
@@ -132,7 +132,7 @@ func (d *drill) disturbPort(rule virtual.PortRule, nodes ...int) (end func()) {
 
 // waitUpTo sleeps for a random time below a limit.
 func (d *drill) waitUpTo(limit time.Duration) {
-	sleep(d.ctx, time.Duration(d.rand.Int63n(int64(limit))))
+	Sleep(d.ctx, time.Duration(d.rand.Int63n(int64(limit))))
 }
 
 // await reports whether the replica on a node reaches one of the given states soon.
@@ -145,10 +145,10 @@ func (d *drill) await(node int, states ...metapb.SyncState) bool {
 
 // awaitDescriptor reports whether the index publishes a matching descriptor of the shard within failoverTimeout.
 func (d *drill) awaitDescriptor(matches func(*metapb.RangeDescriptor) bool) bool {
-	ctx, cancel := d.withTimeout(d.ctx, failoverTimeout)
+	ctx, cancel := d.WithTimeout(d.ctx, failoverTimeout)
 	defer cancel()
-	for !matches(d.audit.descriptor(d.shard)) {
-		if !sleep(ctx, pauseRefused) {
+	for !matches(d.Audit.Descriptor(d.shard)) {
+		if !Sleep(ctx, PauseRefused) {
 			return false
 		}
 	}
@@ -163,8 +163,8 @@ func (d *drill) keepWriting() (stop func()) {
 	running, cancel := context.WithCancel(d.ctx)
 	var writer sync.WaitGroup
 	writer.Go(func() {
-		for ; running.Err() == nil; sleep(running, drillPause) {
-			_ = d.audit.write(d.ctx, d.shard) // only acknowledged writes matter
+		for ; running.Err() == nil; Sleep(running, drillPause) {
+			_ = d.Audit.Write(d.ctx, d.shard) // only acknowledged writes matter
 		}
 	})
 	return func() {
@@ -175,11 +175,11 @@ func (d *drill) keepWriting() (stop func()) {
 
 // expectWrites records a violation unless the shard accepts writes soon. It reports whether the shard did.
 func (d *drill) expectWrites() bool {
-	if d.config.Topology.needsAllCopies() {
-		sleep(d.ctx, observationTime)
+	if d.Config.Topology.NeedsAllCopies() {
+		Sleep(d.ctx, observationTime)
 		return false
 	}
-	_, err := d.measureOutage(d.ctx, d.shard, failoverTimeout)
+	_, err := measureOutage(d.ctx, d.Cluster, d.shard, failoverTimeout)
 	if err != nil {
 		d.violate("an in-sync copy with a quorum serves", err)
 	}
@@ -188,36 +188,36 @@ func (d *drill) expectWrites() bool {
 
 // expectWritesWithout is expectWrites for a shard that may have had all its in-sync copies on the lost nodes.
 func (d *drill) expectWritesWithout(lost ...int) {
-	if _, err := d.measureOutage(d.ctx, d.shard, d.takeoverTime()); err != nil && d.isInSyncWithout(d.shard, lost) {
+	if _, err := measureOutage(d.ctx, d.Cluster, d.shard, d.takeoverTime()); err != nil && d.isInSyncWithout(d.shard, lost) {
 		d.expectWrites()
 	}
 }
 
 // isInSyncWithout reports whether the witness knows an in-sync voter of a shard on some other node.
 func (d *drill) isInSyncWithout(id shard.ID, lost []int) bool {
-	st, err := d.status(d.ctx, d.witness)
-	return err == nil && d.hasInSyncVoter(d.group.descriptor(st, id), lost)
+	st, err := d.Status(d.ctx, d.witness)
+	return err == nil && d.hasInSyncVoter(d.Group.Descriptor(st, id), lost)
 }
 
 func (d *drill) hasInSyncVoter(current *metapb.RangeDescriptor, lost []int) bool {
 	return slices.ContainsFunc(current.GetReplicas(), func(r *metapb.Replica) bool {
-		return r.Sync == desc.InSync && isSettled(r) && !slices.Contains(lost, d.indexes[r.NodeId])
+		return r.Sync == desc.InSync && IsSettled(r) && !slices.Contains(lost, d.indexes[r.NodeId])
 	})
 }
 
 // expectNoWrites records a violation of a property if the shard accepts a write within takeoverTime.
 func (d *drill) expectNoWrites(property string) {
-	ctx, cancel := d.withTimeout(d.ctx, d.takeoverTime())
+	ctx, cancel := d.WithTimeout(d.ctx, d.takeoverTime())
 	defer cancel()
-	if d.audit.writeEventually(ctx, d.shard) == nil {
+	if d.Audit.WriteEventually(ctx, d.shard) == nil {
 		d.violate(property, errors.New("a write succeeded"))
 	}
 }
 
 // takeoverTime is usually enough for the remaining nodes to elect a leader.
 func (d *drill) takeoverTime() time.Duration {
-	if d.sql != nil {
+	if d.SQL != nil {
 		return failoverTimeout
 	}
-	return 4*time.Second + d.failoverAfter()
+	return 4*time.Second + d.FailoverAfter()
 }

@@ -18,12 +18,12 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// drills returns the nemeses that play a drill. Other faults may accompany only moves and conversions.
-func drills() []Nemesis {
-	row := func(name, about string, begin beginFunc, needs ...Capability) Nemesis {
+// Drills returns the nemeses that play a drill. Other faults may accompany only moves and conversions.
+func Drills() []Nemesis {
+	row := func(name, about string, begin BeginFunc, needs ...Capability) Nemesis {
 		return Nemesis{Name: name, Class: membershipClass, About: about, Needs: append(needs, Witnesses), Begin: begin}
 	}
-	alone := func(play func(*drill)) beginFunc { return exclusive(runDrill(play)) }
+	alone := func(play func(*drill)) BeginFunc { return exclusive(runDrill(play)) }
 	return []Nemesis{
 		row("stale-copy", "leaves only stale copies and the witness, which must not serve", alone(staleCopy)),
 		row("empty-copy", "leaves only the witness and copies that have lost their data", alone(emptyCopy), Shards),
@@ -44,20 +44,21 @@ func drills() []Nemesis {
 			alone(loseNodeDisk), Shards),
 		row("lose-database-disk", "deletes the data of a database, but not the store of its node",
 			alone(loseDatabaseDisk), Shards),
-		row(moveShardName, "moves a copy or the witness to a spare, or else the leadership", runDrill(moveShard)),
-		row(convertName, "converts the group to three copies and back", runDrill(convert), Convertible),
+		row(MoveShardName, "moves a copy or the witness to a spare, or else the leadership", runDrill(moveShard)),
+		row(ConvertName, "converts the group to three copies and back", runDrill(convert), Convertible),
 	}
 }
 
-const moveShardName, convertName = "move-shard", "convert"
+// MoveShardName and ConvertName are the names of the drills that move a replica, and that change the topology.
+const MoveShardName, ConvertName = "move-shard", "convert"
 
 func staleCopy(d *drill) {
-	comeBack := d.lose(d.nodesIn(d.zone(d.far[0]))...)
+	comeBack := d.lose(d.NodesIn(d.Zone(d.far[0]))...)
 	if !d.expectWrites() {
 		return
 	}
-	d.crash(d.nodesIn(d.zone(d.leader))...)
-	if oneIn(d.rand, 2) { // now only its disk knows which copies are stale
+	d.crash(d.NodesIn(d.Zone(d.leader))...)
+	if OneIn(d.rand, 2) { // now only its disk knows which copies are stale
 		d.lose(d.witness)()
 	}
 	comeBack()
@@ -65,12 +66,12 @@ func staleCopy(d *drill) {
 }
 
 func emptyCopy(d *drill) {
-	d.keep(d.audit.writeEventually(d.ctx, d.shard))
-	victim := oneOf(d.rand, d.near[0], d.far[0])
-	d.crash(d.nodesIn(firstSite, secondSite)...)
+	d.keep(d.Audit.WriteEventually(d.ctx, d.shard))
+	victim := OneOf(d.rand, d.near[0], d.far[0])
+	d.crash(d.NodesIn(FirstSite, SecondSite)...)
 	if d.mayLoseData(victim) {
 		d.note("restarted %s without its data", d.Nodes[victim].Name)
-		d.keep(errors.Join(os.RemoveAll(d.Nodes[victim].databaseDir()), d.Nodes[victim].start()))
+		d.keep(errors.Join(os.RemoveAll(d.Nodes[victim].DatabaseDir()), d.Nodes[victim].Start()))
 		d.expectNoWrites("an empty copy never leads")
 	}
 }
@@ -78,9 +79,9 @@ func emptyCopy(d *drill) {
 func witnessAhead(d *drill) {
 	d.inject(cut(betweenSites))
 	// The command changes nothing but the log. Its response may wait for the index, which may be behind the cut.
-	_ = d.callNode(d.ctx, d.leader, shard.StallTimeout/4, func(ctx context.Context, cl clusterpb.ClusterClient) error {
-		id := d.group.route(d.shard).ID
-		req := &clusterpb.ChangeShardRequest{Group: groupName, Shard: uint32(id), Paused: new(false)}
+	_ = d.CallNode(d.ctx, d.leader, shard.StallTimeout/4, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+		id := d.Group.Route(d.shard).ID
+		req := &clusterpb.ChangeShardRequest{Group: GroupName, Shard: uint32(id), Paused: new(false)}
 		_, err := cl.ChangeShard(ctx, req)
 		return err
 	})
@@ -116,14 +117,14 @@ func interruptGrow(d *drill) {
 	stop := d.keepWriting()
 	defer stop()
 	d.disturbPort(virtual.PortRule{Cut: true}, d.far...)
-	if d.config.Topology.needsAllCopies() || !d.await(d.far[0], desc.Out) {
+	if d.Config.Topology.NeedsAllCopies() || !d.await(d.far[0], desc.Out) {
 		return
 	}
 	// With this delay, a copy keeps pace with the leader, but always lacks the latest writes.
 	d.disturbPort(virtual.PortRule{Delay: shard.StallTimeout / 3}, d.far...)
-	d.await(d.far[0], oneOf(d.rand, desc.Joining, desc.Joining, desc.InSync), desc.InSync)
+	d.await(d.far[0], OneOf(d.rand, desc.Joining, desc.Joining, desc.InSync), desc.InSync)
 	mend := d.disturbPort(virtual.PortRule{Cut: true}, d.far...)
-	if oneIn(d.rand, 4) {
+	if OneIn(d.rand, 4) {
 		stop()
 		d.expectWrites()
 		return
@@ -152,43 +153,43 @@ func interruptMove(d *drill) {
 // then makes the database execute them in any order.
 func lateCalls(d *drill) {
 	defer d.keepWriting()()
-	database := d.Nodes[d.leader].database()
+	database := d.Nodes[d.leader].Database()
 	d.inject(starve(these(d.leader)))
 	for range 3 {
-		restart := d.crash(oneOf(d.rand, d.far...))
+		restart := d.crash(OneOf(d.rand, d.far...))
 		d.waitUpTo(time.Second)
-		d.keep(database.setProcessPaused(true))
+		d.keep(database.SetProcessPaused(true))
 		restart()
 		d.waitUpTo(time.Second)
-		d.keep(database.setProcessPaused(false))
+		d.keep(database.SetProcessPaused(false))
 		d.waitUpTo(2 * time.Second)
 	}
 }
 
 func belowMinCopies(d *drill) {
-	victim := oneOf(d.rand, d.leader, d.far[0])
+	victim := OneOf(d.rand, d.leader, d.far[0])
 	d.crash(victim)
-	if len(d.nodesIn(firstSite, secondSite)) == d.config.Topology.Copies {
+	if len(d.NodesIn(FirstSite, SecondSite)) == d.Config.Topology.Copies {
 		d.expectNoWrites("a write reaches min_copies")
-	} else if _, err := d.measureOutage(d.ctx, d.shard, failedAfter+2*failoverTimeout); err != nil {
+	} else if _, err := measureOutage(d.ctx, d.Cluster, d.shard, FailedAfter+2*failoverTimeout); err != nil {
 		d.violate("a spare restores min_copies", err)
 	}
 }
 
 func loseMachineDisk(d *drill) {
 	n := inTurn(d.Cluster, d.rand, "machine disk", d.Nodes...)
-	d.replaceNode(n, n.removeFiles)
+	d.replaceNode(n, n.RemoveFiles)
 }
 
 // loseNodeDisk deletes the data too where Cairn would rightly wait for an operator to do that: an agent
 // refuses a new node, and with spares or splits the new node may get other shards than its predecessor had.
 func loseNodeDisk(d *drill) {
 	n := inTurn(d.Cluster, d.rand, "node disk", d.Nodes...)
-	if n.agent != nil || d.Len() > d.config.Topology.replicas() || d.cutter != nil {
-		d.replaceNode(n, n.removeFiles)
+	if n.Agent != nil || d.Len() > d.Config.Topology.Replicas() || d.Cutter != nil {
+		d.replaceNode(n, n.RemoveFiles)
 		return
 	}
-	d.replaceNode(n, func() error { return os.RemoveAll(n.store) })
+	d.replaceNode(n, func() error { return os.RemoveAll(n.Store) })
 }
 
 func (d *drill) replaceNode(n *Node, removeFiles func() error) {
@@ -197,20 +198,20 @@ func (d *drill) replaceNode(n *Node, removeFiles func() error) {
 		return
 	}
 	d.note("deleted its files")
-	n.markLost()
+	n.MarkLost()
 	d.keep(removeFiles())
-	d.undo = append(d.undo, func(ctx context.Context) error { return d.startAsNewNode(ctx, n) })
+	d.undo = append(d.undo, func(ctx context.Context) error { return d.StartAsNewNode(ctx, n) })
 	d.expectWrites()
 }
 
 func loseDatabaseDisk(d *drill) {
-	n := d.Nodes[oneOf(d.rand, d.leader, d.far[0])]
-	d.keep(n.database().endProcess(syscall.SIGKILL))
+	n := d.Nodes[OneOf(d.rand, d.leader, d.far[0])]
+	d.keep(n.Database().EndProcess(syscall.SIGKILL))
 	if d.mayLoseData(n.Index) {
-		d.note("deleted the data of %s", n.database().Name)
-		d.keep(os.RemoveAll(n.databaseDir()))
+		d.note("deleted the data of %s", n.Database().Name)
+		d.keep(os.RemoveAll(n.DatabaseDir()))
 	}
-	d.keep(n.start())
+	d.keep(n.Start())
 	d.expectWrites()
 }
 
@@ -219,20 +220,20 @@ func (d *drill) mayLoseData(node int) bool {
 	if node == d.witness {
 		return true
 	}
-	st, err := d.status(d.ctx, d.witness)
+	st, err := d.Status(d.ctx, d.witness)
 	needsNode := func(current *metapb.RangeDescriptor) bool { return !d.hasInSyncVoter(current, []int{node}) }
-	return err == nil && !slices.ContainsFunc(descriptorsOf(st, d.group.id), needsNode) &&
-		!slices.ContainsFunc(d.group.shards, func(id shard.ID) bool { return d.group.descriptor(st, id) == nil })
+	return err == nil && !slices.ContainsFunc(DescriptorsOf(st, d.Group.ID), needsNode) &&
+		!slices.ContainsFunc(d.Group.Shards, func(id shard.ID) bool { return d.Group.Descriptor(st, id) == nil })
 }
 
 func moveShard(d *drill) {
 	movable := slices.DeleteFunc(d.voters(), func(i int) bool { return len(d.sparesFor(i)) == 0 })
 	if len(movable) == 0 {
-		d.operate("shard transfer %s --to %s", d.group.shardName(d.shard), d.nodeID(d.far[0]))
+		d.operate("shard transfer %s --to %s", d.Group.ShardName(d.shard), d.nodeID(d.far[0]))
 		return
 	}
-	from := oneOf(d.rand, movable...)
-	d.move(from, oneOf(d.rand, d.sparesFor(from)...))
+	from := OneOf(d.rand, movable...)
+	d.move(from, OneOf(d.rand, d.sparesFor(from)...))
 	d.waitUpTo(10 * time.Millisecond << d.rand.Int63n(8)) // the next fault of the round may hit any step
 }
 
@@ -240,7 +241,7 @@ func (d *drill) voters() []int { return slices.Concat(d.near, d.far, []int{d.wit
 
 // sparesFor returns the nodes at the site of a node that have no replica of the shard.
 func (d *drill) sparesFor(node int) []int {
-	return slices.DeleteFunc(d.nodesIn(d.zone(node)), func(i int) bool { return slices.Contains(d.voters(), i) })
+	return slices.DeleteFunc(d.NodesIn(d.Zone(node)), func(i int) bool { return slices.Contains(d.voters(), i) })
 }
 
 // move starts to move a replica. The heal waits until the operation has ended.
@@ -251,9 +252,9 @@ func (d *drill) move(from, to int) {
 			targets = append(targets, d.nodeID(i))
 		}
 	}
-	d.operate("shard move %s --to %s", d.group.shardName(d.shard), strings.Join(targets, ","))
+	d.operate("shard move %s --to %s", d.Group.ShardName(d.shard), strings.Join(targets, ","))
 	d.undo = slices.Insert(d.undo, 0, func(ctx context.Context) error {
-		return eventually(ctx, func(ctx context.Context) error { return d.endOperations(ctx, changeResume) })
+		return Eventually(ctx, func(ctx context.Context) error { return endOperations(ctx, d.Cluster, changeResume) })
 	})
 }
 
@@ -261,11 +262,11 @@ func (d *drill) move(from, to int) {
 // for the end of the drill. So may a split or a merge that ends the shard.
 func (d *drill) operate(format string, args ...any) {
 	d.note("cairn "+format, args...)
-	ctx, cancel := d.withTimeout(d.ctx, failoverTimeout)
+	ctx, cancel := d.WithTimeout(d.ctx, failoverTimeout)
 	defer cancel()
-	earlierChores, id := d.choresEnded.Load(), d.group.route(d.shard).ID
-	err := d.retryCommand(ctx, d.rand, format, args...)
-	if d.choresStarted.Load() == earlierChores && d.group.route(d.shard).ID == id {
+	earlierChores, id := d.ChoresEnded.Load(), d.Group.Route(d.shard).ID
+	err := d.RetryCommand(ctx, d.rand, format, args...)
+	if d.ChoresStarted.Load() == earlierChores && d.Group.Route(d.shard).ID == id {
 		d.keep(err)
 	}
 }
@@ -283,17 +284,17 @@ func (d *drill) nodeID(node int) string {
 
 // convert returns in the middle of the conversion in either direction, so that the next fault of the round hits it.
 func convert(d *drill) {
-	convertBack := func(ctx context.Context) error { return d.setGroupPolicy(ctx, d.rand, twoCopiesAndWitness) }
+	convertBack := func(ctx context.Context) error { return d.SetGroupPolicy(ctx, d.rand, TwoCopiesAndWitness) }
 	awaitMajority := func(ctx context.Context) error {
-		return eventually(ctx, func(context.Context) error {
-			if current := d.audit.descriptor(d.shard); desc.HasInSyncSet(current) {
+		return Eventually(ctx, func(context.Context) error {
+			if current := d.Audit.Descriptor(d.shard); desc.HasInSyncSet(current) {
 				return fmt.Errorf("shard %d has not been converted to three copies: %v", d.shard, current)
 			}
 			return nil
 		})
 	}
 	d.note("started the conversion to three copies")
-	d.keep(d.setGroupPolicy(d.ctx, d.rand, threeCopies))
+	d.keep(d.SetGroupPolicy(d.ctx, d.rand, ThreeCopies))
 	switch d.rand.Int63n(4) {
 	case 0: // the operator turns back halfway
 		d.undo = append(d.undo, convertBack)
@@ -304,7 +305,7 @@ func convert(d *drill) {
 		d.note("started the conversion back")
 	}
 	// Nodes take a moment to read the new policy.
-	before := d.audit.descriptor(d.shard)
+	before := d.Audit.Descriptor(d.shard)
 	d.awaitDescriptor(func(current *metapb.RangeDescriptor) bool { return current != before })
 	d.waitUpTo(10 * time.Millisecond << d.rand.Int63n(8))
 }

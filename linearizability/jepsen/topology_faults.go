@@ -14,10 +14,10 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// singleFaults are the faults that a group with a witness must survive, with any database. They choose their victims
+// SingleFaults are the faults that a group with a witness must survive, with any database. They choose their victims
 // in turn, so that enough rounds hit each machine, each site and each link.
-func singleFaults() []Nemesis {
-	row := func(name, class, about string, begin beginFunc, needs ...Capability) Nemesis {
+func SingleFaults() []Nemesis {
+	row := func(name, class, about string, begin BeginFunc, needs ...Capability) Nemesis {
 		begin = survived(name, begin)
 		return Nemesis{Name: name, Class: class, About: about, Needs: append(needs, Witnesses), Begin: begin}
 	}
@@ -53,37 +53,37 @@ const (
 
 // survived wraps a nemesis so that all shards must accept writes during its fault, unless another fault is active or
 // min_copies forbids that. It records the outage under the given name.
-func survived(name string, begin beginFunc) beginFunc {
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-		if !c.isOnlyNemesis() || c.config.Topology.needsAllCopies() {
+func survived(name string, begin BeginFunc) BeginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+		if !c.IsOnlyNemesis() || c.Config.Topology.NeedsAllCopies() {
 			return begin(ctx, c, r)
 		}
 		// The outage is that of a client that was writing before the fault, and so is connected to the leaders.
-		for _, id := range c.group.shards {
-			if err := c.audit.writeEventually(ctx, id); err != nil {
+		for _, id := range c.Group.Shards {
+			if err := c.Audit.WriteEventually(ctx, id); err != nil {
 				return "", nil, err
 			}
 		}
-		epoch := c.group.route(0).Epoch
+		epoch := c.Group.Route(0).Epoch
 		what, heal, err := begin(ctx, c, r)
 		if err != nil {
 			return what, heal, err
 		}
-		c.logger.Info("measuring the outage", "what", what)
-		outages, errs := make([]time.Duration, len(c.group.shards)), make([]error, len(c.group.shards))
+		c.Logger.Info("measuring the outage", "what", what)
+		outages, errs := make([]time.Duration, len(c.Group.Shards)), make([]error, len(c.Group.Shards))
 		var writers sync.WaitGroup
-		for _, id := range c.group.shards {
-			writers.Go(func() { outages[id], errs[id] = c.measureOutage(ctx, id, failoverTimeout) })
+		for _, id := range c.Group.Shards {
+			writers.Go(func() { outages[id], errs[id] = measureOutage(ctx, c, id, failoverTimeout) })
 		}
 		writers.Wait()
 		switch err := errors.Join(errs...); {
 		case err != nil:
-			c.recordViolation("writes survive a single fault", "%s: %v", what, err)
+			c.RecordViolation("writes survive a single fault", "%s: %v", what, err)
 		case name != crashStandby && name != silenceStandby:
-			c.audit.recordOutage(name, slices.Max(outages))
-		case c.group.route(0).Epoch == epoch: // otherwise the victim may just have become the leader
-			c.audit.recordOutage(name, outages[0])
-			c.checkResumed(name, what, outages[0])
+			c.Audit.RecordOutage(name, slices.Max(outages))
+		case c.Group.Route(0).Epoch == epoch: // otherwise the victim may just have become the leader
+			c.Audit.RecordOutage(name, outages[0])
+			checkResumed(c, name, what, outages[0])
 		}
 		return what, heal, nil
 	}
@@ -91,14 +91,14 @@ func survived(name string, begin beginFunc) beginFunc {
 
 // measureOutage writes to a shard for at least observationTime. It returns the longest wait for a successful write, or
 // an error if none has succeeded within the timeout.
-func (c *Cluster) measureOutage(ctx context.Context, id shard.ID, timeout time.Duration) (time.Duration, error) {
-	ctx, cancel := c.withTimeout(ctx, timeout)
+func measureOutage(ctx context.Context, c *Cluster, id shard.ID, timeout time.Duration) (time.Duration, error) {
+	ctx, cancel := c.WithTimeout(ctx, timeout)
 	defer cancel()
 	var longest time.Duration
-	for start := time.Now(); time.Since(start) < observationTime; sleep(ctx, writePause) {
+	for start := time.Now(); time.Since(start) < observationTime; Sleep(ctx, writePause) {
 		sent := time.Now()
-		for err := c.audit.write(ctx, id); err != nil; err = c.audit.write(ctx, id) {
-			if !sleep(ctx, pauseRefused) {
+		for err := c.Audit.Write(ctx, id); err != nil; err = c.Audit.Write(ctx, id) {
+			if !Sleep(ctx, PauseRefused) {
 				return 0, fmt.Errorf("shard %d has accepted no write for %s: %w", id, time.Since(sent), err)
 			}
 		}
@@ -109,32 +109,32 @@ func (c *Cluster) measureOutage(ctx context.Context, id shard.ID, timeout time.D
 
 // checkResumed records a violation if the loss of a standby has stopped writes for longer than promised. Only virtual
 // time allows that check, because real processes may have to wait for a CPU.
-func (c *Cluster) checkResumed(nemesis, what string, outage time.Duration) {
-	limit := resumeLimit + resumeRoundTrips*c.roundTrip
+func checkResumed(c *Cluster, nemesis, what string, outage time.Duration) {
+	limit := resumeLimit + resumeRoundTrips*c.RoundTrip
 	if nemesis == silenceStandby {
-		limit += c.failoverAfter()
+		limit += c.FailoverAfter()
 	}
-	if c.machines != nil && outage > limit {
-		c.recordViolation("writes resume without the standby", "%s: a write took %s, want at most %s",
+	if c.Machines != nil && outage > limit {
+		c.RecordViolation("writes resume without the standby", "%s: a write took %s, want at most %s",
 			what, outage, limit)
 	}
 }
 
-// failoverAfter returns the policy failover_after of shardkv.
-func (c *Cluster) failoverAfter() time.Duration {
+// FailoverAfter returns the policy failover_after of shardkv.
+func (c *Cluster) FailoverAfter() time.Duration {
 	const defaultMillis = 1500
-	return time.Duration(*cmp.Or(c.config.failoverMillis, new(uint64(defaultMillis)))) * time.Millisecond
+	return time.Duration(*cmp.Or(c.Config.FailoverMillis, new(uint64(defaultMillis)))) * time.Millisecond
 }
 
-func crash(choose chooseNodes) beginFunc { return disturb("killed", choose, killMachine) }
+func crash(choose chooseNodes) BeginFunc { return disturb("killed", choose, killMachine) }
 
 // inTurn returns the next of some choices. Each name has its own sequence, which starts at random.
 func inTurn[T any](c *Cluster, r *base.Rand, name string, choices ...T) T {
-	return choices[c.nextTurn(r, name, len(choices))]
+	return choices[c.NextTurn(r, name, len(choices))]
 }
 
-// nextTurn returns the next number of a named sequence, which cycles through [0, n) from a random start.
-func (c *Cluster) nextTurn(r *base.Rand, name string, n int) int {
+// NextTurn returns the next number of a named sequence, which cycles through [0, n) from a random start.
+func (c *Cluster) NextTurn(r *base.Rand, name string, n int) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if _, started := c.turns[name]; !started {
@@ -152,7 +152,7 @@ func eachMachine(fault string) chooseNodes {
 
 func eachSite(fault string) chooseNodes {
 	return func(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-		return c.nodesIn(inTurn(c, r, fault+" site", firstSite, secondSite, witnessSite)), nil
+		return c.NodesIn(inTurn(c, r, fault+" site", FirstSite, SecondSite, WitnessSite)), nil
 	}
 }
 
@@ -164,27 +164,27 @@ func eachLink(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error
 		}
 	}
 	pair := inTurn(c, r, "link", pairs...)
-	return linksBetween(pair[:1], pair[1:]), "cut the link between " + c.names(pair), nil
+	return linksBetween(pair[:1], pair[1:]), "cut the link between " + c.Names(pair), nil
 }
 
 func eachSiteLink(_ context.Context, c *Cluster, r *base.Rand) (edges, string, error) {
-	pairs := [][2]string{{firstSite, secondSite}, {firstSite, witnessSite}, {secondSite, witnessSite}}
+	pairs := [][2]string{{FirstSite, SecondSite}, {FirstSite, WitnessSite}, {SecondSite, WitnessSite}}
 	pair := inTurn(c, r, "site link", pairs...)
-	return linksBetween(c.nodesIn(pair[0]), c.nodesIn(pair[1])), "cut the link between " + pair[0] + ", " + pair[1], nil
+	return linksBetween(c.NodesIn(pair[0]), c.NodesIn(pair[1])), "cut the link between " + pair[0] + ", " + pair[1], nil
 }
 
 func betweenSites(_ context.Context, c *Cluster, _ *base.Rand) (edges, string, error) {
-	return linksBetween(c.nodesIn(firstSite), c.nodesIn(secondSite)), "separated the sites with copies", nil
+	return linksBetween(c.NodesIn(FirstSite), c.NodesIn(SecondSite)), "separated the sites with copies", nil
 }
 
 // disturbDatabasePort returns a nemesis that applies a rule to the connections of shardkv on the drawn links.
-func disturbDatabasePort(rule virtual.PortRule, draw drawPartition) beginFunc {
-	rule.Number = databasePort
-	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
+func disturbDatabasePort(rule virtual.PortRule, draw drawPartition) BeginFunc {
+	rule.Number = DatabasePort
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
 		links, what, err := draw(ctx, c, r)
 		set := func(rule virtual.PortRule) {
 			for _, link := range links {
-				c.machines[link[0]].LinkTo(c.machines[link[1]]).Port = rule
+				c.Machines[link[0]].LinkTo(c.Machines[link[1]]).Port = rule
 			}
 		}
 		set(rule)

@@ -15,24 +15,24 @@ func DrawWithWitness(seed uint64) Scenario {
 	r := base.NewRand(seed)
 	s := Scenario{
 		Seed:            seed,
-		Secure:          oneIn(r, 12),
-		Database:        oneOf(r, Embedded, Embedded, Agent, Mixed),
-		Topology:        Topology{Copies: oneOf(r, 2, 2, 2, 4), Observers: oneOf(r, 0, 0, 0, 0, 0, 1)},
-		RoundTripMillis: oneOf[int64](r, 0, 0, 0, 2, 2, 10, 40),
-		FailoverMillis:  oneOf(r, nil, new(uint64(0)), new(uint64(r.Int63n(4000)))),
+		Secure:          OneIn(r, 12),
+		Database:        OneOf(r, Embedded, Embedded, Agent, Mixed),
+		Topology:        Topology{Copies: OneOf(r, 2, 2, 2, 4), Observers: OneOf(r, 0, 0, 0, 0, 0, 1)},
+		RoundTripMillis: OneOf[int64](r, 0, 0, 0, 2, 2, 10, 40),
+		FailoverMillis:  OneOf(r, nil, new(uint64(0)), new(uint64(r.Int63n(4000)))),
 		Workloads:       []string{"spread-append", "spread-bank"},
 	}
 	t := &s.Topology
-	t.Convertible = t.Copies == 2 && oneIn(r, 5)
-	if !t.Convertible && oneIn(r, 5) {
+	t.Convertible = t.Copies == 2 && OneIn(r, 5)
+	if !t.Convertible && OneIn(r, 5) {
 		t.MinCopies = 2
 	}
-	s.Nodes = t.replicas()
-	if oneIn(r, int64(t.Copies+1)) {
-		s.Nodes += oneOf(r, 1, 2, 2, 3)
+	s.Nodes = t.Replicas()
+	if OneIn(r, int64(t.Copies+1)) {
+		s.Nodes += OneOf(r, 1, 2, 2, 3)
 	}
-	if oneIn(r, 8) {
-		s.Chores = []string{oneOf(r, "inspect", "config")}
+	if OneIn(r, 8) {
+		s.Chores = []string{OneOf(r, "inspect", "config")}
 	}
 	s.drawWitnessRounds(r)
 	return s
@@ -41,37 +41,37 @@ func DrawWithWitness(seed uint64) Scenario {
 func (s *Scenario) drawWitnessRounds(r *base.Rand) {
 	draw := func(from []Nemesis) string {
 		possible, _ := runnable(from, s.missingCapabilities())
-		return oneOf(r, possible...).Name
+		return OneOf(r, possible...).Name
 	}
-	anyFaults := slices.DeleteFunc(AllNemeses(), needsHealth)
+	anyFaults := slices.DeleteFunc(AllNemeses(), NeedsHealth)
 	add := func(skipRecovery bool, nemeses ...string) {
 		hold := 100 + r.Int63n(100<<r.Int63n(7))
-		if oneIn(r, 16) {
-			hold += lastingFault.Milliseconds()
+		if OneIn(r, 16) {
+			hold += LastingFault.Milliseconds()
 		}
 		s.Rounds = append(s.Rounds, Round{Nemeses: nemeses, HoldMillis: hold, SkipRecovery: skipRecovery})
 	}
-	change := moveShardName
+	change := MoveShardName
 	if s.Topology.Convertible {
-		change = convertName
+		change = ConvertName
 	}
 	kinds := []func(){
-		func() { add(false, draw(singleFaults())) },
-		func() { add(false, draw(singleFaults())) },
-		func() { add(false, draw(drills())) },
-		func() { add(false, draw(drills())) },
-		func() { add(false, change, draw(oneOf(r, singleFaults(), anyFaults))) },
+		func() { add(false, draw(SingleFaults())) },
+		func() { add(false, draw(SingleFaults())) },
+		func() { add(false, draw(Drills())) },
+		func() { add(false, draw(Drills())) },
+		func() { add(false, change, draw(OneOf(r, SingleFaults(), anyFaults))) },
 		func() { // the second round hits copies that are catching up
-			add(true, draw(singleFaults()), draw(anyFaults))
+			add(true, draw(SingleFaults()), draw(anyFaults))
 			add(false, draw(anyFaults))
 		},
 	}
-	if s.Topology.needsAllCopies() {
+	if s.Topology.NeedsAllCopies() {
 		kinds[0] = func() { add(false, "below-min-copies") }
-	} else if oneIn(r, 4) {
-		kinds[1] = func() { add(false, oneOf(r, "stop-one", "stop-all", "drain-one", "rolling", "restart-all")) }
+	} else if OneIn(r, 4) {
+		kinds[1] = func() { add(false, OneOf(r, "stop-one", "stop-all", "drain-one", "rolling", "restart-all")) }
 	}
-	for _, addRounds := range sample(r, kinds, int64(len(kinds)-1)) {
+	for _, addRounds := range Sample(r, kinds, int64(len(kinds)-1)) {
 		addRounds()
 	}
 }

@@ -15,10 +15,10 @@ import (
 
 // failOne kills a node, and waits until the cluster has marked it as failed and replaced its replicas. The heal
 // restarts the node, which must rejoin before it serves.
-func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	i := drawNodes(c, r, 1)[0]
+func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	i := DrawNodes(c, r, 1)[0]
 	n := c.Nodes[i]
-	rec, err := c.nodeRecord(ctx, n)
+	rec, err := c.NodeRecord(ctx, n)
 	if err != nil {
 		return "", nil, err
 	}
@@ -29,23 +29,23 @@ func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, e
 		if err := c.Restart(ctx, i); err != nil {
 			return err
 		}
-		_, err := c.waitForRecord(ctx, n, "active again", func(r *metapb.NodeRecord) bool {
-			return isActive(r) && r.NodeId == rec.NodeId && r.Incarnation > rec.Incarnation
+		_, err := c.WaitForRecord(ctx, n, "active again", func(r *metapb.NodeRecord) bool {
+			return IsActive(r) && r.NodeId == rec.NodeId && r.Incarnation > rec.Incarnation
 		})
 		return err
 	}
-	wait, cancel := c.withTimeout(ctx, operationTimeout)
+	wait, cancel := c.WithTimeout(ctx, OperationTimeout)
 	defer cancel()
-	_, err = c.waitForRecord(wait, n, "failed", func(r *metapb.NodeRecord) bool {
+	_, err = c.WaitForRecord(wait, n, "failed", func(r *metapb.NodeRecord) bool {
 		return r.State == metapb.NodeState_NODE_STATE_FAILED && r.Epoch > rec.Epoch
 	})
 	if err == nil {
-		err = c.waitVacated(wait, rec.NodeId)
+		err = c.WaitVacated(wait, rec.NodeId)
 	}
-	if err != nil && !c.isOnlyNemesis() {
+	if err != nil && !c.IsOnlyNemesis() {
 		return fmt.Sprintf("killed %s; other nemeses prevented its replacement: %v", n.Name, err), heal, nil
 	}
-	whyRefused, err := c.recordOutcome("fail-one", err)
+	whyRefused, err := c.RecordOutcome("fail-one", err)
 	return "killed " + n.Name + " until it was replaced" + whyRefused, heal, err
 }
 
@@ -55,20 +55,20 @@ const failoverTimeout = 15 * time.Second
 
 // loseZone picks a zone, waits until every range has a majority outside of it, and kills all nodes of the zone. It
 // prefers the zone with the leader of the application client's range. Service must return within failoverTimeout.
-func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, error) {
-	app, err := c.newAppClient(ctx)
+func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	app, err := newAppClient(ctx, c)
 	if err != nil {
 		return "", nil, err
 	}
-	z := c.zone(int(r.Int63n(zones)))
-	if i, err := c.Leader(ctx, base.KeyspaceID(c.appKeyspace.Load())); err == nil {
-		z = c.zone(i)
+	z := c.Zone(int(r.Int63n(Zones)))
+	if i, err := c.Leader(ctx, base.KeyspaceID(c.AppKeyspace.Load())); err == nil {
+		z = c.Zone(i)
 	}
-	lost := c.nodesIn(z)
-	wait, cancel := c.withTimeout(ctx, operationTimeout)
-	err = c.waitMajorityOutside(wait, lost)
+	lost := c.NodesIn(z)
+	wait, cancel := c.WithTimeout(ctx, OperationTimeout)
+	err = waitMajorityOutside(wait, c, lost)
 	cancel()
-	if whyRefused, err := c.recordOutcome("lose-zone", err); err != nil || whyRefused != "" {
+	if whyRefused, err := c.RecordOutcome("lose-zone", err); err != nil || whyRefused != "" {
 		app.end()
 		return whyRefused, nil, err
 	}
@@ -87,33 +87,33 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, healFunc, 
 		}
 	}
 	killed := time.Now()
-	soon, cancel := c.withTimeout(ctx, failoverTimeout)
+	soon, cancel := c.WithTimeout(ctx, failoverTimeout)
 	defer cancel()
-	if err := app.waitForAll(soon, killed); err != nil && c.isOnlyNemesis() {
-		c.recordViolation("service survives the loss of a zone", "no recovery within %s of the loss of zone %s: %v: %v",
+	if err := app.waitForAll(soon, killed); err != nil && c.IsOnlyNemesis() {
+		c.RecordViolation("service survives the loss of a zone", "no recovery within %s of the loss of zone %s: %v: %v",
 			failoverTimeout, z, err, app.errors)
 	}
-	c.logger.Info("service recovered from the loss of a zone",
+	c.Logger.Info("service recovered from the loss of a zone",
 		"zone", z, "recovery", time.Since(killed).Round(time.Millisecond))
-	return fmt.Sprintf("killed zone %s: %s", z, c.names(lost)), heal, nil
+	return fmt.Sprintf("killed zone %s: %s", z, c.Names(lost)), heal, nil
 }
 
 // waitMajorityOutside waits until each range has a majority of its voters outside of the given nodes.
-func (c *Cluster) waitMajorityOutside(ctx context.Context, nodes []int) error {
+func waitMajorityOutside(ctx context.Context, c *Cluster, nodes []int) error {
 	for {
-		all, err := c.nodeRecords(ctx)
+		all, err := c.NodeRecords(ctx)
 		if err != nil {
 			return err
 		}
 		var ids []uint64
 		for _, m := range all {
 			for _, i := range nodes {
-				if m.Record.Address == c.Nodes[i].ClientAddr && !hasLeftForGood(m.Record) {
+				if m.Record.Address == c.Nodes[i].ClientAddr && !HasLeftForGood(m.Record) {
 					ids = append(ids, m.Record.NodeId)
 				}
 			}
 		}
-		ranges, err := c.waitIndexComplete(ctx)
+		ranges, err := c.WaitIndexComplete(ctx)
 		if err != nil {
 			return err
 		}
@@ -133,19 +133,19 @@ func (c *Cluster) waitMajorityOutside(ctx context.Context, nodes []int) error {
 		if len(crowded) == 0 {
 			return nil
 		}
-		if !sleep(ctx, pollInterval) {
+		if !Sleep(ctx, PollInterval) {
 			return fmt.Errorf("ranges %v have half of their voters or more on %s: %w",
-				crowded, c.names(nodes), ctx.Err())
+				crowded, c.Names(nodes), ctx.Err())
 		}
 	}
 }
 
 // twoOfThree chooses two nodes with a replica of the default keyspace, or any two nodes if the replicas are unknown.
 func twoOfThree(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	ask, cancel := c.withTimeout(ctx, statusTimeout)
+	ask, cancel := c.WithTimeout(ctx, StatusTimeout)
 	defer cancel()
-	order := drawNodes(c, r, c.Len())
-	st, err := c.status(ask, order[0])
+	order := DrawNodes(c, r, c.Len())
+	st, err := c.Status(ask, order[0])
 	if err != nil {
 		return order[:2], nil // another nemesis may be active
 	}
@@ -153,7 +153,7 @@ func twoOfThree(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	for _, i := range order {
 		for _, e := range st.Ranges {
 			if base.KeyspaceID(e.Descriptor_.GetKeyspaceId()) == base.KeyspaceDefault &&
-				hasReplicaAt(st.Nodes, e.Descriptor_, c.Nodes[i].ClientAddr) {
+				HasReplicaAt(st.Nodes, e.Descriptor_, c.Nodes[i].ClientAddr) {
 				holders = append(holders, i)
 			}
 		}
@@ -164,8 +164,8 @@ func twoOfThree(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	return holders[:2], nil
 }
 
-// hasReplicaAt reports whether a range has a replica on the node at an address.
-func hasReplicaAt(nodes []*clusterpb.NodeEntry, d *metapb.RangeDescriptor, address string) bool {
+// HasReplicaAt reports whether a range has a replica on the node at an address.
+func HasReplicaAt(nodes []*clusterpb.NodeEntry, d *metapb.RangeDescriptor, address string) bool {
 	return slices.ContainsFunc(nodes, func(n *clusterpb.NodeEntry) bool {
 		return n.Node.GetAddress() == address &&
 			slices.ContainsFunc(d.GetReplicas(), func(r *metapb.Replica) bool { return r.NodeId == n.Node.GetNodeId() })

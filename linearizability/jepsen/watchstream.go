@@ -30,7 +30,7 @@ const readAhead = 4
 
 // watchStream is a stream of watches to one node.
 type watchStream struct {
-	ownedConn *nodeConn // connection to close with the stream; nil if the caller owns it
+	ownedConn *NodeConn // connection to close with the stream; nil if the caller owns it
 	stream    pb.Watch_WatchClient
 	cancel    context.CancelFunc
 	sendMu    sync.Mutex // held during Send
@@ -51,12 +51,12 @@ type activeWatch struct {
 }
 
 // openStream opens a stream on conn. If ownedConn is not nil, it is closed with the stream.
-func openStream(conn *nodeConn, ownedConn *nodeConn) (*watchStream, error) {
+func openStream(conn *NodeConn, ownedConn *NodeConn) (*watchStream, error) {
 	ctx, cancel := context.WithCancel(context.Background())
-	if conn.keyspace.name != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, conn.keyspace.name)
+	if conn.Keyspace.Name != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, conn.Keyspace.Name)
 	}
-	in, err := pb.NewWatchClient(conn.conn).Watch(ctx)
+	in, err := pb.NewWatchClient(conn.Conn).Watch(ctx)
 	if err != nil {
 		cancel()
 		return nil, err
@@ -200,7 +200,7 @@ func (s *watchStream) onBroken() {
 	s.pending, s.watches = nil, nil
 	s.cancel()
 	if s.ownedConn != nil {
-		s.ownedConn.close()
+		s.ownedConn.Close()
 	}
 }
 
@@ -216,20 +216,20 @@ type streams struct {
 	shared map[string]*watchStream
 }
 
-func (x *streams) get(ctx context.Context, d dialer, address string, ks keyspace) (*watchStream, error) {
+func (x *streams) get(ctx context.Context, d Dialer, address string, ks Keyspace) (*watchStream, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	name := address + " " + ks.name
+	name := address + " " + ks.Name
 	if s := x.shared[name]; s != nil && !s.isBroken() {
 		return s, nil
 	}
-	k, err := d.dial(ctx, address, ks)
+	k, err := d.Dial(ctx, address, ks)
 	if err != nil {
 		return nil, err
 	}
 	s, err := openStream(k, k)
 	if err != nil {
-		k.close()
+		k.Close()
 		return nil, err
 	}
 	if x.shared == nil {
@@ -255,7 +255,7 @@ func (c *caller) runWatch(ctx context.Context, req *historypb.WatchRequest) (*hi
 		err error
 	)
 	if req.Shared {
-		s, err = c.pool.streams.get(ctx, c.pool.dialer, c.conn.address, c.keyspace)
+		s, err = c.pool.streams.get(ctx, c.pool.Dialer, c.conn.Address, c.keyspace)
 	} else if s, err = openStream(c.conn, nil); err == nil {
 		defer s.cancel()
 	}
@@ -283,7 +283,7 @@ func (pool *clientPool) recordWatch(
 	req *historypb.WatchRequest,
 	log *linearizability.WatchRecorder,
 ) error {
-	limit := time.NewTimer(pool.scaleTimeout(requestTimeout))
+	limit := time.NewTimer(pool.ScaleTimeout(RequestTimeout))
 	if req.ForMicros > 0 {
 		limit.Reset(micros(req.ForMicros))
 	}
@@ -313,7 +313,7 @@ func (pool *clientPool) recordWatch(
 				return nil
 			}
 			if req.PauseMicros > 0 {
-				sleep(ctx, micros(req.PauseMicros))
+				Sleep(ctx, micros(req.PauseMicros))
 			}
 		case <-progressTicks:
 			s.requestProgress()
