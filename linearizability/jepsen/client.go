@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/historypb"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 // stageWorkload is a workload of a stage. Its methods are safe for concurrent use.
@@ -20,7 +21,7 @@ type stageWorkload struct {
 	name, prefix string
 	observer     bool // the workload only observes the cluster and writes nothing
 	usesLeases   bool // the clients hold leases, and wait for pauseLease when they have no request
-	keyspace     Keyspace
+	keyspace     cluster.Keyspace
 	splitKey     func(key []byte) []byte // as in linearizability.Kind
 
 	mu       sync.Mutex
@@ -41,7 +42,7 @@ func (w *stageWorkload) ended(op *linearizability.Op) {
 
 // clientPool contains the clients of a stage and their shared state.
 type clientPool struct {
-	Dialer
+	cluster.Dialer
 	endpoints func() []string // addresses of the nodes, read again for each new connection
 	recorder  *recorder
 	meter     *meter        // counts all operations of the run
@@ -62,7 +63,6 @@ type clientPool struct {
 // Pauses of a client after a failure: long enough to avoid a busy loop, but short compared with a fault.
 const (
 	pauseNoConnection = 50 * time.Millisecond
-	PauseRefused      = 10 * time.Millisecond
 	pauseIdle         = 2 * time.Millisecond
 	// pauseLease is how long a client with a lease waits when its workload has no request for it. A few dozen such
 	// pauses exceed the TTL.
@@ -142,7 +142,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 	for shouldContinue(ctx, stop) {
 		if err := c.caller.connect(ctx); err != nil {
 			c.caller.nextNode()
-			SleepUnlessStopped(ctx, stop, pauseNoConnection)
+			cluster.SleepUnlessStopped(ctx, stop, pauseNoConnection)
 			continue
 		}
 		req := c.workload.next(c.caller.id, c.rand)
@@ -151,7 +151,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			if c.workload.usesLeases {
 				idle = pauseLease
 			}
-			SleepUnlessStopped(ctx, stop, max(idle, c.pool.pause/10))
+			cluster.SleepUnlessStopped(ctx, stop, max(idle, c.pool.pause/10))
 			continue
 		}
 		start := time.Now()
@@ -172,13 +172,13 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			c.caller.nextNode()
 		case retryElsewhere(err):
 			c.caller.nextNode()
-			SleepUnlessStopped(ctx, stop, PauseRefused)
+			cluster.SleepUnlessStopped(ctx, stop, cluster.PauseRefused)
 		}
 		if pause := c.pool.pause; pause > 0 {
 			if c.caller.batchGroup != nil {
 				pause = time.Until(time.Now().Add(pause).Round(pause)) // clients that wake together share a batch
 			}
-			SleepUnlessStopped(ctx, stop, pause)
+			cluster.SleepUnlessStopped(ctx, stop, pause)
 		}
 	}
 }
@@ -186,16 +186,16 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 // caller is a connection to a node, with the client number for the history. It is not safe for concurrent use.
 type caller struct {
 	pool          *clientPool
-	keyspace      Keyspace
+	keyspace      cluster.Keyspace
 	id            int // number in the history
 	workloadIndex int // constant index among the clients of the workload
 	node          int
-	conn          *NodeConn   // nil if not connected
-	batchGroup    *batchGroup // nil if the caller has its own connection
+	conn          *cluster.NodeConn // nil if not connected
+	batchGroup    *batchGroup       // nil if the caller has its own connection
 }
 
 // newCaller returns a caller for a keyspace. It first connects to the node with the given index.
-func (pool *clientPool) newCaller(node int, ks Keyspace) *caller {
+func (pool *clientPool) newCaller(node int, ks cluster.Keyspace) *caller {
 	c := &caller{pool: pool, keyspace: ks, node: node}
 	c.newNumber()
 	return c
@@ -212,7 +212,7 @@ func (c *caller) connect(ctx context.Context) (err error) {
 	return err
 }
 
-func (c *caller) dial(ctx context.Context, options ...grpc.DialOption) (*NodeConn, error) {
+func (c *caller) dial(ctx context.Context, options ...grpc.DialOption) (*cluster.NodeConn, error) {
 	all := c.pool.endpoints()
 	return c.pool.Dial(ctx, all[c.node%len(all)], c.keyspace, options...)
 }
@@ -222,7 +222,7 @@ func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linear
 	op := c.pool.recorder.invoke(c.id, c.keyspace.ID, req, final)
 	resp, err := c.execute(ctx, req)
 	if answer, ok := resp.(*historypb.AskResponse); ok && final && !answer.Served {
-		resp, err = nil, fmt.Errorf("%w: node %d: %s", ErrNotServed, answer.NodeId, answer.Refusal)
+		resp, err = nil, fmt.Errorf("%w: node %d: %s", cluster.ErrNotServed, answer.NodeId, answer.Refusal)
 	}
 	text := ""
 	if err != nil {
@@ -234,10 +234,10 @@ func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linear
 
 func (c *caller) execute(ctx context.Context, req proto.Message) (proto.Message, error) {
 	if f, ok := req.(*historypb.WatchRequest); ok {
-		return AsMessage(c.runWatch(ctx, f))
+		return cluster.AsMessage(c.runWatch(ctx, f))
 	}
 	if g := c.keyspace.Group; g != nil {
-		return g.Call(ctx, c.pool.splitKey(FirstKey(req)), req)
+		return g.Call(ctx, c.pool.splitKey(cluster.FirstKey(req)), req)
 	}
 	return c.conn.Call(ctx, req)
 }
@@ -285,22 +285,4 @@ func shouldContinue(ctx context.Context, stop <-chan struct{}) bool {
 	default:
 		return true
 	}
-}
-
-// Sleep waits for d. It returns false if ctx ends first.
-func Sleep(ctx context.Context, d time.Duration) bool {
-	return SleepUnlessStopped(ctx, nil /* stop */, d)
-}
-
-// SleepUnlessStopped is like sleep, but also returns false as soon as stop is closed.
-func SleepUnlessStopped(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-	case <-stop:
-	}
-	return false
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/internal/batch"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 // batchGroupSize is the number of clients that each workload has in a batchGroup, at most.
@@ -24,7 +25,7 @@ type batchGroup struct {
 }
 
 type sharedConn struct {
-	*NodeConn
+	*cluster.NodeConn
 	users int
 }
 

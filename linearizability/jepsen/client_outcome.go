@@ -3,15 +3,13 @@ package jepsen
 import (
 	"strings"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/linearizability"
-	"github.com/cairndb/cairn/linearizability/historypb"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -25,7 +23,7 @@ func outcomeOf(req proto.Message, err error) linearizability.Outcome {
 	switch {
 	case err == nil:
 		return linearizability.OK
-	case IsReadOnly(req), hadNoEffect(err):
+	case cluster.IsReadOnly(req), hadNoEffect(err):
 		return linearizability.Failed
 	}
 	return linearizability.Unknown
@@ -77,36 +75,6 @@ func retryElsewhere(err error) bool {
 	case codes.OK, codes.InvalidArgument, codes.NotFound, codes.OutOfRange,
 		codes.FailedPrecondition, codes.AlreadyExists:
 		return false
-	}
-	return true
-}
-
-// IsReadOnly reports whether a request is read-only.
-func IsReadOnly(req proto.Message) bool {
-	switch r := req.(type) {
-	case *pb.RangeRequest:
-		return true
-	case *pb.TxnRequest:
-		return allReadOnly(r.Success) && allReadOnly(r.Failure)
-	case *clusterpb.ListNodesRequest, *clusterpb.ListRangesRequest, *historypb.AskRequest:
-		return true
-	case *historypb.WatchRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
-		return true
-	}
-	return false
-}
-
-func allReadOnly(ops []*pb.RequestOp) bool {
-	for _, op := range ops {
-		switch r := op.Request.(type) {
-		case *pb.RequestOp_RequestRange:
-		case *pb.RequestOp_RequestTxn:
-			if !IsReadOnly(r.RequestTxn) {
-				return false
-			}
-		default:
-			return false
-		}
 	}
 	return true
 }

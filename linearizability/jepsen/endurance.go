@@ -16,71 +16,25 @@ import (
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 // An endurance run (Config.Endurance) repeats short stages. After each stage, it removes the data of the previous stage
 // from the cluster and from the harness, and measures the nodes. A quantity that keeps growing nevertheless is a leak.
 
 const (
-	// Survivors is the number of nodes that are never restarted, because a restart would hide their leaks. They are the
-	// nodes with the lowest indexes.
-	Survivors = 2
 	// enduranceStage is the length of a stage, and so the time between two measurements.
 	enduranceStage = 20 * time.Second
-	// enduranceHistory is the retention of automatic compaction. It is longer than a stage with a slow recovery,
-	// because the checkers need all revisions of the stage.
-	enduranceHistory = 3 * time.Minute
 	// enduranceSplits is how long ranges are split at the start of a stage, so that its transactions cross ranges.
 	enduranceSplits = time.Second
-	profilePort     = "7600"
 )
-
-// addEnduranceFlags makes all nodes compact their history, serve profiles, and keep their leaderships on a busy
-// machine.
-func (c *Cluster) addEnduranceFlags() error {
-	addresses, err := c.otherAddresses(profilePort)
-	if err != nil {
-		return err
-	}
-	for i, n := range c.allNodes() {
-		n.PprofAddr = addresses[i]
-		n.Args = append(n.Args, "--pprof", n.PprofAddr, "--auto-compaction-retention", enduranceHistory.String(),
-			"--support-interval", "250ms", "--support-duration", "1s")
-	}
-	return nil
-}
-
-// ForEndurance adapts the requested nemeses to an endurance run. It keeps a selection of those that restart no
-// node, replaces others by variants that spare the survivors, and drops the rest. The variants run no appClient,
-// because during a long run on a shared machine some call would time out by chance.
-func ForEndurance(asked []Nemesis) (out []Nemesis) {
-	nonSurvivor := func(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-		return []int{Survivors + int(r.Int63n(int64(c.Len()-Survivors)))}, nil
-	}
-	variants := map[string]BeginFunc{
-		"kill-one": kill(nonSurvivor), "stop-one": stop(nonSurvivor), "replace-one": replace(nonSurvivor),
-		"join-one": joinOne, "decommission-one": decommission("decommission-one", nonSurvivor),
-	}
-	harmless := []string{
-		"pause-one", "pause-leader", "isolate-leader", "halves", "deaf-one", "clients-unanswered",
-		"clock-step", "disk-slow", "moves", "kill-agent",
-	}
-	for _, n := range asked {
-		if begin, ok := variants[n.Name]; ok {
-			n.Begin = begin
-		} else if !slices.Contains(harmless, n.Name) {
-			continue
-		}
-		out = append(out, n)
-	}
-	return out
-}
 
 // planEndurance returns enough stages to fill length; endure stops when the time is over. The nemeses take turns in a
 // fixed order, so that all parts of the run are alike.
-func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages []stage) {
+func planEndurance(nemeses []nemesis.Nemesis, length time.Duration, seed uint64) (stages []stage) {
 	r := base.NewRand(seed)
-	nemeses = shuffled(r, ForEndurance(nemeses))
+	nemeses = shuffled(r, nemesis.ForEndurance(nemeses))
 	for i := range int(length/enduranceStage) + 1 {
 		s := stage{Name: nemesisNone, Length: enduranceStage}
 		if len(nemeses) > 0 {
@@ -89,7 +43,7 @@ func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages
 		s.Number = i
 		s.Rounds = slices.Insert(s.Rounds, 0, round{
 			Quiet:        time.Second,
-			Nemeses:      OfRanges()[:1],
+			Nemeses:      nemesis.OfRanges()[:1],
 			Hold:         enduranceSplits,
 			SkipRecovery: true,
 		})
@@ -145,7 +99,7 @@ func (r *run) cleanUp(ctx context.Context, number int, earlier []*linearizabilit
 			r.report.fail(data.stage, "data of earlier stages", "%v", err)
 		}
 		remove := func(ctx context.Context) error { return data.remove(ctx, r.endpoints()[0]) }
-		if err := Eventually(ctx, remove); err != nil {
+		if err := cluster.Eventually(ctx, remove); err != nil {
 			return fmt.Errorf("deleting the data of stage %d: %w", data.stage, err)
 		}
 	}
@@ -158,7 +112,7 @@ func (r *run) cleanUp(ctx context.Context, number int, earlier []*linearizabilit
 		}
 		rep.Pictures, rep.History = nil, ""
 	}
-	return Eventually(ctx, func(ctx context.Context) error { return r.mergeExcept(ctx, stagePrefix(number)) })
+	return cluster.Eventually(ctx, func(ctx context.Context) error { return r.mergeExcept(ctx, stagePrefix(number)) })
 }
 
 // allowCompaction tells the checkers of the next stage that automatic compaction may reach the last revision of the
@@ -175,10 +129,10 @@ func (r *run) allowCompaction(data stageData) {
 
 // remove deletes the data of a stage.
 func (data stageData) remove(ctx context.Context, address string) error {
-	from, to := []byte(data.prefix), PrefixEnd(data.prefix)
+	from, to := []byte(data.prefix), cluster.PrefixEnd(data.prefix)
 	g := data.keyspace.Group
 	if g == nil {
-		conn, err := Dialer{}.Dial(ctx, address, data.keyspace)
+		conn, err := cluster.Dialer{}.Dial(ctx, address, data.keyspace)
 		if err != nil {
 			return err
 		}
@@ -208,17 +162,17 @@ func (r *run) mergeExcept(ctx context.Context, prefix string) error {
 	// Go backward, so that each range still has its listed end key when it is merged.
 	for _, rg := range slices.Backward(all) {
 		d := rg.Descriptor_
-		if rg.Keyspace != ManyRangesKeyspace || len(d.End) == 0 || strings.HasPrefix(string(d.End), prefix) {
+		if rg.Keyspace != cluster.ManyRangesKeyspace || len(d.End) == 0 || strings.HasPrefix(string(d.End), prefix) {
 			continue
 		}
 		mergeWithNext := func(ctx context.Context, cl clusterpb.ClusterClient) error {
-			outcome, err := MergeRanges(ctx, cl, d.Start)
+			outcome, err := nemesis.MergeRanges(ctx, cl, d.Start)
 			if err == nil {
 				r.report.Stages[len(r.report.Stages)-1].Changes.Add(outcome)
 			}
 			return err
 		}
-		err = errors.Join(err, r.cluster.CallNode(ctx, 0 /* node */, ChangeTimeout, mergeWithNext))
+		err = errors.Join(err, r.cluster.CallNode(ctx, 0 /* node */, cluster.ChangeTimeout, mergeWithNext))
 	}
 	return err
 }

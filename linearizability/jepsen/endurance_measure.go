@@ -17,6 +17,8 @@ import (
 
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/linearizability/growth"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 const mib = 1 << 20
@@ -28,7 +30,7 @@ type gauges struct {
 	ranges, harness, p50, p99, rate, machineLoad   growth.Quantity
 	cpu, versions, entries, keptEvents             growth.Quantity
 
-	cpuSeconds [Survivors]float64 // CPU time that each survivor had used at the previous measurement
+	cpuSeconds [nemesis.Survivors]float64 // CPU time that each survivor had used at the previous measurement
 }
 
 func newGauges() *gauges {
@@ -77,7 +79,8 @@ func (g *gauges) recordLatency(at float64, b *bucket) {
 func (r *run) measure(ctx context.Context) error {
 	g, at := r.gauges, r.now()
 	for _, n := range r.cluster.Nodes {
-		if err := Eventually(ctx, func(ctx context.Context) error { return r.measureNode(ctx, n, at) }); err != nil {
+		attempt := func(ctx context.Context) error { return r.measureNode(ctx, n, at) }
+		if err := cluster.Eventually(ctx, attempt); err != nil {
 			return fmt.Errorf("measuring %s: %w", n.Name, err)
 		}
 	}
@@ -102,11 +105,11 @@ func (r *run) measure(ctx context.Context) error {
 
 // measureNode adds a point to each curve of a node, or adds nothing if it fails. For a node that is never restarted, it
 // also saves the latest profiles, which show what has leaked.
-func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
+func (r *run) measureNode(ctx context.Context, n *cluster.Node, at float64) error {
 	// Each heap profile collects garbage, and a sync.Pool takes two collections to empty.
 	for _, profile := range []string{"goroutine", "heap", "heap"} {
 		raw, err := httpGet(ctx, n.PprofAddr+"/debug/pprof/"+profile+"?gc=1")
-		if err == nil && n.Index < Survivors {
+		if err == nil && n.Index < nemesis.Survivors {
 			err = os.WriteFile(filepath.Join(r.Dir, n.Name+"-"+profile+".pprof"), raw, 0o644)
 		}
 		if err != nil {
@@ -118,7 +121,8 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 		return err
 	}
 	g, metrics := r.gauges, parseMetrics(string(text))
-	if started := metrics["process_start_time_seconds"]; n.Index < Survivors && started > float64(r.start.Unix()+1) {
+	if started := metrics["process_start_time_seconds"]; n.Index < nemesis.Survivors &&
+		started > float64(r.start.Unix()+1) {
 		r.report.fail(wholeRun, "endurance", "%s was restarted, which hides its leaks", n.Name)
 	}
 	values, err := g.diskUsage(n.Args[slices.Index(n.Args, "--store")+1])
@@ -141,13 +145,13 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	values[&g.openFiles] = metrics["process_open_fds"]
 	values[&g.series] = float64(len(metrics))
 	// Unlike latency, the CPU time per request hardly depends on other programs on the machine.
-	if used := metrics["process_cpu_seconds_total"]; n.Index < Survivors {
+	if used := metrics["process_cpu_seconds_total"]; n.Index < nemesis.Survivors {
 		requests := max(1, r.report.Stages[len(r.report.Stages)-1].Checked)
 		values[&g.cpu] = 1000 * (used - g.cpuSeconds[n.Index]) / float64(requests)
 		g.cpuSeconds[n.Index] = used
 	}
 	for q, v := range values {
-		q.Add(n.Name, at, v).Exempt = n.Index >= Survivors
+		q.Add(n.Name, at, v).Exempt = n.Index >= nemesis.Survivors
 	}
 	return nil
 }
@@ -214,6 +218,6 @@ func httpGet(ctx context.Context, url string) ([]byte, error) {
 func (r *Report) writeCurves(dir string) error {
 	caption := fmt.Sprintf("%d nodes, %d workloads, %d stages. "+
 		"Blue: checked; of the nodes, the %d that are never restarted. Gray: not checked.",
-		r.Nodes, len(r.Workloads), len(r.Stages), Survivors)
+		r.Nodes, len(r.Workloads), len(r.Stages), nemesis.Survivors)
 	return os.WriteFile(filepath.Join(dir, curvesFile), growth.SVG(caption, r.Growth), 0o644)
 }

@@ -6,13 +6,15 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 // The nemeses of an endurance run are chosen by name, so renaming one would drop it silently.
 func TestEndurancePlanUsesEachNemesisInTurn(t *testing.T) {
 	const nemeses = 15
 	var names []string
-	for _, s := range planEndurance(AllNemeses(), time.Hour, 1) {
+	for _, s := range planEndurance(nemesis.All(), time.Hour, 1) {
 		names = append(names, s.Name)
 	}
 	distinct := slices.Compact(slices.Sorted(slices.Values(names)))

@@ -9,18 +9,18 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-
-	"go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/linearizability/historypb"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 // fakeCluster implements the Cluster service with configured responses.
@@ -113,7 +113,7 @@ func (f *fakeCluster) Range(ctx context.Context, _ *etcdserverpb.RangeRequest) (
 }
 
 // newFakeCluster returns a cluster of two nodes. The first one is down, the second one is f.
-func newFakeCluster(t *testing.T, f *fakeCluster) *Cluster {
+func newFakeCluster(t *testing.T, f *fakeCluster) *cluster.Cluster {
 	t.Helper()
 	var addresses []string
 	for range 2 {
@@ -134,8 +134,11 @@ func newFakeCluster(t *testing.T, f *fakeCluster) *Cluster {
 		go func() { _ = server.Serve(l) }() // it ends with the server
 		t.Cleanup(server.Stop)
 	}
-	return &Cluster{
-		Nodes:  []*Node{{Name: "node1", ClientAddr: addresses[0]}, {Name: "node2", Index: 1, ClientAddr: addresses[1]}},
+	return &cluster.Cluster{
+		Nodes: []*cluster.Node{
+			{Name: "node1", ClientAddr: addresses[0]},
+			{Name: "node2", Index: 1, ClientAddr: addresses[1]},
+		},
 		Logger: slog.New(slog.DiscardHandler),
 	}
 }
@@ -166,7 +169,7 @@ func TestRunOperation(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			err := cl.RunOperation(ctx, &metapb.Operation{})
-			var no *Refusal
+			var no *cluster.Refusal
 			if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) ||
 				errors.As(err, &no) != c.refused {
 				t.Fatalf("got error %v, want %q", err, c.want)
@@ -186,7 +189,7 @@ func TestRunOperation(t *testing.T) {
 
 // checkHealthy reports each unhealthy condition.
 func TestCheckHealthyReportsProblems(t *testing.T) {
-	healthy := func(c *Cluster, f *fakeCluster) {
+	healthy := func(c *cluster.Cluster, f *fakeCluster) {
 		f.records, f.ranges = nil, nil
 		d := &metapb.RangeDescriptor{RangeId: 5}
 		for i, n := range c.Nodes {
@@ -265,7 +268,7 @@ func TestAskNode(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			cl := newFakeCluster(t, c.fake)
-			got, err := Dialer{}.AskNode(t.Context(), &historypb.AskRequest{
+			got, err := cluster.Dialer{}.AskNode(t.Context(), &historypb.AskRequest{
 				Address: cl.Nodes[1].ClientAddr, Keyspace: "k", Key: []byte("a"), RangeId: 9, Generation: 4,
 			})
 			if (err == nil) != (c.want != nil) || c.want.String() != got.String() && c.want != nil {

@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
@@ -29,15 +30,15 @@ const (
 
 // Outcome is the result of a scenario.
 type Outcome struct {
-	Failures []Failure     `json:"failures"`
-	Hash     string        `json:"hash"` // see virtual.World.Hash
-	Virtual  time.Duration `json:"virtual_ns"`
-	CPU      time.Duration `json:"cpu_ns"`
-	Reached  []string      `json:"reached"` // the messages that processes have logged
-	Roles    *Roles        `json:"roles,omitempty"`
-	Cuts     CutTotals     `json:"cuts,omitempty"`
-	Batched  uint64        `json:"batched,omitempty"`  // see StageReport
-	Combined uint64        `json:"combined,omitempty"` // see StageReport
+	Failures []Failure         `json:"failures"`
+	Hash     string            `json:"hash"` // see virtual.World.Hash
+	Virtual  time.Duration     `json:"virtual_ns"`
+	CPU      time.Duration     `json:"cpu_ns"`
+	Reached  []string          `json:"reached"` // the messages that processes have logged
+	Roles    *cluster.Roles    `json:"roles,omitempty"`
+	Cuts     cluster.CutTotals `json:"cuts,omitempty"`
+	Batched  uint64            `json:"batched,omitempty"`  // see StageReport
+	Combined uint64            `json:"combined,omitempty"` // see StageReport
 }
 
 // Play runs the scenario file of the working directory in this process. The binary must have been built by Build.
@@ -56,7 +57,7 @@ func Play() error {
 	var failure error
 	err = virtual.Run(s.Seed, log, func(w *virtual.World) {
 		w.Observe(func(e virtual.Event) bool {
-			if name := StepName(e); e.Output != "" && !slices.Contains(out.Reached, name) {
+			if name := cluster.StepName(e); e.Output != "" && !slices.Contains(out.Reached, name) {
 				out.Reached = append(out.Reached, name)
 			}
 			return true

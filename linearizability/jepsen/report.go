@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/growth"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 // ReportVersion is the version of Report's JSON encoding. Within a version, fields are only added.
@@ -35,17 +36,17 @@ type Report struct {
 	// Events is the number of checked watch events.
 	Events int64 `json:"watch_events"`
 
-	Changes Changes `json:"changes"` // range changes by nemeses
-	Ranges  int     `json:"ranges"`  // number of ranges at the end
+	Changes cluster.Changes `json:"changes"` // range changes by nemeses
+	Ranges  int             `json:"ranges"`  // number of ranges at the end
 
-	NemesisOperations map[string]*OperationCounts `json:"acts,omitempty"` // by nemesis
-	Stages            []StageReport               `json:"stages"`
-	Skipped           []Skip                      `json:"skipped"`
+	NemesisOperations map[string]*cluster.OperationCounts `json:"acts,omitempty"` // by nemesis
+	Stages            []StageReport                       `json:"stages"`
+	Skipped           []Skip                              `json:"skipped"`
 
-	Growth []*growth.Quantity `json:"growth,omitempty"` // the measurements of an endurance run
-	Admin  *AdminReport       `json:"busy_admin,omitempty"`
-	Roles  *Roles             `json:"roles,omitempty"`
-	Cuts   CutTotals          `json:"cuts,omitempty"`
+	Growth []*growth.Quantity   `json:"growth,omitempty"` // the measurements of an endurance run
+	Admin  *cluster.AdminReport `json:"busy_admin,omitempty"`
+	Roles  *cluster.Roles       `json:"roles,omitempty"`
+	Cuts   cluster.CutTotals    `json:"cuts,omitempty"`
 
 	Bands   []Band       `json:"bands"`
 	Leaders []LeaderMark `json:"leaders"`
@@ -78,13 +79,13 @@ type StageReport struct {
 	Events     int64         `json:"watch_events"`
 	Rounds     []RoundReport `json:"rounds"`
 	// QuietRate is the number of successful operations per second outside of rounds.
-	QuietRate float64  `json:"quiet_rate"`
-	FaultRate float64  `json:"fault_rate"` // during faults; 0 for a stage without faults
-	Recovery  float64  `json:"recovery"`   // longest recovery of its rounds, in seconds
-	Verdict   string   `json:"verdict"`    // pass or fail
-	History   string   `json:"history"`    // a file in the report folder
-	Pictures  []string `json:"pictures"`   // files in the report folder
-	Changes   Changes  `json:"changes"`    // range changes by nemeses
+	QuietRate float64         `json:"quiet_rate"`
+	FaultRate float64         `json:"fault_rate"` // during faults; 0 for a stage without faults
+	Recovery  float64         `json:"recovery"`   // longest recovery of its rounds, in seconds
+	Verdict   string          `json:"verdict"`    // pass or fail
+	History   string          `json:"history"`    // a file in the report folder
+	Pictures  []string        `json:"pictures"`   // files in the report folder
+	Changes   cluster.Changes `json:"changes"`    // range changes by nemeses
 }
 
 // RoundReport is the result of one round. Times are in seconds since the start of the run.

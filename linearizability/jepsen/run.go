@@ -15,6 +15,9 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/jepsen/chore"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 // Options configure a run.
@@ -22,7 +25,7 @@ type Options struct {
 	Name      string
 	Dir       string // report directory, created if necessary
 	Workloads []linearizability.Kind
-	Nemeses   []Nemesis
+	Nemeses   []nemesis.Nemesis
 	Skipped   []Skip // requested nemeses that this machine cannot run
 	Mix       bool   // inject pairs of nemeses
 	Clients   int
@@ -30,9 +33,9 @@ type Options struct {
 	Length    time.Duration
 	Seed      uint64
 	Limits    Limits
-	Chores    []Chore // run beside the workloads
-	Finale    []Chore // run once each, after all other checks
-	MinOK     int     // successful operations that the run needs to pass; it repeats stages to reach them
+	Chores    []chore.Chore // run beside the workloads
+	Finale    []chore.Chore // run once each, after all other checks
+	MinOK     int           // successful operations that the run needs to pass; it repeats stages to reach them
 	Logger    *slog.Logger
 
 	stages   []stage // from a scenario; nil: they are drawn from Nemeses
@@ -52,14 +55,14 @@ const maxPasses = 3
 // run is the state of a run.
 type run struct {
 	Options
-	Dialer
-	cluster           *Cluster
+	cluster.Dialer
+	cluster           *cluster.Cluster
 	endpoints         func() []string             // addresses of the nodes
 	waitReplicated    func(context.Context) error // waits until each range has its replicas
 	waitIndexComplete func(context.Context) ([]*clusterpb.IndexedRange, error)
-	manyRanges        Keyspace // keyspace with many ranges, if a workload supports it
-	shards            Keyspace // shard group of the database, if there is one
-	gauges            *gauges  // nil except in an endurance run
+	manyRanges        cluster.Keyspace // keyspace with many ranges, if a workload supports it
+	shards            cluster.Keyspace // shard group of the database, if there is one
+	gauges            *gauges          // nil except in an endurance run
 
 	report        *Report
 	start         time.Time
@@ -73,7 +76,7 @@ type run struct {
 
 // Run runs all stages on a started cluster and writes the report, which contains the result. It returns an error if
 // there is no report. If ctx ends, the remaining stages count as a failure.
-func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
+func Run(ctx context.Context, c *cluster.Cluster, o Options) (*Report, error) {
 	if o.Clients < 1 || len(o.Workloads) == 0 || o.Clients < len(o.Workloads) {
 		return nil, fmt.Errorf("%d clients for %d workloads: need at least one client per workload",
 			o.Clients, len(o.Workloads))
@@ -83,7 +86,7 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 	}
 	if c.Config.Endurance {
 		o.Skipped = slices.DeleteFunc(o.Skipped, func(s Skip) bool {
-			return ForEndurance([]Nemesis{{Name: s.Nemesis}}) == nil
+			return nemesis.ForEndurance([]nemesis.Nemesis{{Name: s.Nemesis}}) == nil
 		})
 		return newRun(c, o).runStages(ctx, planEndurance(o.Nemeses, o.Length, o.Seed))
 	}
@@ -92,7 +95,7 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 	return newRun(c, o).runStages(ctx, stages)
 }
 
-func newRun(c *Cluster, o Options) *run {
+func newRun(c *cluster.Cluster, o Options) *run {
 	r := &run{
 		Options:           o,
 		Dialer:            c.Dialer,
@@ -119,15 +122,15 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 		return nil, fmt.Errorf("report: %w", err)
 	}
 	if g := r.cluster.Group; g != nil {
-		r.shards = Keyspace{ID: g.ID, Name: GroupName, Group: g}
+		r.shards = cluster.Keyspace{ID: g.ID, Name: cluster.GroupName, Group: g}
 	}
 	needsManyRanges := func(k linearizability.Kind) bool { return k.SplitKey != nil && !r.onShards(k) }
 	if slices.ContainsFunc(r.Workloads, needsManyRanges) {
-		id, err := r.cluster.CreateKeyspace(ctx, ManyRangesKeyspace)
+		id, err := r.cluster.CreateKeyspace(ctx, cluster.ManyRangesKeyspace)
 		if err != nil {
 			return nil, err
 		}
-		r.manyRanges = Keyspace{ID: id, Name: ManyRangesKeyspace}
+		r.manyRanges = cluster.Keyspace{ID: id, Name: cluster.ManyRangesKeyspace}
 	}
 	watchCtx, stopWatch := context.WithCancel(ctx)
 	watched := make(chan struct{})
@@ -257,7 +260,7 @@ func (r *run) checkRanges(ctx context.Context) {
 		r.report.fail(wholeRun, "ranges cover each keyspace once", "%v", err)
 	}
 	r.report.Ranges = len(all)
-	var total Changes
+	var total cluster.Changes
 	wantSplits, wantMoves := false, false
 	for _, s := range r.report.Stages {
 		total.Add(s.Changes)
@@ -283,14 +286,41 @@ func (r *run) checkOperations() {
 	}
 }
 
-// Endpoints returns the addresses of the nodes, without the spare node.
-func (c *Cluster) Endpoints() []string {
-	var out []string
-	for _, n := range c.All() {
-		out = append(out, n.ClientAddr)
-	}
-	return out
-}
-
 // errInterrupted is returned by a phase that was interrupted by the end of ctx.
 var errInterrupted = errors.New("run interrupted")
+
+// SaveDiagnostics saves diagnostics of a stage after which the cluster did not recover.
+func (r *run) saveDiagnostics(ctx context.Context, number int) {
+	if r.cluster == nil || ctx.Err() != nil {
+		return // the run was interrupted, so this is not a failure of the cluster
+	}
+	name := fmt.Sprintf("status-%03d.txt", number)
+	if err := r.cluster.SaveDiagnostics(ctx, filepath.Join(r.Dir, name)); err != nil {
+		r.report.fail(number, "harness", "saving evidence: %v", err)
+		return
+	}
+	r.report.Logs = append(r.report.Logs, name)
+}
+
+// checkConditions waits for each condition, and reports the conditions that are not met within the recovery limit.
+func (r *run) checkConditions(ctx context.Context, all []cluster.Condition) {
+	for _, p := range all {
+		if err := r.withinRecoveryLimit(ctx, func(limit context.Context) error {
+			return cluster.Eventually(limit, p.Holds)
+		}); err != nil {
+			r.report.fail(wholeRun, p.Name, "%v", err)
+		}
+	}
+}
+
+// checkCuts reports the cuts of the stages. If the cluster has recovered, its shards must still split and merge.
+func (r *run) checkCuts(ctx context.Context, recovered bool) {
+	r.report.Cuts = r.cluster.Cutter.Totals()
+	// The faults of one short scenario may prevent all cuts. So a search checks its totals instead.
+	if err := r.report.Cuts.Check(false /* drawn */); err != nil && r.cluster.Machines == nil {
+		r.report.fail(wholeRun, "shards split and merge", "%v", err)
+	}
+	if recovered {
+		r.checkConditions(ctx, r.cluster.Cutter.FinalConditions(base.NewRand(r.Seed)))
+	}
+}

@@ -2,20 +2,16 @@ package jepsen
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
 
-	"github.com/cespare/xxhash/v2"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	mvcc "go.etcd.io/etcd/api/v3/mvccpb"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 // setup executes the setup requests, and retries failed ones. An unknown outcome ends the stage, because the request
@@ -67,7 +63,7 @@ const finalReads = 20
 
 // waitServes waits until a node serves a linearizable read of a key. The read is part of the history, so that checkers
 // see its revision.
-func (pool *clientPool) waitServes(limit context.Context, node int, ks Keyspace, key []byte) error {
+func (pool *clientPool) waitServes(limit context.Context, node int, ks cluster.Keyspace, key []byte) error {
 	c := pool.newCaller(node, ks)
 	defer c.close()
 	for {
@@ -78,14 +74,11 @@ func (pool *clientPool) waitServes(limit context.Context, node int, ks Keyspace,
 			}
 		}
 		c.close()
-		if !Sleep(limit, pauseNoConnection) {
+		if !cluster.Sleep(limit, pauseNoConnection) {
 			return err
 		}
 	}
 }
-
-// ProbeKey sorts before every stage's prefix and is never written.
-const ProbeKey = "probe"
 
 // doWithRetries executes a request until its outcome is not Failed. After each failure it switches to the next node.
 func (c *caller) doWithRetries(limit context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
@@ -99,28 +92,23 @@ func (c *caller) doWithRetries(limit context.Context, req proto.Message, final b
 			}
 		}
 		c.nextNode()
-		if !Sleep(limit, pauseNoConnection) {
+		if !cluster.Sleep(limit, pauseNoConnection) {
 			return nil, err
 		}
 	}
-}
-
-// Snapshot contains the keys below a prefix at one revision, each with a hash of its value and metadata.
-type Snapshot struct {
-	Revision int64
-	Keys     map[string]uint64
-	Leased   []string // keys with a lease
 }
 
 // pageKeys is the number of keys per page.
 const pageKeys = 1000
 
 // readPrefix reads the keys below a prefix. With revision 0, it uses the newest revision for all pages.
-func readPrefix(ctx context.Context, k *NodeConn, prefix string, revision int64, serializable bool) (*Snapshot, error) {
-	out := &Snapshot{Revision: revision, Keys: make(map[string]uint64)}
+func readPrefix(
+	ctx context.Context, k *cluster.NodeConn, prefix string, revision int64, serializable bool,
+) (*cluster.Snapshot, error) {
+	out := &cluster.Snapshot{Revision: revision, Keys: make(map[string]uint64)}
 	req := &pb.RangeRequest{
 		Key:          []byte(prefix),
-		RangeEnd:     PrefixEnd(prefix),
+		RangeEnd:     cluster.PrefixEnd(prefix),
 		Limit:        pageKeys,
 		Serializable: serializable,
 	}
@@ -135,7 +123,7 @@ func readPrefix(ctx context.Context, k *NodeConn, prefix string, revision int64,
 			out.Revision = resp.Header.GetRevision()
 		}
 		for _, kv := range resp.Kvs {
-			out.Keys[string(kv.Key)] = Fingerprint(kv)
+			out.Keys[string(kv.Key)] = cluster.Fingerprint(kv)
 			if kv.Lease != 0 {
 				out.Leased = append(out.Leased, string(kv.Key))
 			}
@@ -150,35 +138,19 @@ func readPrefix(ctx context.Context, k *NodeConn, prefix string, revision int64,
 	}
 }
 
-// Fingerprint returns a hash of a key's value and metadata.
-func Fingerprint(kv *mvcc.KeyValue) uint64 {
-	var b []byte
-	for _, n := range []int64{kv.CreateRevision, kv.ModRevision, kv.Version, kv.Lease} {
-		b = binary.BigEndian.AppendUint64(b, uint64(n))
-	}
-	return xxhash.Sum64(append(b, kv.Value...))
-}
-
-// PrefixEnd returns the end of the span of keys with a prefix, which must not end with 0xff.
-func PrefixEnd(prefix string) []byte {
-	end := []byte(prefix)
-	end[len(end)-1]++
-	return end
-}
-
 // stageData is the data of a completed stage, for a comparison at the end of the run. No client writes to it.
 type stageData struct {
 	stage    int
-	keyspace Keyspace
+	keyspace cluster.Keyspace
 	prefix   string
-	content  *Snapshot
+	content  *cluster.Snapshot
 	// mayChange contains the keys with a lease, and the keys of writes with an unknown outcome, which may still take
 	// effect.
 	mayChange keySet
 }
 
 // saveData reads the data of a stage from each node at the same revision, and compares the results.
-func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks Keyspace) (stageData, error) {
+func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks cluster.Keyspace) (stageData, error) {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	data := stageData{
@@ -212,22 +184,24 @@ func (r *run) saveData(ctx context.Context, number int, pool *clientPool, ks Key
 // readFrom reads a prefix from one node, and retries until it succeeds. If reference is not nil, it waits until the
 // node's replica has caught up, and then reads from that replica at the revision of reference.
 func readFrom(
-	limit context.Context, d Dialer, address string, ks Keyspace, prefix string, reference *Snapshot,
-) (*Snapshot, error) {
+	limit context.Context, d cluster.Dialer, address string, ks cluster.Keyspace, prefix string,
+	reference *cluster.Snapshot,
+) (*cluster.Snapshot, error) {
 	for {
 		got, err := readOnce(limit, d, address, ks, prefix, reference)
 		if err == nil {
 			return got, nil
 		}
-		if !Sleep(limit, pauseNoConnection) {
+		if !cluster.Sleep(limit, pauseNoConnection) {
 			return nil, err
 		}
 	}
 }
 
 func readOnce(
-	ctx context.Context, d Dialer, address string, ks Keyspace, prefix string, reference *Snapshot,
-) (*Snapshot, error) {
+	ctx context.Context, d cluster.Dialer, address string, ks cluster.Keyspace, prefix string,
+	reference *cluster.Snapshot,
+) (*cluster.Snapshot, error) {
 	if ks.Group != nil {
 		return ks.Group.Read(ctx, prefix)
 	}
@@ -239,14 +213,15 @@ func readOnce(
 	if reference == nil {
 		return readPrefix(ctx, k, prefix, 0 /* revision */, false /* serializable */)
 	}
-	if _, err := k.Call(ctx, &pb.RangeRequest{Key: []byte(ProbeKey)}); err != nil {
+	if _, err := k.Call(ctx, &pb.RangeRequest{Key: []byte(cluster.ProbeKey)}); err != nil {
 		return nil, err
 	}
 	return readPrefix(ctx, k, prefix, reference.Revision, true /* serializable */)
 }
 
-// diffSnapshots describes the keys that differ between two snapshots, except the ignored keys. It returns "" if none differs.
-func diffSnapshots(c *Snapshot, o *Snapshot, ignored keySet) string {
+// diffSnapshots describes the keys that differ between two snapshots, except the ignored keys. It returns "" if none
+// differs.
+func diffSnapshots(c *cluster.Snapshot, o *cluster.Snapshot, ignored keySet) string {
 	var out []string
 	for key, hash := range c.Keys {
 		other, exists := o.Keys[key]

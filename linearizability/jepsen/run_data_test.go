@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 func sortedKeys(m map[string]*mvccpb.KeyValue) iter.Seq[string] {
@@ -28,11 +29,11 @@ func TestReadOnceReturnsAllPages(t *testing.T) {
 	for _, outside := range []string{"s000/z", "s0010", "s002/a"} {
 		fakes[0].data.keys[outside] = &mvccpb.KeyValue{Key: []byte(outside)}
 	}
-	got, err := readOnce(t.Context(), Dialer{}, fakes[0].address, DefaultKeyspace(), "s001/", nil)
+	got, err := readOnce(t.Context(), cluster.Dialer{}, fakes[0].address, cluster.DefaultKeyspace(), "s001/", nil)
 	if err != nil || len(got.Keys) != 2*pageKeys+500 || got.Revision != 1 {
 		t.Fatalf("got %d keys, error %v", len(got.Keys), err)
 	}
-	again, err := readOnce(t.Context(), Dialer{}, fakes[0].address, DefaultKeyspace(), "s001/", got)
+	again, err := readOnce(t.Context(), cluster.Dialer{}, fakes[0].address, cluster.DefaultKeyspace(), "s001/", got)
 	if err != nil || diffSnapshots(got, again, keySet{}) != "" {
 		t.Errorf("second read: got difference %q, error %v, want none", diffSnapshots(got, again, keySet{}), err)
 	}
@@ -40,8 +41,8 @@ func TestReadOnceReturnsAllPages(t *testing.T) {
 
 // diff describes missing, new and changed keys, except those that a write with an unknown outcome may have changed.
 func TestSnapshotDiff(t *testing.T) {
-	before := &Snapshot{Keys: map[string]uint64{"a": 1, "b": 2, "c": 3, "d": 4}}
-	after := &Snapshot{Keys: map[string]uint64{"a": 1, "b": 20, "d": 4, "e": 5}}
+	before := &cluster.Snapshot{Keys: map[string]uint64{"a": 1, "b": 2, "c": 3, "d": 4}}
+	after := &cluster.Snapshot{Keys: map[string]uint64{"a": 1, "b": 20, "d": 4, "e": 5}}
 	if got, want := diffSnapshots(before, after, keySet{}), "b differs, c is missing, e is new"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -64,11 +65,12 @@ func TestSnapshotDiff(t *testing.T) {
 		t.Error("written contains keys that no operation writes")
 	}
 
-	many := &Snapshot{Keys: map[string]uint64{}}
+	many := &cluster.Snapshot{Keys: map[string]uint64{}}
 	for i := range 2 * maxNamed {
 		many.Keys[fmt.Sprint(i)] = 1
 	}
-	if got := diffSnapshots(many, &Snapshot{}, keySet{}); !strings.HasSuffix(got, fmt.Sprintf("and %d more", maxNamed)) {
+	got := diffSnapshots(many, &cluster.Snapshot{}, keySet{})
+	if !strings.HasSuffix(got, fmt.Sprintf("and %d more", maxNamed)) {
 		t.Errorf("got %q, want a shortened list", got)
 	}
 }

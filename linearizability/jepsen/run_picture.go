@@ -9,13 +9,13 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
-	"google.golang.org/protobuf/proto"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/checkers"
 	"github.com/cairndb/cairn/linearizability/historypb"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
@@ -37,7 +37,7 @@ func (r *run) writePictures(
 	}
 	keys := make(map[string][]*linearizability.Op)
 	for _, op := range h.Ops {
-		if key := FirstKey(op.Request); isOrdered(op) && strings.HasPrefix(key, stagePrefix(number)) {
+		if key := cluster.FirstKey(op.Request); isOrdered(op) && strings.HasPrefix(key, stagePrefix(number)) {
 			keys[key] = append(keys[key], op)
 		}
 	}
@@ -49,7 +49,7 @@ func (r *run) writePictures(
 	key := ""
 	for _, v := range found {
 		for _, op := range v.Ops {
-			if k := FirstKey(op.Request); len(keys[k]) > 0 {
+			if k := cluster.FirstKey(op.Request); len(keys[k]) > 0 {
 				key = k
 			}
 		}
@@ -75,7 +75,7 @@ func isOrdered(op *linearizability.Op) bool {
 	case *historypb.WatchRequest:
 		return false
 	}
-	return op.Outcome == linearizability.OK || op.Outcome == linearizability.Unknown && !IsReadOnly(op.Request)
+	return op.Outcome == linearizability.OK || op.Outcome == linearizability.Unknown && !cluster.IsReadOnly(op.Request)
 }
 
 // attachesLease reports whether a request attaches a key to a lease.

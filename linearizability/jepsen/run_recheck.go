@@ -10,12 +10,10 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
-	"github.com/cairndb/cairn/linearizability/historypb"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
@@ -65,12 +63,12 @@ var errNoWorkload = errors.New("no key belongs to a workload: this is not the hi
 func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int, err error) {
 	stage = -1
 	var found, observers []string
-	keyspaceOf := make(map[string]Keyspace) // by workload
+	keyspaceOf := make(map[string]cluster.Keyspace) // by workload
 	for _, op := range h.Ops {
 		if name := observerOf(op.Request); name != "" && !slices.Contains(observers, name) {
 			observers = append(observers, name)
 		}
-		key := FirstKey(op.Request)
+		key := cluster.FirstKey(op.Request)
 		var number int
 		if _, err := fmt.Sscanf(key, "s%d/", &number); err != nil {
 			continue
@@ -85,10 +83,10 @@ func workloadsOf(h *linearizability.History) (works []*stageWorkload, stage int,
 		if !slices.Contains(found, name) {
 			found = append(found, name)
 		}
-		keyspaceOf[name] = Keyspace{ID: base.KeyspaceID(op.Keyspace)}
+		keyspaceOf[name] = cluster.Keyspace{ID: base.KeyspaceID(op.Keyspace)}
 	}
 	for _, name := range observers {
-		found, keyspaceOf[name] = append(found, name), Keyspace{ID: base.KeyspaceSys}
+		found, keyspaceOf[name] = append(found, name), cluster.Keyspace{ID: base.KeyspaceSys}
 	}
 	if len(found) == 0 {
 		return nil, 0, errNoWorkload
@@ -119,41 +117,6 @@ func observerOf(req proto.Message) string {
 		return "liveness"
 	case *clusterpb.ListRangesRequest:
 		return "placement"
-	}
-	return ""
-}
-
-// FirstKey returns a key of a request; "" if it has none.
-func FirstKey(req proto.Message) string {
-	switch r := req.(type) {
-	case *pb.RangeRequest:
-		return string(r.Key)
-	case *pb.PutRequest:
-		return string(r.Key)
-	case *pb.DeleteRangeRequest:
-		return string(r.Key)
-	case *historypb.WatchRequest:
-		return string(r.Key)
-	case *pb.TxnRequest:
-		if len(r.Compare) > 0 {
-			return string(r.Compare[0].Key)
-		}
-		for _, op := range slices.Concat(r.Success, r.Failure) {
-			var key string
-			switch x := op.Request.(type) {
-			case *pb.RequestOp_RequestRange:
-				key = FirstKey(x.RequestRange)
-			case *pb.RequestOp_RequestPut:
-				key = FirstKey(x.RequestPut)
-			case *pb.RequestOp_RequestDeleteRange:
-				key = FirstKey(x.RequestDeleteRange)
-			case *pb.RequestOp_RequestTxn:
-				key = FirstKey(x.RequestTxn)
-			}
-			if key != "" {
-				return key
-			}
-		}
 	}
 	return ""
 }

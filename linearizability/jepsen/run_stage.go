@@ -11,6 +11,8 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 // phases are the measured intervals of a stage, relative to the start of the run.
@@ -95,11 +97,11 @@ func (r *run) workloads(number int) []*stageWorkload {
 }
 
 // newStageWorkload returns a workload of a stage. If it supports splits, it uses the keyspace with many ranges.
-func newStageWorkload(k linearizability.Kind, prefix string, spread Keyspace) *stageWorkload {
+func newStageWorkload(k linearizability.Kind, prefix string, spread cluster.Keyspace) *stageWorkload {
 	w := &stageWorkload{
 		name:       k.Name,
 		prefix:     prefix,
-		keyspace:   DefaultKeyspace(),
+		keyspace:   cluster.DefaultKeyspace(),
 		splitKey:   k.SplitKey,
 		workload:   k.New(prefix, 0 /* size */),
 		observer:   k.ObservesCluster,
@@ -107,7 +109,7 @@ func newStageWorkload(k linearizability.Kind, prefix string, spread Keyspace) *s
 	}
 	switch {
 	case k.ObservesCluster: // it reads Cairn's own keyspaces
-		w.keyspace = Keyspace{ID: base.KeyspaceSys}
+		w.keyspace = cluster.Keyspace{ID: base.KeyspaceSys}
 	case k.SplitKey != nil:
 		w.keyspace = spread
 	}
@@ -115,7 +117,7 @@ func newStageWorkload(k linearizability.Kind, prefix string, spread Keyspace) *s
 }
 
 // keyspaces returns the keyspaces that workloads write to.
-func keyspaces(works []*stageWorkload) (out []Keyspace) {
+func keyspaces(works []*stageWorkload) (out []cluster.Keyspace) {
 	for _, w := range works {
 		if !w.observer && !slices.Contains(out, w.keyspace) {
 			out = append(out, w.keyspace)
@@ -127,7 +129,7 @@ func keyspaces(works []*stageWorkload) (out []Keyspace) {
 // drawSplitKey returns a split key for the keyspace with many ranges, next to a recently used key; nil if there is
 // none.
 func (pool *clientPool) drawSplitKey(spread base.KeyspaceID, rand *base.Rand) []byte {
-	return pool.splitKey(FirstKey(pool.recorder.recentRequest(spread, rand)))
+	return pool.splitKey(cluster.FirstKey(pool.recorder.recentRequest(spread, rand)))
 }
 
 // SplitKey returns the split key nearest to key that the key's workload allows (see linearizability.Kind.SplitKey). It
@@ -183,7 +185,7 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 	}
 	if c := r.cluster; c != nil && c.SQL != nil {
 		return r.withinRecoveryLimit(ctx, func(ctx context.Context) error {
-			return Eventually(ctx, c.CheckCopiesIdentical)
+			return cluster.Eventually(ctx, c.CheckCopiesIdentical)
 		})
 	}
 	return nil
@@ -201,7 +203,7 @@ func (r *run) withAdmin(ctx context.Context, rand *base.Rand, p *phases, rounds 
 		return err
 	}
 	check := func(ctx context.Context) error { return r.cluster.Admin.CheckNoFailover(ctx, r.start, p.isQuiet) }
-	return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return Eventually(ctx, check) })
+	return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return cluster.Eventually(ctx, check) })
 }
 
 // withinRecoveryLimit runs a phase without faults, with the recovery limit as its timeout.
@@ -230,7 +232,7 @@ func (r *run) runRounds(
 // runWithoutFaults lets the clients run without faults for d, and records that interval in p.
 func (r *run) runWithoutFaults(ctx context.Context, d time.Duration, p *phases) error {
 	from := time.Since(r.start)
-	if !Sleep(ctx, d) {
+	if !cluster.Sleep(ctx, d) {
 		return errInterrupted
 	}
 	p.quiet = append(p.quiet, interval{from, time.Since(r.start)})
@@ -254,8 +256,9 @@ func (r *run) runRound(
 			admin.Paused.Store(true)
 			defer admin.Paused.Store(false)
 		}
-		if r.cluster.Machines != nil && r.cluster.Group != nil && !slices.ContainsFunc(rd.Nemeses, NeedsHealth) {
-			defer CheckFencing(ctx, r.cluster, rand)()
+		if r.cluster.Machines != nil && r.cluster.Group != nil &&
+			!slices.ContainsFunc(rd.Nemeses, nemesis.NeedsHealth) {
+			defer nemesis.CheckFencing(ctx, r.cluster, rand)()
 		}
 	}
 	for _, n := range rd.Nemeses {
@@ -272,7 +275,7 @@ func (r *run) runRound(
 		}
 	}
 	out.What = strings.Join(what, "; and ")
-	if failed == nil && !Sleep(ctx, rd.Hold) {
+	if failed == nil && !cluster.Sleep(ctx, rd.Hold) {
 		failed = errInterrupted
 	}
 	if failed == nil && r.cluster != nil {
@@ -305,7 +308,7 @@ func (r *run) runRound(
 }
 
 // begin injects the fault of a nemesis, with a timeout.
-func (r *run) begin(ctx context.Context, n Nemesis, rand *base.Rand) (string, HealFunc, error) {
+func (r *run) begin(ctx context.Context, n nemesis.Nemesis, rand *base.Rand) (string, nemesis.HealFunc, error) {
 	ctx, cancel := r.WithTimeout(ctx, nemesisTimeout)
 	defer cancel()
 	return n.Begin(ctx, r.cluster, rand)
@@ -333,7 +336,7 @@ func (r *run) awaitRecovery(ctx context.Context, pool *clientPool) error {
 			r.Limits.Recovery, pool.notRecovered(), r.Clients)
 	}
 	for i := range pool.endpoints() {
-		if err := pool.waitServes(limit, i, DefaultKeyspace(), []byte(ProbeKey)); err != nil {
+		if err := pool.waitServes(limit, i, cluster.DefaultKeyspace(), []byte(cluster.ProbeKey)); err != nil {
 			return fmt.Errorf("%s after the heal, node %d does not serve linearizable reads: %w",
 				r.Limits.Recovery, i+1, err)
 		}
@@ -343,7 +346,7 @@ func (r *run) awaitRecovery(ctx context.Context, pool *clientPool) error {
 	}
 	if c := r.cluster; c != nil && c.Cutter != nil {
 		defer c.Cutter.PauseOperators()()
-		if err := Eventually(limit, c.Cutter.CheckSettled); err != nil {
+		if err := cluster.Eventually(limit, c.Cutter.CheckSettled); err != nil {
 			return fmt.Errorf("%s after the heal, %w", r.Limits.Recovery, err)
 		}
 	}
@@ -365,7 +368,7 @@ func (r *run) waitRangesServe(limit context.Context, pool *clientPool) error {
 			return err
 		}
 		if a := r.cluster.Audit; a != nil {
-			if err := Eventually(limit, a.CheckLedger); err != nil {
+			if err := cluster.Eventually(limit, a.CheckLedger); err != nil {
 				return err
 			}
 		}
@@ -377,7 +380,7 @@ func (r *run) waitRangesServe(limit context.Context, pool *clientPool) error {
 		}
 		key := d.GetStart()
 		if len(key) == 0 {
-			key = []byte(ProbeKey)
+			key = []byte(cluster.ProbeKey)
 		}
 		// A start key that ends with a zero byte comes from a split within a workload's group of keys. Read a key
 		// outside the group: the checkers compare the revisions within a group, but revisions of two ranges are not

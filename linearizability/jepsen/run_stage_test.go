@@ -4,13 +4,19 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
+	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
 // newFakeRun returns a run with fake nodes.
@@ -38,16 +44,16 @@ func newFakeRun(t *testing.T, fakes []*fakeNode) (*run, *counting) {
 }
 
 // silence returns a nemesis that stops the responses of nodes.
-func silence(fakes []*fakeNode, healError error, heals bool) Nemesis {
+func silence(fakes []*fakeNode, healError error, heals bool) nemesis.Nemesis {
 	set := func(mood int32) {
 		for _, f := range fakes {
 			f.behavior.Store(mood)
 		}
 	}
-	return Nemesis{
+	return nemesis.Nemesis{
 		Name:  "mute",
 		Class: "F06",
-		Begin: func(context.Context, *Cluster, *base.Rand) (string, HealFunc, error) {
+		Begin: func(context.Context, *cluster.Cluster, *base.Rand) (string, nemesis.HealFunc, error) {
 			set(behaveSilent)
 			return "silenced some", func(context.Context) error {
 				if heals {
@@ -64,7 +70,8 @@ func TestStagePassesIfOneNodeIsSilent(t *testing.T) {
 	fakes := newFakes(t, 3)
 	r, w := newFakeRun(t, fakes)
 	s := stage{Number: 0, Name: "mute", Class: "F06", Rest: 300 * time.Millisecond, Rounds: []round{{
-		Quiet: 300 * time.Millisecond, Nemeses: []Nemesis{silence(fakes[:1], nil, true)}, Hold: 300 * time.Millisecond,
+		Quiet: 300 * time.Millisecond, Nemeses: []nemesis.Nemesis{silence(fakes[:1], nil, true)},
+		Hold: 300 * time.Millisecond,
 	}}}
 	if !r.runStage(t.Context(), s) {
 		t.Fatalf("stage failed: %v", r.report.Failures)
@@ -102,39 +109,39 @@ func TestStagePassesIfOneNodeIsSilent(t *testing.T) {
 func TestStageReportsFailures(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		mend func(*run, []*fakeNode) Nemesis
+		mend func(*run, []*fakeNode) nemesis.Nemesis
 		want string
 	}{
-		{"no recovery of the cluster", func(r *run, f []*fakeNode) Nemesis {
+		{"no recovery of the cluster", func(r *run, f []*fakeNode) nemesis.Nemesis {
 			r.Limits.Recovery = time.Second
 			return silence(f, nil, false)
 		}, "of 4 clients have not succeeded"},
-		{"no recovery of one node", func(r *run, f []*fakeNode) Nemesis {
+		{"no recovery of one node", func(r *run, f []*fakeNode) nemesis.Nemesis {
 			r.Limits.Recovery = 3 * time.Second
-			return Nemesis{
+			return nemesis.Nemesis{
 				Name: "stop",
-				Begin: func(context.Context, *Cluster, *base.Rand) (string, HealFunc, error) {
+				Begin: func(context.Context, *cluster.Cluster, *base.Rand) (string, nemesis.HealFunc, error) {
 					f[1].server.Stop()
 					return "stopped one", func(context.Context) error { return nil }, nil
 				},
 			}
 		}, "node 2 does not serve linearizable reads"},
-		{"missing replicas", func(r *run, f []*fakeNode) Nemesis {
+		{"missing replicas", func(r *run, f []*fakeNode) nemesis.Nemesis {
 			r.waitReplicated = func(context.Context) error { return errors.New("range 4: 2 replicas") }
 			return silence(f[:1], nil, true)
 		}, "replicas are missing: range 4: 2 replicas"},
-		{"injection fails", func(*run, []*fakeNode) Nemesis {
-			return Nemesis{
+		{"injection fails", func(*run, []*fakeNode) nemesis.Nemesis {
+			return nemesis.Nemesis{
 				Name: "broken",
-				Begin: func(context.Context, *Cluster, *base.Rand) (string, HealFunc, error) {
+				Begin: func(context.Context, *cluster.Cluster, *base.Rand) (string, nemesis.HealFunc, error) {
 					return "", nil, errors.New("no such link")
 				},
 			}
 		}, "cannot inject broken: no such link"},
-		{"heal fails", func(_ *run, f []*fakeNode) Nemesis {
+		{"heal fails", func(_ *run, f []*fakeNode) nemesis.Nemesis {
 			return silence(f[:1], errors.New("still there"), true)
 		}, "cannot heal mute: still there"},
-		{"low throughput", func(r *run, f []*fakeNode) Nemesis {
+		{"low throughput", func(r *run, f []*fakeNode) nemesis.Nemesis {
 			r.Limits.QuietRate = 1e9
 			return silence(f[:1], nil, true)
 		}, "want at least 1000000000"},
@@ -145,7 +152,7 @@ func TestStageReportsFailures(t *testing.T) {
 			r, _ := newFakeRun(t, fakes)
 			n := c.mend(r, fakes)
 			r.runStage(t.Context(), stage{Name: n.Name, Rest: 50 * time.Millisecond, Rounds: []round{{
-				Quiet: 50 * time.Millisecond, Nemeses: []Nemesis{n}, Hold: 50 * time.Millisecond,
+				Quiet: 50 * time.Millisecond, Nemeses: []nemesis.Nemesis{n}, Hold: 50 * time.Millisecond,
 			}}})
 			for _, f := range r.report.Failures {
 				if strings.Contains(f.What, c.want) {
@@ -164,15 +171,48 @@ func TestInterruptedStageHealsFaults(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	n := silence(fakes, nil, true)
 	begin := n.Begin
-	n.Begin = func(ctx context.Context, c *Cluster, rand *base.Rand) (string, HealFunc, error) {
+	n.Begin = func(ctx context.Context, c *cluster.Cluster, rand *base.Rand) (string, nemesis.HealFunc, error) {
 		cancel()
 		return begin(ctx, c, rand)
 	}
-	if r.runStage(ctx, stage{Name: "mute", Rounds: []round{{Nemeses: []Nemesis{n}, Hold: time.Hour}}}) {
+	if r.runStage(ctx, stage{Name: "mute", Rounds: []round{{Nemeses: []nemesis.Nemesis{n}, Hold: time.Hour}}}) {
 		t.Error("stage returned true after an interruption")
 	}
 	if fakes[0].behavior.Load() != behaveNormally || len(r.report.Failures) == 0 {
 		t.Errorf("got behavior %d, failures %v, want a healed fault and a failure",
 			fakes[0].behavior.Load(), r.report.Failures)
+	}
+}
+
+// drawSplitKey returns keys next to recently used ones in the keyspace with many ranges. A split there does not
+// separate the keys of a request.
+func TestDrawSplitKey(t *testing.T) {
+	rec, err := newRecorder(filepath.Join(t.TempDir(), "history"), noClock, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	spread := cluster.Keyspace{ID: 9, Name: cluster.ManyRangesKeyspace}
+	l := &clientPool{recorder: rec}
+	for _, name := range []string{"register", "spread", "spread-append"} {
+		k, _ := workloads.Named(name)
+		l.workloads = append(l.workloads, newStageWorkload(k, stagePrefix(0)+name+"/", spread))
+	}
+	rand := base.NewRand(1)
+	if key := l.drawSplitKey(spread.ID, rand); key != nil {
+		t.Errorf("got split key %q before any request, want none", key)
+	}
+	rec.invoke(1, base.KeyspaceDefault, &etcdserverpb.RangeRequest{Key: []byte("s000/register/r/0.1")}, false)
+	rec.invoke(1, spread.ID, &etcdserverpb.RangeRequest{Key: []byte("s000/spread/r/0.1")}, false)
+	rec.invoke(1, spread.ID, &etcdserverpb.PutRequest{Key: []byte("s000/spread-append/a/0.1/2")}, false)
+	drawn := map[string]bool{}
+	for range 100 {
+		drawn[string(l.drawSplitKey(spread.ID, rand))] = true
+	}
+	delete(drawn, "") // recent requests may all be for the other keyspace
+	if len(drawn) != 2 || !drawn["s000/spread/r/0.1"] || !drawn["s000/spread-append/a/0.1/"] {
+		t.Errorf("got split keys %v, want one of each workload that supports splits", drawn)
+	}
+	if err := rec.close(); err != nil {
+		t.Fatal(err)
 	}
 }

@@ -10,8 +10,9 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 	"github.com/cairndb/cairn/linearizability/workloads"
-
 	// The test builds a binary from this package. With the import, go test does not use a cached result after a change.
 	_ "github.com/cairndb/cairn/node"
 )
@@ -23,7 +24,7 @@ func TestRun(t *testing.T) {
 		t.Skip("starts processes")
 	}
 	dir := t.TempDir()
-	c, err := Start(t.Context(), Config{
+	c, err := cluster.Start(t.Context(), cluster.Config{
 		Nodes:    3,
 		Dir:      filepath.Join(dir, "cluster"),
 		Loopback: true,
@@ -45,12 +46,12 @@ func TestRun(t *testing.T) {
 		Limits:  Limits{Rate: 20, QuietRate: 5, Recovery: time.Minute},
 		Skipped: []Skip{{"halves", "namespaces: the nodes are on the loopback interface"}},
 	})
-	leaderDies, ranges := AllNemeses()[1], OfRanges()[1]
+	leaderDies, ranges := nemesis.All()[1], nemesis.OfRanges()[1]
 	change := ranges.Begin
-	ranges.Begin = func(ctx context.Context, c *Cluster, r *base.Rand) (string, HealFunc, error) {
+	ranges.Begin = func(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, nemesis.HealFunc, error) {
 		what, heal, err := change(ctx, c, r)
 		// On a busy machine, none may succeed once the leader is dead.
-		for split := false; !split && Sleep(ctx, PollInterval); {
+		for split := false; !split && cluster.Sleep(ctx, cluster.PollInterval); {
 			split = c.RangeChanges.Changes().Splits > 0
 		}
 		return what, heal, err
@@ -58,7 +59,7 @@ func TestRun(t *testing.T) {
 	rep, err := r.runStages(t.Context(), []stage{
 		{Number: 0, Name: "none", Rest: 2 * time.Second},
 		{Number: 1, Name: "both", Class: leaderDies.Class + "+" + ranges.Class, Rest: time.Second, Rounds: []round{{
-			Quiet: time.Second, Nemeses: []Nemesis{ranges, leaderDies}, Hold: 3 * time.Second,
+			Quiet: time.Second, Nemeses: []nemesis.Nemesis{ranges, leaderDies}, Hold: 3 * time.Second,
 		}}},
 	})
 	if err != nil {

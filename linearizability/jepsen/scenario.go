@@ -15,6 +15,9 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/jepsen/chore"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 	"github.com/cairndb/cairn/linearizability/virtual"
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
@@ -23,22 +26,22 @@ import (
 // format of scenario files.
 type Scenario struct {
 	// Seed determines everything else: the targets of faults, the requests, and the order in which goroutines run.
-	Seed            uint64   `json:"seed"`
-	Nodes           int      `json:"nodes"`
-	Secure          bool     `json:"secure,omitempty"`
-	Database        Database `json:"database,omitempty"`
-	Topology        Topology `json:"topology,omitzero"`
-	Splits          Splits   `json:"splits,omitzero"`
-	RoundTripMillis int64    `json:"round_trip_ms,omitempty"`     // latency between zones
-	Flags           []string `json:"flags,omitempty"`             // additional flags of cairn start
-	FailoverMillis  *uint64  `json:"failover_after_ms,omitempty"` // nil: the default
-	Formation       Round    `json:"formation,omitzero"`          // faults injected while the nodes start
-	FirstChores     []string `json:"first_chores,omitempty"`      // each runs once, as soon as some node serves
-	Workloads       []string `json:"workloads"`
-	Clients         int      `json:"clients,omitempty"` // 0: two for each workload
-	Chores          []string `json:"chores,omitempty"`
-	Rounds          []Round  `json:"rounds"`
-	Finale          []string `json:"finale,omitempty"` // chores that run only after the last fault
+	Seed            uint64           `json:"seed"`
+	Nodes           int              `json:"nodes"`
+	Secure          bool             `json:"secure,omitempty"`
+	Database        cluster.Database `json:"database,omitempty"`
+	Topology        cluster.Topology `json:"topology,omitzero"`
+	Splits          cluster.Splits   `json:"splits,omitzero"`
+	RoundTripMillis int64            `json:"round_trip_ms,omitempty"`     // latency between zones
+	Flags           []string         `json:"flags,omitempty"`             // additional flags of cairn start
+	FailoverMillis  *uint64          `json:"failover_after_ms,omitempty"` // nil: the default
+	Formation       Round            `json:"formation,omitzero"`          // faults injected while the nodes start
+	FirstChores     []string         `json:"first_chores,omitempty"`      // each runs once, as soon as some node serves
+	Workloads       []string         `json:"workloads"`
+	Clients         int              `json:"clients,omitempty"` // 0: two for each workload
+	Chores          []string         `json:"chores,omitempty"`
+	Rounds          []Round          `json:"rounds"`
+	Finale          []string         `json:"finale,omitempty"` // chores that run only after the last fault
 	// SkipIdle omits the check that the cluster becomes idle, which takes longer than the rest of a short scenario.
 	SkipIdle bool `json:"skip_idle,omitempty"`
 }
@@ -50,12 +53,6 @@ type Round struct {
 	// SkipRecovery starts the next round before the cluster has recovered.
 	SkipRecovery bool `json:"hurried,omitempty"`
 }
-
-// The harness has a web server. It discards the traces of nodes, and answers the checks of rollouts.
-const (
-	WebAddress                 = "10.0.255.1:4318"
-	healthyPath, UnhealthyPath = "/healthy", "/ill"
-)
 
 // RandomSize, as the number of nodes, lets Draw choose that number.
 const RandomSize = 0
@@ -71,120 +68,111 @@ func Draw(seed uint64, nodes int) Scenario {
 	s := Scenario{
 		Seed:            seed,
 		Nodes:           drawSize(r),
-		Secure:          OneIn(r, 3),
-		Database:        OneOf(r, "", "", "", "", "", "", Embedded, Agent, Mixed),
-		RoundTripMillis: OneOf(r, 0, 0, 0, 0, 0, 2, 2, 10, 40, 1+r.Int63n(300)),
+		Secure:          cluster.OneIn(r, 3),
+		Database:        cluster.OneOf(r, "", "", "", "", "", "", cluster.Embedded, cluster.Agent, cluster.Mixed),
+		RoundTripMillis: cluster.OneOf(r, 0, 0, 0, 0, 0, 2, 2, 10, 40, 1+r.Int63n(300)),
 	}
 	if nodes > 0 {
 		s.Nodes = nodes
 	}
-	for _, k := range Sample(r, workloads.Kinds(), 1+r.Int63n(2)) {
+	for _, k := range cluster.Sample(r, workloads.Kinds(), 1+r.Int63n(2)) {
 		s.Workloads = append(s.Workloads, k.Name)
 	}
-	if onShards := OneOf(r, s.Database.Workloads()...); s.Database != "" && !slices.Contains(s.Workloads, onShards) {
+	if onShards := cluster.OneOf(r, s.Database.Workloads()...); s.Database != "" &&
+		!slices.Contains(s.Workloads, onShards) {
 		s.Workloads[0] = onShards
 	}
 	if s.Database == "" && seed%2 == 0 {
 		s.Clients = 4 * len(s.Workloads) // two clients of each workload share batches
 	}
 	s.drawFlags(r)
-	s.Chores = s.drawChores(r, AllChores(), 1+r.Int63n(3))
-	s.Finale = s.drawChores(r, AllChores(), 3)
+	s.Chores = s.drawChores(r, chore.All(), 1+r.Int63n(3))
+	s.Finale = s.drawChores(r, chore.All(), 3)
 	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
-	finales := slices.DeleteFunc(AllFinales(), func(c Chore) bool { return r.Int63n(100) >= c.Percent })
+	finales := slices.DeleteFunc(chore.Finales(), func(c chore.Chore) bool { return r.Int63n(100) >= c.Percent })
 	s.Finale = append(s.Finale, s.drawChores(r, finales, 1)...)
 	s.drawRounds(r)
 	s.drawFormation(r)
-	s.FailoverMillis = OneOf(r, nil, nil, new(uint64(0)), new(uint64(r.Int63n(6000))))
+	s.FailoverMillis = cluster.OneOf(r, nil, nil, new(uint64(0)), new(uint64(r.Int63n(6000))))
 	return s
 }
 
 func (s *Scenario) drawFormation(r *base.Rand) {
-	if OneIn(r, 3) {
-		s.Formation.Nemeses = []string{WrongClocks}
+	if cluster.OneIn(r, 3) {
+		s.Formation.Nemeses = []string{nemesis.WrongClocks}
 	}
-	if !OneIn(r, 4) {
-		s.Formation.Nemeses = append(s.Formation.Nemeses, OneOf(r, DuringFormation...))
+	if !cluster.OneIn(r, 4) {
+		s.Formation.Nemeses = append(s.Formation.Nemeses, cluster.OneOf(r, nemesis.DuringFormation...))
 	}
 	if len(s.Formation.Nemeses) > 0 {
 		s.Formation.HoldMillis = 100 << r.Int63n(8)
 	}
 	if !s.Secure { // otherwise, clients have no certificate yet
-		s.FirstChores = s.drawChores(r, AllChores(), 1)
+		s.FirstChores = s.drawChores(r, chore.All(), 1)
 	}
 }
 
 // drawSize draws the number of nodes, which is usually small. The cost of a run grows with the square of that number,
 // and three nodes suffice for most failures (Yuan et al., Simple Testing Can Prevent Most Critical Failures, 2014).
 func drawSize(r *base.Rand) int {
-	if OneIn(r, 25) {
+	if cluster.OneIn(r, 25) {
 		return 6 + int(r.Int63n(4))
 	}
-	return OneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 5)
-}
-
-// Sample returns n random elements of a slice, or all elements if it has fewer.
-func Sample[T any](r *base.Rand, items []T, n int64) (out []T) {
-	for items = slices.Clone(items); int64(len(out)) < n && len(items) > 0; {
-		i := int(r.Int63n(int64(len(items))))
-		out, items = append(out, items[i]), slices.Delete(items, i, i+1)
-	}
-	return out
+	return cluster.OneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 5)
 }
 
 func (s *Scenario) drawFlags(r *base.Rand) {
 	flags := []string{
-		"--log-level=debug", "--otlp-endpoint=http://" + WebAddress, "--watch-progress-notify-interval=1s",
+		"--log-level=debug", "--otlp-endpoint=http://" + chore.WebAddress, "--watch-progress-notify-interval=1s",
 		"--support-duration=1s", "--quota-backend-bytes=8000000000", "--attribute=ssd",
 	}
 	// Automatic splits and compactions are possible only if every workload tolerates them.
 	if !slices.ContainsFunc(s.Workloads, func(w string) bool { return !slices.Contains(tolerantWorkloads, w) }) {
 		flags = append(flags, "--split-qps=5", "--split-bytes=1048576", "--auto-compaction-retention=1m")
 	}
-	s.Flags = Sample(r, flags, r.Int63n(4))
+	s.Flags = cluster.Sample(r, flags, r.Int63n(4))
 }
 
 // tolerantWorkloads are the workloads whose checkers need not know where ranges split, or which revisions are
 // compacted.
 var tolerantWorkloads = []string{"register", "spread", "set", "bank", "placement", "liveness"}
 
-func (s *Scenario) drawChores(r *base.Rand, all []Chore, n int64) (names []string) {
+func (s *Scenario) drawChores(r *base.Rand, all []chore.Chore, n int64) (names []string) {
 	missing := s.missingCapabilities()
-	all = slices.DeleteFunc(all, func(c Chore) bool {
-		return slices.ContainsFunc(c.Needs, func(need Capability) bool { return missing[need] != "" })
+	all = slices.DeleteFunc(all, func(c chore.Chore) bool {
+		return slices.ContainsFunc(c.Needs, func(need cluster.Capability) bool { return missing[need] != "" })
 	})
-	for _, c := range Sample(r, all, n) {
+	for _, c := range cluster.Sample(r, all, n) {
 		names = append(names, c.Name)
 	}
 	return names
 }
 
-// NeedsHealth reports whether a nemesis must begin in a healthy cluster.
-func NeedsHealth(n Nemesis) bool { return n.Class == membershipClass || n.Class == rangeClass }
-
 func (s *Scenario) drawRounds(r *base.Rand) {
-	all, _ := runnable(AllNemeses(), s.missingCapabilities())
-	faults := Sample(r, slices.DeleteFunc(slices.Clone(all), NeedsHealth), 2+r.Int63n(4))
-	changes := slices.DeleteFunc(slices.Clone(all), func(n Nemesis) bool { return !NeedsHealth(n) })
-	changes = Sample(r, changes, 1+r.Int63n(2))
-	changes = append(changes, OneOf(r, OfOperators()...))
-	if OneIn(r, 3) { // favor this fault, because no other fault tests the retries of clients
-		faults = append(faults, Nemesis{Name: LateClients})
+	all, _ := runnable(nemesis.All(), s.missingCapabilities())
+	faults := cluster.Sample(r, slices.DeleteFunc(slices.Clone(all), nemesis.NeedsHealth), 2+r.Int63n(4))
+	changes := slices.DeleteFunc(slices.Clone(all), func(n nemesis.Nemesis) bool { return !nemesis.NeedsHealth(n) })
+	changes = cluster.Sample(r, changes, 1+r.Int63n(2))
+	changes = append(changes, cluster.OneOf(r, nemesis.OfOperators()...))
+	if cluster.OneIn(r, 3) { // favor this fault, because no other fault tests the retries of clients
+		faults = append(faults, nemesis.Nemesis{Name: nemesis.LateClients})
 	}
-	ofAgents := slices.DeleteFunc(all, func(n Nemesis) bool { return !slices.Contains(n.Needs, Agents) })
-	faults = append(faults, Sample(r, ofAgents, 2)...) // favor these too, because few scenarios can run them
+	ofAgents := slices.DeleteFunc(all, func(n nemesis.Nemesis) bool {
+		return !slices.Contains(n.Needs, cluster.Agents)
+	})
+	faults = append(faults, cluster.Sample(r, ofAgents, 2)...) // favor these too, because few scenarios can run them
 	rounds := 4 + int(r.Int63n(3))
 	for i, recovered := 0, true; i < rounds; i++ {
-		round := Round{HoldMillis: 100 << r.Int63n(7), SkipRecovery: i < rounds-1 && OneIn(r, 4)}
+		round := Round{HoldMillis: 100 << r.Int63n(7), SkipRecovery: i < rounds-1 && cluster.OneIn(r, 4)}
 		round.HoldMillis += r.Int63n(round.HoldMillis)
-		if OneIn(r, 10) {
-			round.HoldMillis = LastingFault.Milliseconds() + r.Int63n(20_000)
+		if cluster.OneIn(r, 10) {
+			round.HoldMillis = cluster.LastingFault.Milliseconds() + r.Int63n(20_000)
 		}
-		count := OneOf[int64](r, 1, 1, 2)
-		if recovered && OneIn(r, 3) {
-			round.Nemeses, count = []string{OneOf(r, changes...).Name}, count-r.Int63n(2)
+		count := cluster.OneOf[int64](r, 1, 1, 2)
+		if recovered && cluster.OneIn(r, 3) {
+			round.Nemeses, count = []string{cluster.OneOf(r, changes...).Name}, count-r.Int63n(2)
 		}
-		for _, n := range Sample(r, faults, count) {
+		for _, n := range cluster.Sample(r, faults, count) {
 			round.Nemeses = append(round.Nemeses, n.Name)
 		}
 		s.Rounds, recovered = append(s.Rounds, round), !round.SkipRecovery
@@ -192,20 +180,20 @@ func (s *Scenario) drawRounds(r *base.Rand) {
 }
 
 // missingCapabilities returns the capabilities that the cluster of a scenario lacks.
-func (s *Scenario) missingCapabilities() map[Capability]string {
+func (s *Scenario) missingCapabilities() map[cluster.Capability]string {
 	const why = "not in this scenario"
 	missing := s.Topology.MissingCapabilities()
-	for capability, has := range map[Capability]bool{
-		SmallDisks:      false,
-		Secure:          s.Secure,
-		Cuts:            s.Splits.Enabled(),
-		NoDatabase:      s.Database == "",
-		Shards:          s.Database != "" && s.Database != Postgres,
-		PostgresServers: s.Database == Postgres,
-		BlockDevices:    false,
-		Virtual:         s.Database != Postgres,
-		Agents:          s.Database == Agent || s.Database == Mixed,
-		Ranges: slices.ContainsFunc(s.Workloads, func(name string) bool {
+	for capability, has := range map[cluster.Capability]bool{
+		nemesis.SmallDisks:      false,
+		cluster.Secure:          s.Secure,
+		cluster.Cuts:            s.Splits.Enabled(),
+		cluster.NoDatabase:      s.Database == "",
+		cluster.Shards:          s.Database != "" && s.Database != cluster.Postgres,
+		cluster.PostgresServers: s.Database == cluster.Postgres,
+		cluster.BlockDevices:    false,
+		cluster.Virtual:         s.Database != cluster.Postgres,
+		cluster.Agents:          s.Database == cluster.Agent || s.Database == cluster.Mixed,
+		cluster.Ranges: slices.ContainsFunc(s.Workloads, func(name string) bool {
 			k, _ := workloads.Named(name)
 			return k.SplitKey != nil && (s.Database == "" || !slices.Contains(s.Database.Workloads(), name))
 		}),
@@ -220,7 +208,7 @@ func (s *Scenario) missingCapabilities() map[Capability]string {
 // lookUpByName returns the elements of all with the given names. It fails if a name is unknown, or if the scenario
 // lacks a capability that an element needs.
 func lookUpByName[T any](
-	s *Scenario, all []T, names []string, describe func(T) (string, []Capability),
+	s *Scenario, all []T, names []string, describe func(T) (string, []cluster.Capability),
 ) (out []T, _ error) {
 	for _, name := range names {
 		i := slices.IndexFunc(all, func(x T) bool { own, _ := describe(x); return own == name })
@@ -238,12 +226,12 @@ func lookUpByName[T any](
 	return out, nil
 }
 
-func describeChore(c Chore) (string, []Capability)     { return c.Name, c.Needs }
-func describeNemesis(n Nemesis) (string, []Capability) { return n.Name, n.Needs }
+func describeChore(c chore.Chore) (string, []cluster.Capability)       { return c.Name, c.Needs }
+func describeNemesis(n nemesis.Nemesis) (string, []cluster.Capability) { return n.Name, n.Needs }
 
 // config returns the configuration of a scenario's cluster, or the reason why it is invalid.
-func (s *Scenario) config() (cfg Config, err error) {
-	cfg = Config{
+func (s *Scenario) config() (cfg cluster.Config, err error) {
+	cfg = cluster.Config{
 		Nodes:          s.Nodes,
 		Dir:            "/cluster",
 		Database:       s.Database,
@@ -261,23 +249,24 @@ func (s *Scenario) config() (cfg Config, err error) {
 		return cfg, err
 	}
 	for _, name := range s.Formation.Nemeses {
-		if name != WrongClocks && !slices.Contains(DuringFormation, name) {
-			return cfg, fmt.Errorf("%s needs a running cluster: use %s or %v", name, WrongClocks, DuringFormation)
+		if name != nemesis.WrongClocks && !slices.Contains(nemesis.DuringFormation, name) {
+			return cfg, fmt.Errorf("%s needs a running cluster: use %s or %v", name, nemesis.WrongClocks,
+				nemesis.DuringFormation)
 		}
 	}
-	if s.Database == Postgres && (s.RoundTripMillis > 0 || len(s.Formation.Nemeses)+len(s.FirstChores) > 0) {
+	if s.Database == cluster.Postgres && (s.RoundTripMillis > 0 || len(s.Formation.Nemeses)+len(s.FirstChores) > 0) {
 		return cfg, errors.New("round_trip_ms, formation and first_chores need virtual time, which PostgreSQL lacks")
 	}
 	if s.Secure && len(s.FirstChores) > 0 {
 		return cfg, errors.New("a secure cluster cannot have first_chores, because clients have no certificate yet")
 	}
-	nemeses, err := lookUpByName(s, AllNemeses(), s.Formation.Nemeses, describeNemesis)
+	nemeses, err := lookUpByName(s, nemesis.All(), s.Formation.Nemeses, describeNemesis)
 	if err != nil {
 		return cfg, err
 	}
 	formation := round{Nemeses: nemeses, Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond}
 	cfg.DisturbFormation = formation.disturbFormation
-	chores, err := lookUpByName(s, AllChores(), s.FirstChores, describeChore)
+	chores, err := lookUpByName(s, chore.All(), s.FirstChores, describeChore)
 	for _, first := range chores {
 		cfg.FirstChores = append(cfg.FirstChores, first.Run)
 	}
@@ -287,22 +276,23 @@ func (s *Scenario) config() (cfg Config, err error) {
 // plan returns the options and the only stage of a scenario, or the reason why it is invalid.
 func (s *Scenario) plan() (o Options, only stage, err error) {
 	const maxNodes = 200 // each node needs an address in 10.0.0.0/24
-	if s.Nodes < Zones || s.Nodes > maxNodes || len(s.Workloads) == 0 || s.RoundTripMillis < 0 {
-		return o, only, fmt.Errorf("a scenario needs %d to %d nodes, and a workload", Zones, maxNodes)
+	if s.Nodes < cluster.Zones || s.Nodes > maxNodes || len(s.Workloads) == 0 || s.RoundTripMillis < 0 {
+		return o, only, fmt.Errorf("a scenario needs %d to %d nodes, and a workload", cluster.Zones, maxNodes)
 	}
-	if !slices.Contains([]Database{"", Embedded, Agent, Mixed, Postgres}, s.Database) {
+	known := []cluster.Database{"", cluster.Embedded, cluster.Agent, cluster.Mixed, cluster.Postgres}
+	if !slices.Contains(known, s.Database) {
 		return o, only, fmt.Errorf("unknown database %q: use embedded, agent, mixed or postgres", s.Database)
 	}
-	describeKind := func(k linearizability.Kind) (string, []Capability) { return k.Name, nil }
+	describeKind := func(k linearizability.Kind) (string, []cluster.Capability) { return k.Name, nil }
 	o.Workloads, err = lookUpByName(s, workloads.Kinds(), s.Workloads, describeKind)
 	if err != nil {
 		return o, only, err
 	}
-	o.Chores, err = lookUpByName(s, AllChores(), s.Chores, describeChore)
+	o.Chores, err = lookUpByName(s, chore.All(), s.Chores, describeChore)
 	if err != nil {
 		return o, only, err
 	}
-	o.Finale, err = lookUpByName(s, slices.Concat(AllChores(), AllFinales()), s.Finale, describeChore)
+	o.Finale, err = lookUpByName(s, slices.Concat(chore.All(), chore.Finales()), s.Finale, describeChore)
 	if err != nil {
 		return o, only, err
 	}
@@ -311,7 +301,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		only.Length = 0 // cuts make each second expensive
 	}
 	for i, rd := range s.Rounds {
-		nemeses, err := lookUpByName(s, AllNemeses(), rd.Nemeses, describeNemesis)
+		nemeses, err := lookUpByName(s, nemesis.All(), rd.Nemeses, describeNemesis)
 		if err != nil || len(nemeses) == 0 {
 			return o, only, cmp.Or(err, fmt.Errorf("round %d has no nemesis", i+1))
 		}
@@ -319,7 +309,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		next.SkipRecovery = rd.SkipRecovery && i < len(s.Rounds)-1
 		if i > 0 && s.Rounds[i-1].SkipRecovery {
 			next.Quiet = next.Hold / 16
-			only.Rounds[i-1].SkipRecovery = !slices.ContainsFunc(nemeses, NeedsHealth)
+			only.Rounds[i-1].SkipRecovery = !slices.ContainsFunc(nemeses, nemesis.NeedsHealth)
 		}
 		only.Rounds = append(only.Rounds, next)
 	}
@@ -338,7 +328,7 @@ func (s *Scenario) Validate() error {
 
 // Apply makes a run of real processes play the scenario, instead of drawing its faults. Consecutive rounds with the
 // same nemeses form a stage.
-func (s *Scenario) Apply(cfg *Config, o *Options) error {
+func (s *Scenario) Apply(cfg *cluster.Config, o *Options) error {
 	planned, only, err := s.plan()
 	if err != nil {
 		return err
@@ -365,23 +355,23 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 	if err = cmp.Or(err, errConfig); err != nil {
 		return nil, err
 	}
-	if s.Database == Postgres {
+	if s.Database == cluster.Postgres {
 		return nil, errors.New("PostgreSQL cannot run in virtual time: use jepsen run --scenario")
 	}
-	web, err := net.Listen("tcp", WebAddress)
+	web, err := net.Listen("tcp", chore.WebAddress)
 	if err != nil {
 		return nil, err
 	}
 	go http.Serve(web, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
-		if r.URL.Path == UnhealthyPath {
+		if r.URL.Path == chore.UnhealthyPath {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}
 	}))
 	ctx := context.Background()
 	logger.Info("scenario started", "timing", w)
 	cfg.World, cfg.Logger = w, logger
-	c, err := Start(ctx, cfg)
+	c, err := cluster.Start(ctx, cfg)
 	if err != nil {
 		return &Report{Failures: []Failure{{wholeRun, "the cluster starts", err.Error()}}}, nil
 	}

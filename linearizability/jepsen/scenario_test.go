@@ -1,12 +1,17 @@
 package jepsen
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/linearizability/jepsen/chore"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 // A nemesis or a chore that no seed draws would test nothing.
@@ -25,13 +30,14 @@ func TestSeedsDrawValidScenariosWithEveryNemesisAndChore(t *testing.T) {
 			drawn[name] = true
 		}
 	}
-	for _, n := range AllNemeses() {
-		if !drawn[n.Name] && !slices.Contains(n.Needs, PostgresServers) && !slices.Contains(n.Needs, Cuts) &&
-			!slices.Contains(n.Needs, SmallDisks) {
+	for _, n := range nemesis.All() {
+		if !drawn[n.Name] && !slices.Contains(n.Needs, cluster.PostgresServers) &&
+			!slices.Contains(n.Needs, cluster.Cuts) &&
+			!slices.Contains(n.Needs, nemesis.SmallDisks) {
 			t.Errorf("no seed draws the nemesis %s", n.Name)
 		}
 	}
-	for _, c := range slices.Concat(AllChores(), AllFinales()) {
+	for _, c := range slices.Concat(chore.All(), chore.Finales()) {
 		if !drawn[c.Name] {
 			t.Errorf("no seed draws the chore %s", c.Name)
 		}
@@ -82,6 +88,33 @@ func TestKeptScenariosAreValid(t *testing.T) {
 	for _, path := range paths {
 		if _, err := ReadScenario(path); err != nil {
 			t.Error(err)
+		}
+	}
+}
+
+func TestSeedsWithSplitsDrawEveryKindAndNemesis(t *testing.T) {
+	kinds, drawn := map[string]bool{}, map[string]bool{}
+	for seed := range uint64(1000) {
+		s := DrawWithSplits(1 + seed)
+		if err := s.Validate(); err != nil {
+			t.Fatalf("%v: %v", s, err)
+		}
+		kinds[fmt.Sprint(s.Splits.Kind(s.Topology), s.Splits, s.Database)] = true
+		for _, rd := range s.Rounds {
+			for _, name := range rd.Nemeses {
+				drawn[name] = true
+			}
+		}
+	}
+	if want := 4 * 2 * 2 * 3; len(kinds) != want {
+		t.Errorf("got %d combinations of group, partition, automatic cuts and database, want %d", len(kinds), want)
+	}
+	impossible := func(c cluster.Capability) bool {
+		return c == cluster.PostgresServers || c == cluster.NoDatabase || c == cluster.Ranges || c == nemesis.SmallDisks
+	}
+	for _, n := range nemesis.All() {
+		if !drawn[n.Name] && !slices.ContainsFunc(n.Needs, impossible) {
+			t.Errorf("no seed draws the nemesis %s", n.Name)
 		}
 	}
 }

@@ -1,12 +1,16 @@
 package jepsen
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 // stage is a part of a run with its own keys, clients and history. The history is checked at the end of the stage,
@@ -24,7 +28,7 @@ type stage struct {
 // healed in the reverse order.
 type round struct {
 	Quiet        time.Duration
-	Nemeses      []Nemesis
+	Nemeses      []nemesis.Nemesis
 	Hold         time.Duration
 	SkipRecovery bool // the next round starts without waiting for the cluster to recover
 }
@@ -41,9 +45,14 @@ const (
 	maxRound = 12 * time.Second
 )
 
+// nemesisNone selects no nemesis. It is also the name of a stage without faults.
+const nemesisNone = "none"
+
 // planStages draws the stages of a run. Without mix, each nemesis has a stage, in random order, and the remaining
 // stages have pairs. With mix, all stages have pairs. planStages also returns the nemeses that do not fit into length.
-func planStages(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) (stages []stage, skipped []Skip) {
+func planStages(
+	nemeses []nemesis.Nemesis, length time.Duration, mix bool, seed uint64,
+) (stages []stage, skipped []Skip) {
 	r := base.NewRand(seed)
 	shares := time.Duration(len(nemeses) + 2) // one stage per nemesis, one without faults, and one with a pair
 	if len(nemeses) == 0 {
@@ -61,7 +70,7 @@ func planStages(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) 
 				})
 				continue
 			}
-			stages = append(stages, drawStage(r, []Nemesis{n}, stageLength))
+			stages = append(stages, drawStage(r, []nemesis.Nemesis{n}, stageLength))
 			left -= stageLength
 		}
 	}
@@ -79,7 +88,7 @@ func planStages(nemeses []Nemesis, length time.Duration, mix bool, seed uint64) 
 }
 
 // drawStage returns a stage in which the given nemeses are active together.
-func drawStage(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
+func drawStage(r *base.Rand, nemeses []nemesis.Nemesis, length time.Duration) stage {
 	s := stage{Name: names(nemeses), Class: classes(nemeses), Length: length}
 	rest := length / quietDivisor
 	count := max(1, int((length-rest)/maxRound))
@@ -97,19 +106,19 @@ func drawStage(r *base.Rand, nemeses []Nemesis, length time.Duration) stage {
 
 // drawPair returns two random nemeses of different classes, or a single nemesis if all have the same class. A nemesis
 // that must begin in a healthy cluster comes first.
-func drawPair(r *base.Rand, nemeses []Nemesis) []Nemesis {
+func drawPair(r *base.Rand, nemeses []nemesis.Nemesis) []nemesis.Nemesis {
 	order := shuffled(r, nemeses)
 	for _, other := range order[1:] {
-		if NeedsHealth(other) && !NeedsHealth(order[0]) {
-			return []Nemesis{other, order[0]}
+		if nemesis.NeedsHealth(other) && !nemesis.NeedsHealth(order[0]) {
+			return []nemesis.Nemesis{other, order[0]}
 		} else if other.Class != order[0].Class {
-			return []Nemesis{order[0], other}
+			return []nemesis.Nemesis{order[0], other}
 		}
 	}
 	return order[:1]
 }
 
-func shuffled(r *base.Rand, in []Nemesis) []Nemesis {
+func shuffled(r *base.Rand, in []nemesis.Nemesis) []nemesis.Nemesis {
 	out := slices.Clone(in)
 	for i := len(out) - 1; i > 0; i-- {
 		j := int(r.Int63n(int64(i + 1)))
@@ -118,7 +127,7 @@ func shuffled(r *base.Rand, in []Nemesis) []Nemesis {
 	return out
 }
 
-func names(nemeses []Nemesis) string {
+func names(nemeses []nemesis.Nemesis) string {
 	var out []string
 	for _, n := range nemeses {
 		out = append(out, n.Name)
@@ -126,7 +135,7 @@ func names(nemeses []Nemesis) string {
 	return strings.Join(out, "+")
 }
 
-func classes(nemeses []Nemesis) string {
+func classes(nemeses []nemesis.Nemesis) string {
 	var out []string
 	for _, n := range nemeses {
 		out = append(out, n.Class)
@@ -142,17 +151,17 @@ type Skip struct {
 
 // matchNemeses returns the nemeses whose name, class or needed capability is in asked. "all" selects every nemesis, and
 // "none" selects nothing. For an unknown name, the error lists the valid names.
-func matchNemeses(all []Nemesis, asked []string) ([]Nemesis, error) {
-	var out []Nemesis
+func matchNemeses(all []nemesis.Nemesis, asked []string) ([]nemesis.Nemesis, error) {
+	var out []nemesis.Nemesis
 	var unknown []string
 	for _, a := range asked {
 		found := a == nemesisNone
 		for _, n := range all {
-			if a != "all" && a != n.Name && a != n.Class && !slices.Contains(n.Needs, Capability(a)) {
+			if a != "all" && a != n.Name && a != n.Class && !slices.Contains(n.Needs, cluster.Capability(a)) {
 				continue
 			}
 			found = true
-			if !slices.ContainsFunc(out, func(o Nemesis) bool { return o.Name == n.Name }) {
+			if !slices.ContainsFunc(out, func(o nemesis.Nemesis) bool { return o.Name == n.Name }) {
 				out = append(out, n)
 			}
 		}
@@ -167,7 +176,7 @@ func matchNemeses(all []Nemesis, asked []string) ([]Nemesis, error) {
 	return out, nil
 }
 
-func knownNames(all []Nemesis) []string {
+func knownNames(all []nemesis.Nemesis) []string {
 	var out []string
 	for _, n := range all {
 		if !slices.Contains(out, n.Class) {
@@ -183,7 +192,9 @@ func knownNames(all []Nemesis) []string {
 
 // runnable separates the nemeses that this machine can run from the others. missing contains the reasons for missing
 // capabilities.
-func runnable(asked []Nemesis, missing map[Capability]string) (supported []Nemesis, skipped []Skip) {
+func runnable(
+	asked []nemesis.Nemesis, missing map[cluster.Capability]string,
+) (supported []nemesis.Nemesis, skipped []Skip) {
 	for _, n := range asked {
 		var why []string
 		for _, c := range n.Needs {
@@ -198,4 +209,35 @@ func runnable(asked []Nemesis, missing map[Capability]string) (supported []Nemes
 		supported = append(supported, n)
 	}
 	return supported, skipped
+}
+
+// DisturbFormation injects, holds and heals the faults of the round while the nodes start.
+func (rd round) disturbFormation(ctx context.Context, c *cluster.Cluster, r *base.Rand) (err error) {
+	c.Forming.Store(true)
+	for _, n := range rd.Nemeses {
+		what, heal, failure := n.Begin(ctx, c, r)
+		c.Logger.Info("fault injected", "nemesis", n.Name, "what", what)
+		if err = errors.Join(err, failure); heal != nil {
+			defer func() {
+				err = errors.Join(err, heal(ctx))
+				c.Logger.Info("fault healed", "nemesis", n.Name)
+			}()
+		}
+	}
+	c.Forming.Store(false)
+	cluster.Sleep(ctx, rd.Hold)
+	return err
+}
+
+// checkProblemReported checks, before the heal of a lasting fault, that each node that answers reports a problem.
+func (rd round) checkProblemReported(ctx context.Context, c *cluster.Cluster, what string) {
+	if !c.IsOnlyNemesis() || rd.Hold < c.ScaleTimeout(cluster.LastingFault) || !rd.Nemeses[0].StopsNodeOrLink(c) {
+		return
+	}
+	for _, n := range c.Nodes {
+		if causes, err := c.Problems(ctx, n); err == nil && len(causes) == 0 {
+			c.RecordViolation("cairn status reports lasting problems", "%s; %s later, %s reports none",
+				what, rd.Hold, n.Name)
+		}
+	}
 }

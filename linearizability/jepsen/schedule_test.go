@@ -6,12 +6,15 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
-func someNemeses(n int) []Nemesis {
-	var out []Nemesis
+func someNemeses(n int) []nemesis.Nemesis {
+	var out []nemesis.Nemesis
 	for i := range n {
-		out = append(out, Nemesis{Name: fmt.Sprintf("n%d", i), Class: fmt.Sprintf("F%02d", 1+i/2)})
+		out = append(out, nemesis.Nemesis{Name: fmt.Sprintf("n%d", i), Class: fmt.Sprintf("F%02d", 1+i/2)})
 	}
 	return out
 }
@@ -65,7 +68,7 @@ func TestPlan(t *testing.T) {
 
 // A rolling restart that began during a partition would wait in vain for the isolated node.
 func TestPairStartsWithNemesisThatNeedsHealth(t *testing.T) {
-	all := []Nemesis{{Name: "halves", Class: "F04"}, {Name: "rolling", Class: "F11"}}
+	all := []nemesis.Nemesis{{Name: "halves", Class: "F04"}, {Name: "rolling", Class: "F11"}}
 	stages, _ := planStages(all, 10*time.Minute, true /* mix */, 1 /* seed */)
 	for _, s := range stages[1:] {
 		if s.Name != "rolling+halves" {
@@ -136,9 +139,9 @@ func TestChoose(t *testing.T) {
 
 func TestRunnable(t *testing.T) {
 	all := someNemeses(3)
-	all[1].Needs = []Capability{"root", "filter"}
-	all[2].Needs = []Capability{"root"}
-	can, skipped := runnable(all, map[Capability]string{"filter": "no iptables and no nft"})
+	all[1].Needs = []cluster.Capability{"root", "filter"}
+	all[2].Needs = []cluster.Capability{"root"}
+	can, skipped := runnable(all, map[cluster.Capability]string{"filter": "no iptables and no nft"})
 	want := []Skip{{"n1", "filter: no iptables and no nft"}}
 	if names(can) != "n0+n2" || !reflect.DeepEqual(skipped, want) {
 		t.Errorf("got runnable %s, skipped %v", names(can), skipped)

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 // Search plays many scenarios.
@@ -34,16 +36,16 @@ type Summary struct {
 	Played       int
 	Failed       []uint64 // seeds
 	Virtual, CPU time.Duration
-	Roles        Roles           // of the scenarios with a witness
-	Cuts         CutTotals       // of the scenarios with splits
-	Batched      uint64          // see StageReport
-	Combined     uint64          // see StageReport
-	reached      map[string]bool // log messages
+	Roles        cluster.Roles     // of the scenarios with a witness
+	Cuts         cluster.CutTotals // of the scenarios with splits
+	Batched      uint64            // see StageReport
+	Combined     uint64            // see StageReport
+	reached      map[string]bool   // log messages
 }
 
 // Run plays scenarios until there are no more, or OnResult ends the search. After an error, the summary is incomplete.
 func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summary, error) {
-	sum, more := &Summary{Cuts: CutTotals{}, reached: make(map[string]bool)}, true
+	sum, more := &Summary{Cuts: cluster.CutTotals{}, reached: make(map[string]bool)}, true
 	var mu sync.Mutex
 	next, stop := iter.Pull(scenarios)
 	defer stop()
@@ -173,7 +175,7 @@ func (s Scenario) reductions() (all []Scenario) {
 	half := len(s.Rounds) / 2
 	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[:half] })
 	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[half:] })
-	add(s.Nodes > Zones, func(s *Scenario) { s.Nodes = Zones })
+	add(s.Nodes > cluster.Zones, func(s *Scenario) { s.Nodes = cluster.Zones })
 	add(s.Database != "", func(s *Scenario) { s.Database = "" })
 	add(s.Topology.Observers > 0, func(s *Scenario) { s.Nodes, s.Topology.Observers = s.Nodes-s.Topology.Observers, 0 })
 	add(s.Splits.Automatic, func(s *Scenario) { s.Splits.Automatic = false })

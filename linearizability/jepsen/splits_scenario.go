@@ -4,6 +4,8 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 // DrawWithSplits generates the random scenario for a seed in which shards split and merge. Any four consecutive seeds
@@ -11,41 +13,45 @@ import (
 func DrawWithSplits(seed uint64) Scenario {
 	r := base.NewRand(^seed) // independent of the choices of DrawWithWitness
 	s := DrawWithWitness(seed)
-	s.Splits = Splits{Partition: OneOf(r, ByKey, ByHash), Automatic: OneIn(r, 2)}
+	s.Splits = cluster.Splits{
+		Partition: cluster.OneOf(r, cluster.ByKey, cluster.ByHash),
+		Automatic: cluster.OneIn(r, 2),
+	}
 	s.Splits.Async, s.Splits.Owners = seed%4 == 2, seed%4 == 0
 	if seed%4 != 3 {
-		s.Topology, s.Nodes = Topology{}, OneOf(r, 3, 3, 3, 3, 3, 4, 4, 5)
+		s.Topology, s.Nodes = cluster.Topology{}, cluster.OneOf(r, 3, 3, 3, 3, 3, 4, 4, 5)
 	}
-	s.Workloads = Sample(r, s.Database.Workloads(), 2)
+	s.Workloads = cluster.Sample(r, s.Database.Workloads(), 2)
 	if s.Splits.Async || s.Splits.Owners {
-		s.Workloads = []string{AsyncWorkload}
+		s.Workloads = []string{cluster.AsyncWorkload}
 	}
 	s.drawCutRounds(r)
-	s.SkipIdle = !OneIn(r, 5)
+	s.SkipIdle = !cluster.OneIn(r, 5)
 	return s
 }
 
 func (s *Scenario) drawCutRounds(r *base.Rand) {
-	all, _ := runnable(AllNemeses(), s.missingCapabilities())
-	aimed, _ := runnable(AtCuts(), s.missingCapabilities())
-	faults := slices.DeleteFunc(slices.Clone(all), NeedsHealth)
-	changes := slices.DeleteFunc(all, func(n Nemesis) bool { return !NeedsHealth(n) })
+	all, _ := runnable(nemesis.All(), s.missingCapabilities())
+	aimed, _ := runnable(nemesis.AtCuts(), s.missingCapabilities())
+	faults := slices.DeleteFunc(slices.Clone(all), nemesis.NeedsHealth)
+	changes := slices.DeleteFunc(all, func(n nemesis.Nemesis) bool { return !nemesis.NeedsHealth(n) })
 	if s.Topology.HasWitness() { // the other changes assume that any node can replace any other
-		changes, _ = runnable(Drills(), s.missingCapabilities())
+		changes, _ = runnable(nemesis.Drills(), s.missingCapabilities())
 	}
-	if t := s.Topology; (t.Convertible || t.NeedsAllCopies()) && OneIn(r, 2) { // few scenarios can run these drills
-		changes = slices.DeleteFunc(changes, func(n Nemesis) bool {
-			return !slices.Contains(n.Needs, Convertible) && !slices.Contains(n.Needs, MinCopies)
+	if t := s.Topology; (t.Convertible || t.NeedsAllCopies()) &&
+		cluster.OneIn(r, 2) { // few scenarios can run these drills
+		changes = slices.DeleteFunc(changes, func(n nemesis.Nemesis) bool {
+			return !slices.Contains(n.Needs, cluster.Convertible) && !slices.Contains(n.Needs, cluster.MinCopies)
 		})
 	}
 	s.Rounds = nil
-	add := func(skipRecovery bool, from ...[]Nemesis) {
+	add := func(skipRecovery bool, from ...[]nemesis.Nemesis) {
 		round := Round{HoldMillis: 100 + r.Int63n(200<<r.Int63n(6)), SkipRecovery: skipRecovery}
-		if OneIn(r, 20) {
-			round.HoldMillis += LastingFault.Milliseconds()
+		if cluster.OneIn(r, 20) {
+			round.HoldMillis += cluster.LastingFault.Milliseconds()
 		}
 		for _, nemeses := range from {
-			round.Nemeses = append(round.Nemeses, OneOf(r, nemeses...).Name)
+			round.Nemeses = append(round.Nemeses, cluster.OneOf(r, nemeses...).Name)
 		}
 		s.Rounds = append(s.Rounds, round)
 	}
@@ -56,10 +62,10 @@ func (s *Scenario) drawCutRounds(r *base.Rand) {
 		func() { add(false, faults, aimed) },
 		func() { // the second round hits nodes that have missed cuts
 			add(true, aimed)
-			add(false, OneOf(r, faults, aimed))
+			add(false, cluster.OneOf(r, faults, aimed))
 		},
 	}
-	for _, addRounds := range Sample(r, kinds, 3) {
+	for _, addRounds := range cluster.Sample(r, kinds, 3) {
 		addRounds()
 	}
 }

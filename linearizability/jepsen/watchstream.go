@@ -9,13 +9,13 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/metadata"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/historypb"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 // Watches use etcd's protocol directly, without a client library that resumes, sorts or filters. So the checkers see
@@ -30,7 +30,7 @@ const readAhead = 4
 
 // watchStream is a stream of watches to one node.
 type watchStream struct {
-	ownedConn *NodeConn // connection to close with the stream; nil if the caller owns it
+	ownedConn *cluster.NodeConn // connection to close with the stream; nil if the caller owns it
 	stream    pb.Watch_WatchClient
 	cancel    context.CancelFunc
 	sendMu    sync.Mutex // held during Send
@@ -51,7 +51,7 @@ type activeWatch struct {
 }
 
 // openStream opens a stream on conn. If ownedConn is not nil, it is closed with the stream.
-func openStream(conn *NodeConn, ownedConn *NodeConn) (*watchStream, error) {
+func openStream(conn *cluster.NodeConn, ownedConn *cluster.NodeConn) (*watchStream, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	if conn.Keyspace.Name != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, conn.Keyspace.Name)
@@ -216,7 +216,9 @@ type streams struct {
 	shared map[string]*watchStream
 }
 
-func (x *streams) get(ctx context.Context, d Dialer, address string, ks Keyspace) (*watchStream, error) {
+func (x *streams) get(
+	ctx context.Context, d cluster.Dialer, address string, ks cluster.Keyspace,
+) (*watchStream, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	name := address + " " + ks.Name
@@ -283,7 +285,7 @@ func (pool *clientPool) recordWatch(
 	req *historypb.WatchRequest,
 	log *linearizability.WatchRecorder,
 ) error {
-	limit := time.NewTimer(pool.ScaleTimeout(RequestTimeout))
+	limit := time.NewTimer(pool.ScaleTimeout(cluster.RequestTimeout))
 	if req.ForMicros > 0 {
 		limit.Reset(micros(req.ForMicros))
 	}
@@ -313,7 +315,7 @@ func (pool *clientPool) recordWatch(
 				return nil
 			}
 			if req.PauseMicros > 0 {
-				Sleep(ctx, micros(req.PauseMicros))
+				cluster.Sleep(ctx, micros(req.PauseMicros))
 			}
 		case <-progressTicks:
 			s.requestProgress()

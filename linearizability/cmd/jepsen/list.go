@@ -10,7 +10,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/cairndb/cairn/linearizability/jepsen"
+	"github.com/cairndb/cairn/linearizability/jepsen/chore"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
@@ -54,7 +56,7 @@ func newList(out io.Writer) *cobra.Command {
 		if err := checkOutput(*output); err != nil {
 			return err
 		}
-		l := list(jepsen.MissingCapabilities())
+		l := list(cluster.MissingCapabilities())
 		if *output == "json" {
 			return printJSON(out, l)
 		}
@@ -63,10 +65,10 @@ func newList(out io.Writer) *cobra.Command {
 	return c
 }
 
-func list(missing map[jepsen.Capability]string) *listing {
+func list(missing map[cluster.Capability]string) *listing {
 	l := &listing{}
-	listedBefore := make(map[jepsen.Capability]bool)
-	for _, n := range jepsen.AllNemeses() {
+	listedBefore := make(map[cluster.Capability]bool)
+	for _, n := range nemesis.All() {
 		row := listedNemesis{Name: n.Name, Class: n.Class, About: n.About, Supported: true}
 		for _, need := range n.Needs {
 			row.Needs = append(row.Needs, string(need))
@@ -85,7 +87,7 @@ func list(missing map[jepsen.Capability]string) *listing {
 	for _, w := range workloads.Kinds() {
 		l.Workloads = append(l.Workloads, listedWorkload{w.Name, w.About})
 	}
-	for _, c := range slices.Concat(jepsen.AllChores(), jepsen.AllFinales()) {
+	for _, c := range slices.Concat(chore.All(), chore.Finales()) {
 		l.Chores = append(l.Chores, listedWorkload{c.Name, c.About})
 	}
 	return l

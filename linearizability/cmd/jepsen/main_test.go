@@ -13,6 +13,8 @@ import (
 
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/jepsen"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 )
 
 func jepsenRun(t *testing.T, args ...string) (out, errOut string, code int) {
@@ -49,10 +51,10 @@ func TestList(t *testing.T) {
 	if err := json.Unmarshal([]byte(out), &l); err != nil || code != exitOK {
 		t.Fatalf("exit %d, %v, %s", code, err, said)
 	}
-	if len(l.Nemeses) != len(jepsen.AllNemeses()) || len(l.Workloads) == 0 {
+	if len(l.Nemeses) != len(nemesis.All()) || len(l.Workloads) == 0 {
 		t.Errorf("got %d nemeses, %d workloads", len(l.Nemeses), len(l.Workloads))
 	}
-	without := list(map[jepsen.Capability]string{jepsen.Namespaces: "not root"})
+	without := list(map[cluster.Capability]string{cluster.Namespaces: "not root"})
 	if len(without.Missing) != 1 || without.Missing[0].Why != "not root" {
 		t.Errorf("got missing capabilities %v, want one", without.Missing)
 	}

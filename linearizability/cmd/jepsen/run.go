@@ -18,6 +18,8 @@ import (
 
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/jepsen"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
@@ -29,7 +31,7 @@ const (
 )
 
 // topologies are the values of --topology.
-var topologies = map[string]jepsen.Topology{"": {}, "2+1": {Copies: 2}, "2+2+1": {Copies: 4}}
+var topologies = map[string]cluster.Topology{"": {}, "2+1": {Copies: 2}, "2+2+1": {Copies: 4}}
 
 // runFlags are the flags of run.
 type runFlags struct {
@@ -42,7 +44,7 @@ type runFlags struct {
 	report, output           string
 	binary, database         string
 	flaw, topology           string
-	splits                   jepsen.Splits
+	splits                   cluster.Splits
 	scenarioFile             string
 	scenario                 *jepsen.Scenario // nil without scenarioFile
 	minRate, minQuietRate    float64
@@ -129,7 +131,7 @@ func (f *runFlags) readScenario() error {
 	s, err := jepsen.ReadScenario(f.scenarioFile)
 	if err != nil {
 		return usagef("--scenario: %w", err)
-	} else if s.Database != jepsen.Postgres {
+	} else if s.Database != cluster.Postgres {
 		return usagef("--scenario: %s is for virtual time: pass it to jepsen search", f.scenarioFile)
 	}
 	f.scenario, f.nodes, f.database, f.workloads = &s, s.Nodes, string(s.Database), s.Workloads
@@ -175,13 +177,14 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 		problems = append(problems,
 			errors.New("--min-rate, --min-quiet-rate and --max-recovery must be above 0: an idle run must not pass"))
 	}
-	database := jepsen.Database(f.database)
-	if !slices.Contains([]jepsen.Database{"", jepsen.Embedded, jepsen.Agent, jepsen.Mixed, jepsen.Postgres}, database) {
+	database := cluster.Database(f.database)
+	known := []cluster.Database{"", cluster.Embedded, cluster.Agent, cluster.Mixed, cluster.Postgres}
+	if !slices.Contains(known, database) {
 		problems = append(problems,
 			fmt.Errorf("unknown --database %s: use embedded, agent, mixed or postgres", f.database))
 	}
-	if f.flaw != "" && (database != jepsen.Postgres ||
-		!slices.Contains([]jepsen.Flaw{jepsen.NoModule, jepsen.LocalCommit}, jepsen.Flaw(f.flaw))) {
+	if f.flaw != "" && (database != cluster.Postgres ||
+		!slices.Contains([]cluster.Flaw{cluster.NoModule, cluster.LocalCommit}, cluster.Flaw(f.flaw))) {
 		problems = append(problems,
 			fmt.Errorf("invalid --flaw %s: use no-module or local-commit, with --database postgres", f.flaw))
 	}
@@ -191,16 +194,16 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 		problems = append(problems, fmt.Errorf("--topology %s: %w", f.topology, err))
 	}
 	if f.topology != "" && slices.Equal(f.nemeses, []string{"all"}) {
-		f.nemeses = []string{string(jepsen.Witnesses)}
+		f.nemeses = []string{string(cluster.Witnesses)}
 	}
-	if f.busyAdmin && database != jepsen.Postgres {
+	if f.busyAdmin && database != cluster.Postgres {
 		problems = append(problems, errors.New("--busy-admin needs --database postgres"))
 	}
-	if database == jepsen.Postgres && slices.Equal(f.nemeses, []string{"all"}) {
-		f.nemeses = []string{string(jepsen.PostgresServers)}
+	if database == cluster.Postgres && slices.Equal(f.nemeses, []string{"all"}) {
+		f.nemeses = []string{string(cluster.PostgresServers)}
 	}
 	if f.endurance &&
-		(f.mix || f.minOK > 0 || database != "" && database != jepsen.Agent || !slices.Contains(f.workloads, "all")) {
+		(f.mix || f.minOK > 0 || database != "" && database != cluster.Agent || !slices.Contains(f.workloads, "all")) {
 		problems = append(problems, errors.New("--endurance runs all workloads, without --mix and --min-operations, "+
 			"and with no --database other than agent"))
 	}
@@ -234,36 +237,36 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 }
 
 // missingCapabilities returns the capabilities that this machine or this run lacks, with the reasons.
-func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[jepsen.Capability]string) {
+func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[cluster.Capability]string) {
 	if !f.loopback {
-		missing = jepsen.MissingCapabilities()
+		missing = cluster.MissingCapabilities()
 	} else {
-		missing = jepsen.MissingOnLoopback()
+		missing = cluster.MissingOnLoopback()
 	}
 	if !slices.ContainsFunc(ks, func(k linearizability.Kind) bool { return k.SplitKey != nil }) {
-		missing[jepsen.Ranges] = "no workload uses a keyspace with many ranges"
+		missing[cluster.Ranges] = "no workload uses a keyspace with many ranges"
 	}
-	database := jepsen.Database(f.database)
+	database := cluster.Database(f.database)
 	if database != "" && !f.endurance {
-		missing[jepsen.Ranges] = "the workloads run on shards"
+		missing[cluster.Ranges] = "the workloads run on shards"
 	}
-	if database == "" || database == jepsen.Postgres {
-		missing[jepsen.Shards] = "needs --database embedded, agent or mixed"
+	if database == "" || database == cluster.Postgres {
+		missing[cluster.Shards] = "needs --database embedded, agent or mixed"
 	}
-	if database != jepsen.Agent && database != jepsen.Mixed {
-		missing[jepsen.Agents] = "needs --database agent or mixed"
+	if database != cluster.Agent && database != cluster.Mixed {
+		missing[cluster.Agents] = "needs --database agent or mixed"
 	}
-	if database != jepsen.Postgres {
-		missing[jepsen.PostgresServers] = "needs --database postgres"
+	if database != cluster.Postgres {
+		missing[cluster.PostgresServers] = "needs --database postgres"
 	}
 	if !slices.Contains(f.nemeses, "pg-disk-hang") {
-		missing[jepsen.BlockDevices] = "runs only if --nemesis names it, because it needs slower disks"
+		missing[cluster.BlockDevices] = "runs only if --nemesis names it, because it needs slower disks"
 	}
 	if f.splits.Partition == "" {
-		missing[jepsen.Cuts] = "needs --splits"
+		missing[cluster.Cuts] = "needs --splits"
 	}
 	if !f.smallDisks {
-		missing[jepsen.SmallDisks] = "needs --small-disks"
+		missing[nemesis.SmallDisks] = "needs --small-disks"
 	}
 	maps.Copy(missing, topologies[f.topology].MissingCapabilities())
 	return missing
@@ -282,12 +285,12 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return usagef("--nemesis: %w", err)
 	}
-	if why := cmp.Or(missing[jepsen.Namespaces], missing[jepsen.PostgresServers]); why != "" &&
-		jepsen.Database(f.database) == jepsen.Postgres {
+	if why := cmp.Or(missing[cluster.Namespaces], missing[cluster.PostgresServers]); why != "" &&
+		cluster.Database(f.database) == cluster.Postgres {
 		fmt.Fprintf(out, "SKIPPED --database postgres: %s\n", why)
 		return nil
 	}
-	if why, lacks := missing[jepsen.Namespaces]; lacks && !f.loopback {
+	if why, lacks := missing[cluster.Namespaces]; lacks && !f.loopback {
 		fmt.Fprintf(out, "skipped: %s: %d nemeses were not run; use --loopback to run those that need no namespaces\n",
 			why, len(nemeses)+len(skipped))
 		return nil
@@ -331,29 +334,29 @@ func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options)
 		return nil, fmt.Errorf("report: %w", err)
 	}
 	stores := filepath.Join(dir, "cluster")
-	cfg := jepsen.Config{
+	cfg := cluster.Config{
 		Nodes:      f.nodes,
 		Dir:        stores,
 		Binary:     f.binary,
 		Loopback:   f.loopback,
-		Database:   jepsen.Database(f.database),
+		Database:   cluster.Database(f.database),
 		Topology:   topologies[f.topology],
 		Splits:     f.splits,
-		Flaw:       jepsen.Flaw(f.flaw),
+		Flaw:       cluster.Flaw(f.flaw),
 		Endurance:  f.endurance,
 		SmallDisks: f.smallDisks,
 		BusyAdmin:  f.busyAdmin,
 		Logger:     f.logger,
 	}
-	cfg.BlockDevices = slices.ContainsFunc(o.Nemeses, func(n jepsen.Nemesis) bool {
-		return slices.Contains(n.Needs, jepsen.BlockDevices)
+	cfg.BlockDevices = slices.ContainsFunc(o.Nemeses, func(n nemesis.Nemesis) bool {
+		return slices.Contains(n.Needs, cluster.BlockDevices)
 	})
 	if f.scenario != nil {
 		if err := f.scenario.Apply(&cfg, &o); err != nil {
 			return nil, err
 		}
 	}
-	c, err := jepsen.Start(ctx, cfg)
+	c, err := cluster.Start(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}

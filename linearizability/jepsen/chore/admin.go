@@ -1,0 +1,258 @@
+package chore
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/cairndb/cairn/api/metapb"
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+)
+
+// completeSettings matches any version of FileDocument, provided that the file was written completely.
+var completeSettings = regexp.MustCompile(`(?s)first: \w+\n.*last: \w+\n$`)
+
+// The harness has a web server. It discards the traces of nodes, and answers the checks of rollouts.
+const (
+	WebAddress                 = "10.0.255.1:4318"
+	healthyPath, UnhealthyPath = "/healthy", "/ill"
+)
+
+// rollOut stores a new version of a configuration document, and rolls it out. At random, it pauses, cancels or reverts
+// the rollout.
+func rollOut(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
+	name, file, mustFail := c.NewName("settings"), c.NewPath("settings"), false
+	document, text := cluster.FileDocument, "first: "+name+"\nlast: "+name+"\noverlays: {zone=z2: {last: other}}\n"
+	if c.Group != nil && cluster.OneIn(r, 2) {
+		document, text = cluster.GroupName, fmt.Sprintf("commit_delay: %dus\n", c.LastName.Load())
+		mustFail = cluster.OneIn(r, 3)
+		if mustFail {
+			text += "unknown_setting: 1\n"
+		}
+	}
+	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
+		return err
+	}
+	if _, err := c.RunCLI(ctx, r, "config set %s --file %s", document, file); err != nil {
+		return err
+	}
+	line := "config rollout " + document + cluster.OneOf(r, "", "", " --stages 1", " --ttl 20s")
+	if check := cluster.OneOf(r, "", "", healthyPath, UnhealthyPath); check != "" && c.Machines != nil {
+		line, mustFail = line+" --check http://"+WebAddress+check, mustFail || check == UnhealthyPath
+	}
+	op, undisturbed, err := followRollout(ctx, c, r, line)
+	switch done := op.GetState() == metapb.OperationState_OPERATION_STATE_DONE; {
+	case err != nil:
+		return err
+	case done && mustFail:
+		return wrongf("a rollout succeeded although the database or a health check rejects its settings: %s",
+			cluster.OpText(op))
+	case !done && !mustFail && undisturbed:
+		return fmt.Errorf("%s: %s", line, cluster.OpText(op))
+	case done && cluster.OneIn(r, 4):
+		_, _, _ = followRollout(ctx, c, r, "config rollback "+document) // there may be no earlier version
+	}
+	return errors.Join(awaitSettings(ctx, c, r, document), draftSettings(ctx, c, r, file))
+}
+
+// draftSettings stores a document without rolling it out, reads it, and deletes it.
+func draftSettings(ctx context.Context, c *cluster.Cluster, r *base.Rand, file string) error {
+	name := c.NewName("draft")
+	read := cluster.OneOf(r, "ls", "history "+name, "get "+name)
+	for _, line := range []string{"set " + name + " --file " + file, read, "rm " + name} {
+		if _, err := c.RunCLI(ctx, r, "config %s", line); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// rolloutTimeout limits the wait for the end of a rollout.
+const rolloutTimeout = 2 * time.Minute
+
+// followRollout starts a rollout with the given command line, may pause or cancel it, and waits until it ends.
+// undisturbed is false if followRollout tried to cancel the rollout.
+func followRollout(ctx context.Context, c *cluster.Cluster, r *base.Rand, line string) (
+	op *metapb.Operation, undisturbed bool, err error) {
+	var started struct{ ID uint64 }
+	err = c.RunCLIJSON(ctx, r, &started, "%s %s", line, cluster.QuickRollout)
+	for err != nil && strings.Contains(err.Error(), "is active: wait for it") && cluster.Sleep(ctx, 5*time.Second) {
+		// An earlier rollout's --ttl is expiring.
+		err = c.RunCLIJSON(ctx, r, &started, "%s %s", line, cluster.QuickRollout)
+	}
+	if err != nil {
+		return nil, false, err
+	}
+	cluster.Sleep(ctx, time.Duration(r.Int63n(int64(10*time.Second))))
+	change := cluster.OneOf(r, "show", "show", "pause", "cancel")
+	_, _ = c.RunCLI(ctx, r, "op %s %d", change, started.ID) // the rollout may have ended already
+	if change == "pause" && cluster.Sleep(ctx, 3*time.Second) {
+		_, _ = c.RunCLI(ctx, r, "op resume %d", started.ID)
+	}
+	limit, cancel := c.WithTimeout(ctx, rolloutTimeout)
+	defer cancel()
+	if op, err = c.WatchOperation(limit, started.ID, cluster.OperationEnded); err != nil {
+		err = errors.Join(err, c.CancelOperation(ctx, started.ID))
+	}
+	return op, change != "cancel", err
+}
+
+// awaitSettings checks that no node has a partly written configuration file, and then waits until all nodes have the
+// stable version of a document.
+func awaitSettings(ctx context.Context, c *cluster.Cluster, r *base.Rand, document string) error {
+	for _, n := range c.Nodes {
+		if text, err := os.ReadFile(n.ConfigFile()); err == nil && !completeSettings.Match(text) {
+			return wrongf("%s contains %q", n.ConfigFile(), text)
+		}
+	}
+	ctx, cancel := c.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	return c.RetryCommand(ctx, r, "config status %s", document)
+}
+
+// manageUsers creates a user with access to one keyspace, and checks what the user may do before and after that access
+// is revoked.
+func manageUsers(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
+	return withMirror(ctx, c, r, cluster.OneIn(r, 2) /* single */, func(m *mirror) error {
+		user, dir, keyspace := c.NewName("user"), c.NewPath("certs"), m.kv.Name()
+		var issued struct{ Serial string }
+		err := c.RunCLIJSON(ctx, r, &issued, "user add %s --role readwrite --keyspace %s --out %s",
+			user, keyspace, dir)
+		if err != nil {
+			return err
+		}
+		cfg := goclient.Config{
+			Endpoints:      c.Endpoints(),
+			Keyspace:       keyspace,
+			RequestTimeout: c.ScaleTimeout(cluster.ChangeTimeout),
+		}
+		cfg.Credentials, err = goclient.LoadCredentials(dir)
+		if err != nil {
+			return err
+		}
+		client, err := goclient.New(cfg)
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		if cluster.OnlyError(client.Keyspace("default").Put(ctx, user, nil)) == nil {
+			return wrongf("%s has written to a keyspace without a role", user)
+		}
+		if cluster.OnlyError(client.CreateKeyspace(ctx, user, true /* single */)) == nil {
+			return wrongf("%s has created a keyspace without a role", user)
+		}
+		_, err = c.RunCLI(ctx, r, "user limit %s --keyspace %s --requests 50 --bytes 100000", user, keyspace)
+		if err = errors.Join(err, useRole(ctx, client), usePassword(ctx, c, keyspace)); err != nil {
+			return err
+		}
+		end := cluster.OneOf(r, "user rm "+user, "user revoke "+user+" --role readwrite --keyspace "+keyspace,
+			"cert revoke "+issued.Serial)
+		if _, err := c.RunCLI(ctx, r, "%s", end); err != nil {
+			return err
+		}
+		cluster.Sleep(ctx, c.ScaleTimeout(2*time.Second))
+		// Without a valid certificate, the client retries until the timeout.
+		soon, cancel := c.WithTimeout(ctx, cluster.RequestTimeout)
+		defer cancel()
+		// A success is not a wrongResult, because a node that is cut off from the sys keyspace learns of the revocation
+		// late.
+		if cluster.OnlyError(client.Put(soon, "key", nil)) == nil {
+			return fmt.Errorf("%s can still write after cairn %s", user, end)
+		}
+		return nil
+	})
+}
+
+// useRole makes the calls that the role readwrite permits.
+func useRole(ctx context.Context, client *goclient.Client) error {
+	s, err := client.NewSession(ctx, time.Minute)
+	if err != nil {
+		return err
+	}
+	token, err := s.Mutex("lock").Lock(ctx)
+	for _, failure := range client.Watch(ctx, goclient.WatchOptions{From: token}) {
+		err = errors.Join(err, failure)
+		break
+	}
+	return errors.Join(err, cluster.OnlyError(client.TimeToLive(ctx, s.Lease().ID, true /* keys */)), s.Close(ctx))
+}
+
+// usePassword creates a user with a password and access to a span of keys, through etcd's Auth API. It checks that the
+// user can write inside the span but not outside.
+func usePassword(ctx context.Context, c *cluster.Cluster, keyspace string) error {
+	ctx, cancel := c.WithTimeout(ctx, watchTimeout)
+	defer cancel()
+	admin, err := newEtcdClient(ctx, c, keyspace, clientv3.Config{})
+	if err != nil {
+		return err
+	}
+	defer admin.Close()
+	const name, password = "billing", "secret"
+	err = errors.Join(
+		cluster.OnlyError(admin.RoleAdd(ctx, name)),
+		cluster.OnlyError(admin.RoleGrantPermission(ctx, name, "a", "b",
+			clientv3.PermissionType(clientv3.PermReadWrite))),
+		cluster.OnlyError(admin.UserAdd(ctx, name, password)), cluster.OnlyError(admin.UserGrantRole(ctx, name, name)),
+		cluster.OnlyError(admin.UserList(ctx)), cluster.OnlyError(admin.UserGet(ctx, name)),
+		cluster.OnlyError(admin.RoleList(ctx)), cluster.OnlyError(admin.RoleGet(ctx, name)),
+	)
+	roots, errTLS := goclient.LoadTLS(c.Certs)
+	if err = errors.Join(err, errTLS); err != nil {
+		return err
+	}
+	login := clientv3.Config{Username: name, Password: password, TLS: &tls.Config{RootCAs: roots.RootCAs}}
+	user, err := newEtcdClient(ctx, c, keyspace, login)
+	if err != nil {
+		return err
+	}
+	defer user.Close()
+	if cluster.OnlyError(user.Txn(ctx).Then(clientv3.OpPut("a1", ""), clientv3.OpPut("b1", "")).Commit()) == nil {
+		return wrongf("a user has written a key without a permission")
+	}
+	return errors.Join(
+		cluster.OnlyError(user.Put(ctx, "a1", "")),
+		cluster.OnlyError(user.Delete(ctx, "a", clientv3.WithPrefix(), clientv3.WithPrevKV())),
+		cluster.OnlyError(admin.RoleRevokePermission(ctx, name, "a", "b")),
+		cluster.OnlyError(admin.UserRevokeRole(ctx, name, name)),
+		cluster.OnlyError(admin.RoleDelete(ctx, name)), cluster.OnlyError(admin.UserDelete(ctx, name)),
+	)
+}
+
+// rotateCA creates and revokes a join token, rotates the CA, and gives the harness a certificate from the new CA.
+func rotateCA(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
+	var token struct{ ID string }
+	if err := c.RunCLIJSON(ctx, r, &token, "token create --ttl 10m"); err != nil {
+		return err
+	}
+	if _, err := c.RunCLI(ctx, r, "token revoke %s", token.ID); err != nil || c.Rotations.Add(1) > maxRotations {
+		return err
+	}
+	if _, err := c.RunCLI(ctx, r, "ca rotate"); err != nil {
+		return err
+	}
+	cluster.Sleep(ctx, time.Duration(r.Int63n(int64(30*time.Second))))
+	return c.LogIn(ctx)
+}
+
+// maxRotations limits the rotations of a run, because each previous CA stays trusted for a month.
+const maxRotations = 3
+
+// replaceCA invalidates all certificates at once. After the harness has logged in again, the cluster must be healthy.
+func replaceCA(ctx context.Context, c *cluster.Cluster, _ *base.Rand) error {
+	if _, err := c.RunCLIOnSocket(ctx, "ca", "rotate", "--now"); err != nil {
+		return err
+	}
+	if err := c.LogIn(ctx); err != nil {
+		return err
+	}
+	return c.AwaitHealth(ctx)
+}
