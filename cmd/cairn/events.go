@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -132,35 +133,37 @@ func printEvents(
 	out printer,
 ) error {
 	var unreachable []uint64
-	for failures := 0; ; {
-		reqCtx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
-		resp, err := cl.ListEvents(reqCtx, req)
-		cancel()
-		if err == nil {
-			if len(resp.Unreachable) > 0 && !slices.Equal(resp.Unreachable, unreachable) {
-				fmt.Fprintf(e.Err, "events of unreachable nodes are missing: %s\n", out.nodes.List(resp.Unreachable))
-			}
-			if resp.Omitted > 0 {
-				fmt.Fprintf(e.Err, "omitted %s: raise --limit, or add a filter\n",
-					cli.Plural(int(resp.Omitted), "older event", "older events"))
-			}
-			if err := out.events(resp.Events); err != nil || !follow {
-				return err
-			}
-			req.After, req.Limit, unreachable, failures = resp.Next, 0, resp.Unreachable, 0
-		} else {
-			failures++
-			if req.After == nil || failures > waitTries {
-				return err
-			}
-		}
-		select {
-		case <-time.After(waitPause):
+	err := cli.Wait{Interval: pollInterval}.Until(ctx, func(ctx context.Context) (bool, error) {
+		if req.After != nil {
 			out.nodes = cli.FetchDirectory(ctx, cl) // nodes may have joined
-		case <-ctx.Done():
-			return nil
 		}
+		reqCtx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
+		defer cancel()
+		resp, err := cl.ListEvents(reqCtx, req)
+		switch {
+		case err != nil && req.After == nil:
+			return false, err
+		case err != nil:
+			return false, cli.Retryable(err)
+		}
+		if len(resp.Unreachable) > 0 && !slices.Equal(resp.Unreachable, unreachable) {
+			fmt.Fprintf(e.Err, "events of unreachable nodes are missing: %s\n", out.nodes.List(resp.Unreachable))
+		}
+		if resp.Omitted > 0 {
+			fmt.Fprintf(e.Err, "omitted %s: raise --limit, or add a filter\n",
+				cli.Plural(int(resp.Omitted), "older event", "older events"))
+		}
+		req.After, req.Limit = resp.Next, 0
+		unreachable = resp.Unreachable
+		return !follow, out.events(resp.Events)
+	})
+	switch stopped, ok := errors.AsType[*cli.StoppedError](err); {
+	case !ok:
+		return err
+	case stopped.PollsFailed || !follow:
+		return stopped.Cause
 	}
+	return nil // Ctrl-C is the usual way to stop following
 }
 
 func eventTime(unixMicros int64) string {

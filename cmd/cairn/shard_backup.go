@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
@@ -59,9 +61,7 @@ backups, set the policies full_backups and incremental_backups.`,
 		}
 		resp, err := requestBackup(ctx, cl, req)
 		if err == nil && *flags.wait && !req.DryRun {
-			ctx, cancel := context.WithTimeout(ctx, cmp.Or(*flags.limit, cli.WaitTimeout))
-			defer cancel()
-			resp, err = newShardWait(e, cl, out).awaitBackup(ctx, req, resp)
+			resp, err = newShardWait(e, cl, out).awaitBackup(ctx, req, resp, *flags.limit)
 		}
 		if err != nil {
 			return err
@@ -81,43 +81,51 @@ func requestBackup(
 }
 
 // awaitBackup repeats a request whenever the shard's status changes, until the backup is complete or has failed. resp
-// is the answer to the first request.
+// is the answer to the first request. A limit of 0 means no limit.
 func (w *shardWait) awaitBackup(
-	ctx context.Context, req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse,
+	ctx context.Context, req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse, limit time.Duration,
 ) (*clusterpb.BackUpShardResponse, error) {
-	ctx, name := cli.WithoutNotices(ctx), cli.ShardName(req.Group, req.Shard)
+	if resp.Waiting == "" {
+		return resp, nil
+	}
+	name := cli.ShardName(req.Group, req.Shard)
+	backoff := base.Backoff{Min: pollInterval, Max: maxBackupRequestPause}
+	pause := backoff.Min
+	askedAt := time.Now()
 	var seen backupProgress
-	askedAt, pause := time.Now(), waitPause
-	for failures := 0; resp.Waiting != ""; w.report(name) {
-		select {
-		case <-time.After(waitPause):
-		case <-ctx.Done():
-		}
-		if ctx.Err() != nil || failures == waitTries {
-			return nil, cli.ExitErrorf(exitStillRunning,
-				"stopped waiting for the backup: %s: see cairn shard show %s",
-				w.names.WithNames(cmp.Or(w.reason, resp.Waiting)), name)
-		}
+	poll := func(ctx context.Context) (bool, error) {
 		current, err := w.backupProgress(ctx, req)
 		if current.epoch != 0 && (current != seen || time.Since(askedAt) > pause) {
 			var next *clusterpb.BackUpShardResponse
 			req.SinceUnixMicros = resp.SinceUnixMicros
 			if next, err = requestBackup(ctx, w.client, req); err == nil {
-				resp, seen, askedAt, pause = next, current, time.Now(), min(2*pause, maxBackupRequestPause)
+				resp = next
+				seen = current
+				askedAt = time.Now()
+				pause = backoff.Next(pause)
 			}
 		}
 		switch code := status.Code(err); {
-		case code == codes.FailedPrecondition || code == codes.NotFound:
-			return nil, err
+		case code == codes.FailedPrecondition || code == codes.NotFound || err != nil && ctx.Err() != nil:
+			return false, err
 		case err != nil:
-			failures, w.reason = failures+1, status.Convert(err).Message()
+			w.reason = status.Convert(err).Message()
+			err = cli.Retryable(err)
 		case current.epoch == 0:
-			failures, w.reason, seen = 0, "the shard has no leader", current
+			w.reason = "the shard has no leader"
+			seen = current
 		default:
-			failures, w.reason = 0, cmp.Or(resp.Waiting, w.reported)
+			w.reason = cmp.Or(resp.Waiting, w.reported)
 		}
+		w.report(name)
+		return resp.Waiting == "", err
 	}
-	return resp, nil
+	err := cli.Wait{Limit: limit, Interval: pollInterval}.Until(cli.WithoutNotices(ctx), poll)
+	if _, stopped := errors.AsType[*cli.StoppedError](err); stopped {
+		return nil, cli.ExitErrorf(exitStillRunning, "stopped waiting for the backup: %s: see cairn shard show %s",
+			w.names.WithNames(cmp.Or(w.reason, resp.Waiting)), name)
+	}
+	return resp, err
 }
 
 func (w *shardWait) backupProgress(ctx context.Context, req *clusterpb.BackUpShardRequest) (backupProgress, error) {

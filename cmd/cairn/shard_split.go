@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/hex"
+	"errors"
 	"strings"
 	"time"
 
@@ -124,36 +125,35 @@ func reshardCommand(c *cobra.Command, e cli.Env, start startReshard) *cobra.Comm
 func (w *shardWait) awaitReshard(
 	ctx context.Context, r *clusterpb.Reshard, limit time.Duration,
 ) (*clusterpb.Reshard, error) {
-	ctx, cancel := withWaitLimit(cli.WithoutNotices(ctx), limit)
-	defer cancel()
-	for failures := 0; r.State != reshard.Done && r.State != reshard.Cancelled; {
+	err := cli.Wait{Limit: limit}.Until(cli.WithoutNotices(ctx), func(ctx context.Context) (bool, error) {
+		if hasEnded(r) {
+			return true, nil
+		}
 		w.reason = r.Waiting
 		if w.reason != "" {
 			w.report("the " + cutTitle(r.Group, r.Cut))
 		}
-		reqCtx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
-		resp, err := w.client.AwaitReshard(reqCtx, &clusterpb.AwaitReshardRequest{Reshard: r})
-		cancel()
-		if err == nil {
-			r, failures = resp.Reshard, 0
-			continue
+		ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
+		defer cancel()
+		resp, err := w.client.AwaitReshard(ctx, &clusterpb.AwaitReshardRequest{Reshard: r})
+		switch status.Code(err) {
+		case codes.OK:
+			r = resp.Reshard
+			return hasEnded(r), nil
+		case codes.Unavailable, codes.DeadlineExceeded:
+			return false, cli.Retryable(err)
 		}
-		if code := status.Code(err); ctx.Err() == nil && code != codes.Unavailable && code != codes.DeadlineExceeded {
-			return nil, err
-		}
-		select {
-		case <-time.After(waitPause):
-		case <-ctx.Done():
-			err = context.Cause(ctx)
-		}
-		failures++
-		if failures == waitTries || ctx.Err() != nil {
-			return nil, cli.ExitErrorf(exitStillRunning,
-				"stopped waiting (%s), but the %s may still complete: see cairn shard show %s",
-				status.Convert(err).Message(), cutTitle(r.Group, r.Cut), cli.ShardName(r.Group, r.Shard))
-		}
+		return false, err
+	})
+	if stopped, ok := errors.AsType[*cli.StoppedError](err); ok {
+		return nil, cli.ExitErrorf(exitStillRunning, "%v, but the %s may still complete: see cairn shard show %s",
+			stopped, cutTitle(r.Group, r.Cut), cli.ShardName(r.Group, r.Shard))
 	}
-	return r, nil
+	return r, err
+}
+
+func hasEnded(r *clusterpb.Reshard) bool {
+	return r.State == reshard.Done || r.State == reshard.Cancelled
 }
 
 // reshard prints a split or merge. It returns an error if the attempt was cancelled.

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -108,28 +109,28 @@ func (w *shardWait) awaitLeader(ctx context.Context, name string, node uint64) e
 func (w *shardWait) poll(
 	ctx context.Context, req *clusterpb.ListShardsRequest, check func(*clusterpb.ListShardsResponse) (string, bool),
 ) error {
-	for {
-		resp, err := w.client.ListShards(cli.WithoutNotices(ctx), req)
-		if err == nil {
+	wait := cli.Wait{Interval: shardPollInterval}
+	err := wait.Until(cli.WithoutNotices(ctx), func(ctx context.Context) (bool, error) {
+		switch resp, err := w.client.ListShards(ctx, req); {
+		case err == nil:
 			reason, done := check(resp)
 			if done {
-				return nil
+				return true, nil
 			}
 			w.reason = cmp.Or(reason, w.reason)
-		} else if req.Limit == 1 && status.Code(err) == codes.NotFound {
-			return err // the shard has split or merged, or its group was dropped
-		} else if ctx.Err() == nil {
+		case req.Limit == 1 && status.Code(err) == codes.NotFound:
+			return false, err // the shard has split or merged, or its group was dropped
+		case ctx.Err() == nil: // the deadline of the command limits these failures
 			w.reason = status.Convert(err).Message()
 		}
-		name := cli.ShardName(req.Group, req.First)
-		w.report(name)
-		select {
-		case <-time.After(shardPollInterval):
-		case <-ctx.Done():
-			return fmt.Errorf("%s is not ready yet: %s: see cairn shard show %[1]s",
-				name, cmp.Or(w.reason, "no answer"))
-		}
+		w.report(cli.ShardName(req.Group, req.First))
+		return false, nil
+	})
+	if _, stopped := errors.AsType[*cli.StoppedError](err); stopped {
+		return fmt.Errorf("%s is not ready yet: %s: see cairn shard show %[1]s",
+			cli.ShardName(req.Group, req.First), cmp.Or(w.reason, "no answer"))
 	}
+	return err
 }
 
 // report prints the reason for waiting, if it has changed.

@@ -25,11 +25,8 @@ const (
 	exitStillRunning = 5 // the timeout passed or the node became unreachable; the operation is still running
 )
 
-// waitPause is the delay before a broken watch is restarted, and waitTries the maximum number of consecutive restarts.
-const (
-	waitPause = 500 * time.Millisecond
-	waitTries = 60
-)
+// pollInterval is how often a command asks for new events, or for the progress of a backup.
+const pollInterval = 500 * time.Millisecond
 
 // waitFlags are the flags of a command that starts an operation.
 type waitFlags struct {
@@ -102,22 +99,13 @@ func (w waitFlags) follow(
 func awaitOperation(
 	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
 ) error {
-	ctx, cancel := withWaitLimit(ctx, limit)
-	defer cancel()
-	p := newProgress(e.Err, out.nodes)
-	last, err := watchOperation(ctx, cl, id, p.show)
-	p.end()
-	switch {
-	case err != nil && last == nil && ctx.Err() == nil:
-		return err
-	case err != nil:
-		cause := status.Convert(err).Message()
-		if ctx.Err() != nil { // gRPC may report another error
-			cause = context.Cause(ctx).Error()
-		}
-		return cli.ExitErrorf(exitStillRunning,
-			"stopped waiting (%s), but operation %d is still running: see cairn op show %[2]d", cause, id)
+	watch := operationWatch{client: cl, id: id, progress: newProgress(e.Err, out.nodes)}
+	err := cli.Wait{Limit: limit}.Until(ctx, watch.receive)
+	watch.progress.end()
+	if err != nil {
+		return watch.explain(err)
 	}
+	last := watch.last
 	if err := out.operation(last); err != nil {
 		return err
 	}
@@ -128,50 +116,49 @@ func awaitOperation(
 	return nil
 }
 
-// withWaitLimit applies --timeout, where 0 means no limit. It uses a timer instead of a deadline. gRPC would send a
-// deadline to the node, which could then end the call just before ctx expires here, with a misleading error.
-func withWaitLimit(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
-	if limit <= 0 {
-		return context.WithCancel(ctx)
-	}
-	ctx, cancel := context.WithCancelCause(ctx)
-	timer := time.AfterFunc(limit, func() { cancel(fmt.Errorf("--timeout %s exceeded", limit)) })
-	return ctx, func() {
-		timer.Stop()
-		cancel(nil)
-	}
+// operationWatch follows the changes of an operation.
+type operationWatch struct {
+	client   clusterpb.ClusterClient
+	id       uint64
+	progress *progress
+
+	stream clusterpb.Cluster_WatchOperationClient // nil at first, and after it has broken
+	last   *metapb.Operation                      // nil until the node has sent the operation
 }
 
-// watchOperation calls show for each change of an operation, and returns its last state. It restarts the watch when the
-// stream breaks.
-func watchOperation(
-	ctx context.Context, cl clusterpb.ClusterClient, id uint64, show func(*metapb.Operation),
-) (last *metapb.Operation, err error) {
-	for tries := 0; tries < waitTries; tries++ {
-		var stream clusterpb.Cluster_WatchOperationClient
-		stream, err = cl.WatchOperation(ctx, &clusterpb.WatchOperationRequest{OpId: id})
-		for err == nil {
-			var resp *clusterpb.WatchOperationResponse
-			if resp, err = stream.Recv(); err == nil {
-				last, tries = resp.Operation, 0
-				show(last)
-			}
-		}
-		if last != nil && !operation.Active(last) {
-			return last, nil
-		}
-		if c := status.Code(err); !errors.Is(err, io.EOF) && c != codes.Unavailable {
-			return last, err
-		}
-		timer := time.NewTimer(waitPause)
-		select {
-		case <-timer.C:
-		case <-ctx.Done():
-			timer.Stop()
-			return last, ctx.Err()
-		}
+// receive waits for the next change and shows it. If the stream breaks, the next call restarts the watch.
+func (w *operationWatch) receive(ctx context.Context) (finished bool, err error) {
+	if w.stream == nil {
+		w.stream, err = w.client.WatchOperation(ctx, &clusterpb.WatchOperationRequest{OpId: w.id})
 	}
-	return last, err
+	var resp *clusterpb.WatchOperationResponse
+	if err == nil {
+		resp, err = w.stream.Recv()
+	}
+	switch {
+	case errors.Is(err, io.EOF) || status.Code(err) == codes.Unavailable:
+		w.stream = nil
+		return false, cli.Retryable(err)
+	case err != nil:
+		return false, err
+	}
+	w.last = resp.Operation
+	w.progress.show(w.last)
+	return !operation.Active(w.last), nil
+}
+
+// explain converts the error that has ended the wait. If the node has never sent the operation, that is an
+// ordinary failure, because the operation may not exist.
+func (w *operationWatch) explain(err error) error {
+	stopped, ok := errors.AsType[*cli.StoppedError](err)
+	if !ok {
+		stopped = &cli.StoppedError{Cause: err, PollsFailed: true}
+	}
+	if stopped.PollsFailed && w.last == nil {
+		return stopped.Cause
+	}
+	return cli.ExitErrorf(exitStillRunning,
+		"%v, but operation %d is still running: see cairn op show %[2]d", stopped, w.id)
 }
 
 // progress shows the progress of an operation: as a bar on a terminal, otherwise as one line per change.

@@ -126,7 +126,8 @@ func (n *waitNotice) watch(ctx context.Context, cc *grpc.ClientConn) (answered f
 	go func() {
 		timer := time.NewTimer(noticeAfter)
 		defer timer.Stop()
-		for pause := noticeAfter; ; pause = min(2*pause, maxNoticePause) {
+		backoff := base.Backoff{Min: noticeAfter, Max: maxNoticePause}
+		for pause := backoff.Min; ; pause = backoff.Next(pause) {
 			select {
 			case <-ctx.Done():
 				return

@@ -1,6 +1,7 @@
 package demo
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -82,15 +83,10 @@ func retryCall(ctx context.Context, address string, call func(clusterpb.ClusterC
 
 // retry repeats a function until it succeeds or ctx ends, and returns its last result.
 func retry(ctx context.Context, try func() error) error {
-	for {
-		err := try()
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-time.After(pollInterval):
-		case <-ctx.Done():
-			return err
-		}
-	}
+	var last error
+	stopped := cli.Wait{Interval: pollInterval}.Until(ctx, func(context.Context) (bool, error) {
+		last = try()
+		return last == nil, nil
+	})
+	return cmp.Or(last, stopped)
 }
