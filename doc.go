@@ -39,7 +39,7 @@
 //
 // Then create the group, once for the whole cluster. Cairn places the copies, and tells each one to lead or to follow:
 //
-//	cairn shard-group create orders --shards 256 --replicas 3
+//	cairn shard-group create orders --shards 256 replicas=3
 //
 // The Shards example does all of this in Go, with the sample database [github.com/cairndb/cairn/examples/shardkv].
 //

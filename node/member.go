@@ -32,7 +32,7 @@ import (
 // built from the parts before it. startMember registers the callbacks from lower layers to higher ones.
 type member struct {
 	events      *events.Log
-	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn replay
+	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn debug replay
 	transport   *transport.GRPC
 	store       *store.Store
 	router      *router.Router

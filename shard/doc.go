@@ -120,8 +120,8 @@
 //
 // # Databases that elect their own leaders
 //
-// In a group that was created with --election database, Cairn places the members, and publishes the leader that the
-// database reports in [Status.Leader]. Cairn never calls Fence or Lead, and uses the other methods as follows:
+// In a group that was created with --replication self-electing, Cairn places the members, and publishes the leader that
+// the database reports in [Status.Leader]. Cairn never calls Fence or Lead, and uses the other methods as follows:
 //
 //   - It calls Follow on every member whenever the shard changes. At epoch 0 the members form a new shard, and at later
 //     epochs they join the existing one.

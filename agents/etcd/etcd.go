@@ -1,6 +1,6 @@
 // Package etcd is a storage agent that lets Cairn place the members of etcd clusters. Each shard is one cluster, in a
-// group with --election database, which --storage etcd implies. etcd fences its own leaders, so this agent uses no
-// lease.
+// group with --replication self-electing, which --storage etcd implies. etcd fences its own leaders, so this agent uses
+// no lease.
 //
 // Three rules keep a cluster safe:
 //
@@ -43,7 +43,7 @@ type Storage struct {
 	servers map[shard.ID]*server
 }
 
-var errElection = errors.New("etcd elects its own leaders: create the group with --election database")
+var errElection = errors.New("etcd elects its own leaders: create the group with --replication self-electing")
 
 // Open starts a server for each shard in cfg.Dir, without waiting for a call from Cairn.
 func Open(cfg Config) (*Storage, error) {

@@ -28,7 +28,7 @@ func TestCairnManagesMembers(t *testing.T) {
 	c.startAgent(c.add())
 	late := c.add()
 	c.cairn("policy set balance=off")
-	c.cairn("shard-group create kv --shards 1 --election database")
+	c.cairn("shard-group create kv --shards 1 --replication self-electing")
 	stop := c.write()
 	c.await("two members accept writes", func() error { return unless(len(c.keys()) > 0, "no writes") })
 	c.startAgent(late)

@@ -28,7 +28,7 @@ func startAlone(t *testing.T, configure func(*machine)) (*cluster, *machine) {
 	m := c.machines[0]
 	configure(m)
 	m.start()
-	c.create("--replicas", "1")
+	c.create("replicas=1")
 	c.primary().exec("create table t (v text)")
 	return c, m
 }
@@ -42,7 +42,7 @@ func TestBackupsAreEnabledOnRunningGroup(t *testing.T) {
 		m.restartAgent()
 		c.awaitPair()
 	}
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 
 	observer := c.add()
 	withRepository(observer)
@@ -128,7 +128,7 @@ func TestRestoreToLatestKeepsUnarchivedCommits(t *testing.T) {
 		commands["archive"] = "test ! -e " + full + " && " + commands["archive"]
 		commands["restore"] += " && touch " + full + " && until test -e " + resume + "; do sleep 0.1; done"
 	})
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	result := make(chan error, 1)
 	go func() {
 		out, err := c.tryRestore("--latest")

@@ -115,7 +115,7 @@ func TestArchiveOutlastsFailoverToForeignTimeline(t *testing.T) {
 	m.writeSegments(2)
 	c.awaitProblem("another server has used their names")
 	c.wantFailedRestore("--latest")
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.awaitProblem("No problems found")
 	c.restore("--latest")
 	m.awaitValue(sqlAllRows, "a,s,s")
@@ -130,7 +130,7 @@ func TestRestoreToLatestRefusesShortArchive(t *testing.T) {
 		commands["archive"] = "test -e " + drop + " && exit 0; " + commands["archive"]
 		commands["restore"] += " && touch " + drop + " && until test -e " + resume + "; do sleep 0.1; done"
 	})
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	result := make(chan error, 1)
 	go func() {
 		out, err := c.tryRestore("--latest")

@@ -121,7 +121,7 @@ func TestRewoundPrimaryFillsGapInArchive(t *testing.T) {
 		withRepository(m)
 		m.start()
 	}
-	c.create("--replicas", "2", "--witnesses", "1")
+	c.create("replicas=2", "witnesses=1")
 	old, next := c.awaitPair()
 	old.exec("create table t (v text)")
 	old.backUp()
@@ -177,7 +177,7 @@ func TestDroppedPrimaryStillArchives(t *testing.T) {
 	p.exec("create table t (v text)")
 	p.writeSegments(1)
 	c.awaitProblem("belongs to another database")
-	c.wantRefusal("shard backup pg/0 --wait", "belongs to another database")
+	c.wantRefusal("shard backup create pg/0 --wait", "belongs to another database")
 	if after, err := p.pgbackrest("repo-ls", "--recurse"); after != before {
 		t.Errorf("the repository has changed (error %v): got\n%s\nwant\n%s", err, after, before)
 	}
@@ -264,7 +264,7 @@ func TestCloneFromBackupWithTablespace(t *testing.T) {
 	standby := c.others(p)[0]
 	p.awaitValue("create tablespace fast location '"+p.mount+"/fast'", "")
 	p.exec("alter table t set tablespace fast", "insert into t values ('a')")
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	standby.reclone()
 	c.must(contains(standby.read("pg/0/data/backup_label.old"), "pgBackRest"))
 	p.exec("insert into t values ('b')")
@@ -274,7 +274,7 @@ func TestCloneFromBackupWithTablespace(t *testing.T) {
 func TestBackupThroughCommands(t *testing.T) {
 	c := startCluster(t, withCommands)
 	p := c.primary()
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	p.exec("insert into t values ('a')")
 	labels, _ := filepath.Glob(c.repository() + "/base*/backup_label")
 	label, err := os.ReadFile(labels[0])

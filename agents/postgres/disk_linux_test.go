@@ -206,7 +206,7 @@ func TestHungDiskOfOnlyCopyIsOutwaited(t *testing.T) {
 		impatient(m)
 		m.start()
 	}
-	c.create("--replicas", "1")
+	c.create("replicas=1")
 	session := c.primary().session()
 	resume := d.hang()
 	committed := make(chan error, 1)
@@ -231,7 +231,7 @@ func TestHungDiskOfTablespaceIsReported(t *testing.T) {
 		d.attach(m)
 		m.start()
 	}
-	c.create("--replicas", "1")
+	c.create("replicas=1")
 	c.primary().exec(fmt.Sprintf("create tablespace s location '%s'", d.device.Dir))
 	d.hang()
 	c.awaitProblem(d.device.Dir, hungDiskWarning)

@@ -391,7 +391,7 @@ func TestLogicalSlotSurvivesFailover(t *testing.T) {
 }
 
 func TestAsyncLossIsReportedAndSetAside(t *testing.T) {
-	c := startCluster(t, nil, "--acks", "async")
+	c := startCluster(t, nil, "--replication", "async")
 	old := c.primary()
 	c.awaitRows("")
 	old.stallReplication()

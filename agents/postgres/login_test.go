@@ -102,7 +102,7 @@ func TestForcedTransferNeedsNoStream(t *testing.T) {
 }
 
 func TestForcedTransferKeepsAsynchronousPrimary(t *testing.T) {
-	c := startCluster(t, nil, "--acks", "async")
+	c := startCluster(t, nil, "--replication", "async")
 	old := c.primary()
 	postmaster, next := old.postmaster(), c.others(old)[0]
 	appendLine([]*machine{old}, confFile, "no_such_parameter = 1")

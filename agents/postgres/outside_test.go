@@ -138,7 +138,7 @@ func TestTestRestoreLeavesPublisherAlone(t *testing.T) {
 	m := trial.machines[0]
 	m.config["restore_from"] = c.backupSection()
 	m.start()
-	trial.create("--replicas", "1")
+	trial.create("replicas=1")
 	trial.restore("--latest")
 	original.start()
 	original.awaitValue(sqlAllRows, "a,b")

@@ -102,7 +102,7 @@ func TestPatroniPage(t *testing.T) {
 
 func TestAsynchronousPatroniPairGetsWitness(t *testing.T) {
 	startPatroni(t, 2, "{sync}", "false", "{config}", "old/main").
-		runPage(" db3;", ";", ", 'db3'", "", "--storage postgres", "--storage postgres --replicas 2 --witnesses 1")
+		runPage(" db3;", ";", ", 'db3'", "", "--storage postgres", "--storage postgres replicas=2 witnesses=1")
 }
 
 // Patroni's postgresql.conf has recovery targets, a rule for synchronous standbys, and absolute paths. On Debian, the
@@ -121,7 +121,7 @@ func TestRestoreBackupOfPatroni(t *testing.T) {
 			for _, m := range c.machines {
 				m.start()
 			}
-			c.create("--replicas", "2", "--witnesses", "1", "--wait")
+			c.create("replicas=2", "witnesses=1", "--wait")
 			p.exec("insert into t values (2)")
 			c.cairn("shard", "restore", "pg/0", "--to-lsn", target, "--wait")
 			c.primary().exec("insert into t values (3)")
@@ -301,7 +301,7 @@ func (c *patroniCluster) onMembers(action func(*machine)) func(name, verb string
 
 // wantAdoptionRefused creates the group too early, and drops it again. That must not touch the primary.
 func (c *patroniCluster) wantAdoptionRefused() {
-	c.create("--replicas", fmt.Sprint(len(c.members)), "--witnesses", fmt.Sprint(3-len(c.members)))
+	c.create(fmt.Sprint("replicas=", len(c.members)), fmt.Sprint("witnesses=", 3-len(c.members)))
 	c.awaitOutput("shard show pg/0", "Patroni still manages the server")
 	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
 	c.members[0].wantLog("adopting", 0)

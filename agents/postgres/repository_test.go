@@ -104,8 +104,8 @@ func TestBackupStartsAsPlainPostgreSQL(t *testing.T) {
 	p.write(confFile, p.read(confFile)+"synchronous_standby_names = former\narchive_mode = on\n")
 	c.await("the agent's upkeep", func() error { return contains(p.read("pg/0/data/postgresql.auto.conf"), "include") })
 	c.openPage("how-to/postgres/back-up.md", p).next(nil /* systemctl */, "full")
-	c.cairn("shard", "backup", "pg/0", "--incremental", "--wait")
-	c.awaitOutput("shard backups pg/0", "incremental")
+	c.cairn("shard", "backup", "create", "pg/0", "--incremental", "--wait")
+	c.awaitOutput("shard backup ls pg/0", "incremental")
 	p.exec("insert into t values ('archived')")
 	p.archiveAll()
 
@@ -137,7 +137,7 @@ func TestMissingRepositoryIsNotCreatedAgain(t *testing.T) {
 	p := c.others(old)[0]
 	c.transfer(p)
 	p.writeSegments(1)
-	c.wantRefusal("shard backup pg/0 --wait", "is missing, although")
+	c.wantRefusal("shard backup create pg/0 --wait", "is missing, although")
 	c.must(errors.Join(os.Remove(dir), os.Rename(dir+".unmounted", dir))) // Remove fails unless it is still empty
 	p.wantRestorable(2)
 
@@ -148,7 +148,7 @@ func TestMissingRepositoryIsNotCreatedAgain(t *testing.T) {
 	c.awaitProblem("is missing, although")
 	_, err := p.pgbackrest("stanza-create", "--no-online", "--pg1-path="+p.path("pg/0/data"))
 	c.must(err)
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.awaitOutput("shard restore pg/0 --latest --dry-run", "would start")
 }
 
@@ -159,6 +159,6 @@ func TestMisspelledBackupOptionCausesWarning(t *testing.T) {
 	section["pgbackrest"].(map[string]any)["repo1-retension-diff"] = 2
 	m.config["backup"] = section
 	m.start()
-	c.create("--replicas", "1")
+	c.create("replicas=1")
 	c.awaitOutput("shard show pg/0", "ignores unknown options (repo1-retension-diff)")
 }

@@ -340,7 +340,7 @@ func chooseBackup(backups []backup.Backup, branch source, target restoreTarget) 
 	backups = slices.DeleteFunc(slices.Clone(backups), func(b backup.Backup) bool { return !branch.descendsFrom(b) })
 	if len(backups) == 0 {
 		return backup.Backup{}, fmt.Errorf("the repository has no backup that leads to timeline %d: "+
-			"list the backups with cairn shard backups", branch.Timeline)
+			"list the backups with cairn shard backup ls", branch.Timeline)
 	}
 	for i, b := range slices.Backward(backups) {
 		end := b.Finished

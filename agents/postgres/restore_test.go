@@ -211,7 +211,7 @@ func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
 	section["pgbackrest"].(map[string]any)["cmd"] = tool
 	m.config["backup"] = section
 	m.start()
-	c.create("--replicas", "1")
+	c.create("replicas=1")
 	c.primary().exec("create table t (v text)")
 	m.backUp()
 	leaveFree := func(megabytes int64) {
@@ -245,7 +245,7 @@ func TestRestoreResumesWithWitnessAndObserver(t *testing.T) {
 		m.config["backup"] = section
 		m.start()
 	}
-	c.create("--replicas", "2", "--witnesses", "1", "--observers", "1")
+	c.create("replicas=2", "witnesses=1", "observers=1")
 	copies := c.machines[1:]
 	awaitRows := func(want string) {
 		for _, m := range copies {
@@ -280,7 +280,7 @@ func TestRestoreWithTablespaces(t *testing.T) {
 	m := c.machines[0]
 	withRepository(m)
 	m.start()
-	c.create("--replicas", "1")
+	c.create("replicas=1")
 	c.primary().backUp()
 	location := m.ownDir("volume") + "/fast"
 	m.byHand("mkdir", location)
@@ -296,7 +296,7 @@ func TestRestoreWithTablespaces(t *testing.T) {
 	c.restore("--to-time", after)
 	m.awaitValue(sqlAllRows, "a")
 
-	c.cairn("shard", "backup", "pg/0", "--wait") // before the first checkpoint of the new timeline
+	c.cairn("shard", "backup", "create", "pg/0", "--wait") // before the first checkpoint of the new timeline
 	target := m.exec("insert into t values ('b')", "select pg_current_wal_lsn()")
 	m.exec("insert into t values ('c')")
 	c.restore("--to-lsn", target)
@@ -311,7 +311,7 @@ func TestRestoreWithTablespaces(t *testing.T) {
 // The target is in the last segment of a timeline, which the archive has only under the name of the next one.
 func TestRestoreThroughCommandsToJustBeforeFailover(t *testing.T) {
 	c := startCluster(t, withCommands)
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	p := c.primary()
 	target := p.exec("insert into t values ('a')", "select pg_current_wal_lsn()")
 	p.exec("insert into t values ('b')")

@@ -205,7 +205,7 @@ func TestOnlyAgentHasCapability(t *testing.T) {
 			cmd := agent(launch)
 			l.startService(cmd)
 			l.await("the agent", func() error { return m.check("/liveness") })
-			l.startAll("--replicas", "1")
+			l.startAll("replicas=1")
 			l.awaitOnlyHolder(m)
 
 			const none, netAdmin = "\t0000000000000000", "\t0000000000001000"
@@ -242,7 +242,7 @@ func TestHookAndAddressWithWitnessAndObserver(t *testing.T) {
 	for _, m := range l.machines {
 		m.config["on_role_change"] = `printf '%s ' "$CAIRN_PREVIOUS_ROLE>$CAIRN_ROLE" >>roles`
 	}
-	first := l.startAll("--replicas", "2", "--witnesses", "1", "--observers", "1")
+	first := l.startAll("replicas=2", "witnesses=1", "observers=1")
 	awaitRoles := func(want string) (found *machine) {
 		l.await("the roles "+want, func() error {
 			var got []string

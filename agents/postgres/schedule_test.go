@@ -27,7 +27,8 @@ func TestBackupsAreTakenOnceAcrossFailovers(t *testing.T) {
 	requested := make(chan error, 1)
 	second.holdBackup(func() {
 		go func() {
-			out, err := run(exec.CommandContext(t.Context(), filepath.Join(tools, "cairn"), "shard", "backup", "pg/0",
+			out, err := run(exec.CommandContext(t.Context(), filepath.Join(tools, "cairn"),
+				"shard", "backup", "create", "pg/0",
 				"--incremental", "--wait", "--timeout=5m", "--host", first.ip+":7400"))
 			t.Log(out)
 			requested <- err
@@ -60,13 +61,13 @@ func TestBackupsAreTakenOnceAcrossFailovers(t *testing.T) {
 		t.Errorf("want one full and one incremental backup, got:\n%s", info)
 	}
 	c.healthy()
-	t.Log(c.cairn("shard", "show", "pg/0"), c.cairn("shard", "backups", "pg/0"))
+	t.Log(c.cairn("shard", "show", "pg/0"), c.cairn("shard", "backup", "ls", "pg/0"))
 	c.startPlain(second).awaitValue("select count(*) from t", second.exec("select count(*) from t"))
 
 	c.must(os.Chmod(c.repository(), 0))
 	defer func() { c.must(os.Chmod(c.repository(), 0o777)) }()
 	second.exec("insert into t values ('unarchived')", "select pg_switch_wal()")
-	if out, err := c.try("shard", "backup", "pg/0", "--wait"); err == nil {
+	if out, err := c.try("shard", "backup", "create", "pg/0", "--wait"); err == nil {
 		t.Errorf("a backup into an unreadable repository has succeeded: %s", out)
 	}
 	c.awaitOutput("status", second.name+": archiving fails", second.name+": cannot read the repository")

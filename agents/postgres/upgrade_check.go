@@ -284,7 +284,7 @@ func (u *upgrade) describe(found inventory, outdated []string) []string {
 	notes := []string{fmt.Sprintf("PostgreSQL %d to %d: %s", u.server.major(), u.to.major, former)}
 	if u.repository() != nil {
 		notes = append(notes,
-			"after the switch, nothing can be restored until the next backup: run cairn shard backup "+u.name())
+			"after the switch, nothing can be restored until the next backup: run cairn shard backup create "+u.name())
 	}
 	if found.unlogged > 0 {
 		notes = append(notes, fmt.Sprintf("unlogged tables (%d) are emptied, as by a switchover", found.unlogged))

@@ -465,15 +465,15 @@ func TestNewerDefaultVersionDoesNoHarm(t *testing.T) {
 func TestBackupsContinueAfterUpgrade(t *testing.T) {
 	needLaterVersion(t)
 	c := startCluster(t, func(m *machine) { withOldVersion(m); withCommands(m) })
-	c.cairn("shard", "backup", "pg/0", "--wait") // on timeline 1, with which the upgraded data starts too
+	c.cairn("shard", "backup", "create", "pg/0", "--wait") // on timeline 1, with which the upgraded data starts too
 	c.transfer(c.others(c.primary())[0])
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.primary().exec("insert into t values ('a')")
 	out := c.cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
 	c.awaitProblem("all backups are outdated")
 	c.must(contains(out, "nothing can be restored until the next backup"))
 	c.wantRefusal("shard restore pg/0 --latest --dry-run", "no backup that leads to")
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.healthy().exec("insert into t values ('b')")
 	c.primary().archiveAll()
 	c.awaitOutput("status") // fails if the archive has a problem
@@ -486,14 +486,14 @@ func TestBackupsContinueAfterUpgrade(t *testing.T) {
 func TestUpgradeWithPgBackRest(t *testing.T) {
 	needLaterVersion(t)
 	c := startCluster(t, func(m *machine) { withOldVersion(m); withRepository(m) })
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	if _, err := c.try("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait"); err != nil {
 		c.must(contains(err.Error(), "the backup tool cannot handle PostgreSQL", "unexpected control version"))
 		wantVersion(*upgradeFrom, c.machines...)
 	} else {
 		wantVersion(targetBinDir(), c.machines...)
 	}
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.healthy().exec("insert into t values ('a')")
 	c.cairn("shard", "restore", "pg/0", "--latest", "--wait")
 	c.awaitRows("a")
@@ -510,8 +510,8 @@ func TestRepositoryFollowsOnlyItsUpgradedDatabase(t *testing.T) {
 	p.byHand("initdb", "-D", former, "--no-sync")
 	_, err := p.pgbackrest("stanza-upgrade", "--no-online", "--pg1-path="+former)
 	c.must(err)
-	c.wantRefusal("shard backup pg/0 --wait", "belongs to another database")
+	c.wantRefusal("shard backup create pg/0 --wait", "belongs to another database")
 	systemID := binary.NativeEndian.Uint64([]byte(p.read("former/data/global/pg_control")))
 	p.write("pg/0/data/cairn-upgraded-from", fmt.Sprintln(systemID))
-	c.cairn("shard", "backup", "pg/0", "--wait")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 }

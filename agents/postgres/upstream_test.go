@@ -58,7 +58,7 @@ func TestMigrationPageLosesNoCommit(t *testing.T) {
 
 func TestPromotionAfterCrashNeedsConsent(t *testing.T) {
 	c, old := startForeignPrimary(t, "")
-	follow := []string{"--follow", old.ip + ":6432", "--replicas", "2", "--witnesses", "1"}
+	follow := []string{"--follow", old.ip + ":6432", "replicas=2", "witnesses=1"}
 	c.create(follow...)
 	c.awaitOutput("shard show pg/0", "rejects the password of role cairn")
 	old.exec("create role cairn login superuser password $$" + password + "$$")

@@ -22,7 +22,7 @@ func startWithWitness(t *testing.T, configure ...func(*machine)) *cluster {
 		}
 		m.start()
 	}
-	c.create("--replicas", "2", "--witnesses", "1")
+	c.create("replicas=2", "witnesses=1")
 	primary, _ := c.awaitPair()
 	primary.exec("create table t (v text)")
 	return c
@@ -132,7 +132,7 @@ func TestAdoptWithWitnessAndMinCopies(t *testing.T) {
 		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
 		m.start()
 	}
-	c.create("--replicas", "2", "--witnesses", "1", "--min-copies", "2")
+	c.create("replicas=2", "witnesses=1", "min_copies=2")
 	c.awaitPair()
 	_, err := query(writer, "create table t (v text)")
 	c.must(err)

@@ -19,7 +19,7 @@ const usage = `cairn-etcd runs the etcd servers that the Cairn node of this mach
 
   cairn-etcd --dir DIR --socket PATH [-- ETCD FLAGS]
   cairn start --agent group=NAME,socket=PATH,endpoint=IP:PORT ...
-  cairn shard-group create NAME --shards 1 --election database
+  cairn shard-group create NAME --shards 1 --replication self-electing
 
 Each shard is one etcd cluster. Shard n serves clients on PORT+2n, and its peers on the next port.
 

@@ -34,8 +34,8 @@ const (
 	eventsFile        = "events.jsonl" // in the directory of a node
 )
 
-// manifest describes a bundle, and is the output of cairn debug bundle. Scripts and cairn replay rely on its JSON:
-// fields may only be added.
+// manifest describes a bundle, and is the output of cairn debug bundle. Scripts and cairn debug replay rely on its
+// JSON: fields may only be added.
 type manifest struct {
 	File    string         `json:"file"`
 	Created time.Time      `json:"created"`
@@ -56,14 +56,15 @@ func newDebugBundle(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "bundle [FILE]",
 		Short: "Collect the flight recorders of all nodes in a zip file",
-		Long: `Collect the flight recorders of all nodes that answer in a zip file, for cairn replay or a bug report.
+		Long: `Collect the flight recorders of all nodes that answer in a zip file, for cairn debug replay or a bug
+report.
 A flight recorder is a node's record of its recent events and decisions. The command needs no quorum.
 
 The file contains each node's events, planner inputs, status, metrics, goroutines and settings. It contains no
 stored values, passwords, tokens, private keys or configuration documents. It does contain names, addresses, the
 start keys of ranges, and any keys that appear in audit events.`,
 		Example: `  cairn debug bundle
-  cairn debug bundle incident.zip --since 30m && cairn replay incident.zip`,
+  cairn debug bundle incident.zip --since 30m && cairn debug replay incident.zip`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	since := c.Flags().Duration("since", 6*time.Hour, "collect only the records of the last `DURATION`")
@@ -90,7 +91,7 @@ start keys of ranges, and any keys that appear in audit events.`,
 		if err := out.Rows(m, rows); err != nil || out.JSON {
 			return err
 		}
-		return out.Value(nil, "\nwrote %s: read it with cairn replay %[1]s\n", m.File)
+		return out.Value(nil, "\nwrote %s: read it with cairn debug replay %[1]s\n", m.File)
 	}
 	runWithClient(c, e, cli.WaitTimeout, action)
 	return c

@@ -12,8 +12,8 @@ import (
 
 // newDebug returns the commands for diagnosis.
 func newDebug(e cli.Env) *cobra.Command {
-	c := &cobra.Command{Use: "debug", Short: "Inspect a node, and check the cluster's consistency"}
-	c.AddCommand(newDebugMetrics(e), newDebugRecords(e), newDebugCheck(e), newDebugBundle(e))
+	c := &cobra.Command{Use: "debug", Short: "Inspect a node or an incident, and check the cluster's consistency"}
+	c.AddCommand(newDebugMetrics(e), newDebugRecords(e), newDebugCheck(e), newDebugBundle(e), newDebugReplay(e))
 	return c
 }
 

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -101,12 +102,12 @@ func kindString(k clusterpb.Kind) string {
 }
 
 func (f *eventFlags) filter(names *cli.Directory, now time.Time) (*clusterpb.Filter, error) {
-	out := &clusterpb.Filter{Group: f.group}
+	out := &clusterpb.Filter{Group: cmp.Or(f.group, f.shard)} // --shard also accepts the name of a group
 	var shardErr, nodeErr, rangeErr, kindErr error
 	if f.rangeID != "" {
 		out.RangeId, rangeErr = cli.ParseID(f.rangeID, "r", "range")
 	}
-	if f.shard != "" {
+	if strings.Contains(f.shard, "/") {
 		out.Shard = new(uint32)
 		out.Group, *out.Shard, shardErr = parseShard(f.shard)
 	}

@@ -74,7 +74,7 @@ func printCommandUsage(c *cobra.Command) error {
 }
 
 func usageLines(c *cobra.Command) (lines []string) {
-	if c.Runnable() {
+	if runsItself(c) {
 		lines = append(lines, c.UseLine())
 	}
 	if c.HasAvailableSubCommands() {

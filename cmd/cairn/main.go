@@ -62,10 +62,11 @@ Clients of etcd v3 work with it unchanged.`,
 	addCommands(root, "Maintenance", newNode(e), newOp(e), newPolicy(e), newRestart(e), newUpgrade(e))
 	addCommands(root, "Backup and Recovery", newSnapshot(e), newRecover(e))
 	addCommands(root, "Security", newUser(e), newToken(e), newCA(e), newCert(e))
-	addCommands(root, "Planning and Troubleshooting", newWhatIf(e), newReplay(e), newDebug(e))
+	addCommands(root, "Planning and Troubleshooting", newWhatIf(e), newDebug(e))
 	addCommands(root, "Other", newVersion(e))
 	root.SetHelpCommandGroupID("Other")
 	root.SetCompletionCommandGroupID("Other")
+	refuseRemoved(root)
 	disableFileCompletion(root)
 	return root
 }

@@ -33,7 +33,7 @@ STATE:
   joining   admitted, but not started as a member yet
   active    healthy
   suspect   most nodes that share ranges with it have lost contact with it; its replicas are not replaced yet
-  failed    suspect for longer than the policy failed_after; its replicas are being replaced; it can return
+  failed    suspect for longer than the policy replace_after; its replicas are being replaced; it can return
   leaving   being decommissioned
   left      decommissioned or removed; it cannot return
   replaced  replaced by another node after its store was lost; it cannot return

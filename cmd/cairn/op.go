@@ -14,13 +14,13 @@ import (
 func newOp(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "op",
-		Short: "List, watch, pause and cancel operations",
-		Long: `List, watch, pause and cancel operations. An operation is a change that takes time. These commands
+		Short: "List, show, pause and cancel operations",
+		Long: `List, show, pause and cancel operations. An operation is a change that takes time. These commands
 start one: cairn node drain, node decommission, node safe-to-stop --hold, range move, config rollout, restart,
 upgrade start, shard restore and shard upgrade. Operations are stored in the cluster, and continue if any node
 fails. If an operation makes no progress, it reports the reason.`,
 	}
-	c.AddCommand(newOpLs(e), newOpShow(e), newOpWatch(e),
+	c.AddCommand(newOpLs(e), newOpShow(e),
 		newOpChange(e, "cancel", clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, "Cancel an operation",
 			`Cancel an operation. Its nodes return to normal: drained nodes can lead ranges again, and leaving
 nodes stay in the cluster. Replicas that have moved stay on their new nodes. A node that has left cannot
@@ -59,24 +59,33 @@ DETAIL is the result, or the reason why there is no progress.`,
 
 func newOpShow(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use:     "show ID",
-		Short:   "Show one operation",
-		Example: `  cairn op show 7`,
-		Args:    cobra.ExactArgs(1),
+		Use:   "show ID",
+		Short: "Show one operation, or wait for it",
+		Long: `Show one operation. With --wait, first watch it until it finishes. Progress is then printed to stderr:
+as a bar on a terminal, otherwise as one line per change.`,
+		Example: `  cairn op show 7
+  cairn op show 7 --wait --timeout 10m || echo "not finished"`,
+		Args: cobra.ExactArgs(1),
 	}
 	cli.CompleteArgs(c, e, listOperations)
+	wait, limit := addWaitAndTimeout(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		id, err := parseOnlyArg(args, parseOperation)
 		if err != nil {
 			return err
 		}
+		if *wait {
+			return awaitOperation(ctx, e, cl, id, *limit, out)
+		}
+		ctx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
+		defer cancel()
 		resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{OpId: id})
 		if err != nil {
 			return err
 		}
 		return out.operation(resp.Operations[0])
 	}
-	runWithClient(c, e, cli.StatusTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }
 
@@ -100,29 +109,5 @@ func newOpChange(e cli.Env, verb string, change clusterpb.OperationChange, short
 		return out.operation(resp.Operation)
 	}
 	runWithClient(c, e, cli.ChangeTimeout, action)
-	return c
-}
-
-func newOpWatch(e cli.Env) *cobra.Command {
-	c := &cobra.Command{
-		Use:   "watch ID",
-		Short: "Watch an operation until it finishes",
-		Long: `Watch an operation until it finishes, then print it like cairn op show. Progress is printed to stderr:
-as a bar on a terminal, otherwise as one line per change.`,
-		Example: `  cairn op watch 7
-  cairn op watch 7 --timeout 10m || echo "not finished"`,
-		Args: cobra.ExactArgs(1),
-	}
-	describeWaitExits(c)
-	cli.CompleteArgs(c, e, listOperations)
-	limit := c.Flags().Duration("timeout", 0, "stop watching after this `DURATION` (default: no limit)")
-	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		id, err := parseOnlyArg(args, parseOperation)
-		if err != nil {
-			return err
-		}
-		return awaitOperation(ctx, e, cl, id, *limit, out)
-	}
-	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
 }

@@ -132,7 +132,7 @@ func (p printer) operation(op *metapb.Operation) error {
 	add("reason", op.Rollout.GetReason())
 	if v.Outcome == "" {
 		add("stage", strings.Replace(v.Stage, "rollback",
-			fmt.Sprintf("rolling back; follow it with cairn op watch %d", op.OpId), 1))
+			fmt.Sprintf("rolling back; follow it with cairn op show %d --wait", op.OpId), 1))
 		add("failure", p.nodes.WithNames(v.Failure))
 	}
 	add("last verdict", p.nodes.WithNames(v.Verdict))

@@ -259,8 +259,8 @@ func TestOperateGolden(t *testing.T) {
 		"policy show",
 		"policy show --keyspace shards",
 		"policy show --keyspace shards -o json",
-		"policy set failed_after=5m balance=off",
-		"policy set failed_after=10m",
+		"policy set replace_after=5m balance=off",
+		"policy set replace_after=10m",
 		"policy set snapshot_rate=32MiB --dry-run",
 		"policy set replicas=5 -o json",
 		"range move --range r104 --to n1,n2,n5",
@@ -297,6 +297,9 @@ func TestRejectedCommands(t *testing.T) {
 		{"range move --range r1", `"to" not set`, cli.ExitUsage},
 		{"range transfer --range r1 --to r2", `unknown node "r2" (nodes: n1, n2, db3, db4, db5)`, cli.ExitUsage},
 		{"range why n1", `invalid range ID "n1"`, cli.ExitUsage},
+		{"policy set pg", "add KEY=VALUE", cli.ExitUsage},
+		{"policy set pg --keyspace orders replicas=5", "at most one name", cli.ExitUsage},
+		{"policy show replicas=5", "unexpected argument", cli.ExitUsage},
 		{"op show x", `invalid operation ID "x"`, cli.ExitUsage},
 		{"op cancel 0", `invalid operation ID "0"`, cli.ExitUsage},
 	} {
@@ -367,14 +370,14 @@ func TestWaitForOperation(t *testing.T) {
 		stderr string
 		code   int
 	}{
-		{"op watch 7", []*metapb.Operation{running, running, done}, "db3, db4 left the cluster",
+		{"op show 7 --wait", []*metapb.Operation{running, running, done}, "db3, db4 left the cluster",
 			progress + "operation 7: 40 of 40\n", cli.ExitOK},
 		{"node decommission n3 n4 --wait", []*metapb.Operation{done}, "done", "operation 7: 40 of 40\n", cli.ExitOK},
-		{"op watch 7", []*metapb.Operation{running, cancelled}, "cancelled",
+		{"op show 7 --wait", []*metapb.Operation{running, cancelled}, "cancelled",
 			progress +
 				"operation 7: 30 of 40, 1024 MiB left, ETA 1m32s\ncairn: operation 7 did not succeed: cancelled with 10 of 40 left\n",
 			exitUnsuccessful},
-		{"op watch 7 --timeout 300ms", []*metapb.Operation{running}, "",
+		{"op show 7 --wait --timeout 300ms", []*metapb.Operation{running}, "",
 			progress +
 				"cairn: stopped waiting (--timeout 300ms exceeded), but operation 7 is still running: see cairn op show 7\n",
 			exitStillRunning},
@@ -389,7 +392,7 @@ func TestWaitForOperation(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{
 		fakeNode: fakeNode{err: status.Error(codes.NotFound, "unknown operation 7")},
 	})
-	if _, stderr, code := cairn(t, at, "op", "watch", "7"); code != cli.ExitFailed ||
+	if _, stderr, code := cairn(t, at, "op", "show", "--wait", "7"); code != cli.ExitFailed ||
 		!strings.Contains(stderr, "unknown operation 7") {
 		t.Errorf("unknown operation: got exit code %d, %q; want %d and the node's error", code, stderr, cli.ExitFailed)
 	}
@@ -485,10 +488,24 @@ func TestAllArgumentsAndFlagsHaveCompletions(t *testing.T) {
 
 func TestWhatIfRefusesKeysThatItCannotAssume(t *testing.T) {
 	at := serveOperateNode(t, &operateNode{})
-	for _, assignment := range []string{"failover_after=5s", "failover_after=0", "failed_after=5m"} {
+	for _, assignment := range []string{"failover_after=5s", "failover_after=0", "replace_after=5m"} {
 		_, stderr, code := cairn(t, at, "what-if", "replicas=5", assignment)
 		if code != cli.ExitUsage || !strings.Contains(stderr, "be assumed") {
 			t.Errorf("%s: got exit code %d, stderr %q; want a refusal", assignment, code, stderr)
+		}
+	}
+}
+
+func TestFirstArgumentSelectsPolicy(t *testing.T) {
+	for args, want := range map[string]*clusterpb.GetPolicyRequest{
+		"policy show pg":               {Keyspace: "pg"},
+		"policy set pg replicas=5":     {Keyspace: "pg"},
+		"policy set pg/2 leaders=+ssd": {Keyspace: "pg", Shard: new(uint32(2))},
+	} {
+		f := &operateNode{}
+		_, stderr, code := cairn(t, serveOperateNode(t, f), strings.Fields(args)...)
+		if code != cli.ExitOK || !proto.Equal(f.requests[0], want) {
+			t.Errorf("%s: got exit code %d, %q, requests %v; want 0, first %v", args, code, stderr, f.requests, want)
 		}
 	}
 }

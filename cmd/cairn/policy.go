@@ -42,6 +42,22 @@ func addPolicyScope(c *cobra.Command, e cli.Env, action string) *policyScope {
 	return s
 }
 
+// takeArgument lets the first argument select a keyspace, a shard group or a shard, unless it has the form KEY=VALUE.
+// It returns the other arguments.
+func (s *policyScope) takeArgument(args []string) (assignments []string, err error) {
+	switch {
+	case len(args) == 0 || strings.Contains(args[0], "="):
+		return args, nil
+	case args[0] == "" || s.name() != "": // an empty variable of a script must not select the whole cluster
+		return args, cli.UsageErrorf("%q is not KEY=VALUE: give at most one name before the keys", args[0])
+	case strings.Contains(args[0], "/"):
+		s.shard = args[0]
+	default:
+		s.keyspace = args[0]
+	}
+	return args[1:], nil
+}
+
 func (s *policyScope) name() string { return cmp.Or(s.shard, s.keyspace) }
 
 func (s *policyScope) get(
@@ -49,7 +65,7 @@ func (s *policyScope) get(
 ) (*clusterpb.GetPolicyRequest, *clusterpb.GetPolicyResponse, error) {
 	req := &clusterpb.GetPolicyRequest{Keyspace: s.keyspace}
 	if s.shard != "" {
-		group, n, err := parseShard(s.shard)
+		group, n, err := findShard(ctx, cl, s.shard)
 		if err != nil {
 			return nil, nil, cli.JoinUsageErrors(err)
 		}
@@ -81,17 +97,21 @@ func (s *policyScope) buildChange(
 
 func newPolicyShow(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "show",
+		Use:   "show [NAME]",
 		Short: "Show a policy",
-		Long: `Show the policy of the cluster, a keyspace or a shard. SET is "yes" if the value was set there, and
-"no" if it is inherited or a default.`,
+		Long: `Show the policy of the cluster, or of the keyspace, shard group or shard NAME. SET is "yes" if the
+value was set there, and "no" if it is inherited or a default.`,
 		Example: `  cairn policy show
-  cairn policy show --keyspace shards
-  cairn policy show -o json | jq -r .values.failed_after.value`,
-		Args: cobra.NoArgs,
+  cairn policy show shards
+  cairn policy show -o json | jq -r .values.replace_after.value`,
+		Args: cobra.MaximumNArgs(1),
 	}
+	cli.CompleteArgs(c, e, listAllKeyspaces)
 	scope := addPolicyScope(c, e, "show the policy of")
-	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		if rest, err := scope.takeArgument(args); err != nil || len(rest) > 0 {
+			return cli.UsageErrorf("unexpected argument %q: give at most one name, and no keys", args[0])
+		}
 		_, resp, err := scope.get(ctx, cl)
 		if err != nil {
 			return err
@@ -116,25 +136,33 @@ func newPolicySet(e cli.Env) *cobra.Command {
 		fmt.Fprintf(&keys, "  %-20s %s\n  %-20s   %s%s\n", k.Name, k.About, "", k.Values(), scope)
 	}
 	c := &cobra.Command{
-		Use:   "set KEY=VALUE…",
+		Use:   "set [NAME] KEY=VALUE…",
 		Short: "Change a policy",
-		Long: `Change the policy of the cluster, a keyspace or a shard. All given keys change atomically.
-KEY=default resets a key. A shard can have its own constraints and leaders, which replace those of its group.
+		Long: `Change the policy of the cluster, or of the keyspace, shard group or shard NAME. All given keys change
+atomically. KEY=default resets a key. A shard can have its own constraints and leaders,
+which replace those of its group.
 
 ` + keys.String() + `
 A constraint is + (required), - (forbidden) or ~ (preferred), followed by a locality tier (region=eu) or an
 attribute (ssd), and optionally by the number of replicas that it applies to (:2; default: all). A policy that
 the current nodes cannot satisfy is rejected. If they can satisfy it only in part, the command prints a warning.`,
-		Example: `  cairn policy set failed_after=10m snapshot_rate=32MiB
-  cairn policy set --keyspace shards replicas=5 constraints=+region=eu:3,-zone=a,~ssd --dry-run
-  cairn policy set --keyspace shards constraints=default
-  cairn policy set --shard orders/112 constraints=+dedicated`,
+		Example: `  cairn policy set replace_after=10m snapshot_rate=32MiB
+  cairn policy set shards replicas=5 constraints=+region=eu:3,-zone=a,~ssd --dry-run
+  cairn policy set shards constraints=default
+  cairn policy set orders/112 constraints=+dedicated`,
 		Args: cobra.MinimumNArgs(1),
 	}
 	scope := addPolicyScope(c, e, "change the policy of")
 	c.ValidArgsFunction = completePolicyKeys
 	dry := dryRunFlag(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		args, err := scope.takeArgument(args)
+		if err != nil {
+			return err
+		}
+		if len(args) == 0 {
+			return cli.UsageErrorf("nothing to change in %s: add KEY=VALUE", scope.name())
+		}
 		before, req, err := scope.buildChange(ctx, cl, args)
 		if err != nil {
 			return err
@@ -169,7 +197,7 @@ type policyKey struct {
 func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error {
 	v := policyView{Keyspace: ks, Generation: stored.GetGeneration(), Values: map[string]policyKey{}}
 	rows := [][]string{{"KEY", "VALUE", "SET", "DESCRIPTION"}}
-	for _, k := range policy.Keys() {
+	for _, k := range policy.KeysOf(stored) {
 		if ks != "" && !k.PerKeyspace || k.GroupOnly && stored.GetShardGroup() == "" ||
 			k.PartitionedOnly && k.Get(effective) == "default" {
 			continue
@@ -188,7 +216,7 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 	if err := p.Rows(v, rows); err != nil || p.JSON || len(v.Shards) == 0 {
 		return err
 	}
-	return p.Value(nil, "\nshards with their own policy: %s (cairn policy show --shard %s)\n",
+	return p.Value(nil, "\nshards with their own policy: %s (cairn policy show %s)\n",
 		strings.Trim(fmt.Sprint(v.Shards), "[]"), cli.ShardName(ks, v.Shards[0]))
 }
 
@@ -210,7 +238,7 @@ func (p printer) policyChange(ks string, before, after *metapb.PolicyRecord, war
 		DryRun:     dry,
 	}
 	var b strings.Builder
-	for _, k := range policy.Keys() {
+	for _, k := range policy.KeysOf(before) {
 		if old, now := k.Get(before), k.Get(after); old != now {
 			v.Changed[k.Name] = []string{old, now}
 			fmt.Fprintf(&b, "%s: %s -> %s\n", k.Name, old, now)

@@ -124,7 +124,7 @@ func TestShardGolden(t *testing.T) {
 		{"shard show orders/0", "shard-show.txt"},
 		{"events --group orders -o json", "events.json"},
 		{"shard-group ls", "shard-groups.txt"},
-		{"shard-group create orders --shards 3 --acks async --constraint +region=eu:2", "shard-groups.txt"},
+		{"shard-group create orders --shards 3 --replication async constraints=+region=eu:2", "shard-groups.txt"},
 		{"range show orders/2", "shard-range.txt"},
 	} {
 		stdout, stderr, code := cairn(t, map[string]string{cli.HostEnv: address}, strings.Fields(c.args)...)
@@ -149,7 +149,9 @@ func TestShardGolden(t *testing.T) {
 		{"events --kind boom", "valid: leader-changed, possible-loss", cli.ExitUsage},
 		{"shard why r100", "want GROUP/NUMBER", cli.ExitUsage},
 		{"range why orders/x", "want GROUP/NUMBER", cli.ExitUsage},
-		{"shard-group create orders --shards 3 --acks some", "valid: majority, in-sync, async", cli.ExitUsage},
+		{"shard-group create orders --shards 3 --replication some", "valid: majority, in-sync, async", cli.ExitUsage},
+		{"shard-group create kv --storage etcd --replication async", "does not support the mode async", cli.ExitUsage},
+		{"shard-group create orders --shards 3 moves=4", "applies to the whole cluster", cli.ExitUsage},
 		{"shard-group drop orders", "--yes-delete-all-of orders", cli.ExitUsage},
 	} {
 		if _, stderr, code := cairn(t, map[string]string{cli.HostEnv: address},
@@ -227,4 +229,17 @@ func (f *shardNode) ListEvents(
 		resp.Unreachable = []uint64{1}
 	}
 	return resp, nil
+}
+
+func TestGroupStandsForItsOnlyShard(t *testing.T) {
+	for shards, want := range map[uint32]string{1: "pg/0", 2: "pg has several shards"} {
+		f := &shardNode{
+			rangeNode: rangeNode{ranges: indexed(t, "r100 ks100m [-∞, +∞) gen 5: 1@n1 2@n2 3@n3 next 4")},
+			group:     &metapb.KeyspaceRecord{Name: "pg", ShardGroup: &metapb.ShardGroup{Shards: shards}},
+		}
+		stdout, stderr, code := cairn(t, nil, "shard", "show", "pg", "--host", serve(t, f))
+		if !strings.Contains(stdout+stderr, want) || (code == cli.ExitOK) != (shards == 1) {
+			t.Errorf("%d shards: got exit code %d, stdout %q, stderr %q; want %q", shards, code, stdout, stderr, want)
+		}
+	}
 }

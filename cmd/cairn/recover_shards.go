@@ -39,7 +39,7 @@ func toSurvivorViews(s *clusterpb.Step) (views []survivorView) {
 // describeLoss describes the writes that a shard loses. It never says "none", which no survivor can know.
 func describeLoss(s *clusterpb.Step) string {
 	switch held := s.Source.GetCopy(); {
-	case s.Descriptor_.Shard.Dataless:
+	case desc.ModeOf(s.Descriptor_) == desc.ModeDataless:
 		return "the shard has no data"
 	case (s.Source == nil || held != nil && !held.Whole) && s.Descriptor_.Shard.Origin != nil:
 		return "ALL DATA LOST, unless the node can cut its copy of the previous shard"

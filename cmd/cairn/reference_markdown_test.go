@@ -110,8 +110,8 @@ var commandInText = func() *regexp.Regexp {
 }()
 
 func TestInlineFormatsCode(t *testing.T) {
-	got := inline("Run cairn node ls (with --host), not <node> or {{x}}, on A=B,...; see failed_after.")
-	want := "Run `cairn node ls` (with `--host`), not `<node>` or `{{x}}`, on `A=B,...`; see `failed_after`."
+	got := inline("Run cairn node ls (with --host), not <node> or {{x}}, on A=B,...; see replace_after.")
+	want := "Run `cairn node ls` (with `--host`), not `<node>` or `{{x}}`, on `A=B,...`; see `replace_after`."
 	if got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}

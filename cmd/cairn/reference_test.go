@@ -111,7 +111,7 @@ func commandReference(root *cobra.Command) string {
 			m.paragraph(sentence(c.Short))
 		}
 		m.help(c.Long)
-		if c.Runnable() {
+		if runsItself(c) {
 			m.code("text", c.UseLine())
 		}
 		if len(c.Aliases) > 0 {

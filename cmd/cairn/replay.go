@@ -27,10 +27,10 @@ import (
 	"github.com/cairndb/cairn/node/placement"
 )
 
-// exitDiffers is the exit code of cairn replay if the planner decides differently.
+// exitDiffers is the exit code of cairn debug replay if the planner decides differently.
 const exitDiffers = 3
 
-// replayView is the output of cairn replay. Scripts rely on its JSON: fields may only be added.
+// replayView is the output of cairn debug replay. Scripts rely on its JSON: fields may only be added.
 type replayView struct {
 	Problems []string    `json:"problems"` // what the bundle lacks
 	Events   []eventView `json:"events"`
@@ -57,7 +57,7 @@ type replay struct {
 	view   replayView
 }
 
-func newReplay(e cli.Env) *cobra.Command {
+func newDebugReplay(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "replay FILE",
 		Short: "Show the events before an incident, and replay the placement decisions",
@@ -65,9 +65,9 @@ func newReplay(e cli.Env) *cobra.Command {
 Then run this binary's planner on each input that was recorded in that period, and compare its decisions with the
 recorded ones. The planner is deterministic, so they differ only if this binary has another version. The filters
 apply only to events. No cluster is needed.`,
-		Example: `  cairn replay incident.zip
-  cairn replay incident.zip --until 2026-12-25T12:43:00Z --since 2m --kind health,election
-  cairn replay incident.zip -o json | jq '.passes[] | select(.same | not)'`,
+		Example: `  cairn debug replay incident.zip
+  cairn debug replay incident.zip --until 2026-12-25T12:43:00Z --since 2m --kind health,election
+  cairn debug replay incident.zip -o json | jq '.passes[] | select(.same | not)'`,
 		Args: cobra.ExactArgs(1),
 	}
 	cli.DescribeExit(c, exitDiffers, "The planner decides differently than it did in the recording.")

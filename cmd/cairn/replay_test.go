@@ -84,9 +84,9 @@ func TestReplayGolden(t *testing.T) {
 		"--until 2026-12-25T09:00:00Z",
 		"--until noon",
 	} {
-		stdout, stderr, code := cairn(t, nil, append([]string{"replay", path}, strings.Fields(flags)...)...)
+		stdout, stderr, code := cairn(t, nil, append([]string{"debug", "replay", path}, strings.Fields(flags)...)...)
 		fmt.Fprintf(&got, "$ %s\n%s%sexit %d\n\n",
-			strings.TrimSpace("cairn replay bundle.zip "+flags), stdout, stderr, code)
+			strings.TrimSpace("cairn debug replay bundle.zip "+flags), stdout, stderr, code)
 	}
 	golden(t, "replay.txt", got.String())
 }

@@ -8,10 +8,15 @@ import (
 
 // newShard returns the commands for shards.
 func newShard(e cli.Env) *cobra.Command {
-	c := &cobra.Command{Use: "shard", Short: "List, inspect, move, split and merge the shards of a database"}
+	c := &cobra.Command{
+		Use:   "shard",
+		Short: "List, inspect, move, split and merge the shards of a database",
+		Long: `List, inspect, move, split and merge the shards of a database. A SHARD is GROUP/NUMBER, such as
+orders/112. If a group has only one shard, the name of the group is enough.`,
+	}
 	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject),
 		newMove(e, shardSubject), newTransfer(e, shardSubject), newShardSplit(e), newShardMerge(e),
-		newShardBackup(e), newShardBackups(e),
+		newShardBackup(e),
 		newShardPause(e), newShardResume(e), newShardRecover(e), newShardPromote(e),
 		newShardRestore(e), newShardUpgrade(e))
 	return c

@@ -20,7 +20,7 @@ import (
 // not change. The pause is long because each request enters the audit log.
 const maxBackupRequestPause = 10 * time.Minute
 
-// backupRequestView is the output of cairn shard backup. Scripts rely on its JSON: fields may only be added.
+// backupRequestView is the output of cairn shard backup create. Scripts rely on its JSON: fields may only be added.
 type backupRequestView struct {
 	Shard      string      `json:"shard"`
 	Node       uint64      `json:"node"`
@@ -36,18 +36,25 @@ type backupProgress struct {
 	runningSince, listedAt int64
 }
 
+// newShardBackup returns the commands for the backups of a shard.
 func newShardBackup(e cli.Env) *cobra.Command {
+	c := &cobra.Command{Use: "backup", Short: "Take and list the backups of a shard"}
+	c.AddCommand(newShardBackupCreate(e), newShardBackupLs(e))
+	return c
+}
+
+func newShardBackupCreate(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "backup SHARD",
+		Use:   "create SHARD",
 		Short: "Take a backup of a shard now",
 		Long: `Let the leader of a shard take a backup into the repository of its storage. The backup contains every
 write that was acknowledged before this command. If another backup is running, the new one follows it.
 
 A change of the leader ends a running backup. With --wait, the command then asks the new leader. For regular
 backups, set the policies full_backups and incremental_backups.`,
-		Example: `  cairn shard backup pg/0 --wait
-  cairn shard backup pg/0 --incremental
-  cairn shard backup pg/0 --dry-run    # check that the leader can read the repository`,
+		Example: `  cairn shard backup create pg/0 --wait
+  cairn shard backup create pg/0 --incremental
+  cairn shard backup create pg/0 --dry-run    # check that the leader can read the repository`,
 		Args: cobra.ExactArgs(1),
 	}
 	cli.CompleteArgs(c, e, listShards)
@@ -55,7 +62,7 @@ backups, set the policies full_backups and incremental_backups.`,
 	flags := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
 		req := &clusterpb.BackUpShardRequest{Incremental: *incremental, DryRun: *flags.dryRun}
-		req.Group, req.Shard, err = parseShard(args[0])
+		req.Group, req.Shard, err = findShard(ctx, cl, args[0])
 		if err != nil {
 			return err
 		}

@@ -60,7 +60,7 @@ func changeShard(e cli.Env, result string, req *clusterpb.ChangeShardRequest, c 
 	c.Args = cobra.ExactArgs(1)
 	cli.CompleteArgs(c, e, listShards)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
-		req.Group, req.Shard, err = parseShard(args[0])
+		req.Group, req.Shard, err = findShard(ctx, cl, args[0])
 		if err != nil {
 			return err
 		}
@@ -68,13 +68,14 @@ func changeShard(e cli.Env, result string, req *clusterpb.ChangeShardRequest, c 
 		if err != nil {
 			return err
 		}
+		name := cli.ShardName(req.Group, req.Shard)
 		state := resp.Descriptor_.GetShard()
 		view := map[string]any{
-			"shard":       args[0],
+			"shard":       name,
 			"paused":      state.GetPaused(),
 			"accept_loss": state.GetAcceptLoss(),
 		}
-		return out.Value(view, "%s is %s\n", args[0], result)
+		return out.Value(view, "%s is %s\n", name, result)
 	}
 	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c

@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // newShardGroup returns the commands for shard groups.
@@ -89,7 +90,7 @@ func describeGroups(ctx context.Context, cl clusterpb.ClusterClient, recs []*met
 			if cli.IsPartitioned(r) { // the record has only the initial number
 				views[i].Shards = uint32(len(cli.FetchPartitions(ctx, cl, r)))
 			}
-			if views[i].Witnesses > 0 || r.ShardGroup.GetAcks() == metapb.ShardAcks_SHARD_ACKS_IN_SYNC {
+			if views[i].Witnesses > 0 || desc.GroupMode(r.ShardGroup) == desc.ModeInSync {
 				list, _ := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: r.Name, Limit: anyShard})
 				views[i].Acks = currentAcks(r, list)
 			}

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -10,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -19,8 +21,23 @@ const manyShards = 2000
 const shardGroupCreateHelp = `Create a group of shards, and return when they exist.
 
 Start the database first: each copy and each observer needs a node with a storage agent. A witness needs only
-cairn start, in a zone without a copy. Change the numbers and the placement of copies, witnesses and observers
-later with cairn policy set --keyspace NAME.
+cairn start, in a zone without a copy.
+
+The KEY=VALUE arguments are the group's first policy, with the keys of cairn policy set, which can change them later.
+The most important ones are:
+
+  replicas     the voting copies of each shard (default: 3, or one more than witnesses)
+  witnesses    the voters without data
+  observers    the copies that never acknowledge a write, and never lead
+  constraints  the nodes that may hold the copies, such as +region=eu:2
+
+--replication says when the database acknowledges a write, and who chooses the leaders:
+
+  majority       when most copies have the write; this is the default
+  in-sync        when all copies of the in-sync set have it; this is the default with witnesses
+  async          when the leader has it, so a failover may lose writes
+  self-electing  the database runs a consensus protocol such as Raft, and elects its own leaders
+  dataless       a shard has an owner, but no data
 
 --partition decides which shard owns a key, and cannot be changed later:
   modulo  the number of shards is fixed, and the database assigns the keys
@@ -31,27 +48,31 @@ With key and hash, shards split and merge as their size and load change. The dat
 
 // groupFlags are the flags that describe a new shard group.
 type groupFlags struct {
-	shards, replicas, witnesses, minCopies, observers uint32
-	storage, acks, election, follow, partition        string
-
-	constraints, witnessConstraints, observerConstraints, leaders []string
+	shards                                  uint32
+	storage, replication, follow, partition string
 }
 
 func newShardGroupCreate(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "create NAME",
+		Use:   "create NAME [KEY=VALUE…]",
 		Short: "Create a group of shards",
 		Long:  shardGroupCreateHelp,
 		Example: `  cairn shard-group create orders --shards 256
-  cairn shard-group create orders --shards 256 --replicas 5 --constraint +region=eu:3 --leaders ~zone=a
+  cairn shard-group create orders --shards 256 replicas=5 constraints=+region=eu:3 leaders=~zone=a
   cairn shard-group create orders --partition key
   cairn shard-group create orders --partition hash --shards 16
   cairn shard-group create pg --storage postgres --wait
-  cairn shard-group create pg --storage postgres --replicas 2 --witnesses 1
-  cairn shard-group create pg --storage postgres --observers 1 --observer-constraint +region=us
+  cairn shard-group create pg --storage postgres replicas=2 witnesses=1
+  cairn shard-group create pg --storage postgres observers=1 observer_constraints=+region=us
   cairn shard-group create dr --storage postgres --follow old-primary:5432
   cairn shard-group create jobs --shards 256 --storage none`,
-		Args: cobra.ExactArgs(1),
+		Args: cobra.MinimumNArgs(1),
+		ValidArgsFunction: func(c *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
+			if len(args) == 0 { // the name is new
+				return nil, cobra.ShellCompDirectiveNoFileComp
+			}
+			return completePolicyKeys(c, args, word)
+		},
 	}
 	var flags groupFlags
 	flags.register(c)
@@ -60,7 +81,7 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 	dry := dryRunFlag(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		group, groupProblems := flags.group()
-		placement, placementProblems := flags.placement(c.Flags().Changed("replicas"))
+		placement, placementProblems := firstPlacement(desc.GroupMode(group), args[1:])
 		if err := cli.JoinUsageErrors(append(placementProblems, groupProblems...)...); err != nil {
 			return err
 		}
@@ -100,38 +121,21 @@ func (f *groupFlags) register(c *cobra.Command) {
 	set.StringVar(&f.storage, "storage", "",
 		"use the defaults for a `DATABASE`: postgres or etcd, where each shard is one cluster of that database; "+
 			"or none, where a shard has an owner but no data")
-	set.Uint32Var(&f.replicas, "replicas", 0,
-		"keep `N` voting copies of each shard (default 3, or one more than --witnesses)")
-	set.Uint32Var(&f.witnesses, "witnesses", 0, "add `N` voters without data to each shard; implies --acks in-sync")
-	set.Uint32Var(&f.minCopies, "min-copies", 0, "let writes wait while fewer than `N` copies are in sync (default 1)")
-	set.Uint32Var(&f.observers, "observers", 0, "add `N` copies that never acknowledge a write, and never lead")
-	set.StringVar(&f.acks, "acks", "",
-		"acknowledge a write when most copies have it (`MODE` majority, the default), "+
-			"when all copies of the in-sync set have it (in-sync), or when the leader has it (async)")
-	set.StringVar(&f.election, "election", "cairn",
-		"let `ELECTOR` choose the leaders: cairn, or database if the database runs a consensus protocol such as Raft")
+	set.StringVar(&f.replication, "replication", "", "replicate in `MODE`: "+strings.Join(desc.ModeNames(), ", "))
 	set.StringVar(&f.follow, "follow", "",
 		"replicate from the primary at `HOST:PORT`, which Cairn does not manage, until cairn shard promote")
-	set.StringSliceVar(&f.constraints, "constraint", nil,
-		"place the copies on nodes that satisfy `CONSTRAINT`, such as +region=eu:2 (see cairn policy set --help)")
-	set.StringSliceVar(&f.witnessConstraints, "witness-constraint", nil,
-		"place the witnesses on nodes that satisfy `CONSTRAINT`")
-	set.StringSliceVar(&f.observerConstraints, "observer-constraint", nil,
-		"place the observers on nodes that satisfy `CONSTRAINT`")
-	set.StringSliceVar(&f.leaders, "leaders", nil, "prefer leaders on nodes that match `PREFERENCE`, such as +zone=a")
 	c.MarkFlagsOneRequired("shards", "storage", "partition")
-	c.MarkFlagsMutuallyExclusive("election", "storage")
 	cli.CompleteValues(c, "storage", "postgres", "etcd", "none")
 	cli.CompleteValues(c, "partition", "modulo", "key", "hash")
-	cli.CompleteValues(c, "acks", "majority", "in-sync", "async")
-	cli.CompleteValues(c, "election", "cairn", "database")
+	cli.CompleteValues(c, "replication", desc.ModeNames()...)
 }
 
 func (f *groupFlags) group() (g *metapb.ShardGroup, problems []error) {
-	g = &metapb.ShardGroup{Shards: f.shards, Upstream: f.follow}
-	g.Election = metapb.ShardElection(metapb.ShardElection_value["SHARD_ELECTION_"+strings.ToUpper(f.election)])
-	if g.Election == 0 {
-		problems = append(problems, fmt.Errorf("--election: unknown value %q (valid: cairn, database)", f.election))
+	g = &metapb.ShardGroup{Shards: f.shards, Upstream: f.follow, Election: metapb.ShardElection_SHARD_ELECTION_CAIRN}
+	mode, err := f.mode()
+	problems = append(problems, err)
+	if mode != desc.ModeNone {
+		desc.SetGroupMode(g, mode)
 	}
 	switch f.partition {
 	case "modulo":
@@ -148,49 +152,53 @@ func (f *groupFlags) group() (g *metapb.ShardGroup, problems []error) {
 	if f.storage != "" || f.partition != "modulo" {
 		g.Shards = max(g.Shards, 1)
 	}
-	switch f.storage {
-	case "", "postgres":
-	case "etcd":
-		g.Election = metapb.ShardElection_SHARD_ELECTION_DATABASE
-	case "none":
-		g.Dataless = true
-	default:
-		problems = append(problems, fmt.Errorf("--storage: unknown value %q (valid: postgres, etcd, none)", f.storage))
-	}
-	switch f.acks {
-	case "":
-	case "majority":
-		g.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY
-	case "in-sync":
-		g.Acks = metapb.ShardAcks_SHARD_ACKS_IN_SYNC
-	case "async":
-		g.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC
-	default:
-		problems = append(problems, fmt.Errorf("--acks: unknown value %q (valid: majority, in-sync, async)", f.acks))
-	}
 	return g, problems
 }
 
-func (f *groupFlags) placement(replicasGiven bool) (_ *metapb.PlacementPolicy, problems []error) {
-	p := &metapb.PolicyRecord{
-		Placement: &metapb.PlacementPolicy{Witnesses: f.witnesses, MinCopies: f.minCopies, Observers: f.observers},
+// mode returns the mode that --replication and --storage select. It returns desc.ModeNone if they leave the choice to
+// the cluster, which then looks at the number of witnesses.
+func (f *groupFlags) mode() (desc.Mode, error) {
+	supported, known := map[string][]desc.Mode{
+		"postgres": {desc.ModeMajority, desc.ModeInSync, desc.ModeAsync},
+		"etcd":     {desc.ModeSelfElecting},
+		"none":     {desc.ModeDataless},
+	}[f.storage]
+	switch {
+	case f.storage != "" && !known:
+		return desc.ModeNone, fmt.Errorf("--storage: unknown value %q (valid: postgres, etcd, none)", f.storage)
+	case f.replication == "" && len(supported) == 1:
+		return supported[0], nil
+	case f.replication == "":
+		return desc.ModeNone, nil
+	}
+	mode, err := desc.ParseMode(f.replication)
+	switch {
+	case err != nil:
+		return desc.ModeNone, fmt.Errorf("--replication: %w", err)
+	case known && !slices.Contains(supported, mode):
+		return desc.ModeNone, fmt.Errorf("--storage %s does not support the mode %s: omit --replication",
+			f.storage, mode)
+	}
+	return mode, nil
+}
+
+// firstPlacement returns the policy of a new group, from assignments of the form KEY=VALUE.
+func firstPlacement(mode desc.Mode, assignments []string) (_ *metapb.PlacementPolicy, problems []error) {
+	p := &metapb.PlacementPolicy{}
+	for _, a := range assignments {
+		record := &metapb.PolicyRecord{Placement: p}
+		err := policy.Set(record, a)
+		if record.Cluster != nil {
+			err = fmt.Errorf("%s applies to the whole cluster: set it with cairn policy set", a)
+		}
+		problems = append(problems, err)
 	}
 	switch {
-	case replicasGiven:
-		problems = append(problems, policy.Set(p, fmt.Sprint("replicas=", f.replicas)))
-	case f.witnesses > 0:
-		p.Placement.Replicas = f.witnesses + 1
-	case f.storage != "none": // the cluster chooses the number for a group without data
-		p.Placement.Replicas = 3
+	case p.Replicas > 0:
+	case p.Witnesses > 0:
+		p.Replicas = p.Witnesses + 1
+	case mode != desc.ModeDataless: // the cluster chooses the number for a group without data
+		p.Replicas = 3
 	}
-	setList := func(key string, values []string) {
-		if len(values) > 0 {
-			problems = append(problems, policy.Set(p, key+"="+strings.Join(values, ",")))
-		}
-	}
-	setList("constraints", f.constraints)
-	setList("witness_constraints", f.witnessConstraints)
-	setList("observer_constraints", f.observerConstraints)
-	setList("leaders", f.leaders)
-	return p.Placement, problems
+	return p, problems
 }

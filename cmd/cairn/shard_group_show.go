@@ -14,10 +14,6 @@ import (
 	"github.com/cairndb/cairn/meta/policy"
 )
 
-// anyShard is the limit of a request for some shard of a group. A limit of 1 would insist on shard 0, which may have
-// split.
-const anyShard = 2
-
 // groupStatusView is the output for the state of a shard group. Scripts rely on its JSON: fields may only be added.
 type groupStatusView struct {
 	Name       string            `json:"name"`

@@ -27,6 +27,33 @@ func parseShard(text string) (group string, n uint32, err error) {
 	return group, uint32(parsed), nil
 }
 
+// findShard is like parseShard, but also accepts the name of a group that has only one shard.
+func findShard(ctx context.Context, cl clusterpb.ClusterClient, text string) (group string, n uint32, err error) {
+	if text == "" || strings.Contains(text, "/") {
+		return parseShard(text)
+	}
+	ctx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
+	defer cancel()
+	g, err := findShardGroup(ctx, cl, text)
+	switch {
+	case status.Code(err) == codes.NotFound:
+		return "", 0, cli.UsageErrorf("invalid shard %q: want GROUP/NUMBER, or a group from cairn shard-group ls", text)
+	case err != nil:
+		return "", 0, err
+	case cli.IsPartitioned(g): // the record has only the initial number of shards
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: text, Limit: anyShard})
+		if err != nil {
+			return "", 0, err
+		}
+		if len(resp.Shards) == 1 && resp.Next == 0 {
+			return text, resp.Shards[0].Shard, nil
+		}
+	case g.ShardGroup.Shards == 1:
+		return text, 0, nil
+	}
+	return "", 0, cli.UsageErrorf("%s has several shards: give one from cairn shard ls %[1]s", text)
+}
+
 // resolveRange parses a range ID, or a shard such as orders/112.
 func resolveRange(ctx context.Context, cl clusterpb.ClusterClient, text string) (uint64, error) {
 	if !strings.Contains(text, "/") {
@@ -37,7 +64,7 @@ func resolveRange(ctx context.Context, cl clusterpb.ClusterClient, text string) 
 
 // resolveShard returns the range of a shard.
 func resolveShard(ctx context.Context, cl clusterpb.ClusterClient, text string) (uint64, error) {
-	name, n, err := parseShard(text)
+	name, n, err := findShard(ctx, cl, text)
 	if err != nil {
 		return 0, err
 	}
@@ -103,3 +130,7 @@ func describePartitions(shards []*metapb.RangeDescriptor) (out []string) {
 	}
 	return out
 }
+
+// anyShard is the limit of a request for some shard of a group. A limit of 1 would insist on shard 0, which may have
+// split.
+const anyShard = 2

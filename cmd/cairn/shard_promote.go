@@ -33,7 +33,7 @@ lost. Otherwise the promotion needs --accept-data-loss.`,
 		if *accepted {
 			req.AcceptLoss = accepted
 		}
-		req.Group, req.Shard, err = parseShard(args[0])
+		req.Group, req.Shard, err = findShard(ctx, cl, args[0])
 		if err != nil {
 			return err
 		}
@@ -44,7 +44,7 @@ lost. Otherwise the promotion needs --accept-data-loss.`,
 		if err != nil {
 			return err
 		}
-		return out.promotion(args[0], resp.Promoted, *dry)
+		return out.promotion(cli.ShardName(req.Group, req.Shard), resp.Promoted, *dry)
 	}
 	runWithClient(c, e, groupTimeout, action)
 	return c

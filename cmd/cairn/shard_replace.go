@@ -86,7 +86,7 @@ func asReplacement(
 	w := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
 		req := &clusterpb.ReplaceShardDataRequest{Kind: string(kind), Options: *extra, DryRun: *w.dryRun}
-		req.Group, req.Shard, err = parseShard(args[0])
+		req.Group, req.Shard, err = findShard(ctx, cl, args[0])
 		if err != nil {
 			return err
 		}

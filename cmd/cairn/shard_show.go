@@ -102,7 +102,7 @@ partitioned group, it prints the split or merge that created the shard, and whet
 	}
 	cli.CompleteArgs(c, e, listShards)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		group, n, err := parseShard(args[0])
+		group, n, err := findShard(ctx, cl, args[0])
 		if err != nil {
 			return err
 		}

@@ -98,7 +98,7 @@ func reshardCommand(c *cobra.Command, e cli.Env, start startReshard) *cobra.Comm
 	cli.CompleteArgs(c, e, listPartitionedShards)
 	flags := addWaitFlags(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		name, id, err := parseShard(args[0])
+		name, id, err := findShard(ctx, cl, args[0])
 		if err != nil {
 			return err
 		}

@@ -91,7 +91,7 @@ const anyNode = 0
 // awaitLeader waits until a shard serves clients on a node. That may be some time after Cairn has chosen the leader,
 // because the database has to promote its copy.
 func (w *shardWait) awaitLeader(ctx context.Context, name string, node uint64) error {
-	group, n, err := parseShard(name)
+	group, n, err := findShard(ctx, w.client, name)
 	if err != nil {
 		return err
 	}

@@ -229,7 +229,7 @@ func (d *diagnosis) checkBackups(a *clusterpb.AgentStatus) {
 		next := "check the repository from " + node
 		switch p.Kind {
 		case backup.Failed:
-			next += ", then cairn shard backup " + name + " --wait"
+			next += ", then cairn shard backup create " + name + " --wait"
 		case backup.Overdue:
 			next = "cairn events --kind backup --shard " + name + " shows whether backups hang, fail or are interrupted"
 		default:

@@ -34,19 +34,19 @@ type waitFlags struct {
 	limit        *time.Duration
 }
 
-func describeWaitExits(c *cobra.Command) {
+// addWaitAndTimeout adds the flags --wait and --timeout, and describes the exit codes of a wait.
+func addWaitAndTimeout(c *cobra.Command) (wait *bool, limit *time.Duration) {
 	cli.DescribeExit(c, cli.ExitOK, "The operation succeeded or, if the command does not wait, has started.")
 	cli.DescribeExit(c, exitUnsuccessful, "The operation failed or was cancelled while the command waited.")
 	cli.DescribeExit(c, exitStillRunning, "The command stopped waiting, but the operation is still running.")
+	wait = c.Flags().Bool("wait", false, "wait until the operation finishes, and show its progress")
+	limit = c.Flags().Duration("timeout", 0, "with --wait, stop waiting after this `DURATION` (default: no limit)")
+	return wait, limit
 }
 
 func addWaitFlags(c *cobra.Command) waitFlags {
-	describeWaitExits(c)
-	return waitFlags{
-		dryRun: dryRunFlag(c),
-		wait:   c.Flags().Bool("wait", false, "wait until the operation finishes, and show its progress"),
-		limit:  c.Flags().Duration("timeout", 0, "with --wait, stop waiting after this `DURATION` (default: no limit)"),
-	}
+	wait, limit := addWaitAndTimeout(c)
+	return waitFlags{dryRun: dryRunFlag(c), wait: wait, limit: limit}
 }
 
 // start starts an operation, prints it, and with --wait waits until it has finished.
@@ -89,7 +89,7 @@ func (w waitFlags) follow(
 		fmt.Fprintf(&b, "  %s\n", out.nodes.WithNames(s))
 	}
 	if !*w.dryRun {
-		fmt.Fprintf(&b, "show its progress with cairn op watch %d\n", resp.Operation.OpId)
+		fmt.Fprintf(&b, "show its progress with cairn op show %d --wait\n", resp.Operation.OpId)
 	}
 	_, err := io.WriteString(out.Writer, b.String())
 	return err

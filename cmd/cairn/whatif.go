@@ -52,14 +52,15 @@ type rangeForecastView struct {
 
 func newWhatIf(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "what-if [KEY=VALUE…]",
+		Use:   "what-if [NAME] [KEY=VALUE…]",
 		Short: "Show what the planner would do if nodes left or a placement changed",
 		Long: `Run the planner on a copy of the cluster until it has nothing left to do, and show the result. The real
 cluster does not change. If you give several flags and policies, the planner assumes all of them together. KEY
-is a policy on placement, such as replicas or witnesses, as in cairn policy set.`,
+is a policy on placement, such as replicas or witnesses, as in cairn policy set. It applies to the cluster, or to the
+keyspace, shard group or shard NAME.`,
 		Example: `  cairn what-if --stop n3
   cairn what-if --decommission n5 --shard orders/112 constraints=+dedicated:2
-  cairn what-if --keyspace orders replicas=5 -o json | jq .moves`,
+  cairn what-if orders replicas=5 -o json | jq .moves`,
 		ValidArgsFunction: completePolicyKeys,
 	}
 	scope := addPolicyScope(c, e, "apply the KEY=VALUE arguments to")
@@ -70,6 +71,13 @@ is a policy on placement, such as replicas or witnesses, as in cairn policy set.
 		cli.CompleteFlag(c, flag, cli.Completer(e, listNodes))
 	}
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		args, err := scope.takeArgument(args)
+		if err != nil {
+			return err
+		}
+		if len(args) == 0 && scope.name() != "" {
+			return cli.UsageErrorf("nothing to assume for %s: add KEY=VALUE", scope.name())
+		}
 		req := new(clusterpb.WhatIfRequest)
 		var problems [3]error
 		req.Stopped, problems[0] = out.nodes.ParseAll(*stop)

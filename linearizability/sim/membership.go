@@ -35,10 +35,9 @@ const failedAfter = 3 * time.Second
 func newSystemTable(w *world) *systemTable {
 	s := &systemTable{world: w, fenced: make(map[base.NodeID]bool)}
 	s.policy = []*metapb.PolicyRecord{{Cluster: &metapb.ClusterPolicy{
-		FailedAfterMillis:    uint64(failedAfter / time.Millisecond),
-		FailedAfterOwnMillis: uint64(failedAfter / time.Millisecond),
-		FailedSharePermille:  500,
-		FailedTier:           "none", // a zone of two nodes often fails as a whole, and its replicas must be replaced
+		FailedAfterMillis:   uint64(failedAfter / time.Millisecond),
+		FailedSharePermille: 500,
+		FailedTier:          "none", // a zone of two nodes often fails as a whole, and its replicas must be replaced
 	}}}
 	if w.randomStream("policy").Int63n(3) == 0 { // exclude the first keyspace from one zone
 		s.policy = append(s.policy, &metapb.PolicyRecord{

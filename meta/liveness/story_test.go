@@ -17,7 +17,7 @@ import (
 //
 //	nodes N | run 10s | skip 10s (nothing happens at all)
 //	kill N… | live N… | cut A B | heal A B | lead N | announce N | alone N…
-//	load N sync=210ms put=… late=… | policy failed_after=60s | lose on|off
+//	load N sync=210ms put=… late=… | policy replace_after=60s | lose on|off
 //	do EVENT N | health | try EVENT
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {

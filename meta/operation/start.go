@@ -49,7 +49,7 @@ func Start(request *metapb.Operation, id uint64, k *StartState) (Change, error) 
 		}
 		if why := conflict(op, other); why != "" {
 			return Change{}, &base.Refused{For: base.RefusedState, Reason: why,
-				Instead: fmt.Sprintf("wait for it (cairn op watch %d), or cancel it (cairn op cancel %[1]d)",
+				Instead: fmt.Sprintf("wait for it (cairn op show %d --wait), or cancel it (cairn op cancel %[1]d)",
 					other.OpId)}
 		}
 	}

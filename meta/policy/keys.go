@@ -53,7 +53,10 @@ func (k Key) Values() string {
 func Set(p *metapb.PolicyRecord, assignment string) error {
 	name, value, ok := strings.Cut(assignment, "=")
 	if !ok {
-		return fmt.Errorf("%q is not KEY=VALUE, such as failed_after=5m", assignment)
+		return fmt.Errorf("%q is not KEY=VALUE, such as replace_after=5m", assignment)
+	}
+	if retired, err := setRetired(p, name, value); retired {
+		return err
 	}
 	var names []string
 	for _, k := range Keys() {
@@ -119,14 +122,11 @@ func placementKeys() []Key {
 func failureKeys() []Key {
 	return []Key{
 		failoverAfterKey(),
-		durationKey("failed_after", "how long a node stays suspect before its replicas are replaced",
+		durationKey("replace_after", "how long a node stays suspect before its replicas are replaced",
 			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).FailedAfterMillis },
 		).withDetails("Choose a time longer than a reboot takes, so that a reboot copies no data. This key does not " +
-			"delay the failover of leaders."),
-		durationKey("failed_after_own", "the value of failed_after for Cairn's own keyspaces",
-			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).FailedAfterOwnMillis },
-		).withDetails("These keyspaces (root, meta and sys) are small and the cluster depends on them, so their " +
-			"replicas are replaced sooner."),
+			"delay the failover of leaders. Cairn's own keyspaces (root, meta and sys) are small and the cluster " +
+			"depends on them, so their replicas are replaced after at most 30s."),
 		percentKey("failed_share", "the share of failed nodes above which Cairn stops replacing replicas", 10, 1000,
 			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).FailedSharePermille },
 		).withDetails("A failure of many nodes is often temporary, and copying all their data could overload the " +

@@ -127,7 +127,7 @@ func Check(p *metapb.PolicyRecord) error {
 	if p.KeyspaceId != 0 && p.Cluster != nil && !proto.Equal(p.Cluster, &metapb.ClusterPolicy{}) {
 		return malformed("a keyspace can override only placement settings", "set the others without --keyspace")
 	}
-	for _, k := range Keys() {
+	for _, k := range KeysOf(p) {
 		if why := k.violation(p); why != "" {
 			return malformed(fmt.Sprintf("%s=%s: %s", k.Name, k.Get(p), why), "see cairn policy set --help")
 		}

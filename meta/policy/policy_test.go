@@ -19,7 +19,7 @@ import (
 func TestSetRoundTrips(t *testing.T) {
 	for _, a := range []string{
 		"replicas=5", "constraints=+region=eu:2,-zone=a,~ssd", "leaders=+zone=b",
-		"failed_after=5m", "failed_after_own=1m30s", "failed_share=33.3%",
+		"replace_after=5m", "failed_share=33.3%",
 		"failed_tier=zone", "moves_per_node=4", "moves=16", "snapshot_rate=64MiB",
 		"pause_latency=250%", "imbalance=2.5%", "balance=off",
 	} {
@@ -51,8 +51,8 @@ func TestSetRoundTrips(t *testing.T) {
 func TestSettingOneKeyKeepsOtherDefaults(t *testing.T) {
 	untouched := Cluster(nil)
 	for _, a := range []string{
-		"replicas=5", "constraints=-zone=a", "leaders=+zone=b", "failed_after=6m",
-		"failed_after_own=1m30s", "failed_share=50%",
+		"replicas=5", "constraints=-zone=a", "leaders=+zone=b", "replace_after=6m",
+		"failed_share=50%",
 		"failed_tier=rack", "moves_per_node=4", "moves=16", "snapshot_rate=32MiB",
 		"pause_latency=250%", "imbalance=2.5%", "balance=off",
 	} {
@@ -80,9 +80,9 @@ func TestSetRejectsInvalidValues(t *testing.T) {
 		"replicas=0":                      "greater than 0",
 		"replicas=6":                      "from 1 to 5",
 		"replicas=x":                      "not a number",
-		"failed_after=5":                  "not a time",
-		"failed_after=1ms":                "from 1s to 168h",
-		"failed_after=-5m":                "not a time",
+		"replace_after=5":                 "not a time",
+		"replace_after=1ms":               "from 1s to 168h",
+		"replace_after=-5m":               "not a time",
 		"snapshot_rate=64MB":              "not a size",
 		"snapshot_rate=1":                 "from 1MiB",
 		"failed_share=0.3":                "not a percentage",
@@ -139,7 +139,7 @@ func TestCheckRejectsInvalidPolicies(t *testing.T) {
 // TestPoliciesAreInherited: the planner's policy combines the settings of a keyspace, those of the cluster, and the
 // defaults.
 func TestPoliciesAreInherited(t *testing.T) {
-	cluster := record(t, "replicas=5", "constraints=+region=eu", "failed_after=2m", "imbalance=10%")
+	cluster := record(t, "replicas=5", "constraints=+region=eu", "replace_after=2m", "imbalance=10%")
 	shards := &metapb.PolicyRecord{KeyspaceId: 100}
 	if err := Set(shards, "constraints=~ssd"); err != nil {
 		t.Fatal(err)
@@ -190,7 +190,7 @@ func TestDisplayedValuesCanBeSet(t *testing.T) {
 			case "snapshot_rate":
 				p2 := ensureCluster(p)
 				p2.SnapshotBytesPerSecond = n
-			case "failed_after":
+			case "replace_after":
 				ensureCluster(p).FailedAfterMillis = n
 			case "imbalance":
 				ensureCluster(p).ImbalancePermille = uint32(n)

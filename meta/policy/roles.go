@@ -53,9 +53,9 @@ func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 		return malformed(key+" does not apply to a group without data", "leave it out")
 	case mode == desc.ModeAsync && p.Witnesses > 0:
 		return malformed("an asynchronous group cannot have witnesses, because no follower is known to have all writes",
-			"use three copies, or a group without --acks async")
+			"use three copies, or a group without --replication async")
 	case p.MinCopies > 0 && !hasInSyncSet:
-		return malformed("min_copies applies only to a group with witnesses or --acks in-sync",
+		return malformed("min_copies applies only to a group with witnesses or --replication in-sync",
 			"leave it out, or reset it with min_copies=default")
 	}
 	return nil

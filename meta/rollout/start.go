@@ -42,10 +42,11 @@ func Start(request *metapb.Rollout, id uint64, s *State, nowMicros int64) (*meta
 			return other, nil
 		case o.Reverting:
 			return nil, refuse(fmt.Sprintf("operation %d (%s) is rolling back", other.OpId, operation.Describe(other)),
-				fmt.Sprintf("wait for it: cairn op watch %d", other.OpId))
+				fmt.Sprintf("wait for it: cairn op show %d --wait", other.OpId))
 		default:
 			return nil, refuse(fmt.Sprintf("operation %d (%s) is active", other.OpId, operation.Describe(other)),
-				fmt.Sprintf("wait for it (cairn op watch %d), or roll it back (cairn op cancel %[1]d)", other.OpId))
+				fmt.Sprintf("wait for it (cairn op show %d --wait), or roll it back (cairn op cancel %[1]d)",
+					other.OpId))
 		}
 	}
 	if err := s.checkGoal(r); err != nil {

@@ -15,7 +15,7 @@ func Finalize(s *State) (base.Version, error) {
 		if op.Rollout.Kind == upgrade {
 			return s.Version, refuse(fmt.Sprintf("operation %d (%s) is active, and may still roll back",
 				op.OpId, operation.Describe(op)),
-				fmt.Sprintf("wait for it: cairn op watch %d", op.OpId))
+				fmt.Sprintf("wait for it: cairn op show %d --wait", op.OpId))
 		}
 	}
 	newest := s.Version

@@ -77,7 +77,7 @@ func TestBundleAndReplay(t *testing.T) {
 	want(`db1 +health +- +db3 is unreachable`, "events --kind health")
 	want(`db1 +\S+ +[1-9]\d* +-\n(db\d +\S+ +0 +[^-].*\n){2}`, "debug bundle BUNDLE")
 	db1.kill()
-	out, err := run(time.Minute, "replay", bundle, "--since", "1h")
+	out, err := run(time.Minute, "debug", "replay", bundle, "--since", "1h")
 	mustDo(t, err)
 	for _, pattern := range []string{
 		`db1 +election +r4 +became the leader`,
@@ -87,7 +87,7 @@ func TestBundleAndReplay(t *testing.T) {
 		`the replay matches the recording: [1-9]`,
 	} {
 		if !regexp.MustCompile(pattern).MatchString(out) {
-			t.Errorf("cairn replay: want %#q, got:\n%s", pattern, out)
+			t.Errorf("cairn debug replay: want %#q, got:\n%s", pattern, out)
 		}
 	}
 }

@@ -86,7 +86,7 @@ func TestReleasedCommandsExist(t *testing.T) {
 		t.Fatalf("cannot parse the help of the release: got %v", old)
 	}
 	for _, command := range missing(old, now) {
-		if !isHiddenFlag(command) {
+		if !isHiddenFlag(command) && !namesReplacement(command) {
 			t.Errorf("cairn%s is gone: keep it, and mark it as deprecated in its help", command)
 		}
 	}
@@ -101,6 +101,17 @@ func isHiddenFlag(commandLine string) bool {
 	_, err := execute(binary, command+" --help -"+name+" value") // --help ignores an argument that is left over
 	return err == nil
 }
+
+// namesReplacement reports whether a command or flag is in the table of cmd/cairn/removed.go. These are the exceptions
+// with which version 0.4 has started the promise again.
+func namesReplacement(commandLine string) bool {
+	_, err := execute(binary, commandLine+" value")
+	return err != nil && strings.Contains(err.Error(), "removed in version 0.4: use ")
+}
+
+// renamedFields converts the output of release 0.3, in which replace_after was two policies.
+var renamedFields = strings.NewReplacer(
+	`"failed_after":`, `"replace_after":`, `"failed_after_own":`, `"replace_after":`)
 
 // fields returns the path and the type of each value in a sequence of JSON documents.
 func fields(t *testing.T, text string) map[string]bool {
@@ -314,8 +325,8 @@ func (c *releasedCluster) checkOutput() {
 		"user ls", "token ls", "cert ls", "ca status", "debug check",
 	} {
 		c.eventually(time.Minute, func() error { // the state can change between the two commands
-			old, now := fields(c.t, c.await(c.cairn, command+" -o json", "")), fields(c.t,
-				c.await(binary, command+" -o json", ""))
+			old := fields(c.t, renamedFields.Replace(c.await(c.cairn, command+" -o json", "")))
+			now := fields(c.t, c.await(binary, command+" -o json", ""))
 			if gone := missing(old, now); len(gone) > 0 || len(old) == 0 {
 				return fmt.Errorf("cairn %s -o json: of %d fields, these are gone: %q", command, len(old), gone)
 			}

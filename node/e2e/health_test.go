@@ -150,14 +150,14 @@ func pause(p *proc, d time.Duration) {
 	}
 }
 
-// A node that is down for longer than failed_after is marked as failed, and its epoch is raised. After a restart, it
+// A node that is down for longer than replace_after is marked as failed, and its epoch is raised. After a restart, it
 // serves only once it has announced itself under the new epoch. After it is removed, every start fails with an
 // explanation.
 func TestFailedNodeGetsNewEpoch(t *testing.T) {
 	c := startCluster(t, 3)
 	dead, witness := c.procs[2], c.procs[0]
 	c.waitState(witness, dead.addr, "active", "heartbeats arrive")
-	if _, err := run(20*time.Second, "policy", "set", "failed_after=10s", "--host", witness.addr); err != nil {
+	if _, err := run(20*time.Second, "policy", "set", "replace_after=10s", "--host", witness.addr); err != nil {
 		t.Fatal(err)
 	}
 	dead.kill()

@@ -376,7 +376,7 @@ func TestSmallNeighboursMerge(t *testing.T) {
 func TestMergeOutlastsRepairOfNeighbor(t *testing.T) {
 	c := startCluster(t, 4)
 	c.awaitOutput(`(?s)(active.*){4}`, "status")
-	c.cairn("policy", "set", "balance=off", "failed_after=5s", "failed_share=100%")
+	c.cairn("policy", "set", "balance=off", "replace_after=5s", "failed_share=100%")
 	c.cairn("keyspace", "create", "two", "--sharded")
 	c.cairn("range", "split", "--keyspace", "two", "--key", "m")
 	c.cairn("range", "move", "--range", "r100", "--to", "n1,n2,n4", "--wait")

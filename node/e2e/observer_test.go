@@ -73,7 +73,7 @@ func TestDropReachesWitnessAndObservers(t *testing.T) {
 		return c.output(`(?s)(copy-deleted.*){4}`, "events --kind copy-deleted")
 	})
 	c.awaitLayout("sys", `(\w+ ?)+`) // its observer has gone too
-	c.awaitOutput("exit 0", "shard-group create orders --shards 1 --witnesses 1 --constraint=-zone=a --wait")
+	c.awaitOutput("exit 0", "shard-group create orders --shards 1 witnesses=1 constraints=-zone=a --wait")
 	if _, found, err := c.kv.Get(t.Context(), c.acked[0]); found || err != nil {
 		t.Errorf("got a key of the dropped group: %t, %v", found, err)
 	}

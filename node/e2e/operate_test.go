@@ -305,13 +305,13 @@ func TestOperationsRefused(t *testing.T) {
 			!strings.Contains(out, to+" already leads r4") {
 			t.Errorf("transfer: %s", out)
 		}
-		if out, code := cairnAt(p, "op", "watch", hold, "--timeout", "300ms"); code != 5 ||
+		if out, code := cairnAt(p, "op", "show", "--wait", hold, "--timeout", "300ms"); code != 5 ||
 			!strings.Contains(out, "operation "+hold+": running") {
 			t.Errorf("watch: exit %d\n%s", code, out)
 		}
 	}
 	c.want(at, "op", "cancel", hold)
-	if out, code := cairnAt(at, "op", "watch", hold); code != 4 || !strings.Contains(out, "cancelled") {
+	if out, code := cairnAt(at, "op", "show", "--wait", hold); code != 4 || !strings.Contains(out, "cancelled") {
 		t.Errorf("watch: exit %d\n%s", code, out)
 	}
 }
@@ -412,7 +412,7 @@ func TestOperationOutlivesItsDriver(t *testing.T) {
 		_, err := run(10*time.Second, "op", "resume", fmt.Sprint(id), "--host", at.addr)
 		return err
 	})
-	if out, code := cairnAt(at, "op", "watch", fmt.Sprint(id), "--timeout", "100s"); code != 0 ||
+	if out, code := cairnAt(at, "op", "show", "--wait", fmt.Sprint(id), "--timeout", "100s"); code != 0 ||
 		!strings.Contains(out, "left for good") {
 		op, err := c.op(at, id)
 		t.Fatalf("exit %d: %s\n%v, %v", code, out, op, err)

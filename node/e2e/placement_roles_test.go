@@ -57,8 +57,8 @@ func (c *cluster) awaitLayout(keyspace, pattern string) {
 
 func TestPlacementKeepsKindsOfVoters(t *testing.T) {
 	c := startTopology(t, "db1 zone=a", "db2 zone=b", "db3 zone=b", "w1 zone=c", "w2 zone=c", "w3 zone=c")
-	c.wantOutput(`exit 0`, "policy set balance=off failed_after=10s failed_share=100% failed_tier=none")
-	c.wantOutput(`exit 0`, "shard-group create orders --shards 1 --replicas 2 --witnesses 1 --wait")
+	c.wantOutput(`exit 0`, "policy set balance=off replace_after=10s failed_share=100% failed_tier=none")
+	c.wantOutput(`exit 0`, "shard-group create orders --shards 1 replicas=2 witnesses=1 --wait")
 	c.awaitLayout("orders", `db1 db[23] w\d:witness`)
 	load := c.databaseTraffic("orders", 1)
 
@@ -83,16 +83,16 @@ func TestPlacementKeepsKindsOfVoters(t *testing.T) {
 
 func TestPlacementOfObservers(t *testing.T) {
 	for name, group := range map[string]struct{ flags, voters string }{
-		"majority": {"--replicas 3", `db1 db2 db3`},
-		"async":    {"--replicas 3 --acks async", `db1 db2 db3`},
-		"in-sync":  {"--replicas 2 --witnesses 1 --witness-constraint +zone=c", `db1 db2 db3:witness`},
+		"majority": {"replicas=3", `db1 db2 db3`},
+		"async":    {"replicas=3 --replication async", `db1 db2 db3`},
+		"in-sync":  {"replicas=2 witnesses=1 witness_constraints=+zone=c", `db1 db2 db3:witness`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := startTopology(t, "db1 region=eu,zone=a", "db2 region=eu,zone=b", "db3 region=eu,zone=c",
 				"db4 region=us,zone=d", "db5 region=us,zone=e")
-			c.wantOutput(`exit 0`, "policy set failed_after=20s")
-			c.wantOutput(`exit 0`, "shard-group create orders --shards 2 --wait --observers 1 "+
-				"--observer-constraint +region=us "+group.flags)
+			c.wantOutput(`exit 0`, "policy set replace_after=20s")
+			c.wantOutput(`exit 0`, "shard-group create orders --shards 2 --wait observers=1 "+
+				"observer_constraints=+region=us "+group.flags)
 			c.awaitLayout("orders", group.voters+` db[45]:observer`)
 			for _, keyspace := range []string{"root", "meta", "sys", "default"} {
 				c.awaitLayout(keyspace, `db1 db2 db3 db[45]:observer`)

@@ -157,7 +157,7 @@ func TestReplicasGoWhereTheyBelong(t *testing.T) {
 	const n = 60
 	c := startCluster(t, 5)
 	// The high pause_latency keeps moves from pausing when this machine is busy.
-	c.cairn("policy", "set", "failed_after=3s", "failed_after_own=3s", "pause_latency=10000%")
+	c.cairn("policy", "set", "replace_after=3s", "pause_latency=10000%")
 	c.createWithRanges("spread", n)
 	balanced := func(nodes []uint64) func() error {
 		return func() error {

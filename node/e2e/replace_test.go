@@ -292,7 +292,7 @@ func TestRestoreIsCancelledUntilItSwitches(t *testing.T) {
 			c.wantOutput("only be paused before", fmt.Sprint("op pause ", id))
 		}
 		c.wantOutput("exit 0", fmt.Sprint("op cancel ", id))
-		c.wantOutput("(?s)keeps its data.*exit 4", fmt.Sprint("op watch ", id))
+		c.wantOutput("(?s)keeps its data.*exit 4", fmt.Sprint("op show --wait ", id))
 		c.wantWrites("after the cancellation", true)
 		if got := c.descriptor().ShardLeader.Epoch; step == replacement.Prepare && got != epoch {
 			t.Errorf("got epoch %d, want the leader to continue at %d", got, epoch)

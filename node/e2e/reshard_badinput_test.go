@@ -73,7 +73,10 @@ func TestReshardRefusesBadRequests(t *testing.T) {
 		c.wantOutput(test.want+".*\nexit 1", "shard "+test.command+" --dry-run")
 	}
 	c.wantAllKeys()
-	for flags, want := range map[string]string{"": "fixed number of shards", "--election database": "elects its own"} {
+	for flags, want := range map[string]string{
+		"":                            "fixed number of shards",
+		"--replication self-electing": "elects its own",
+	} {
 		c.must("shard-group drop orders --yes-delete-all-of orders --force")
 		c.awaitOutput("exit 0", "shard-group create orders --shards 2 "+flags)
 		c.wantOutput(want+".*\nexit 1", "shard split orders/0 --key m")
@@ -199,7 +202,7 @@ func TestReshardSurvivesCrashOfLeader(t *testing.T) {
 
 // Yield may wait for a copy in the in-sync set. The crash of that copy must not cost more than it does without a cut.
 func TestReshardIsCancelledByCrashOfStandby(t *testing.T) {
-	c := startPartitioned(t, 3, "--partition key --replicas 2 --witnesses 1")
+	c := startPartitioned(t, 3, "--partition key replicas=2 witnesses=1")
 	var leader, standby int
 	route := c.routes.Find("a")
 	for _, m := range route.Copies {

@@ -257,15 +257,15 @@ func (c *resharded) splitAndMerge(copies int) {
 func TestReshardByKey(t *testing.T) { startPartitioned(t, 3, "--partition key").splitAndMerge(3) }
 
 func TestReshardAsyncByHash(t *testing.T) {
-	startPartitioned(t, 3, "--partition hash --shards 1 --acks async").splitAndMerge(3)
+	startPartitioned(t, 3, "--partition hash --shards 1 --replication async").splitAndMerge(3)
 }
 
 func TestReshardWithWitness(t *testing.T) {
-	startPartitioned(t, 3, "--partition key --replicas 2 --witnesses 1").splitAndMerge(2)
+	startPartitioned(t, 3, "--partition key replicas=2 witnesses=1").splitAndMerge(2)
 }
 
 func TestReshardSingleVoterWithObserver(t *testing.T) {
-	c := startPartitioned(t, 3, "--partition key --replicas 1 --observers 1")
+	c := startPartitioned(t, 3, "--partition key replicas=1 observers=1")
 	c.awaitOutput("observer +caught up", "shard show orders/0")
 	c.splitAndMerge(2)
 }

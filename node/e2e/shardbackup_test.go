@@ -132,11 +132,11 @@ func (c *backedUp) complete(a *backupAttempt) {
 	a.result <- nil
 }
 
-// startBackup runs cairn shard backup --wait through a node, and returns a function that checks its output.
+// startBackup runs cairn shard backup create --wait through a node, and returns a function that checks its output.
 func (c *backedUp) startBackup(via *proc) (wantOutput func(parts ...string)) {
 	done := make(chan string, 1)
 	go func() {
-		out, err := run(5*time.Minute, "shard", "backup", "orders/0", "--wait", "--host", via.addr)
+		out, err := run(5*time.Minute, "shard", "backup", "create", "orders/0", "--wait", "--host", via.addr)
 		done <- fmt.Sprint(out, err)
 	}()
 	return func(parts ...string) {
@@ -155,7 +155,7 @@ func TestScheduledBackupsAreTakenOnce(t *testing.T) {
 }
 
 func TestScheduledBackupsAreTakenOnceWithWitness(t *testing.T) {
-	startBackedUp(t, 4, "--witnesses 1 --witness-constraint +zone=z3 --observers 1 --observer-constraint +zone=z4").
+	startBackedUp(t, 4, "witnesses=1 witness_constraints=+zone=z3 observers=1 observer_constraints=+zone=z4").
 		disturbBackups()
 }
 
@@ -210,15 +210,15 @@ func (c *backedUp) disturbBackups() {
 	}
 	minute = minute.Add(time.Minute)
 	c.complete(awaitScheduled("at the end"))
-	c.wantOutput(`SIZE\n(b\d+ .*\n){14}\s*exit 0`, "shard backups orders/0")
+	c.wantOutput(`SIZE\n(b\d+ .*\n){14}\s*exit 0`, "shard backup ls orders/0")
 }
 
 func TestRequestedBackupOutlastsPlacementAndFailover(t *testing.T) {
 	c := startBackedUp(t, 3, "")
 	c.wantOutput("exit 0", "policy set --keyspace orders leaders=+zone=z1")
 	c.awaitOutput("led +db1", "shard ls orders")
-	c.wantOutput("db1 would take the full backup of orders/0 into vault", "shard backup orders/0 --dry-run")
-	c.wantOutput("db1 takes the full backup", "shard backup orders/0")
+	c.wantOutput("db1 would take the full backup of orders/0 into vault", "shard backup create orders/0 --dry-run")
+	c.wantOutput("db1 takes the full backup", "shard backup create orders/0")
 	a := c.awaitAttempt()
 	c.awaitOutput("wait for the running backup", "shard why orders/0")
 	c.wantOutput("exit 0", "policy set --keyspace orders leaders=+zone=z2")
@@ -239,13 +239,14 @@ func TestRequestedBackupOutlastsPlacementAndFailover(t *testing.T) {
 
 	c.procs[1].start()
 	c.awaitOutput("led +db2", "shard ls orders") // the scheduler learns of a backup only with the next report
-	c.wantOutput("(?s)the backup is running on db.*exit 5", "shard backup orders/0 --incremental --wait --timeout 5s")
+	c.wantOutput("(?s)the backup is running on db.*exit 5",
+		"shard backup create orders/0 --incremental --wait --timeout 5s")
 	c.wantOutput("exit 0", "node drain --wait "+c.awaitAttempt().node.name)
 	c.awaitOutput("backup was interrupted", "events --kind backup")
 
 	c.procs[1].kill()
 	c.procs[2].kill()
-	c.wantOutput("b1 +full.*\nb2 +full", "shard backups orders/0")
+	c.wantOutput("b1 +full.*\nb2 +full", "shard backup ls orders/0")
 }
 
 func TestScheduledBackupsWaitForRestore(t *testing.T) {
@@ -257,7 +258,7 @@ func TestScheduledBackupsWaitForRestore(t *testing.T) {
 		t.Fatal("a dry run has ended the backup")
 	}
 	c.wantOutput("exit 0", "shard restore orders/0 --latest")
-	c.awaitOutput("is being restored", "shard backup orders/0 --dry-run")
+	c.awaitOutput("is being restored", "shard backup create orders/0 --dry-run")
 	<-time.After(time.Minute)
 	if a.ctx.Err() == nil || len(c.attempts) > 0 {
 		t.Fatal("a backup runs during the restore")
@@ -284,15 +285,15 @@ func TestProblemsOfBackupsAreReported(t *testing.T) {
 	repairArchive := func() { setArchive(shard.Archive{Repository: "vault", PendingSince: time.Now()}) }
 
 	setArchive(shard.Archive{Failure: "no space left"})
-	c.wantOutput("(?s)has no repository for backups on db1.*exit 1", "shard backup orders/0")
+	c.wantOutput("(?s)has no repository for backups on db1.*exit 1", "shard backup create orders/0")
 	wantProblem("archiving fails: no space left", "archive_failing_copies", repairArchive)
 	setArchive(shard.Archive{PendingSince: time.Now().Add(-time.Hour)})
 	wantProblem("archiving is 1h0m.* behind", "archive_lagging_copies", repairArchive)
 
 	c.locked(func() { c.listError = errors.New("access denied") })
-	c.wantOutput("(?s)access denied.*exit 4", "shard backup orders/0 --dry-run")
-	c.wantOutput("(?s)access denied.*exit 4", "shard backup orders/0 --wait")
-	c.wantOutput("(?s)access denied.*exit 1", "shard backups orders/0")
+	c.wantOutput("(?s)access denied.*exit 4", "shard backup create orders/0 --dry-run")
+	c.wantOutput("(?s)access denied.*exit 4", "shard backup create orders/0 --wait")
+	c.wantOutput("(?s)access denied.*exit 1", "shard backup ls orders/0")
 	old := time.Now().Add(-72 * time.Hour)
 	wantProblem("cannot read the repository: access denied", "backup_failed_shards", func() {
 		c.locked(func() { c.listError, c.backups = nil, []shard.Backup{{Name: "b1", Started: old, Finished: old}} })
@@ -309,7 +310,7 @@ func TestProblemsOfBackupsAreReported(t *testing.T) {
 	c.awaitAttempt().result <- errors.New("no space left")
 	wantOutput("no space left", "exit status 4")
 	wantProblem("the full backup has failed: no space left", "backup_failed_shards", func() {
-		c.wantOutput("exit 0", "shard backup orders/0")
+		c.wantOutput("exit 0", "shard backup create orders/0")
 		c.complete(c.awaitAttempt())
 	})
 

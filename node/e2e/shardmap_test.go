@@ -124,7 +124,7 @@ func (s countingStream) RecvMsg(m any) error {
 func TestShardMapFailover(t *testing.T) {
 	c, dir := startDatabase(t, "orders", "orders", "orders", "large"), t.TempDir()
 	c.wantOutput("exit 0", "policy set balance=off")
-	c.wantOutput("exit 0", "shard-group create large --shards 1 --replicas 1")
+	c.wantOutput("exit 0", "shard-group create large --shards 1 replicas=1")
 	c.awaitOutput("(?s)large/0: .*exit 3", "node safe-to-stop db4")
 	c.awaitOutput("db1 has no storage agent for large", "shard move large/0 --to db1")
 	c.awaitOutput("exit 0", "shard-group drop large --yes-delete-all-of large")
@@ -192,7 +192,7 @@ func TestShardMapFailover(t *testing.T) {
 func (c *cluster) createAndCache(dir, group string, shards, copies int) {
 	began, cl := time.Now(), c.cairnClient(client.Config{})
 	if _, err := run(mapPatience, "shard-group", "create", group, "--shards", fmt.Sprint(shards),
-		"--replicas", fmt.Sprint(copies), "--host", c.procs[0].addr); err != nil {
+		fmt.Sprint("replicas=", copies), "--host", c.procs[0].addr); err != nil {
 		c.t.Fatal(err)
 	}
 	created := time.Since(began)

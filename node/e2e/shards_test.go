@@ -174,9 +174,9 @@ func TestOperateShards(t *testing.T) {
 	c := startDatabase(t, "orders", "orders", "orders", "orders")
 	var refusals sync.WaitGroup // each command waits for more nodes before it is refused
 	for args, want := range map[string]string{
-		"orders --replicas 5":            "5 copies need as many nodes .* has 4.*start the database on more nodes",
-		"orders --constraint +zone=mars": `\+zone=mars: 0 available nodes match.*add nodes`,
-		"ordres":                         "no node has a storage agent for shard group ordres.*start the database",
+		"orders replicas=5":             "5 copies need as many nodes .* has 4.*start the database on more nodes",
+		"orders constraints=+zone=mars": `\+zone=mars: 0 available nodes match.*add nodes`,
+		"ordres":                        "no node has a storage agent for shard group ordres.*start the database",
 	} {
 		refusals.Go(func() { c.wantOutput(want+".*\nexit 1", "shard-group create --shards 6 "+args) })
 	}

@@ -46,8 +46,8 @@ func startTwoSites(t *testing.T, roundTrip time.Duration) (c *sites, eu, us []*p
 
 // createObservedGroup creates a shard in eu, writes the key "a", and waits until us could take over.
 func (c *sites) createObservedGroup() {
-	c.wantOutput("exit 0", "shard-group create orders --shards 1 --constraint +region=eu "+
-		"--observers 3 --observer-constraint +region=us --wait")
+	c.wantOutput("exit 0", "shard-group create orders --shards 1 constraints=+region=eu "+
+		"observers=3 observer_constraints=+region=us --wait")
 	c.shardKV("put", "a", "everywhere")
 	c.awaitOutput(`(?s)(observer +caught up.*){3}`, "shard show orders/0")
 	c.awaitOutput(`(r\d +(root|meta|sys) .*db[456]\S*observer.*\n){3}`, "status --ranges")

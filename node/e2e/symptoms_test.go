@@ -36,6 +36,6 @@ func TestStatusReportsWarningsOfLargeGroup(t *testing.T) {
 		"--agent", fmt.Sprintf("group=orders,socket=%s,endpoint=%s", socket, addrs[1]))
 	p.start()
 	c := &cluster{t: t, procs: []*proc{p}}
-	c.awaitOutput("exit 0", "shard-group create orders --shards 40 --replicas 1 --wait")
+	c.awaitOutput("exit 0", "shard-group create orders --shards 40 replicas=1 --wait")
 	c.awaitOutput("(?s)orders/1 on db1: the disk is almost full.*orders on db1: 30 more warnings", "status -o json")
 }

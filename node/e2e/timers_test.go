@@ -114,7 +114,7 @@ func TestSplitAndMergeKeepRemainingTimeOfLeases(t *testing.T) {
 
 func TestDeadNodeFailsUnderChangingLeaders(t *testing.T) {
 	c := startCluster(t, 3)
-	c.cairn("policy", "set", "failed_after=30s")
+	c.cairn("policy", "set", "replace_after=30s")
 	c.procs[2].kill()
 	hasFailed := func() bool {
 		s, err := c.status(c.procs[0])

@@ -48,20 +48,20 @@ func TestBadTopologiesAreRefused(t *testing.T) {
 	t.Parallel()
 	c := startTopology(t, "db1 zone=a", "db2 zone=b", "w1 zone=a")
 	for flags, want := range map[string]string{
-		"--witnesses 1":                 "a witness on w1 would share zone=a with a copy on db1",
-		"--witnesses 1 --dry-run":       "would share zone=a",
-		"--replicas 1 --witnesses 2":    "witnesses=2",
-		"--witnesses 1 --min-copies 3":  "min_copies=3",
-		"--replicas 2 --min-copies 2":   "min_copies applies only",
-		"--witnesses 1 --acks majority": "needs --acks in-sync",
-		"--witnesses 1 --acks async":    "cannot have witnesses",
-		"--witnesses 1 --storage etcd":  "elects its own leaders",
-		"--witnesses 1 --storage none":  "without data",
-		"--replicas 2 --follow primary": "want HOST:PORT",
+		"witnesses=1":                        "a witness on w1 would share zone=a with a copy on db1",
+		"witnesses=1 --dry-run":              "would share zone=a",
+		"replicas=1 witnesses=2":             "witnesses=2",
+		"witnesses=1 min_copies=3":           "min_copies=3",
+		"replicas=2 min_copies=2":            "min_copies applies only",
+		"witnesses=1 --replication majority": "needs --replication in-sync",
+		"witnesses=1 --replication async":    "cannot have witnesses",
+		"witnesses=1 --storage etcd":         "elects its own leaders",
+		"witnesses=1 --storage none":         "without data",
+		"replicas=2 --follow primary":        "want HOST:PORT",
 	} {
 		c.wantOutput(want+".*\nexit [12]", "shard-group create orders --shards 1 "+flags)
 	}
-	c.wantOutput("exit 0", "shard-group create orders --shards 1 --witnesses 1 --witness-constraint +zone=a --wait")
+	c.wantOutput("exit 0", "shard-group create orders --shards 1 witnesses=1 witness_constraints=+zone=a --wait")
 	c.wantOutput("PROBLEM: a witness shares its zone with a copy for 1 of 1 shards", "status")
 	c.wantOutput("warning: the witness on w1 shares zone=a with a copy", "shard show orders/0")
 }
@@ -71,7 +71,7 @@ func TestOperatorCannotStopLastCopyInSync(t *testing.T) {
 	c := startTopology(t, "db1 zone=a", "db2 zone=b", "w1 zone=c")
 	leader, standby := c.procs[0], c.procs[1]
 	c.wantOutput("exit 0", "policy set balance=off")
-	c.wantOutput("exit 0", "shard-group create orders --shards 1 --witnesses 1 --wait")
+	c.wantOutput("exit 0", "shard-group create orders --shards 1 witnesses=1 --wait")
 	c.wantOutput(`(?s)(voter +in sync.*){2}w1 +witness +- +voting[ -]+\n`, "shard show orders/0")
 	c.wantOutput("orders +1 +in-sync +active +2 +1 +0", "shard-group ls")
 	c.wantOutput(`(?s)w1:\d+\(witness\).*No problems found`, "status --ranges")
@@ -110,7 +110,7 @@ func TestOperatorCannotStopLastCopyInSync(t *testing.T) {
 func TestRolloutsWithWitnessUnderLoad(t *testing.T) {
 	needQuietMachine(t)
 	c := startTopology(t, "db1 zone=a", "db2 zone=b", "w1 zone=c")
-	c.wantOutput("exit 0", "shard-group create orders --shards 4 --witnesses 1 --wait")
+	c.wantOutput("exit 0", "shard-group create orders --shards 4 witnesses=1 --wait")
 	load := c.databaseTraffic("orders", 2)
 	c.setConfig("orders", "commit_delay: 1ms")
 	c.wantOutput(`(?s)db\d.*db\d.*w1`, "config rollout orders --dry-run") // a witness is no canary
@@ -125,8 +125,8 @@ func TestMissingObserverBlocksNothing(t *testing.T) {
 	t.Parallel()
 	c := startTopology(t, "db1 zone=a", "db2 zone=b", "w1 zone=c", "db3 zone=d")
 	c.wantOutput("exit 0", "policy set balance=off")
-	c.wantOutput("exit 0", "shard-group create orders --shards 1 --witnesses 1 --witness-constraint +zone=c "+
-		"--observers 1 --observer-constraint +zone=d --wait")
+	c.wantOutput("exit 0", "shard-group create orders --shards 1 witnesses=1 witness_constraints=+zone=c "+
+		"observers=1 observer_constraints=+zone=d --wait")
 	c.awaitOutput(`db3 +observer +- +caught up .* 0 bytes +0 bytes`, "shard show orders/0")
 	c.wantOutput("No problems found", "status")
 	c.wantOutput("it is an observer", "shard transfer orders/0 --to db3")

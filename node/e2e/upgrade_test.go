@@ -109,7 +109,7 @@ func TestStoreOfPreviousVersionOpens(t *testing.T) {
 		}
 	}
 	if policy := c.cairn("policy", "show"); !strings.Contains(policy, "7m") {
-		t.Errorf("policy: got\n%s\nwant failed_after 7m", policy)
+		t.Errorf("policy: got\n%s\nwant replace_after 7m", policy)
 	}
 }
 

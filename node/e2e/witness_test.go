@@ -59,7 +59,7 @@ func (c *witnessed) start(t *testing.T, copies int, flags string) *witnessed {
 	for i := range copies {
 		c.copies = append(c.copies, c.addNode(fmt.Sprint("db", i+1), []string{"a", "b"}[i%2]))
 	}
-	c.createGroup("--witnesses 1 " + flags)
+	c.createGroup("witnesses=1 " + flags)
 	c.heal()
 	return c
 }
@@ -71,7 +71,7 @@ func (c *witnessed) createGroup(flags string) {
 	c.awaitOutput(fmt.Sprintf(`(?s)(active.*){%d}`, len(c.procs)), "node ls")
 	c.wantOutput("exit 0", "policy set balance=off")
 	c.wantOutput("exit 0",
-		fmt.Sprintf("shard-group create orders --shards 1 --replicas %d --wait %s", len(c.copies), flags))
+		fmt.Sprintf("shard-group create orders --shards 1 replicas=%d --wait %s", len(c.copies), flags))
 	routes, err := c.cairnClient(client.Config{}).ShardMap(t.Context(), "orders", "")
 	mustDo(t, err)
 	c.kv = shardkv.NewClient(routes)
@@ -267,7 +267,7 @@ func TestWitnessedPairSurvivesEachFault(t *testing.T) {
 }
 
 func TestWitnessedSitesSurviveEachFault(t *testing.T) {
-	c := startWitnessed(t, 4, "--min-copies 2")
+	c := startWitnessed(t, 4, "min_copies=2")
 	a, b, third := []*proc{c.copies[0], c.copies[2]}, []*proc{c.copies[1], c.copies[3]}, []*proc{c.witness}
 	for _, p := range c.copies {
 		c.survives(p.name+" crashes", afterCrash, 3, p.kill)
@@ -335,7 +335,7 @@ func TestWitnessedStaleCopyLeadsOnlyAfterRecover(t *testing.T) {
 }
 
 func TestWitnessedShardKeepsMinCopies(t *testing.T) {
-	c := startWitnessed(t, 2, "--min-copies 2")
+	c := startWitnessed(t, 2, "min_copies=2")
 	c.wantWrites("two copies", true)
 	c.copies[0].kill()
 	c.wantWrites("one copy", false)
@@ -352,7 +352,7 @@ func TestWitnessedShardKeepsMinCopies(t *testing.T) {
 
 // The new leader's Lead waits for the dead copy during the whole repair.
 func TestWitnessedShardReplacesCopyThatMinCopiesNeeds(t *testing.T) {
-	c := startWitnessed(t, 2, "--min-copies 2")
+	c := startWitnessed(t, 2, "min_copies=2")
 	c.wantWrites("two copies", true)
 	c.addNode("db3", "a")
 	c.awaitOutput(`(?s)(active.*){4}`, "node ls")

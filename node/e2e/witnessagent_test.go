@@ -76,7 +76,7 @@ func TestOldAgentGetsNoCopyBesideWitness(t *testing.T) {
 	addrs, socket := freeAddrs(t, 2), filepath.Join(shortDir(t), "old")
 	serveOldAgent(t, socket, addrs[1])
 	c.wantOutput("exit 0", "policy set balance=off")
-	c.wantOutput("exit 0", "shard-group create orders --shards 1 --witnesses 1 --wait")
+	c.wantOutput("exit 0", "shard-group create orders --shards 1 witnesses=1 --wait")
 	newProc(t, "old", addrs[0], "--name", "old", "--locality", "zone=d", "--join", strings.Join(c.endpoints(), ","),
 		"--agent", "group=orders,socket="+socket+",endpoint="+addrs[1]).start()
 	c.awaitOutput(`(?s)(active.*){4}`, "node ls")
@@ -85,7 +85,7 @@ func TestOldAgentGetsNoCopyBesideWitness(t *testing.T) {
 	c.awaitLayout("orders", "db1 db2 w1:witness")
 	c.awaitOutput("exit 0", "shard-group drop orders --yes-delete-all-of orders")
 
-	c.awaitOutput("exit 0", "shard-group create orders --shards 1 --witnesses 1 --constraint=-zone=b")
+	c.awaitOutput("exit 0", "shard-group create orders --shards 1 witnesses=1 constraints=-zone=b")
 	c.awaitOutput("(?s)no leader.*"+reason, "shard show orders/0")
 	c.awaitOutput("exit 0", "shard-group drop orders --yes-delete-all-of orders")
 	c.awaitOutput("exit 0", "shard-group create orders --shards 1 --wait")

@@ -46,7 +46,7 @@ func TestWitnessedClusterRestartsInAnyOrder(t *testing.T) {
 
 // With min_copies=2, a stopped copy stays in the set, so nothing in the descriptor tells that its data is old.
 func TestWitnessedCopyFromBackupDoesNotLead(t *testing.T) {
-	c := startWitnessed(t, 2, "--min-copies 2")
+	c := startWitnessed(t, 2, "min_copies=2")
 	for _, p := range c.copies {
 		data, backup := filepath.Join(p.store, "data"), filepath.Join(p.store, "backup")
 		p.kill()
@@ -91,7 +91,7 @@ func TestWitnessedFlappingStandbyRarelyDelaysWrites(t *testing.T) {
 func TestManyWitnessedShardsShareNodes(t *testing.T) {
 	const shards = 60
 	c := startTopology(t, "db1 zone=a", "db2 zone=b", "db3 zone=c")
-	c.wantOutput("exit 0", fmt.Sprintf("shard-group create orders --shards %d --witnesses 1 --wait", shards))
+	c.wantOutput("exit 0", fmt.Sprintf("shard-group create orders --shards %d witnesses=1 --wait", shards))
 	routes, err := c.cairnClient(client.Config{}).ShardMap(t.Context(), "orders", "")
 	mustDo(t, err)
 	defer routes.Close()
@@ -120,11 +120,11 @@ func TestManyWitnessedShardsShareNodes(t *testing.T) {
 
 // A copy dies during the swap that moves the leader's copy away, and min_copies keeps it in the set.
 func TestWitnessedSwapEndsDespiteMinCopies(t *testing.T) {
-	c := startWitnessed(t, 2, "--min-copies 2")
+	c := startWitnessed(t, 2, "min_copies=2")
 	c.addNode("db3", "a")
 	c.addNode("db4", "b")
 	c.awaitOutput(`(?s)(active.*){5}`, "node ls")
-	c.wantOutput("exit 0", "policy set failed_after=10s failed_share=100% failed_tier=none")
+	c.wantOutput("exit 0", "policy set replace_after=10s failed_share=100% failed_tier=none")
 	c.awaitLayout("sys", "db1 db2 db3 db4 w1")
 	c.wantWrites("before the move", true)
 	for _, p := range c.procs[2:] { // the swap must last long enough to be seen

@@ -513,10 +513,10 @@ func TestPolicies(t *testing.T) {
 		_, warnings, err := m.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Keyspace: ks, Policy: p})
 		return warnings, err
 	}
-	if warnings, err := set("", 0, "failed_after=2m", "constraints=+zone=z1:1"); err != nil || len(warnings) > 0 {
+	if warnings, err := set("", 0, "replace_after=2m", "constraints=+zone=z1:1"); err != nil || len(warnings) > 0 {
 		t.Errorf("policy that the nodes satisfy: got warnings %q, error %v; want none", warnings, err)
 	}
-	if _, err := set("", 0, "failed_after=3m"); true {
+	if _, err := set("", 0, "replace_after=3m"); true {
 		expectRefused(t, err, base.RefusedChanged, "generation 1")
 	}
 	if _, err := set("shards", 0, "constraints=+zone=mars"); true {
@@ -539,7 +539,7 @@ func TestPolicies(t *testing.T) {
 	}
 	if _, effective, err = m.Policy(ctx, &clusterpb.GetPolicyRequest{}); err != nil ||
 		effective.Cluster.FailedAfterMillis != 120_000 || effective.Cluster.MovesPerNode == 0 {
-		t.Errorf("policy of the cluster: got %v, error %v; want failed_after=2m and a default for moves",
+		t.Errorf("policy of the cluster: got %v, error %v; want replace_after=2m and a default for moves",
 			effective, err)
 	}
 }

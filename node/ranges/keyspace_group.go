@@ -66,7 +66,7 @@ func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 			"a database that elects its own leaders needs at least %d replicas to keep its quorum during a move",
 			defaultReplicas)
 	case g.Witnesses > 0 && mode != desc.ModeInSync:
-		return invalid("a witness cannot acknowledge writes, so a group with witnesses needs --acks in-sync")
+		return invalid("a witness cannot acknowledge writes, so a group with witnesses needs --replication in-sync")
 	}
 	if g.Upstream != "" {
 		if host, port, err := net.SplitHostPort(g.Upstream); err != nil || host == "" || port == "" {

@@ -96,7 +96,7 @@ func chooseWitnesses(
 		case len(neighbors) > 0:
 			err = status.Errorf(codes.FailedPrecondition,
 				"a witness on %s would share %s with a copy on %s, so one failure could stop both: "+
-					"start a node in a zone without a copy, or accept the risk with --witness-constraint +%[2]s",
+					"start a node in a zone without a copy, or accept the risk with witness_constraints=+%[2]s",
 				base.NodeID(n.NodeId), zone, base.NodeID(neighbors[0].NodeId))
 		}
 	}

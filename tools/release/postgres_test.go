@@ -31,7 +31,7 @@ func TestPostgresFromPackage(t *testing.T) {
 				echo CAIRN_TOKEN=$(cairn token create --bootstrap) >>/etc/default/cairn`)
 			m.startAgentUnit()
 			stop := m.startUnit()
-			m.retry("cairn shard-group create pg --storage postgres --replicas 1")
+			m.retry("cairn shard-group create pg --storage postgres replicas=1")
 			m.checkModule(fmt.Sprintf("/usr/lib/cairn/%s/cairn-postgres-%d.so", version, major))
 			m.checkAttacks(version, false)
 			stop()

@@ -81,7 +81,7 @@ func TestUnderSystemd(t *testing.T) {
 		echo CAIRN_TOKEN=$(cairn token create --bootstrap) >>/etc/default/cairn
 		systemctl daemon-reload
 		systemctl start cairn
-		cairn shard-group create pg --storage postgres --replicas 1 --wait`)
+		cairn shard-group create pg --storage postgres replicas=1 --wait`)
 	m.checkModule("/usr/lib/cairn/" + current + "/")
 	m.checkAttacks(current, true)
 	if got := m.run("grep -c NOTIFY_SOCKET /proc/$(" + findAgent + ")/environ || true"); got != "0" {

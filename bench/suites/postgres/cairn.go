@@ -63,7 +63,7 @@ func (m *cairnManager) start(ctx context.Context) (err error) {
 	commands := [][]string{{"shard-group", "create", "pg", "--storage", "postgres"}}
 	if m.db.witnesses > 0 {
 		commands[0] = append(commands[0],
-			fmt.Sprint("--replicas=", m.db.copies()), fmt.Sprint("--witnesses=", m.db.witnesses))
+			fmt.Sprint("replicas=", m.db.copies()), fmt.Sprint("witnesses=", m.db.witnesses))
 	}
 	if m.db.losesMetadata {
 		for _, machine := range m.db.machines[servers:] {

@@ -253,7 +253,7 @@ func (b *largeBenchmark) checkWrites(ctx context.Context, before time.Time) erro
 }
 
 func (b *largeBenchmark) backUp(ctx context.Context) error {
-	return b.cairn.CLI(ctx, nil, "shard", "backup", "pg/0", "--wait")
+	return b.cairn.CLI(ctx, nil, "shard", "backup", "create", "pg/0", "--wait")
 }
 
 // makeMistake creates a table that the restore must remove. The standby's data makes room for the restore.

@@ -87,7 +87,7 @@ func inspect(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
 	if _, err := c.RunCLI(ctx, r, "debug bundle %s", bundle); err != nil {
 		return err
 	}
-	if _, err := c.Command(ctx, "replay", bundle); cluster.ExitCode(err) == cluster.ExitInconsistent {
+	if _, err := c.Command(ctx, "debug", "replay", bundle); cluster.ExitCode(err) == cluster.ExitInconsistent {
 		return wrongf("%v", err)
 	}
 	return nil

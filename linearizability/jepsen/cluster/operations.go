@@ -74,7 +74,6 @@ func (c *Cluster) setPolicy(ctx context.Context) error {
 			p.Cluster = &metapb.ClusterPolicy{}
 		}
 		p.Cluster.FailedAfterMillis = uint64(FailedAfter.Milliseconds())
-		p.Cluster.FailedAfterOwnMillis = uint64(FailedAfter.Milliseconds())
 		p.Placement = cmp.Or(p.Placement, &metapb.PlacementPolicy{})
 		p.Placement.FailoverAfterMillis = c.Config.FailoverMillis
 		p.Cluster.PauseLatencyPermille = pauseLatencyPermille

@@ -71,7 +71,7 @@ func (s Splits) createFlags() string {
 		flags += " --shards 2"
 	}
 	if s.Async {
-		flags += " --acks async"
+		flags += " --replication async"
 	}
 	if s.Owners {
 		flags += " --storage none"

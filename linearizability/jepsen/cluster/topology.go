@@ -112,11 +112,14 @@ func (c *Cluster) createByCommand(ctx context.Context, shards int) error {
 		line = fmt.Sprintf("shard-group create %s %s", GroupName, s.createFlags())
 	}
 	if t.Observers > 0 {
-		line += fmt.Sprintf(" --observers %d --observer-constraint=+zone=%s --constraint=-zone=%[2]s",
+		line += fmt.Sprintf(" observers=%d observer_constraints=+zone=%s constraints=-zone=%[2]s",
 			t.Observers, observerSite)
 	}
 	if t.HasWitness() && !t.Convertible {
-		line += fmt.Sprintf(" --replicas %d --witnesses 1 --min-copies %d", t.Copies, t.MinCopies)
+		line += fmt.Sprintf(" replicas=%d witnesses=1", t.Copies)
+		if t.MinCopies > 0 {
+			line += fmt.Sprint(" min_copies=", t.MinCopies)
+		}
 	}
 	if _, err := c.RunCLI(ctx, r, "%s", line); err != nil || !t.Convertible {
 		return err

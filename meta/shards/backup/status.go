@@ -79,7 +79,7 @@ func (p *Planner) Problems(now time.Time) (problems []*clusterpb.BackupProblem) 
 		problems = append(problems, &clusterpb.BackupProblem{Kind: Failed, Cause: f.cause})
 	}
 	if p.allOutdated && len(p.scheduled()) == 0 { // a schedule starts a backup at once
-		const cause = "all backups are outdated, so the present data cannot be restored: run cairn shard backup"
+		const cause = "all backups are outdated, so the present data cannot be restored: run cairn shard backup create"
 		return append(problems, &clusterpb.BackupProblem{Kind: Overdue, Cause: cause})
 	}
 	last := p.newest(false /* anyKind */)

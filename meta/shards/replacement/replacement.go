@@ -84,7 +84,7 @@ func FindActive(r *metapb.Replacement, ops []*metapb.Operation) (*metapb.Operati
 			return op, nil
 		case other.Step != Finish:
 			return nil, refuse(fmt.Sprintf("operation %d (%s) is active", op.OpId, operation.Describe(op)),
-				fmt.Sprintf("wait for it (cairn op watch %d), or cancel it (cairn op cancel %[1]d)", op.OpId))
+				fmt.Sprintf("wait for it (cairn op show %d --wait), or cancel it (cairn op cancel %[1]d)", op.OpId))
 		}
 	}
 	return nil, nil
@@ -108,7 +108,7 @@ func Cancel(op *metapb.Operation, nowMicros int64) (operation.Change, error) {
 func Pause(op *metapb.Operation, nowMicros int64) (operation.Change, error) {
 	if step := op.Replacement.Step; step != Check && step != Prepare {
 		return operation.Change{}, refuse("the operation can only be paused before it stops the shard",
-			fmt.Sprintf("follow it with cairn op watch %d", op.OpId))
+			fmt.Sprintf("follow it with cairn op show %d --wait", op.OpId))
 	}
 	return operation.Pause(op, nil /* nodes */, nowMicros)
 }

@@ -8,8 +8,8 @@ describe('roles of copies', () => {
   let browser
   before(async () => {
     browser = await launch()
-    await cluster.startDatabase(['a', 'b', 'c', 'd'], 1, '--constraint=-zone=c,-zone=d',
-      '--witnesses=1', '--witness-constraint=+zone=c', '--observers=1', '--observer-constraint=+zone=d')
+    await cluster.startDatabase(['a', 'b', 'c', 'd'], 1, 'constraints=-zone=c,-zone=d',
+      'witnesses=1', 'witness_constraints=+zone=c', 'observers=1', 'observer_constraints=+zone=d')
     await eventually(async () => assert.match(await cluster.cairn('shard', 'ls', 'orders'), /db4\(observer\)/))
     await cluster.replicated()
   })

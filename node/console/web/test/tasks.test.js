@@ -13,7 +13,7 @@ describe('a database on four nodes', () => {
   const cluster = new Cluster()
   const url = `http://${cluster.host}/`
   before(async () => {
-    await cluster.startDatabase(['a', 'b', 'c', 'd'], 6, '--constraint=-zone=d')
+    await cluster.startDatabase(['a', 'b', 'c', 'd'], 6, 'constraints=-zone=d')
     await cluster.replicated('db4')
   })
   after(() => cluster.stop())
@@ -74,7 +74,7 @@ describe('a database on four nodes', () => {
   }))
 
   it('explains why a shard does not move, and offers a way out', () => visit(browser, url, async page => {
-    await cluster.cairn('policy', 'set', 'failed_after=5s')
+    await cluster.cairn('policy', 'set', 'replace_after=5s')
     await cluster.kill('db3')
     await page.getByRole('listitem').filter({ hasText: /shards cannot move/ }).getByRole('link', { name: /Show why/ }).click()
     await headline(page, 'its copy on db3 cannot be replaced')

@@ -35,9 +35,9 @@ type backupStatusView struct {
 	UnarchivedBytes uint64      `json:"unarchived_bytes"`
 }
 
-func newShardBackups(e cli.Env) *cobra.Command {
+func newShardBackupLs(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "backups SHARD",
+		Use: "ls SHARD", Aliases: []string{"list"},
 		Short: "List the backups of a shard",
 		Long: `List the complete backups in the repository of a shard, oldest first. This works without a leader too.
 
@@ -49,7 +49,7 @@ upgrade. cairn shard show prints the times to which the other backups can be res
 	}
 	cli.CompleteArgs(c, e, listShards)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		group, n, err := parseShard(args[0])
+		group, n, err := findShard(ctx, cl, args[0])
 		if err != nil {
 			return err
 		}
