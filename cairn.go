@@ -69,10 +69,14 @@ type Config struct {
 	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
 	// It is implied if the storage of each of the node's groups is a shard.Owner.
 	ReplaceLost bool
-	// SupportInterval is how often the node asks other nodes for support, which is their promise not to replace the
-	// node's leaders. SupportDuration is how long such a promise lasts. The defaults, 80 and 240 ms, adapt to slow
-	// links and busy machines. To avoid failovers, set the policy failover_after instead.
-	SupportInterval, SupportDuration time.Duration
+	// SupportDuration is how long the support of other nodes lasts, which is their promise not to replace the node's
+	// leaders. The default, 240 ms, adapts to slow links and busy machines. To avoid failovers, set the policy
+	// failover_after instead.
+	SupportDuration time.Duration
+	// SupportInterval has no effect.
+	//
+	// Deprecated: The node asks for support three times per SupportDuration.
+	SupportInterval time.Duration
 	// QuotaBytes is the size of the node's store at which the cluster stops accepting keys. Default: unlimited.
 	QuotaBytes int64
 	// MemoryBytes is the memory for which the node sizes its caches and responses, at least 128 MiB. The node refuses a
@@ -82,10 +86,15 @@ type Config struct {
 	// CompactionMode and CompactionRetention limit the history of keys, like etcd's --auto-compaction-mode and
 	// --auto-compaction-retention: "periodic" with "30m", or "revision" with "1000". Default: all history is kept.
 	CompactionMode, CompactionRetention string
-	// SplitBytes and SplitQPS are the size and the requests per second at which a range of a sharded keyspace splits.
-	// By default, ranges split only by size.
+	// SplitBytes is the size at which a range of a sharded keyspace splits, unless the policy split_size is set.
+	//
+	// Deprecated: Set that policy, which is the same on all nodes.
 	SplitBytes int64
-	SplitQPS   float64
+	// SplitQPS is the number of requests per second at which such a range splits, unless the policy split_load is set.
+	// By default, ranges split only by size.
+	//
+	// Deprecated: Set that policy, which is the same on all nodes.
+	SplitQPS float64
 	// WatchProgressInterval is how often idle watches get the progress notifications they asked for. Default: etcd's.
 	WatchProgressInterval time.Duration
 	// UnsafeTesting lets anyone who can reach the node inject disk and clock faults. Use it only in tests.
@@ -155,7 +164,6 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 		UnsafeTesting:         cfg.UnsafeTesting,
 		Logger:                cfg.Logger,
 		Version:               base.Release,
-		SupportInterval:       cfg.SupportInterval,
 		SupportDuration:       cfg.SupportDuration,
 		QuotaBytes:            cfg.QuotaBytes,
 		Memory:                memory.Limit(cfg.MemoryBytes),
@@ -259,7 +267,6 @@ var fieldOfSetting = map[string]string{
 	"attribute":                      "Attributes",
 	"replace-lost":                   "ReplaceLost",
 	"otlp-endpoint":                  "OTLPEndpoint",
-	"support-interval":               "SupportInterval",
 	"support-duration":               "SupportDuration",
 	"split-qps":                      "SplitQPS",
 	"quota-backend-bytes":            "QuotaBytes",

@@ -79,7 +79,7 @@ func (c *Config) publicSettings() map[string]any {
 		"quota_bytes":       c.QuotaBytes,
 		"retention":         c.Retention,
 		"unsafe_testing":    c.UnsafeTesting,
-		"support_interval":  c.SupportInterval.String(),
+		"support_interval":  c.supportInterval().String(),
 		"support_duration":  c.SupportDuration.String(),
 		"stop_timeout":      c.StopTimeout.String(),
 	}

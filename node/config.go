@@ -74,9 +74,11 @@ type Config struct {
 	MaxRequestBytes, MaxTxnOps int
 	// Loops is the number of loops that run the node's ranges. 0: one per core.
 	Loops int
-	// SplitBytes is the size at which a range of a sharded keyspace is split. 0: base.SplitBytes.
+	// SplitBytes is the size at which a range of a sharded keyspace is split, unless the policy split_size is set.
+	// 0: base.SplitBytes.
 	SplitBytes int64
-	// SplitQPS is the number of requests per second at which a range of a sharded keyspace is split. 0: never.
+	// SplitQPS is the number of requests per second at which a range of a sharded keyspace is split, unless the
+	// policy split_load is set. 0: never.
 	SplitQPS float64
 	// ListenKeyspace maps keyspaces to further listen addresses. A client that connects to such an address and names no
 	// keyspace gets that keyspace.
@@ -91,9 +93,9 @@ type Config struct {
 	OwnHistory time.Duration
 	// UnsafeTesting lets any client inject disk and clock faults. Use it only in tests, with disposable data.
 	UnsafeTesting bool
-	// SupportInterval is how often the node requests the support that its leases need, and SupportDuration is how long
-	// that support lasts. 0: the defaults of package support. Failover takes about SupportDuration.
-	SupportInterval, SupportDuration time.Duration
+	// SupportDuration is how long the support lasts that the node requests for its leases. A failover after a crash
+	// takes about that long. 0: the default of package support.
+	SupportDuration time.Duration
 	// WatchProgressInterval is how often idle watches receive the progress notifications they asked for. 0: etcd's
 	// default.
 	WatchProgressInterval time.Duration
@@ -112,7 +114,6 @@ func (c *Config) EnsureDefaults() {
 	}
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, eval.MaxRequestBytes)
 	c.MaxTxnOps = cmp.Or(c.MaxTxnOps, eval.MaxTxnOps)
-	c.SupportInterval = cmp.Or(c.SupportInterval, support.SupportInterval)
 	c.SupportDuration = cmp.Or(c.SupportDuration, support.SupportDuration)
 	c.WatchProgressInterval = cmp.Or(c.WatchProgressInterval, watchhub.WatchProgressInterval)
 	if c.WatchProgressInterval > 0 {
@@ -173,11 +174,11 @@ func (c *Config) Validate() error {
 		errs = append(errs, base.Settings{"agent", "postgres", "owner"}.Wrap(err))
 	}
 	errs = append(errs, c.checkLimits()...)
-	supportConfig := support.Config{Self: 1, Incarnation: 1, Interval: c.SupportInterval, Duration: c.SupportDuration}
+	supportConfig := support.Config{Self: 1, Incarnation: 1, Interval: c.supportInterval(), Duration: c.SupportDuration}
 	supportConfig.EnsureDefaults()
 	if err := supportConfig.Validate(); err != nil {
-		errs = append(errs, base.Settings{"support-interval", "support-duration"}.Errorf(
-			"{support-interval} %s and {support-duration} %s: %w", c.SupportInterval, c.SupportDuration, err))
+		errs = append(errs, base.Settings{"support-duration"}.Errorf(
+			"{support-duration} %s: %w", c.SupportDuration, err))
 	}
 	if err := platform.CheckNode(); err != nil {
 		errs = append(errs, err)
@@ -250,3 +251,6 @@ func ParseLocality(s string) ([]*metapb.LocalityTier, error) {
 	}
 	return tiers, errors.Join(errs...)
 }
+
+// supportInterval is how often the node requests support. Three lost messages in a row end the support.
+func (c *Config) supportInterval() time.Duration { return c.SupportDuration / 3 }

@@ -4,6 +4,7 @@ import (
 	"path/filepath"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/segments"
@@ -99,7 +100,7 @@ func (n *Node) addReplicationParts(m *member) error {
 		SegmentBytes:    int(space.LogFileBytes(segments.SegmentBytes)),
 		LogKeepBytes:    uint64(space.LogFileBytes(raftgroup.LogKeepBytes)),
 		LockedAt:        n.lockedAt,
-		SupportInterval: n.cfg.SupportInterval,
+		SupportInterval: n.cfg.supportInterval(),
 		SupportDuration: n.cfg.SupportDuration,
 		ClusterVersion:  base.ClusterVersion(id.ClusterVersion),
 		OnFatal:         n.fail,
@@ -187,6 +188,10 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Passes:     m.passes,
 		UnixMicros: micros,
 		Logger:     log,
+		OnPolicies: func(records []*metapb.PolicyRecord) {
+			m.shards.SetPolicies(records)
+			m.ranges.SetPolicies(records)
+		},
 	}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
 	m.ops = operations.New(operations.Config{

@@ -380,7 +380,7 @@ func (m *machine) start() {
 	}
 	m.cairn = exec.Command(m.program, "start", "--name", m.name,
 		"--store", m.path("cairn"), "--listen", m.ip+":7400",
-		"--join", strings.Join(join, ","), "--support-interval", "200ms", "--support-duration", "1s")
+		"--join", strings.Join(join, ","), "--support-duration", "1s")
 	if !m.withoutAgent {
 		m.cairn.Args = append(m.cairn.Args, "--postgres", m.path("postgres.yaml"))
 	}

@@ -87,7 +87,7 @@ func TestVirtualIPUnderFaults(t *testing.T) {
 	l := newCluster(t, 3).newLAN()
 	if *addressRounds > 0 {
 		for _, m := range l.machines {
-			m.flags = append(m.flags, "--support-interval=80ms", "--support-duration=240ms")
+			m.flags = append(m.flags, "--support-duration=240ms")
 		}
 	}
 	l.startAll()

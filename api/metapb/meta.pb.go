@@ -2765,7 +2765,7 @@ type PlacementPolicy struct {
 	Constraints         []*Constraint          `protobuf:"bytes,2,rep,name=constraints,proto3" json:"constraints,omitempty"`
 	Leaders             []*Constraint          `protobuf:"bytes,3,rep,name=leaders,proto3" json:"leaders,omitempty"`                                                             // preferences for leaders; the first one that any voter satisfies applies
 	FailoverAfterMillis *uint64                `protobuf:"varint,4,opt,name=failover_after_millis,json=failoverAfterMillis,proto3,oneof" json:"failover_after_millis,omitempty"` // how long the followers wait for a silent leader; 0 is a value here
-	// The remaining fields apply only to shard groups, and have no default in the cluster's record.
+	// The next eight fields apply only to shard groups, and have no default in the cluster's record.
 	Witnesses           uint32        `protobuf:"varint,5,opt,name=witnesses,proto3" json:"witnesses,omitempty"` // voters without data, in addition to `replicas`
 	WitnessConstraints  []*Constraint `protobuf:"bytes,6,rep,name=witness_constraints,json=witnessConstraints,proto3" json:"witness_constraints,omitempty"`
 	MinCopies           uint32        `protobuf:"varint,7,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"` // see ShardSettings.min_copies
@@ -2774,9 +2774,9 @@ type PlacementPolicy struct {
 	NeverLead           []*Constraint `protobuf:"bytes,10,rep,name=never_lead,json=neverLead,proto3" json:"never_lead,omitempty"`                            // copies on nodes that satisfy one of these vote, but lead only to pass on their writes
 	FullBackups         string        `protobuf:"bytes,11,opt,name=full_backups,json=fullBackups,proto3" json:"full_backups,omitempty"`                      // a cron schedule, in UTC; empty: none
 	IncrementalBackups  string        `protobuf:"bytes,12,opt,name=incremental_backups,json=incrementalBackups,proto3" json:"incremental_backups,omitempty"` // likewise
-	// These fields apply only to partitioned groups. The highest uint64 turns a limit off.
-	SplitBytes       uint64 `protobuf:"varint,13,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`                     // size above which a shard splits
-	SplitLoad        uint64 `protobuf:"varint,14,opt,name=split_load,json=splitLoad,proto3" json:"split_load,omitempty"`                        // requests per second above which a shard splits
+	// These fields apply to partitioned groups, and the first two also to keyspaces and the cluster. The highest uint64 turns a limit off.
+	SplitBytes       uint64 `protobuf:"varint,13,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`                     // size above which a range or shard splits
+	SplitLoad        uint64 `protobuf:"varint,14,opt,name=split_load,json=splitLoad,proto3" json:"split_load,omitempty"`                        // requests per second above which a range or shard splits
 	Merge            *bool  `protobuf:"varint,15,opt,name=merge,proto3,oneof" json:"merge,omitempty"`                                           // whether cold neighbors merge
 	MergeAfterMillis uint64 `protobuf:"varint,16,opt,name=merge_after_millis,json=mergeAfterMillis,proto3" json:"merge_after_millis,omitempty"` // how long both must have been cold
 	MaxShards        uint32 `protobuf:"varint,17,opt,name=max_shards,json=maxShards,proto3" json:"max_shards,omitempty"`                        // number of shards at which automatic splits stop
@@ -2937,7 +2937,7 @@ func (x *PlacementPolicy) GetMaxShards() uint32 {
 type ClusterPolicy struct {
 	state                  protoimpl.MessageState `protogen:"open.v1"`
 	FailedAfterMillis      uint64                 `protobuf:"varint,1,opt,name=failed_after_millis,json=failedAfterMillis,proto3" json:"failed_after_millis,omitempty"`                  // time after which the replicas of a suspect node are replaced
-	FailedAfterOwnMillis   uint64                 `protobuf:"varint,2,opt,name=failed_after_own_millis,json=failedAfterOwnMillis,proto3" json:"failed_after_own_millis,omitempty"`       // the same for the ranges of `root`, `meta` and `sys`
+	FailedAfterOwnMillis   uint64                 `protobuf:"varint,2,opt,name=failed_after_own_millis,json=failedAfterOwnMillis,proto3" json:"failed_after_own_millis,omitempty"`       // the same for the ranges of `root`, `meta` and `sys`; the commands can only reset it
 	FailedSharePermille    uint32                 `protobuf:"varint,3,opt,name=failed_share_permille,json=failedSharePermille,proto3" json:"failed_share_permille,omitempty"`            // if more than this share of the nodes fails at once, nothing is replaced; above half of it, slowly
 	FailedTier             string                 `protobuf:"bytes,4,opt,name=failed_tier,json=failedTier,proto3" json:"failed_tier,omitempty"`                                          // locality tier for which failed_share_permille also applies to each value; empty: zone
 	MovesPerNode           uint32                 `protobuf:"varint,5,opt,name=moves_per_node,json=movesPerNode,proto3" json:"moves_per_node,omitempty"`                                 // replicas that one node gains or loses at once

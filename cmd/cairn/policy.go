@@ -125,13 +125,9 @@ value was set there, and "no" if it is inherited or a default.`,
 func newPolicySet(e cli.Env) *cobra.Command {
 	var keys strings.Builder
 	for _, k := range policy.Keys() {
-		scope := ""
-		if k.PartitionedOnly {
-			scope = " (only per partitioned shard group)"
-		} else if k.GroupOnly {
-			scope = " (only per shard group)"
-		} else if k.PerKeyspace {
-			scope = " (also per keyspace)"
+		scope := k.Scope()
+		if scope != "" {
+			scope = " (" + scope + ")"
 		}
 		fmt.Fprintf(&keys, "  %-20s %s\n  %-20s   %s%s\n", k.Name, k.About, "", k.Values(), scope)
 	}
@@ -199,7 +195,7 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 	rows := [][]string{{"KEY", "VALUE", "SET", "DESCRIPTION"}}
 	for _, k := range policy.KeysOf(stored) {
 		if ks != "" && !k.PerKeyspace || k.GroupOnly && stored.GetShardGroup() == "" ||
-			k.PartitionedOnly && k.Get(effective) == "default" {
+			k.PartitionedOnly && stored.GetShardGroup() != "" && k.Get(effective) == "default" {
 			continue
 		}
 		set := k.Get(stored) != k.Get(&metapb.PolicyRecord{})

@@ -166,12 +166,8 @@ func policyReference() string {
 		if value := key.Get(policy.Cluster(nil)); value != "default" {
 			fmt.Fprintf(&m, "- Default: `%s`\n", value)
 		}
-		if key.PartitionedOnly {
-			m.WriteString("- Only a partitioned shard group can set it.\n")
-		} else if key.GroupOnly {
-			m.WriteString("- Only a shard group can set it.\n")
-		} else if key.PerKeyspace {
-			m.WriteString("- A keyspace or shard group can override it.\n")
+		if scope := key.Scope(); scope != "" {
+			fmt.Fprintf(&m, "- Can be set %s.\n", scope)
 		}
 	}
 	return m.String()

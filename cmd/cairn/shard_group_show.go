@@ -79,7 +79,8 @@ func newShardGroupShow(e cli.Env) *cobra.Command {
 		for _, k := range policy.Keys() {
 			switch {
 			case k.Name != "replicas" && k.Name != "constraints" && k.Name != "leaders":
-				if err == nil && k.GroupOnly && k.Get(p.Effective) != k.Get(&metapb.PolicyRecord{}) {
+				if err == nil && (k.GroupOnly || k.PartitionedOnly) &&
+					k.Get(p.Effective) != k.Get(&metapb.PolicyRecord{}) {
 					add(k.Name, k.Get(p.Effective))
 				}
 			case err != nil: // without a quorum, still show everything but the policy

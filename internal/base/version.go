@@ -27,6 +27,9 @@ var (
 	// VersionLeaseCheckpoints lets a leader replicate the remaining time of client leases. An older replica would stop
 	// at the unknown command.
 	VersionLeaseCheckpoints = Version{0, 4}
+	// VersionRangeLimits lets the cluster and keyspaces have the policies split_size and split_load. An older node
+	// would ignore them, and refuse every later change of the same record.
+	VersionRangeLimits = Version{0, 4}
 	// VersionEntryChecksums adds a checksum to new log entries. An older replica could not decode them.
 	VersionEntryChecksums = Version{0, 4}
 )

@@ -34,6 +34,7 @@ type Scenario struct {
 	Splits          cluster.Splits   `json:"splits,omitzero"`
 	RoundTripMillis int64            `json:"round_trip_ms,omitempty"`     // latency between zones
 	Flags           []string         `json:"flags,omitempty"`             // additional flags of cairn start
+	Policies        []string         `json:"policies,omitempty"`          // of the cluster, as KEY=VALUE
 	FailoverMillis  *uint64          `json:"failover_after_ms,omitempty"` // nil: the default
 	Formation       Round            `json:"formation,omitzero"`          // faults injected while the nodes start
 	FirstChores     []string         `json:"first_chores,omitempty"`      // each runs once, as soon as some node serves
@@ -85,7 +86,7 @@ func Draw(seed uint64, nodes int) Scenario {
 	if s.Database == "" && seed%2 == 0 {
 		s.Clients = 4 * len(s.Workloads) // two clients of each workload share batches
 	}
-	s.drawFlags(r)
+	s.drawSettings(r)
 	s.Chores = s.drawChores(r, chore.All(), 1+r.Int63n(3))
 	s.Finale = s.drawChores(r, chore.All(), 3)
 	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
@@ -121,16 +122,22 @@ func drawSize(r *base.Rand) int {
 	return cluster.OneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 5)
 }
 
-func (s *Scenario) drawFlags(r *base.Rand) {
-	flags := []string{
+func (s *Scenario) drawSettings(r *base.Rand) {
+	settings := []string{
 		"--log-level=debug", "--otlp-endpoint=http://" + chore.WebAddress, "--watch-progress-notify-interval=1s",
 		"--support-duration=1s", "--quota-backend-bytes=8000000000", "--attribute=ssd",
 	}
 	// Automatic splits and compactions are possible only if every workload tolerates them.
 	if !slices.ContainsFunc(s.Workloads, func(w string) bool { return !slices.Contains(tolerantWorkloads, w) }) {
-		flags = append(flags, "--split-qps=5", "--split-bytes=1048576", "--auto-compaction-retention=1m")
+		settings = append(settings, "split_load=5", "split_size=1MiB", "--auto-compaction-retention=1m")
 	}
-	s.Flags = cluster.Sample(r, flags, r.Int63n(4))
+	for _, setting := range cluster.Sample(r, settings, r.Int63n(4)) {
+		if strings.HasPrefix(setting, "--") {
+			s.Flags = append(s.Flags, setting)
+		} else {
+			s.Policies = append(s.Policies, setting)
+		}
+	}
 }
 
 // tolerantWorkloads are the workloads whose checkers need not know where ranges split, or which revisions are
@@ -239,6 +246,7 @@ func (s *Scenario) config() (cfg cluster.Config, err error) {
 		Splits:         s.Splits,
 		Secure:         s.Secure,
 		Flags:          s.Flags,
+		Policies:       s.Policies,
 		RoundTrip:      time.Duration(s.RoundTripMillis) * time.Millisecond,
 		FailoverMillis: s.FailoverMillis,
 	}
@@ -335,6 +343,7 @@ func (s *Scenario) Apply(cfg *cluster.Config, o *Options) error {
 	}
 	cfg.Nodes, cfg.Database, cfg.Topology = s.Nodes, s.Database, s.Topology
 	cfg.Secure, cfg.Flags, cfg.FailoverMillis = s.Secure, s.Flags, s.FailoverMillis
+	cfg.Policies = s.Policies
 	o.Workloads, o.Chores, o.Finale, o.Skipped = planned.Workloads, planned.Chores, planned.Finale, nil
 	o.stages = []stage{{Name: nemesisNone, Rest: minStage}}
 	for i, rd := range only.Rounds {
@@ -386,8 +395,8 @@ const virtualRecovery = time.Minute
 // String describes a scenario in a few lines.
 func (s Scenario) String() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "seed %d: %d nodes, secure %t, database %q, round trip %d ms, flags %v\n",
-		s.Seed, s.Nodes, s.Secure, s.Database, s.RoundTripMillis, s.Flags)
+	fmt.Fprintf(&b, "seed %d: %d nodes, secure %t, database %q, round trip %d ms, flags %v, policies %v\n",
+		s.Seed, s.Nodes, s.Secure, s.Database, s.RoundTripMillis, s.Flags, s.Policies)
 	if s.Topology.HasWitness() {
 		fmt.Fprintf(&b, "topology %+v\n", s.Topology)
 	}

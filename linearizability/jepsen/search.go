@@ -182,6 +182,7 @@ func (s Scenario) reductions() (all []Scenario) {
 	add(s.Secure, func(s *Scenario) { s.Secure = false })
 	add(s.RoundTripMillis > 0, func(s *Scenario) { s.RoundTripMillis = 0 })
 	add(len(s.Flags) > 0, func(s *Scenario) { s.Flags = nil })
+	add(len(s.Policies) > 0, func(s *Scenario) { s.Policies = nil })
 	add(len(s.Finale) > 0, func(s *Scenario) { s.Finale = nil })
 	add(len(s.Formation.Nemeses) > 0, func(s *Scenario) { s.Formation = Round{} })
 	add(len(s.FirstChores) > 0, func(s *Scenario) { s.FirstChores = nil })

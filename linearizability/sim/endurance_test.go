@@ -13,6 +13,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
@@ -135,7 +136,8 @@ func (w *world) sizes() map[string]float64 {
 	}
 	sizes["index entries"] = float64(index.Count)
 	for _, n := range w.nodes[:survivors] {
-		n.process.store.MeasureLoads(0) // a node does that every few seconds
+		neverHot := func(*metapb.RangeDescriptor) float64 { return 0 }
+		n.process.store.MeasureLoads(neverHot) // a node does that every few seconds
 		it, err := n.process.eng.NewIter(engine.IterOptions{Lower: []byte{0}, Upper: []byte{0xff}})
 		if err != nil {
 			w.violate("no fatal error", "%s: %v", n.id, err)

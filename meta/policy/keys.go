@@ -28,7 +28,7 @@ type Key struct {
 	high         string // maximum value as text
 	numericValue func(*metapb.PolicyRecord) uint64
 
-	PartitionedOnly bool // only partitioned shard groups have it
+	PartitionedOnly bool // among the shard groups, only the partitioned ones have it
 }
 
 // unset is the text for the default value. Assigning it resets a key.
@@ -47,6 +47,21 @@ func (k Key) Values() string {
 	}
 	kind, _, _ := strings.Cut(k.Takes, " such as ") // the limits serve as examples
 	return fmt.Sprintf("%s from %s to %s", kind, k.low, k.high)
+}
+
+// Scope describes where the key can be set. It returns "" if only the cluster has the key.
+func (k Key) Scope() string {
+	switch {
+	case k.GroupOnly && k.PartitionedOnly:
+		return "only per partitioned shard group"
+	case k.GroupOnly:
+		return "only per shard group"
+	case k.PartitionedOnly:
+		return "also per keyspace or partitioned shard group"
+	case k.PerKeyspace:
+		return "also per keyspace or shard group"
+	}
+	return ""
 }
 
 // Set applies an assignment KEY=VALUE to a record. The value "default" resets the key.

@@ -49,6 +49,10 @@ func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.
 	p.Placement.Replicas = uint32(full.Replicas)
 	p.Placement.Constraints = constraintsToProto(full.Constraints)
 	p.Placement.Leaders = constraintsToProto(full.Leaders)
+	if !ks.Managed() { // the right limits of a shard depend on its database
+		p.Placement.SplitBytes = cmp.Or(p.Placement.SplitBytes, cluster.GetPlacement().GetSplitBytes())
+		p.Placement.SplitLoad = cmp.Or(p.Placement.SplitLoad, cluster.GetPlacement().GetSplitLoad())
+	}
 	// Leave the value unset if a shard group uses the default. That default depends on the group's kind of storage,
 	// which only its nodes know.
 	limit := FailoverAfter(stored, cluster, false /* runsServers */)
@@ -140,6 +144,12 @@ func Check(p *metapb.PolicyRecord) error {
 		checkConstraints(pl.GetNeverLead(), "replicas", pl.GetReplicas()),
 		checkSchedules(p),
 		checkRoles(p))
+}
+
+// VersionGate returns the cluster version that a placement needs, or false if any version will do. group is nil for the
+// placement of the cluster or of a keyspace with keys.
+func VersionGate(p *metapb.PlacementPolicy, group *metapb.ShardGroup) (base.Version, bool) {
+	return base.VersionRangeLimits, group == nil && firstSetKey(p, limitKeys()) != ""
 }
 
 func malformed(reason, instead string) error {

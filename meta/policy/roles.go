@@ -15,7 +15,7 @@ import (
 
 // groupKey returns the name of the first key of a placement that is set and applies only to shard groups, or "".
 func groupKey(p *metapb.PlacementPolicy) string {
-	return firstSetKey(p, roleKeys(), backupKeys(), splitKeys())
+	return firstSetKey(p, roleKeys(), backupKeys(), partitionKeys())
 }
 
 func firstSetKey(p *metapb.PlacementPolicy, keys ...[]Key) string {
@@ -38,7 +38,7 @@ func NeverLeads(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
 func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 	mode := desc.GroupMode(g)
 	hasInSyncSet := p.GetWitnesses() > 0 || mode == desc.ModeInSync
-	if key := firstSetKey(p, splitKeys()); key != "" && !desc.PartitionedGroup(g) {
+	if key := firstSetKey(p, splitKeys()); key != "" && g != nil && !desc.PartitionedGroup(g) {
 		return malformed(key+" applies only to a group whose shards can split",
 			"create a group with --partition key or --partition hash")
 	}

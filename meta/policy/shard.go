@@ -36,12 +36,11 @@ func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.Placement
 // WithShard returns a copy of a group's record in which the placement of one shard is replaced. An empty placement
 // removes the shard's override. The error is a *base.Refused.
 func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.PolicyRecord, error) {
-	shared := groupKey(s.Placement)
-	switch {
-	case s.Placement.GetReplicas() != 0:
+	shared := firstSetKey(s.Placement, slices.DeleteFunc(Keys(), func(k Key) bool {
+		return !k.PerKeyspace || k.Name == "constraints" || k.Name == "leaders"
+	}))
+	if shared == "replicas" {
 		shared = "number of replicas"
-	case s.Placement != nil && s.Placement.FailoverAfterMillis != nil:
-		shared = "failover_after"
 	}
 	if shared != "" {
 		return nil, malformed("all shards of a group have the same "+shared, "set it with --keyspace "+group.ShardGroup)

@@ -11,7 +11,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// This file has the keys for the automatic splits and merges of a partitioned group.
+// This file has the keys for the automatic splits and merges of a partitioned group. Two of them, split_size and
+// split_load, also apply to the ranges of keyspaces.
 
 // SplitLimits is the effective policy of a partitioned group for meta/shards/reshard.
 type SplitLimits struct {
@@ -22,6 +23,13 @@ type SplitLimits struct {
 	Load       float64
 	MergeAfter time.Duration
 	MaxShards  int
+}
+
+// RangeLimits are the limits at which a range with keys splits.
+type RangeLimits struct {
+	BySize bool
+	Bytes  int64   // if BySize is not set, it applies only to merges
+	Load   float64 // requests per second; 0: the range does not split by load
 }
 
 // noLimit is the stored value of a limit that is off.
@@ -59,26 +67,66 @@ func FillSplitDefaults(p *metapb.PlacementPolicy) {
 	p.Merge, p.MergeAfterMillis, p.MaxShards = new(l.Merge), millis(l.MergeAfter), uint32(l.MaxShards)
 }
 
-func splitKeys() []Key {
+// RangeLimitsOf returns the limits for the ranges of a keyspace: those of its own record, else those of the cluster's
+// record, else the defaults.
+func RangeLimitsOf(all []*metapb.PolicyRecord, ks base.KeyspaceID, defaults RangeLimits) RangeLimits {
+	own, cluster := Of(all, ks).GetPlacement(), Of(all, wholeCluster).GetPlacement()
+	limits := defaults
+	switch bytes := cmp.Or(own.GetSplitBytes(), cluster.GetSplitBytes()); bytes {
+	case 0:
+	case noLimit:
+		limits.BySize = false
+	default:
+		limits.BySize, limits.Bytes = true, int64(bytes)
+	}
+	switch load := cmp.Or(own.GetSplitLoad(), cluster.GetSplitLoad()); load {
+	case 0:
+	case noLimit:
+		limits.Load = 0
+	default:
+		limits.Load = float64(load)
+	}
+	return limits
+}
+
+func splitKeys() []Key { return append(limitKeys(), partitionKeys()...) }
+
+// limitKeys returns the keys that apply both to the ranges of keyspaces and to the shards of partitioned groups.
+func limitKeys() []Key {
 	keys := []Key{
 		limitKey(Key{
-			Name:  "split_size",
-			About: fmt.Sprintf("the size above which a shard splits (default: %s)", FormatSize(defaultSplitBytes)),
+			Name: "split_size",
+			About: fmt.Sprintf("the size above which a range or shard splits (default: %s, and %s for a shard)",
+				FormatSize(base.SplitBytes), FormatSize(defaultSplitBytes)),
 			Details: "Smaller shards move sooner and balance more evenly. A shard splits only when all its voters " +
-				"have caught up.",
+				"have caught up. A range is compared with a new limit after its next write.",
 			Takes: "off, or a size such as 8GiB",
 			low:   "4KiB",
 			high:  "65536GiB",
 		}, func(p *metapb.PolicyRecord) *uint64 { return &ensurePlacement(p).SplitBytes }, FormatSize, parseSize),
 		limitKey(Key{
-			Name:  "split_load",
-			About: fmt.Sprintf("the requests per second above which a shard splits (default: %d)", base.SplitQPS),
+			Name: "split_load",
+			About: fmt.Sprintf("the requests per second above which a range or shard splits (default: %d)",
+				base.SplitQPS),
 			Details: "Cairn balances whole shards, so choose at most half of the load that a node should serve. If " +
-				"no split spreads the load, Cairn reports the shard as hot.",
+				"no split spreads the load, Cairn reports the shard as hot. An embedded node splits ranges by load " +
+				"only if this key is set.",
 			Takes: "off, or a number",
 			low:   "1",
 			high:  "1000000000",
 		}, func(p *metapb.PolicyRecord) *uint64 { return &ensurePlacement(p).SplitLoad }, formatNumber, parseNumber),
+	}
+	for i := range keys {
+		keys[i].PerKeyspace, keys[i].PartitionedOnly = true, true
+		keys[i].Details += " A shard group does not inherit the cluster's value. For the cluster or a keyspace, this " +
+			"key needs cluster version 0.4."
+	}
+	return keys
+}
+
+// partitionKeys returns the keys that only a partitioned group has.
+func partitionKeys() []Key {
+	keys := []Key{
 		mergeKey(),
 		durationKey("merge_after",
 			fmt.Sprintf("how long two shards must be cold before they merge (default: %s)",

@@ -23,3 +23,34 @@ func TestSplitKeysNeedPartitionedGroup(t *testing.T) {
 		}
 	}
 }
+
+func TestRangeLimitsAreInherited(t *testing.T) {
+	defaults := RangeLimits{BySize: true, Bytes: 64 << 20, Load: 7}
+	for _, c := range []struct {
+		cluster, keyspace string
+		want              RangeLimits
+	}{
+		{"", "", defaults},
+		{"split_size=1MiB split_load=off", "", RangeLimits{BySize: true, Bytes: 1 << 20}},
+		{"split_size=1MiB split_load=off", "split_size=off split_load=40", RangeLimits{Bytes: 64 << 20, Load: 40}},
+	} {
+		own := record(t, strings.Fields(c.keyspace)...)
+		own.KeyspaceId = 100
+		all := []*metapb.PolicyRecord{record(t, strings.Fields(c.cluster)...), own}
+		if err := cmp.Or(Check(all[0]), Check(own), CheckGroup(own.Placement, nil /* group */)); err != nil {
+			t.Fatal(err)
+		}
+		if got := RangeLimitsOf(all, 100, defaults); got != c.want {
+			t.Errorf("cluster %q, keyspace %q: got %+v, want %+v", c.cluster, c.keyspace, got, c.want)
+		}
+	}
+}
+
+func TestOnlyRangeLimitsNeedNewVersion(t *testing.T) {
+	p := record(t, "split_load=40").Placement
+	_, keyspace := VersionGate(p, nil /* group */)
+	_, group := VersionGate(p, &metapb.ShardGroup{})
+	if !keyspace || group {
+		t.Errorf("got a gate for a keyspace: %t, and for a group: %t; want only the first", keyspace, group)
+	}
+}

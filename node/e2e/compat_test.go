@@ -195,6 +195,7 @@ func startReleased(t *testing.T, release programs) *releasedCluster {
 		c.agents = append(c.agents, c.background(c.shardKV, serve))
 		p := newProc(t, name, addr, "--name", name, "--secure",
 			"--join", strings.Join(addrs[:3], ","), "--bootstrap-expect", "3",
+			"--split-bytes", "100000000", "--split-qps", "0", "--support-interval", "80ms", // deprecated since 0.4
 			"--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
 		p.exe, p.env = c.cairn, []string{"CAIRN_TOKEN=" + strings.TrimSpace(token)}
 		p.start()
@@ -392,8 +393,10 @@ func TestReleasedClusterIsFinalized(t *testing.T) {
 	for _, p := range c.procs {
 		c.replace(p, binary)
 		c.wantAwaitsVersion(p, recoverShard)
+		c.wantAwaitsVersion(p, "policy set split_load=5000")
 	}
 	c.await(binary, "upgrade finalize", "finalized")
+	c.await(binary, "policy set split_load=5000", "5000")
 	for _, p := range c.procs {
 		c.replace(p, binary)
 	}

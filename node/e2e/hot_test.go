@@ -155,7 +155,8 @@ func (c *cluster) logged(what string) bool {
 // A small range under evenly spread load splits repeatedly, without a failed request. A range with a single hot key
 // does not split, and its node logs the reason. A range with little load does not split either.
 func TestHotRangesSplit(t *testing.T) {
-	c := startCluster(t, 3, "--split-qps", "40")
+	c := startCluster(t, 3)
+	c.awaitOutput("exit 0", "policy set split_load=40")
 	for _, ks := range []string{"even", "one", "calm"} {
 		if _, err := run(30*time.Second, "keyspace", "create", ks, "--sharded", "--host", c.procs[0].addr); err != nil {
 			t.Fatal(err)

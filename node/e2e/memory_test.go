@@ -34,7 +34,7 @@ func TestLargeReadsInSmallCgroups(t *testing.T) {
 	c, addrs := &cluster{t: t}, freeAddrs(t, 4)
 	start := func(addr string, flags ...string) {
 		group := memoryCgroup(t, 512<<20)
-		flags = append(flags, "--join", strings.Join(addrs[:3], ","), "--split-bytes", "1000000000")
+		flags = append(flags, "--join", strings.Join(addrs[:3], ","))
 		p := newProc(t, fmt.Sprint("node", len(c.procs)+1), addr, flags...)
 		p.args = append([]string{"-ec", `echo $$ >"$0/cgroup.procs"; exec "$@"`, group, p.exe}, p.args...)
 		p.exe = "sh"
@@ -45,7 +45,7 @@ func TestLargeReadsInSmallCgroups(t *testing.T) {
 		start(addr, "--bootstrap-expect", "3")
 	}
 	c.waitReplicated(3)
-	c.awaitOutput("exit 0", "policy set balance=off")
+	c.awaitOutput("exit 0", "policy set balance=off split_size=off")
 	c.createSharded("large")
 	ctx, cancel := context.WithTimeout(withKeyspace(t.Context(), "large"), 5*time.Minute)
 	defer cancel()

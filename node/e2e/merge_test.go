@@ -322,8 +322,9 @@ func (w *prefixWriters) verify(ctx context.Context, cl *clientv3.Client) {
 
 // Ranges that were split by size merge automatically once their data is deleted and compacted. Manual splits remain.
 func TestSmallNeighboursMerge(t *testing.T) {
-	c := startCluster(t, 3, "--split-bytes", "4000000")
+	c := startCluster(t, 3)
 	c.createSharded("grown")
+	c.cairn("policy", "set", "grown", "split_size=4000000")
 	c.createSharded("cut", "m")
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "cairn-keyspace", "grown")
 	cl := c.client()

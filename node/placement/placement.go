@@ -30,6 +30,8 @@ type Config struct {
 	// recorded.
 	Passes     *recorder.Recorder
 	UnixMicros func() int64
+	// OnPolicies is called with all stored policies when they were first read, and whenever one has changed.
+	OnPolicies func([]*metapb.PolicyRecord)
 	Logger     *slog.Logger
 }
 
@@ -51,8 +53,6 @@ type Members interface {
 type Shards interface {
 	// Refusal returns the reason why the storage refuses the copy of a range, or "".
 	Refusal(base.RangeID) string
-	// SetPolicies is called with all stored policies, whenever one has changed.
-	SetPolicies([]*metapb.PolicyRecord)
 }
 
 // Placement runs the schedulers of this node, and accepts or rejects replicas for it. It is safe for concurrent use.

@@ -70,7 +70,7 @@ func (p *Placement) readSys() error {
 	p.mu.Unlock()
 	if !samePolicies {
 		p.store.LimitSnapshots(clusterPolicy(policies).GetSnapshotBytesPerSecond())
-		p.shards.SetPolicies(policies)
+		p.cfg.OnPolicies(policies)
 	}
 	if !samePolicies || !sameRecords(before.operations, operations) {
 		for _, r := range p.allRunners() {

@@ -23,6 +23,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/change"
+	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -33,6 +34,9 @@ import (
 type Config struct {
 	Node       base.NodeID
 	UnixMicros func() int64 // wall clock
+
+	// The next two limits apply to the keyspaces for which no policy sets split_size and split_load.
+
 	// SplitBytes is the size from which a range is split; 0 selects base.SplitBytes.
 	SplitBytes int64
 	// SplitQPS is the number of requests per second above which a range is split; 0 disables this.
@@ -74,8 +78,9 @@ type Controller struct {
 	reports   *Reports
 	queue     *queue
 	publisher *publisher
-	splits    struct{ size, load atomic.Uint64 } // numbers of automatic splits, by reason
-	merging   sync.Map                           // the base.RangeIDs of the right shards in calls of MergeShards
+	splits    struct{ size, load atomic.Uint64 }     // numbers of automatic splits, by reason
+	merging   sync.Map                               // the base.RangeIDs of the right shards in calls of MergeShards
+	policies  atomic.Pointer[[]*metapb.PolicyRecord] // nil until SetPolicies is called
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -151,6 +156,20 @@ func New(cfg Config, s *store.Store, rt *router.Router, p Peers, n router.Nodes,
 
 // Keyspaces returns the keyspaces of the cluster.
 func (c *Controller) Keyspaces() *Keyspaces { return c.keyspaces }
+
+// SetPolicies passes the stored policies, which must not be modified afterwards. The controller starts no automatic
+// split or merge before the first call, because a policy may rule it out.
+func (c *Controller) SetPolicies(records []*metapb.PolicyRecord) { c.policies.Store(&records) }
+
+// splitLimits returns the limits at which a range splits.
+func (c *Controller) splitLimits(d *metapb.RangeDescriptor) policy.RangeLimits {
+	records := c.policies.Load()
+	if records == nil {
+		return policy.RangeLimits{}
+	}
+	defaults := policy.RangeLimits{BySize: true, Bytes: c.cfg.SplitBytes, Load: c.cfg.SplitQPS}
+	return policy.RangeLimitsOf(*records, base.KeyspaceID(d.KeyspaceId), defaults)
+}
 
 // measure returns the descriptor and the approximate size of a local range.
 func (c *Controller) measure(id base.RangeID) (*metapb.RangeDescriptor, int64, bool) {

@@ -99,6 +99,11 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 	if err := checkCreate(req); err != nil {
 		return nil, err
 	}
+	if gate, ok := policy.VersionGate(req.Placement, req.ShardGroup); ok {
+		if err := sysrecords.RequireVersion(ctx, m.cfg.Cluster, gate); err != nil {
+			return nil, err
+		}
+	}
 	rec, err := m.findOrCreate(ctx, req)
 	if err != nil || req.DryRun {
 		return nil, err

@@ -29,7 +29,7 @@ const (
 	// MergeFreezeTimeout is how long a range may be frozen before its own leader determines the outcome of the merge
 	// and ends the freeze. It is longer than a merge may take.
 	MergeFreezeTimeout = 5 * time.Second
-	// Two neighbours merge if their total size is below 1/mergeFraction of base.SplitBytes, so that the merged range
+	// Two neighbours merge if their total size is below 1/mergeFraction of their split size, so that the merged range
 	// does not split again soon. Neither may have had writes during mergeIdleChecks consecutive size checks, and the
 	// one led by this node must serve fewer than mergeMaxRate requests per second, because a merge briefly blocks both.
 	mergeFraction   = 3

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/node/store"
@@ -12,13 +13,14 @@ import (
 // watchLoads schedules visits of the ranges that serve too many requests. The store measures the load and finds the
 // best split key (meta/load).
 func (c *Controller) watchLoads() {
+	threshold := func(d *metapb.RangeDescriptor) float64 { return c.splitLimits(d).Load }
 	for {
 		select {
 		case <-c.ctx.Done():
 			return
 		case <-periodic.After(c.cfg.Node, store.LoadInterval):
 		}
-		for _, hot := range c.store.MeasureLoads(c.cfg.SplitQPS) {
+		for _, hot := range c.store.MeasureLoads(threshold) {
 			c.addWork(base.RangeID(hot.Descriptor.RangeId), func(w *work) { w.hot = &hot })
 		}
 		c.reports.SetRates(c.store.Rates())

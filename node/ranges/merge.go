@@ -196,7 +196,7 @@ func (c *Controller) mayMerge(ctx context.Context, left, right *metapb.RangeDesc
 	}
 	whole := proto.CloneOf(left)
 	whole.End = right.End
-	small, err := c.store.SizeBelow(ctx, whole, c.cfg.SplitBytes/mergeFraction)
+	small, err := c.store.SizeBelow(ctx, whole, c.splitLimits(whole).Bytes/mergeFraction)
 	if err != nil && c.ctx.Err() == nil {
 		c.cfg.Logger.Error("cannot read the size of a range", "range", left.RangeId, "error", err)
 	}

@@ -22,6 +22,9 @@ func (c *Controller) watchSizes() {
 			return
 		case <-periodic.After(c.cfg.Node, sizeInterval):
 		}
+		if c.policies.Load() == nil {
+			continue // the written ranges remain listed until their limits are known
+		}
 		written, quiet := c.writtenAndQuiet()
 		for _, id := range written {
 			c.addWork(id, func(w *work) { w.checkSize = true })
@@ -68,7 +71,8 @@ func (c *Controller) checkSize(ctx context.Context, id base.RangeID) error {
 		return err
 	}
 	c.reports.SetSize(id, bytes)
-	if !desc.CanSplit(view.Descriptor) || bytes < c.cfg.SplitBytes {
+	limits := c.splitLimits(view.Descriptor)
+	if !desc.CanSplit(view.Descriptor) || !limits.BySize || bytes < limits.Bytes {
 		return nil
 	}
 	key, err := c.store.FindSplitKey(ctx, view.Descriptor)

@@ -87,6 +87,7 @@ func newStoppedWorld(t *testing.T, cfg Config, ranges ...*metapb.RangeDescriptor
 	rt.Learn(ranges...)
 	cfg.Node, cfg.UnixMicros = 1, func() int64 { return time.Now().UnixMicro() }
 	w.controller = New(cfg, w.store, rt, isolated{}, isolated{}, noShards{})
+	w.controller.SetPolicies(nil)
 	w.store.Observe(store.Observers{
 		Replicas:   []store.ReplicaObserver{rt, w.controller, w},
 		Applies:    []store.ApplyObserver{w.controller},

@@ -192,9 +192,9 @@ type HotRange struct {
 }
 
 // MeasureLoads measures all active ranges, and must be called every LoadInterval. It returns the hot ranges that this
-// node leads and that may split. A range is hot if it has served at least threshold requests per second for a whole
-// sampling window (meta/load), and is returned once per window. With threshold 0, no range is hot.
-func (s *Store) MeasureLoads(threshold float64) (hot []HotRange) {
+// node leads and that may split. A range is hot if it has served at least thresholdOf(range) requests per second for a
+// whole sampling window (meta/load), and is returned once per window. A range whose threshold is 0 is never hot.
+func (s *Store) MeasureLoads(thresholdOf func(*metapb.RangeDescriptor) float64) (hot []HotRange) {
 	s.loads.mu.Lock()
 	ids := slices.Sorted(maps.Keys(s.loads.byRange))
 	s.loads.mu.Unlock()
@@ -209,8 +209,10 @@ func (s *Store) MeasureLoads(threshold float64) (hot []HotRange) {
 		}
 		st, ok := s.State(id)
 		var d *metapb.RangeDescriptor
+		var threshold float64
 		if view := r.view.Load(); view != nil {
 			d = view.Descriptor
+			threshold = thresholdOf(d)
 		}
 		v := t.measure(s, id, d, ok && st.Role == raftgroup.Leader, threshold)
 		if v.Windows > 0 {

@@ -121,7 +121,7 @@ func BenchmarkReadLeasedHot(b *testing.B) {
 	for hot := false; !hot; {
 		select {
 		case <-tick.C:
-			s.MeasureLoads(1)
+			s.MeasureLoads(hotAbove(1))
 		default:
 		}
 		_, err := s.ReadLeased(leftRange, req, resp, nil)

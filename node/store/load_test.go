@@ -45,7 +45,7 @@ func (n *splitNode) sendLoad(id base.RangeID, puts int, threshold float64, lette
 		n.t.Fatalf("got %d of %d responses, %s after the interval", answered, puts, n.now.Sub(until))
 	}
 	n.now = until
-	return n.store.MeasureLoads(threshold)
+	return n.store.MeasureLoads(hotAbove(threshold))
 }
 
 // A range above the threshold is reported as hot once per window, with a split key that spreads its puts and reads.
@@ -76,7 +76,7 @@ func TestHotRangeIsReportedWithSplitKey(t *testing.T) {
 	must(t, err)
 	must(t, n.propose(leftRange, cmd))
 	n.now = n.now.Add(LoadInterval)
-	n.store.MeasureLoads(150)
+	n.store.MeasureLoads(hotAbove(150))
 	if r := n.store.Rate(leftRange); r != 0 {
 		t.Fatalf("rate after the split: got %.1f requests/s, want 0", r)
 	}
@@ -111,7 +111,7 @@ func TestNoSplitHelpsOneHotKey(t *testing.T) {
 		}
 		n.turn()
 		n.now = until
-		for _, h := range n.store.MeasureLoads(100) {
+		for _, h := range n.store.MeasureLoads(hotAbove(100)) {
 			found++
 			if h.Helps || h.Windows != found {
 				t.Fatalf("window %d: got %+v, want a split not to help", found, h)
@@ -146,7 +146,7 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	}
 	for range 200 {
 		n.now = n.now.Add(LoadInterval)
-		n.store.MeasureLoads(1)
+		n.store.MeasureLoads(hotAbove(1))
 	}
 	if r.load.Load() != nil || len(n.store.loads.byRange) != 0 || n.store.Rate(leftRange) != 0 {
 		t.Fatalf("after minutes without requests: got statistics of %d ranges, want none", len(n.store.loads.byRange))
@@ -167,7 +167,7 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	if r.load.Load() != nil {
 		t.Fatal("the hibernated replica has statistics")
 	}
-	n.store.MeasureLoads(1)
+	n.store.MeasureLoads(hotAbove(1))
 	if len(n.store.loads.byRange) != 0 {
 		t.Fatal("the store has statistics of a hibernated replica")
 	}
@@ -175,7 +175,7 @@ func TestIdleRangesHaveNoLoadStats(t *testing.T) {
 	must(t, n.store.Read(leftRange, &pb.RangeRequest{Key: []byte("a")}, &pb.RangeResponse{}))
 	for range 200 {
 		n.now = n.now.Add(LoadInterval)
-		n.store.MeasureLoads(1)
+		n.store.MeasureLoads(hotAbove(1))
 	}
 	if len(n.store.loads.byRange) != 0 {
 		t.Fatal("after one read of a hibernated replica: the store keeps its statistics")
@@ -194,4 +194,9 @@ func TestBusyShardKeepsItsRateWhenItsRangeHibernates(t *testing.T) {
 	if got := n.store.Rate(leftRange); got != want || got == 0 {
 		t.Errorf("got %.1f requests/s, want %.1f as before", got, want)
 	}
+}
+
+// hotAbove gives all ranges the same threshold.
+func hotAbove(threshold float64) func(*metapb.RangeDescriptor) float64 {
+	return func(*metapb.RangeDescriptor) float64 { return threshold }
 }

@@ -17,9 +17,9 @@ const (
 	valueBytes  = 128
 	clientCount = 64
 
-	// These flags keep the number of ranges constant.
-	noLoadSplits = "--split-qps=0"
-	noSizeSplits = "--split-bytes=1099511627776"
+	// These policies keep the number of ranges constant.
+	noLoadSplits = "split_load=off"
+	noSizeSplits = "split_size=off"
 )
 
 // rangeCount is a number of ranges as a subject or case of a comparison.
@@ -34,8 +34,13 @@ func (n rangeCount) String() string {
 
 func (n rangeCount) keyspace() string { return fmt.Sprint("ranges-", int(n)) }
 
-func startCairn(ctx context.Context, env *suite.Env, flags ...string) (*suite.Cluster, error) {
-	return env.Start(ctx, suite.Cairn, cluster.Config{Flags: flags})
+// startCairn starts a cluster, and sets policies of the form KEY=VALUE.
+func startCairn(ctx context.Context, env *suite.Env, policies ...string) (*suite.Cluster, error) {
+	c, err := env.Start(ctx, suite.Cairn, cluster.Config{})
+	if err != nil {
+		return nil, err
+	}
+	return c, c.CLI(ctx, nil, append([]string{"policy", "set"}, policies...)...)
 }
 
 // createKeyspace creates a keyspace, stores a dataset in it, and splits it into ranges with equally many keys.

@@ -59,7 +59,9 @@ func compareTxns(ctx context.Context, env *suite.Env, peers []string, only strin
 	if err != nil {
 		return fmt.Errorf("--cases: %w", err)
 	}
-	clusters, err := env.StartAll(ctx, append([]string{suite.Cairn}, peers...), noLoadSplits, noSizeSplits)
+	// A peer may be an older release, in which only these flags keep the number of ranges constant.
+	flags := []string{"--split-qps=0", "--split-bytes=1099511627776"}
+	clusters, err := env.StartAll(ctx, append([]string{suite.Cairn}, peers...), flags...)
 	if err != nil {
 		return err
 	}

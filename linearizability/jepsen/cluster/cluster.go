@@ -46,6 +46,8 @@ type Config struct {
 	Secure bool
 	// Flags are added to the command line of cairn start.
 	Flags []string
+	// Policies are set for the whole cluster, each as KEY=VALUE.
+	Policies []string
 	// World, if set, provides the machines, in virtual time. Dir must then be an absolute path.
 	World *virtual.World
 	// RoundTrip is the latency between zones. It needs a World.
@@ -267,7 +269,6 @@ func (c *Cluster) newNode(i int, address, dir string, all []string) (*Node, erro
 	n.Args = []string{
 		"start", "--store", n.Dir, "--listen", address, "--advertise", address, "--join", strings.Join(all, ","),
 		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", "zone=" + c.Zone(i), "--unsafe-testing",
-		"--split-qps", "0", // a load-based split could separate keys that a workload needs in one range
 	}
 	n.Args = slices.Concat(n.Args, c.securityFlags(), c.Config.Flags)
 	return n, nil

@@ -19,7 +19,7 @@ func (c *Cluster) addEnduranceFlags() error {
 	for i, n := range c.allNodes() {
 		n.PprofAddr = addresses[i]
 		n.Args = append(n.Args, "--pprof", n.PprofAddr, "--auto-compaction-retention", enduranceHistory.String(),
-			"--support-interval", "250ms", "--support-duration", "1s")
+			"--support-duration", "1s")
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/meta/policy"
 )
 
 // This file contains the requests of an operator, which are sent to the Cluster service of any available node.
@@ -60,7 +61,7 @@ func (c *Cluster) CallAny(ctx context.Context, call func(context.Context, cluste
 	}
 }
 
-// setPolicy shortens the time after which suspect nodes are marked as failed.
+// setPolicy shortens the time after which suspect nodes are marked as failed, and applies Config.Policies.
 func (c *Cluster) setPolicy(ctx context.Context) error {
 	ctx, cancel := c.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -78,6 +79,12 @@ func (c *Cluster) setPolicy(ctx context.Context) error {
 		p.Placement.FailoverAfterMillis = c.Config.FailoverMillis
 		p.Cluster.PauseLatencyPermille = pauseLatencyPermille
 		p.Cluster.FailedSharePermille, p.Cluster.FailedTier = uint32(1000*failedShare), "none"
+		// A load-based split could separate keys that a workload needs in one range.
+		for _, assignment := range append([]string{"split_load=off"}, c.Config.Policies...) {
+			if err := policy.Set(p, assignment); err != nil {
+				return err
+			}
+		}
 		_, err = cl.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Policy: p})
 		return err
 	})

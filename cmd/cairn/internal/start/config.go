@@ -88,7 +88,6 @@ func (f *startFlags) config(e cli.Env) (node.Config, error) {
 		SplitQPS:              f.splitQPS,
 		QuotaBytes:            max(f.quota, 0),
 		WatchProgressInterval: f.watchProgress,
-		SupportInterval:       f.supportInterval,
 		SupportDuration:       f.supportDuration,
 		Retention:             keep,
 		Locality:              locality,

@@ -1,6 +1,8 @@
 package start
 
 import (
+	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -34,7 +36,6 @@ type startFlags struct {
 	splitQPS                 float64
 	quota                    int64
 	compactMode, compactKeep string
-	supportInterval          time.Duration
 	supportDuration          time.Duration
 	watchProgress            time.Duration
 	logLevel, logFormat      string
@@ -60,6 +61,7 @@ func (f *startFlags) register(fs *pflag.FlagSet) {
 	cli.AddFlags(fs, "Restart", f.restartFlags)
 	cli.AddFlags(fs, "Keyspace", f.keyspaceFlags)
 	cli.AddFlags(fs, "Diagnostic", f.diagnosticFlags)
+	cli.AddFlags(fs, deprecatedGroup, f.deprecatedFlags)
 	for _, name := range []string{tokenFlag, "pprof"} {
 		fs.Lookup(name).Hidden = true
 	}
@@ -95,11 +97,10 @@ func (f *startFlags) clusterFlags(fs *pflag.FlagSet) {
 		"create a cluster as soon as `N` nodes, including this one, have found each other")
 	fs.BoolVar(&f.replaceLost, "replace-lost", false,
 		"join as a new node, and retire the previous node at this address, whose store is lost")
-	fs.DurationVar(&f.supportInterval, "support-interval", support.SupportInterval,
-		"ask the other nodes this often for support, which is their promise not to replace this node's leaders")
 	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration,
-		"ask for support that lasts this long, which is about the time of a failover after a crash; it must be at "+
-			"least twice --support-interval, and at most "+support.SupportMaxDuration.String())
+		"ask the other nodes for support that lasts this long; support is their promise not to replace this node's "+
+			"leaders, so this is about the time of a failover after a crash; the maximum is "+
+			support.SupportMaxDuration.String())
 }
 
 func (f *startFlags) securityFlags(fs *pflag.FlagSet) {
@@ -147,10 +148,6 @@ func (f *startFlags) keyspaceFlags(fs *pflag.FlagSet) {
 	fs.StringToStringVar(&f.listenKeyspace, "listen-keyspace", nil,
 		"serve keyspaces to etcd clients on additional addresses, given as `NAME=HOST:PORT,...`; use the same port on "+
 			"every machine")
-	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes,
-		"split a range of a sharded keyspace when it exceeds `BYTES`")
-	fs.Float64Var(&f.splitQPS, "split-qps", base.SplitQPS,
-		"split a range of a sharded keyspace when it exceeds `N` requests per second; 0 turns this off")
 	fs.Int64Var(&f.quota, "quota-backend-bytes", 0,
 		"raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES` (default: "+
 			"no limit)")
@@ -172,4 +169,30 @@ func (f *startFlags) diagnosticFlags(fs *pflag.FlagSet) {
 	fs.StringVar(&f.pprof, "pprof", "", "serve Go profiles on `HOST:PORT`, without authentication")
 	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false,
 		"allow anyone who can reach this node to inject disk and clock faults; use it only in tests")
+}
+
+// deprecatedGroup is the title of the flags that deprecatedFlags defines.
+const deprecatedGroup = "Deprecated"
+
+// deprecatedFlags defines the settings of release 0.3 that have been replaced. They cannot be refused, because an
+// upgrade starts the new binary with the settings of the old one. The two limits keep their effect, because their
+// policies can be set only after the upgrade is finalized.
+func (f *startFlags) deprecatedFlags(fs *pflag.FlagSet) {
+	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes,
+		"set the policy split_size instead; until then, this node splits a range that exceeds `BYTES`")
+	fs.Float64Var(&f.splitQPS, "split-qps", base.SplitQPS,
+		"set the policy split_load instead; until then, this node splits a range that exceeds `N` requests per "+
+			"second, unless N is 0")
+	fs.Duration("support-interval", 0, "this has no effect, because the interval is a third of --support-duration")
+	fs.VisitAll(func(flag *pflag.Flag) { flag.Hidden = true })
+}
+
+// logDeprecated logs each deprecated setting that is in use, with its replacement.
+func (f *startFlags) logDeprecated(log *slog.Logger) {
+	f.flags.Visit(func(flag *pflag.Flag) {
+		if slices.Contains(flag.Annotations[cli.GroupAnnotation], deprecatedGroup) {
+			_, advice := pflag.UnquoteUsage(flag)
+			log.Warn("setting is deprecated", "setting", f.sources.byFlag[flag.Name], "advice", advice)
+		}
+	})
 }

@@ -105,6 +105,7 @@ func (f *startFlags) run(ctx context.Context, e cli.Env) error {
 		return f.launch(ctx, log)
 	}
 	f.sources.logIgnored(log, f.flags, e.Environ)
+	f.logDeprecated(log)
 	systemd := takeNotifier(e, cfg.Logger)
 	running, stopped := context.WithCancel(ctx)
 	defer stopped()
