@@ -32,7 +32,8 @@ demo.default = bin/cairn demo --database bin/shardkv
 demo.splits  = $(demo.default) --hot-spot
 
 .PHONY: demo
-demo: build etcdctl ## run a small sharded database in three processes; SUITE=splits adds a hot spot that splits it
+demo: ## run a small sharded database in three processes; SUITE=splits adds a hot spot that splits it
+	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./examples/shardkv/cmd/shardkv
 	$(suite)
 
 ##@ Build

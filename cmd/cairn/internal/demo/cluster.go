@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -165,6 +166,14 @@ func commandPaths(arg0 string) (cairn, etcdctl string) {
 	return arg0, dir + "etcdctl"
 }
 
+// etcdctlHint returns a remark for the line above the commands of etcdctl, if the shell would not find that program.
+func etcdctlHint(etcdctl string) string {
+	if _, err := exec.LookPath(etcdctl); err == nil {
+		return ""
+	}
+	return " (first install etcdctl, or run: make etcdctl && PATH=$PWD/bin:$PATH)"
+}
+
 // printUsage prints the addresses of the demo, and commands to try.
 func printUsage(w io.Writer, addresses []string, keyspace string, keyspaceAddresses []string) error {
 	cairn, etcdctl := commandPaths(os.Args[0])
@@ -185,12 +194,12 @@ Show its state, in a browser or here:
   http://%[5]s/
   %[1]s status --ranges%[2]s
 
-Use it like etcd:
+Use it like etcd%[6]s:
   export ETCDCTL_ENDPOINTS=%[4]s
   %[3]s put greeting hello
   %[3]s get greeting
   %[3]s member list -w table
-`, cairn, host, etcdctl, strings.Join(addresses, ","), addresses[0])
+`, cairn, host, etcdctl, strings.Join(addresses, ","), addresses[0], etcdctlHint(etcdctl))
 	if len(keyspaceAddresses) > 0 {
 		fmt.Fprintf(&b, `
 Create and use a keyspace that is split into ranges as it grows:

@@ -170,14 +170,14 @@ In a second terminal, list the leaders and start a write load:
 Kill the process that leads the most shards, and watch the others take over. It restarts after %[9]s:
   %[4]s demo kill --busiest
 
-Cairn also serves etcd's API:
+Cairn also serves etcd's API%[13]s:
   export ETCDCTL_ENDPOINTS=%[10]s
   %[11]s put greeting hello
   %[11]s member list -w table
 
 To watch shards split and merge, start the demo with --hot-spot, or with make demo SUITE=splits.
 `, len(d.addresses), shardCount, strings.Join(d.addresses, "\n  "), cairn, groupName, host, d.program,
-		cairnFlag, restartDelay, strings.Join(d.addresses, ","), etcdctl, d.addresses[0])
+		cairnFlag, restartDelay, strings.Join(d.addresses, ","), etcdctl, d.addresses[0], etcdctlHint(etcdctl))
 	return err
 }
 

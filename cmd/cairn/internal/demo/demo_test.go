@@ -3,6 +3,7 @@ package demo
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -29,5 +30,19 @@ func TestDemoIgnoresReusedProcessID(t *testing.T) {
 	d := &database{dir: t.TempDir(), processes: []process{{Name: "demo1", Dir: "gone"}}}
 	if err := d.setPID(&d.processes[0], os.Getpid()); err != nil || len(runningProcesses()) != 0 {
 		t.Errorf("got processes %v, error %v; want none", runningProcesses(), err)
+	}
+}
+
+func TestUsageSaysHowToGetEtcdctl(t *testing.T) {
+	dir := t.TempDir()
+	t.Setenv("PATH", dir)
+	if got := etcdctlHint("etcdctl"); !strings.Contains(got, "make etcdctl") {
+		t.Errorf("without etcdctl: got %q, want a hint", got)
+	}
+	if err := os.WriteFile(filepath.Join(dir, "etcdctl"), nil, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	if got := etcdctlHint("etcdctl"); got != "" {
+		t.Errorf("with etcdctl: got %q, want no hint", got)
 	}
 }
