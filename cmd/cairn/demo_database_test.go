@@ -17,7 +17,7 @@ import (
 
 func buildShardKV(t *testing.T) string {
 	program := filepath.Join(t.TempDir(), "shardkv")
-	build := exec.Command("go", "build", "-o", program, "../shardkv")
+	build := exec.Command("go", "build", "-o", program, "../../examples/shardkv/cmd/shardkv")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as released, also in make test SUITE=race
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build shardkv: %v\n%s", err, out)
