@@ -88,7 +88,7 @@ func (h *host) readIndexPage(ctx context.Context, f *reshard.ClaimFacts, key []b
 // An outdated copy is deleted only after live nodes have confirmed that they hold all its keys. Any whole copy may
 // confirm that. A serving leader is not required, because the leader may be waiting for this node.
 
-// findHolders returns claims.ClaimFacts.Elsewhere for the given shards.
+// findHolders returns reshard.ClaimFacts.Elsewhere for the given shards.
 func (h *host) findHolders(ctx context.Context, shards []*metapb.RangeDescriptor) map[uint32]leadership.Position {
 	var mu sync.Mutex
 	found := map[uint32]leadership.Position{}

@@ -40,8 +40,8 @@ type Config struct {
 	// Clock is the node's monotonic clock, used for deadlines and timers. The default is Now.
 	Clock func() base.Instant
 	// LockedAt is a time on Clock at which this process held the engine's file lock, so that all earlier processes had
-	// exited. The leases that they lent to storage agents end by LockedAt + lending.MaxLoan. The default is the time at
-	// which New is called.
+	// exited. The leases that they lent to storage agents end by LockedAt + leadership.MaxLoan. The default is the time
+	// at which New is called.
 	LockedAt base.Instant
 	// HibernateAfter is the time without activity after which a replica hibernates.
 	HibernateAfter time.Duration

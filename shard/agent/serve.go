@@ -1,5 +1,5 @@
 // Package agent attaches a database to a Cairn node that runs in another process of the same machine.
-// docs/how-to/agents.md describes the protocol. The node's side of it is node/shards/agent.go.
+// docs/how-to/agents.md describes the protocol. The node's side of it is node/shards/agentclient.
 package agent
 
 import (

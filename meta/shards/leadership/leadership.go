@@ -25,6 +25,20 @@
 // so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps.
 //
 // Start reading at Copy.Next (next.go). The rules that choose a new leader are in choose.go.
+//
+// # Lending
+//
+// A Lender decides which leases a node lends to a storage agent in another process, and until when.
+//
+// The agent cannot read the node's leases. Instead it gets a set of shards that it may serve, and a single deadline
+// that is no later than the expiry of any of their leases. Until the agent confirms that it has stopped serving, or the
+// deadline passes, the node must not give up these leases early: see Lender.LentUntil.
+//
+// Leases with the same followers expire together. A renewal therefore looks at one lease per set of followers, and idle
+// shards cost nothing.
+//
+// node/store/lent.go reports the leases to a Lender, node/shards/agentclient sends its requests, and shard/agent
+// receives them.
 package leadership
 
 import (

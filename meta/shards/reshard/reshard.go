@@ -10,7 +10,7 @@
 // Any failure before step 3 cancels the attempt. After step 3, the descriptors have all that a leader needs, so an
 // attempt is never stored, and any node can tell how it has ended (Outcome).
 //
-// The package does no I/O. node/shards/reshard.go carries out the steps.
+// The package does no I/O. node/shards/resharder.go carries out the steps.
 //
 // # Claims
 //
@@ -25,7 +25,7 @@
 // sources are released afterwards. So two claims overlap only while a cut is unfinished, and the one with the lower
 // generation is its source. A shard gets no call of the storage while the claim of another shard overlaps it.
 //
-// node/shards/outdated.go carries out the decisions.
+// node/shards/cleanup_outdated.go carries out the decisions.
 //
 // # Triggers
 //
