@@ -30,7 +30,7 @@ func outcomeOf(req proto.Message, err error) linearizability.Outcome {
 }
 
 // hadNoEffect reports whether an error is a node's statement that the request had no effect and never will. It must
-// match the error table in node/server.
+// match the error table in node/service.
 func hadNoEffect(err error) bool {
 	s, ok := status.FromError(err)
 	if !ok {

@@ -155,7 +155,7 @@ func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision
 }
 
 // Write proposes a client's write. A range knows only the leases that are anchored in it or attached to it. If it
-// refuses a lease as unknown, Write attaches the lease and tries again. Only the simulator calls Write: node/server
+// refuses a lease as unknown, Write attaches the lease and tries again. Only the simulator calls Write: node/etcdapi
 // proposes the write itself, and calls Leases.WriteAttached after a refusal.
 func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	msg, err := c.Propose(key, cmd)

@@ -319,7 +319,7 @@ func (m *machine) Root(ctx context.Context) (*metapb.RangeDescriptor, error) {
 	return m.sys(m.store.Identity().ClusterId).Root(ctx)
 }
 
-// service is the Cluster service, as node/server implements it.
+// service is the Cluster service, as node/admin implements it.
 type service struct {
 	clusterpb.UnimplementedClusterServer
 	machine *machine
@@ -351,7 +351,7 @@ func (s *service) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) 
 	return s.machine.registrar.Announce(ctx, req)
 }
 
-// testErrors converts errors as node/server does, which has a test for it.
+// testErrors converts errors as node/service does, which has a test for it.
 func testErrors(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	resp, err := handler(ctx, req)
 	var refused *Refused
