@@ -16,7 +16,7 @@ WEB         := node/console/web
 
 # The harnesses that inject faults use or simulate the Linux kernel. All other packages also compile for macOS.
 LINUX_ONLY := node/e2e|linearizability/(cmd/jepsen|cmd/mutants|jepsen(/.*)?|virtual)
-NOT_TESTED  = $(if $(filter linux,$(shell go env GOOS)),node/e2e,$(LINUX_ONLY))
+NOT_TESTED  = $(if $(filter linux,$(shell go env GOOS)),node/e2e,$(LINUX_ONLY))|linearizability/designs/.*
 
 # A target with variants runs $(suite), which is the variable TARGET.SUITE, such as e2e.rollouts.
 suite  = $(or $($@.$(or $(SUITE),default)),$(error unknown SUITE "$(SUITE)" (valid suites: $(suites))))
@@ -31,9 +31,10 @@ help: ## list these targets; docs/contributing/testing.md explains when to run w
 demo.default = bin/cairn demo --database bin/shardkv
 demo.splits  = $(demo.default) --hot-spot
 
+# The first build is quicker if the compiler collects less garbage, and the linker omits the debugger's tables.
 .PHONY: demo
 demo: ## run a small sharded database in three processes; SUITE=splits adds a hot spot that splits it
-	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./examples/shardkv/cmd/shardkv
+	GOGC=400 go build -buildvcs=$(VCS) -ldflags=-w -o bin/ ./cmd/cairn ./examples/shardkv/cmd/shardkv
 	$(suite)
 
 ##@ Build
@@ -95,7 +96,13 @@ cross: ## check that the code compiles for macOS, and the client and the cairn c
 # make lint runs all of vet. Many tests mostly wait for their clusters, so even a small machine tests four packages at
 # once. The heaps of the tests are small, so GOGC trades a little memory for time.
 FOUR_AT_ONCE = $(if $(filter 2 3,$(shell nproc 2>/dev/null)),-p 4)
-test.default = GOGC=300 go test -vet=off $(FOUR_AT_ONCE) $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
+GO_TEST      = GOGC=300 go test -vet=off $(FOUR_AT_ONCE)
+test.default = $(GO_TEST) -short $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
+# With -short, searches try fewer seeds or are skipped. This suite runs their packages in full.
+test.long = $(GO_TEST) -timeout 30m $$(grep -rl --include='*_test.go' 'testing.Short()' . | sed 's|/[^/]*$$||' | \
+	sort -u | grep -vE '/($(NOT_TESTED))$$')
+# The abstract models check designs, and share no code with the product.
+test.designs = $(GO_TEST) ./linearizability/designs/...
 test.bench = go vet -C bench ./... && go test -C bench ./...
 # The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make test SUITE=race.
 test.invariants = go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router \
@@ -106,11 +113,11 @@ test.endurance = mkdir -p out/sim && go test -count=1 -timeout 1h -v ./lineariza
 # The race detector skips node/e2e, which tests the released binary, and the packages that start no goroutines.
 RACE_PACKAGES = $$(go list ./... | grep -vE \
 	-e '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys)$$' \
-	-e '/linearizability(/(sim|workloads|models|checkers|mutants))?$$')
+	-e '/linearizability(/(sim|workloads|designs/.*|checkers|mutants))?$$')
 test.race = CGO_ENABLED=1 go test -race $(or $(PACKAGES),$(RACE_PACKAGES))
 
 .PHONY: test
-test: ## test all packages except node/e2e; SUITE=race, invariants or endurance runs a slower check
+test: ## run each package's tests; SUITE=long, designs, race, invariants or endurance runs a slower check
 	$(suite)
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.

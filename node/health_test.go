@@ -73,9 +73,6 @@ func (c *testCluster) awaitVoters() {
 // TestFailedNodeServesUnderNewEpoch: a node that was declared failed serves again under the raised epoch, whether it
 // was down meanwhile or not, and stores the epoch. A removed node never serves again.
 func TestFailedNodeServesUnderNewEpoch(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits until a node is declared failed")
-	}
 	c := newTestCluster(t, 3, Config{})
 	c.startAll()
 	c.awaitVoters()

@@ -21,6 +21,8 @@ mkdir -p $logs
 
 # Each line has the name of a check, and its arguments for make.
 checks="test test
+long test SUITE=long
+designs test SUITE=designs
 e2e-real e2e E2E_FLAGS=-real
 e2e-virtual e2e E2E_FLAGS=-seed=$seed
 invariants test SUITE=invariants

@@ -18,6 +18,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -28,10 +29,11 @@ To repair a patch, change its old lines (those without +) to what the source say
 "go test ./linearizability/mutants -rewrite" finds most moved lines itself, and formats all patches. Read its diff.
 A bug that cannot exist any more needs no patch: delete it, and its line in README.md.`
 
-// TestPatchesApply checks that each patch matches the source tree, and that the changed packages compile.
+// TestPatchesApply checks that each patch matches the source tree. Without -short, it also checks that the changed
+// packages compile.
 func TestPatchesApply(t *testing.T) {
 	root, all := load(t)
-	check := newChecker(t, root, all)
+	check := sync.OnceValue(func() *checker { return newChecker(t, root, all) })
 	for _, m := range all {
 		var body strings.Builder
 		changed := make(map[string]string)
@@ -59,7 +61,10 @@ func TestPatchesApply(t *testing.T) {
 		if *rewrite {
 			rewritePatch(t, filepath.Join(root, Dir, m.Name+".patch"), m.description()+"\n"+body.String())
 		}
-		err := check.compile(changed)
+		if testing.Short() {
+			continue
+		}
+		err := check().compile(changed)
 		if err != nil && len(m.Files) > 1 {
 			err = m.build(root, t.TempDir()) // a package may need the change of another one
 		}

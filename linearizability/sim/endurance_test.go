@@ -38,6 +38,9 @@ const (
 // TestEndurance repeats a day of churn, and checks that no kind of key on disk, and no map or slice in memory, keeps
 // growing. See docs/contributing/endurance.md.
 func TestEndurance(t *testing.T) {
+	if testing.Short() {
+		t.Skip("a long search: run make test SUITE=long")
+	}
 	days := *enduranceDays
 	w := newWorld(&Plan{
 		Version:      PlanVersion,

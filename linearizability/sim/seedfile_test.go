@@ -15,6 +15,9 @@ import (
 
 // Plans that failed once must pass.
 func TestSeedFilesPass(t *testing.T) {
+	if testing.Short() {
+		t.Skip("a long search: run make test SUITE=long")
+	}
 	files, err := filepath.Glob("testdata/seeds/*.json")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("got %d seed files, error %v", len(files), err)

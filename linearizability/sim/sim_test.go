@@ -44,7 +44,7 @@ func checkPasses(t *testing.T, p *Plan) *Result {
 func TestSeeds(t *testing.T) {
 	seeds := uint64(60)
 	if testing.Short() {
-		seeds = 10
+		seeds = 4
 	}
 	ok := 0
 	for seed := range seeds {
@@ -58,6 +58,9 @@ func TestSeeds(t *testing.T) {
 
 // Runs of the same plan have the same trace and hash, also if no trace is written.
 func TestRunIsDeterministic(t *testing.T) {
+	if testing.Short() {
+		t.Skip("a long search: run make test SUITE=long")
+	}
 	seen := map[uint64]bool{}
 	for seed := range uint64(6) {
 		p := Draw(seed+100, Filter{})

@@ -54,6 +54,9 @@ func targetedPlan(kind FaultKind, seed uint64) *Plan {
 }
 
 func TestTargetedFaultsReachTheirSituation(t *testing.T) {
+	if testing.Short() {
+		t.Skip("a long search: run make test SUITE=long")
+	}
 	for _, a := range targeted {
 		t.Run(string(a.kind), func(t *testing.T) {
 			seen := 0

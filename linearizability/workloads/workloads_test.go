@@ -22,6 +22,14 @@ func violations(w linearizability.Workload, h *linearizability.History) (found [
 	return found
 }
 
+// seedCount returns the number of seeds for a search, of which -short runs a fifth.
+func seedCount(full uint64) uint64 {
+	if testing.Short() {
+		return full / 5
+	}
+	return full
+}
+
 // The checkers accept a correct history with many writes.
 func TestCheckersAcceptCorrectHistories(t *testing.T) {
 	for _, k := range Kinds() {
@@ -29,7 +37,7 @@ func TestCheckersAcceptCorrectHistories(t *testing.T) {
 			continue // see the tests for observers, watches and sessions
 		}
 		t.Run(k.Name, func(t *testing.T) {
-			for seed := range uint64(25) {
+			for seed := range seedCount(25) {
 				w := k.New("p/", 0)
 				h := play(w, seed, 4, 300, true)
 				for _, v := range violations(w, h) {
@@ -130,7 +138,7 @@ func TestCheckersFindFalsifiedReads(t *testing.T) {
 		}
 		t.Run(k.Name, func(t *testing.T) {
 			found := map[string]int{}
-			for seed := range uint64(150) {
+			for seed := range seedCount(150) {
 				w := k.New("p/", 0)
 				h, r := play(w, seed, 4, 150, false), base.NewRand(seed)
 				what := ""

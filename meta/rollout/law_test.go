@@ -23,8 +23,12 @@ var (
 // TestRolloutsUnderFaults checks the invariants of rules_test.go while up to three rollouts run at once, and nodes,
 // drivers and messages fail. Afterwards all rollouts must end, even if one node stays down.
 func TestRolloutsUnderFaults(t *testing.T) {
+	count := *seeds
+	if testing.Short() {
+		count /= 4
+	}
 	ended := map[string]int{}
-	for seed := *firstSeed; seed < *firstSeed+*seeds; seed++ {
+	for seed := *firstSeed; seed < *firstSeed+count; seed++ {
 		w := runWithFaults(seed)
 		if w.violation != "" {
 			lines := strings.SplitAfter(w.log.String(), "\n")
@@ -37,7 +41,7 @@ func TestRolloutsUnderFaults(t *testing.T) {
 		}
 	}
 	t.Log(ended)
-	if *seeds >= 40 && len(ended) < 9 {
+	if count >= 40 && len(ended) < 9 {
 		t.Errorf("got %v, want each kind done, cancelled and failed", ended)
 	}
 }

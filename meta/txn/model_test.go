@@ -40,8 +40,12 @@ import (
 var seeds = flag.Uint64("seeds", 1000, "number of runs of the model")
 
 func TestModel(t *testing.T) {
+	count := *seeds
+	if testing.Short() {
+		count /= 4
+	}
 	seen := map[string]int{}
-	for seed := range *seeds {
+	for seed := range count {
 		m := &model{test: t, seed: seed, faults: seed%3 > 0, requests: requests{Rand: base.NewRand(seed)}, seen: seen}
 		m.run()
 	}

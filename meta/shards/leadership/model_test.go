@@ -24,8 +24,12 @@ var (
 // moves, and hand-overs. It checks that each leader has every write that was acknowledged before it served. Leases are
 // left to virtual clusters.
 func TestModel(t *testing.T) {
+	count := *runs
+	if testing.Short() {
+		count /= 4
+	}
 	seen := map[string]int{}
-	for seed := *firstRun; seed < *firstRun+uint64(*runs); seed++ {
+	for seed := *firstRun; seed < *firstRun+uint64(count); seed++ {
 		w := newModel(seed, seen)
 		for range 2000 {
 			w.step()
@@ -40,8 +44,8 @@ func TestModel(t *testing.T) {
 		"voters changed", "copy lost", "yield failed", "leader's storage restarted",
 		"candidate fenced", "candidate forgot its term", "opened before the term's first commit",
 	} {
-		if seen[what] < *runs/300 {
-			t.Errorf("%s: got %d in %d runs, want more", what, seen[what], *runs)
+		if seen[what] < count/300 {
+			t.Errorf("%s: got %d in %d runs, want more", what, seen[what], count)
 		}
 	}
 }
