@@ -37,15 +37,15 @@ type foreignServer struct {
 // inspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage
 // that server.
 func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignServer, err error) {
-	if err := in.checkVersion(); err != nil {
+	if err := in.server.checkVersion(); err != nil {
 		return nil, f, err
 	}
 	if !in.server.running() {
-		return nil, f, refuse("adopt: no server of user %s runs in %s: start it", in.agent.superuser, in.server.data)
+		return nil, f, refuse("adopt: no server of user %s runs in %s: start it", in.account.superuser, in.server.data)
 	}
-	conn, err := in.connect(ctx)
+	conn, err := in.dialer.connect(ctx)
 	if err != nil {
-		return nil, f, refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`", err, in.agent.superuser)
+		return nil, f, refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`", err, in.account.superuser)
 	}
 	// The agent must remember the server's addresses if they come from one of two sources that will not last. The
 	// command line is lost at the next start. postgresql.auto.conf may have entries of an earlier agent, for example
@@ -62,7 +62,7 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 		       coalesce((select setting from transient where name = 'unix_socket_directories'), ''),
 		       exists (select from pg_stat_activity where application_name ~ '^Patroni( heartbeat| restapi)?$')
 		from pg_control_system()`)
-	_, listed := in.agent.settings.Load().Parameters["shared_preload_libraries"]
+	_, listed := in.settings.Load().Parameters["shared_preload_libraries"]
 	switch {
 	case err != nil:
 	case f.HasPatroni: // even a paused Patroni rewrites the settings for replication
@@ -116,72 +116,76 @@ func (in *instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 }
 
 // adoptPrimary takes over a running primary.
-func (in *instance) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
-	conn, f, err := in.inspectForeign(ctx)
+func (p *promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
+	conn, f, err := p.local.inspectForeign(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer conn.Close(ctx)
 	if f.Standby {
-		return nil, fmt.Errorf("adopt: the server in %s is a standby", in.server.data)
+		return nil, fmt.Errorf("adopt: the server in %s is a standby", p.local.server.data)
 	}
-	in.log.Info("adopting the primary; waiting for its standbys", "path", in.server.data)
-	in.files.Lock()
-	_, err = in.writeHBA(f.HBAFile)
-	in.files.Unlock()
-	if err != nil {
+	p.local.log.Info("adopting the primary; waiting for its standbys", "path", p.local.server.data)
+	if err := p.local.admitAgents(f.HBAFile); err != nil {
 		return nil, err
 	}
-	in.server.signal(syscall.SIGHUP)
-	if err := errors.Join(in.ensureAgentRole(ctx, conn), ensureSlots(ctx, conn, c)); err != nil {
+	p.local.server.signal(syscall.SIGHUP)
+	if err := errors.Join(p.local.dialer.ensureAgentRole(ctx, conn, p.local.state.Load().Restored), ensureSlots(ctx, conn, c)); err != nil {
 		return nil, err
 	}
 	err = poll(ctx, func() (bool, error) {
 		senders, err := querySenders(ctx, conn)
 		if err == nil {
-			err = in.reportFollowers(ctx, conn, c, senders)
+			err = p.replication.reportFollowers(ctx, conn, c, senders)
 		}
 		return majorityStreams(c, senders, nonVoterName), err
 	})
 	if err != nil {
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)
 	}
-	if err := in.update(func(s *state) { f.record(s, whole, c.Epoch); s.Primary = true }); err != nil {
+	if err := p.local.state.update(func(s *state) {
+		f.record(s, whole, c.Epoch)
+		s.Primary = true
+	}); err != nil {
 		return nil, err
 	}
-	return in.setRule(ctx, c, false /* commitsWait */)
+	return p.replication.setRule(ctx, c, false /* commitsWait */)
 }
 
 // adoptStandby takes over a running standby. The next call of step points the standby at the leader.
-func (s *standby) adoptStandby(ctx context.Context) error {
-	conn, f, err := s.inspectForeign(ctx)
+func (r *rebuilder) adoptStandby(ctx context.Context) error {
+	conn, f, err := r.local.inspectForeign(ctx)
 	if err != nil {
 		return err
 	}
 	defer conn.Close(ctx)
 	if !f.Standby {
 		return refuse("%s is not a standby of the leader at %s: it was left alone",
-			s.server.data, s.copy.Leader.Endpoint)
-	} else if f.SystemID != s.source.SystemID {
-		return s.refuseOtherCluster(f.SystemID)
+			r.local.server.data, r.copy.Leader.Endpoint)
+	} else if f.SystemID != r.leader.source.SystemID {
+		return r.leader.refuseOtherCluster(f.SystemID)
 	}
-	s.log.Info("adopting the standby", "path", s.server.data)
-	err = s.update(func(st *state) {
-		f.record(st, recovering, s.copy.Epoch)
-		st.Attached, st.Floor = s.copy.Epoch, shard.Position{Epoch: s.source.Timeline, Offset: s.source.Flushed}
+	r.local.log.Info("adopting the standby", "path", r.local.server.data)
+	err = r.local.state.update(func(st *state) {
+		f.record(st, recovering, r.copy.Epoch)
+		st.Attached, st.Floor = r.copy.Epoch, shard.Position{Epoch: r.leader.source.Timeline, Offset: r.leader.source.Flushed}
 	})
 	return errors.Join(inProgress("connecting"), err)
 }
 
 // record stores in s what the agent must remember about a server that it adopts at epoch e.
 func (f *foreignServer) record(s *state, p phase, e shard.Epoch) {
-	s.Phase, s.SystemID, s.Adopted, s.ConfigFile, s.HBAFile = p, f.SystemID, e, f.ConfigFile, f.HBAFile
+	s.Phase = p
+	s.SystemID = f.SystemID
+	s.Adopted = e
+	s.ConfigFile = f.ConfigFile
+	s.HBAFile = f.HBAFile
 	s.Addresses, s.Sockets = f.Addresses, f.Sockets
 }
 
-func (s *standby) refuseOtherCluster(id uint64) error {
+func (l *leaderLink) refuseOtherCluster(id uint64) error {
 	return refuse("%s belongs to another cluster (system identifier %d, not %d): it was left alone",
-		s.server.data, id, s.source.SystemID)
+		l.local.server.data, id, l.source.SystemID)
 }
 
 // Release hands the servers of this node back to the operator, without a restart. Replication continues as it is, but
@@ -189,18 +193,18 @@ func (s *standby) refuseOtherCluster(id uint64) error {
 func (a *Agent) Release(ctx context.Context) error {
 	pausing, cancel := context.WithTimeout(ctx, pauseArrival)
 	defer cancel()
-	for _, in := range a.allInstances() {
+	for _, m := range a.allCopies() {
 		mayRelease := func() (bool, error) {
-			st := in.state.Load()
+			st := m.local.state.Load()
 			return st.Phase == absent || st.Paused, nil
 		}
 		if poll(pausing, mayRelease) != nil {
-			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", in.id, a.cfg.Group)
+			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", m.local.id, a.cfg.Group)
 		}
 	}
-	for _, in := range a.allInstances() {
-		if err := in.runExclusive(ctx, func() error { return in.release() }); err != nil {
-			return fmt.Errorf("shard %d: %w", in.id, err)
+	for _, m := range a.allCopies() {
+		if err := m.local.calls.runExclusive(ctx, func() error { return m.local.release() }); err != nil {
+			return fmt.Errorf("shard %d: %w", m.local.id, err)
 		}
 	}
 	return nil
@@ -211,13 +215,13 @@ func (in *instance) release() error {
 	if st.Phase == absent {
 		return nil
 	}
-	in.stopTask()
-	if err := in.update(func(s *state) { s.Released = true }); err != nil || !st.hasData() {
+	in.calls.stopTask()
+	if err := in.state.update(func(s *state) { s.Released = true }); err != nil || !st.hasData() {
 		return err
 	}
 	defer in.self.stop()
 	in.server.signalAll(anyTitle, syscall.SIGCONT)
-	in.warn(topicProblem, "%v", errReleased)
+	in.warnings.setf(topicProblem, "%v", errReleased)
 	if st.Primary {
 		if err := os.RemoveAll(in.server.path("standby.signal")); err != nil {
 			return err

@@ -77,7 +77,6 @@ import (
 	"slices"
 	"strconv"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -87,26 +86,15 @@ import (
 
 // Agent runs the PostgreSQL servers of one node. Pass it to agent.Serve. It is safe for concurrent use.
 type Agent struct {
-	cfg        Config
-	log        *slog.Logger
-	installed  *installations
-	usualMajor int // the major version of the first copy when the agent started, or else that in bin_dir
-	superuser  string
-	password   string // as read when the agent started; instance.password returns the current password
-	diskBytes  uint64 // size of the file system
-
-	applying        sync.Mutex
-	local, document Settings                 // from the configuration file and from Cairn; guarded by applying
-	settings        atomic.Pointer[Settings] // local.with(document)
-
-	copyRate    atomic.Int64 // bytes per second; 0: new clones wait
-	hasCopyRate atomic.Bool  // the node has set copyRate
-	logins      sync.Map     // by connection string: a semaphore for the logins that are in progress
+	machine  *machine
+	cfg      *Config       // the machine's
+	settings *liveSettings // the machine's
+	log      *slog.Logger
 
 	stopDraining context.CancelFunc // ends drainSpools
 
-	mu        sync.Mutex
-	instances map[shard.ID]*instance
+	mu     sync.Mutex
+	copies map[shard.ID]*managedCopy
 }
 
 // Open returns the agent for cfg.Directory, which must exist. No other agent may use the directory, and libpq's
@@ -117,16 +105,17 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, in := range a.allInstances() {
-		if in.state.Load().Released {
+	for _, m := range a.allCopies() {
+		if m.local.state.Load().Released {
 			continue
 		}
-		if err := errors.Join(in.killPrimary(ctx), in.tidyStaged(ctx)); err != nil {
+		if err := errors.Join(m.local.killPrimary(ctx), m.replacer.tidyStaged(ctx)); err != nil {
 			return nil, err
 		}
-		in.removeScratch()
+		m.archive.removeScratch()
 	}
-	if err := errors.Join(a.inspectMachine(ctx), a.readDocument()); err != nil {
+	document, documentErr := a.readDocument()
+	if err := errors.Join(a.inspectMachine(ctx), documentErr); err != nil {
 		return nil, err
 	}
 	if len(a.cfg.VirtualIPs) > 0 { // not part of Check, which the node runs without the agent's capabilities
@@ -139,7 +128,10 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 			log.Warn("every account can read a password file: give it to the agent's user, with mode 600", "path", path)
 		}
 	}
-	a.settings.Store(a.local.with(a.document))
+	present, unlock := a.settings.lock()
+	*present = layers{file: cfg.Settings, document: document}
+	a.settings.Store(present.merged())
+	unlock()
 	if cfg.RestoreFrom != nil {
 		if err := cfg.RestoreFrom.Install(cfg.restoreFromDir()); err != nil {
 			return nil, fmt.Errorf("restore_from: %w", err)
@@ -166,13 +158,12 @@ func Check(ctx context.Context, cfg Config) error {
 
 // load returns an agent that has read the state of its copies.
 func load(cfg Config, log *slog.Logger) (*Agent, error) {
-	a := &Agent{cfg: cfg, log: log, local: cfg.Settings, instances: map[shard.ID]*instance{}}
-	a.installed = newInstallations(cfg)
-	a.copyRate.Store(1 << 30)
+	m := newMachine(cfg)
+	a := &Agent{machine: m, cfg: m.cfg, settings: m.settings, log: log, copies: map[shard.ID]*managedCopy{}}
 	entries, err := os.ReadDir(cfg.Directory)
 	for _, e := range entries {
 		if id, err := strconv.ParseUint(e.Name(), 10, 32); err == nil {
-			if _, err := a.instance(shard.ID(id)); err != nil {
+			if _, err := a.copyOf(shard.ID(id)); err != nil {
 				return nil, err
 			}
 		}
@@ -189,7 +180,7 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	a.usualMajor = versions[0].major
+	a.machine.account.usualMajor = versions[0].major
 	host, _, _ := net.SplitHostPort(a.cfg.Listen)
 	l, err := net.Listen("tcp", net.JoinHostPort(host, "0"))
 	if err != nil {
@@ -204,9 +195,11 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 	if err := syscall.Statfs(a.cfg.Directory, &disk); err != nil {
 		return err
 	}
-	a.superuser, a.diskBytes = self.Username, disk.Blocks*uint64(disk.Bsize)
-	if a.password, err = readPassword(a.cfg.PasswordFile); err != nil {
-		return fmt.Errorf("password_file, read as user %s: %w", a.superuser, err)
+	a.machine.account.superuser = self.Username
+	a.machine.diskBytes = disk.Blocks * uint64(disk.Bsize)
+	a.machine.account.password, err = readPassword(a.cfg.PasswordFile)
+	if err != nil {
+		return fmt.Errorf("password_file, read as user %s: %w", a.machine.account.superuser, err)
 	}
 	return a.checkSettings(ctx, &a.cfg.Settings)
 }
@@ -214,15 +207,15 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 // Close stops all servers except the standbys of paused shards. Call it after agent.Serve has returned.
 func (a *Agent) Close(ctx context.Context) error {
 	a.stopDraining()
-	all := a.allInstances()
+	all := a.allCopies()
 	errs := make([]error, len(all))
 	var wg sync.WaitGroup
-	for i, in := range all {
-		in.interruptPromotion(afterAllEpochs)
+	for i, m := range all {
+		m.promoter.interruptPromotion(afterAllEpochs)
 		wg.Go(func() {
-			errs[i] = in.runExclusive(ctx, func() error { return in.close(ctx) })
-			in.router.close()
-			in.disks.stop()
+			errs[i] = m.local.calls.runExclusive(ctx, func() error { return m.close(ctx) })
+			m.router.close()
+			m.local.disks.stop()
 		})
 	}
 	wg.Wait()
@@ -238,9 +231,9 @@ func (a *Agent) Supports(c shard.Capability) bool {
 // times out, the server continues, and a later call gets the answer.
 func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
 	var held shard.Held
-	err := a.call(ctx, id, e, func(ctx context.Context, in *instance) (err error) {
-		held, err = in.fence(ctx, e)
-		return cmp.Or(err, in.disks.check()) // if only the disk of the WAL hangs, the copy answers, but cannot lead
+	err := a.call(ctx, id, e, func(ctx context.Context, m *managedCopy) (err error) {
+		held, err = m.local.fence(ctx, e)
+		return cmp.Or(err, m.local.disks.check()) // if only the disk of the WAL hangs, the copy answers, but cannot lead
 	})
 	if err != nil {
 		return shard.Held{}, err
@@ -255,12 +248,12 @@ func (a *Agent) Follow(ctx context.Context, c shard.Copy) error {
 	} else if c.History == 0 {
 		return errors.New("PostgreSQL does not elect its leaders: create the group with --storage postgres")
 	}
-	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, in *instance) error { return in.follow(ctx, c) })
+	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, m *managedCopy) error { return m.follower.follow(ctx, c) })
 }
 
 // Lead implements shard.Storage.
 func (a *Agent) Lead(ctx context.Context, c shard.Copy) error {
-	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, in *instance) error { return in.lead(ctx, c) })
+	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, m *managedCopy) error { return m.promoter.lead(ctx, c) })
 }
 
 // Confirm implements shard.Storage.
@@ -270,16 +263,16 @@ func (a *Agent) Confirm(ctx context.Context, c shard.Copy) error {
 
 // PrepareYield implements shard.Supervisor.
 func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
-	in, err := a.instance(id)
+	m, err := a.copyOf(id)
 	if err != nil {
 		return err
 	}
 	// Give up sooner than other calls, because a forced transfer waits for this error.
-	err = in.disks.abandonAfter(ctx, in.unresponsiveAfter(), func(ctx context.Context) error {
+	err = m.local.disks.abandonAfter(ctx, m.local.unresponsiveAfter(), func(ctx context.Context) error {
 		return a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary) error { return p.prepareYield(ctx, to) })
 	})
 	if err == nil {
-		in.router.announceSwitchover(ctx) // outside callPrimary, so that Fence does not wait for the hook
+		m.router.announceSwitchover(ctx) // outside callPrimary, so that Fence does not wait for the hook
 	}
 	return err
 }
@@ -300,29 +293,30 @@ func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.
 
 // SetPaused implements shard.Supervisor.
 func (a *Agent) SetPaused(_ context.Context, id shard.ID, paused bool) error {
-	in, err := a.instance(id)
-	if err != nil || in.state.Load().Paused == paused { // update would wait for any write that hangs
+	m, err := a.copyOf(id)
+	if err != nil || m.local.state.Load().Paused == paused { // update would wait for any write that hangs
 		return err
 	}
-	return in.update(func(s *state) { s.Paused = paused })
+	return m.local.state.update(func(s *state) { s.Paused = paused })
 }
 
 // Drop implements shard.Storage. It deletes only data that the agent has created or adopted, and has not released.
 func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
-	in, err := a.instance(id)
+	m, err := a.copyOf(id)
 	if err != nil {
 		return err
 	}
-	in.interruptPromotion(afterAllEpochs)
-	return in.runExclusive(ctx, func() error { return in.drop(ctx) })
+	m.promoter.interruptPromotion(afterAllEpochs)
+	return m.local.calls.runExclusive(ctx, func() error { return m.drop(ctx) })
 }
 
 // Status implements shard.Storage. It includes a missing copy that has something to report: warnings, or the followers
 // of a primary that is being adopted.
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
-	for _, in := range a.allInstances() {
-		if st := in.status(); (len(ids) == 0 || slices.Contains(ids, in.id)) &&
+	for _, m := range a.allCopies() {
+		if st := m.local.status(); (len(ids) == 0 || slices.Contains(ids, m.local.id)) &&
 			(!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {
+			st.Archive = m.archive.status()
 			all = append(all, st)
 		}
 	}
@@ -334,29 +328,28 @@ func (a *Agent) Latency(context.Context) (time.Duration, error) { return 0, nil 
 
 // LimitCopying implements shard.Throttler. The limit applies to each clone that starts afterwards.
 func (a *Agent) LimitCopying(_ context.Context, bytesPerSecond int64) error {
-	a.copyRate.Store(bytesPerSecond)
-	a.hasCopyRate.Store(true)
+	a.machine.limitCopying(bytesPerSecond)
 	return nil
 }
 
 // call runs f, serialized with all other calls for the copy. It fails if the copy was released, or has accepted an
 // epoch after e. If the disk hangs, it fails while f is still running: see abandonAfter.
-func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *instance) error) error {
-	in, err := a.instance(id)
+func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *managedCopy) error) error {
+	m, err := a.copyOf(id)
 	if err != nil {
 		return err
 	}
-	in.disks.start(in)
-	in.interruptPromotion(e)
-	return in.disks.abandonAfter(ctx, diskPatience(&a.cfg, in.primary.Load()), func(ctx context.Context) error {
-		return in.runExclusive(ctx, func() error {
-			switch st := in.state.Load(); {
+	m.local.watchDisks()
+	m.promoter.interruptPromotion(e)
+	return m.local.disks.abandonAfter(ctx, diskPatience(a.cfg, m.local.leadership.Load()), func(ctx context.Context) error {
+		return m.local.calls.runExclusive(ctx, func() error {
+			switch st := m.local.state.Load(); {
 			case st.Released:
 				return errReleased
 			case e < st.Epoch:
-				return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, in.dir, st.Epoch)
+				return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, m.local.dir, st.Epoch)
 			}
-			return f(ctx, in)
+			return f(ctx, m)
 		})
 	})
 }
@@ -364,32 +357,32 @@ func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(con
 func (a *Agent) callPrimary(
 	ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *primary) error,
 ) error {
-	return a.call(ctx, id, e, func(ctx context.Context, in *instance) error {
-		if p := in.primary.Load(); p != nil && p.epoch == e && p.established.Load() {
-			return f(ctx, p)
+	return a.call(ctx, id, e, func(ctx context.Context, m *managedCopy) error {
+		p, err := m.promoter.leadingAt(e)
+		if err != nil {
+			return err
 		}
-		return fmt.Errorf("the server does not lead at epoch %d", e)
+		return f(ctx, p)
 	})
 }
 
-// instance returns the copy of a shard, which may be absent.
-func (a *Agent) instance(id shard.ID) (*instance, error) {
+// copyOf returns the copy of a shard, which may be absent.
+func (a *Agent) copyOf(id shard.ID) (*managedCopy, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.instances[id] == nil {
-		in, err := newInstance(a, id)
+	if a.copies[id] == nil {
+		in, err := newInstance(a.machine, id, a.log)
 		if err != nil {
 			return nil, err
 		}
-		in.router = in.startRouter()
-		a.instances[id] = in
+		a.copies[id] = manage(in)
 	}
-	return a.instances[id], nil
+	return a.copies[id], nil
 }
 
-// allInstances returns the copies in the order of their shards.
-func (a *Agent) allInstances() []*instance {
+// allCopies returns the copies in the order of their shards.
+func (a *Agent) allCopies() []*managedCopy {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return slices.SortedFunc(maps.Values(a.instances), func(x, y *instance) int { return cmp.Compare(x.id, y.id) })
+	return slices.SortedFunc(maps.Values(a.copies), func(x, y *managedCopy) int { return cmp.Compare(x.local.id, y.local.id) })
 }

@@ -28,7 +28,7 @@ type selfStandby struct {
 // update makes the connection acknowledge commits if the leader c is alone. Any other leader with an in-sync set keeps
 // an idle connection in reserve. A later login could fail: backups may have used up max_wal_senders, or a commit that
 // waits for a dead standby may hold a lock on a catalog.
-func (s *selfStandby) update(in *instance, c shard.Copy) {
+func (s *selfStandby) update(d *dialer, c shard.Copy) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	alone, acknowledging := quorumRule(c) == selfName, s.needed == nil
@@ -38,7 +38,7 @@ func (s *selfStandby) update(in *instance, c shard.Copy) {
 	if c.All && s.cancel == nil {
 		ctx, cancel := context.WithCancel(context.Background())
 		s.cancel, s.needed = cancel, make(chan struct{})
-		go in.runSelfStandby(ctx, s.needed)
+		go d.runSelfStandby(ctx, s.needed)
 	}
 	if alone && s.needed != nil {
 		close(s.needed)
@@ -62,18 +62,18 @@ func (s *selfStandby) stopLocked() {
 
 // runSelfStandby keeps the connection open until ctx ends. If that fails, the primary's monitor warns that commits
 // wait.
-func (in *instance) runSelfStandby(ctx context.Context, needed <-chan struct{}) {
+func (d *dialer) runSelfStandby(ctx context.Context, needed <-chan struct{}) {
 	for ctx.Err() == nil {
 		start := time.Now()
-		err := in.acknowledgeLocally(ctx, needed)
-		in.log.Debug("the local replication connection has ended", "error", err)
+		err := d.acknowledgeLocally(ctx, needed)
+		d.log.Debug("the local replication connection has ended", "error", err)
 		_ = wait(ctx, tick-time.Since(start))
 	}
 }
 
-func (in *instance) acknowledgeLocally(ctx context.Context, needed <-chan struct{}) error {
+func (d *dialer) acknowledgeLocally(ctx context.Context, needed <-chan struct{}) error {
 	// Without a timeout, the connection outlasts a pause of the agent.
-	conn, err := in.connect(ctx, "replication=true", "application_name="+selfName, "wal_sender_timeout=0")
+	conn, err := d.connect(ctx, "replication=true", "application_name="+selfName, "wal_sender_timeout=0")
 	if err != nil {
 		return err
 	}

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/agents/postgres/backup"
 	"github.com/cairndb/cairn/shard"
@@ -67,20 +68,31 @@ type archiveGap struct {
 	Foreign bool `json:",omitempty"`
 }
 
+// keeper keeps the archive of one copy complete. It outlasts the copy's tasks, and is safe for concurrent use.
+type keeper struct {
+	local     *instance
+	preparing *semaphore.Weighted // serializes prepareRepository
+	state     guarded[archiveState]
+}
+
 // archiveState is what the agent knows about a copy's archive.
 type archiveState struct {
 	archiver archiverStats
-	// accepted is the system identifier for which prepareRepository has succeeded. A primary archives nothing before
-	// that, because some tools would overwrite the WAL of another database.
-	accepted uint64
-	permit   archivePermit
-	budget   walBudget // only while the copy follows
 	// unusedSince is the time since when a standby has seen that its primary archives to no repository, or zero.
 	unusedSince time.Time
 
 	until          time.Time
 	ready, missing backlog // for the server's archiver, and for the primary's agent
 	spooled        backlog
+}
+
+// archiveSettings are the decisions about the archive from which the server's parameters follow.
+type archiveSettings struct {
+	// accepted is the system identifier for which prepareRepository has succeeded. A primary archives nothing before
+	// that, because some tools would overwrite the WAL of another database.
+	accepted uint64
+	permit   archivePermit
+	budget   walBudget // only while the copy follows
 }
 
 // backlog is WAL that waits to be archived.
@@ -95,6 +107,28 @@ type archiverStats struct {
 	Mode, Command string // Command is empty if the server uses an archive_library
 	Runs, Fails   bool
 	LastSuccess   time.Time
+}
+
+// newKeeper returns the keeper of a copy's archive.
+func newKeeper(in *instance) *keeper { return &keeper{local: in, preparing: semaphore.NewWeighted(1)} }
+
+// archiverFailure returns why the server's own archiver fails, or "".
+func (k *keeper) archiverFailure() string { return k.state.load().ready.failure }
+
+// isInUse reports whether the agent has an archive to complete, and the server's archive_mode is not off.
+func (k *keeper) isInUse() bool {
+	return k.destination() != nil && k.state.load().archiver.Mode != "off"
+}
+
+// observeLeader records whether the primary of a standby archives to a repository. p is the primary's progress, or nil.
+func (k *keeper) observeLeader(p *archiveProgress) {
+	k.state.update(func(a *archiveState) { // a primary without the section cannot know that it should have one
+		if k.local.repository() == nil || p != nil && p.InRepository {
+			a.unusedSince = time.Time{}
+		} else if a.unusedSince.IsZero() {
+			a.unusedSince = time.Now()
+		}
+	})
 }
 
 // guarded is a value with a lock.
@@ -115,21 +149,21 @@ func (g *guarded[T]) update(change func(*T)) {
 	change(&g.value)
 }
 
-// archive returns the archive that the agent completes, or nil.
-func (in *instance) archive() backup.Archive {
-	if repository := in.repository(); repository != nil {
+// destination returns the archive that the agent completes, or nil.
+func (k *keeper) destination() backup.Archive {
+	if repository := k.local.repository(); repository != nil {
 		return repository
 	}
-	archiver := in.archiving.load().archiver
-	if p := in.agent.settings.Load().Parameters; archiver.Mode == "" || !in.state.Load().hasData() {
+	archiver := k.state.load().archiver
+	if p := k.local.settings.Load().Parameters; archiver.Mode == "" || !k.local.state.Load().hasData() {
 		archiver.Mode = cmp.Or(p["archive_mode"], archiver.Mode)
 		archiver.Command = cmp.Or(p["archive_command"], archiver.Command)
 	}
-	archiver.Command = cmp.Or(in.agent.settings.Load().plainArchiveCommand(), archiver.Command) // see archivePermit
+	archiver.Command = cmp.Or(k.local.settings.Load().plainArchiveCommand(), archiver.Command) // see archivePermit
 	if archiver.Mode != "on" || archiver.Command == "" {
 		return nil
 	}
-	return backup.PushOnly(archiver.Command, in.backupServer(in.server))
+	return backup.PushOnly(archiver.Command, k.local.backupServer(k.local.server))
 }
 
 // setArchiveParameters adds the parameters for the archive to p.
@@ -139,7 +173,7 @@ func (in *instance) setArchiveParameters(p map[string]string, st *state) {
 	}
 	a := in.archiving.load()
 	maps.Copy(p, a.budget.limits(p))
-	if plain := in.agent.settings.Load().plainArchiveCommand(); plain != "" {
+	if plain := in.settings.Load().plainArchiveCommand(); plain != "" {
 		p["archive_command"] = a.permit.command(st, plain)
 	}
 	repository := in.repository()
@@ -161,20 +195,20 @@ func (s *state) raisesWALKeepSize(value string) bool {
 
 // keepUnarchived makes the server keep the WAL from p.Next to end, and as much again for the time until the next call.
 // The next upkeep applies the result.
-func (in *instance) keepUnarchived(p archiveProgress, end uint64) error {
+func (k *keeper) keepUnarchived(p archiveProgress, end uint64) error {
 	keep := uint64(minKeepWALBytes)
 	for keep < 2*(end-min(p.Next, end)) {
 		keep *= 2
 	}
-	return in.update(func(s *state) {
+	return k.local.state.update(func(s *state) {
 		if s.hasData() {
-			s.KeepWALBytes = min(keep, in.agent.diskBytes/slotDiskDivisor)
+			s.KeepWALBytes = min(keep, k.local.machine.diskBytes/slotDiskDivisor)
 		}
 	})
 }
 
-// checkArchive observes the server's archiver. It never waits for the repository.
-func (i *inspector) checkArchive(ctx context.Context, conn *pgx.Conn) error {
+// observeArchiver observes the server's archiver. It never waits for the repository.
+func (k *keeper) observeArchiver(ctx context.Context, conn *pgx.Conn) error {
 	stats, err := queryOne[archiverStats](ctx, conn, `
 		select mode,
 		       case when current_setting('archive_library') = '' then current_setting('archive_command') else '' end,
@@ -187,42 +221,42 @@ func (i *inspector) checkArchive(ctx context.Context, conn *pgx.Conn) error {
 	}
 	var ready backlog
 	if stats.Runs {
-		ready = i.server.readyBacklog(stats)
-	} else if stats.Mode == "off" && i.repository() != nil && i.primary.Load() != nil {
+		ready = k.readyBacklog(stats)
+	} else if stats.Mode == "off" && k.local.repository() != nil && k.local.leadership.Load() != nil {
 		ready.failure = "archive_mode is off until the primary restarts: run cairn shard transfer " +
-			i.name() + " --to NODE"
+			k.local.name() + " --to NODE"
 	}
-	i.archiving.update(func(a *archiveState) { a.archiver, a.ready = stats, ready })
-	if stats.Mode == "on" && stats.Runs && i.archive() == nil {
-		i.warn(topicArchive,
+	k.state.update(func(a *archiveState) { a.archiver, a.ready = stats, ready })
+	if stats.Mode == "on" && stats.Runs && k.destination() == nil {
+		k.local.warnings.setf(topicArchive,
 			"the agent cannot archive without a command, so a failover may leave a gap in the archive: "+
 				"add the section backup to the agent's file")
 	} else {
-		i.clearWarning(topicArchive)
+		k.local.warnings.clear(topicArchive)
 	}
-	if stats.Mode != "on" || i.archive() == nil {
-		return errors.Join(os.RemoveAll(i.server.path(progressFile)), i.update(func(s *state) { s.KeepWALBytes = 0 }))
-	} else if p, ok := i.server.readProgress(); ok && stats.Runs {
-		return i.keepUnarchived(p, i.lastObserved().Held.Position.Offset)
+	if stats.Mode != "on" || k.destination() == nil {
+		return errors.Join(os.RemoveAll(k.local.server.path(progressFile)), k.local.state.update(func(s *state) { s.KeepWALBytes = 0 }))
+	} else if p, ok := k.local.wal.readProgress(); ok && stats.Runs {
+		return k.keepUnarchived(p, k.local.observed.load().Held.Position.Offset)
 	}
 	return nil
 }
 
 // readyBacklog returns the files that wait for the archiver. The statistics do not count all failures, such as a
 // missing program or a command that hangs, so an archiver also fails if it completes nothing for archiveOverdue.
-func (s server) readyBacklog(stats archiverStats) (b backlog) {
-	for _, name := range s.readyFiles() {
-		status, err := os.Stat(s.statusFile(name, readySuffix))
-		if file, fileErr := os.Stat(s.path("pg_wal", name)); err == nil && fileErr == nil { // or it was just archived
+func (k *keeper) readyBacklog(stats archiverStats) (b backlog) {
+	for _, name := range k.local.wal.readyFiles() {
+		status, err := os.Stat(k.local.wal.statusFile(name, readySuffix))
+		if file, fileErr := os.Stat(k.local.server.path("pg_wal", name)); err == nil && fileErr == nil { // or it was just archived
 			b.add(backlog{bytes: file.Size(), since: status.ModTime()})
 		}
 	}
 	if b.bytes > 0 && (stats.Fails || min(time.Since(b.since), time.Since(stats.LastSuccess)) > archiveOverdue) {
-		b.failure = "archive_command fails or hangs: see " + s.log
-		tail, _ := s.readLogTail() // the reason is optional
+		b.failure = "archive_command fails or hangs: see " + k.local.server.log
+		tail, _ := k.local.server.readLogTail() // the reason is optional
 		if all := archiveFailure.FindAllSubmatch(tail, -1); len(all) > 0 && stats.Fails {
 			b.failure = fmt.Sprintf("archive_command fails: %s (see %s)",
-				backup.Summarize(string(all[len(all)-1][1])), s.log)
+				backup.Summarize(string(all[len(all)-1][1])), k.local.server.log)
 		}
 	}
 	return b
@@ -235,31 +269,31 @@ func (b *backlog) add(other backlog) {
 	b.bytes, b.failure = b.bytes+other.bytes, cmp.Or(b.failure, other.failure)
 }
 
-// archiveStatus returns shard.Status.Archive.
-func (in *instance) archiveStatus() *shard.Archive {
-	a := in.archiving.load()
+// status returns shard.Status.Archive.
+func (k *keeper) status() *shard.Archive {
+	a := k.state.load()
 	var all backlog
 	for _, b := range []backlog{a.missing, a.ready, a.spooled} { // the agent's failures have the better explanation
 		all.add(b)
 	}
-	if in.agent.cfg.Backup == nil && !a.archiver.Runs && all.bytes == 0 {
+	if k.local.cfg.Backup == nil && !a.archiver.Runs && all.bytes == 0 {
 		return nil
 	}
-	if in.primary.Load() == nil && !a.unusedSince.IsZero() && time.Since(a.unusedSince) > unusedRepositoryAfter {
+	if k.local.leadership.Load() == nil && !a.unusedSince.IsZero() && time.Since(a.unusedSince) > unusedRepositoryAfter {
 		all.add(backlog{failure: fmt.Sprintf("the primary does not archive to %s: "+
-			"check that its agent's file has the section backup", in.repository())})
+			"check that its agent's file has the section backup", k.local.repository())})
 	}
 	status := &shard.Archive{Until: a.until, PendingBytes: all.bytes, PendingSince: all.since, Failure: all.failure}
-	if in.agent.cfg.Backup.TakesBackups() {
-		status.Repository = in.repository().String()
+	if k.local.cfg.Backup.TakesBackups() {
+		status.Repository = k.local.repository().String()
 	}
 	return status
 }
 
 // switchSegment completes the current segment of a primary, and returns the end of its last record. That segment has a
 // commit, so a recovery to any earlier time can tell that it has reached its target.
-func (in *instance) switchSegment(ctx context.Context) (lsn uint64, _ error) {
-	conn, err := in.connectWithLockTimeout(ctx)
+func (k *keeper) switchSegment(ctx context.Context) (lsn uint64, _ error) {
+	conn, err := k.local.dialer.connectWithLockTimeout(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -285,16 +319,16 @@ func (p archiveProgress) isInGap(lsn uint64) bool {
 	return slices.ContainsFunc(p.Gaps, func(g archiveGap) bool { return g.From <= lsn && lsn < g.To })
 }
 
-func (s server) readProgress() (p archiveProgress, ok bool) {
-	text, _ := os.ReadFile(s.path(progressFile)) // without the file, the next primary checks all its segments
+func (d walDir) readProgress() (p archiveProgress, ok bool) {
+	text, _ := os.ReadFile(d.server.path(progressFile)) // without the file, the next primary checks all its segments
 	ok = json.Unmarshal(text, &p) == nil
 	return p, ok
 }
 
-func (s server) writeProgress(p archiveProgress) error {
+func (d walDir) writeProgress(p archiveProgress) error {
 	text, err := json.Marshal(p)
 	if err == nil {
-		_, err = writeFile(s.path(progressFile), string(text)+"\n")
+		_, err = writeFile(d.server.path(progressFile), string(text)+"\n")
 	}
 	return err
 }
@@ -307,13 +341,13 @@ func queryProgress(ctx context.Context, conn *pgx.Conn) (p *archiveProgress, err
 	return p, err
 }
 
-func (s server) statusFile(name, suffix string) string {
-	return s.path("pg_wal", "archive_status", name+suffix)
+func (d walDir) statusFile(name, suffix string) string {
+	return d.server.path("pg_wal", "archive_status", name+suffix)
 }
 
 // readyFiles returns the names of the files in pg_wal that wait for the archiver, in order.
-func (s server) readyFiles() (names []string) {
-	paths, _ := filepath.Glob(s.statusFile("*", readySuffix)) // the pattern is valid
+func (d walDir) readyFiles() (names []string) {
+	paths, _ := filepath.Glob(d.statusFile("*", readySuffix)) // the pattern is valid
 	for _, path := range paths {
 		names = append(names, strings.TrimSuffix(filepath.Base(path), readySuffix))
 	}
@@ -321,7 +355,7 @@ func (s server) readyFiles() (names []string) {
 }
 
 // archiving reports whether files wait for the archiver.
-func (s server) archiving() bool { return len(s.readyFiles()) > 0 }
+func (d walDir) archiving() bool { return len(d.readyFiles()) > 0 }
 
 // wakeArchiver makes the archiver try again. After three failures, it would pause for a minute.
 func (s server) wakeArchiver() { s.signalAll("archiver", syscall.SIGUSR1) }

@@ -40,21 +40,20 @@ func (p archivePermit) command(st *state, push string) string {
 	return fmt.Sprintf(`test "$(head -n 1 postmaster.pid)" = %d || exit 1; %s`, p.postmaster, push)
 }
 
-// permitArchiving lets the server archive if it has the lease, and reports whether it may archive. p may be nil.
-func (p *primary) permitArchiving() (bool, error) {
-	if p == nil || !p.established.Load() {
+// permitArchiving lets the server archive if it has the lease, and reports whether it may archive. term may be nil.
+func (k *keeper) permitArchiving(term *leadership) (bool, error) {
+	if term == nil || !term.established.Load() {
 		return false, nil
 	}
-	in := p.instance
-	if in.archiving.load().permit.epoch == p.epoch {
+	if k.local.archiving.load().permit.epoch == term.epoch {
 		return true, nil
 	}
-	permit := archivePermit{epoch: p.epoch, postmaster: in.server.readPIDFile().pid}
-	if !p.hasLease() || permit.postmaster == 0 {
+	permit := archivePermit{epoch: term.epoch, postmaster: k.local.server.readPIDFile().pid}
+	if !term.hasLease() || permit.postmaster == 0 {
 		return false, nil
 	}
-	in.archiving.update(func(a *archiveState) { a.permit = permit })
-	return true, in.reconfigure()
+	k.local.archiving.update(func(a *archiveSettings) { a.permit = permit })
+	return true, k.local.reconfigure()
 }
 
 // plainArchiveCommand returns the archive_command with which the parameters make a primary archive, or "".
@@ -67,25 +66,25 @@ func (s *Settings) plainArchiveCommand() string {
 }
 
 // fencesArchive reports whether the servers get their archive_command only with an archivePermit.
-func (a *Agent) fencesArchive() bool {
-	return a.cfg.Backup != nil || a.settings.Load().plainArchiveCommand() != ""
+func (m *machine) fencesArchive() bool {
+	return m.cfg.Backup != nil || m.settings.Load().plainArchiveCommand() != ""
 }
 
 // recordArchivedTimeline updates state.ArchivedTimeline.
-func (k *archiveKeeper) recordArchivedTimeline(ctx context.Context, info backup.Info) error {
+func (a *archiveKeeper) recordArchivedTimeline(ctx context.Context, info backup.Info) error {
 	ctx, cancel := context.WithTimeout(ctx, repositoryTimeout)
 	defer cancel()
 	newest := segmentTimeline(info.NewestSegment)
 	for range maxTimelineGap { // a promotion by hand takes the next free number
-		next := max(newest, k.server.newestHistory(), 1) + 1
-		if _, err := k.repository().History(ctx, uint32(next)); errors.Is(err, backup.ErrNotFound) {
+		next := max(newest, a.local.wal.newestHistory(), 1) + 1
+		if _, err := a.local.repository().History(ctx, uint32(next)); errors.Is(err, backup.ErrNotFound) {
 			break
 		} else if err != nil {
 			return fmt.Errorf("cannot read the repository: %w", err)
 		}
 		newest = next
 	}
-	return k.update(func(s *state) {
+	return a.local.state.update(func(s *state) {
 		if s.hasData() && ctx.Err() == nil {
 			s.ArchivedTimeline = newest
 		}
@@ -94,27 +93,27 @@ func (k *archiveKeeper) recordArchivedTimeline(ctx context.Context, info backup.
 
 // skipTakenNames unblocks an archiver that fails because the archive already has a file of the same name. The archiver
 // never skips a file, so it would archive nothing more, and the disk would fill up.
-func (k *archiveKeeper) skipTakenNames(ctx context.Context) error {
-	if k.repository() == nil || k.archiving.load().ready.failure == "" {
+func (a *archiveKeeper) skipTakenNames(ctx context.Context) error {
+	if a.local.repository() == nil || a.keeper.archiverFailure() == "" {
 		return nil
 	}
-	for _, name := range k.server.readyFiles() {
+	for _, name := range a.local.wal.readyFiles() {
 		isSegment := filepath.Ext(name) == ""
-		if segmentTimeline(name) != k.branch.timeline || !isSegment && name != historyName(k.branch.timeline) {
+		if segmentTimeline(name) != a.branch.timeline || !isSegment && name != historyName(a.branch.timeline) {
 			continue
 		}
-		same, err := k.matchesArchive(ctx, name)
+		same, err := a.matchesArchive(ctx, name)
 		if isAbsent(err) {
 			return nil
 		} else if err != nil {
 			return err
 		}
 		if !same && isSegment {
-			if err := k.recordForeignSegment(name); err != nil {
+			if err := a.recordForeignSegment(name); err != nil {
 				return err
 			}
 		}
-		err = os.Rename(k.server.statusFile(name, readySuffix), k.server.statusFile(name, doneSuffix))
+		err = os.Rename(a.local.wal.statusFile(name, readySuffix), a.local.wal.statusFile(name, doneSuffix))
 		if err != nil {
 			return err
 		}
@@ -122,21 +121,21 @@ func (k *archiveKeeper) skipTakenNames(ctx context.Context) error {
 	return nil
 }
 
-func (k *archiveKeeper) recordForeignSegment(name string) error {
-	start, _, err := readSegmentStart(k.server.path("pg_wal", name))
+func (a *archiveKeeper) recordForeignSegment(name string) error {
+	start, _, err := readSegmentStart(a.local.server.path("pg_wal", name))
 	if err != nil {
 		return err
 	}
-	k.log.Warn("cannot archive a segment, because another server has used its name", "file", name)
-	k.progress.addGap(archiveGap{From: start.Offset, To: start.Offset + k.branch.segmentBytes, Foreign: true})
-	return k.server.writeProgress(k.progress)
+	a.local.log.Warn("cannot archive a segment, because another server has used its name", "file", name)
+	a.progress.addGap(archiveGap{From: start.Offset, To: start.Offset + a.branch.segmentBytes, Foreign: true})
+	return a.local.wal.writeProgress(a.progress)
 }
 
 // matchesArchive compares a file in pg_wal with the archived one. The errors are those of findArchived.
-func (k *archiveKeeper) matchesArchive(ctx context.Context, name string) (same bool, _ error) {
-	err := k.readArchived(ctx, k.repository(), name, func(path string) error {
+func (a *archiveKeeper) matchesArchive(ctx context.Context, name string) (same bool, _ error) {
+	err := a.keeper.readArchived(ctx, a.local.repository(), name, func(path string) error {
 		theirs, err := os.ReadFile(path)
-		ours, ourErr := os.ReadFile(k.server.path("pg_wal", name))
+		ours, ourErr := os.ReadFile(a.local.server.path("pg_wal", name))
 		same = bytes.Equal(ours, theirs)
 		return errors.Join(err, ourErr)
 	})

@@ -34,9 +34,15 @@ const (
 	includePrivate = "include_if_exists '" + privateFile + "'\n"
 )
 
+// autoConf is the autoFile of a server, together with its privateFile.
+type autoConf struct{ server server }
+
+// autoConfOf returns the files of a server.
+func autoConfOf(s server) autoConf { return autoConf{s} }
+
 // writeParameters updates autoFile and privateFile. in.files is held.
 func (in *instance) writeParameters(p map[string]string) (changed bool, err error) {
-	auto, private, err := in.server.readAutoFiles()
+	auto, private, err := autoConfOf(in.server).readBoth()
 	if err != nil {
 		return false, err
 	}
@@ -50,7 +56,7 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 	if changed, err = writeFile(in.server.path(privateFile), formatParameters(p)); err != nil {
 		return false, err
 	}
-	ours := formatParameters(in.agent.portableParameters(p)) + includePrivate
+	ours := formatParameters(in.machine.portableParameters(p)) + includePrivate
 	if in.state.Load().Released { // the operator expects one ordinary file
 		ours = formatParameters(p)
 	}
@@ -62,9 +68,10 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 	if err != nil {
 		return changed, err
 	}
-	if in.written = p; len(tampered) > 0 {
+	in.written = p
+	if len(tampered) > 0 {
 		slices.Sort(tampered)
-		in.warn(topicDrift,
+		in.warnings.setf(topicDrift,
 			"reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead",
 			strings.Join(tampered, ", "))
 	}
@@ -126,9 +133,9 @@ func replaceFileIf(path, content string, condition func() bool) (replaced bool, 
 	return true, platform.SyncDir(dir)
 }
 
-// readAutoFile returns autoFile with the contents of privateFile in place of the directive.
-func (s server) readAutoFile() (string, error) {
-	auto, private, err := s.readAutoFiles()
+// read returns autoFile with the contents of privateFile in place of the directive.
+func (a autoConf) read() (string, error) {
+	auto, private, err := a.readBoth()
 	return expandInclude(auto, private), err
 }
 
@@ -136,10 +143,10 @@ func expandInclude(auto, private string) string {
 	return strings.Replace(auto, includePrivate, private, 1)
 }
 
-// readAutoFiles returns autoFile and privateFile. Both may be missing.
-func (s server) readAutoFiles() (auto, private string, _ error) {
-	autoBytes, err := os.ReadFile(s.path(autoFile))
-	privateBytes, privateErr := os.ReadFile(s.path(privateFile))
+// readBoth returns autoFile and privateFile. Both may be missing.
+func (a autoConf) readBoth() (auto, private string, _ error) {
+	autoBytes, err := os.ReadFile(a.server.path(autoFile))
+	privateBytes, privateErr := os.ReadFile(a.server.path(privateFile))
 	for _, err := range []error{err, privateErr} {
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return "", "", err
@@ -150,9 +157,9 @@ func (s server) readAutoFiles() (auto, private string, _ error) {
 
 // portableParameters returns the operator's parameters that a backup keeps. Its recovery needs some of them, such as
 // max_connections. cairn.managed lets the agent of a clone tell them from the results of ALTER SYSTEM.
-func (a *Agent) portableParameters(managed map[string]string) map[string]string {
+func (m *machine) portableParameters(managed map[string]string) map[string]string {
 	p := map[string]string{"cairn.managed": managed["cairn.managed"]}
-	for name, value := range a.settings.Load().Parameters {
+	for name, value := range m.settings.Load().Parameters {
 		_, isManaged := managed[name] // the settings may have just changed
 		if isManaged && !isMachineParameter(name) && name != "ssl" {
 			p[name] = value

@@ -3,6 +3,7 @@ package postgres
 import (
 	"errors"
 	"os"
+	"path/filepath"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -20,8 +21,8 @@ func TestEditOfAutoFileWaitsForAlterSystem(t *testing.T) {
 		"a file from a crash is no reason": {false, otherWriterAge, time.Hour, "old, edited"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s, began := server{data: t.TempDir()}, time.Now().Add(-c.age)
-			file, tmp := s.path(autoFile), s.path(autoFile+".tmp")
+			file := filepath.Join(t.TempDir(), "postgresql.auto.conf")
+			tmp, began := file+".tmp", time.Now().Add(-c.age)
 			err := errors.Join(os.WriteFile(file, []byte("old"), 0o600), os.WriteFile(tmp, []byte("altered"), 0o600),
 				os.Chtimes(tmp, began, began))
 			if err != nil {
@@ -29,7 +30,7 @@ func TestEditOfAutoFileWaitsForAlterSystem(t *testing.T) {
 			}
 			defer time.AfterFunc(c.endsIn, func() { _ = os.Rename(tmp, file) }).Stop()
 			_, err = editFile(file, c.urgent, func(auto string) string { return auto + ", edited" })
-			if got, _ := s.readAutoFile(); err != nil || got != c.wantAfterEdit {
+			if got, _ := os.ReadFile(file); err != nil || string(got) != c.wantAfterEdit {
 				t.Errorf("%s: got %q and error %v, want %q", name, got, err, c.wantAfterEdit)
 			}
 		})
@@ -39,7 +40,7 @@ func TestEditOfAutoFileWaitsForAlterSystem(t *testing.T) {
 // An editor that saves in place leaves the file empty for a moment.
 func TestEditStartsAgainIfFileChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		file := server{data: t.TempDir()}.path("pg_hba.conf")
+		file := filepath.Join(t.TempDir(), "pg_hba.conf")
 		_, err := editFile(file, true /* urgent */, func(old string) string {
 			if err := os.WriteFile(file, []byte("saved"), 0o600); err != nil {
 				t.Error(err)

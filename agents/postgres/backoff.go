@@ -19,17 +19,21 @@ type backoff struct {
 
 func (b *backoff) isWaiting() bool { return time.Now().Before(b.until) }
 
-// extend starts the next pause, which is twice as long as the previous one.
-func (b *backoff) extend() {
+// waitBriefly starts the shortest pause, without any effect on the length of later ones.
+func (b *backoff) waitBriefly() { b.until = time.Now().Add(minBackoff) }
+
+// extend starts the next pause, which is twice as long as the previous one, and returns its length.
+func (b *backoff) extend() time.Duration {
 	b.pause = min(max(2*b.pause, minBackoff), maxBackoff)
 	b.until = time.Now().Add(b.pause)
+	return b.pause
 }
 
 // cloneAttempts tracks the attempts to clone since the copy was last whole. Each attempt costs the primary a
 // checkpoint, two segments of WAL and a read of its data. Cairn repeats a failed Follow at once, so this state must
 // outlive the standby's task, and even a drop of the copy.
 type cloneAttempts struct {
-	backoff
+	pauses     backoff
 	leader     string // the endpoint that was cloned; a new leader resets the backoff
 	cause      error  // why the next attempt has to wait
 	unreadable string // the primary's file at which the last attempt has failed
@@ -40,45 +44,47 @@ var unreadableFile = regexp.MustCompile(`ERROR: could not open (?:file|directory
 // prepareClone returns the leader's tablespaces, or an error that explains why no clone can start now. Problems that
 // can be detected without cloning, such as a full disk, are rechecked every minBackoff, so that the clone starts soon
 // after an operator fixes them.
-func (s *standby) prepareClone(ctx context.Context) (all []tablespace, err error) {
-	c := &s.clones
-	if c.leader != s.copy.Leader.Endpoint {
-		*c = cloneAttempts{leader: s.copy.Leader.Endpoint}
+func (r *rebuilder) prepareClone(ctx context.Context) (all []tablespace, err error) {
+	c := r.clones
+	if c.leader != r.copy.Leader.Endpoint {
+		*c = cloneAttempts{leader: r.copy.Leader.Endpoint}
 	}
-	if c.isWaiting() {
+	if c.pauses.isWaiting() {
 		return nil, c.cause
 	}
-	if s.leaderCannotRead(ctx, c.unreadable) {
-		c.until = time.Now().Add(minBackoff)
+	if r.leader.cannotRead(ctx, c.unreadable) {
+		c.pauses.waitBriefly()
 		return nil, c.cause
 	}
 	c.unreadable = ""
-	if all, err = s.placeTablespaces(ctx); err == nil {
-		err = errors.Join(s.removeNewData(), s.checkSpace(ctx, all))
+	if all, err = r.placeTablespaces(ctx); err == nil {
+		err = errors.Join(r.local.dirs.removeNewData(), r.checkSpace(ctx, all))
 	}
-	if _, refused := errors.AsType[refusal](err); refused {
-		c.cause, c.until = err, time.Now().Add(minBackoff)
+	if isRefusal(err) {
+		c.cause = err
+		c.pauses.waitBriefly()
 	}
 	return all, err
 }
 
 // onCloneEnded starts the backoff before the next clone, and adds to err when that clone will start. Even a successful
 // clone extends the backoff. The backoff is reset only when the copy becomes whole.
-func (s *standby) onCloneEnded(ctx context.Context, err error) error {
-	c := &s.clones
+func (r *rebuilder) onCloneEnded(ctx context.Context, err error) error {
+	c := r.clones
 	if ctx.Err() != nil { // a new epoch has interrupted the clone
 		return err
 	}
-	c.extend()
+	pause := c.pauses.extend()
 	if err == nil {
 		c.cause = errors.New("the last clone did not catch up with the primary, so the next attempt waits")
 		return nil
 	}
-	if path := unreadablePath(err); s.leaderCannotRead(ctx, path) {
-		c.unreadable, c.until = path, time.Now().Add(minBackoff)
+	if path := unreadablePath(err); r.leader.cannotRead(ctx, path) {
+		c.unreadable = path
+		c.pauses.waitBriefly()
 		c.cause = refuse("%w; the next attempt starts when the primary can read that path", err)
 	} else {
-		c.cause = s.refuseIfLeaderReady(ctx, fmt.Errorf("%w; the next attempt starts after %s", err, c.pause))
+		c.cause = r.leader.refuseIfReady(ctx, fmt.Errorf("%w; the next attempt starts after %s", err, pause))
 	}
 	return c.cause
 }
@@ -95,13 +101,13 @@ func unreadablePath(err error) string {
 	return ""
 }
 
-// leaderCannotRead reports whether the leader's server lacks the permission for a file or directory.
-func (s *standby) leaderCannotRead(ctx context.Context, path string) bool {
+// cannotRead reports whether the leader's server lacks the permission for a file or directory.
+func (l *leaderLink) cannotRead(ctx context.Context, path string) bool {
 	if path == "" {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	_, err := s.leader.conn.Exec(ctx, "select pg_read_binary_file($1, 0, 0, true)", path)
+	_, err := l.session.conn.Exec(ctx, "select pg_read_binary_file($1, 0, 0, true)", path)
 	return hasCode(err, noPermission)
 }

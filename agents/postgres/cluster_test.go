@@ -38,12 +38,14 @@ var (
 
 func TestMain(m *testing.M) {
 	flag.Parse()
-	if tools = os.Getenv(toolsVariable); tools != "" {
+	tools = os.Getenv(toolsVariable)
+	if tools != "" {
 		m.Run()
 		return
 	}
 	var err error
-	if *binDir, err = chooseBinDir(); err != nil {
+	*binDir, err = chooseBinDir()
+	if err != nil {
 		fmt.Println(err)
 		os.Exit(1)
 	} else if *binDir == "" {
@@ -290,7 +292,8 @@ func (c *cluster) primary() (found *machine) {
 	c.Helper()
 	c.await("a primary", func() error {
 		for _, m := range c.machines {
-			if found = m; m.check("/primary") == nil {
+			found = m
+			if m.check("/primary") == nil {
 				return nil
 			}
 		}
@@ -320,7 +323,8 @@ func (c *cluster) healthy() *machine {
 func (c *cluster) successor(m *machine) (next *machine) {
 	c.Helper()
 	c.await("another primary", func() error {
-		if next = c.primary(); next == m {
+		next = c.primary()
+		if next == m {
 			return errors.New(m.name + " still leads")
 		}
 		return nil

@@ -201,7 +201,8 @@ func address(endpoint string, id shard.ID) (host string, port int, err error) {
 		return "", 0, err
 	}
 	first, err := strconv.ParseUint(digits, 10, 16)
-	if port = int(first) + int(id); err != nil || port >= 1<<16 {
+	port = int(first) + int(id)
+	if err != nil || port >= 1<<16 {
 		return "", 0, fmt.Errorf("%s has no port for shard %d", endpoint, id)
 	}
 	return host, port, nil

@@ -23,10 +23,10 @@ import (
 // confirm switches the primary to the members of c. It returns when a quorum of these members has every commit that
 // was acknowledged to a client. It may be interrupted at any point, and repeated with other members.
 func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
-	if c.Generation < p.members.Load().Generation {
+	if c.Generation < p.term.members.Load().Generation {
 		return fmt.Errorf("generation %d is outdated", c.Generation)
 	}
-	p.members.Store(&c)
+	p.term.members.Store(&c)
 	p.callWaits.Store(true)
 	defer p.callWaits.Store(false)
 	rule := quorumRule(c)
@@ -36,7 +36,7 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 		}
 	}
 	p.rule, p.commitsWait = rule, p.commitsWait && rule != ""
-	conn, err := p.instance.setRule(ctx, c, p.commitsWait)
+	conn, err := p.replication.setRule(ctx, c, p.commitsWait)
 	if err != nil {
 		return err
 	}
@@ -48,8 +48,8 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	if err := commitBarrier(ctx, conn, c); err != nil { // the standbys' answers also release the commits that were held
 		return err
 	}
-	p.instance.reserveSession(ctx, c)
-	p.instance.log.Info("members confirmed", "generation", c.Generation, "rule", rule)
+	p.reserveSession(ctx, c)
+	p.local.log.Info("members confirmed", "generation", c.Generation, "rule", rule)
 	return nil
 }
 
@@ -59,26 +59,25 @@ func (p *primary) holdCommits(ctx context.Context, c shard.Copy) error {
 	// A cancelled query would close the reserved session.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), reloadTimeout)
 	defer cancel()
-	in := p.instance
-	conn, err := in.reserved.get(ctx)
+	conn, err := p.reserved.get(ctx)
 	if err != nil {
 		return err
 	}
-	if err = in.configure(primaryRole(c, noStandby)); err == nil {
-		err = in.awaitUnlisted(ctx, conn)
+	if err = p.local.configure(primaryRole(c, noStandby)); err == nil {
+		err = p.replication.awaitUnlisted(ctx, conn)
 	}
 	if err != nil {
-		err = fmt.Errorf("the server has not loaded its settings (see %s): %w", in.server.log, err)
-		return errors.Join(err, in.configure(primaryRole(c, p.rule)))
+		err = fmt.Errorf("the server has not loaded its settings (see %s): %w", p.local.server.log, err)
+		return errors.Join(err, p.local.configure(primaryRole(c, p.rule)))
 	}
 	return nil
 }
 
 // awaitUnlisted waits until the postmaster and the WAL senders have loaded the rule noStandby. It terminates the
 // senders that take too long. It needs no login, which a held commit could block with its locks.
-func (in *instance) awaitUnlisted(ctx context.Context, conn *pgx.Conn) error {
+func (r *replication) awaitUnlisted(ctx context.Context, conn *pgx.Conn) error {
 	// The postmaster handles the signal before it accepts a later connection, so new senders inherit the rule.
-	if !in.acceptsConnection(ctx) {
+	if !r.local.acceptsConnection(ctx) {
 		return errors.New("it accepts no connections")
 	}
 	start := time.Now()
@@ -106,31 +105,31 @@ func (s sender) mayBeListed() bool {
 
 // reserveSession keeps a session ready for holdCommits if c has an in-sync set. When a standby has to be removed, the
 // commits that wait for it may occupy all connection slots, or hold locks on catalogs.
-func (in *instance) reserveSession(ctx context.Context, c shard.Copy) {
+func (p *primary) reserveSession(ctx context.Context, c shard.Copy) {
 	if !c.All {
-		in.reserved.close()
+		p.reserved.close()
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, lockTimeout)
 	defer cancel()
-	if conn, err := in.reserved.get(ctx); err == nil { // otherwise holdCommits tries again
+	if conn, err := p.reserved.get(ctx); err == nil { // otherwise holdCommits tries again
 		_, _ = querySenders(ctx, conn) // prepares the statement, which reads catalogs
 	}
 }
 
 // setRule sets synchronous_standby_names to the quorum rule for c, and returns a session that started after the server
 // had loaded the rule. commitsWait is false if the setting may have been empty before.
-func (in *instance) setRule(ctx context.Context, c shard.Copy, commitsWait bool) (*pgx.Conn, error) {
-	in.self.update(in, c)
-	if err := in.markPrimary(c); err != nil {
+func (r *replication) setRule(ctx context.Context, c shard.Copy, commitsWait bool) (*pgx.Conn, error) {
+	r.local.self.update(r.local.dialer, c)
+	if err := r.markPrimary(c); err != nil {
 		return nil, err
 	}
-	conn, err := in.connectReloaded(ctx)
+	conn, err := r.local.dialer.connectReloaded(ctx)
 	if err != nil {
 		return nil, err
 	}
 	// Commits start to wait for standbys only after the checkpointer has reloaded. A checkpoint proves that it has.
-	if err = in.checkRule(ctx, conn, c); err == nil && !commitsWait && quorumRule(c) != "" {
+	if err = r.checkRule(ctx, conn, c); err == nil && !commitsWait && quorumRule(c) != "" {
 		_, err = conn.Exec(ctx, "checkpoint")
 	}
 	if err != nil {
@@ -140,11 +139,11 @@ func (in *instance) setRule(ctx context.Context, c shard.Copy, commitsWait bool)
 }
 
 // checkRule fails if the session has not loaded the rule for c.
-func (in *instance) checkRule(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
+func (r *replication) checkRule(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 	if loaded, err := queryRule(ctx, conn); err != nil || loaded == quorumRule(c) {
 		return err
 	}
-	return fmt.Errorf("the server has not loaded its settings: see %s", in.server.log)
+	return fmt.Errorf("the server has not loaded its settings: see %s", r.local.server.log)
 }
 
 func queryRule(ctx context.Context, conn *pgx.Conn) (rule string, err error) {

@@ -5,15 +5,20 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
 )
 
 // Connections
@@ -40,10 +45,26 @@ var sessionSettings = []string{
 	"log_statement=none", "log_duration=off", "log_min_duration_statement=-1",
 }
 
+// dialer opens sessions on the servers of one shard, and keeps the password files of the local copy. It is safe for
+// concurrent use.
+type dialer struct {
+	cfg     *Config
+	account *account
+	id      shard.ID
+	dir     string // for the password files
+	server  server // the local one
+	log     *slog.Logger
+
+	rotatedPassword atomic.Pointer[string] // the password in use, if it has changed since the agent started
+
+	mu      sync.Mutex // orders the writes of the WAL receiver's password file
+	primary *string    // the argument of the last writePassfile; nil if the server has no role
+}
+
 // sessionOptions returns sessionSettings as a part of a connection string. A copy without data assumes that the other
 // servers have the version that this node has used so far.
-func (in *instance) sessionOptions() string {
-	if cmp.Or(in.server.major(), in.agent.usualMajor) < 17 {
+func (d *dialer) sessionOptions() string {
+	if cmp.Or(d.server.major(), d.account.usualMajor) < 17 {
 		return formatOptions(sessionSettings)
 	}
 	// A trigger on logins may fail.
@@ -59,20 +80,20 @@ func formatOptions(settings []string) string {
 }
 
 // connect opens a session on the local server. options are added to the connection string.
-func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, error) {
-	if !in.server.running() {
-		return nil, in.server.exitError(startFailure)
+func (d *dialer) connect(ctx context.Context, options ...string) (*pgx.Conn, error) {
+	if !d.server.running() {
+		return nil, d.server.exitError(startFailure)
 	}
-	p := in.server.readPIDFile()
+	p := d.server.readPIDFile()
 	if p.socketDir == "" {
 		return nil, errors.New("the server has no Unix socket yet")
 	}
 	extra := " " + strings.Join(options, " ")
-	conn, err := in.agent.login(ctx, in.localConninfo(p)+extra)
+	conn, err := d.account.login(ctx, d.localConninfo(p)+extra)
 	if errors.Is(err, syscall.ENOENT) || hasCode(err, invalidAuthorization) {
 		// The socket was deleted, or the superuser may not log in. A login over TCP, as other agents use it, may still
 		// work.
-		if conn, err := in.agent.login(ctx, in.peerConninfo(in.agent.cfg.Listen, in.password())+extra); err == nil {
+		if conn, err := d.account.login(ctx, d.peerConninfo(d.cfg.Listen, d.password())+extra); err == nil {
 			return conn, nil
 		}
 	}
@@ -80,15 +101,15 @@ func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, 
 }
 
 // localConninfo returns the connection string for the Unix socket of a running server.
-func (in *instance) localConninfo(p pidFile) string {
+func (d *dialer) localConninfo(p pidFile) string {
 	return fmt.Sprintf("host=%s port=%d user=%s application_name=%s dbname=postgres %s",
-		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName, in.sessionOptions())
+		quoteOption(p.socketDir), p.port, quoteOption(d.account.superuser), applicationName, d.sessionOptions())
 }
 
 // awaitSession waits until the local server accepts a session, or has exited.
-func (in *instance) awaitSession(ctx context.Context) (conn *pgx.Conn, err error) {
+func (d *dialer) awaitSession(ctx context.Context) (conn *pgx.Conn, err error) {
 	waitErr := poll(ctx, func() (bool, error) {
-		conn, err = in.connect(ctx)
+		conn, err = d.connect(ctx)
 		return err == nil || errors.Is(err, errNotRunning), nil
 	})
 	if waitErr != nil {
@@ -99,14 +120,14 @@ func (in *instance) awaitSession(ctx context.Context) (conn *pgx.Conn, err error
 
 // connectReloaded reloads the local server, and returns a session that started after the postmaster had signalled all
 // its children.
-func (in *instance) connectReloaded(ctx context.Context) (conn *pgx.Conn, err error) {
+func (d *dialer) connectReloaded(ctx context.Context) (conn *pgx.Conn, err error) {
 	since := time.Now()
-	in.server.signal(syscall.SIGHUP)
+	d.server.signal(syscall.SIGHUP)
 	err = poll(ctx, func() (loaded bool, err error) {
 		if time.Since(since) > reloadTimeout {
-			return false, fmt.Errorf("the server has not reloaded its settings: see %s", in.server.log)
+			return false, fmt.Errorf("the server has not reloaded its settings: see %s", d.server.log)
 		}
-		if conn, err = in.awaitSession(ctx); err != nil {
+		if conn, err = d.awaitSession(ctx); err != nil {
 			return false, err
 		}
 		if err = conn.QueryRow(ctx, "select pg_conf_load_time() >= $1", since).Scan(&loaded); !loaded {
@@ -118,14 +139,14 @@ func (in *instance) connectReloaded(ctx context.Context) (conn *pgx.Conn, err er
 }
 
 // connectPeer opens a session on this shard's server on another node.
-func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn, error) {
+func (d *dialer) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, in.password()))
+	conn, err := d.account.login(ctx, d.peerConninfo(endpoint, d.password()))
 	if hasCode(err, invalidPassword) {
-		if stored, err := readPassword(in.agent.cfg.PasswordFile); err == nil && stored != in.password() {
-			if conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, stored)); err == nil {
-				_ = in.usePassword(stored) // after an error, the next upkeep writes the password file again
+		if stored, err := readPassword(d.cfg.PasswordFile); err == nil && stored != d.password() {
+			if conn, err := d.account.login(ctx, d.peerConninfo(endpoint, stored)); err == nil {
+				_ = d.usePassword(stored) // after an error, the next upkeep writes the password file again
 				return conn, nil
 			}
 		}
@@ -141,22 +162,22 @@ func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn
 
 // connectWithLockTimeout opens a local session whose queries fail if a catalog stays locked. Cancelling such a query
 // through its context would close the session, and the lock may prevent the next login.
-func (in *instance) connectWithLockTimeout(ctx context.Context) (*pgx.Conn, error) {
-	return in.connect(ctx, fmt.Sprint("lock_timeout=", lockTimeout.Milliseconds()))
+func (d *dialer) connectWithLockTimeout(ctx context.Context) (*pgx.Conn, error) {
+	return d.connect(ctx, fmt.Sprint("lock_timeout=", lockTimeout.Milliseconds()))
 }
 
 // peerConninfo returns the connection string for the agent's own sessions as agentRole.
-func (in *instance) peerConninfo(endpoint, password string) string {
-	return in.conninfo(endpoint, applicationName, os.DevNull) + " password=" + quoteOption(password) +
-		" dbname=postgres " + in.sessionOptions()
+func (d *dialer) peerConninfo(endpoint, password string) string {
+	return d.conninfo(endpoint, applicationName, os.DevNull) + " password=" + quoteOption(password) +
+		" dbname=postgres " + d.sessionOptions()
 }
 
 // conninfo returns the connection string for this shard's server on another node.
-func (in *instance) conninfo(endpoint, name, passfile string) string {
-	host, port, _ := address(endpoint, in.id) // the other node has validated its endpoint
+func (d *dialer) conninfo(endpoint, name, passfile string) string {
+	host, port, _ := address(endpoint, d.id) // the other node has validated its endpoint
 	s := fmt.Sprintf("host=%s port=%d user=%s passfile=%s application_name=%s connect_timeout=%.0f",
 		quoteOption(host), port, agentRole, quoteOption(passfile), name, queryTimeout.Seconds())
-	if in.agent.cfg.RequireTLS {
+	if d.cfg.RequireTLS {
 		s += " sslmode=require"
 	}
 	return s
@@ -167,23 +188,37 @@ func quoteOption(value string) string {
 }
 
 // toolPassfile returns the path of the password file for pg_basebackup and pg_rewind.
-func (in *instance) toolPassfile() string { return filepath.Join(in.dir, "pgpass-tools") }
+func (d *dialer) toolPassfile() string { return filepath.Join(d.dir, "pgpass-tools") }
 
 // passfile returns the path of the password file for the server's WAL receiver.
-func (in *instance) passfile() string { return filepath.Join(in.dir, "pgpass") }
+func (d *dialer) passfile() string { return filepath.Join(d.dir, "pgpass") }
 
 // writePassfile gives the WAL receiver the password for the given primary only, or no password if primary is empty. A
 // reload takes effect after an unknown delay, but each new connection reads this file. So after writePassfile returns,
 // only existing connections can reach a former primary.
-func (in *instance) writePassfile(primary string) error {
+func (d *dialer) writePassfile(primary string) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.primary = &primary
+	return d.writePassfileLocked(primary)
+}
+
+// forgetPassfile keeps a change of the password from writing the WAL receiver's file, until the next writePassfile.
+func (d *dialer) forgetPassfile() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.primary = nil
+}
+
+func (d *dialer) writePassfileLocked(primary string) error {
 	content := ""
 	if primary != "" {
-		host, port, _ := address(primary, in.id)
-		content = passfileLine(host, fmt.Sprint(port), in.password())
+		host, port, _ := address(primary, d.id)
+		content = passfileLine(host, fmt.Sprint(port), d.password())
 	}
-	_, err := writeFile(in.passfile(), content)
+	_, err := writeFile(d.passfile(), content)
 	if err != nil {
-		_ = os.Remove(in.passfile()) // revokes the old password even if the disk is full
+		_ = os.Remove(d.passfile()) // revokes the old password even if the disk is full
 	}
 	return err
 }
@@ -195,17 +230,17 @@ func passfileLine(host, port, password string) string {
 
 // ensureAgentRole creates the role of the agents. It keeps an existing password, so that one node with a wrong file
 // does not lock out the others, unless that password comes from a backup.
-func (in *instance) ensureAgentRole(ctx context.Context, conn *pgx.Conn) error {
+func (d *dialer) ensureAgentRole(ctx context.Context, conn *pgx.Conn, restored bool) error {
 	var found bool
 	if err := conn.QueryRow(ctx, "select exists (select from pg_roles where rolname = $1)",
-		agentRole).Scan(&found); err != nil || found && !in.state.Load().Restored {
+		agentRole).Scan(&found); err != nil || found && !restored {
 		return err
 	}
 	statement := "create role %s login superuser replication password '%s'"
 	if found {
 		statement = "alter role %s login superuser replication password '%s' valid until 'infinity'"
 	}
-	verifier, err := scramVerifier(in.password()) // keeps the plain password out of the server's log
+	verifier, err := scramVerifier(d.password()) // keeps the plain password out of the server's log
 	if err == nil {
 		_, err = conn.Exec(ctx, fmt.Sprintf(statement, agentRole, verifier))
 	}

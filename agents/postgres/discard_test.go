@@ -16,21 +16,21 @@ func TestDiscardAfterLaterCheck(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	a, err := load(Config{Directory: t.TempDir(), Listen: "localhost:5432"}, slog.New(slog.DiscardHandler))
+	cfg := Config{Directory: t.TempDir(), Listen: "localhost:5432"}
+	in, err := newInstance(newMachine(cfg), 0, slog.New(slog.DiscardHandler))
 	must(err)
-	in, err := a.instance(0)
-	must(err)
+	r := newReplacer(in, newKeeper(in))
 	data := in.server.data
 	must(os.MkdirAll(data+"/global", 0o700))
 	must(os.MkdirAll(data+stagedSuffix, 0o700))
 	must(os.WriteFile(data+"/PG_VERSION", []byte("15"), 0o600))
 	must(os.WriteFile(data+"/global/pg_control.old", []byte("renamed by pg_upgrade"), 0o600))
-	must(in.update(func(s *state) { s.Phase, s.Staged = whole, staging{Replacement: 9, Linked: true} }))
-	_, err = a.Replace(t.Context(), shard.Replacement{ID: 10, Kind: shard.Restore, Step: shard.StepCheck,
+	must(in.state.update(func(s *state) { s.Phase, s.Staged = whole, staging{Replacement: 9, Linked: true} }))
+	_, err = r.poll(t.Context(), shard.Replacement{ID: 10, Kind: shard.Restore, Step: shard.StepCheck,
 		Options: map[string]string{"latest": "true"}})
 	must(err)
-	must(a.Discard(t.Context(), 0, 9))
-	<-in.replacer.last.done
+	must(r.discard(t.Context(), 9))
+	<-r.last.done
 	if exists(data + stagedSuffix) {
 		t.Errorf("Discard has returned nil, but the staged data remains: %+v", in.state.Load().Staged)
 	}

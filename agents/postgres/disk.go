@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"log/slog"
 	"os"
 	"sync"
 	"syscall"
@@ -27,8 +28,17 @@ type diskWatch struct {
 	essential, tablespaces diskProbe
 }
 
+// diskConfig describes the copy whose disks are tested.
+type diskConfig struct {
+	essential, tablespaces func() []string // return the directories to test
+	hasFiles               func() bool     // nothing is tested while it returns false
+	overdueAfter           time.Duration   // unresponsive_after
+	notify                 func()          // is called when a write becomes overdue, and when such a write ends
+	log                    *slog.Logger
+}
+
 // diskProbe times one test write after another.
-type diskProbe struct{ guarded[diskStall] }
+type diskProbe struct{ stall guarded[diskStall] }
 
 // diskStall describes the test write that is in progress.
 type diskStall struct {
@@ -45,19 +55,12 @@ func (e hungDiskError) Error() string {
 }
 
 // start tests the disks of a copy whenever the copy has files. Only the first call has an effect.
-func (w *diskWatch) start(in *instance) {
+func (w *diskWatch) start(cfg diskConfig) {
 	w.started.Do(func() {
 		ctx, cancel := context.WithCancel(context.Background())
 		w.cancel = cancel
-		go w.essential.run(ctx, in, func() []string {
-			return []string{in.server.data, in.server.path("pg_wal"), in.dir}
-		})
-		go w.tablespaces.run(ctx, in, func() (dirs []string) {
-			for _, l := range in.server.tablespaceLinks() {
-				dirs = append(dirs, l.location)
-			}
-			return dirs
-		})
+		go w.essential.run(ctx, cfg, cfg.essential)
+		go w.tablespaces.run(ctx, cfg, cfg.tablespaces)
 	})
 }
 
@@ -67,19 +70,22 @@ func (w *diskWatch) stop() {
 	w.cancel()
 }
 
+// stall describes the test write to an essential disk that is in progress.
+func (w *diskWatch) stall() diskStall { return w.essential.stall.load() }
+
 // check returns an error if a write to an essential disk is overdue.
 func (w *diskWatch) check() error {
-	if stall := w.essential.load(); stall.overdue {
-		return hungDiskError{stall.dir}
+	if stall := w.essential.stall.load(); stall.overdue {
+		return hungDiskError{dir: stall.dir}
 	}
 	return nil
 }
 
 // warning describes an overdue write to any disk, or returns "".
 func (w *diskWatch) warning() string {
-	for _, stall := range []diskStall{w.essential.load(), w.tablespaces.load()} {
+	for _, stall := range []diskStall{w.essential.stall.load(), w.tablespaces.stall.load()} {
 		if stall.overdue {
-			return hungDiskError{stall.dir}.Error()
+			return hungDiskError{dir: stall.dir}.Error()
 		}
 	}
 	return ""
@@ -98,27 +104,27 @@ func (w *diskWatch) abandonAfter(ctx context.Context, limit time.Duration, f fun
 			return err
 		case <-time.After(tick):
 		}
-		if stall := w.essential.load(); stall.overdue && stall.waited >= limit {
-			return hungDiskError{stall.dir}
+		if stall := w.essential.stall.load(); stall.overdue && stall.waited >= limit {
+			return hungDiskError{dir: stall.dir}
 		}
 	}
 }
 
-func (p *diskProbe) run(ctx context.Context, in *instance, dirs func() []string) {
+func (p *diskProbe) run(ctx context.Context, cfg diskConfig, dirs func() []string) {
 	for wait(ctx, diskProbeInterval) == nil {
-		if st := in.state.Load(); st.Phase == absent || st.Released {
+		if !cfg.hasFiles() {
 			continue
 		}
 		tested := map[uint64]bool{}
 		for _, dir := range dirs() {
-			p.timeWrite(in, dir, func() { touchDevice(dir, tested) })
+			p.timeWrite(cfg, dir, func() { touchDevice(dir, tested) })
 		}
 	}
 }
 
 // timeWrite publishes for how long a write has lasted, until the write ends. It counts ticks instead of reading the
 // clock, so that a pause of the whole machine is ignored.
-func (p *diskProbe) timeWrite(in *instance, dir string, write func()) {
+func (p *diskProbe) timeWrite(cfg diskConfig, dir string, write func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -129,28 +135,26 @@ func (p *diskProbe) timeWrite(in *instance, dir string, write func()) {
 	for waited := tick; ; waited += tick {
 		select {
 		case <-done:
-			p.publish(in, diskStall{})
+			p.publish(cfg, diskStall{})
 			return
 		case <-ticker.C:
-			p.publish(in, diskStall{dir: dir, waited: waited, overdue: waited >= in.agent.cfg.UnresponsiveAfter})
+			p.publish(cfg, diskStall{dir: dir, waited: waited, overdue: waited >= cfg.overdueAfter})
 		}
 	}
 }
 
-func (p *diskProbe) publish(in *instance, stall diskStall) {
-	previous := p.load()
-	p.update(func(s *diskStall) { *s = stall })
+func (p *diskProbe) publish(cfg diskConfig, stall diskStall) {
+	previous := p.stall.load()
+	p.stall.update(func(s *diskStall) { *s = stall })
 	switch {
 	case stall.overdue == previous.overdue:
 		return
 	case stall.overdue:
-		in.log.Warn("a disk does not answer", "path", stall.dir)
+		cfg.log.Warn("a disk does not answer", "path", stall.dir)
 	default:
-		in.log.Info("a disk answers again", "path", previous.dir, "after", previous.waited)
+		cfg.log.Info("a disk answers again", "path", previous.dir, "after", previous.waited)
 	}
-	if c := in.latestCopy.Load(); c != nil {
-		c.Notify()
-	}
+	cfg.notify()
 }
 
 // touchDevice writes to the device of a directory, unless that device is in tested. It only changes the directory's
@@ -163,32 +167,55 @@ func touchDevice(dir string, tested map[uint64]bool) {
 	tested[uint64(stat.Dev)] = cmp.Or(os.Chtimes(dir, time.Now(), time.Time{}), platform.SyncDir(dir)) == nil
 }
 
-// diskPatience returns how long a disk may hang before the copy gives up its role. p may be nil.
-func diskPatience(cfg *Config, p *primary) time.Duration {
-	return diskFactor*cfg.UnresponsiveAfter + p.failoverAfter()
+// watchDisks starts the tests of the copy's disks. Only the first call has an effect.
+func (in *instance) watchDisks() {
+	in.disks.start(diskConfig{
+		essential: func() []string { return []string{in.server.data, in.server.path("pg_wal"), in.dir} },
+		tablespaces: func() (dirs []string) {
+			for _, l := range in.server.tablespaceLinks() {
+				dirs = append(dirs, l.location)
+			}
+			return dirs
+		},
+		hasFiles: func() bool {
+			st := in.state.Load()
+			return st.Phase != absent && !st.Released
+		},
+		overdueAfter: in.cfg.UnresponsiveAfter,
+		notify: func() {
+			if c := in.latestCopy.Load(); c != nil {
+				c.Notify()
+			}
+		},
+		log: in.log,
+	})
+}
+
+// diskPatience returns how long a disk may hang before the copy gives up its role. term may be nil.
+func diskPatience(cfg *Config, term *leadership) time.Duration {
+	return diskFactor*cfg.UnresponsiveAfter + term.failoverAfter()
 }
 
 // watchDisk fails when an essential disk hangs, and the primary has flushed no WAL meanwhile. The second condition
 // protects a primary whose disk is so busy that only the test write starves. A primary without other voters waits for
 // its disk instead, because no copy could take over.
 func (p *primary) watchDisk(ctx context.Context) error {
-	in := p.instance
 	var flushed uint64
 	var excused time.Duration // the part of the present stall that precedes the latest flush
 	var grace time.Duration   // outlasts the stall, so that the other watchers first see the server answer again
 	for wait(ctx, tick) == nil {
-		stall, offset := in.disks.essential.load(), in.lastObserved().Held.Position.Offset
+		stall, offset := p.local.disks.stall(), p.local.observed.load().Held.Position.Offset
 		if offset != flushed || stall.waited < excused {
 			flushed, excused = offset, stall.waited
 		}
 		grace = max(0, grace-tick)
 		if stall.waited >= diskProbeInterval {
-			grace = in.agent.cfg.UnresponsiveAfter
+			grace = p.local.cfg.UnresponsiveAfter
 		}
-		p.awaitsDisk.Store(grace > 0 && len(otherVoters(*p.members.Load())) == 0)
-		limit := diskPatience(&in.agent.cfg, p)
-		p.diskHung.Store(stall.waited-excused >= limit)
-		if p.diskHung.Load() && !p.mayHang() {
+		p.awaitsDisk.Store(grace > 0 && len(otherVoters(*p.term.members.Load())) == 0)
+		limit := diskPatience(p.local.cfg, p.term)
+		p.term.diskHung.Store(stall.waited-excused >= limit)
+		if p.term.diskHung.Load() && !p.mayHang() {
 			return fmt.Errorf("the primary was stopped because the disk of %s did not answer for %s", stall.dir, limit)
 		}
 	}

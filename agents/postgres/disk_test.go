@@ -2,7 +2,6 @@ package postgres
 
 import (
 	"context"
-	"log/slog"
 	"os"
 	"os/exec"
 	"syscall"
@@ -27,11 +26,9 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 		"no other voter": {writeTakes: time.Minute, alone: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			in := &instance{agent: &Agent{}, log: slog.New(slog.DiscardHandler)}
-			in.agent.cfg.UnresponsiveAfter = defaultUnresponsiveAfter
-			in.state.Store(&state{Paused: tc.paused})
-			p := &primary{instance: in}
-			p.members.Store(&shard.Copy{
+			in := testInstance(t, state{Paused: tc.paused})
+			p := &primary{local: in, term: &leadership{}}
+			p.term.members.Store(&shard.Copy{
 				Members:       []shard.Member{{Voter: true}, {Replica: 1, Voter: !tc.alone}},
 				FailoverAfter: func() time.Duration { return 5 * time.Second },
 			})
@@ -41,11 +38,12 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 			go func() { ended <- p.watchDisk(ctx) }()
 			go func() {
 				for tc.flushes && wait(ctx, 20*time.Second) == nil {
-					in.updateObserved(func(o *observation) { o.Held.Position.Offset++ })
+					in.observed.update(func(o *observation) { o.Held.Position.Offset++ })
 				}
 			}()
+			disks := diskConfig{overdueAfter: in.cfg.UnresponsiveAfter, notify: func() {}, log: in.log}
 			for range 3 {
-				in.disks.essential.timeWrite(in, "data", func() { _ = wait(ctx, tc.writeTakes) })
+				in.disks.essential.timeWrite(disks, "data", func() { _ = wait(ctx, tc.writeTakes) })
 			}
 			if got := len(ended) > 0; got != tc.ends {
 				t.Errorf("%s: got ended=%t, want %t", name, got, tc.ends)
@@ -55,9 +53,11 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 }
 
 func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
-	in := &instance{server: server{data: t.TempDir()}, log: slog.New(slog.DiscardHandler), warnings: map[topic]string{}}
-	in.state.Store(&state{Primary: true})
-	in.disks.essential.update(func(s *diskStall) { s.overdue = true })
+	in := testInstance(t, state{Primary: true})
+	overdue := make(chan struct{})
+	disks := diskConfig{notify: func() { close(overdue) }, log: in.log}
+	go in.disks.essential.timeWrite(disks, "data", func() { select {} })
+	<-overdue
 	if err := syscall.Mkfifo(in.server.path("postmaster.pid"), 0o600); err != nil { // a read blocks for good
 		t.Fatal(err)
 	}
@@ -66,8 +66,8 @@ func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
 		t.Fatal(err)
 	}
 	reported := make(chan struct{})
-	p := &primary{instance: in, postmaster: postmaster.Process}
-	p.members.Store(&shard.Copy{Notify: func() { close(reported) }})
+	p := &primary{local: in, term: &leadership{}, postmaster: postmaster.Process}
+	p.term.members.Store(&shard.Copy{Notify: func() { close(reported) }})
 	go func() { _ = p.resign(t.Context(), os.ErrDeadlineExceeded, &errgroup.Group{}) }()
 	<-reported
 	if postmaster.Wait() == nil {

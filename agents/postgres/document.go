@@ -83,11 +83,11 @@ func isMachineParameter(name string) bool {
 	return machineParameter.MatchString(name) && name != "search_path"
 }
 
-// with returns s with a document layered over it: its parameters replace those of the same name, and its rules come
+// merged returns the file with the document layered over it: its parameters replace those of the same name, and its rules come
 // first. All names are in lower case.
-func (s *Settings) with(document Settings) *Settings {
-	out := &Settings{Parameters: map[string]string{}, HBA: slices.Concat(document.HBA, s.HBA)}
-	for _, layer := range []map[string]string{s.Parameters, document.Parameters} {
+func (l layers) merged() *Settings {
+	out := &Settings{Parameters: map[string]string{}, HBA: slices.Concat(l.document.HBA, l.file.HBA)}
+	for _, layer := range []map[string]string{l.file.Parameters, l.document.Parameters} {
 		for name, value := range layer {
 			out.Parameters[strings.ToLower(name)] = value
 		}
@@ -99,17 +99,17 @@ func (s *Settings) with(document Settings) *Settings {
 // servers before Cairn has sent the document again.
 func (a *Agent) documentFile() string { return filepath.Join(a.cfg.Directory, "document.json") }
 
-func (a *Agent) readDocument() error {
+func (a *Agent) readDocument() (document Settings, _ error) {
 	text, err := os.ReadFile(a.documentFile())
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil
+		return document, nil
 	} else if err == nil {
-		err = json.Unmarshal(text, &a.document)
+		err = json.Unmarshal(text, &document)
 	}
 	if err != nil {
-		return fmt.Errorf("read %s: %w", a.documentFile(), err)
+		return document, fmt.Errorf("read %s: %w", a.documentFile(), err)
 	}
-	return nil
+	return document, nil
 }
 
 func (a *Agent) writeDocument(document Settings) error {
@@ -129,14 +129,14 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	if err != nil {
 		return err
 	}
-	a.applying.Lock()
-	defer a.applying.Unlock()
-	if maps.Equal(document.Parameters, a.document.Parameters) && slices.Equal(document.HBA, a.document.HBA) {
+	present, unlock := a.settings.lock()
+	defer unlock()
+	if maps.Equal(document.Parameters, present.document.Parameters) && slices.Equal(document.HBA, present.document.HBA) {
 		// Cairn sends the document whenever the agent attaches to its node, and the copies cannot start until this call
 		// returns. So skip the slow checks if nothing has changed.
 		return nil
 	}
-	if err = a.apply(ctx, a.local, document); err == nil {
+	if err = a.apply(ctx, present, layers{file: present.file, document: document}); err == nil {
 		a.log.Info("applied the document", "version", c.Version)
 	} else if ctx.Err() != nil {
 		err = errors.Join(shard.ErrBusy, err)
@@ -152,24 +152,25 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	if err != nil {
 		return v, err
 	}
-	a.applying.Lock()
-	defer a.applying.Unlock()
+	present, unlock := a.settings.lock()
+	defer unlock()
+	want := layers{file: present.file, document: document}.merged()
 	var inconclusive error
-	for _, in := range a.allInstances() {
-		st, o := in.state.Load(), in.lastObserved()
+	for _, m := range a.allCopies() {
+		st, o := m.local.state.Load(), m.local.observed.load()
 		switch {
 		case st.Phase != whole || st.Released: // a new copy starts with the present settings
-		case in.isHealthy():
-			if err := in.verify(ctx, a.local.with(document), &v); err != nil {
-				inconclusive = fmt.Errorf("%s: %w", in.name(), err)
+		case m.local.isHealthy():
+			if err := m.watcher.verify(ctx, want, &v); err != nil {
+				inconclusive = fmt.Errorf("%s: %w", m.local.name(), err)
 			}
-		case o.starts >= maxStarts && !in.server.running():
-			v.Differences[in.name()], v.Problem = "stopped", in.name()+" does not start"
-			v.Refusal = fmt.Sprintf("%s: %v", v.Problem, in.server.exitError(startFailure))
-		case time.Since(o.healthyAt) > unhealthyAfter && !st.Paused && in.server.finalCheckpointer().pid == 0:
-			v.Differences[in.name()], v.Problem = in.report().State, in.name()+" neither leads nor streams"
+		case o.starts >= maxStarts && !m.local.server.running():
+			v.Differences[m.local.name()], v.Problem = "stopped", m.local.name()+" does not start"
+			v.Refusal = fmt.Sprintf("%s: %v", v.Problem, m.local.server.exitError(startFailure))
+		case time.Since(o.healthyAt) > unhealthyAfter && !st.Paused && m.local.server.finalCheckpointer().pid == 0:
+			v.Differences[m.local.name()], v.Problem = m.report().State, m.local.name()+" neither leads nor streams"
 		default:
-			inconclusive = fmt.Errorf("%s is %s", in.name(), in.report().State)
+			inconclusive = fmt.Errorf("%s is %s", m.local.name(), m.report().State)
 		}
 	}
 	if v.Problem != "" {
@@ -179,10 +180,10 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 }
 
 // verify compares a healthy server with the wanted settings, and records the differences in v.
-func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verification) error {
+func (w *watcher) verify(ctx context.Context, want *Settings, v *shard.Verification) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	conn, err := in.connect(ctx)
+	conn, err := w.local.dialer.connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -190,18 +191,18 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 	if err := checkConfigFiles(ctx, conn); err != nil {
 		return err
 	}
-	st, leads := in.state.Load(), in.primary.Load() != nil
+	st, leads := w.local.state.Load(), w.local.leadership.Load() != nil
 	parameters := maps.Clone(want.Parameters)
 	if libraries, ok := parameters["shared_preload_libraries"]; ok {
-		parameters["shared_preload_libraries"] = in.server.programs().withModule(libraries)
+		parameters["shared_preload_libraries"] = w.local.server.programs().withModule(libraries)
 	}
 	if st.raisesWALKeepSize(parameters["wal_keep_size"]) {
 		delete(parameters, "wal_keep_size")
 	}
-	for name := range in.archiving.load().budget.limits(parameters) {
+	for name := range w.local.archiving.load().budget.limits(parameters) {
 		delete(parameters, name)
 	}
-	if in.agent.fencesArchive() {
+	if w.local.machine.fencesArchive() {
 		delete(parameters, "archive_command")
 	}
 	differences, err := queryDifferences(ctx, conn, parameters, leads)
@@ -210,34 +211,34 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 	}
 	for _, d := range differences {
 		if st.Paused {
-			d.Value += " (" + in.name() + " is paused)"
+			d.Value += " (" + w.local.name() + " is paused)"
 		} else if d.NeedsRestart {
-			d.Value += " (until " + in.name() + " restarts)"
+			d.Value += " (until " + w.local.name() + " restarts)"
 		}
 		v.Differences["parameters."+d.Name] = d.Value
 	}
 	if slices.ContainsFunc(differences, func(d difference) bool { return d.NeedsRestart }) {
-		switch obstacle, err := new(fileChecker).check(ctx, in, conn, nil /* members */); {
+		switch obstacle, err := new(fileChecker).check(ctx, w.local, conn, nil /* members */); {
 		case err != nil:
 			return err
 		case obstacle != "":
-			v.Problem = in.name() + " would not start"
+			v.Problem = w.local.name() + " would not start"
 			v.Refusal = v.Problem + ": " + obstacle
 		case leads:
-			v.HandOver = append(v.HandOver, in.id)
+			v.HandOver = append(v.HandOver, w.local.id)
 		}
 	}
-	return in.verifyRules(ctx, conn, want, v)
+	return w.verifyRules(ctx, conn, want, v)
 }
 
 // verifyRules checks that pg_hba.conf starts with the wanted rules. If any line is invalid, the server keeps its
 // previous ones.
-func (in *instance) verifyRules(ctx context.Context, conn *pgx.Conn, want *Settings, v *shard.Verification) error {
+func (w *watcher) verifyRules(ctx context.Context, conn *pgx.Conn, want *Settings, v *shard.Verification) error {
 	var rules, problem string
 	err := conn.QueryRow(ctx,
 		"select pg_read_file(current_setting('hba_file')), coalesce(min(error), '') from pg_hba_file_rules").
 		Scan(&rules, &problem)
-	if err == nil && (problem != "" || !strings.HasPrefix(rules, in.agent.hbaRules(want))) {
+	if err == nil && (problem != "" || !strings.HasPrefix(rules, w.local.machine.hbaRules(want))) {
 		v.Differences["pg_hba"] = "(" + cmp.Or(problem, "other rules") + ")"
 	}
 	return err

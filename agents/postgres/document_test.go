@@ -57,34 +57,33 @@ func TestNextAgentLayersStoredDocumentOverFile(t *testing.T) {
 			HBA:        []string{"local all all peer"},
 		},
 	}
-	if err := (&Agent{cfg: cfg}).writeDocument(document); err != nil {
+	if err := (&Agent{cfg: &cfg}).writeDocument(document); err != nil {
 		t.Fatal(err)
 	}
-	next := &Agent{cfg: cfg}
-	if err := next.readDocument(); err != nil {
+	next := &Agent{cfg: &cfg}
+	stored, err := next.readDocument()
+	if err != nil {
 		t.Fatal(err)
 	}
 	want := &Settings{
 		Parameters: map[string]string{"work_mem": "10000000", "jit": "false", "lock_timeout": "3s"},
 		HBA:        []string{"local all all reject", "local all all peer"},
 	}
-	if got := cfg.with(next.document); !reflect.DeepEqual(got, want) {
+	if got := (layers{file: cfg.Settings, document: stored}).merged(); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
 
 func TestCopyAfterADropHasTimeToBecomeHealthy(t *testing.T) {
-	in, err := newInstance(&Agent{
-		cfg: Config{Directory: t.TempDir(), Listen: "db1:5432"},
-		log: slog.New(slog.DiscardHandler),
-	}, 0)
+	cfg := Config{Directory: t.TempDir(), Listen: "db1:5432"}
+	in, err := newInstance(newMachine(cfg), 0, slog.New(slog.DiscardHandler))
 	if err == nil {
-		err = in.drop(t.Context())
+		err = manage(in).drop(t.Context())
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
-	if since := time.Since(in.observed.healthyAt); since > unhealthyAfter {
+	if since := time.Since(in.observed.load().healthyAt); since > unhealthyAfter {
 		t.Errorf("a new copy would count as unhealthy for %v already", since)
 	}
 }

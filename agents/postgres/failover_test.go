@@ -68,7 +68,8 @@ func TestHandOverAndFailover(t *testing.T) {
 	libpq("insert into t values ('d')")
 	standby.awaitValue("select count(*) from t", "4")
 	standby.start()
-	if c.healthy(); standby.postmaster() != pid {
+	c.healthy()
+	if standby.postmaster() != pid {
 		t.Error("the standby did not outlive its agent and its node")
 	}
 
@@ -247,7 +248,8 @@ func TestSessionsOutlastPauseOfNode(t *testing.T) {
 			<-time.After(1500 * time.Millisecond) // longer than any lease
 			c.must(p.check("/primary"))
 			_, err := query(session, "insert into t values ('a')")
-			if c.must(err); resume.Stop() {
+			c.must(err)
+			if resume.Stop() {
 				t.Fatal("the primary has committed without a lease")
 			}
 			c.awaitRows("a")

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"syscall"
 	"time"
@@ -13,7 +14,7 @@ import (
 
 // fence refuses all epochs below e, and returns what the copy holds.
 func (in *instance) fence(ctx context.Context, e shard.Epoch) (shard.Held, error) {
-	if in.taskRuns(e) { // a late call must not stop the task that already runs at this epoch
+	if in.calls.taskRuns(e) { // a late call must not stop the task that already runs at this epoch
 		return shard.Held{}, fmt.Errorf("epoch %d has a leader already", e)
 	}
 	if err := in.accept(ctx, e); err != nil {
@@ -21,8 +22,10 @@ func (in *instance) fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 	}
 	held, err := in.held(ctx)
 	if err == nil {
-		in.updateObserved(func(o *observation) {
-			held.Heard, o.Failure, o.Held.Position = o.Held.Heard, "", held.Position
+		in.observed.update(func(o *observation) {
+			held.Heard = o.Held.Heard
+			o.Failure = ""
+			o.Held.Position = held.Position
 		})
 	}
 	return held, err
@@ -30,9 +33,9 @@ func (in *instance) fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 
 // accept ends the replication of earlier epochs, in both directions, and then records the epoch.
 func (in *instance) accept(ctx context.Context, e shard.Epoch) error {
-	p := in.primary.Load()
-	in.stopTask()
-	in.shutDownFenced(ctx, p)
+	term := in.leadership.Load()
+	in.calls.stopTask()
+	in.shutDownFenced(ctx, term)
 	if err := in.killPrimary(ctx); err != nil {
 		return err
 	}
@@ -44,7 +47,7 @@ func (in *instance) accept(ctx context.Context, e shard.Epoch) error {
 			return err
 		}
 	}
-	return in.update(func(s *state) {
+	return in.state.update(func(s *state) {
 		s.Superseded = s.Superseded || s.hasData() && e.Recoveries() > s.Epoch.Recoveries()
 		s.Epoch = e
 	})
@@ -70,13 +73,13 @@ func (in *instance) disconnect(ctx context.Context) error {
 }
 
 // shutDownFenced tries a fast shutdown of a primary that has lost its role, if the module keeps its clients out. The
-// clients then get a proper error, and the server needs no crash recovery. p may be nil. The caller kills any remaining
+// clients then get a proper error, and the server needs no crash recovery. term may be nil. The caller kills any remaining
 // processes.
 //
 // A commit that waits for standbys never ends by itself, and the next leader may need this copy. So the sessions get
 // only sessionsExitTimeout, and the last checkpoint only fencedStopTimeout.
-func (in *instance) shutDownFenced(ctx context.Context, p *primary) {
-	if p == nil || !p.hasModule.Load() || p.hasLease() || !in.server.running() || in.state.Load().Paused {
+func (in *instance) shutDownFenced(ctx context.Context, term *leadership) {
+	if term == nil || !term.hasModule.Load() || term.hasLease() || !in.server.running() || in.state.Load().Paused {
 		return // the shutdown checkpoint would make a rewind necessary, and a paused shard refuses rewinds
 	}
 	if in.configure(role{keepsWAL: true}) != nil {
@@ -107,7 +110,7 @@ func (in *instance) killPrimary(ctx context.Context) error {
 	case st.Paused && !exists(in.server.path("postmaster.pid")) && exists(in.server.path("standby.signal")):
 		// An operator has stopped the server. Any processes belong to the operator's restart, which comes up as a
 		// standby, so do not kill them.
-		return in.update(func(s *state) { s.Primary = false })
+		return in.state.update(func(s *state) { s.Primary = false })
 	}
 	if in.server.running() {
 		in.log.Info("killing the primary", "reason", "its epoch has ended")
@@ -122,8 +125,11 @@ func (in *instance) killPrimary(ctx context.Context) error {
 			return err
 		}
 	}
-	return in.update(func(s *state) { s.Primary = false })
+	return in.state.update(func(s *state) { s.Primary = false })
 }
+
+// killPostmaster kills the server's first process without any access to the disk.
+func (in *instance) killPostmaster(p *os.Process) { in.killed = p.Kill() == nil }
 
 // markStandby creates standby.signal, so that the server next starts as a standby. PostgreSQL reads the file only at a
 // start, so lead also marks a running primary: after a crash or a restart by hand, that server does not accept writes.
@@ -158,7 +164,7 @@ func (in *instance) held(ctx context.Context) (shard.Held, error) {
 	if err != nil {
 		return shard.Held{}, err
 	}
-	progress, _ := in.server.readProgress() // zero without an archive
+	progress, _ := in.wal.readProgress() // zero without an archive
 	return shard.Held{
 		Position:  end.Position,
 		Whole:     true,

@@ -31,24 +31,24 @@ import (
 
 // unresponsiveAfter returns how long the server may fail to answer. For a primary, the group's failover_after is added.
 func (in *instance) unresponsiveAfter() time.Duration {
-	return in.agent.cfg.UnresponsiveAfter + in.primary.Load().failoverAfter()
+	return in.cfg.UnresponsiveAfter + in.leadership.Load().failoverAfter()
 }
 
 // watchPostmaster keeps instance.hungPID up to date until ctx ends. The agent's sessions cannot show that the
 // postmaster hangs: they are open already.
-func (in *instance) watchPostmaster(ctx context.Context) {
+func (w *watcher) watchPostmaster(ctx context.Context) {
 	for wait(ctx, probeInterval) == nil {
 		answered := make(chan struct{})
 		go func() {
 			defer close(answered)
-			for !in.acceptsConnection(ctx) && wait(ctx, tick) == nil {
+			for !w.local.acceptsConnection(ctx) && wait(ctx, tick) == nil {
 			}
 		}()
-		if pid, hung := in.awaitPostmaster(answered); hung {
-			in.hungPID.Store(int64(pid))
+		if pid, hung := w.awaitPostmaster(answered); hung {
+			w.local.hungPID.Store(int64(pid))
 			<-answered
 		}
-		in.hungPID.Store(0)
+		w.local.hungPID.Store(0)
 	}
 }
 
@@ -56,16 +56,16 @@ func (in *instance) watchPostmaster(ctx context.Context) {
 // reading the clock, so that a pause of the whole machine is ignored. A postmaster that is busy, as in a storm of
 // connections, gets busyFactor times as long. That does not apply during a shutdown, when its only work is to refuse
 // clients.
-func (in *instance) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
-	before := readProcess(in.server.readPIDFile().pid)
-	for waited := time.Duration(0); waited < in.unresponsiveAfter(); {
+func (w *watcher) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
+	before := readProcess(w.local.server.readPIDFile().pid)
+	for waited := time.Duration(0); waited < w.local.unresponsiveAfter(); {
 		select {
 		case <-answered:
 			return 0, false
 		case <-time.After(tick):
 		}
 		now := readProcess(before.pid)
-		if (now.state == "R" || now.work != before.work) && !in.server.isStopping() {
+		if (now.state == "R" || now.work != before.work) && !w.local.server.isStopping() {
 			waited += tick / busyFactor
 		} else {
 			waited += tick
@@ -108,14 +108,14 @@ func (in *instance) acceptsConnection(ctx context.Context) bool {
 }
 
 // mayHang reports whether the primary keeps its role even if it does not answer.
-func (p *primary) mayHang() bool { return p.instance.state.Load().Paused || p.awaitsDisk.Load() }
+func (p *primary) mayHang() bool { return p.local.state.Load().Paused || p.awaitsDisk.Load() }
 
 // watchConnections fails when the primary's postmaster hangs.
 func (p *primary) watchConnections(ctx context.Context) error {
 	for wait(ctx, tick) == nil {
-		if p.instance.isHung() && !p.mayHang() {
+		if p.local.isHung() && !p.mayHang() {
 			return fmt.Errorf("the primary was stopped because it did not answer for %s: it accepts no connections",
-				p.instance.unresponsiveAfter())
+				p.local.unresponsiveAfter())
 		}
 	}
 	return ctx.Err()
@@ -128,12 +128,12 @@ type timeoutSnapshot struct {
 	inconclusive bool      // the timeout proves nothing: the agent waits for a lock, or process titles are off
 }
 
-func (in *instance) takeTimeoutSnapshot() *timeoutSnapshot {
-	s := &timeoutSnapshot{processes: in.server.readProcesses(), inconclusive: in.server.agentWaitsForLock()}
-	if titles, set := in.agent.settings.Load().Parameters["update_process_title"]; set && titles != "on" {
+func (p *primary) takeTimeoutSnapshot() *timeoutSnapshot {
+	s := &timeoutSnapshot{processes: p.local.server.readProcesses(), inconclusive: p.local.server.agentWaitsForLock()}
+	if titles, set := p.local.settings.Load().Parameters["update_process_title"]; set && titles != "on" {
 		s.inconclusive = true
 	}
-	for _, path := range in.server.walFiles(strings.Repeat("?", 24)) {
+	for _, path := range p.local.wal.files(strings.Repeat("?", 24)) {
 		if info, err := os.Stat(path); err == nil && info.ModTime().After(s.walTime) {
 			s.walTime = info.ModTime()
 		}
@@ -171,7 +171,7 @@ func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) er
 	if !waits || p.mayHang() {
 		p.walStall = 0
 	}
-	if limit := diskPatience(&p.instance.agent.cfg, p); p.walStall >= limit {
+	if limit := diskPatience(p.local.cfg, p.term); p.walStall >= limit {
 		return fmt.Errorf("%w for %s: check its disk", errWALStalled, limit)
 	}
 	return nil
@@ -184,8 +184,8 @@ func (p *primary) endStoppedSenders(senders []sender) {
 	for _, s := range senders {
 		if process := readProcess(s.PID); strings.HasPrefix(s.Name, "cairn_") && process.isSuspended() {
 			stopped[s.PID] = p.stoppedSenders[s.PID] + tick
-			if stopped[s.PID] > p.instance.agent.cfg.UnresponsiveAfter && !p.instance.state.Load().Paused {
-				p.instance.log.Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
+			if stopped[s.PID] > p.local.cfg.UnresponsiveAfter && !p.local.state.Load().Paused {
+				p.local.log.Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
 				process.terminate()
 				delete(stopped, s.PID)
 			}

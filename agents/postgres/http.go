@@ -42,51 +42,51 @@ var states = []string{
 // Reports describes the servers of this node, in the order of their shards.
 func (a *Agent) Reports() []Report {
 	all := []Report{}
-	for _, in := range a.allInstances() {
-		if in.state.Load().Phase != absent {
-			all = append(all, in.report())
+	for _, m := range a.allCopies() {
+		if m.local.state.Load().Phase != absent {
+			all = append(all, m.report())
 		}
 	}
 	return all
 }
 
-func (in *instance) report() Report {
-	st, o := in.state.Load(), in.lastObserved()
+func (m *managedCopy) report() Report {
+	st, o := m.local.state.Load(), m.local.observed.load()
 	at := o.Held.Position
 	r := Report{
-		Shard:    in.id,
-		Port:     in.port,
+		Shard:    m.local.id,
+		Port:     m.local.port,
 		State:    o.activity,
 		Epoch:    uint64(st.Epoch),
 		Timeline: uint64(at.Epoch),
 		LSN:      formatLSN(at.Offset),
 		Paused:   st.Paused,
-		Warnings: in.status().Warnings,
+		Warnings: m.local.status().Warnings,
 		lsn:      at.Offset,
 	}
 	if st.Delayed {
-		r.ReplayDelaySeconds = in.agent.cfg.ReplayDelay.Seconds()
+		r.ReplayDelaySeconds = m.local.cfg.ReplayDelay.Seconds()
 	}
-	diskStalls := in.disks.check() != nil // if so, the cases that read files must not be reached
-	switch p := in.primary.Load(); {
+	diskStalls := m.local.disks.check() != nil // if so, the cases that read files must not be reached
+	switch p := m.local.leadership.Load(); {
 	case st.Released:
 		r.State = "released"
 	case o.logins.refusesAll, p != nil && p.diskHung.Load():
 		r.State = "unresponsive"
 	case diskStalls && p.serves(): // a load balancer would end the sessions, and has no other primary yet
 		r.State = "primary"
-	case diskStalls, in.isHung(), (p != nil || o.streaming) && in.server.isStopping():
+	case diskStalls, m.local.isHung(), (p != nil || o.streaming) && m.local.server.isStopping():
 		r.State = "unresponsive"
 	case p.serves():
 		r.State = "primary"
 	case p != nil && !p.established.Load():
 		r.State = "promoting"
-	case o.streaming && in.isObserver():
+	case o.streaming && m.local.isObserver():
 		r.State, r.LagBytes = "observer", o.lag
 	case o.streaming:
 		r.State, r.LagBytes = "standby", o.lag
 	case p == nil && r.State != "": // report the standby's activity, such as "cloning"
-	case in.server.running():
+	case m.local.server.running():
 		r.State = "fenced"
 	default:
 		r.State = "stopped"

@@ -27,32 +27,32 @@ const (
 
 // resetIncoming makes the next pg_receivewal start at the segment whose WAL ends at a position. That program writes a
 // partial segment again from its start, in place and with the same bytes.
-func (s server) resetIncoming(end shard.Position) error {
-	size, err := s.segmentBytes()
+func (d walDir) resetIncoming(end shard.Position) error {
+	size, err := d.segmentBytes()
 	if err != nil {
 		return err
 	}
-	dir, last := s.path("pg_wal", incomingDir), end.Offset-1
-	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), platform.SyncDir(s.path("pg_wal"))); err != nil {
+	dir, last := d.server.path("pg_wal", incomingDir), end.Offset-1
+	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), platform.SyncDir(d.server.path("pg_wal"))); err != nil {
 		return err
 	}
 	name := fmt.Sprintf("%08X%08X%08X", uint64(end.Epoch), last>>32, uint32(last)/uint32(size))
 	partial := filepath.Join(dir, name+partialSuffix)
-	if !exists(s.path("pg_wal", name)) {
+	if !exists(d.server.path("pg_wal", name)) {
 		return os.WriteFile(partial, nil, 0o600)
 	}
-	return os.Link(s.path("pg_wal", name), partial)
+	return os.Link(d.server.path("pg_wal", name), partial)
 }
 
 // linkIncoming shows the server the files that pg_receivewal has created. It may run beside that program. It links
 // the files in order, so that the server's WAL never has a gap.
-func (s server) linkIncoming() error {
-	entries, err := os.ReadDir(s.path("pg_wal", incomingDir))
+func (d walDir) linkIncoming() error {
+	entries, err := os.ReadDir(d.server.path("pg_wal", incomingDir))
 	for i := 0; i < len(entries) && err == nil; i++ {
-		err = s.linkIncomingFile(entries[i].Name())
+		err = d.linkIncomingFile(entries[i].Name())
 		// pg_receivewal has finished with a segment when it has created a later one.
 		if err == nil && i < len(entries)-1 && !strings.Contains(entries[i].Name(), ".history") {
-			err = os.Remove(s.path("pg_wal", incomingDir, entries[i].Name()))
+			err = os.Remove(d.server.path("pg_wal", incomingDir, entries[i].Name()))
 		}
 	}
 	if errors.Is(err, fs.ErrNotExist) { // the next call finds a file that was just renamed
@@ -61,48 +61,48 @@ func (s server) linkIncoming() error {
 	return err
 }
 
-func (s server) linkIncomingFile(name string) error {
-	from := s.path("pg_wal", incomingDir, name)
+func (d walDir) linkIncomingFile(name string) error {
+	from := d.server.path("pg_wal", incomingDir, name)
 	final, isPartial := strings.CutSuffix(name, partialSuffix)
 	info, err := os.Stat(from)
 	if err != nil || filepath.Ext(name) == ".tmp" {
 		return err
 	}
-	to := s.path("pg_wal", final)
+	to := d.server.path("pg_wal", final)
 	if present, err := os.Stat(to); err == nil && os.SameFile(info, present) {
 		return nil
 	}
-	if size, err := s.segmentBytes(); err != nil || isPartial && info.Size() != size { // it is still being created
+	if size, err := d.segmentBytes(); err != nil || isPartial && info.Size() != size { // it is still being created
 		return err
 	}
 	// pg_receivewal skips unused timelines, but the server stops searching at the first missing history.
 	var timeline shard.Epoch
 	if _, err := fmt.Sscanf(name, "%8X.history", &timeline); err == nil {
-		if err := s.writePlaceholders(max(1, s.newestHistory()), timeline); err != nil {
+		if err := d.writePlaceholders(max(1, d.newestHistory()), timeline); err != nil {
 			return err
 		}
 	}
-	link := s.path("pg_wal", incomingDir+".tmp") // only a rename can replace a recycled segment
+	link := d.server.path("pg_wal", incomingDir+".tmp") // only a rename can replace a recycled segment
 	if err := errors.Join(os.RemoveAll(link), os.Link(from, link)); err != nil {
 		return err
 	}
-	return errors.Join(os.Rename(link, to), platform.SyncDir(s.path("pg_wal")))
+	return errors.Join(os.Rename(link, to), platform.SyncDir(d.server.path("pg_wal")))
 }
 
 // receivedEnd returns the end of a delayed server's WAL, while pg_receivewal does not run.
-func (s server) receivedEnd(ctx context.Context) (walEnd, error) {
-	if err := s.linkIncoming(); err != nil {
+func (d walDir) receivedEnd(ctx context.Context) (walEnd, error) {
+	if err := d.linkIncoming(); err != nil {
 		return walEnd{}, err
 	}
-	return s.readEnd(ctx)
+	return d.readEnd(ctx)
 }
 
 // segmentBytes returns the size of the server's WAL segments.
-func (s server) segmentBytes() (int64, error) {
-	for _, path := range s.walFiles(segmentPattern) {
+func (d walDir) segmentBytes() (int64, error) {
+	for _, path := range d.files(segmentPattern) {
 		if info, err := os.Stat(path); err == nil && info.Size() > 0 { // a restartpoint may have just removed it
 			return info.Size(), nil
 		}
 	}
-	return 0, fmt.Errorf("%s has no segment", s.path("pg_wal"))
+	return 0, fmt.Errorf("%s has no segment", d.server.path("pg_wal"))
 }

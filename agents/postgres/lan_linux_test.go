@@ -172,7 +172,8 @@ func (a *addressClient) write(ctx context.Context) (w addressWrite, err error) {
 	w.sent = time.Now()
 	err = a.conn.QueryRow(ctx, `insert into t values (gen_random_uuid())
 		returning v, substring(current_setting('data_directory') from '/(db\d+)/')`).Scan(&w.value, &w.machine)
-	if w.acked = time.Now(); err != nil {
+	w.acked = time.Now()
+	if err != nil {
 		_ = a.conn.Close(ctx)
 		a.conn = nil
 	}
@@ -186,7 +187,8 @@ func (a *addressClient) awaitWrite(m *machine, after time.Time) (acked time.Time
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		for _, w := range a.writes {
-			if acked = w.acked; w.machine == m.name && acked.After(after) {
+			acked = w.acked
+			if w.machine == m.name && acked.After(after) {
 				return nil
 			}
 		}
@@ -198,7 +200,8 @@ func (a *addressClient) awaitWrite(m *machine, after time.Time) (acked time.Time
 // finish stops the client, and checks that the primary has all acknowledged rows.
 func (a *addressClient) finish(primary *machine) {
 	a.Helper()
-	if a.stop(); a.conn != nil {
+	a.stop()
+	if a.conn != nil {
 		_ = a.conn.Close(a.Context())
 	}
 	rows := primary.exec(sqlRows)

@@ -7,6 +7,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -14,137 +15,166 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
+// promoter makes a copy the primary. It keeps what must outlast the task of one epoch. Its methods run within the calls
+// of the copy, unless they say otherwise.
+type promoter struct {
+	local       *instance
+	archive     *keeper
+	watcher     *watcher
+	replication *replication
+
+	promotion atomic.Pointer[promotion] // the latest one, which may have ended
+	task      *primary                  // likewise
+}
+
 // promotion is a call of startPrimary that is in progress.
 type promotion struct {
 	epoch  shard.Epoch
 	cancel context.CancelFunc
 }
 
+// newPromoter returns the promoter of a copy.
+func newPromoter(in *instance, k *keeper, w *watcher) *promoter {
+	return &promoter{local: in, archive: k, watcher: w, replication: &replication{local: in, watcher: w}}
+}
+
+// leadingAt returns the task of the primary, or an error unless Lead has succeeded at that epoch.
+func (p *promoter) leadingAt(e shard.Epoch) (*primary, error) {
+	if !p.local.leadership.Load().isEstablishedAt(e) {
+		return nil, fmt.Errorf("the server does not lead at epoch %d", e)
+	}
+	return p.task, nil
+}
+
 // lead makes the server the primary, and returns when a quorum has flushed a WAL record of the new timeline. Until
 // the lease arrives, the module keeps clients waiting.
 //
 // With an in-sync set, Cairn interrupts the call to remove a standby, and repeats it. The server keeps running then.
-func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
-	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // Lead was interrupted, or a hand-over was cancelled
-		if err = p.confirm(ctx, c); err == nil {
-			p.established.Store(true)
+func (p *promoter) lead(ctx context.Context, c shard.Copy) (err error) {
+	if term := p.local.leadership.Load(); term != nil && term.epoch == c.Epoch {
+		// Lead was interrupted, or a hand-over was cancelled.
+		if err = p.task.confirm(ctx, c); err == nil {
+			term.established.Store(true)
 		}
 		return err
 	}
 	// The server has already been promoted at this epoch. A second promotion would need a new timeline, and each epoch
 	// has only one.
-	if in.state.Load().Attached == c.Epoch {
+	if p.local.state.Load().Attached == c.Epoch {
 		return fmt.Errorf("the server has stopped during epoch %d", c.Epoch)
 	}
 	start := time.Now()
-	conn, err := in.startPrimary(ctx, c)
+	conn, err := p.startPrimary(ctx, c)
 	if err != nil {
-		return errors.Join(err, in.abortLead(ctx))
+		return errors.Join(err, p.abortLead(ctx))
 	}
 	defer conn.Close(ctx)
-	p := in.watchPrimary(c)
-	p.callWaits.Store(true)
-	defer p.callWaits.Store(false)
-	in.reserveSession(ctx, c)
+	p.task = p.watchPrimary(c)
+	p.task.callWaits.Store(true)
+	defer p.task.callWaits.Store(false)
+	p.task.reserveSession(ctx, c)
 	if err := commitBarrier(ctx, conn, c); err != nil {
 		if c.All && ctx.Err() != nil {
 			return err
 		}
-		return errors.Join(err, in.abortLead(ctx))
+		return errors.Join(err, p.abortLead(ctx))
 	}
-	p.established.Store(true)
-	in.log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", quorumRule(c),
+	p.task.term.established.Store(true)
+	p.local.log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", quorumRule(c),
 		"took", time.Since(start).Round(time.Millisecond))
 	return nil
 }
 
-func (in *instance) abortLead(ctx context.Context) error {
-	in.stopTask()
+func (p *promoter) abortLead(ctx context.Context) error {
+	p.local.calls.stopTask()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
 	defer cancel()
-	return in.killPrimary(ctx)
+	return p.local.killPrimary(ctx)
 }
 
 // startPrimary returns a session on a primary that has the rule and the slots for c. With an in-sync set, it continues
 // after ctx has ended, until interruptPromotion is called.
-func (in *instance) startPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
+func (p *promoter) startPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
 	if c.All {
 		detached, cancel := context.WithCancel(context.WithoutCancel(ctx))
 		defer cancel()
-		in.promotion.Store(&promotion{epoch: c.Epoch, cancel: cancel})
+		p.promotion.Store(&promotion{epoch: c.Epoch, cancel: cancel})
 		ctx = detached
 	}
-	if err := in.accept(ctx, c.Epoch); err != nil {
+	if err := p.local.accept(ctx, c.Epoch); err != nil {
 		return nil, err
 	}
-	in.latestCopy.Store(&c)
-	if err := in.setDelayed(ctx, false); err != nil { // a recovery has chosen an observer
+	p.local.latestCopy.Store(&c)
+	if err := p.local.setDelayed(ctx, false); err != nil { // a recovery has chosen an observer
 		return nil, err
 	}
-	conn, err := in.becomePrimary(ctx, c)
+	conn, err := p.becomePrimary(ctx, c)
 	if err != nil {
 		return nil, err
 	}
-	in.self.update(in, c)
-	if err := errors.Join(in.server.markStandby(), in.ensureAgentRole(ctx, conn),
+	p.local.self.update(p.local.dialer, c)
+	if err := errors.Join(p.local.server.markStandby(), p.local.dialer.ensureAgentRole(ctx, conn, p.local.state.Load().Restored),
 		ensureSlots(ctx, conn, c)); err != nil {
 		return nil, errors.Join(err, conn.Close(ctx))
 	}
-	if in.checkRule(ctx, conn, c) == nil {
+	if p.replication.checkRule(ctx, conn, c) == nil {
 		return conn, nil
 	}
 	_ = conn.Close(ctx) // the session has not reloaded yet
-	return in.setRule(ctx, c, true /* commitsWait */)
+	return p.replication.setRule(ctx, c, true /* commitsWait */)
 }
 
 // afterAllEpochs makes interruptPromotion end any promotion.
 const afterAllEpochs = ^shard.Epoch(0)
 
 // interruptPromotion ends a promotion for an epoch before e. It is safe for concurrent use.
-func (in *instance) interruptPromotion(e shard.Epoch) {
-	if p := in.promotion.Load(); p != nil && p.epoch < e {
-		p.cancel()
+func (p *promoter) interruptPromotion(e shard.Epoch) {
+	if latest := p.promotion.Load(); latest != nil && latest.epoch < e {
+		latest.cancel()
 	}
 }
 
 // becomePrimary returns a session on the server after it has left recovery, on the timeline c.History.
-func (in *instance) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
-	switch phase := in.state.Load().Phase; {
+func (p *promoter) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
+	switch phase := p.local.state.Load().Phase; {
 	case phase == whole:
-		return in.promote(ctx, c)
+		return p.promote(ctx, c)
 	case phase != absent && phase != empty:
 		return nil, fmt.Errorf("the copy is %s", phase)
-	case in.adopts:
-		return in.adoptPrimary(ctx, c)
+	case p.local.adopts:
+		return p.adoptPrimary(ctx, c)
 	}
-	if err := in.initdb(ctx); err != nil {
+	if err := p.local.initdb(ctx); err != nil {
 		return nil, err
 	}
 	if c.History > 1 { // initdb creates timeline 1, and only a promotion reaches a later one
-		return in.promote(ctx, c)
+		return p.promote(ctx, c)
 	}
-	if err := in.markPrimary(c); err != nil {
+	if err := p.replication.markPrimary(c); err != nil {
 		return nil, err
 	}
-	if _, err := in.prepareStart(ctx); err != nil {
+	if _, err := p.local.prepareStart(ctx); err != nil {
 		return nil, err
 	}
-	if err := errors.Join(os.Remove(in.server.path("standby.signal")), in.start(ctx)); err != nil {
+	if err := errors.Join(os.Remove(p.local.server.path("standby.signal")), p.local.start(ctx)); err != nil {
 		return nil, err
 	}
-	return in.awaitSession(ctx)
+	return p.local.dialer.awaitSession(ctx)
 }
 
 // markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see quorumRule).
-func (in *instance) markPrimary(c shard.Copy) error {
-	err := in.update(func(s *state) {
-		s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch
+func (r *replication) markPrimary(c shard.Copy) error {
+	err := r.local.state.update(func(s *state) {
+		s.Primary = true
+		s.Unverified = true
+		s.Async = c.Async
+		s.Attached = c.Epoch
 		s.Superseded, s.Upstream = false, ""
 	})
 	if err != nil {
 		return err
 	}
-	return in.configure(primaryRole(c, quorumRule(c)))
+	return r.local.configure(primaryRole(c, quorumRule(c)))
 }
 
 func primaryRole(c shard.Copy, rule string) role {

@@ -35,6 +35,8 @@ const (
 	defaultUnresponsiveAfter = 5 * time.Second
 	// queryTimeout limits connections and queries that take milliseconds on a healthy server.
 	queryTimeout = 3 * time.Second
+	// outputWait limits the wait for the output of a program that has ended, whose children may keep its pipes open.
+	outputWait = 3 * time.Second
 	// positionQueryTimeout is how long the agent tries to get a position from the server before it reads the WAL
 	// itself. It is short enough that both attempts fit into one call of Fence.
 	positionQueryTimeout = time.Second

@@ -36,7 +36,8 @@ func (c *cluster) separateSites(far []*machine, roundTrip time.Duration) (cut *a
 	for i, m := range c.machines {
 		m.ip = fmt.Sprintf("198.19.%d.%d", os.Getpid()%256, i+1) // reserved for tests by RFC 2544
 		m.config["listen"], m.config["pg_hba"] = m.ip+":6432", []string{"host all all samenet trust"}
-		if m.flags = append(m.flags, "--insecure"); slices.Contains(far, m) {
+		m.flags = append(m.flags, "--insecure")
+		if slices.Contains(far, m) {
 			m.network = "/run/netns/" + name
 			ip("-n %s address add %s/24 dev %[1]sf", name, m.ip)
 		} else {
@@ -72,7 +73,8 @@ func delayPackets(to, from *os.File, delay time.Duration, cut *atomic.Bool) {
 	defer close(inFlight)
 	go func() {
 		for p := range inFlight {
-			if <-p.due; !cut.Load() {
+			<-p.due
+			if !cut.Load() {
 				_, _ = to.Write(p.data) // on an error the packet is lost
 			}
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -26,8 +27,17 @@ const (
 	undefinedFile        = "58P01"
 )
 
+// account is what all copies of a node share for their logins. Its fields are set before the first login.
+type account struct {
+	superuser  string
+	password   string // as read when the agent started; dialer.password returns the current password
+	usualMajor int    // the major version of the first copy when the agent started, or else that in bin_dir
+
+	logins sync.Map // by connection string: a semaphore for the logins that are in progress
+}
+
 // login opens a session on a server of any supported version.
-func (a *Agent) login(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+func (a *account) login(ctx context.Context, conninfo string) (*pgx.Conn, error) {
 	conn, err := a.loginAnywhere(ctx, conninfo)
 	if hasCode(err, undefinedObject) { // the server is older than sessionOptions has assumed
 		return a.loginAnywhere(ctx, conninfo+" "+formatOptions(sessionSettings))
@@ -37,7 +47,7 @@ func (a *Agent) login(ctx context.Context, conninfo string) (*pgx.Conn, error) {
 
 // loginAnywhere opens a session. If the database "postgres" was dropped or refuses connections, it uses the oldest
 // other database. template1 is the last choice, because a session there blocks CREATE DATABASE.
-func (a *Agent) loginAnywhere(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+func (a *account) loginAnywhere(ctx context.Context, conninfo string) (*pgx.Conn, error) {
 	conn, err := a.loginOnce(ctx, conninfo)
 	if !hasCode(err, unknownDatabase, closedDatabase) {
 		return conn, err
@@ -63,7 +73,7 @@ func (a *Agent) loginAnywhere(ctx context.Context, conninfo string) (*pgx.Conn, 
 //
 // A login that waits for a lock on a catalog keeps its connection slot even if the client has gone, so retries would
 // use up max_connections. Therefore a login continues after ctx has ended, until the server answers or exits.
-func (a *Agent) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+func (a *account) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, error) {
 	cfg, err := pgx.ParseConfig(conninfo)
 	if err != nil {
 		return nil, err

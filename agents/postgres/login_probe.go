@@ -20,7 +20,7 @@ import (
 // counts as refusing every login only if it fails for two roles and two databases, with errors that depend on neither.
 
 // loginProbe tests the logins of one copy.
-type loginProbe struct{ *instance }
+type loginProbe struct{ local *instance }
 
 // loginResult is the result of one test. The zero value means that logins work.
 type loginResult struct {
@@ -42,11 +42,11 @@ func (p loginProbe) run(ctx context.Context, c shard.Copy) {
 		} else {
 			failures, interval = failures+1, probeInterval
 		}
-		if failures > 0 && failures < minLoginFailures || result == p.lastObserved().logins {
+		if failures > 0 && failures < minLoginFailures || result == p.local.observed.load().logins {
 			continue
 		}
-		p.log.Warn("the result of the test login has changed", "problem", result.warning)
-		p.updateObserved(func(o *observation) {
+		p.local.log.Warn("the result of the test login has changed", "problem", result.warning)
+		p.local.observed.update(func(o *observation) {
 			if ctx.Err() == nil { // otherwise the end of the task has cleared the result
 				o.logins = result
 			}
@@ -56,7 +56,7 @@ func (p loginProbe) run(ctx context.Context, c shard.Copy) {
 }
 
 func (p loginProbe) test(ctx context.Context) loginResult {
-	if !p.isHealthy() { // the server may be starting or stopping, and its task reports why it has no role
+	if !p.local.isHealthy() { // the server may be starting or stopping, and its task reports why it has no role
 		return loginResult{}
 	}
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
@@ -65,11 +65,11 @@ func (p loginProbe) test(ctx context.Context) loginResult {
 	if ctx.Err() != nil {
 		return loginResult{warning: warning}
 	}
-	err := p.loginAsClient(ctx, p.peerConninfo(p.agent.cfg.Listen, p.password()))
-	other := p.localConninfo(p.server.readPIDFile()) + " dbname=template1"
-	if concernsAllLogins(err) && concernsAllLogins(p.loginAsClient(ctx, other)) {
+	err := p.local.dialer.loginAsClient(ctx, p.local.dialer.peerConninfo(p.local.cfg.Listen, p.local.dialer.password()))
+	other := p.local.dialer.localConninfo(p.local.server.readPIDFile()) + " dbname=template1"
+	if concernsAllLogins(err) && concernsAllLogins(p.local.dialer.loginAsClient(ctx, other)) {
 		return loginResult{
-			warning:    fmt.Sprintf("the server refuses every login: %s (see %s)", loginReason(err), p.server.log),
+			warning:    fmt.Sprintf("the server refuses every login: %s (see %s)", loginReason(err), p.local.server.log),
 			refusesAll: true,
 		}
 	}
@@ -83,7 +83,7 @@ func (p loginProbe) test(ctx context.Context) loginResult {
 // inspectAsAgent logs in as the agent does, and looks for limits from which the agent is exempt. It returns a warning,
 // or "".
 func (p loginProbe) inspectAsAgent(ctx context.Context) string {
-	conn, err := p.connectWithLockTimeout(ctx)
+	conn, err := p.local.dialer.connectWithLockTimeout(ctx)
 	if err != nil {
 		return "the agent cannot log in, so clients may be unable to: " + loginReason(err)
 	}
@@ -120,12 +120,12 @@ const (
 )
 
 // loginAsClient logs in without sessionSettings, which would hide a setting that keeps clients out.
-func (p loginProbe) loginAsClient(ctx context.Context, conninfo string) error {
+func (d *dialer) loginAsClient(ctx context.Context, conninfo string) error {
 	options := []string{"synchronous_commit=local", "role=none"}
-	if p.server.major() >= 17 { // a trigger may record each login, or admit only the application
+	if d.server.major() >= 17 { // a trigger may record each login, or admit only the application
 		options = append(options, "event_triggers=off")
 	}
-	return closeIfOpen(p.agent.login(ctx, conninfo+" "+formatOptions(options)))
+	return closeIfOpen(d.account.login(ctx, conninfo+" "+formatOptions(options)))
 }
 
 func closeIfOpen(conn *pgx.Conn, err error) error {
@@ -159,23 +159,22 @@ func loginReason(err error) string {
 // watchLogins fails when the primary has refused every login for a long time, and its standbys would do better. Open
 // sessions may still commit, so an asynchronous primary is kept: a failover could lose their commits.
 func (p *primary) watchLogins(ctx context.Context) error {
-	in := p.instance
 	for refused, logged := time.Duration(0), false; wait(ctx, probeInterval) == nil; {
-		logins, c := in.lastObserved().logins, p.members.Load()
-		if !logins.refusesAll || c.Async || in.state.Load().Paused {
+		logins, c := p.local.observed.load().logins, p.term.members.Load()
+		if !logins.refusesAll || c.Async || p.local.state.Load().Paused {
 			refused, logged = 0, false
 			continue
 		}
 		refused += probeInterval
-		if refused < busyFactor*in.unresponsiveAfter() {
+		if refused < busyFactor*p.local.unresponsiveAfter() {
 			continue
 		}
-		err := loginProbe{in}.testStandbys(ctx, *c)
+		err := p.watcher.testStandbys(ctx, *c)
 		if err == nil {
 			return errors.New("the primary was stopped because " + logins.warning)
 		} else if !logged {
 			logged = true
-			in.log.Warn("keeping a primary that refuses logins, because a failover may not help", "reason", err)
+			p.local.log.Warn("keeping a primary that refuses logins, because a failover may not help", "reason", err)
 		}
 	}
 	return ctx.Err()
@@ -183,11 +182,11 @@ func (p *primary) watchLogins(ctx context.Context) error {
 
 // testStandbys returns an error unless enough standbys of the leader c accept logins. They need not stream, because a
 // primary that refuses logins also refuses a standby that connects again.
-func (p loginProbe) testStandbys(ctx context.Context, c shard.Copy) error {
+func (w *watcher) testStandbys(ctx context.Context, c shard.Copy) error {
 	var working []uint64
 	problems := errors.New("too few standbys can take over")
 	for _, m := range otherVoters(c) {
-		if err := p.testStandby(ctx, m, c.Epoch); err != nil {
+		if err := w.testStandby(ctx, m, c.Epoch); err != nil {
 			problems = errors.Join(problems, err)
 		} else {
 			working = append(working, m.Replica)
@@ -200,10 +199,10 @@ func (p loginProbe) testStandbys(ctx context.Context, c shard.Copy) error {
 }
 
 // testStandby returns an error unless a standby is whole, and accepts logins.
-func (p loginProbe) testStandby(ctx context.Context, m shard.Member, e shard.Epoch) error {
+func (w *watcher) testStandby(ctx context.Context, m shard.Member, e shard.Epoch) error {
 	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
-	conn, err := p.connectPeer(ctx, m.Endpoint)
+	conn, err := w.local.dialer.connectPeer(ctx, m.Endpoint)
 	if err != nil {
 		return err
 	}
@@ -215,5 +214,5 @@ func (p loginProbe) testStandby(ctx context.Context, m shard.Member, e shard.Epo
 	} else if !isWhole {
 		return fmt.Errorf("the standby at %s is not complete", m.Endpoint)
 	}
-	return p.loginAsClient(ctx, p.peerConninfo(m.Endpoint, p.password()))
+	return w.local.dialer.loginAsClient(ctx, w.local.dialer.peerConninfo(m.Endpoint, w.local.dialer.password()))
 }

@@ -21,21 +21,21 @@ func (l *loopbackCheck) run(ctx context.Context, in *instance) {
 	for wait(ctx, upkeepInterval) == nil {
 		own := l.address.load()
 		if !own.IsValid() {
-			own = resolveHost(ctx, in.agent.cfg.Listen)
+			own = resolveHost(ctx, in.cfg.Listen)
 			l.address.update(func(a *netip.Addr) { *a = own })
 		}
 		if own.IsValid() && !own.IsLoopback() {
 			return
 		}
 		c := in.latestCopy.Load()
-		if p := in.primary.Load(); p != nil {
+		if p := in.leadership.Load(); p != nil {
 			c = p.members.Load()
 		}
 		isRemote := func(m shard.Member) bool { return resolveHost(ctx, m.Endpoint).IsGlobalUnicast() }
 		if own.IsLoopback() && slices.ContainsFunc(c.Members, isRemote) {
-			_, overridden := in.agent.settings.Load().Parameters["listen_addresses"]
+			_, overridden := in.settings.Load().Parameters["listen_addresses"]
 			overridden = overridden || len(in.virtualIPs()) > 0 || in.adopts
-			in.setWarning(topicLoopback, loopbackWarning(&in.agent.cfg, own, overridden))
+			in.warnings.set(topicLoopback, loopbackWarning(in.cfg, own, overridden))
 		}
 	}
 }

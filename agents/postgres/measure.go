@@ -13,33 +13,35 @@ import (
 
 // measure runs until ctx ends. It regularly measures the size of the copy, updates the warnings about its files and
 // processes, and rotates the server's log.
-func (in *instance) measure(ctx context.Context) {
+func (w *watcher) measure(ctx context.Context) {
 	for interval := tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
-		hadData := in.state.Load().hasData()
+		hadData := w.local.state.Load().hasData()
 		bytes, unreadable, full := int64(0), "", ""
-		for _, dir := range append([]string{in.server.realPath()}, in.server.tablespaceDirs()...) {
+		for _, dir := range append([]string{w.local.server.realPath()}, w.local.server.tablespaceDirs()...) {
 			n, path := walkFiles(ctx, dir)
-			bytes, unreadable, full = bytes+n, cmp.Or(unreadable, path), cmp.Or(full, checkDisk(dir))
+			bytes = bytes + n
+			unreadable = cmp.Or(unreadable, path)
+			full = cmp.Or(full, checkDisk(dir))
 		}
 		if ctx.Err() != nil {
 			return
 		}
-		in.updateObserved(func(o *observation) { o.Bytes, o.CopyTime = bytes, in.agent.cloneTime(bytes) })
-		in.setWarning(topicDisk, cmp.Or(full, checkDisk(in.server.path("pg_wal"))))
+		w.local.observed.update(func(o *observation) { o.Bytes, o.CopyTime = bytes, w.local.machine.cloneTime(bytes) })
+		w.local.warnings.set(topicDisk, cmp.Or(full, checkDisk(w.local.server.path("pg_wal"))))
 		if unreadable == "" {
-			in.clearWarning(topicUnreadable)
+			w.local.warnings.clear(topicUnreadable)
 		} else {
-			in.warn(topicUnreadable, "the server cannot read %s, so clones and rewinds fail: "+
+			w.local.warnings.setf(topicUnreadable, "the server cannot read %s, so clones and rewinds fail: "+
 				"move it away, or give it to the user %s",
-				unreadable, in.agent.superuser)
+				unreadable, w.local.account.superuser)
 		}
-		in.setWarning(topicSecrets, in.agent.cfg.exposedSecrets())
-		in.setWarning(topicStopped, in.server.checkProcesses())
-		if err := in.server.rotateLog(); err != nil {
-			in.log.Warn("cannot rotate the server's log", "error", err)
+		w.local.warnings.set(topicSecrets, w.local.cfg.exposedSecrets())
+		w.local.warnings.set(topicStopped, w.local.server.checkProcesses())
+		if err := w.local.server.rotateLog(); err != nil {
+			w.local.log.Warn("cannot rotate the server's log", "error", err)
 		}
 		// The end of a clone ends the pause, so that a new standby does not report the size of an empty directory.
-		for start := time.Now(); time.Since(start) < interval && in.state.Load().hasData() == hadData; {
+		for start := time.Now(); time.Since(start) < interval && w.local.state.Load().hasData() == hadData; {
 			if wait(ctx, tick) != nil {
 				return
 			}

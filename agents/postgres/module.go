@@ -51,7 +51,7 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 
 // modulePath returns the module that the servers of a version load, or "" if there is none. A module works with only
 // one major version, so a file with that version in its name takes precedence over the configured file beside it.
-func (c *Config) modulePath(ctx context.Context, p programs) (string, error) {
+func (c *programsConfig) modulePath(ctx context.Context, p programs) (string, error) {
 	switch c.Module {
 	case "none":
 		return "", nil

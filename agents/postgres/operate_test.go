@@ -409,7 +409,8 @@ func (c *cluster) writeAndCount(shard, n int) {
 					fmt.Sprintf("insert into t values (%d) on conflict do nothing", n), "select count(*) from t")
 				_ = conn.Close(c.Context())
 			}
-			if errs = append(errs, err); err == nil {
+			errs = append(errs, err)
+			if err == nil {
 				return nil
 			}
 		}

@@ -36,25 +36,25 @@ func (m *passwordMatch) check(password, verifier string) bool {
 }
 
 // password returns the password with which the copy logs in to other nodes.
-func (in *instance) password() string {
-	if p := in.rotatedPassword.Load(); p != nil {
+func (d *dialer) password() string {
+	if p := d.rotatedPassword.Load(); p != nil {
 		return *p
 	}
-	return in.agent.password
+	return d.account.password
 }
 
 // usePassword changes the password of the copy, and of its WAL receiver.
-func (in *instance) usePassword(password string) error {
-	if password != in.password() {
-		in.rotatedPassword.Store(&password)
-		in.log.Info("using the new password", "file", in.agent.cfg.PasswordFile)
+func (d *dialer) usePassword(password string) error {
+	if password != d.password() {
+		d.rotatedPassword.Store(&password)
+		d.log.Info("using the new password", "file", d.cfg.PasswordFile)
 	}
-	in.files.Lock()
-	defer in.files.Unlock()
-	if in.role == nil {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.primary == nil {
 		return nil
 	}
-	return in.writePassfile(in.role.primary)
+	return d.writePassfileLocked(*d.primary)
 }
 
 // checkRole returns why the other copies could not use this server as role cairn, or "". Roles are replicated, so the
@@ -72,24 +72,24 @@ func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, erro
 	} else if err != nil {
 		return "", err
 	}
-	path := i.agent.cfg.PasswordFile
+	path := i.local.cfg.PasswordFile
 	stored, err := readPassword(path)
-	if err == nil && i.storedMatch.check(stored, role.Verifier) && stored != i.password() {
-		err = i.usePassword(stored)
+	if err == nil && i.storedMatch.check(stored, role.Verifier) && stored != i.local.dialer.password() {
+		err = i.local.dialer.usePassword(stored)
 	}
-	works := i.usedMatch.check(i.password(), role.Verifier)
+	works := i.usedMatch.check(i.local.dialer.password(), role.Verifier)
 	switch {
 	case err != nil:
-		i.warn(topicPassword, "the agent would not start again: password_file: %v", err)
-	case works && stored != i.password():
-		i.warn(topicPassword, "%s has a new password, but the agent still uses the previous one: "+
+		i.local.warnings.setf(topicPassword, "the agent would not start again: password_file: %v", err)
+	case works && stored != i.local.dialer.password():
+		i.local.warnings.setf(topicPassword, "%s has a new password, but the agent still uses the previous one: "+
 			"set it on the primary with ALTER ROLE cairn PASSWORD", path)
 	case role.ExpiresSoon && !role.Expired:
-		i.warn(topicPassword, "the password of role cairn expires within %d days: "+
+		i.local.warnings.setf(topicPassword, "the password of role cairn expires within %d days: "+
 			"ALTER ROLE cairn VALID UNTIL 'infinity'",
 			passwordExpiryWarning/(24*time.Hour))
 	default:
-		i.clearWarning(topicPassword)
+		i.local.warnings.clear(topicPassword)
 	}
 	switch {
 	case !works:
@@ -100,7 +100,7 @@ func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, erro
 	case !role.Login || !role.Super: // a superuser needs no REPLICATION, and has no connection limit
 		return "role cairn has lost an attribute: ALTER ROLE cairn LOGIN SUPERUSER", nil
 	}
-	return "", i.update(func(s *state) { s.Restored = s.Restored && ctx.Err() != nil }) // a switch ends ctx first
+	return "", i.local.state.update(func(s *state) { s.Restored = s.Restored && ctx.Err() != nil }) // a switch ends ctx first
 }
 
 // scramVerifier returns a password in the form in which PostgreSQL stores it (RFC 5803).

@@ -38,11 +38,11 @@ func (s server) finalCheckpointer() process { return s.findProcess(finalCheckpoi
 // observeLocalReplay counts a standby as healthy whenever its replay reaches a further segment. After a restart, it
 // must replay all WAL since its last restartpoint before it streams, and may accept no session until then.
 func (in *instance) observeLocalReplay() {
-	if time.Since(in.lastObserved().healthyAt) < stuckAfter { // listing the processes would slow down a failover
+	if time.Since(in.observed.load().healthyAt) < stuckAfter { // listing the processes would slow down a failover
 		return
 	}
 	m := recoveringTitle.FindStringSubmatch(in.server.startupProcess().title)
-	in.updateObserved(func(o *observation) {
+	in.observed.update(func(o *observation) {
 		if m != nil && m[1] > o.replayedSegment {
 			o.healthyAt, o.replayedSegment = time.Now(), m[1]
 		}
@@ -51,18 +51,20 @@ func (in *instance) observeLocalReplay() {
 
 // cloneTime returns shard.Status.CopyTime. A move needs it, because the primary sees no progress while the new copy
 // restores a backup, syncs its files, or replays its local WAL.
-func (a *Agent) cloneTime(bytes int64) time.Duration {
-	rate := min(cmp.Or(a.copyRate.Load(), slowCloneRate), slowCloneRate)
+func (m *machine) cloneTime(bytes int64) time.Duration {
+	rate := min(cmp.Or(m.copyRate.Load(), slowCloneRate), slowCloneRate)
 	return time.Duration(bytes/rate) * time.Second
 }
 
 // awaitCopyRate returns the limit for a clone, in bytes per second. An agent that has just started waits for its node
 // to send the limit, because pg_basebackup keeps the rate with which it has started.
-func (s *standby) awaitCopyRate(ctx context.Context) (int64, error) {
+func (r *rebuilder) awaitCopyRate(ctx context.Context) (rate int64, _ error) {
 	err := poll(ctx, func() (bool, error) {
-		return s.agent.hasCopyRate.Load() || time.Since(s.started) > copyRateWait, nil
+		var known bool
+		rate, known = r.local.machine.copyLimit()
+		return known || time.Since(r.started) > copyRateWait, nil
 	})
-	return s.agent.copyRate.Load(), err
+	return rate, err
 }
 
 // whileGrowing runs f, and cancels it if the size of the directories is the same after a cloneStallTimeout.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"os"
 	"os/exec"
 	"testing"
@@ -61,46 +60,45 @@ func TestStandbyIsHealthyOnlyWhileItsReplayAdvances(t *testing.T) {
 		segment int
 		healthy bool
 	}{{9, true}, {10, true}, {10, false}, {9, false}, {11, true}} {
-		in.server.data, in.observed.healthyAt = t.TempDir(), time.Time{}
+		in.server.data = t.TempDir()
+		in.observed.update(func(o *observation) { o.healthyAt = time.Time{} })
 		startTitledShell(t, in.server, fmt.Sprintf("postgres: startup recovering 00000001%016X", step.segment))
 		in.observeLocalReplay()
-		if got := !in.observed.healthyAt.IsZero(); got != step.healthy {
+		if got := !in.observed.load().healthyAt.IsZero(); got != step.healthy {
 			t.Errorf("step %d: got healthy=%t, want %t", i, got, step.healthy)
 		}
 	}
 }
 
 func TestLargeCopyReportsLongCopyTime(t *testing.T) {
-	in := &instance{agent: &Agent{}, server: server{data: t.TempDir()}, warnings: map[topic]string{}}
-	in.log = slog.New(slog.DiscardHandler)
-	in.state.Store(&state{Phase: whole})
+	in := testInstance(t, state{Phase: whole})
 	sparse := in.server.path("table")
 	if err := errors.Join(os.WriteFile(sparse, nil, 0o600), os.Truncate(sparse, 100<<30)); err != nil {
 		t.Fatal(err)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		go in.measure(t.Context())
+		go newWatcher(in, nil).measure(t.Context())
 		synctest.Wait()
 	})
-	if got := in.lastObserved().CopyTime; got < time.Hour {
+	if got := in.observed.load().CopyTime; got < time.Hour {
 		t.Errorf("got %s for 100 GiB, want more than an hour", got)
 	}
 }
 
 func TestCopyIsMeasuredWhenItsCloneEnds(t *testing.T) {
-	in := &instance{agent: &Agent{}, server: server{data: t.TempDir()}, warnings: map[topic]string{}}
-	in.log = slog.New(slog.DiscardHandler)
-	in.state.Store(&state{Phase: partial})
+	in := testInstance(t, state{Phase: partial})
 	synctest.Test(t, func(t *testing.T) {
-		go in.measure(t.Context())
+		go newWatcher(in, nil).measure(t.Context())
 		time.Sleep(time.Minute)
 		if err := os.WriteFile(in.server.path("table"), make([]byte, 100), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		in.state.Store(&state{Phase: recovering})
+		if err := in.state.update(func(s *state) { s.Phase = recovering }); err != nil {
+			t.Fatal(err)
+		}
 		time.Sleep(2 * tick)
 	})
-	if got := in.lastObserved().Bytes; got != 100 {
+	if got := in.observed.load().Bytes; got != 100 {
 		t.Errorf("got %d bytes, want 100", got)
 	}
 }

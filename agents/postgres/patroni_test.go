@@ -234,7 +234,8 @@ func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
 			"pgbackrest": map[string]string{"config": m.path("pgbackrest.conf"), "stanza": "main"},
 		}
 		m.parameters["shared_preload_libraries"] = "pg_stat_statements"
-		if c.startMember(m); m == primary {
+		c.startMember(m)
+		if m == primary {
 			m.awaitValue("select count(*) from pg_roles where rolname = 'replicator'", "1")
 			m.onPatroniArchive("stanza-create")
 		}

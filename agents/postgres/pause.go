@@ -30,14 +30,14 @@ const (
 
 // queryPause returns why the replay is paused. A server that pauses itself first writes the primary's standbyLimits to
 // its control file, so comparing those with the running values tells the two causes apart.
-func (in *instance) queryPause(ctx context.Context, conn *pgx.Conn) (pauseCause, error) {
+func (w *watcher) queryPause(ctx context.Context, conn *pgx.Conn) (pauseCause, error) {
 	var paused bool
 	err := conn.QueryRow(ctx, `
 		select case when pg_is_in_recovery() then pg_is_wal_replay_paused() else false end`).Scan(&paused)
 	if err != nil || !paused {
 		return notPaused, err
 	}
-	control, err := in.server.controlData(ctx)
+	control, err := w.local.server.controlData(ctx)
 	if err != nil {
 		return notPaused, err
 	}
@@ -56,13 +56,14 @@ func (in *instance) queryPause(ctx context.Context, conn *pgx.Conn) (pauseCause,
 // checkReplay returns an obstacle to a takeover if an administrator has paused the replay. At its first call, it also
 // warns if a pause has ended since the copy's previous task, for example through a failover.
 func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, error) {
-	cause, err := i.queryPause(ctx, conn)
+	cause, err := i.watcher.queryPause(ctx, conn)
 	if err != nil {
 		return "", err
 	}
 	paused, first := cause == pausedByHand, !i.replayChecked
-	if i.replayChecked = true; i.replayPaused.Swap(paused) && !paused && first {
-		i.reportResumed()
+	i.replayChecked = true
+	if i.watcher.replayPaused.Swap(paused) && !paused && first {
+		i.watcher.reportResumed()
 	}
 	if paused {
 		return errReplayPaused.Error(), nil
@@ -70,16 +71,16 @@ func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, er
 	return "", nil
 }
 
-func (in *instance) reportResumed() {
-	in.warnTemporarily(topicResumed, "the paused replay was resumed, because the shard needed this copy")
+func (w *watcher) reportResumed() {
+	w.local.warnings.setTemporarily(topicResumed, "the paused replay was resumed, because the shard needed this copy")
 }
 
 // resumeUnlessPausedByHand resumes a replay that the server itself has paused (pausedByServer). It leaves an
 // administrator's pause in place, and reports whether there is such a pause.
 func (s *standby) resumeUnlessPausedByHand(ctx context.Context) (byHand bool, _ error) {
-	cause, err := s.queryPause(ctx, s.local.conn)
-	if cause == pausedByServer && !s.state.Load().Paused {
-		_, err = s.local.conn.Exec(ctx, "select pg_wal_replay_resume()")
+	cause, err := s.watcher.queryPause(ctx, s.session.conn)
+	if cause == pausedByServer && !s.local.state.Load().Paused {
+		_, err = s.session.conn.Exec(ctx, "select pg_wal_replay_resume()")
 	}
 	return cause == pausedByHand, err
 }
@@ -88,9 +89,9 @@ func (s *standby) resumeUnlessPausedByHand(ctx context.Context) (byHand bool, _ 
 // administrator has paused the replay. If the leader lacks a majority for too long, awaitResume resumes the replay. It
 // waits longer after a hand-over, because the former primary is about to return as a standby.
 func (s *standby) awaitResume(ctx context.Context) error {
-	ctx, cancel := s.withTimeoutOrLockWait(ctx, queryTimeout) // the new leader may be waiting for this standby
+	ctx, cancel := s.local.server.withTimeoutOrLockWait(ctx, queryTimeout) // the new leader may be waiting for this standby
 	defer cancel()
-	if s.local.conn == nil || s.local.conn.IsClosed() {
+	if s.session.conn == nil || s.session.conn.IsClosed() {
 		return nil
 	}
 	// If the server does not answer, the next steps report that.
@@ -101,24 +102,24 @@ func (s *standby) awaitResume(ctx context.Context) error {
 	if s.copy.Upstream != "" { // no commit waits for this copy
 		return errReplayPaused
 	}
-	senders, err := querySenders(ctx, s.leader.conn)
+	senders, err := querySenders(ctx, s.leader.session.conn)
 	if err != nil {
 		return err
 	}
-	leader := *s.latestCopy.Load()
+	leader := *s.local.latestCopy.Load()
 	leader.Replica = leader.Leader.Replica
 	name := func(replica uint64) string { return voterName(replica, leader.Epoch) }
 	maxWait := resumeReplayAfter
 	if s.afterFailover {
 		maxWait = stuckAfter
 	}
-	if s.isObserver() || majorityStreams(leader, senders, name) || s.neededSince.IsZero() {
+	if s.local.isObserver() || majorityStreams(leader, senders, name) || s.neededSince.IsZero() {
 		s.neededSince = time.Now()
 	}
 	if time.Since(s.neededSince) < maxWait {
 		return errReplayPaused
 	}
-	s.reportResumed()
-	_, err = s.local.conn.Exec(ctx, "select pg_wal_replay_resume()")
+	s.watcher.reportResumed()
+	_, err = s.session.conn.Exec(ctx, "select pg_wal_replay_resume()")
 	return err
 }

@@ -44,15 +44,15 @@ var (
 // finalPosition returns the end of the WAL of a whole copy whose server runs but no longer receives WAL.
 func (in *instance) finalPosition(ctx context.Context) (walEnd, error) {
 	if in.state.Load().Delayed { // the server knows only the WAL that it has replayed
-		return in.server.receivedEnd(ctx)
+		return in.wal.receivedEnd(ctx)
 	}
-	queryCtx, cancel := in.withTimeoutOrLockWait(ctx, positionQueryTimeout)
+	queryCtx, cancel := in.server.withTimeoutOrLockWait(ctx, positionQueryTimeout)
 	defer cancel()
-	end, err := in.queryEnd(queryCtx)
+	end, err := in.dialer.queryEnd(queryCtx)
 	if err == nil || ctx.Err() != nil || errors.Is(err, errNotRunning) {
 		return end, err
 	}
-	end, fileErr := in.server.readEnd(ctx)
+	end, fileErr := in.wal.readEnd(ctx)
 	if fileErr != nil {
 		return end, fmt.Errorf("%w, and its WAL cannot be read: %w", err, fileErr)
 	}
@@ -61,13 +61,13 @@ func (in *instance) finalPosition(ctx context.Context) (walEnd, error) {
 }
 
 // withTimeoutOrLockWait returns a context that ends after a timeout, or when a session of the agent waits for a lock.
-func (in *instance) withTimeoutOrLockWait(
+func (s server) withTimeoutOrLockWait(
 	ctx context.Context, timeout time.Duration,
 ) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	go func() {
 		defer cancel()
-		for wait(ctx, tick) == nil && !in.server.agentWaitsForLock() {
+		for wait(ctx, tick) == nil && !s.agentWaitsForLock() {
 		}
 	}()
 	return ctx, cancel
@@ -79,8 +79,8 @@ func (in *instance) withTimeoutOrLockWait(
 // it started. Local files may contain more. However, the server asks for a stream only after it has replayed all local
 // files. So the result of in.position is final once it has reached pg_last_wal_receive_lsn(), or if the server has
 // received nothing and is idle, waiting for WAL.
-func (in *instance) queryEnd(ctx context.Context) (end walEnd, err error) {
-	conn, err := in.awaitSession(ctx)
+func (d *dialer) queryEnd(ctx context.Context) (end walEnd, err error) {
+	conn, err := d.awaitSession(ctx)
 	if err != nil {
 		return end, err
 	}
@@ -97,7 +97,8 @@ func (in *instance) queryEnd(ctx context.Context) (end walEnd, err error) {
 			return false, err
 		}
 		if received != nil || idle {
-			if end.Position, err = in.position(ctx); err != nil || received == nil || end.Offset >= *received {
+			end.Position, err = d.position(ctx)
+			if err != nil || received == nil || end.Offset >= *received {
 				return true, err
 			}
 		}
@@ -111,8 +112,8 @@ func (in *instance) queryEnd(ctx context.Context) (end walEnd, err error) {
 }
 
 // position returns the timeline that the server replays, and the end of the WAL that it has of that timeline.
-func (in *instance) position(ctx context.Context) (shard.Position, error) {
-	conn, err := in.connect(ctx, "replication=true")
+func (d *dialer) position(ctx context.Context) (shard.Position, error) {
+	conn, err := d.connect(ctx, "replication=true")
 	if err != nil {
 		return shard.Position{}, err
 	}
@@ -137,11 +138,11 @@ func (in *instance) observePosition(ctx context.Context) (at shard.Position, ok 
 	if in.state.Load().Phase != whole {
 		return at, false
 	}
-	ctx, cancel := in.withTimeoutOrLockWait(ctx, positionQueryTimeout)
+	ctx, cancel := in.server.withTimeoutOrLockWait(ctx, positionQueryTimeout)
 	defer cancel()
-	at, err := in.position(ctx)
+	at, err := in.dialer.position(ctx)
 	if err == nil {
-		in.updateObserved(func(o *observation) { o.Held.Position = at })
+		in.observed.update(func(o *observation) { o.Held.Position = at })
 	}
 	return at, err == nil
 }
@@ -162,26 +163,28 @@ func unblockReplay(ctx context.Context, conn *pgx.Conn) error {
 
 // readEnd returns the end of the last complete record on the newest timeline that has a complete record. The server
 // would stop its replay there, because it completes and syncs each segment before it writes to the next one.
-func (s server) readEnd(ctx context.Context) (end walEnd, err error) {
-	control, err := s.controlData(ctx)
+func (d walDir) readEnd(ctx context.Context) (end walEnd, err error) {
+	control, err := d.server.controlData(ctx)
 	if err != nil {
 		return end, err
 	}
 	end.replayed = max(parseLSN(control["Minimum recovery ending location"]),
 		parseLSN(control["Latest checkpoint's REDO location"]))
 	last := map[shard.Epoch]string{} // the newest segment of each timeline that is in use
-	for _, path := range slices.Backward(s.walFiles(segmentPattern)) {
+	for _, path := range slices.Backward(d.files(segmentPattern)) {
 		start, used, err := readSegmentStart(path)
 		if err != nil {
 			return end, err
 		} else if !used {
 			continue
 		}
-		if end.Epoch = start.Epoch; last[end.Epoch] == "" {
+		end.Epoch = start.Epoch
+		if last[end.Epoch] == "" {
 			last[end.Epoch] = path
 		}
 		// If the segments read so far contain no complete record, continue with the previous segment.
-		if end.Offset, err = s.lastRecordEnd(ctx, start, path, last[end.Epoch]); err != nil {
+		end.Offset, err = d.lastRecordEnd(ctx, start, path, last[end.Epoch])
+		if err != nil {
 			return end, err
 		} else if end.Offset != 0 {
 			break
@@ -194,8 +197,8 @@ func (s server) readEnd(ctx context.Context) (end walEnd, err error) {
 }
 
 // minRecoveryPoint returns the position up to which a standby's files may have the effects of its WAL.
-func (s server) minRecoveryPoint(ctx context.Context) (at shard.Position, err error) {
-	control, err := s.controlData(ctx)
+func (d walDir) minRecoveryPoint(ctx context.Context) (at shard.Position, err error) {
+	control, err := d.server.controlData(ctx)
 	if err == nil {
 		at.Offset = parseLSN(control["Minimum recovery ending location"])
 		_, err = fmt.Sscan(control["Min recovery ending loc's timeline"], &at.Epoch)
@@ -231,9 +234,9 @@ func readSegmentStart(path string) (start shard.Position, used bool, err error) 
 
 // lastRecordEnd returns the end of the last record of a timeline in a range of segments, or 0 if they have none. The
 // first segment of a timeline starts with records of its parent, which do not count.
-func (s server) lastRecordEnd(ctx context.Context, start shard.Position, first, last string) (uint64, error) {
+func (d walDir) lastRecordEnd(ctx context.Context, start shard.Position, first, last string) (uint64, error) {
 	if start.Epoch > 1 {
-		history, err := os.ReadFile(s.path("pg_wal", historyName(start.Epoch)))
+		history, err := os.ReadFile(d.server.path("pg_wal", historyName(start.Epoch)))
 		if err != nil {
 			return 0, err
 		}
@@ -244,7 +247,7 @@ func (s server) lastRecordEnd(ctx context.Context, start shard.Position, first, 
 		}
 	}
 	// pg_waldump prints the statistics, and then fails at the end of the WAL.
-	out, err := s.run(ctx, "pg_waldump", "--stats", "--start", formatLSN(start.Offset), first, last)
+	out, err := d.server.run(ctx, "pg_waldump", "--stats", "--start", formatLSN(start.Offset), first, last)
 	switch m := dumpedRange.FindStringSubmatch(out); {
 	case m != nil:
 		return parseLSN(m[1]), nil
@@ -270,7 +273,7 @@ func (in *instance) parseConfigFiles(ctx context.Context) error {
 func (in *instance) leadDelay(end walEnd) time.Duration {
 	backlog := end.Offset - min(end.replayed, end.Offset)
 	delay := time.Duration(float64(backlog) / replayRate * float64(time.Second))
-	stuck := in.lastObserved().stuckAt
+	stuck := in.observed.load().stuckAt
 	switch {
 	case end.cannotLoad:
 		return delay + cannotLeadDelay

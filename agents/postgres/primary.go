@@ -20,9 +20,11 @@ import (
 
 // primary is the task of a copy that leads.
 type primary struct {
-	instance *instance
-	epoch    shard.Epoch
-	hasLease func() bool
+	local       *instance
+	archive     *keeper
+	watcher     *watcher
+	replication *replication
+	term        *leadership
 	// postmaster can be signalled without any access to the disk. It is nil if the server had no pid file.
 	postmaster *os.Process
 
@@ -32,63 +34,87 @@ type primary struct {
 	stoppedSenders map[int]time.Duration // how long each WAL sender has been suspended, by pid
 
 	// Guarded by instance.calls.
-	rule         string // the synchronous_standby_names that was written last
-	commitsWait  bool   // the checkpointer is known to have loaded a rule that is not empty
-	successorPID int    // pid of the WAL sender for the hand-over that was prepared last; 0: unknown
+	rule         string  // the synchronous_standby_names that was written last
+	commitsWait  bool    // the checkpointer is known to have loaded a rule that is not empty
+	successorPID int     // pid of the WAL sender for the hand-over that was prepared last; 0: unknown
+	reserved     session // see reserveSession
 
-	established atomic.Bool // a quorum has the first WAL record of this epoch, so clients may be served
-	callWaits   atomic.Bool // Lead or Confirm is waiting for the standbys
-	hasModule   atomic.Bool // the server has loaded the module, so it fences itself
-	diskHung    atomic.Bool // see watchDisk
-	awaitsDisk  atomic.Bool // its disk stalls, and no copy could take over
+	callWaits  atomic.Bool       // Lead or Confirm is waiting for the standbys
+	awaitsDisk atomic.Bool       // its disk stalls, and no copy could take over
+	senders    guarded[[]sender] // as the monitor has last seen them
+	lacksSlots atomic.Bool       // the replication slot of some member could not be created
+}
+
+// leadership is what the other parts of the agent know about a primary during one epoch. Only the primary changes it.
+type leadership struct {
+	epoch    shard.Epoch
+	hasLease func() bool
+
 	members     atomic.Pointer[shard.Copy]
-	senders     guarded[[]sender] // as the monitor has last seen them
+	leasedAt    atomic.Pointer[time.Time] // when the watchdog last saw the lease; nil: never
+	established atomic.Bool               // a quorum has the first WAL record of this epoch, so clients may be served
+	hasModule   atomic.Bool               // the server has loaded the module, so it fences itself
+	diskHung    atomic.Bool               // see watchDisk
+}
 
-	leasedAt   atomic.Pointer[time.Time] // when the watchdog last saw the lease; nil: never
-	lacksSlots atomic.Bool               // the replication slot of some member could not be created
+// isEstablishedAt reports whether the copy has completed Lead at an epoch. l may be nil.
+func (l *leadership) isEstablishedAt(e shard.Epoch) bool {
+	return l != nil && l.epoch == e && l.established.Load()
 }
 
 // watchPrimary starts the primary's task. The task stops the server if the server hangs or stays without a lease.
-func (in *instance) watchPrimary(c shard.Copy) *primary {
-	p := &primary{instance: in, epoch: c.Epoch, hasLease: c.HasLease, rule: quorumRule(c), quorumAt: time.Now()}
-	p.commitsWait = p.rule != ""
-	if pid := in.server.readPIDFile().pid; pid > 0 {
-		p.postmaster, _ = os.FindProcess(pid) // never fails on Unix; on Linux, the handle is immune to a reused pid
+func (p *promoter) watchPrimary(c shard.Copy) *primary {
+	t := &primary{
+		local:       p.local,
+		archive:     p.archive,
+		watcher:     p.watcher,
+		replication: p.replication,
+		term:        &leadership{epoch: c.Epoch, hasLease: c.HasLease},
+		quorumAt:    time.Now(),
+		rule:        quorumRule(c),
+		reserved:    session{open: p.local.dialer.connectWithLockTimeout},
 	}
-	p.members.Store(&c)
-	in.primary.Store(p)
-	in.updateObserved(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
-	in.reportLostSlots()
-	in.startTask(c, func(task context.Context) error {
-		g, ctx := errgroup.WithContext(task)
-		g.Go(func() error { return p.monitor(ctx) })
-		g.Go(func() error { return p.watchdog(ctx) })
-		g.Go(func() error { return p.watchConnections(ctx) })
-		g.Go(func() error { return p.watchStalls(ctx) })
-		g.Go(func() error { return p.watchDisk(ctx) })
-		g.Go(func() error { return p.watchLogins(ctx) })
-		<-ctx.Done()
-		in.primary.Store(nil)
-		return p.resign(task, context.Cause(ctx), g)
-	})
-	return p
+	t.commitsWait = t.rule != ""
+	if pid := p.local.server.readPIDFile().pid; pid > 0 {
+		t.postmaster, _ = os.FindProcess(pid) // never fails on Unix; on Linux, the handle is immune to a reused pid
+	}
+	t.term.members.Store(&c)
+	p.local.leadership.Store(t.term)
+	p.local.observed.update(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
+	p.reportLostSlots()
+	p.watcher.startTask(c, t.run)
+	p.local.calls.onStopTask(t.reserved.close)
+	return t
+}
+
+// run watches the server until one of the watchers fails, or the task is cancelled.
+func (p *primary) run(task context.Context) error {
+	g, ctx := errgroup.WithContext(task)
+	g.Go(func() error { return p.monitor(ctx) })
+	g.Go(func() error { return p.watchdog(ctx) })
+	g.Go(func() error { return p.watchConnections(ctx) })
+	g.Go(func() error { return p.watchStalls(ctx) })
+	g.Go(func() error { return p.watchDisk(ctx) })
+	g.Go(func() error { return p.watchLogins(ctx) })
+	<-ctx.Done()
+	p.local.leadership.Store(nil)
+	return p.resign(task, context.Cause(ctx), g)
 }
 
 // resign waits for the watchers, and stops the server unless the task was cancelled. Both take as long as a disk hangs,
 // so resign reports the cause to Cairn without waiting for them. Cairn then revokes the lease, and elects a successor.
 func (p *primary) resign(task context.Context, cause error, watchers *errgroup.Group) error {
-	in := p.instance
-	if task.Err() == nil && in.disks.check() != nil && p.postmaster != nil { // killPrimary reads files first
-		in.killed = p.postmaster.Kill() == nil
+	if task.Err() == nil && p.local.disks.check() != nil && p.postmaster != nil { // killPrimary reads files first
+		p.local.killPostmaster(p.postmaster)
 	}
 	stopped := make(chan error, 1)
 	go func() {
 		if errors.Is(cause, errNoLease) {
-			in.shutDownFenced(task, p)
+			p.local.shutDownFenced(task, p.term)
 		}
 		var err error
 		if task.Err() == nil {
-			err = in.killPrimary(task)
+			err = p.local.killPrimary(task)
 		}
 		_ = watchers.Wait() // cause is their first error
 		stopped <- err
@@ -98,30 +124,30 @@ func (p *primary) resign(task context.Context, cause error, watchers *errgroup.G
 		return errors.Join(cause, err)
 	case <-task.Done():
 	case <-time.After(resignDelay):
-		in.updateObserved(func(o *observation) { o.activity, o.Followers, o.Failure = "", nil, cause.Error() })
-		in.setWarning(topicProblem, cause.Error())
-		p.members.Load().Notify()
+		p.local.observed.update(func(o *observation) { o.activity, o.Followers, o.Failure = "", nil, cause.Error() })
+		p.local.warnings.set(topicProblem, cause.Error())
+		p.term.members.Load().Notify()
 	}
 	return errors.Join(cause, <-stopped)
 }
 
-// failoverAfter returns the group's failover_after: how long the other nodes wait before they replace this primary. p
+// failoverAfter returns the group's failover_after: how long the other nodes wait before they replace this primary. l
 // may be nil.
-func (p *primary) failoverAfter() time.Duration {
-	if p == nil {
+func (l *leadership) failoverAfter() time.Duration {
+	if l == nil {
 		return 0
 	}
-	return p.members.Load().FailoverAfter()
+	return l.members.Load().FailoverAfter()
 }
 
 // serves reports whether clients should use the primary. It stays true for up to failover_after after the lease has
 // lapsed, so that a load balancer keeps the sessions that are blocked until the lease returns.
-func (p *primary) serves() bool {
-	if p == nil || !p.established.Load() {
+func (l *leadership) serves() bool {
+	if l == nil || !l.established.Load() {
 		return false
 	}
-	leasedAt := p.leasedAt.Load()
-	return p.hasLease() || leasedAt != nil && time.Since(*leasedAt) < p.failoverAfter()
+	leasedAt := l.leasedAt.Load()
+	return l.hasLease() || leasedAt != nil && time.Since(*leasedAt) < l.failoverAfter()
 }
 
 var errNoLease = errors.New("the primary was stopped because it had no lease")
@@ -135,20 +161,23 @@ func (p *primary) watchdog(ctx context.Context) error {
 	}
 	frozen, waited := false, time.Duration(0)
 	for interval := firstLeaseWait; wait(ctx, interval) == nil; {
-		switch waited += interval; {
-		case p.hasLease():
-			p.leasedAt.Store(new(time.Now()))
-			if waited = 0; frozen {
+		waited += interval
+		switch {
+		case p.term.hasLease():
+			p.term.leasedAt.Store(new(time.Now()))
+			waited = 0
+			if frozen {
 				frozen = false
-				p.instance.server.signalAll(anyTitle, syscall.SIGCONT)
+				p.local.server.signalAll(anyTitle, syscall.SIGCONT)
 			}
-		case waited > leaseGrace+p.failoverAfter():
+		case waited > leaseGrace+p.term.failoverAfter():
 			return errNoLease
-		case !p.hasModule.Load():
+		case !p.term.hasModule.Load():
 			frozen = true
-			p.instance.server.signalAll(anyTitle, syscall.SIGSTOP)
+			p.local.server.signalAll(anyTitle, syscall.SIGSTOP)
 		}
-		if interval = watchdogInterval; p.hasModule.Load() {
+		interval = watchdogInterval
+		if p.term.hasModule.Load() {
 			interval = tick
 		}
 	}
@@ -158,10 +187,10 @@ func (p *primary) watchdog(ctx context.Context) error {
 // awaitEstablished waits until Lead has succeeded. It fails if Cairn has interrupted Lead and does not repeat it, as
 // happens on a node that is cut off.
 func (p *primary) awaitEstablished(ctx context.Context) error {
-	for abandoned := time.Duration(0); !p.established.Load(); abandoned += watchdogInterval {
+	for abandoned := time.Duration(0); !p.term.established.Load(); abandoned += watchdogInterval {
 		if p.callWaits.Load() {
 			abandoned = 0
-		} else if abandoned > leaseGrace+p.failoverAfter() {
+		} else if abandoned > leaseGrace+p.term.failoverAfter() {
 			return errNoLease
 		}
 		if err := wait(ctx, watchdogInterval); err != nil {
@@ -173,21 +202,22 @@ func (p *primary) awaitEstablished(ctx context.Context) error {
 
 // monitor returns when the server has exited or hangs.
 func (p *primary) monitor(ctx context.Context) error {
-	local := session{open: p.instance.connectWithLockTimeout}
+	local := session{open: p.local.dialer.connectWithLockTimeout}
 	defer local.close()
 	var lastUpkeep time.Time
 	var snapshot *timeoutSnapshot // set if the previous attempt timed out
-	postmaster := p.instance.server.readPIDFile().pid
+	postmaster := p.local.server.readPIDFile().pid
 	for answered := time.Now(); ctx.Err() == nil; {
-		limit := p.instance.unresponsiveAfter()
+		limit := p.local.unresponsiveAfter()
 		attempt, cancel := context.WithTimeout(ctx, limit/2)
 		conn, err := local.get(attempt)
 		if err == nil {
 			err = p.sample(attempt, conn)
 		}
 		previous := snapshot
-		if snapshot = nil; err != nil && attempt.Err() != nil {
-			snapshot = p.instance.takeTimeoutSnapshot()
+		snapshot = nil
+		if err != nil && attempt.Err() != nil {
+			snapshot = p.takeTimeoutSnapshot()
 		}
 		cancel()
 		if time.Since(lastUpkeep) >= upkeepInterval && ctx.Err() == nil {
@@ -201,9 +231,9 @@ func (p *primary) monitor(ctx context.Context) error {
 			// No notification ever arrives, but this wait ends at once if the postmaster dies.
 			_, _ = conn.WaitForNotification(idle)
 			cancel()
-		case !p.instance.server.running():
-			return p.instance.server.exitError(crash)
-		case p.instance.server.readPIDFile().pid != postmaster:
+		case !p.local.server.running():
+			return p.local.server.exitError(crash)
+		case p.local.server.readPIDFile().pid != postmaster:
 			return errors.New("the server was restarted by hand")
 		case p.mayHang(): // for example, an operator may be stopping it
 			_ = wait(ctx, tick)
@@ -213,7 +243,7 @@ func (p *primary) monitor(ctx context.Context) error {
 			return fmt.Errorf("the primary was stopped because it did not answer for %s, and made no progress", limit)
 		default:
 			if time.Since(answered) > stuckAfter {
-				p.instance.warn(topicProblem, "the primary keeps running, but the agent cannot query it: %v", err)
+				p.local.warnings.setf(topicProblem, "the primary keeps running, but the agent cannot query it: %v", err)
 			}
 			_ = wait(ctx, pollInterval(answered))
 		}
@@ -228,7 +258,7 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	p.senders.update(func(s *[]sender) { *s = senders })
-	c := p.members.Load()
+	c := p.term.members.Load()
 	name := func(replica uint64) string { return voterName(replica, c.Epoch) }
 	quorate := c.Async || majorityStreams(*c, senders, name)
 	if quorumRule(*c) == selfName {
@@ -236,21 +266,21 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	}
 	if quorate {
 		p.quorumAt = time.Now()
-		p.instance.clearWarning(topicProblem)
+		p.local.warnings.clear(topicProblem)
 	} else if time.Since(p.quorumAt) > stuckAfter {
-		p.instance.warn(topicProblem, "commits wait, because too few standbys stream")
+		p.local.warnings.setf(topicProblem, "commits wait, because too few standbys stream")
 	}
-	if !quorate && (!p.established.Load() || time.Since(p.quorumAt) > stuckAfter) && !p.instance.state.Load().Paused {
+	if !quorate && (!p.term.established.Load() || time.Since(p.quorumAt) > stuckAfter) && !p.local.state.Load().Paused {
 		if err := p.freeSenders(ctx, conn, *c, senders); err != nil {
 			return err
 		}
 	}
 	p.endStoppedSenders(senders)
-	before := p.instance.status().Held.Position
-	if err := p.instance.reportFollowers(ctx, conn, *c, senders); err != nil {
+	before := p.local.status().Held.Position
+	if err := p.replication.reportFollowers(ctx, conn, *c, senders); err != nil {
 		return err
 	}
-	return p.checkWAL(ctx, conn, p.instance.status().Held.Position != before)
+	return p.checkWAL(ctx, conn, p.local.status().Held.Position != before)
 }
 
 // freeSenders makes room under max_wal_senders for the standbys that are not connected. It terminates as few WAL
@@ -269,7 +299,7 @@ func (p *primary) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy,
 		excess++ // for selfName
 	}
 	for _, s := range others[:min(max(excess, 0), len(others))] {
-		p.instance.log.Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
+		p.local.log.Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
 			"pid", s.PID, "application", s.Name)
 		readProcess(s.PID).terminate()
 	}
@@ -278,12 +308,12 @@ func (p *primary) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy,
 
 // reportFollowers updates the status of a primary. A standby has caught up if it has flushed all WAL that the primary
 // had at the previous call, and its replay is not stuck. An observer's replay may stand still on purpose.
-func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []sender) error {
+func (r *replication) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []sender) error {
 	var at shard.Position
 	if err := conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&at.Epoch, &at.Offset); err != nil {
 		return err
 	}
-	before := in.lastObserved()
+	before := r.local.observed.load()
 	var followers []shard.Follower
 	replays := map[int]replayProgress{}
 	for _, m := range c.Members {
@@ -291,15 +321,15 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 		if s := findSender(senders, voterName(m.Replica, c.Epoch)); s.PID != 0 {
 			f.CaughtUp = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset)
 			f.BytesLeft = max(0, int64(at.Offset-s.Flushed))
-			if lsn, ok := in.observerReplays.Load(m.Node); ok && m.Observer && s.Replayed == 0 {
-				s.Replayed = lsn.(uint64)
+			if lsn, ok := r.watcher.observerReplay(m); ok && m.Observer && s.Replayed == 0 {
+				s.Replayed = lsn
 			}
-			if replay := in.replays[s.PID]; s.Replayed > 0 {
+			if replay := r.replays[s.PID]; s.Replayed > 0 {
 				stuck := replay.isStuck(s.Replayed, s.Flushed) && !m.Observer
 				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
 				replays[s.PID] = replay
 			}
-		} else if s = findSender(senders, nonVoterName(m.Replica)); s.PID == 0 {
+		} else if s := findSender(senders, nonVoterName(m.Replica)); s.PID == 0 {
 			continue
 		} else if s.Replayed > 0 { // a clone or a rewind has ended, and the server catches up
 			f.BytesLeft = max(0, int64(at.Offset-s.Replayed))
@@ -311,9 +341,12 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 		}
 		followers = append(followers, f)
 	}
-	in.replays = replays
-	in.updateObserved(func(o *observation) {
-		o.Held.Position, o.Followers, o.healthyAt, o.starts = at, followers, time.Now(), 0
+	r.replays = replays
+	r.local.observed.update(func(o *observation) {
+		o.Held.Position = at
+		o.Followers = followers
+		o.healthyAt = time.Now()
+		o.starts = 0
 	})
 	sameState := func(a, b shard.Follower) bool { return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp }
 	if !slices.EqualFunc(before.Followers, followers, sameState) {
@@ -328,29 +361,29 @@ func (p *primary) upkeep(task context.Context, conn *pgx.Conn, canQuery bool) {
 	ctx, cancel := context.WithTimeout(task, queryTimeout)
 	defer cancel()
 	var err error
-	paused := p.instance.state.Load().Paused
+	paused := p.local.state.Load().Paused
 	if canQuery {
 		var module bool
-		module, err = p.instance.inspectSettings(ctx, conn,
+		module, err = p.watcher.inspectSettings(ctx, conn,
 			"at its next hand-over: cairn shard transfer SHARD --to NODE")
 		if err == nil {
-			p.hasModule.Store(module)
+			p.term.hasModule.Store(module)
 		}
 		if err == nil && !paused {
 			err = p.repairSlots(ctx, conn)
 		}
 	}
-	if !paused && p.instance.server.running() {
-		err = errors.Join(err, p.instance.reconfigure())
+	if !paused && p.local.server.running() {
+		err = errors.Join(err, p.local.reconfigure())
 	}
 	if err != nil && ctx.Err() == nil {
-		p.instance.log.Warn("upkeep of the primary failed", "error", err)
+		p.local.log.Warn("upkeep of the primary failed", "error", err)
 	}
 }
 
 // inspectSettings updates the warnings about the module and about what needs a restart. restartHint is appended to the
 // latter warning, and tells the operator when the server will next restart.
-func (in *instance) inspectSettings(
+func (w *watcher) inspectSettings(
 	ctx context.Context, conn *pgx.Conn, restartHint string,
 ) (hasModule bool, err error) {
 	var requests uint64
@@ -365,29 +398,29 @@ func (in *instance) inspectSettings(
 		return false, err
 	}
 	if weakened != "" {
-		in.warn(topicSettings, "%s, so a failover may lose acknowledged commits", weakened)
+		w.local.warnings.setf(topicSettings, "%s, so a failover may lose acknowledged commits", weakened)
 	} else {
-		in.clearWarning(topicSettings)
+		w.local.warnings.clear(topicSettings)
 	}
-	in.updateObserved(func(o *observation) { o.Requests = requests })
+	w.local.observed.update(func(o *observation) { o.Requests = requests })
 	const risks = "without the module, a former primary can serve stale reads, " +
 		"and a cancelled commit can become visible before a standby has it"
 	switch {
 	case hasModule:
-		in.clearWarning(topicModule)
-	case in.server.programs().module == "":
-		in.warn(topicModule, risks+": run cairn-postgres install-module, and restart the agent")
+		w.local.warnings.clear(topicModule)
+	case w.local.server.programs().module == "":
+		w.local.warnings.setf(topicModule, risks+": run cairn-postgres install-module, and restart the agent")
 	default:
-		in.warn(topicModule, risks+": it is loaded at the next restart")
+		w.local.warnings.setf(topicModule, risks+": it is loaded at the next restart")
 	}
 	pending, err := pendingRestart(ctx, conn)
-	if in.server.binaryReplaced() {
+	if w.local.server.binaryReplaced() {
 		pending = append(pending, "an update of PostgreSQL")
 	}
 	if len(pending) == 0 {
-		in.clearWarning(topicRestart)
+		w.local.warnings.clear(topicRestart)
 	} else {
-		in.warn(topicRestart, "%s: applied when the server restarts %s", strings.Join(pending, ", "), restartHint)
+		w.local.warnings.setf(topicRestart, "%s: applied when the server restarts %s", strings.Join(pending, ", "), restartHint)
 	}
 	return hasModule, err
 }

@@ -33,17 +33,20 @@ type programs struct {
 
 // installations finds the programs for each major version. It is safe for concurrent use.
 type installations struct {
-	cfg Config
+	cfg programsConfig
 
 	mu    sync.Mutex
 	found map[int]programs
 }
 
+// programsConfig has the keys of the agent's configuration file that say where the programs are.
+type programsConfig struct{ BinDir, Module, Directory string }
+
 // oldestMinor is the oldest supported minor release of each major version. In older releases, a commit just after the
 // server's start may not wait for the standbys. Versions after 17 never had this bug.
 var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
 
-func newInstallations(cfg Config) *installations {
+func newInstallations(cfg programsConfig) *installations {
 	return &installations{cfg: cfg, found: map[int]programs{}}
 }
 
@@ -146,15 +149,15 @@ func (all *installations) matching(ctx context.Context, other *pgx.Conn) (progra
 // settings must suit only those versions, and the others may be uninstalled.
 func (a *Agent) programsInUse(ctx context.Context) ([]programs, error) {
 	var used []programs
-	for _, in := range a.allInstances() {
-		if p := in.server.programs(); p.major != 0 && !slices.Contains(used, p) {
+	for _, m := range a.allCopies() {
+		if p := m.local.server.programs(); p.major != 0 && !slices.Contains(used, p) {
 			used = append(used, p)
 		}
 	}
 	if len(used) > 0 {
 		return used, nil
 	}
-	p, err := a.installed.inspect(ctx, a.cfg.BinDir)
+	p, err := a.machine.installed.inspect(ctx, a.cfg.BinDir)
 	return []programs{p}, err
 }
 

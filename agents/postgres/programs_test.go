@@ -19,7 +19,7 @@ func installVersion(t *testing.T, major int) string {
 }
 
 func TestDataChoosesItsPrograms(t *testing.T) {
-	cfg := Config{Directory: t.TempDir(), BinDir: installVersion(t, 98), Module: "none"}
+	cfg := programsConfig{Directory: t.TempDir(), BinDir: installVersion(t, 98), Module: "none"}
 	other := installVersion(t, 99)
 	p, err := newInstallations(cfg).inspectRemote(t.Context(), other)
 	if err := errors.Join(err, newInstallations(cfg).remember(p)); err != nil {
@@ -42,7 +42,7 @@ func TestProgramsInPublicDirectoryAreRefused(t *testing.T) {
 	if err := os.Chmod(dir, 0o777); err != nil {
 		t.Fatal(err)
 	}
-	_, err := newInstallations(Config{BinDir: installVersion(t, 98)}).inspectRemote(t.Context(), dir)
+	_, err := newInstallations(programsConfig{BinDir: installVersion(t, 98)}).inspectRemote(t.Context(), dir)
 	if want := "not be writable by others"; !strings.Contains(fmt.Sprint(err), want) {
 		t.Errorf("got %v, want %q", err, want)
 	}

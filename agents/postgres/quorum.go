@@ -41,7 +41,8 @@ func quorumRule(c shard.Copy) string {
 		voters, standbys := 0, 0
 		for _, m := range c.Members {
 			if m.Voter && (old && !m.Joining || !old && !m.Leaving) {
-				if voters++; m.Replica != c.Replica {
+				voters++
+				if m.Replica != c.Replica {
 					standbys++
 				}
 			}

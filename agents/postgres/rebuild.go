@@ -36,13 +36,13 @@ var localFiles = []string{
 
 // initdb creates the shard's first copy.
 func (in *instance) initdb(ctx context.Context) error {
-	next := in.newData()
+	next := in.dirs.newData()
 	if err := errors.Join(in.checkPort(), os.RemoveAll(next.data)); err != nil {
 		return err
 	}
 	in.log.Info("creating the database", "path", in.server.data)
 	args := []string{"-D", next.data, "--data-checksums", "--encoding=UTF8", "--auth=reject"}
-	if file := in.agent.cfg.SuperuserPasswordFile; file != "" {
+	if file := in.cfg.SuperuserPasswordFile; file != "" {
 		args = append(args, "--pwfile", file)
 	}
 	if _, err := in.server.run(ctx, "initdb", args...); err != nil {
@@ -53,59 +53,60 @@ func (in *instance) initdb(ctx context.Context) error {
 
 // clone copies the leader's data from a backup, or with pg_basebackup. The copy's present data stays in use until that
 // has succeeded.
-func (s *standby) clone(ctx context.Context, reason string) error {
-	floor, err := s.freezeFloor(ctx)
+func (r *rebuilder) clone(ctx context.Context, reason string) error {
+	floor, err := r.freezeFloor(ctx)
 	if err != nil {
 		return err
 	}
-	if st := s.state.Load(); st.Phase == lost {
-		if err := s.update(func(s *state) { s.Phase, s.Floor = partial, floor }); err != nil {
-			return refusal{err}
+	if st := r.local.state.Load(); st.Phase == lost {
+		if err := r.local.state.update(func(s *state) { s.Phase, s.Floor = partial, floor }); err != nil {
+			return asRefusal(err)
 		}
 	}
-	rate, err := s.awaitCopyRate(ctx)
+	rate, err := r.awaitCopyRate(ctx)
 	switch {
 	case err != nil:
 		return err
-	case s.state.Load().Paused:
+	case r.local.state.Load().Paused:
 		return errPaused
 	case rate == 0:
 		return errors.New("copying is paused")
-	case !s.server.running():
-		if err := s.checkPort(); err != nil {
+	case !r.local.server.running():
+		if err := r.local.checkPort(); err != nil {
 			return err
 		}
 	}
-	version, err := s.agent.installed.matching(ctx, s.leader.conn)
+	version, err := r.local.machine.installed.matching(ctx, r.leader.session.conn)
 	if err != nil {
 		return err
 	}
-	tablespaces, err := s.prepareClone(ctx)
+	tablespaces, err := r.prepareClone(ctx)
 	if err != nil {
 		return err
 	}
-	s.log.Info("cloning the leader", "reason", reason, "leader", s.copy.Leader.Endpoint, "max_bytes_per_second", rate)
-	s.updateObserved(func(o *observation) { o.activity = "cloning" })
-	next := s.newData()
+	r.local.log.Info("cloning the leader", "reason", reason, "leader", r.copy.Leader.Endpoint, "max_bytes_per_second", rate)
+	r.local.observed.update(func(o *observation) { o.activity = "cloning" })
+	next := r.local.dirs.newData()
 	next.bin = version.bin
-	s.followArchive(ctx)
-	fromBackup := s.cloneBackup(ctx, next, tablespaces)
+	r.followArchive(ctx)
+	fromBackup := r.cloneBackup(ctx, next, tablespaces)
 	if !fromBackup {
-		err = s.baseBackup(ctx, next, tablespaces, rate)
+		err = r.baseBackup(ctx, next, tablespaces, rate)
 	}
-	if err := s.onCloneEnded(ctx, err); err != nil {
-		return errors.Join(err, s.removeNewData())
+	if err := r.onCloneEnded(ctx, err); err != nil {
+		return errors.Join(err, r.local.dirs.removeNewData())
 	}
-	if err := s.stop(ctx, "replace its data"); err != nil {
+	if err := r.local.stop(ctx, "replace its data"); err != nil {
 		return err
 	}
-	if err := s.update(func(s *state) { s.Phase, s.Floor, s.FromBackup = partial, floor, fromBackup }); err != nil {
-		return refusal{err}
+	if err := r.local.state.update(func(s *state) { s.Phase, s.Floor, s.FromBackup = partial, floor, fromBackup }); err != nil {
+		return asRefusal(err)
 	}
-	if err := s.install(next, recovering); err != nil {
-		return refusal{err}
+	if err := r.local.install(next, recovering); err != nil {
+		return asRefusal(err)
 	}
-	s.stuckSince, s.fetched = time.Time{}, fetchProgress{}
+	r.rebuiltAt = time.Now()
+	r.fetched = fetchProgress{}
 	return inProgress("starting the clone")
 }
 
@@ -113,32 +114,32 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 // so that another recovery can use it if the leader is lost meanwhile.
 func (s *standby) replaceSuperseded(ctx context.Context) error {
 	const reason = "the shard was recovered from another copy"
-	if s.server.running() {
-		if err := s.stop(ctx, reason); err != nil {
+	if s.local.server.running() {
+		if err := s.local.stop(ctx, reason); err != nil {
 			return err
 		}
 	}
-	if err := s.inspectSource(ctx); err != nil {
+	if err := s.leader.inspect(ctx); err != nil {
 		return err
 	}
-	return s.clone(ctx, reason)
+	return s.rebuilder.clone(ctx, reason)
 }
 
 // freezeFloor returns the value for state.Floor: a position that covers everything that the copy has acknowledged. It
 // also stops a whole copy from acknowledging more.
-func (s *standby) freezeFloor(ctx context.Context) (shard.Position, error) {
-	st := s.state.Load()
+func (r *rebuilder) freezeFloor(ctx context.Context) (shard.Position, error) {
+	st := r.local.state.Load()
 	if st.hasData() && st.Superseded { // it has acknowledged nothing since the recovery
 		return shard.Position{}, nil
 	}
 	switch st.Phase {
 	case lost:
-		return shard.Position{Epoch: s.source.Timeline, Offset: s.source.Flushed}, nil
+		return shard.Position{Epoch: r.leader.source.Timeline, Offset: r.leader.source.Flushed}, nil
 	case whole:
-		if err := errors.Join(s.update(func(s *state) { s.Attached = 0 }), s.disconnect(ctx)); err != nil {
+		if err := errors.Join(r.local.state.update(func(s *state) { s.Attached = 0 }), r.local.disconnect(ctx)); err != nil {
 			return shard.Position{}, err
 		}
-		held, err := s.held(ctx)
+		held, err := r.local.held(ctx)
 		return held.Position, err
 	default:
 		return st.Floor, nil
@@ -147,8 +148,8 @@ func (s *standby) freezeFloor(ctx context.Context) (shard.Position, error) {
 
 // checkSpace refuses a clone that would fail only after it has copied everything, or would fill the disk of other
 // shards.
-func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) error {
-	dir := s.server.realPath()
+func (r *rebuilder) checkSpace(ctx context.Context, tablespaces []tablespace) error {
+	dir := r.local.server.realPath()
 	var inside, outside syscall.Stat_t
 	if err := syscall.Stat(filepath.Dir(dir), &outside); err != nil {
 		return refuse("cannot clone into %s: %w", dir, err)
@@ -157,7 +158,7 @@ func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) erro
 		return refuse("cannot clone into %s, which is a mount point: use a directory below it", dir)
 	}
 	var total int64
-	err := s.leader.conn.QueryRow(ctx, "select sum(pg_database_size(oid))::int8 from pg_database").Scan(&total)
+	err := r.leader.session.conn.QueryRow(ctx, "select sum(pg_database_size(oid))::int8 from pg_database").Scan(&total)
 	if err != nil {
 		return err
 	}
@@ -167,7 +168,7 @@ func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) erro
 	for _, t := range tablespaces {
 		var bytes int64
 		var location syscall.Stat_t
-		err := s.leader.conn.QueryRow(ctx, "select coalesce(pg_tablespace_size($1::oid), 0)", t.OID).Scan(&bytes)
+		err := r.leader.session.conn.QueryRow(ctx, "select coalesce(pg_tablespace_size($1::oid), 0)", t.OID).Scan(&bytes)
 		if err := errors.Join(err, syscall.Stat(t.local, &location)); err != nil {
 			return err
 		}
@@ -189,24 +190,24 @@ func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) erro
 	return nil
 }
 
-func (s *standby) baseBackup(ctx context.Context, to server, tablespaces []tablespace, bytesPerSecond int64) error {
-	args, err := s.stageTablespaces(tablespaces)
+func (r *rebuilder) baseBackup(ctx context.Context, to server, tablespaces []tablespace, bytesPerSecond int64) error {
+	args, err := r.local.dirs.stageTablespaces(tablespaces)
 	if err != nil {
 		return err
 	}
-	args = append(args, "--pgdata", to.data, "--dbname", s.toolConninfo(), "--no-password", "--checkpoint=fast",
-		"--no-manifest", "--wal-method=stream", "--slot", s.slot(),
+	args = append(args, "--pgdata", to.data, "--dbname", r.leader.toolConninfo(), "--no-password", "--checkpoint=fast",
+		"--no-manifest", "--wal-method=stream", "--slot", r.leader.slot(),
 		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
-	s.advanceOwnSlot(ctx)
-	if err := s.runTool(ctx, to, "pg_basebackup", args...); err != nil {
+	r.leader.advanceOwnSlot(ctx)
+	if err := r.leader.runTool(ctx, to, "pg_basebackup", args...); err != nil {
 		return err
 	}
-	return s.fetchConfig(ctx, to)
+	return r.leader.fetchConfig(ctx, to)
 }
 
 // runTool runs a program that connects with toolConninfo, and writes to the directory of target.
-func (s *standby) runTool(ctx context.Context, target server, program string, args ...string) error {
-	_, err := writeFile(s.toolPassfile(), passfileLine("*", "*", s.password()))
+func (l *leaderLink) runTool(ctx context.Context, target server, program string, args ...string) error {
+	_, err := writeFile(l.local.dialer.toolPassfile(), passfileLine("*", "*", l.local.dialer.password()))
 	if err == nil {
 		_, err = target.run(ctx, program, args...)
 	}
@@ -216,27 +217,27 @@ func (s *standby) runTool(ctx context.Context, target server, program string, ar
 // toolTimeouts are the options of a connection string that make a program notice a dead link.
 const toolTimeouts = " tcp_user_timeout=10000 keepalives_idle=5 keepalives_interval=1"
 
-func (s *standby) toolConninfo() string {
-	return s.conninfo(s.copy.Leader.Endpoint, nonVoterName(s.copy.Replica), s.toolPassfile()) +
-		" dbname=" + quoteOption(s.leader.conn.Config().Database) + toolTimeouts
+func (l *leaderLink) toolConninfo() string {
+	return l.local.dialer.conninfo(l.copy.Leader.Endpoint, nonVoterName(l.copy.Replica), l.local.dialer.toolPassfile()) +
+		" dbname=" + quoteOption(l.session.conn.Config().Database) + toolTimeouts
 }
 
-// refuseIfLeaderReady turns the error of pg_basebackup into a refusal. If the leader has gone, the failure is not this
+// refuseIfReady turns the error of pg_basebackup into a refusal. If the leader has gone, the failure is not this
 // copy's fault, and the error is returned unchanged.
-func (s *standby) refuseIfLeaderReady(ctx context.Context, err error) error {
-	if s.inspectSource(ctx) != nil {
+func (l *leaderLink) refuseIfReady(ctx context.Context, err error) error {
+	if l.inspect(ctx) != nil {
 		return err
 	}
-	return refusal{err}
+	return asRefusal(err)
 }
 
 // fetchConfig fetches the primary's configuration files if the clone lacks them. That happens if they are outside the
 // primary's data directory, as on Debian.
-func (s *standby) fetchConfig(ctx context.Context, to server) error {
+func (l *leaderLink) fetchConfig(ctx context.Context, to server) error {
 	if exists(to.path("postgresql.conf")) {
 		return nil
 	}
-	conn, err := s.leader.get(ctx)
+	conn, err := l.session.get(ctx)
 	if err != nil {
 		return err
 	}
@@ -257,8 +258,8 @@ func (s *standby) fetchConfig(ctx context.Context, to server) error {
 	return err
 }
 
-func (in *instance) newData() server {
-	return in.server.at(in.server.realPath() + newSuffix)
+func (d *directories) newData() server {
+	return d.server.at(d.server.realPath() + newSuffix)
 }
 
 // install replaces the data directory of a stopped server.
@@ -274,18 +275,18 @@ func (in *instance) install(next server, p phase) error {
 	suffix := oldSuffix
 	if previous := in.server.systemID(); previous != 0 && (previous != id || in.state.Load().Superseded) {
 		suffix = keptSuffix()
-		in.updateObserved(func(o *observation) {
+		in.observed.update(func(o *observation) {
 			o.setAsideDir = dir + suffix
 			o.SetAside = "a database that the leader does not have is in " + dir + suffix
 		})
 	}
-	if err := in.removeSibling(suffix); err != nil {
+	if err := in.dirs.removeSibling(suffix); err != nil {
 		return err
 	}
-	if err := in.vacateTablespaces(suffix); err != nil {
+	if err := in.dirs.vacateTablespaces(suffix); err != nil {
 		return err
 	}
-	if err := in.installTablespaces(next, newSuffix); err != nil {
+	if err := in.dirs.installTablespaces(next, newSuffix); err != nil {
 		return err
 	}
 	if err := os.Rename(dir, dir+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -295,15 +296,20 @@ func (in *instance) install(next server, p phase) error {
 		return err
 	}
 	in.forgetWritten()
-	return in.update(func(s *state) {
-		s.Phase, s.SystemID, s.Attached, s.Rewinds = p, id, 0, 0
-		s.WasWhole, s.Superseded, s.Delayed = false, false, false
+	return in.state.update(func(s *state) {
+		s.Phase = p
+		s.SystemID = id
+		s.Attached = 0
+		s.Rewinds = 0
+		s.WasWhole = false
+		s.Superseded = false
+		s.Delayed = false
 	})
 }
 
-func (in *instance) removeOldData() error { return in.removeSibling(oldSuffix) }
+func (d *directories) removeOldData() error { return d.removeSibling(oldSuffix) }
 
-func (in *instance) removeNewData() error { return in.removeSibling(newSuffix) }
+func (d *directories) removeNewData() error { return d.removeSibling(newSuffix) }
 
 // forgetWritten is called after a clone or a rewind has replaced postgresql.auto.conf, so that the new content is not
 // mistaken for a user's ALTER SYSTEM.
@@ -334,65 +340,65 @@ func writeFiles(s server, files map[string]string) error {
 
 // rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the
 // copy stays partial and is cloned.
-func (s *standby) rewind(ctx context.Context, at shard.Position) error {
+func (r *rebuilder) rewind(ctx context.Context, at shard.Position) error {
 	switch {
-	case at.Epoch > s.source.Timeline:
+	case at.Epoch > r.leader.source.Timeline:
 		return fmt.Errorf("the copy is on timeline %d, and the leader on the earlier timeline %d",
-			at.Epoch, s.source.Timeline)
-	case s.state.Load().Paused:
+			at.Epoch, r.leader.source.Timeline)
+	case r.local.state.Load().Paused:
 		return errPaused
 	}
-	if _, err := s.placeTablespaces(ctx); err != nil { // pg_rewind would fail halfway, and leave no usable copy
+	if _, err := r.placeTablespaces(ctx); err != nil { // pg_rewind would fail halfway, and leave no usable copy
 		return err
 	}
-	from := s.forkPoint(at.Epoch).Offset
-	if err := s.setAside(from, at); err != nil {
-		return refusal{err}
+	from := r.leader.forkPoint(at.Epoch).Offset
+	if err := r.setAside(from, at); err != nil {
+		return asRefusal(err)
 	}
 	switch {
-	case s.state.Load().Rewinds >= maxRewinds:
-		return s.clone(ctx, "rewinds have not helped")
-	case s.leaderLacks(ctx, from): // pg_rewind would succeed, but the server would never get the missing WAL
-		return s.clone(ctx, "the leader no longer has the WAL from the fork at "+formatLSN(from))
+	case r.local.state.Load().Rewinds >= maxRewinds:
+		return r.clone(ctx, "rewinds have not helped")
+	case r.leader.lacksWAL(ctx, from): // pg_rewind would succeed, but the server would never get the missing WAL
+		return r.clone(ctx, "the leader no longer has the WAL from the fork at "+formatLSN(from))
 	}
-	s.log.Info("rewinding", "timeline", at.Epoch, "lsn", formatLSN(at.Offset), "leader_timeline", s.source.Timeline)
-	s.updateObserved(func(o *observation) { o.activity = "rewinding" })
-	if err := checkpointAfterPromotion(ctx, s.leader.conn); err != nil {
+	r.local.log.Info("rewinding", "timeline", at.Epoch, "lsn", formatLSN(at.Offset), "leader_timeline", r.leader.source.Timeline)
+	r.local.observed.update(func(o *observation) { o.activity = "rewinding" })
+	if err := checkpointAfterPromotion(ctx, r.leader.session.conn); err != nil {
 		return err
 	}
-	s.followArchive(ctx)
-	if err := s.stop(ctx, "rewind"); err != nil {
+	r.followArchive(ctx)
+	if err := r.local.stop(ctx, "rewind"); err != nil {
 		return err
 	}
-	err := s.update(func(s *state) {
+	err := r.local.state.update(func(s *state) {
 		if s.Phase == whole {
 			s.Floor = at
 		}
 		s.Phase, s.Rewinds = partial, s.Rewinds+1
 	})
 	if err != nil {
-		return refusal{err}
+		return asRefusal(err)
 	}
-	s.stuckSince = time.Time{}
-	files := readFiles(s.server)
-	if err = s.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
-		err = s.runTool(ctx, s.server, "pg_rewind", "--target-pgdata", s.server.data,
-			"--source-server", s.toolConninfo()+" "+s.sessionOptions(), "--no-ensure-shutdown")
+	r.rebuiltAt = time.Now()
+	files := readFiles(r.local.server)
+	if err = r.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
+		err = r.leader.runTool(ctx, r.local.server, "pg_rewind", "--target-pgdata", r.local.server.data,
+			"--source-server", r.leader.toolConninfo()+" "+r.local.dialer.sessionOptions(), "--no-ensure-shutdown")
 	}
-	s.forgetWritten()
-	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server),
-		s.server.markStandby()); err != nil {
-		s.warn(topicProblem, "the rewind failed, so the copy is cloned: %v", err)
+	r.local.forgetWritten()
+	if err := errors.Join(err, writeFiles(r.local.server, files), r.leader.fetchConfig(ctx, r.local.server),
+		r.local.server.markStandby()); err != nil {
+		r.local.warnings.setf(topicProblem, "the rewind failed, so the copy is cloned: %v", err)
 		return inProgress("cloning")
 	}
-	return errors.Join(inProgress("starting after the rewind"), s.update(func(s *state) { s.Phase = recovering }))
+	return errors.Join(inProgress("starting after the rewind"), r.local.state.update(func(s *state) { s.Phase = recovering }))
 }
 
 // forkPoint returns the position up to which a timeline of this copy and that of the leader have the same WAL.
-func (s *standby) forkPoint(timeline shard.Epoch) shard.Position {
-	history, _ := os.ReadFile(s.server.path("pg_wal", historyName(timeline))) // timeline 1 has none
+func (l *leaderLink) forkPoint(timeline shard.Epoch) shard.Position {
+	history, _ := os.ReadFile(l.local.server.path("pg_wal", historyName(timeline))) // timeline 1 has none
 	for t := timeline; t > 0; t-- {
-		if lsn := min(forkLSN(string(history), timeline, t), s.forkOf(t)); lsn > 0 {
+		if lsn := min(forkLSN(string(history), timeline, t), l.forkOf(t)); lsn > 0 {
 			return shard.Position{Epoch: t, Offset: lsn}
 		}
 	}
@@ -414,32 +420,32 @@ func checkpointAfterPromotion(ctx context.Context, conn *pgx.Conn) error {
 // checkpointOwnTimeline writes a checkpoint on a stopped standby, so that its control file has the timeline that it
 // last replayed. If the primary of that timeline died before its first checkpoint, pg_rewind would look for the fork on
 // an earlier one, and fail. A standby cannot write a checkpoint, but a crash recovery does.
-func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Epoch) error {
-	control, err := in.server.controlData(ctx)
+func (r *rebuilder) checkpointOwnTimeline(ctx context.Context, timeline shard.Epoch) error {
+	control, err := r.local.server.controlData(ctx)
 	if err != nil || control["Latest checkpoint's TimeLineID"] == fmt.Sprint(timeline) {
 		return err
 	}
-	if err := os.Remove(in.server.path("standby.signal")); err != nil {
+	if err := os.Remove(r.local.server.path("standby.signal")); err != nil {
 		return err
 	}
 	// The checkpoint must keep the WAL since the fork.
-	args := []string{"--single", "-D", in.server.data, "--wal_keep_size=1TB"}
-	_, err = in.server.run(ctx, "postgres", slices.Concat(args, in.configOption(), []string{"template1"})...)
+	args := []string{"--single", "-D", r.local.server.data, "--wal_keep_size=1TB"}
+	_, err = r.local.server.run(ctx, "postgres", slices.Concat(args, r.local.configOption(), []string{"template1"})...)
 	return err
 }
 
 // setAside saves the WAL that a rewind discards, if it may contain acknowledged commits. That WAL runs from the LSN of
 // the fork to the copy's position, and may span several timelines.
-func (s *standby) setAside(from uint64, at shard.Position) error {
-	if !s.copy.Async && s.state.Load().Upstream == "" {
+func (r *rebuilder) setAside(from uint64, at shard.Position) error {
+	if !r.copy.Async && r.local.state.Load().Upstream == "" {
 		return nil
 	}
-	dir := filepath.Join(s.dir, "set-aside", fmt.Sprintf("%d-%X", at.Epoch, at.Offset))
+	dir := filepath.Join(r.local.dir, "set-aside", fmt.Sprintf("%d-%X", at.Epoch, at.Offset))
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	saved := s.server.walFiles(historyName(at.Epoch))
-	for _, path := range s.server.walFiles(strings.Repeat("?", 24)) {
+	saved := r.local.wal.files(historyName(at.Epoch))
+	for _, path := range r.local.wal.files(strings.Repeat("?", 24)) {
 		var high, segment uint64
 		info, err := os.Stat(path)
 		if _, scanErr := fmt.Sscanf(filepath.Base(path)[8:], "%8X%8X", &high, &segment); err != nil || scanErr != nil {
@@ -454,11 +460,11 @@ func (s *standby) setAside(from uint64, at shard.Position) error {
 			return err
 		}
 	}
-	s.updateObserved(func(o *observation) {
+	r.local.observed.update(func(o *observation) {
 		o.setAsideDir = dir
 		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump",
 			formatLSN(from), formatLSN(at.Offset), at.Epoch, dir)
 	})
-	s.copy.Notify()
+	r.copy.Notify()
 	return nil
 }

@@ -31,10 +31,20 @@ type staging struct {
 
 // replacer runs the steps of a copy's latest replacement, one at a time.
 type replacer struct {
+	local   *instance
+	archive *keeper
+	stage   stage
+
 	mu    sync.Mutex
 	id    uint64
 	steps map[shard.Step]*step // nil if the replacement was discarded
-	last  *task                // ends after all earlier tasks
+	last  *background          // ends after all earlier tasks
+}
+
+// background is a task of the replacer.
+type background struct {
+	cancel context.CancelFunc
+	done   chan struct{}
 }
 
 // step is one step of a replacement. A restart of the agent forgets it, and Cairn then starts it again.
@@ -45,31 +55,41 @@ type step struct {
 	progress shard.Progress
 }
 
+// newReplacer returns the replacer of a copy.
+func newReplacer(in *instance, k *keeper) *replacer {
+	return &replacer{local: in, archive: k, stage: stage{in}}
+}
+
 // Replace implements shard.Replacer.
 func (a *Agent) Replace(ctx context.Context, r shard.Replacement) (shard.Progress, error) {
-	in, err := a.instance(r.Shard)
+	m, err := a.copyOf(r.Shard)
 	if err != nil {
 		return shard.Progress{}, err
 	}
-	all := &in.replacer
-	all.mu.Lock()
-	defer all.mu.Unlock()
+	return m.replacer.poll(ctx, r)
+}
+
+// poll returns the progress of a step. The first call for a step starts it.
+func (r *replacer) poll(ctx context.Context, req shard.Replacement) (shard.Progress, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	switch {
 	case ctx.Err() != nil:
 		return shard.Progress{}, ctx.Err()
-	case r.ID > all.id:
-		all.id, all.steps = r.ID, map[shard.Step]*step{}
-	case r.ID < all.id || all.steps == nil:
-		return shard.Progress{}, fmt.Errorf("%s %d has ended", r.Kind, r.ID)
+	case req.ID > r.id:
+		r.id, r.steps = req.ID, map[shard.Step]*step{}
+	case req.ID < r.id || r.steps == nil:
+		return shard.Progress{}, fmt.Errorf("%s %d has ended", req.Kind, req.ID)
 	}
-	s := all.steps[r.Step]
+	s := r.steps[req.Step]
 	if s == nil {
-		s = &step{Replacement: r}
-		all.steps[r.Step] = s
-		all.start(func(ctx context.Context) {
-			result, err := in.runStep(ctx, s)
-			if result.Done = true; err != nil {
-				in.log.Warn("a step of the replacement has failed", "kind", r.Kind, "step", r.Step, "error", err)
+		s = &step{Replacement: req}
+		r.steps[req.Step] = s
+		r.start(func(ctx context.Context) {
+			result, err := r.runStep(ctx, s)
+			result.Done = true
+			if err != nil {
+				r.local.log.Warn("a step of the replacement has failed", "kind", req.Kind, "step", req.Step, "error", err)
 				result = shard.Progress{Failure: err.Error()}
 			}
 			s.setProgress(result)
@@ -82,36 +102,40 @@ func (a *Agent) Replace(ctx context.Context, r shard.Replacement) (shard.Progres
 
 // Discard implements shard.Replacer.
 func (a *Agent) Discard(ctx context.Context, id shard.ID, replacement uint64) error {
-	in, err := a.instance(id)
+	m, err := a.copyOf(id)
 	if err != nil {
 		return err
 	}
-	all := &in.replacer
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	switch staged := in.state.Load().Staged; {
+	return m.replacer.discard(ctx, replacement)
+}
+
+// discard ends a replacement, and gives up the data that it or an earlier one has staged.
+func (r *replacer) discard(ctx context.Context, replacement uint64) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch staged := r.local.state.Load().Staged; {
 	case staged == staging{Replacement: replacement, Discarded: true}:
 		return nil
-	case replacement >= all.id:
-		all.id, all.steps = replacement, nil
+	case replacement >= r.id:
+		r.id, r.steps = replacement, nil
 	case staged.Replacement == 0 || staged.Replacement > replacement || staged.Discarded:
 		return nil
 	default: // a later attempt has only run its check, which starts again when Cairn next asks for it
-		clear(all.steps)
+		clear(r.steps)
 	}
-	if err := all.stop(ctx); err != nil {
+	if err := r.stop(ctx); err != nil {
 		return err
 	}
-	if built := in.state.Load().Staged.Replacement; built == 0 || built > replacement {
+	if built := r.local.state.Load().Staged.Replacement; built == 0 || built > replacement {
 		return nil
 	}
-	return in.discardStaged(ctx)
+	return r.discardStaged(ctx)
 }
 
 // start cancels the running task, and runs f when that has ended. r.mu is held.
 func (r *replacer) start(f func(context.Context)) {
 	ctx, cancel := context.WithCancel(context.Background())
-	previous, t := r.last, &task{cancel: cancel, done: make(chan struct{})}
+	previous, t := r.last, &background{cancel: cancel, done: make(chan struct{})}
 	r.last = t
 	go func() {
 		defer close(t.done)
@@ -146,40 +170,48 @@ func (r *replacer) reset(ctx context.Context) error {
 	return r.stop(ctx)
 }
 
+// drop ends the replacement of a copy that is being dropped, and deletes the staged data.
+func (r *replacer) drop(ctx context.Context) error {
+	if err := r.reset(ctx); err != nil || r.local.state.Load().Staged.Replacement == 0 {
+		return err
+	}
+	return r.stage.remove(ctx)
+}
+
 // runStep returns the outcome of a step. The caller sets Done and Failure.
-func (in *instance) runStep(ctx context.Context, s *step) (result shard.Progress, err error) {
-	if in.state.Load().Released {
+func (r *replacer) runStep(ctx context.Context, s *step) (result shard.Progress, err error) {
+	if r.local.state.Load().Released {
 		return result, errReleased
 	}
-	if s.Step != shard.StepCheck && s.Step != shard.StepFinish && in.state.Load().Staged.Replacement != s.ID {
-		if err := in.reclaimData(ctx); err != nil { // the Discard of an earlier attempt may not have arrived
+	if s.Step != shard.StepCheck && s.Step != shard.StepFinish && r.local.state.Load().Staged.Replacement != s.ID {
+		if err := r.stage.reclaimData(ctx); err != nil { // the Discard of an earlier attempt may not have arrived
 			return result, err
 		}
-		if err := in.removeStaged(ctx); err != nil {
+		if err := r.stage.remove(ctx); err != nil {
 			return result, err
 		}
-		if err := in.update(func(st *state) { st.Staged = staging{Replacement: s.ID} }); err != nil {
+		if err := r.local.state.update(func(st *state) { st.Staged = staging{Replacement: s.ID} }); err != nil {
 			return result, err
 		}
 	}
 	switch s.Kind {
 	case shard.Restore:
-		result, err = in.runRestore(ctx, s)
+		result, err = r.newRestore(s).run(ctx)
 	case shard.Upgrade:
-		result, err = in.upgradeStep(ctx, s)
+		result, err = r.upgradeStep(ctx, s)
 	default:
 		err = fmt.Errorf("this agent does not know the operation %q: update it", s.Kind)
 	}
 	if err == nil && s.Step == shard.StepComplete && !result.Skipped {
-		err = in.update(func(st *state) { st.Staged.Complete = true })
+		err = r.local.state.update(func(st *state) { st.Staged.Complete = true })
 	}
 	return result, err
 }
 
 // stopServer stops the copy's task, and shuts its server down. Only the next Fence or Follow starts them again.
 func (in *instance) stopServer(ctx context.Context) error {
-	return in.runExclusive(ctx, func() error {
-		in.stopTask()
+	return in.calls.runExclusive(ctx, func() error {
+		in.calls.stopTask()
 		in.lastStart = time.Time{}
 		return errors.Join(in.server.stop(ctx), in.killPrimary(ctx))
 	})

@@ -26,7 +26,9 @@ import (
 
 // restore is one step of a restore on one copy.
 type restore struct {
-	*instance
+	local    *instance
+	archive  *keeper
+	stage    stage
 	step     *step
 	staged   server
 	target   restoreTarget
@@ -34,10 +36,16 @@ type restore struct {
 	plan     restorePlan
 }
 
-// runRestore runs a step of a restore.
-func (in *instance) runRestore(ctx context.Context, s *step) (result shard.Progress, err error) {
-	r := &restore{instance: in, step: s, staged: in.stagedData()}
-	if r.target, r.takeOver, err = parseRestoreOptions(s.Options); err != nil {
+// newRestore returns a step of a restore.
+func (r *replacer) newRestore(s *step) *restore {
+	return &restore{local: r.local, archive: r.archive, stage: r.stage, step: s, staged: r.stage.server()}
+}
+
+// run runs the step.
+func (r *restore) run(ctx context.Context) (result shard.Progress, err error) {
+	s := r.step
+	r.target, r.takeOver, err = parseRestoreOptions(s.Options)
+	if err != nil {
 		return result, err
 	}
 	if s.Result != "" {
@@ -47,7 +55,7 @@ func (in *instance) runRestore(ctx context.Context, s *step) (result shard.Progr
 	}
 	switch s.Step {
 	case shard.StepCheck:
-		if r.origin(in.server) == nil && in.isObserver() {
+		if r.origin(r.local.server) == nil && r.local.isObserver() {
 			return shard.Progress{Skipped: true}, nil
 		}
 		result.Notes, err = r.check(ctx)
@@ -59,7 +67,7 @@ func (in *instance) runRestore(ctx context.Context, s *step) (result shard.Progr
 	case shard.StepComplete:
 		result.Notes, err = r.complete(ctx)
 	case shard.StepFinish:
-		if in.repository() != nil {
+		if r.local.repository() != nil {
 			_, err = r.flushArchive(ctx)
 		}
 		return result, err
@@ -78,15 +86,15 @@ func (c *Config) restoreFromDir() string { return filepath.Join(c.Directory, "re
 // origin returns the repository from which a server is restored, or nil. Nothing else opens Config.RestoreFrom,
 // and the result has no method that writes.
 func (r *restore) origin(s server) backup.Reader {
-	if cfg := &r.agent.cfg; cfg.RestoreFrom != nil {
-		return cfg.RestoreFrom.Open(cfg.restoreFromDir(), r.backupServer(s))
+	if cfg := r.local.cfg; cfg.RestoreFrom != nil {
+		return cfg.RestoreFrom.Open(cfg.restoreFromDir(), r.local.backupServer(s))
 	}
-	return r.repositoryFor(s)
+	return r.local.repositoryFor(s)
 }
 
 // prepare restores the backup, and replays the WAL. After a restart of the agent, it continues the replay.
 func (r *restore) prepare(ctx context.Context) error {
-	saved := r.state.Load().Staged.Restore
+	saved := r.local.state.Load().Staged.Restore
 	if saved.Backup != "" && r.step.isSource() {
 		r.plan = saved
 	}
@@ -108,7 +116,7 @@ func (r *restore) prepare(ctx context.Context) error {
 }
 
 func (r *restore) savePlan(plan restorePlan) error {
-	return r.update(func(s *state) { s.Staged.Restore = plan })
+	return r.local.state.update(func(s *state) { s.Staged.Restore = plan })
 }
 
 // restoreBackup writes the files of the backup to the staged directories.
@@ -116,7 +124,7 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 	if r.step.isSource() && r.plan.InPlace {
 		archived, err := r.flushArchive(ctx)
 		if err != nil { // the archive may have the target all the same
-			r.log.Warn("restoring without the primary's latest WAL", "reason", err)
+			r.local.log.Warn("restoring without the primary's latest WAL", "reason", err)
 		}
 		if err := r.makePlan(ctx); err != nil {
 			return err
@@ -127,7 +135,7 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 		_, err = r.primaryPosition(ctx)
 		r.plan.Lossless = r.target.isLatest() && err == nil
 	}
-	if err := r.removeStaged(ctx); err != nil {
+	if err := r.stage.remove(ctx); err != nil {
 		return err
 	}
 	locations, err := r.tablespaceLocations(ctx)
@@ -136,14 +144,14 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 	}
 	dirs := map[uint32]string{}
 	for oid, location := range locations {
-		dirs[oid] = r.siblingDir(location, stagedSuffix)
-		if err := errors.Join(os.MkdirAll(dirs[oid], 0o700), r.recordOwnedDir(dirs[oid])); err != nil {
+		dirs[oid] = r.local.dirs.siblingDir(location, stagedSuffix)
+		if err := errors.Join(os.MkdirAll(dirs[oid], 0o700), r.local.dirs.recordOwnedDir(dirs[oid])); err != nil {
 			return err
 		}
 	}
-	r.log.Info("restoring a backup", "backup", r.plan.Backup, "target", r.target.String(), "path", r.staged.data)
+	r.local.log.Info("restoring a backup", "backup", r.plan.Backup, "target", r.target.String(), "path", r.staged.data)
 	err = r.watch(ctx, func(ctx context.Context) error {
-		return r.origin(r.server).Restore(ctx, r.plan.Backup, r.staged.data, dirs)
+		return r.origin(r.local.server).Restore(ctx, r.plan.Backup, r.staged.data, dirs)
 	})
 	if err != nil {
 		return err
@@ -153,7 +161,7 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 			return err
 		}
 	}
-	if _, err := r.agent.installed.find(r.staged.major()); err != nil {
+	if _, err := r.local.machine.installed.find(r.staged.major()); err != nil {
 		return fmt.Errorf("backup %s needs other programs: %w", r.plan.Backup, err)
 	}
 	if err := errors.Join(r.checkOwner(r.staged.systemID()),
@@ -168,8 +176,8 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 // copyLocalFiles gives the staged data the node's configuration files, so that a restore takes back no change of a rule
 // or a certificate. Another database keeps its own settings and rules, if its backup has them.
 func (r *restore) copyLocalFiles() error {
-	files := readFiles(r.server)
-	if r.staged.systemID() != r.server.systemID() {
+	files := readFiles(r.local.server)
+	if r.staged.systemID() != r.local.server.systemID() {
 		maps.DeleteFunc(files, func(name, _ string) bool {
 			return filepath.Ext(name) == ".conf" && exists(r.staged.path(name))
 		})
@@ -214,7 +222,7 @@ func noRoomError(dir string) error {
 }
 
 func (r *restore) reportProgress(ctx context.Context, dirs []string) {
-	if r.state.Load().Staged.Restore.Backup != "" {
+	if r.local.state.Load().Staged.Restore.Backup != "" {
 		r.step.report("replaying WAL"+segmentInTitle.FindString(r.staged.startupProcess().title), 0, 0)
 		return
 	}
@@ -223,11 +231,11 @@ func (r *restore) reportProgress(ctx context.Context, dirs []string) {
 
 // connectPrimary opens a session on the shard's latest leader.
 func (r *restore) connectPrimary(ctx context.Context) (*pgx.Conn, error) {
-	c := r.latestCopy.Load()
+	c := r.local.latestCopy.Load()
 	if c == nil {
 		return nil, errors.New("the shard has no primary")
 	}
-	return r.connectPeer(ctx, c.Leader.Endpoint)
+	return r.local.dialer.connectPeer(ctx, c.Leader.Endpoint)
 }
 
 // flushArchive waits until the primary has archived all its WAL, including what it has inherited. It returns the
@@ -263,13 +271,13 @@ func (r *restore) flushArchive(ctx context.Context) (uint64, error) {
 // stopShard shuts the primary down, which archives its last segment. A later restore can then undo this one. A
 // damaged primary may be the reason for the restore, so the step fails only if the restore needs that segment.
 func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
-	if !r.plan.Lossless && (!r.plan.InPlace || !r.state.Load().Primary) {
+	if !r.plan.Lossless && (!r.plan.InPlace || !r.local.state.Load().Primary) {
 		return nil, nil
 	}
-	stopErr := r.stopServer(ctx)
-	control, err := r.server.controlData(ctx)
+	stopErr := r.local.stopServer(ctx)
+	control, err := r.local.server.controlData(ctx)
 	switch {
-	case errors.Join(stopErr, err) == nil && control["Database cluster state"] == "shut down" && !r.server.archiving():
+	case errors.Join(stopErr, err) == nil && control["Database cluster state"] == "shut down" && !r.local.wal.archiving():
 		if r.target.isLatest() && !r.step.isSource() {
 			return nil, r.checkArchivedUpTo(ctx, parseLSN(control["Latest checkpoint location"]))
 		}
@@ -283,7 +291,7 @@ func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
 
 // complete finishes the staged data while the shard is stopped.
 func (r *restore) complete(ctx context.Context) (notes []string, _ error) {
-	if staged := r.state.Load().Staged; staged.Complete { // the agent has restarted
+	if staged := r.local.state.Load().Staged; staged.Complete { // the agent has restarted
 		r.plan = staged.Restore
 	} else if err := r.completeOnce(ctx); err != nil {
 		return nil, err
@@ -294,7 +302,7 @@ func (r *restore) complete(ctx context.Context) (notes []string, _ error) {
 }
 
 func (r *restore) completeOnce(ctx context.Context) error {
-	if r.state.Load().Staged.Restore.End == (shard.Position{}) || r.staged.systemID() == 0 {
+	if r.local.state.Load().Staged.Restore.End == (shard.Position{}) || r.staged.systemID() == 0 {
 		return fmt.Errorf("%s has disappeared: repeat the restore", r.staged.data)
 	}
 	if r.target.isLatest() && r.plan.InPlace { // add what the shard has committed during the restore
@@ -321,5 +329,5 @@ func (r *restore) completeOnce(ctx context.Context) error {
 	if r.plan.InPlace {
 		abandoned = shard.Epoch(r.step.History)
 	}
-	return errors.Join(r.staged.markRestored(r.plan.End.Epoch, abandoned, time.Now()), r.savePlan(r.plan))
+	return errors.Join(r.markRestored(r.plan.End.Epoch, abandoned, time.Now()), r.savePlan(r.plan))
 }

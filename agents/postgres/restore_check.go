@@ -18,12 +18,12 @@ import (
 // check returns the reason why the restore cannot succeed on this copy, or a description of the plan. It changes
 // nothing.
 func (r *restore) check(ctx context.Context) (notes []string, _ error) {
-	origin := r.origin(r.server)
-	switch phase := r.state.Load().Phase; {
+	origin := r.origin(r.local.server)
+	switch phase := r.local.state.Load().Phase; {
 	case origin == nil:
 		return nil, errors.New("the agent's configuration file names no repository: add backup or restore_from")
-	case (phase == absent || phase == empty) && !isEmpty(r.server.data):
-		return nil, fmt.Errorf("%s contains data that this agent does not manage: move it away", r.server.data)
+	case (phase == absent || phase == empty) && !isEmpty(r.local.server.data):
+		return nil, fmt.Errorf("%s contains data that this agent does not manage: move it away", r.local.server.data)
 	}
 	if r.step.isSource() {
 		if err := r.makePlan(ctx); err != nil {
@@ -38,7 +38,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 		return nil, err
 	}
 	locations := slices.Sorted(maps.Values(byOID))
-	if err := r.checkPlaces(locations, r.server.versionDir()); err != nil {
+	if err := r.checkPlaces(locations, r.local.server.versionDir()); err != nil {
 		return nil, err
 	}
 	notes = []string{fmt.Sprintf("Each copy restores backup %s from %s, and replays the WAL up to %s.",
@@ -52,7 +52,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 	if !r.plan.InPlace {
 		notes = append(notes, fmt.Sprintf("The replay follows timeline %d.", r.plan.Timeline))
 	}
-	if r.agent.cfg.RestoreFrom != nil {
+	if r.local.cfg.RestoreFrom != nil {
 		notes = append(notes, "The repository is only read. The restored database will not archive its WAL.")
 	} else if !r.plan.InPlace {
 		notes = append(notes, "The restored database takes the repository over. No other server may archive to it.")
@@ -64,7 +64,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 func (r *restore) makePlan(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, planTimeout)
 	defer cancel()
-	origin := r.origin(r.server)
+	origin := r.origin(r.local.server)
 	info, err := origin.Info(ctx)
 	if err != nil {
 		return fmt.Errorf("cannot read the repository (%w): make it available, and repeat the restore", err)
@@ -74,13 +74,13 @@ func (r *restore) makePlan(ctx context.Context) error {
 	if err := r.checkOwner(info.SystemID); err != nil {
 		return err
 	}
-	if r.agent.cfg.RestoreFrom == nil && !r.takeOver {
-		r.server.markFormerBackups(info.Backups)
+	if r.local.cfg.RestoreFrom == nil && !r.takeOver {
+		r.local.server.markFormerBackups(info.Backups)
 	}
 	facts := restoreFacts{info: info, histories: map[shard.Epoch]string{}}
-	inPlace := r.agent.cfg.RestoreFrom == nil && (!r.takeOver || info.SystemID == r.state.Load().SystemID)
+	inPlace := r.local.cfg.RestoreFrom == nil && (!r.takeOver || info.SystemID == r.local.state.Load().SystemID)
 	if inPlace {
-		progress, _ := r.server.readProgress() // a copy without data knows no gaps
+		progress, _ := r.local.wal.readProgress() // a copy without data knows no gaps
 		facts.present, facts.gaps = r.presentBranch(ctx), progress.Gaps
 	}
 	for {
@@ -101,14 +101,14 @@ func (r *restore) makePlan(ctx context.Context) error {
 // repository. The original may still be running, and the two would then write different timelines with the same number.
 // systemID is 0 if the tool does not report it.
 func (r *restore) checkOwner(systemID uint64) error {
-	ours := r.state.Load().SystemID
-	if systemID == 0 || systemID == ours || r.takeOver || r.agent.cfg.RestoreFrom != nil || !r.step.isSource() {
+	ours := r.local.state.Load().SystemID
+	if systemID == 0 || systemID == ours || r.takeOver || r.local.cfg.RestoreFrom != nil || !r.step.isSource() {
 		return nil
 	}
 	return fmt.Errorf("%s belongs to another database (system identifier %d, not %d): "+
 		"if none of its servers will run again, add --option %s=true; "+
 		"for a test, rename backup to restore_from in the agents' files",
-		r.origin(r.server), systemID, ours, takeOverOption)
+		r.origin(r.local.server), systemID, ours, takeOverOption)
 }
 
 // checkTargetIsPast refuses a target that the database has not reached. Whether the archive reaches the target is known
@@ -130,7 +130,7 @@ func (r *restore) checkTargetIsPast(ctx context.Context) error {
 // checkArchiver refuses --latest on a primary that could not archive its last commits. stopShard would find that out
 // only after it has ended all sessions.
 func (r *restore) checkArchiver() error {
-	if failure := r.archiving.load().ready.failure; failure != "" && r.target.isLatest() && r.plan.InPlace {
+	if failure := r.archive.archiverFailure(); failure != "" && r.target.isLatest() && r.plan.InPlace {
 		return fmt.Errorf("the restore would lack the latest commits (%s): repair the archive, or use --to-time",
 			failure)
 	}
@@ -152,12 +152,12 @@ func (r *restore) primaryPosition(ctx context.Context) (shard.Position, error) {
 func (r *restore) tablespaceLocations(ctx context.Context) (map[uint32]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, repositoryTimeout)
 	defer cancel()
-	locations, err := r.origin(r.server).Tablespaces(ctx, r.plan.Backup)
+	locations, err := r.origin(r.local.server).Tablespaces(ctx, r.plan.Backup)
 	if err != nil {
 		return nil, fmt.Errorf("this node cannot use backup %s: %w", r.plan.Backup, err)
 	}
 	for oid := range locations { // an adopted standby may have its own locations
-		if local, err := os.Readlink(r.server.path("pg_tblspc", fmt.Sprint(oid))); err == nil && r.plan.InPlace {
+		if local, err := os.Readlink(r.local.server.path("pg_tblspc", fmt.Sprint(oid))); err == nil && r.plan.InPlace {
 			locations[oid] = local
 		}
 	}
@@ -167,7 +167,7 @@ func (r *restore) tablespaceLocations(ctx context.Context) (map[uint32]string, e
 // checkPlaces returns an error unless the switch could move a version directory into each location.
 func (r *restore) checkPlaces(locations []string, version string) error {
 	for _, location := range locations {
-		if err := r.checkPlace("a tablespace of the backup", location, version); err != nil {
+		if err := r.local.dirs.checkPlace("a tablespace of the backup", location, version); err != nil {
 			return err
 		}
 	}
@@ -177,7 +177,7 @@ func (r *restore) checkPlaces(locations []string, version string) error {
 // checkFreeSpace refuses a backup that is larger than the free space. The tools report no sizes of tablespaces, so it
 // adds up all file systems. restore.watch guards each of them later.
 func (r *restore) checkFreeSpace(locations []string) error {
-	dir := r.server.realPath()
+	dir := r.local.server.realPath()
 	parent := filepath.Dir(dir)
 	if !exists(parent) { // the node has never had a copy
 		parent = filepath.Dir(parent)

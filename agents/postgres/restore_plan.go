@@ -92,7 +92,8 @@ func parseRestoreOptions(options map[string]string) (target restoreTarget, takeO
 			target.time, err = time.Parse(time.RFC3339, value)
 		case "to-lsn":
 			targets++
-			if target.lsn = parseLSN(value); target.lsn == 0 {
+			target.lsn = parseLSN(value)
+			if target.lsn == 0 {
 				err = fmt.Errorf("%q is not an LSN such as 0/3000148", value)
 			}
 		case "latest":
@@ -134,7 +135,8 @@ func (t restoreTarget) String() string {
 
 // planRestore chooses the timeline and the backup for a target. It does no I/O.
 func planRestore(f restoreFacts, target restoreTarget) (plan restorePlan, err error) {
-	if plan.NewestTimeline, err = f.newestTimeline(); err != nil {
+	plan.NewestTimeline, err = f.newestTimeline()
+	if err != nil {
 		return plan, err
 	}
 	if target.timeline != 0 && target.timeline != f.present.Timeline {
@@ -154,7 +156,9 @@ func planRestore(f restoreFacts, target restoreTarget) (plan restorePlan, err er
 	if err != nil {
 		return plan, err
 	}
-	plan.Backup, plan.Bytes, plan.Timeline = b.Name, b.Bytes, branch.Timeline
+	plan.Backup = b.Name
+	plan.Bytes = b.Bytes
+	plan.Timeline = branch.Timeline
 	if branch.Timeline != latest.Timeline { // nothing more is known about a branch that a restore has abandoned
 		return plan, nil
 	}
@@ -176,7 +180,7 @@ func planRestore(f restoreFacts, target restoreTarget) (plan restorePlan, err er
 func (p restorePlan) continuesAfter(segment string) bool { return segment < p.NewestSegment }
 
 // checkEnd refuses a replay that has ended outside the bounds of the plan.
-func (p restorePlan) checkEnd(lsn uint64) error {
+func checkEnd(p restorePlan, lsn uint64) error {
 	switch {
 	case p.MaxEnd != 0 && lsn > p.MaxEnd:
 		return foreignWALError(p.MaxEnd)
@@ -322,8 +326,8 @@ func lastRestore(history string) (at time.Time, abandoned shard.Epoch) {
 
 // markRestored puts the restoreComment into the history of the next timeline. A promotion starts that history with a
 // copy of its parent's file, even for timeline 1, which usually has none.
-func (s server) markRestored(parent, abandoned shard.Epoch, now time.Time) error {
-	path := s.path("pg_wal", historyName(parent))
+func (r *restore) markRestored(parent, abandoned shard.Epoch, now time.Time) error {
+	path := r.staged.path("pg_wal", historyName(parent))
 	history, err := os.ReadFile(path)
 	if err != nil && parent > 1 {
 		return err

@@ -76,14 +76,14 @@ func (r *restore) replay(ctx context.Context) error {
 		return fmt.Errorf("the replay has ended at %s on timeline %d, unlike on the first copy: "+
 			"all nodes must share one repository", formatLSN(end.Offset), end.Epoch)
 	}
-	if err := r.plan.checkEnd(end.Offset); err != nil {
+	if err := checkEnd(r.plan, end.Offset); err != nil {
 		return err
 	}
 	r.plan.End = end
-	if err := errors.Join(r.staged.cutWAL(end), os.Remove(r.staged.path("recovery.signal"))); err != nil {
+	if err := errors.Join(walOf(r.staged).cut(end), os.Remove(r.staged.path("recovery.signal"))); err != nil {
 		return err
 	}
-	if found, err := r.staged.readEnd(ctx); err != nil {
+	if found, err := walOf(r.staged).readEnd(ctx); err != nil {
 		return fmt.Errorf("read the restored WAL: %w", err)
 	} else if found.Position != end {
 		return fmt.Errorf("the restored WAL ends at %s on timeline %d, but its replay at %s on timeline %d",
@@ -127,7 +127,7 @@ func (r *restore) replayTo(ctx context.Context, target restoreTarget) (end shard
 		case strings.Contains(log, fmt.Sprint("from archive: child process exited with exit code ", exitNoRoom)):
 			return end, noRoomError(r.staged.data)
 		case strings.Contains(log, loggedTarget):
-			end, err = r.staged.minRecoveryPoint(ctx)
+			end, err = walOf(r.staged).minRecoveryPoint(ctx)
 			if err == nil && exact && atGap && (target.lsn == 0 || end.Offset < target.lsn) {
 				err = gapError(end.Offset, "segment "+r.plan.NewestSegment)
 			}
@@ -170,7 +170,7 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 	}
 	isFirstRun := exists(r.staged.path("backup_label"))
 	_, err = writeFile(r.staged.path("recovery.signal"), "")
-	if err := errors.Join(err, os.RemoveAll(r.staged.path("standby.signal")), r.staged.setTarget(stop)); err != nil {
+	if err := errors.Join(err, os.RemoveAll(r.staged.path("standby.signal")), autoConfOf(r.staged).setTarget(stop)); err != nil {
 		return "", false, err
 	}
 	guard, err := spaceGuard(r.staged.data, before["Bytes per WAL segment"])
@@ -193,7 +193,7 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 	after, err := r.staged.controlData(ctx)
 	exact = !isFirstRun && after[checkpoint] == before[checkpoint] &&
 		after["Database cluster state"] == "shut down in recovery"
-	return string(text), exact, errors.Join(logErr, err, r.staged.setTarget(nil))
+	return string(text), exact, errors.Join(logErr, err, autoConfOf(r.staged).setTarget(nil))
 }
 
 // spaceGuard returns the beginning of a restore_command, which stops the server in dir before another segment would
@@ -212,8 +212,8 @@ func spaceGuard(dir, segmentBytes string) (string, error) {
 // setTarget replaces the recovery target in postgresql.auto.conf, or removes it if stop is nil. PostgreSQL refuses any
 // target that it reads after the real one, even an empty one such as Patroni leaves in postgresql.conf. So the target
 // must be in the last file, and cannot be on the command line.
-func (s server) setTarget(stop map[string]string) error {
-	old, err := s.readAutoFile()
+func (a autoConf) setTarget(stop map[string]string) error {
+	old, err := a.read()
 	if err != nil {
 		return err
 	}
@@ -221,24 +221,25 @@ func (s server) setTarget(stop map[string]string) error {
 		"recovery_target": "", "recovery_target_inclusive": "", "recovery_target_lsn": "",
 		"recovery_target_name": "", "recovery_target_time": "", "recovery_target_xid": "",
 	})
-	_, err = writeFile(s.path(autoFile), others+formatParameters(stop))
+	_, err = writeFile(a.server.path(autoFile), others+formatParameters(stop))
 	return err
 }
 
 // runStaged starts the staged server with an empty log, calls f, and kills what is left of the server. The server has
 // the settings that it will have after the switch, except for stagedParameters and extra.
 func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func() error) error {
-	p := r.parameters(role{}, &state{})
+	p := r.local.parameters(role{}, &state{})
 	maps.Copy(p, stagedParameters)
 	maps.Copy(p, extra)
-	libraries := r.agent.settings.Load().Parameters["shared_preload_libraries"]
-	if libraries = r.staged.programs().withModule(libraries); libraries != "" { // the version may differ
+	libraries := r.local.settings.Load().Parameters["shared_preload_libraries"]
+	libraries = r.staged.programs().withModule(libraries)
+	if libraries != "" { // the version may differ
 		p["shared_preload_libraries"] = libraries
 	}
 	// The configuration file of an adopted server may name the paths of the running server.
-	p["data_directory"], p["unix_socket_directories"] = r.staged.data, r.dir
-	p["hba_file"], p["external_pid_file"] = filepath.Join(r.dir, "staged.hba"), filepath.Join(r.dir, "staged.pid")
-	options := r.configOption()
+	p["data_directory"], p["unix_socket_directories"] = r.staged.data, r.local.dir
+	p["hba_file"], p["external_pid_file"] = filepath.Join(r.local.dir, "staged.hba"), filepath.Join(r.local.dir, "staged.pid")
+	options := r.local.configOption()
 	for _, name := range slices.Sorted(maps.Keys(p)) {
 		options = append(options, "--"+name+"="+p[name])
 	}
@@ -258,30 +259,30 @@ func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func
 // allowTablespaces lets the replay create tablespaces, if it cannot overwrite any of the present data that way. The
 // record at lsn has tried to create the first one.
 func (r *restore) allowTablespaces(lsn, location string) error {
-	if len(r.server.tablespaceLinks()) > 0 {
+	if len(r.local.server.tablespaceLinks()) > 0 {
 		return fmt.Errorf("the tablespace in %s was created after backup %s, and its replay could overwrite the "+
 			"present data: restore on other machines, or stop before its creation with --to-lsn %s",
 			location, r.plan.Backup, lsn)
 	}
 	if version := r.staged.versionDir(); !slices.Contains(r.staged.tablespaceDirs(), filepath.Join(location, version)) {
-		if err := r.checkPlace("a tablespace in the WAL", location, version); err != nil {
+		if err := r.local.dirs.checkPlace("a tablespace in the WAL", location, version); err != nil {
 			return err
 		}
 	}
 	return os.Chmod(r.staged.path("pg_tblspc"), 0o700)
 }
 
-// cutWAL removes all WAL after end from a stopped server, which would otherwise replay it as a standby.
-func (s server) cutWAL(end shard.Position) error {
+// cut removes all WAL after end from a stopped server, which would otherwise replay it as a standby.
+func (d walDir) cut(end shard.Position) error {
 	var unwanted []string
-	for _, path := range s.walFiles("*.history") {
+	for _, path := range d.files("*.history") {
 		if filepath.Base(path) > historyName(end.Epoch) {
 			unwanted = append(unwanted, path)
 		}
 	}
 	var last string // the segment that contains end; it has the name of a later timeline if that begins in it
 	var keep uint64
-	for _, path := range s.walFiles(strings.Repeat("[0-9A-F]", 24)) {
+	for _, path := range d.files(strings.Repeat("[0-9A-F]", 24)) {
 		start, used, err := readSegmentStart(path)
 		info, statErr := os.Stat(path)
 		if err := errors.Join(err, statErr); err != nil {
@@ -295,14 +296,14 @@ func (s server) cutWAL(end shard.Position) error {
 		}
 	}
 	if last == "" {
-		return fmt.Errorf("%s has no segment for %s", s.path("pg_wal"), formatLSN(end.Offset))
+		return fmt.Errorf("%s has no segment for %s", d.server.path("pg_wal"), formatLSN(end.Offset))
 	}
 	segment, err := os.ReadFile(last)
 	if err != nil {
 		return err
 	}
 	clear(segment[keep:])
-	doneFile := func(name string) string { return s.path("pg_wal", "archive_status", name+".done") }
+	doneFile := func(name string) string { return d.server.path("pg_wal", "archive_status", name+".done") }
 	for _, path := range unwanted {
 		if err := errors.Join(os.Remove(path), os.RemoveAll(doneFile(filepath.Base(path)))); err != nil {
 			return err
@@ -313,8 +314,8 @@ func (s server) cutWAL(end shard.Position) error {
 	if _, err := writeFile(doneFile(name), ""); err != nil {
 		return err
 	}
-	_, err = writeFile(s.path("pg_wal", name), string(segment))
-	return errors.Join(err, platform.SyncDir(s.path("pg_wal")))
+	_, err = writeFile(d.server.path("pg_wal", name), string(segment))
+	return errors.Join(err, platform.SyncDir(d.server.path("pg_wal")))
 }
 
 // tryStart starts the staged data as the switch will: as a standby without the archive. It fails if the server exits,
@@ -342,7 +343,7 @@ func (r *restore) tryStart(ctx context.Context) error {
 		}
 		if err := r.tryLogin(ctx); hasCode(err, invalidAuthorization, noPermission) {
 			return fmt.Errorf("the restored database has no superuser %s that may log in (%w): "+
-				"set user in the agent's file as on the original machines", r.agent.superuser, err)
+				"set user in the agent's file as on the original machines", r.local.account.superuser, err)
 		}
 		return r.staged.stop(ctx)
 	})
@@ -355,8 +356,8 @@ func (r *restore) tryLogin(ctx context.Context) error {
 		return err
 	}
 	// Only a superuser may set log_statement.
-	conn, err := r.agent.login(ctx, fmt.Sprintf("host=%s port=%d user=%s dbname=postgres log_statement=none",
-		quoteOption(r.dir), r.port, quoteOption(r.agent.superuser)))
+	conn, err := r.local.account.login(ctx, fmt.Sprintf("host=%s port=%d user=%s dbname=postgres log_statement=none",
+		quoteOption(r.local.dir), r.local.port, quoteOption(r.local.account.superuser)))
 	if err != nil {
 		return err
 	}

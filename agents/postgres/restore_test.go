@@ -58,7 +58,8 @@ func (c *cluster) wantFailedRestore(flags string, reasons ...string) {
 func (m *machine) awaitFiles(pattern string, n int) (paths []string) {
 	m.cluster.Helper()
 	m.cluster.await(pattern+" on "+m.name, func() error {
-		if paths, _ = filepath.Glob(m.path(pattern)); len(paths) != n {
+		paths, _ = filepath.Glob(m.path(pattern))
+		if len(paths) != n {
 			return fmt.Errorf("got %v, want %d", paths, n)
 		}
 		return nil

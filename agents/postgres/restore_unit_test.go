@@ -120,15 +120,13 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 	for taken := 0; ; taken++ {
 		cfg, location := Config{Directory: t.TempDir(), Listen: "localhost:5432"}, t.TempDir()
 		open := func() *instance {
-			a, err := load(cfg, slog.New(slog.DiscardHandler))
-			must(err)
-			in, err := a.instance(0)
+			in, err := newInstance(newMachine(cfg), 0, slog.New(slog.DiscardHandler))
 			must(err)
 			return in
 		}
 		in := open()
 		data := in.server.data
-		directory := func(suffix string) string { return in.siblingDir(location, suffix) }
+		directory := func(suffix string) string { return in.dirs.siblingDir(location, suffix) }
 		link := func(data, location string) {
 			must(os.RemoveAll(data + "/pg_tblspc"))
 			must(os.MkdirAll(data+"/pg_tblspc", 0o700))
@@ -150,16 +148,17 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 		}
 		create(data, location, "old")
 		create(data+stagedSuffix, directory(stagedSuffix), "new")
-		must(in.update(func(s *state) {
+		must(in.state.update(func(s *state) {
 			s.Phase, s.Staged = whole, staging{Replacement: 9, Complete: true}
-			s.setOwnedDirs([]string{filepath.Join(location, version), directory(stagedSuffix)})
 		}))
+		must(in.dirs.recordOwnedDir(filepath.Join(location, version)))
+		must(in.dirs.recordOwnedDir(directory(stagedSuffix)))
 		steps := []func(){
-			func() { must(in.update(func(s *state) { s.Phase, s.KeepAs = partial, kept })) },
+			func() { must(in.state.update(func(s *state) { s.Phase, s.KeepAs = partial, kept })) },
 			func() { move(location, directory(kept)) },
 			func() { link(data, directory(kept)) },
 			func() { must(os.Rename(data, data+kept)) },
-			func() { must(in.update(func(s *state) { s.Phase = absent })) },
+			func() { must(in.state.update(func(s *state) { s.Phase = absent })) },
 			func() { move(directory(stagedSuffix), location) },
 			func() { link(data+stagedSuffix, location) },
 			func() { must(os.Rename(data+stagedSuffix, data)) },
@@ -171,7 +170,7 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 			step()
 		}
 		in = open()
-		must(in.agent.Switch(t.Context(), 0, 5, shard.Lineage{ID: 9, Prepared: true}))
+		must(newReplacer(in, newKeeper(in)).switchLineage(t.Context(), 5, shard.Lineage{ID: 9, Prepared: true}))
 		if st := in.state.Load(); st.Phase != whole || st.Lineage != 9 || st.Epoch != 5 {
 			t.Errorf("after step %d: got %+v, want a whole copy of lineage 9 at epoch 5", taken, st)
 		}

@@ -21,7 +21,7 @@ func (r *restore) presentBranch(ctx context.Context) source {
 	if at, err := r.primaryPosition(ctx); err == nil { // the leader may have changed since the step began
 		present.Timeline = max(present.Timeline, at.Epoch)
 	}
-	history, err := os.ReadFile(r.server.path("pg_wal", historyName(present.Timeline)))
+	history, err := os.ReadFile(r.local.server.path("pg_wal", historyName(present.Timeline)))
 	if err == nil && r.hasShardData() && string(history) != placeholder {
 		present.History = string(history)
 	}
@@ -30,8 +30,8 @@ func (r *restore) presentBranch(ctx context.Context) source {
 
 // hasShardData reports whether the copy's WAL was written by the shard's primaries.
 func (r *restore) hasShardData() bool {
-	st := r.state.Load()
-	return st.Phase == whole && !st.Superseded && !r.promotedByHand() && r.server.systemID() == st.SystemID
+	st := r.local.state.Load()
+	return st.Phase == whole && !st.Superseded && !r.local.promotedByHand() && r.local.server.systemID() == st.SystemID
 }
 
 // checkNothingIsLost refuses the result of --latest if the present data of this copy has later commits.
@@ -39,14 +39,14 @@ func (r *restore) checkNothingIsLost(ctx context.Context) error {
 	if !r.hasShardData() {
 		return nil
 	}
-	present, err := r.server.readEnd(ctx)
+	present, err := r.local.wal.readEnd(ctx)
 	if err != nil && !r.step.isSource() { // a damaged copy needs the restored data most
-		r.log.Warn("cannot compare the restored data with this copy", "error", err)
+		r.local.log.Warn("cannot compare the restored data with this copy", "error", err)
 		return ctx.Err()
 	}
 	lost := false
 	if err == nil {
-		lost, err = r.server.mayHaveCommits(ctx, r.plan.End, present.Position)
+		lost, err = r.local.wal.mayHaveCommits(ctx, r.plan.End, present.Position)
 	}
 	if err != nil {
 		return fmt.Errorf("cannot tell whether the present data has later commits than the archive (%w): "+
@@ -59,15 +59,15 @@ func (r *restore) checkNothingIsLost(ctx context.Context) error {
 
 // mayHaveCommits reports whether the server's WAL, which ends at end, may have a commit after a position. It reads at
 // most the last segment, which a primary begins with its shutdown checkpoint, and never archives.
-func (s server) mayHaveCommits(ctx context.Context, after, end shard.Position) (bool, error) {
+func (d walDir) mayHaveCommits(ctx context.Context, after, end shard.Position) (bool, error) {
 	if end.Epoch < after.Epoch || end.Epoch == after.Epoch && end.Offset <= after.Offset {
 		return false, nil
 	}
-	b, err := s.readBranch(end.Epoch)
+	b, err := d.readBranch(end.Epoch)
 	if err != nil || b.roundDown(end.Offset-1) > after.Offset || after.Offset > b.end(after.Epoch) {
 		return true, err
 	}
-	out, err := s.run(ctx, "pg_waldump", "--path", s.path("pg_wal"), "--timeline", fmt.Sprint(end.Epoch),
+	out, err := d.server.run(ctx, "pg_waldump", "--path", d.server.path("pg_wal"), "--timeline", fmt.Sprint(end.Epoch),
 		"--start", formatLSN(after.Offset), "--end", formatLSN(end.Offset), "--rmgr", "Transaction")
 	return strings.Contains(out, "desc: COMMIT") || strings.Contains(out, "desc: PREPARE"), err
 }
@@ -75,15 +75,15 @@ func (s server) mayHaveCommits(ctx context.Context, after, end shard.Position) (
 // checkArchivedUpTo looks in the archive for the WAL that a stopped primary has written since the first replay. It is
 // for a primary that is not the source, because the source may not have received all of that WAL.
 func (r *restore) checkArchivedUpTo(ctx context.Context, checkpoint uint64) error {
-	if r.repository() == nil {
+	if r.local.repository() == nil {
 		return errNoRepository
 	}
-	b, err := r.server.readBranch(shard.Epoch(r.step.History))
+	b, err := r.local.wal.readBranch(shard.Epoch(r.step.History))
 	if err != nil {
 		return err
 	}
 	for lsn := r.plan.End.Offset; lsn < b.roundDown(checkpoint); lsn = b.roundDown(lsn) + b.segmentBytes {
-		if err := r.findArchived(ctx, r.repository(), b.segment(lsn)); err != nil {
+		if err := r.archive.findArchived(ctx, r.local.repository(), b.segment(lsn)); err != nil {
 			return errors.Join(err, lossError(r.plan.End.Offset, checkpoint))
 		}
 	}

@@ -33,13 +33,13 @@ type walBudget struct {
 
 // walTrimmer runs beside the task of a standby, because a checkpoint may take minutes.
 type walTrimmer struct {
-	*instance
+	local       *instance
 	copy        shard.Copy
 	checkpoints backoff
 }
 
-// budget returns the WAL that fits beside a reserve. Receiving or removing WAL does not change that amount.
-func (s walSpace) budget() walBudget {
+// standbyBudget returns the WAL that fits beside a reserve. Receiving or removing WAL does not change that amount.
+func standbyBudget(s walSpace) walBudget {
 	reserve := standbyReserveFactor * max(diskReserve(s.size), fullDiskBytes)
 	step := reserve / walBudgetSteps
 	room := s.replayed + s.free - min(reserve, s.replayed+s.free)
@@ -76,54 +76,54 @@ func parseWALSize(value string) float64 {
 
 // trimWAL keeps the standby within its walBudget, until the result is called.
 func (s *standby) trimWAL(ctx context.Context) (stop func()) {
-	t := &walTrimmer{instance: s.instance, copy: s.copy}
+	t := &walTrimmer{local: s.local, copy: s.copy}
 	ctx, cancel := context.WithCancel(ctx)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		for wait(ctx, upkeepInterval) == nil {
 			if err := t.step(ctx); err != nil && ctx.Err() == nil {
-				t.log.Warn("cannot remove replayed WAL", "error", err)
+				s.local.log.Warn("cannot remove replayed WAL", "error", err)
 			}
 		}
 	}()
 	return func() {
 		cancel()
 		<-done
-		t.clearWarning(topicRetention)
-		t.archiving.update(func(a *archiveState) { a.budget = walBudget{} })
+		s.local.warnings.clear(topicRetention)
+		s.local.archiving.update(func(a *archiveSettings) { a.budget = walBudget{} })
 	}
 }
 
 func (t *walTrimmer) step(ctx context.Context) error {
-	st, o := t.state.Load(), t.lastObserved()
+	st, o := t.local.state.Load(), t.local.observed.load()
 	if st.Paused {
 		return nil
 	} else if !o.streaming {
 		return t.relieveFullDisk(ctx, st)
 	}
 	replayed := o.Held.Position.Offset - min(uint64(o.lag), o.Held.Position.Offset)
-	space, oldest, err := t.server.measureWAL(replayed)
+	space, oldest, err := t.local.wal.measure(replayed)
 	if err != nil {
 		return err
 	}
-	budget := space.budget()
-	t.archiving.update(func(a *archiveState) { a.budget = budget })
-	if p, ok := t.server.readProgress(); ok && p.Next < oldest && budget.bytes < st.KeepWALBytes {
-		t.warn(topicRetention, "this standby has no room for the WAL that the archive lacks, "+
+	budget := standbyBudget(space)
+	t.local.archiving.update(func(a *archiveSettings) { a.budget = budget })
+	if p, ok := t.local.wal.readProgress(); ok && p.Next < oldest && budget.bytes < st.KeepWALBytes {
+		t.local.warnings.setf(topicRetention, "this standby has no room for the WAL that the archive lacks, "+
 			"so a failover may leave a gap in the archive: repair the archive, or make room")
 	} else {
-		t.clearWarning(topicRetention)
+		t.local.warnings.clear(topicRetention)
 	}
 	if !budget.exceeded || st.Delayed || t.checkpoints.isWaiting() {
 		return nil
 	}
 	t.checkpoints.extend()
-	t.log.Info("removing replayed WAL, because the disk is almost full", "keep_bytes", budget.bytes)
+	t.local.log.Info("removing replayed WAL, because the disk is almost full", "keep_bytes", budget.bytes)
 	if err := t.forceRestartpoint(ctx); err != nil {
 		return err
 	}
-	_, oldestNow, err := t.server.measureWAL(replayed)
+	_, oldestNow, err := t.local.wal.measure(replayed)
 	if oldestNow > oldest {
 		t.checkpoints = backoff{}
 	}
@@ -133,18 +133,18 @@ func (t *walTrimmer) step(ctx context.Context) error {
 // relieveFullDisk lets a standby stream again whose disk is already full. Such a server cannot receive the checkpoint
 // that a restartpoint needs, so the agent removes the segments that neither a restart nor a slot needs.
 func (t *walTrimmer) relieveFullDisk(ctx context.Context, st *state) error {
-	if st.Phase != whole || st.Attached != t.copy.Epoch || st.Delayed || !t.server.running() {
+	if st.Phase != whole || st.Attached != t.copy.Epoch || st.Delayed || !t.local.server.running() {
 		return nil
 	}
-	if space, _, err := t.server.measureWAL(0); err != nil || space.free >= fullDiskBytes {
+	if space, _, err := t.local.wal.measure(0); err != nil || space.free >= fullDiskBytes {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
-	if closeIfOpen(t.connectPeer(ctx, t.copy.Leader.Endpoint)) != nil {
+	if closeIfOpen(t.local.dialer.connectPeer(ctx, t.copy.Leader.Endpoint)) != nil {
 		return nil // without the primary, this may be the last copy of the WAL that the archive lacks
 	}
-	local, err := t.connect(ctx)
+	local, err := t.local.dialer.connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -156,18 +156,18 @@ func (t *walTrimmer) relieveFullDisk(ctx context.Context, st *state) error {
 	if err := closeIfOpen(local, err); err != nil {
 		return err
 	}
-	space, _, err := t.server.measureWAL(replayed)
+	space, _, err := t.local.wal.measure(replayed)
 	if err != nil {
 		return err
 	}
-	budget := space.budget()
-	t.archiving.update(func(a *archiveState) { a.budget = budget })
-	return errors.Join(t.removeSegments(min(needed, replayed-min(budget.bytes, replayed))), t.reconfigure())
+	budget := standbyBudget(space)
+	t.local.archiving.update(func(a *archiveSettings) { a.budget = budget })
+	return errors.Join(t.removeSegments(min(needed, replayed-min(budget.bytes, replayed))), t.local.reconfigure())
 }
 
 // removeSegments removes the oldest segments, up to an LSN or to one that waits for the server's own archiver.
 func (t *walTrimmer) removeSegments(before uint64) error {
-	for _, path := range t.server.walFiles(segmentPattern) {
+	for _, path := range t.local.wal.files(segmentPattern) {
 		start, used, err := readSegmentStart(path)
 		info, statErr := os.Stat(path)
 		name := filepath.Base(path)
@@ -176,11 +176,11 @@ func (t *walTrimmer) removeSegments(before uint64) error {
 			return errors.Join(err, statErr)
 		case !used:
 			continue
-		case start.Offset+uint64(info.Size()) > before || exists(t.server.statusFile(name, readySuffix)):
+		case start.Offset+uint64(info.Size()) > before || exists(t.local.wal.statusFile(name, readySuffix)):
 			return nil
 		}
-		t.log.Info("removing a replayed segment, because the disk is full", "file", name)
-		if err := errors.Join(os.Remove(path), os.RemoveAll(t.server.statusFile(name, doneSuffix))); err != nil {
+		t.local.log.Info("removing a replayed segment, because the disk is full", "file", name)
+		if err := errors.Join(os.Remove(path), os.RemoveAll(t.local.wal.statusFile(name, doneSuffix))); err != nil {
 			return err
 		}
 	}
@@ -191,20 +191,20 @@ func (t *walTrimmer) removeSegments(before uint64) error {
 func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, trimTimeout)
 	defer cancel()
-	if err := t.reconfigure(); err != nil {
+	if err := t.local.reconfigure(); err != nil {
 		return err
 	}
 	checkpoint, err := t.checkpointLeader(ctx)
 	if err != nil {
 		return err
 	}
-	local, err := t.connect(ctx)
+	local, err := t.local.dialer.connect(ctx)
 	if err != nil {
 		return err
 	}
 	defer local.Close(ctx)
 	err = poll(ctx, func() (bool, error) {
-		if !t.lastObserved().streaming {
+		if !t.local.observed.load().streaming {
 			return false, errors.New("the standby has stopped streaming")
 		}
 		replayed, err := queryReplayed(ctx, local)
@@ -222,7 +222,7 @@ func (t *walTrimmer) checkpointLeader(ctx context.Context) (lsn uint64, _ error)
 	if t.copy.Upstream != "" {
 		return 0, nil
 	}
-	conn, err := t.connectPeer(ctx, t.copy.Leader.Endpoint)
+	conn, err := t.local.dialer.connectPeer(ctx, t.copy.Leader.Endpoint)
 	if err != nil {
 		return 0, err
 	}
@@ -234,10 +234,10 @@ func (t *walTrimmer) checkpointLeader(ctx context.Context) (lsn uint64, _ error)
 	return lsn, err
 }
 
-// measureWAL returns the space of a standby that has replayed up to an LSN, and the start of its oldest segment.
-func (s server) measureWAL(replayed uint64) (_ walSpace, oldest uint64, _ error) {
+// measure returns the space of a standby that has replayed up to an LSN, and the start of its oldest segment.
+func (d walDir) measure(replayed uint64) (_ walSpace, oldest uint64, _ error) {
 	oldest = replayed
-	for _, path := range s.walFiles(segmentPattern) {
+	for _, path := range d.files(segmentPattern) {
 		start, used, err := readSegmentStart(path)
 		if err != nil {
 			return walSpace{}, 0, fmt.Errorf("read segment %s: %w", filepath.Base(path), err)
@@ -247,7 +247,7 @@ func (s server) measureWAL(replayed uint64) (_ walSpace, oldest uint64, _ error)
 		}
 	}
 	var disk syscall.Statfs_t
-	err := syscall.Statfs(s.path("pg_wal"), &disk)
+	err := syscall.Statfs(d.server.path("pg_wal"), &disk)
 	block := uint64(disk.Bsize)
 	return walSpace{size: disk.Blocks * block, free: disk.Bavail * block, replayed: replayed - oldest}, oldest, err
 }

@@ -18,7 +18,7 @@ func TestStandbyKeepsOnlyWALThatFits(t *testing.T) {
 		"full of tables":    {gib, gib / 8, map[string]string{keep: "0MB", slots: "128MB"}},
 		"every byte counts": {gib / 16, gib / 8, map[string]string{keep: "0MB", slots: "128MB", "wal_recycle": "off"}},
 	} {
-		budget := walSpace{size: 100 * gib, free: c.free, replayed: c.replayed}.budget()
+		budget := standbyBudget(walSpace{size: 100 * gib, free: c.free, replayed: c.replayed})
 		if got := budget.limits(map[string]string{keep: "16GB", slots: "25600MB"}); !maps.Equal(got, c.want) {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
@@ -32,11 +33,11 @@ const (
 // router leads clients to the primary: it holds a copy's virtual IP addresses, and runs the hook. It only observes the
 // copy, from a separate goroutine, so it cannot delay fencing. Of Cairn's calls, only PrepareYield waits for it.
 type router struct {
-	instance *instance
-	holders  []*vip.Holder // used only by run
-	hook     *hook.Queue   // nil without on_role_change
-	stop     context.CancelFunc
-	stopped  chan struct{}
+	cfg     routerConfig
+	holders []*vip.Holder // used only by run
+	hook    *hook.Queue   // nil without on_role_change
+	stop    context.CancelFunc
+	stopped chan struct{}
 
 	mu            sync.Mutex // also orders the calls of hook; never held while waiting
 	role          hookRole
@@ -45,36 +46,82 @@ type router struct {
 	endSwitchover context.CancelFunc // kills or skips the hook's run for a switchover
 }
 
+// routerConfig configures the router of one copy.
+type routerConfig struct {
+	copy        routable
+	name        string // of the shard, such as pg/0
+	addresses   []netip.Addr
+	hook        string // on_role_change; may be empty
+	hookTimeout time.Duration
+
+	warnings                *warnings
+	addressTopic, hookTopic topic
+	log                     *slog.Logger
+}
+
+// routable is a copy as its router observes it. No method may wait for the server or its disk.
+type routable interface {
+	// ObserveRole returns the present role, given the previous result.
+	ObserveRole(last hookRole) hookRole
+	// Epoch returns the latest epoch that the copy has accepted.
+	Epoch() shard.Epoch
+	// HasLease reports whether the copy may serve as the primary now.
+	HasLease() bool
+	// Patience returns how long the copy keeps its addresses without the lease.
+	Patience() time.Duration
+	// Peers returns the addresses of the shard's members.
+	Peers() []netip.Addr
+}
+
+// routedCopy shows a copy to its router.
+type routedCopy struct{ local *instance }
+
+// routingOf returns the configuration for the router of a copy.
+func routingOf(in *instance) routerConfig {
+	return routerConfig{
+		copy:         routedCopy{in},
+		name:         in.name(),
+		addresses:    in.virtualIPs(),
+		hook:         in.cfg.OnRoleChange,
+		hookTimeout:  in.cfg.OnRoleChangeTimeout,
+		warnings:     in.warnings,
+		addressTopic: topicVirtualIP,
+		hookTopic:    topicHook,
+		log:          in.log,
+	}
+}
+
+func (r routedCopy) Epoch() shard.Epoch { return r.local.state.Load().Epoch }
+
 // startRouter returns nil if the copy has neither an address nor a hook.
-func (in *instance) startRouter() *router {
-	cfg := &in.agent.cfg
-	if len(in.virtualIPs()) == 0 && cfg.OnRoleChange == "" {
+func startRouter(cfg routerConfig) *router {
+	if len(cfg.addresses) == 0 && cfg.hook == "" {
 		return nil
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	r := &router{instance: in, stop: stop, stopped: make(chan struct{}), endSwitchover: func() {}}
-	for _, address := range in.virtualIPs() {
+	r := &router{cfg: cfg, stop: stop, stopped: make(chan struct{}), endSwitchover: func() {}}
+	for _, address := range cfg.addresses {
 		r.holders = append(r.holders, vip.NewHolder(vip.Config{
 			Address:  address,
-			HasLease: r.hasLease,
-			Patience: r.patience,
-			Peers:    r.peers,
-			Logger:   in.log,
+			HasLease: cfg.copy.HasLease,
+			Patience: cfg.copy.Patience,
+			Peers:    cfg.copy.Peers,
+			Logger:   cfg.log,
 		}))
 	}
-	if cfg.OnRoleChange != "" {
+	if cfg.hook != "" {
 		r.hook = hook.Start(hook.Config{
-			Command: cfg.OnRoleChange,
-			Timeout: cfg.OnRoleChangeTimeout,
+			Command: cfg.hook,
+			Timeout: cfg.hookTimeout,
 			Report:  r.reportHook,
-			Logger:  in.log,
+			Logger:  cfg.log,
 		})
 	}
 	go r.run(ctx)
 	return r
 }
 
-func (in *instance) virtualIPs() []netip.Addr { return in.agent.cfg.VirtualIPs[in.id] }
+func (in *instance) virtualIPs() []netip.Addr { return in.cfg.VirtualIPs[in.id] }
 
 // close releases the addresses, and waits for the hook's last run. r may be nil.
 func (r *router) close() {
@@ -112,7 +159,7 @@ func (r *router) announceSwitchover(ctx context.Context) {
 func (r *router) run(ctx context.Context) {
 	defer close(r.stopped)
 	for role := roleNone; ctx.Err() == nil; {
-		role = r.observeRole(role)
+		role = r.cfg.copy.ObserveRole(role)
 		r.stepAddresses() // first, so that the hook of a new primary finds the addresses in place
 		if r.hook != nil {
 			r.advance(role)
@@ -128,16 +175,15 @@ func (r *router) run(ctx context.Context) {
 	}
 }
 
-func (r *router) observeRole(last hookRole) hookRole {
-	in := r.instance
-	switch st := in.state.Load(); {
-	case in.primary.Load().serves():
+func (r routedCopy) ObserveRole(last hookRole) hookRole {
+	switch st := r.local.state.Load(); {
+	case r.local.leadership.Load().serves():
 		return rolePrimary
 	case !st.hasData() || st.Released:
 		return roleNone
-	case in.lastObserved().streaming && in.isObserver():
+	case r.local.observed.load().streaming && r.local.isObserver():
 		return roleObserver
-	case in.lastObserved().streaming:
+	case r.local.observed.load().streaming:
 		return roleStandby
 	case last == roleStandby || last == roleObserver: // it reconnects, restarts or is being promoted
 		return last
@@ -152,7 +198,7 @@ func (r *router) advance(role hookRole) {
 	changed := role != r.role
 	if role == rolePrimary {
 		awaitsYield := r.role == roleSwitchover && time.Since(r.changedAt) < switchoverAbandonedAfter
-		changed = changed && !awaitsYield || r.instance.state.Load().Epoch != r.epoch
+		changed = changed && !awaitsYield || r.cfg.copy.Epoch() != r.epoch
 	}
 	if changed {
 		r.endSwitchover() // a late run could pause clients after the next primary has resumed them
@@ -163,16 +209,18 @@ func (r *router) advance(role hookRole) {
 // setRole enqueues a run of the hook, and returns a channel that is closed at the end of that run. r.mu is held.
 func (r *router) setRole(ctx context.Context, role hookRole) <-chan struct{} {
 	previous := r.role
-	r.role, r.epoch, r.changedAt = role, r.instance.state.Load().Epoch, time.Now()
+	r.role = role
+	r.epoch = r.cfg.copy.Epoch()
+	r.changedAt = time.Now()
 	return r.hook.Add(ctx, "CAIRN_ROLE="+string(role), "CAIRN_PREVIOUS_ROLE="+string(previous),
-		"CAIRN_SHARD="+r.instance.name(), fmt.Sprint("CAIRN_EPOCH=", r.epoch))
+		"CAIRN_SHARD="+r.cfg.name, fmt.Sprint("CAIRN_EPOCH=", r.epoch))
 }
 
 func (r *router) reportHook(err error) {
 	if err != nil {
-		r.instance.warn(topicHook, "on_role_change has failed: %v: see the agent's log for its output", err)
+		r.cfg.warnings.setf(r.cfg.hookTopic, "on_role_change has failed: %v: see the agent's log for its output", err)
 	} else {
-		r.instance.clearWarning(topicHook)
+		r.cfg.warnings.clear(r.cfg.hookTopic)
 	}
 }
 
@@ -180,36 +228,36 @@ func (r *router) stepAddresses() {
 	var problems []string
 	for i, h := range r.holders {
 		if err := h.Step(); err != nil {
-			problems = append(problems, virtualIPProblem(r.instance.virtualIPs()[i], err))
+			problems = append(problems, virtualIPProblem(r.cfg.addresses[i], err))
 		}
 	}
-	r.instance.setWarning(topicVirtualIP, strings.Join(problems, "; "))
+	r.cfg.warnings.set(r.cfg.addressTopic, strings.Join(problems, "; "))
 }
 
 func virtualIPProblem(address netip.Addr, err error) string {
 	return fmt.Sprintf("the virtual IP address %s is unusable: %v", address, err)
 }
 
-func (r *router) hasLease() bool {
-	p := r.instance.primary.Load()
+func (r routedCopy) HasLease() bool {
+	p := r.local.leadership.Load()
 	return p != nil && p.established.Load() && p.hasLease()
 }
 
-// patience keeps the addresses for as long as the module lets sessions wait for the lease. It also covers a shutdown,
+// Patience keeps the addresses for as long as the module lets sessions wait for the lease. It also covers a shutdown,
 // so that clients receive the server's last answers.
-func (r *router) patience() time.Duration {
-	failed := r.instance.lastObserved().Failure != "" // the state stays Primary for as long as the disk hangs
-	if c := r.instance.latestCopy.Load(); c != nil && r.instance.state.Load().Primary && !failed {
+func (r routedCopy) Patience() time.Duration {
+	failed := r.local.observed.load().Failure != "" // the state stays Primary for as long as the disk hangs
+	if c := r.local.latestCopy.Load(); c != nil && r.local.state.Load().Primary && !failed {
 		return max(c.FailoverAfter(), minLeaseWait)
 	}
 	return 0
 }
 
-// peers returns the addresses of the shard's members. If one is missing, the holder only waits a little longer.
-func (r *router) peers() (all []netip.Addr) {
+// Peers returns the addresses of the shard's members. If one is missing, the holder only waits a little longer.
+func (r routedCopy) Peers() (all []netip.Addr) {
 	ctx, cancel := context.WithTimeout(context.Background(), peerLookupTimeout)
 	defer cancel()
-	if c := r.instance.latestCopy.Load(); c != nil {
+	if c := r.local.latestCopy.Load(); c != nil {
 		for _, m := range c.Members {
 			host, _, _ := net.SplitHostPort(m.Endpoint)
 			addresses, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
@@ -222,7 +270,7 @@ func (r *router) peers() (all []netip.Addr) {
 // checkVirtualIPs returns why clients could not reach this copy at its virtual addresses after a takeover. On a
 // primary, that is a warning instead of an obstacle, because a hand-over is the remedy.
 func (i *inspector) checkVirtualIPs(ctx context.Context, conn *pgx.Conn) (problem string, _ error) {
-	for _, address := range i.virtualIPs() {
+	for _, address := range i.local.virtualIPs() {
 		var listen string
 		if err := conn.QueryRow(ctx, "show listen_addresses").Scan(&listen); err != nil {
 			return "", err
@@ -233,11 +281,11 @@ func (i *inspector) checkVirtualIPs(ctx context.Context, conn *pgx.Conn) (proble
 			problem = virtualIPProblem(address, fmt.Errorf("listen_addresses is %q: set it to '*'", listen))
 		}
 	}
-	if i.state.Load().Primary {
-		i.setWarning(topicVirtualIPSetup, problem)
+	if i.local.state.Load().Primary {
+		i.local.warnings.set(topicVirtualIPSetup, problem)
 		return "", nil
 	}
-	i.clearWarning(topicVirtualIPSetup)
+	i.local.warnings.clear(topicVirtualIPSetup)
 	return problem, nil
 }
 

@@ -230,7 +230,8 @@ func (c *cluster) startService(cmd *exec.Cmd) {
 	c.must(cmd.Start())
 	c.Cleanup(func() {
 		_ = cmd.Process.Kill()
-		if _ = cmd.Wait(); c.Failed() {
+		_ = cmd.Wait()
+		if c.Failed() {
 			c.Logf("%s:\n%s", cmd, tail(log.String(), 40))
 		}
 	})
@@ -247,7 +248,8 @@ func TestHookAndAddressWithWitnessAndObserver(t *testing.T) {
 		l.await("the roles "+want, func() error {
 			var got []string
 			for _, found = range l.machines {
-				if got = append(got, found.read("pg/roles")); got[len(got)-1] == want {
+				got = append(got, found.read("pg/roles"))
+				if got[len(got)-1] == want {
 					return nil
 				}
 			}

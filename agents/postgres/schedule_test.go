@@ -57,7 +57,8 @@ func TestBackupsAreTakenOnceAcrossFailovers(t *testing.T) {
 		return nil
 	})
 	info, err := second.pgbackrest("info")
-	if c.must(err); strings.Count(info, "full backup:") != 1 || strings.Count(info, "incr backup:") != 1 {
+	c.must(err)
+	if strings.Count(info, "full backup:") != 1 || strings.Count(info, "incr backup:") != 1 {
 		t.Errorf("want one full and one incremental backup, got:\n%s", info)
 	}
 	c.healthy()

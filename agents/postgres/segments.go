@@ -30,11 +30,11 @@ var (
 )
 
 // readBranch returns the branch of a timeline that the server has reached.
-func (s server) readBranch(timeline shard.Epoch) (branch, error) {
-	size, err := s.segmentBytes()
+func (d walDir) readBranch(timeline shard.Epoch) (branch, error) {
+	size, err := d.segmentBytes()
 	var history []byte
 	if err == nil && timeline > 1 {
-		history, err = os.ReadFile(s.path("pg_wal", historyName(timeline)))
+		history, err = os.ReadFile(d.server.path("pg_wal", historyName(timeline)))
 	}
 	return branch{timeline: timeline, history: string(history), segmentBytes: uint64(size)}, err
 }
@@ -76,20 +76,20 @@ func (b branch) historyOf(timeline shard.Epoch) string {
 }
 
 // hasSegment reports whether pg_wal has a segment that is in use.
-func (s server) hasSegment(name string) bool {
-	_, used, err := readSegmentStart(s.path("pg_wal", name))
+func (d walDir) hasSegment(name string) bool {
+	_, used, err := readSegmentStart(d.server.path("pg_wal", name))
 	return used && err == nil
 }
 
 // completeSegments returns the starts of the segments that the server has written or received to their end, by name.
 // It leaves out a segment that a later timeline has replaced.
-func (s server) completeSegments() (map[string]shard.Position, error) {
-	b, err := s.readBranch(1)
+func (d walDir) completeSegments() (map[string]shard.Position, error) {
+	b, err := d.readBranch(1)
 	if err != nil {
 		return nil, err
 	}
 	var used []shard.Position // in the order of their timelines
-	for _, path := range s.walFiles(segmentPattern) {
+	for _, path := range d.files(segmentPattern) {
 		if start, ok, err := readSegmentStart(path); err != nil {
 			return nil, err
 		} else if ok {
@@ -97,13 +97,13 @@ func (s server) completeSegments() (map[string]shard.Position, error) {
 		}
 	}
 	if len(used) > 0 {
-		b, err = s.readBranch(used[len(used)-1].Epoch)
+		b, err = d.readBranch(used[len(used)-1].Epoch)
 	}
 	complete := map[string]shard.Position{}
 	for _, start := range used {
 		if err == nil && b.timelineAt(start.Offset) == start.Epoch {
 			name := b.segment(start.Offset)
-			if s.hasSegment(b.segment(start.Offset+b.segmentBytes)) || exists(s.statusFile(name, readySuffix)) {
+			if d.hasSegment(b.segment(start.Offset+b.segmentBytes)) || exists(d.statusFile(name, readySuffix)) {
 				complete[name] = start
 			}
 		}

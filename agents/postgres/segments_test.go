@@ -53,11 +53,12 @@ func TestArchiveFailureNamesTheCause(t *testing.T) {
 	const log = "2026-12-28 LOG:  checkpoint complete\nERROR: [103]: no repository:\n   Permission denied\n" +
 		"   HINT: use --no-archive-check\n2026-12-28 LOG:  archive command failed with exit code 103\n"
 	err := os.MkdirAll(s.path("pg_wal", "archive_status"), 0o700)
-	for _, path := range []string{s.log, s.path("pg_wal", "a"), s.statusFile("a", readySuffix)} {
+	for _, path := range []string{s.log, s.path("pg_wal", "a"), walOf(s).statusFile("a", readySuffix)} {
 		err = errors.Join(err, os.WriteFile(path, []byte(log), 0o600))
 	}
 	want := "archive_command fails: ERROR: [103]: no repository: Permission denied (see " + s.log + ")"
-	if got := s.readyBacklog(archiverStats{Fails: true}).failure; got != want || err != nil {
+	k := newKeeper(&instance{server: s, wal: walOf(s)})
+	if got := k.readyBacklog(archiverStats{Fails: true}).failure; got != want || err != nil {
 		t.Errorf("got %q and the error %v, want %q", got, err, want)
 	}
 }

@@ -103,7 +103,8 @@ func (s server) realPath() string {
 	}
 	dir := s.data
 	if target, err := os.Readlink(dir); err == nil { // the directory behind the link is being replaced
-		if dir = filepath.Clean(target); !filepath.IsAbs(target) {
+		dir = filepath.Clean(target)
+		if !filepath.IsAbs(target) {
 			dir = filepath.Join(filepath.Dir(s.data), target)
 		}
 	}
@@ -155,7 +156,8 @@ func (s server) kill(ctx context.Context) error {
 func (s server) stop(ctx context.Context) error {
 	s.signal(syscall.SIGINT)
 	s.signalAll(anyTitle, syscall.SIGCONT)
-	if s.awaitShutdown(ctx, stopTimeout); ctx.Err() != nil {
+	s.awaitShutdown(ctx, stopTimeout)
+	if ctx.Err() != nil {
 		return ctx.Err()
 	}
 	return s.kill(ctx)
@@ -267,9 +269,12 @@ func (s server) run(ctx context.Context, program string, args ...string) (string
 func (s server) runIn(ctx context.Context, dir, program string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, s.program(program), args...)
 	var stderr bytes.Buffer
-	cmd.Dir, cmd.Env, cmd.Stderr, cmd.SysProcAttr = dir, environment(), &stderr, platform.DependentChild()
+	cmd.Dir = dir
+	cmd.Env = environment()
+	cmd.Stderr = &stderr
+	cmd.SysProcAttr = platform.DependentChild()
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	cmd.WaitDelay = queryTimeout
+	cmd.WaitDelay = outputWait
 	out, err := cmd.Output()
 	if err != nil {
 		return string(out), &programError{program, err, strings.Join(strings.Fields(stderr.String()), " ")}

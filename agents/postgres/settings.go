@@ -95,49 +95,50 @@ func (s *Settings) validate() error {
 // Reload replaces the settings of the configuration file. Those of the document still take precedence. If PostgreSQL
 // rejects the result, nothing changes. If a parameter needs a restart, the standbys restart later, one at a time, and a
 // primary at its next hand-over.
-func (a *Agent) Reload(ctx context.Context, local Settings) error {
-	if err := local.validate(); err != nil {
+func (a *Agent) Reload(ctx context.Context, file Settings) error {
+	if err := file.validate(); err != nil {
 		return err
 	}
-	a.applying.Lock()
-	defer a.applying.Unlock()
-	return a.apply(ctx, local, a.document)
+	present, unlock := a.settings.lock()
+	defer unlock()
+	return a.apply(ctx, present, layers{file: file, document: present.document})
 }
 
-// apply makes all servers of this node use new settings, or none of them. a.applying is held.
-func (a *Agent) apply(ctx context.Context, local, document Settings) (err error) {
-	s := local.with(document)
+// apply makes all servers of this node use new settings, or none of them. The caller has locked present.
+func (a *Agent) apply(ctx context.Context, present *layers, next layers) (err error) {
+	s := next.merged()
 	if err := a.checkSettings(ctx, s); err != nil {
 		return err
 	}
-	previous := a.settings.Swap(s)
-	servers := slices.DeleteFunc(a.allInstances(), func(in *instance) bool {
-		st := in.state.Load()
+	previous := a.settings.Load()
+	a.settings.Store(s)
+	servers := slices.DeleteFunc(a.allCopies(), func(m *managedCopy) bool {
+		st := m.local.state.Load()
 		return !st.hasData() || st.Paused || st.Released
 	})
 	defer func() {
 		if err != nil {
 			a.settings.Store(previous)
-			for _, in := range servers {
-				err = errors.Join(err, in.reconfigure())
+			for _, m := range servers {
+				err = errors.Join(err, m.local.reconfigure())
 			}
 		}
 	}()
-	for _, in := range servers {
-		if err = in.reconfigure(); err == nil && in.isHealthy() { // unhealthy servers may be starting or stopping
-			err = in.checkReload(ctx)
+	for _, m := range servers {
+		if err = m.local.reconfigure(); err == nil && m.local.isHealthy() { // unhealthy servers may be starting or stopping
+			err = m.watcher.checkReload(ctx)
 		}
 		if err != nil {
-			return fmt.Errorf("%s: %w", in.name(), err)
+			return fmt.Errorf("%s: %w", m.local.name(), err)
 		}
 	}
-	if err := a.writeDocument(document); err != nil {
+	if err := a.writeDocument(next.document); err != nil {
 		return err
 	}
-	for _, in := range servers {
-		in.updateObserved(func(o *observation) { o.starts = 0 }) // the new settings may let a failing server start
+	for _, m := range servers {
+		m.local.observed.update(func(o *observation) { o.starts = 0 }) // the new settings may let a failing server start
 	}
-	a.local, a.document = local, document
+	*present = next
 	return nil
 }
 
@@ -153,14 +154,15 @@ func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
 		return err
 	}
 	for _, p := range versions {
-		if err := p.checkSettings(ctx, s); err != nil {
+		if err := checkParameters(ctx, p, s); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (p programs) checkSettings(ctx context.Context, s *Settings) error {
+// checkParameters lets one version of PostgreSQL parse the parameters.
+func checkParameters(ctx context.Context, p programs, s *Settings) error {
 	dir, err := os.MkdirTemp("", "cairn-postgres")
 	if err != nil {
 		return err
@@ -184,15 +186,15 @@ func (p programs) checkSettings(ctx context.Context, s *Settings) error {
 }
 
 func (in *instance) isHealthy() bool {
-	return in.primary.Load() != nil || in.lastObserved().streaming
+	return in.leadership.Load() != nil || in.observed.load().streaming
 }
 
 // checkReload reloads the server, and returns an error if the server rejects a pg_hba rule or the parameter of an
 // extension. checkSettings cannot detect either. If the server does not answer, the error is shard.ErrBusy.
-func (in *instance) checkReload(ctx context.Context) error {
+func (w *watcher) checkReload(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	conn, err := in.connectReloaded(ctx)
+	conn, err := w.local.dialer.connectReloaded(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
 	}
@@ -204,7 +206,7 @@ func (in *instance) checkReload(ctx context.Context) error {
 		                 from pg_file_settings f join pg_settings s on lower(s.name) = f.name
 		                 where error is not null and context <> 'postmaster' and f.name = any($1)
 		                 having count(*) > 0), '')`,
-		slices.Collect(maps.Keys(in.agent.settings.Load().Parameters))).Scan(&problem); err != nil {
+		slices.Collect(maps.Keys(w.local.settings.Load().Parameters))).Scan(&problem); err != nil {
 		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
 	} else if problem != "" {
 		return errors.New(problem)
@@ -220,6 +222,21 @@ func (in *instance) configure(r role) error {
 	return in.reconfigure()
 }
 
+// hasRole reports whether the server's files are known to have been written for a role.
+func (in *instance) hasRole(r role) bool {
+	in.files.Lock()
+	defer in.files.Unlock()
+	return in.role != nil && *in.role == r && in.written != nil
+}
+
+// admitAgents writes the agent's rules to the pg_hba.conf of a server that it does not manage yet.
+func (in *instance) admitAgents(hbaFile string) error {
+	in.files.Lock()
+	defer in.files.Unlock()
+	_, err := in.writeHBA(hbaFile)
+	return err
+}
+
 // reconfigure writes the files for the present role, settings and state. If a user has changed a parameter that
 // the agent manages, that change is reverted.
 func (in *instance) reconfigure() error {
@@ -229,7 +246,7 @@ func (in *instance) reconfigure() error {
 		return nil
 	}
 	st := in.state.Load()
-	if err := in.writePassfile(in.role.primary); err != nil {
+	if err := in.dialer.writePassfile(in.role.primary); err != nil {
 		return err
 	}
 	hbaChanged, err := in.writeHBA(st.HBAFile)
@@ -245,17 +262,16 @@ func (in *instance) reconfigure() error {
 
 // parameters returns all parameters that the agent manages.
 func (in *instance) parameters(r role, st *state) map[string]string {
-	a := in.agent
 	p := map[string]string{ // defaults
 		"hot_standby_feedback":   "on", // keeps the catalog rows that copies of logical slots need
-		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", a.diskBytes/slotDiskDivisor>>20),
+		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", in.machine.diskBytes/slotDiskDivisor>>20),
 		// A standby has no slots for the other copies until it is promoted, so this setting retains WAL for them.
-		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, a.diskBytes/slotDiskDivisor/2>>20)),
+		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, in.machine.diskBytes/slotDiskDivisor/2>>20)),
 		"wal_receiver_timeout": "10s",
 		"wal_sender_timeout":   "10s",
 	}
 	p["update_process_title"] = "on" // shows that a login waits for a lock
-	p["listen_addresses"], p["unix_socket_directories"] = in.host, a.cfg.Directory
+	p["listen_addresses"], p["unix_socket_directories"] = in.host, in.cfg.Directory
 	if st.Adopted != 0 {
 		p["listen_addresses"], p["unix_socket_directories"] = st.Addresses, st.Sockets
 		// An empty value means that the adopted server's own configuration files set the parameter.
@@ -264,10 +280,10 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	if len(in.virtualIPs()) > 0 {
 		p["listen_addresses"] = "*" // see listensOnAll
 	}
-	maps.Copy(p, a.settings.Load().Parameters)
+	maps.Copy(p, in.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
 	in.setArchiveParameters(p, st)
-	if a.cfg.RestoreFrom != nil { // the backup's postgresql.conf may have the archive_command of the original
+	if in.cfg.RestoreFrom != nil { // the backup's postgresql.conf may have the archive_command of the original
 		p["archive_mode"], p["archive_command"], p["archive_cleanup_command"] = "off", "", ""
 		p["max_logical_replication_workers"] = "0" // a subscription would take the changes from the original's slot
 	}
@@ -275,7 +291,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		p["hot_standby_feedback"] = "off" // see startDelay
 	}
 	if st.Delayed {
-		p["recovery_min_apply_delay"] = fmt.Sprint(a.cfg.ReplayDelay.Milliseconds())
+		p["recovery_min_apply_delay"] = fmt.Sprint(in.cfg.ReplayDelay.Milliseconds())
 		p["wal_retrieve_retry_interval"] = fmt.Sprint(delayedRetryInterval.Milliseconds())
 	}
 	if r.keepsWAL {
@@ -284,9 +300,10 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	p["port"], p["synchronous_standby_names"] = fmt.Sprint(in.port), noStandby
 	p["primary_conninfo"], p["primary_slot_name"] = "", r.slot
 	if r.primary != "" {
-		p["primary_conninfo"] = in.conninfo(r.primary, r.name, in.passfile())
+		p["primary_conninfo"] = in.dialer.conninfo(r.primary, r.name, in.dialer.passfile())
 	}
-	if p[groupParameter], p["cairn.epoch"] = "", ""; r.epoch != 0 {
+	p[groupParameter], p["cairn.epoch"] = "", ""
+	if r.epoch != 0 {
 		p[groupParameter], p["cairn.epoch"] = fmt.Sprint(r.group), fmt.Sprint(r.epoch)
 		p["synchronous_standby_names"] = r.rule
 	}
@@ -297,7 +314,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		p["shared_preload_libraries"] = version.withModule(p["shared_preload_libraries"])
 	}
 	p[observersParameter] = r.observers
-	p["cairn.lease_file"] = a.cfg.Socket() + ".lease"
+	p["cairn.lease_file"] = in.cfg.Socket() + ".lease"
 	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
 	p[tablespaceParameter] = in.moduleSocket()
 	return withManagedList(p)
@@ -318,10 +335,10 @@ func (in *instance) writeHBA(path string) (changed bool, err error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return false, err
 	}
-	rules := in.agent.hbaRules(in.agent.settings.Load())
+	rules := in.machine.hbaRules(in.settings.Load())
 	// in.written is nil if the agent has replaced the files since it wrote them.
 	if found := hbaBlock.FindString(string(old)); in.written != nil && found != "" && found != in.writtenRules {
-		in.warnTemporarily(topicRules, "reverted a change of pg_hba.conf in the agent's block: "+
+		in.warnings.setTemporarily(topicRules, "reverted a change of pg_hba.conf in the agent's block: "+
 			"add rules below it, or to pg_hba in the agent's file")
 	}
 	withRules := func(old string) string { return rules + hbaBlock.ReplaceAllString(old, "") }
@@ -335,16 +352,16 @@ func (in *instance) writeHBA(path string) (changed bool, err error) {
 }
 
 // hbaRules returns the agent's block of pg_hba.conf.
-func (a *Agent) hbaRules(s *Settings) string {
+func (m *machine) hbaRules(s *Settings) string {
 	kind := "host"
-	if a.cfg.RequireTLS {
+	if m.cfg.RequireTLS {
 		kind = "hostssl"
 	}
 	return strings.Join(slices.Concat([]string{
 		"# BEGIN cairn-postgres: change these rules in its configuration file",
-		fmt.Sprintf("local all,replication %q peer", a.superuser),
+		fmt.Sprintf("local all,replication %q peer", m.account.superuser),
 		// Fencing relies on this rule asking for a password: see writePassfile.
-		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, agentRole, a.cfg.Peers),
+		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, agentRole, m.cfg.Peers),
 		fmt.Sprintf("host all,replication %s all reject", agentRole),
 	}, s.HBA, []string{"# END cairn-postgres\n"}), "\n")
 }

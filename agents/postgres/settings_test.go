@@ -9,8 +9,7 @@ import (
 )
 
 func TestUpkeepKeepsConcurrentEditsOfHBA(t *testing.T) {
-	in := &instance{agent: &Agent{}, server: server{data: t.TempDir()}}
-	in.agent.settings.Store(&Settings{})
+	in := testInstance(t, state{})
 	if _, err := in.writeHBA(""); err != nil {
 		t.Fatal(err)
 	}

@@ -53,14 +53,14 @@ func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 // space, it warns instead of failing. A missing slot only delays a new copy, whereas an error from Confirm would also
 // prevent the hand-over to a healthy node.
 func (p *primary) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
-	err := ensureSlots(ctx, conn, *p.members.Load())
+	err := ensureSlots(ctx, conn, *p.term.members.Load())
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(e.Code, insufficientResources) {
 		p.lacksSlots.Store(true)
-		p.instance.warn(topicSlots, "a new copy waits for its slot: %s", e.Message)
+		p.local.warnings.setf(topicSlots, "a new copy waits for its slot: %s", e.Message)
 		return nil
 	}
 	if err == nil && p.lacksSlots.Swap(false) {
-		p.instance.clearWarning(topicSlots)
+		p.local.warnings.clear(topicSlots)
 	}
 	return err
 }
@@ -85,39 +85,37 @@ func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 		        from pg_replication_slots where wal_status = 'lost'),
 		       (select array_agg(name) from unnest($1::text[]) name
 		        where name not in (select slot_name from pg_replication_slots))`,
-		slotNames(*p.members.Load())).Scan(&lost, &missing); err != nil {
+		slotNames(*p.term.members.Load())).Scan(&lost, &missing); err != nil {
 		return err
 	}
 	if len(lost) > 0 {
-		p.instance.warn(topicSlots,
+		p.local.warnings.setf(topicSlots,
 			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: "+
 				"a standby is cloned again, other consumers must resynchronize",
 			strings.Join(lost, ", "))
 	} else if len(missing) == 0 && !p.lacksSlots.Load() {
 		return nil
 	}
-	if !p.instance.calls.TryAcquire(1) { // Confirm changes the slots too
-		return nil
-	}
-	defer p.instance.calls.Release(1)
-	if len(missing) > 0 && !p.lacksSlots.Load() {
-		p.instance.log.Warn("creating a slot again: it was dropped, but a standby needs it", "slots", missing)
-	}
-	return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
+	return p.local.calls.runIfIdle(func() error { // Confirm changes the slots too
+		if len(missing) > 0 && !p.lacksSlots.Load() {
+			p.local.log.Warn("creating a slot again: it was dropped, but a standby needs it", "slots", missing)
+		}
+		return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
+	})
 }
 
 // advanceOwnSlot moves this copy's slot to the end of the leader's WAL, before a clone. A receiver that asks for
 // removed WAL moves the slot back to that WAL. The clone's checkpoint would then invalidate the slot, and PostgreSQL 18
 // refuses to stream from an invalid slot. If the slot is invalid already, the leader soon replaces it.
-func (s *standby) advanceOwnSlot(ctx context.Context) {
-	if !s.source.Managed {
+func (l *leaderLink) advanceOwnSlot(ctx context.Context) {
+	if !l.source.Managed {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	_ = poll(ctx, func() (bool, error) { // if the slot stays unusable, pg_basebackup reports the reason
-		conn := s.leader.conn
-		_, err := conn.Exec(ctx, "select pg_replication_slot_advance($1, pg_current_wal_flush_lsn())", s.slot())
+		conn := l.session.conn
+		_, err := conn.Exec(ctx, "select pg_replication_slot_advance($1, pg_current_wal_flush_lsn())", l.slot())
 		return err == nil || conn.IsClosed(), nil
 	})
 }
@@ -149,7 +147,7 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 	if err != nil {
 		return nil, err
 	}
-	if s.state.Load().Delayed { // the slots have advanced far beyond its data
+	if s.local.state.Load().Delayed { // the slots have advanced far beyond its data
 		originals = nil
 	}
 	copies, err := queryLogicalSlots(ctx, local)
@@ -161,7 +159,7 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 			return o.Name == c.Name && o.Plugin == c.Plugin && o.Database == c.Database
 		})
 		if i < 0 || c.Lost {
-			s.log.Info("dropping a logical slot that the primary does not have, or that has lost its WAL",
+			s.local.log.Info("dropping a logical slot that the primary does not have, or that has lost its WAL",
 				"slot", c.Name)
 			_, err = local.Exec(ctx, "select pg_drop_replication_slot($1)", c.Name)
 		} else {
@@ -180,11 +178,11 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 		len(originals)).Scan(&fits); err != nil {
 		return nil, err
 	}
-	files, s.missingSlots = map[string][]byte{}, nil
+	files, s.local.missingSlots = map[string][]byte{}, nil
 	for _, o := range originals {
-		s.missingSlots = append(s.missingSlots, o.Name)
+		s.local.missingSlots = append(s.local.missingSlots, o.Name)
 		// If the standby lacks the oldest WAL that the slot needs, the slot is copied after its consumer has advanced.
-		if !fits || len(s.server.walFiles("????????"+o.Segment)) == 0 {
+		if !fits || len(s.local.wal.files("????????"+o.Segment)) == 0 {
 			continue
 		}
 		var file []byte
@@ -194,11 +192,11 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 		}
 		files[o.Name] = file
 	}
-	if len(s.missingSlots) == 0 {
-		s.clearWarning(topicSlots)
+	if len(s.local.missingSlots) == 0 {
+		s.local.warnings.clear(topicSlots)
 	} else {
-		s.warn(topicSlots, "logical slot %s is not on this standby yet, and would not survive a failover to it",
-			strings.Join(s.missingSlots, ", "))
+		s.local.warnings.setf(topicSlots, "logical slot %s is not on this standby yet, and would not survive a failover to it",
+			strings.Join(s.local.missingSlots, ", "))
 	}
 	return files, nil
 }
@@ -207,7 +205,7 @@ func (s *standby) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) 
 	if slot.Confirmed >= to {
 		return nil
 	}
-	conn, err := s.connect(ctx, "dbname="+quoteOption(slot.Database))
+	conn, err := s.local.dialer.connect(ctx, "dbname="+quoteOption(slot.Database))
 	if err != nil {
 		return err
 	}
@@ -247,14 +245,14 @@ func followPhysicalSlots(ctx context.Context, local, leader *pgx.Conn) (missing 
 // server deletes when it starts.
 func (s *standby) installSlots(files map[string][]byte) error {
 	for name, content := range files {
-		dir := s.server.path("pg_replslot", name)
+		dir := s.local.server.path("pg_replslot", name)
 		if err := os.MkdirAll(dir+".tmp", 0o700); err != nil {
 			return err
 		}
 		if _, err := writeFile(dir+".tmp/state", string(content)); err != nil {
 			return err
 		}
-		if err := errors.Join(os.Rename(dir+".tmp", dir), platform.SyncDir(s.server.path("pg_replslot"))); err != nil {
+		if err := errors.Join(os.Rename(dir+".tmp", dir), platform.SyncDir(s.local.server.path("pg_replslot"))); err != nil {
 			return err
 		}
 	}
@@ -262,13 +260,13 @@ func (s *standby) installSlots(files map[string][]byte) error {
 }
 
 // reportLostSlots warns about the logical slots that a new primary lacks.
-func (in *instance) reportLostSlots() {
-	if len(in.missingSlots) == 0 {
-		in.clearWarning(topicSlots)
+func (p *promoter) reportLostSlots() {
+	if len(p.local.missingSlots) == 0 {
+		p.local.warnings.clear(topicSlots)
 		return
 	}
-	in.warn(topicSlots,
+	p.local.warnings.setf(topicSlots,
 		"logical slot %s was lost in the failover: a new slot would skip changes, so resynchronize its consumer",
-		strings.Join(in.missingSlots, ", "))
-	in.missingSlots = nil
+		strings.Join(p.local.missingSlots, ", "))
+	p.local.missingSlots = nil
 }

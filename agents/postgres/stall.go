@@ -38,7 +38,8 @@ func (d *stallDetector) observe(c shard.Copy, s stallSample) (stalled []uint64) 
 		} else {
 			progress = voterProgress{flushed: flushed}
 		}
-		if next[m.Replica] = progress; progress.silence >= shard.StallTimeout {
+		next[m.Replica] = progress
+		if progress.silence >= shard.StallTimeout {
 			stalled = append(stalled, m.Replica)
 		}
 	}
@@ -49,11 +50,11 @@ func (d *stallDetector) observe(c shard.Copy, s stallSample) (stalled []uint64) 
 // watchStalls reports stalled voters to Cairn until ctx ends. It has its own session, because commits wait for its
 // result, and the monitor may be busy with its upkeep.
 func (p *primary) watchStalls(ctx context.Context) error {
-	local := session{open: p.instance.connectWithLockTimeout}
+	local := session{open: p.local.dialer.connectWithLockTimeout}
 	defer local.close()
 	var detector stallDetector
 	for wait(ctx, stallInterval) == nil {
-		c := p.members.Load()
+		c := p.term.members.Load()
 		var sample stallSample
 		if c.All && quorumRule(*c) != selfName {
 			var err error
@@ -61,9 +62,9 @@ func (p *primary) watchStalls(ctx context.Context) error {
 				continue // this says nothing about the standbys, and the monitor reports a primary that does not answer
 			}
 		}
-		if stalled := detector.observe(*c, sample); !slices.Equal(stalled, p.instance.lastObserved().stalled) {
-			p.instance.log.Info("the stalled standbys have changed", "replicas", stalled)
-			p.instance.updateObserved(func(o *observation) { o.stalled = stalled })
+		if stalled := detector.observe(*c, sample); !slices.Equal(stalled, p.local.observed.load().stalled) {
+			p.local.log.Info("the stalled standbys have changed", "replicas", stalled)
+			p.local.observed.update(func(o *observation) { o.stalled = stalled })
 			c.Notify()
 		}
 	}

@@ -15,22 +15,22 @@ import (
 
 // standby is the task of a copy that follows. Each step compares the copy with the leader, and removes one difference.
 type standby struct {
-	*instance
-	copy          shard.Copy
-	local, leader session
-	started       time.Time
+	local     *instance
+	watcher   *watcher
+	rebuilder *rebuilder
+	leader    *leaderLink
+	copy      shard.Copy
+	session   session // on the local server
+	started   time.Time
 
 	receiver   int       // process ID of the WAL receiver at the last sample
-	source     source    // the leader's server, as of the last step in which the copy did not stream
 	stuckSince time.Time // when the attached copy first failed to stream from a ready leader
 	replayed   uint64    // the replayed LSN at the last sample
 	replayedAt time.Time // when replayed last changed, or could not be read
 	replay     replayProgress
 	lastUpkeep time.Time
-	restarting bool // this standby holds the restart lock; see lockRestart
-
-	fetched     fetchProgress
-	lastSpooled string // the newest segment that this task has put in the spool
+	restarting bool     // this standby holds the restart lock; see lockRestart
+	restarts   *backoff // outlasts the task
 
 	endObserved   bool // the status of a delayed copy has the end of its WAL
 	checker       fileChecker
@@ -55,18 +55,18 @@ type inProgress string
 func (p inProgress) Error() string { return string(p) }
 
 // follow accepts the epoch, and starts the task.
-func (in *instance) follow(ctx context.Context, c shard.Copy) error {
-	if old := in.latestCopy.Load(); !in.taskRuns(c.Epoch) || c.Generation >= old.Generation {
-		in.latestCopy.Store(&c)
+func (f *follower) follow(ctx context.Context, c shard.Copy) error {
+	if old := f.local.latestCopy.Load(); !f.local.calls.taskRuns(c.Epoch) || c.Generation >= old.Generation {
+		f.local.latestCopy.Store(&c)
 	}
-	if in.taskRuns(c.Epoch) {
+	if f.local.calls.taskRuns(c.Epoch) {
 		return nil
 	}
-	fenced := in.state.Load().Epoch == c.Epoch
-	if err := in.accept(ctx, c.Epoch); err != nil {
+	fenced := f.local.state.Load().Epoch == c.Epoch
+	if err := f.local.accept(ctx, c.Epoch); err != nil {
 		return err
 	}
-	err := in.update(func(s *state) {
+	err := f.local.state.update(func(s *state) {
 		if s.Phase == absent && c.Lost {
 			s.Phase = lost
 		} else if s.Phase == absent {
@@ -79,17 +79,26 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 	if err != nil {
 		return err
 	}
-	s := &standby{instance: in, copy: c, started: time.Now(), afterFailover: fenced}
-	s.local.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connect(ctx) }
-	s.leader.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connectPeer(ctx, c.Leader.Endpoint) }
-	in.updateObserved(func(o *observation) { o.UpstreamRunning = c.Upstream != "" })
-	in.startTask(c, s.run)
+	leader := newLeaderLink(f.local, c)
+	s := &standby{
+		local:         f.local,
+		watcher:       f.watcher,
+		rebuilder:     newRebuilder(leader, f.archive, &f.clones),
+		leader:        leader,
+		copy:          c,
+		started:       time.Now(),
+		restarts:      &f.restarts,
+		afterFailover: fenced,
+	}
+	s.session.open = func(ctx context.Context) (*pgx.Conn, error) { return f.local.dialer.connect(ctx) }
+	f.local.observed.update(func(o *observation) { o.UpstreamRunning = c.Upstream != "" })
+	f.watcher.startTask(c, s.run)
 	return nil
 }
 
 func (s *standby) run(ctx context.Context) error {
-	defer s.local.close()
-	defer s.leader.close()
+	defer s.session.close()
+	defer s.leader.session.close()
 	stopTrimming := s.trimWAL(ctx)
 	defer stopTrimming()
 	if s.copy.Upstream != "" {
@@ -101,7 +110,7 @@ func (s *standby) run(ctx context.Context) error {
 	}
 	for since, previous := time.Now(), inProgress(""); ; {
 		err := s.step(ctx)
-		if _, refused := errors.AsType[refusal](err); refused || ctx.Err() != nil {
+		if isRefusal(err) || ctx.Err() != nil {
 			return err
 		}
 		if current, _ := errors.AsType[inProgress](err); err == nil || current != previous {
@@ -111,7 +120,7 @@ func (s *standby) run(ctx context.Context) error {
 		if err == nil {
 			interval = tick
 		} else if time.Since(since) > stuckAfter {
-			s.warn(topicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
+			s.local.warnings.setf(topicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
 		}
 		if err := wait(ctx, interval); err != nil {
 			return err
@@ -122,13 +131,13 @@ func (s *standby) run(ctx context.Context) error {
 // step takes the next action that the copy needs in order to stream. It returns nil if the copy is whole and streams
 // from the leader.
 func (s *standby) step(ctx context.Context) error {
-	if s.dataIsGone() && !s.state.Load().Paused {
-		return refuse("the data directory %s has disappeared", s.server.data)
+	if s.local.dirs.dataIsGone() && !s.local.state.Load().Paused {
+		return refuse("the data directory %s has disappeared", s.local.server.data)
 	}
-	if err := s.checkData(ctx); err != nil {
+	if err := s.local.checkData(ctx); err != nil {
 		return err
 	}
-	st := s.state.Load()
+	st := s.local.state.Load()
 	if st.hasData() && st.Superseded {
 		return s.replaceSuperseded(ctx)
 	}
@@ -136,8 +145,8 @@ func (s *standby) step(ctx context.Context) error {
 		if err := s.runServer(ctx, st); err != nil {
 			return err
 		}
-		if s.isHung() {
-			stopErr := s.stop(ctx, "it accepts no connections")
+		if s.local.isHung() {
+			stopErr := s.local.stop(ctx, "it accepts no connections")
 			return errors.Join(errors.New("the server accepts no connections"), stopErr)
 		}
 		if st.Delayed {
@@ -146,12 +155,12 @@ func (s *standby) step(ctx context.Context) error {
 		if s.observeStreaming(ctx) {
 			return s.onStreaming(ctx)
 		}
-		s.observeLocalReplay()
+		s.local.observeLocalReplay()
 	}
-	if err := s.inspectSource(ctx); err != nil {
+	if err := s.leader.inspect(ctx); err != nil {
 		s.stuckSince = time.Time{}
 		if time.Since(s.started) > stuckAfter { // before that, a new leader may be waiting for this copy
-			s.observePosition(ctx)
+			s.local.observePosition(ctx)
 		}
 		return err
 	}
@@ -161,11 +170,11 @@ func (s *standby) step(ctx context.Context) error {
 	switch {
 	case !st.hasData():
 		return s.create(ctx)
-	case st.SystemID != s.source.SystemID && st.Adopted == 0 && s.copy.Upstream == "":
+	case st.SystemID != s.leader.source.SystemID && st.Adopted == 0 && s.copy.Upstream == "":
 		// Two copies have run initdb, and the other one has won.
-		return s.clone(ctx, "the leader has created another database")
-	case st.SystemID != s.source.SystemID:
-		return s.refuseOtherCluster(st.SystemID)
+		return s.rebuilder.clone(ctx, "the leader has created another database")
+	case st.SystemID != s.leader.source.SystemID:
+		return s.leader.refuseOtherCluster(st.SystemID)
 	case st.Attached != s.copy.Epoch:
 		return s.attach(ctx)
 	}
@@ -176,32 +185,29 @@ func (s *standby) step(ctx context.Context) error {
 func (s *standby) runServer(ctx context.Context, st *state) error {
 	var r role
 	if st.Attached == s.copy.Epoch {
-		r = role{primary: s.copy.Leader.Endpoint, name: nonVoterName(s.copy.Replica), slot: s.slot()}
+		r = role{primary: s.copy.Leader.Endpoint, name: nonVoterName(s.copy.Replica), slot: s.leader.slot()}
 		if st.Phase == whole {
 			r.name = voterName(s.copy.Replica, s.copy.Epoch)
 		}
 	}
-	s.files.Lock()
-	configured := s.role != nil && *s.role == r && s.written != nil
-	s.files.Unlock()
-	if !configured {
-		if err := s.configure(r); err != nil {
-			return refusal{err}
+	if !s.local.hasRole(r) {
+		if err := s.local.configure(r); err != nil {
+			return asRefusal(err)
 		}
 	}
-	if (st.Rewinds > 0 || st.FromBackup) && !s.lastStart.IsZero() && !s.server.running() {
-		s.log.Warn("the server has failed after a rewind or on a backup", "error", s.server.exitError(startFailure))
-		return errors.Join(inProgress("cloning"), s.update(func(s *state) { s.Phase = partial }))
+	if (st.Rewinds > 0 || st.FromBackup) && !s.local.startedAt().IsZero() && !s.local.server.running() {
+		s.local.log.Warn("the server has failed after a rewind or on a backup", "error", s.local.server.exitError(startFailure))
+		return errors.Join(inProgress("cloning"), s.local.state.update(func(s *state) { s.Phase = partial }))
 	}
-	return s.ensureRunning(ctx)
+	return s.local.ensureRunning(ctx)
 }
 
 // observeStreaming records the state of the server, and reports whether it streams the leader's timeline.
 func (s *standby) observeStreaming(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	if s.state.Load().Attached != s.copy.Epoch { // a lock of the former primary lasts until the standby streams again
-		ctx, cancel = s.withTimeoutOrLockWait(ctx, queryTimeout)
+	if s.local.state.Load().Attached != s.copy.Epoch { // a lock of the former primary lasts until the standby streams again
+		ctx, cancel = s.local.server.withTimeoutOrLockWait(ctx, queryTimeout)
 		defer cancel()
 	}
 	var r struct {
@@ -211,7 +217,7 @@ func (s *standby) observeStreaming(ctx context.Context) bool {
 		Receiver                 int
 		IsNonVoter               bool
 	}
-	conn, err := s.local.get(ctx)
+	conn, err := s.session.get(ctx)
 	if err == nil {
 		err = conn.QueryRow(ctx, `
 			select coalesce(status = 'streaming' and slot_name = $1, false), coalesce(received_tli, 0),
@@ -221,30 +227,33 @@ func (s *standby) observeStreaming(ctx context.Context) bool {
 			                nullif(current_setting('wal_receiver_timeout')::interval, '0'), false),
 			       coalesce(strpos(conninfo, 'application_name=' || $2) > 0, false)
 			from (select) one left join pg_stat_wal_receiver on true`,
-			s.slot(), nonVoterName(s.copy.Replica),
+			s.leader.slot(), nonVoterName(s.copy.Replica),
 		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent, &r.IsNonVoter)
 	}
 	// A suspended receiver cannot enforce its timeout, and says "streaming" after its leader has given up on it.
-	if receiver := readProcess(r.Receiver); r.Silent && receiver.isSuspended() && !s.state.Load().Paused {
-		s.log.Warn("ending the WAL receiver, which is stopped", "pid", receiver.pid)
+	if receiver := readProcess(r.Receiver); r.Silent && receiver.isSuspended() && !s.local.state.Load().Paused {
+		s.local.log.Warn("ending the WAL receiver, which is stopped", "pid", receiver.pid)
 		receiver.terminate()
 	}
 	if err != nil || r.Replayed != s.replayed {
 		s.replayed, s.replayedAt = r.Replayed, time.Now()
 	}
-	streaming := err == nil && r.Streaming && !r.Silent && r.Timeline == s.source.Timeline
+	streaming := err == nil && r.Streaming && !r.Silent && r.Timeline == s.leader.source.Timeline
 	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. So the receiver
 	// counts as accepted only if it has received a message, or has survived since the previous sample.
 	accepted := r.Heard > 0 || r.Receiver == s.receiver
 	s.receiver = r.Receiver
 	// A copy that has just become whole is about to reconnect under its voterName. Report it as streaming only after
 	// the reconnection, so that its health check does not flap.
-	isVoter := s.state.Load().Phase == whole && !r.IsNonVoter
-	s.updateObserved(func(o *observation) {
-		o.activity, o.streaming = "connecting", streaming && accepted && isVoter && !s.wantsDelay()
+	isVoter := s.local.state.Load().Phase == whole && !r.IsNonVoter
+	s.local.observed.update(func(o *observation) {
+		o.activity, o.streaming = "connecting", streaming && accepted && isVoter && !s.local.wantsDelay()
 		if streaming {
-			o.healthyAt, o.starts, o.replayedSegment = time.Now(), 0, ""
-			if o.lag, o.stuckAt = max(0, int64(r.Heard-r.Replayed)), 0; s.replay.isStuck(r.Replayed, r.Flushed) {
+			o.healthyAt = time.Now()
+			o.starts = 0
+			o.replayedSegment = ""
+			o.lag, o.stuckAt = max(0, int64(r.Heard-r.Replayed)), 0
+			if s.replay.isStuck(r.Replayed, r.Flushed) {
 				o.stuckAt = r.Replayed
 			}
 			// A receiver starts at the beginning of a segment, and reports that until the leader has sent new WAL.
@@ -255,22 +264,22 @@ func (s *standby) observeStreaming(ctx context.Context) bool {
 	return streaming
 }
 
-// inspectSource returns an error unless the leader's server is ready for this copy.
-func (s *standby) inspectSource(ctx context.Context) error {
-	conn, err := s.leader.get(ctx)
+// inspect returns an error unless the leader's server is ready for this copy.
+func (l *leaderLink) inspect(ctx context.Context) error {
+	conn, err := l.session.get(ctx)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	foreign := s.copy.Upstream != ""
+	foreign := l.copy.Upstream != ""
 	if foreign {
-		if err := s.prepareUpstream(ctx, conn); err != nil {
+		if err := l.prepareUpstream(ctx, conn); err != nil {
 			return err
 		}
 	}
 	// "offset 0" keeps the subquery separate, so that its functions, which fail during recovery, run only on a primary.
-	s.source, err = queryOne[source](ctx, conn, `
+	l.source, err = queryOne[source](ctx, conn, `
 		select system_identifier, timeline, flushed,
 		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history',
 		                             0, 1 << 24, true), ''),
@@ -279,12 +288,12 @@ func (s *standby) inspectSource(ctx context.Context) error {
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+sqlTimeline+` timeline, `+sqlFlushed+` flushed where not pg_is_in_recovery() offset 0) position
 		where (epoch in ($1, '') or $3) and exists (select from pg_replication_slots where slot_name = $2)`,
-		fmt.Sprint(s.copy.Epoch), s.slot(), foreign)
+		fmt.Sprint(l.copy.Epoch), l.slot(), foreign)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return inProgress("the leader is not ready")
 	}
-	if !foreign && s.source.Group != "" && s.source.Group != fmt.Sprint(s.copy.GroupID) {
-		s.source = source{}
+	if !foreign && l.source.Group != "" && l.source.Group != fmt.Sprint(l.copy.GroupID) {
+		l.source = source{}
 		return errors.New("the group of this copy was dropped, and that server belongs to a new one: " +
 			"start this machine's Cairn node, which deletes the copy")
 	}
@@ -293,10 +302,10 @@ func (s *standby) inspectSource(ctx context.Context) error {
 
 // create provides the data of a copy that has none, by adopting a running standby or by cloning the leader.
 func (s *standby) create(ctx context.Context) error {
-	if st := s.state.Load(); st.SystemID == 0 && st.Phase != partial && s.adopts && !isEmpty(s.server.data) {
-		return s.adoptStandby(ctx)
+	if st := s.local.state.Load(); st.SystemID == 0 && st.Phase != partial && s.local.adopts && !isEmpty(s.local.server.data) {
+		return s.rebuilder.adoptStandby(ctx)
 	}
-	return s.clone(ctx, "the copy is "+string(s.state.Load().Phase))
+	return s.rebuilder.clone(ctx, "the copy is "+string(s.local.state.Load().Phase))
 }
 
 // attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect:
@@ -304,10 +313,10 @@ func (s *standby) create(ctx context.Context) error {
 // sessions, and it streams under its nonVoterName, which cannot acknowledge commits. diagnose finds out if it has
 // diverged.
 func (s *standby) attach(ctx context.Context) error {
-	if !s.state.Load().Paused {
-		s.server.signalAll(anyTitle, syscall.SIGCONT) // the new leader may need this standby for its first commit
+	if !s.local.state.Load().Paused {
+		s.local.server.signalAll(anyTitle, syscall.SIGCONT) // the new leader may need this standby for its first commit
 	}
-	if s.state.Load().Phase == whole {
+	if s.local.state.Load().Phase == whole {
 		end, err := s.localPosition(ctx)
 		if err != nil {
 			return err
@@ -315,53 +324,54 @@ func (s *standby) attach(ctx context.Context) error {
 		at := end.Position
 		// WAL beyond the fork that was not replayed may be only part of a record. After a restart, the server reports
 		// only complete records, so one restart may make the rewind unnecessary.
-		if s.diverged(at) && !s.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) &&
-			s.lastStart.Before(s.started) {
-			return errors.Join(inProgress("restarting"), s.stop(ctx, "its WAL may end within a record"))
-		} else if s.diverged(at) {
-			return s.rewind(ctx, at)
+		if s.leader.diverged(at) && !s.leader.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) &&
+			s.local.startedAt().Before(s.started) {
+			return errors.Join(inProgress("restarting"), s.local.stop(ctx, "its WAL may end within a record"))
+		} else if s.leader.diverged(at) {
+			return s.rebuilder.rewind(ctx, at)
 		}
 	}
-	return errors.Join(inProgress("connecting"), s.update(func(st *state) { st.Attached = s.copy.Epoch }))
+	return errors.Join(inProgress("connecting"), s.local.state.update(func(st *state) { st.Attached = s.copy.Epoch }))
 }
 
 // localPosition returns the end of the standby's WAL. If the WAL has diverged, it fails until the server has replayed
 // all local files: pg_rewind undoes only what the server is known to have replayed.
 func (s *standby) localPosition(ctx context.Context) (walEnd, error) {
-	if s.state.Load().Phase != whole { // its files may have gaps
+	if s.local.state.Load().Phase != whole { // its files may have gaps
 		ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 		defer cancel()
-		return s.queryEnd(ctx)
+		return s.local.dialer.queryEnd(ctx)
 	}
-	end, err := s.finalPosition(ctx)
-	if err != nil || end.noSession == nil || !s.diverged(end.Position) {
+	end, err := s.local.finalPosition(ctx)
+	if err != nil || end.noSession == nil || !s.leader.diverged(end.Position) {
 		return end, err
 	}
-	if s.replayed = end.replayed; end.replayed >= end.Offset {
+	s.replayed = end.replayed
+	if end.replayed >= end.Offset {
 		return end, nil
 	}
-	before := s.server.startupProcess()
+	before := s.local.server.startupProcess()
 	if err := wait(ctx, tick); err != nil {
 		return end, err
 	}
-	if now := s.server.startupProcess(); now.pid == 0 || now.isActive() || now.work != before.work {
+	if now := s.local.server.startupProcess(); now.pid == 0 || now.isActive() || now.work != before.work {
 		return end, inProgress("replaying its local WAL")
 	}
-	return end, errors.Join(inProgress("restarting"), s.stop(ctx, "only a shutdown records how far it has replayed"))
+	return end, errors.Join(inProgress("restarting"), s.local.stop(ctx, "only a shutdown records how far it has replayed"))
 }
 
 // diverged reports whether a position lies beyond the point at which the leader's history left its timeline.
-func (s *standby) diverged(at shard.Position) bool { return at.Offset > s.forkOf(at.Epoch) }
+func (l *leaderLink) diverged(at shard.Position) bool { return at.Offset > l.forkOf(at.Epoch) }
 
 // forkOf returns the forkLSN of a timeline in the leader's history.
-func (s *standby) forkOf(timeline shard.Epoch) uint64 {
-	return forkLSN(s.source.History, s.source.Timeline, timeline)
+func (l *leaderLink) forkOf(timeline shard.Epoch) uint64 {
+	return forkLSN(l.source.History, l.source.Timeline, timeline)
 }
 
 // diagnose finds out why an attached standby does not stream from a leader that is ready. PostgreSQL would retry
 // indefinitely.
 func (s *standby) diagnose(ctx context.Context) error {
-	if s.stuckSince.IsZero() {
+	if s.stuckSince.IsZero() || s.rebuilder.hasRebuiltSince(s.stuckSince) {
 		s.stuckSince = time.Now()
 	}
 	if time.Since(s.stuckSince) < stuckAfter {
@@ -369,46 +379,46 @@ func (s *standby) diagnose(ctx context.Context) error {
 	}
 	end, err := s.localPosition(ctx)
 	switch at := end.Position; {
-	case err != nil && s.state.Load().Rewinds > 0 && s.cannotCompleteRewind(ctx):
-		return s.clone(ctx, "the leader does not have the WAL that completes the rewind")
-	case err != nil && s.state.Load().FromBackup:
-		return s.awaitConsistency(ctx, err)
+	case err != nil && s.local.state.Load().Rewinds > 0 && s.cannotCompleteRewind(ctx):
+		return s.rebuilder.clone(ctx, "the leader does not have the WAL that completes the rewind")
+	case err != nil && s.local.state.Load().FromBackup:
+		return s.rebuilder.awaitConsistency(ctx, err)
 	case err != nil:
 		return err
-	case s.diverged(at):
-		return s.rewind(ctx, at)
-	case s.leaderLacks(ctx, at.Offset):
-		return s.catchUp(ctx, at.Offset)
+	case s.leader.diverged(at):
+		return s.rebuilder.rewind(ctx, at)
+	case s.leader.lacksWAL(ctx, at.Offset):
+		return s.rebuilder.catchUp(ctx, at.Offset)
 	case end.noSession != nil:
 		return fmt.Errorf("the agent cannot query the server: %w", end.noSession)
 	case time.Since(s.replayedAt) < stuckAfter:
 		return inProgress("replaying its local WAL")
 	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter ||
-		s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
+		s.local.wal.newestHistory() > at.Epoch+1 && at.Epoch < s.leader.source.Timeline:
 		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. Such an
 		// outdated target is likely if there is a timeline between the standby's own and the newest.
 		s.stuckSince = time.Time{}
-		return errors.Join(inProgress("restarting"), s.stop(ctx, "it does not stream"))
+		return errors.Join(inProgress("restarting"), s.local.stop(ctx, "it does not stream"))
 	}
-	s.leader.close() // force a new login at the next step, which reveals whether the password has changed
-	return fmt.Errorf("the WAL receiver does not connect: see %s", s.server.log)
+	s.leader.session.close() // force a new login at the next step, which reveals whether the password has changed
+	return fmt.Errorf("the WAL receiver does not connect: see %s", s.local.server.log)
 }
 
 // cannotCompleteRewind reports whether a server that accepts no connections yet can never become consistent. It may
 // have been rewound to an earlier leader.
 func (s *standby) cannotCompleteRewind(ctx context.Context) bool {
-	needed, err := s.server.minRecoveryPoint(ctx)
-	return err == nil && (s.diverged(needed) || s.leaderLacks(ctx, needed.Offset))
+	needed, err := s.local.wal.minRecoveryPoint(ctx)
+	return err == nil && (s.leader.diverged(needed) || s.leader.lacksWAL(ctx, needed.Offset))
 }
 
-// leaderLacks reports whether the leader has removed the WAL that follows an LSN.
-func (s *standby) leaderLacks(ctx context.Context, lsn uint64) (gone bool) {
+// lacksWAL reports whether the leader has removed the WAL that follows an LSN.
+func (l *leaderLink) lacksWAL(ctx context.Context, lsn uint64) (gone bool) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	// At the start of a segment, pg_walfile_name names the previous segment before PostgreSQL 17. An odd LSN has the
 	// same meaning in all versions.
 	inSegment := lsn | 1
-	err := s.leader.conn.QueryRow(ctx, `
+	err := l.session.conn.QueryRow(ctx, `
 		select $1::pg_lsn < pg_current_wal_flush_lsn() and
 		       not exists (select from pg_ls_waldir()
 		                   where substr(name, 9) = substr(pg_walfile_name($2), 9))`,
@@ -419,42 +429,47 @@ func (s *standby) leaderLacks(ctx context.Context, lsn uint64) (gone bool) {
 // onStreaming completes a recovering copy, and does the upkeep of a whole one.
 func (s *standby) onStreaming(ctx context.Context) error {
 	s.stuckSince = time.Time{}
-	if st := s.state.Load(); st.Phase == recovering {
-		at, err := s.position(ctx)
-		if err == nil && !s.source.Managed { // nothing fences an unmanaged primary, so this copy must not become whole
-			err = s.inspectSource(ctx)
+	if st := s.local.state.Load(); st.Phase == recovering {
+		at, err := s.local.dialer.position(ctx)
+		if err == nil && !s.leader.source.Managed { // nothing fences an unmanaged primary, so this copy must not become whole
+			err = s.leader.inspect(ctx)
 		}
 		if err != nil {
 			return err
 		}
 		// The offset of a Floor on an earlier timeline does not matter: a copy on the leader's timeline has all of the
 		// leader's earlier WAL.
-		if !s.source.Managed || at.Epoch != s.source.Timeline ||
+		if !s.leader.source.Managed || at.Epoch != s.leader.source.Timeline ||
 			at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
 			return inProgress("catching up")
 		}
-		s.log.Info("the copy is complete")
-		s.clones, s.fetched = cloneAttempts{}, fetchProgress{}
-		s.followArchive(ctx)
+		s.local.log.Info("the copy is complete")
+		s.rebuilder.forgetAttempts()
+		s.rebuilder.followArchive(ctx)
 		defer s.copy.Notify()
-		err = s.update(func(s *state) { s.Phase, s.Floor, s.Rewinds, s.FromBackup = whole, shard.Position{}, 0, false })
-		return errors.Join(inProgress("connecting"), err, s.removeOldData())
+		err = s.local.state.update(func(s *state) {
+			s.Phase = whole
+			s.Floor = shard.Position{}
+			s.Rewinds = 0
+			s.FromBackup = false
+		})
+		return errors.Join(inProgress("connecting"), err, s.local.dirs.removeOldData())
 	}
-	s.clearWarning(topicProblem)
-	if st := s.state.Load(); st.Unverified || st.Upstream != s.copy.Upstream {
-		err := s.update(func(st *state) { st.Unverified, st.Upstream = false, s.copy.Upstream })
-		if err := errors.Join(err, s.reconfigure()); err != nil {
-			return refusal{err}
+	s.local.warnings.clear(topicProblem)
+	if st := s.local.state.Load(); st.Unverified || st.Upstream != s.copy.Upstream {
+		err := s.local.state.update(func(st *state) { st.Unverified, st.Upstream = false, s.copy.Upstream })
+		if err := errors.Join(err, s.local.reconfigure()); err != nil {
+			return asRefusal(err)
 		}
 	}
-	if s.wantsDelay() && !s.state.Load().Delayed {
+	if s.local.wantsDelay() && !s.local.state.Load().Delayed {
 		return s.startDelay(ctx)
 	}
 	if time.Since(s.lastUpkeep) >= upkeepInterval {
 		s.lastUpkeep = time.Now()
-		s.followArchive(ctx)
+		s.rebuilder.followArchive(ctx)
 		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {
-			s.log.Debug("upkeep of the standby failed", "error", err)
+			s.local.log.Debug("upkeep of the standby failed", "error", err)
 		}
 	}
 	return nil
@@ -472,50 +487,50 @@ const sqlStandbyNeedsRestart = `pending_restart and (source <> 'command line' or
 func (s *standby) upkeep(task context.Context) error {
 	ctx, cancel := context.WithTimeout(task, queryTimeout)
 	defer cancel()
-	st, local := s.state.Load(), s.local.conn
+	st, local := s.local.state.Load(), s.session.conn
 	paused, err := s.resumeUnlessPausedByHand(ctx)
 	if err != nil {
 		return err
 	}
-	pending, err := restartWouldApply(ctx, s.server, local)
+	pending, err := restartWouldApply(ctx, s.local.server, local)
 	if err != nil {
 		return err
 	}
 	facts := restartFacts{
-		useful:       pending || s.server.binaryReplaced(),
+		useful:       pending || s.local.server.binaryReplaced(),
 		justAdopted:  st.Adopted == s.copy.Epoch,
 		shardPaused:  st.Paused,
 		replayPaused: paused,
 	}
-	if _, err := s.inspectSettings(ctx, local, facts.when()); err != nil || st.Paused {
+	if _, err := s.watcher.inspectSettings(ctx, local, facts.when()); err != nil || st.Paused {
 		return err
 	}
-	leader, err := s.leader.get(ctx)
+	leader, err := s.leader.session.get(ctx)
 	if err != nil {
-		return errors.Join(err, s.reconfigure())
+		return errors.Join(err, s.local.reconfigure())
 	}
 	slots, err := s.syncSlots(ctx, local, leader)
 	if err != nil && !leader.IsClosed() && !local.IsClosed() && task.Err() == nil {
-		s.warn(topicSlots, "logical slots may not survive a failover to this standby: %v", err)
+		s.local.warnings.setf(topicSlots, "logical slots may not survive a failover to this standby: %v", err)
 	}
-	if err := s.reconfigure(); err != nil {
+	if err := s.local.reconfigure(); err != nil {
 		return err
 	}
 	if err := s.compareWithPrimary(ctx, local, leader); err != nil {
-		s.log.Debug("cannot compare the standby with the primary", "error", err)
+		s.local.log.Debug("cannot compare the standby with the primary", "error", err)
 	}
 	needed := facts.useful || len(slots) > 0
 	if !needed {
-		s.restarts = backoff{}
+		*s.restarts = backoff{}
 	}
 	if ok, err := s.lockRestart(ctx, leader, needed && !facts.justAdopted && !paused && s.canRestart(ctx)); !ok {
 		return err
 	}
-	s.restarts.extend()     // in case the restart does not help
-	s.agent.applying.Lock() // the apply that has caused the restart may still be checking the server
-	s.updateObserved(func(o *observation) { o.streaming = false })
-	s.agent.applying.Unlock()
-	if err := s.stop(task, "settings, logical slots or an update need a restart"); err != nil {
+	s.restarts.extend()                  // in case the restart does not help
+	_, unlock := s.local.settings.lock() // the apply that has caused the restart may still be checking the server
+	s.local.observed.update(func(o *observation) { o.streaming = false })
+	unlock()
+	if err := s.local.stop(task, "settings, logical slots or an update need a restart"); err != nil {
 		return err
 	}
 	return s.installSlots(slots)
@@ -526,9 +541,9 @@ func (s *standby) canRestart(ctx context.Context) bool {
 	if s.restarts.isWaiting() {
 		return false
 	}
-	obstacle, err := s.checker.check(ctx, s.instance, s.local.conn, s.copy.Members)
+	obstacle, err := s.checker.check(ctx, s.local, s.session.conn, s.copy.Members)
 	if obstacle != "" { // a session keeps pending_restart for a line that it has read, even after the line was removed
-		s.local.close()
+		s.session.close()
 	}
 	return obstacle == "" && err == nil
 }
@@ -542,7 +557,7 @@ func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool
 		_, err = leader.Exec(ctx, "select pg_advisory_unlock_all()")
 		return false, err
 	}
-	if !wanted || s.isObserver() || s.copy.Upstream != "" { // no commit of a foreign primary waits for this standby
+	if !wanted || s.local.isObserver() || s.copy.Upstream != "" { // no commit of a foreign primary waits for this standby
 		return wanted, nil
 	}
 	if err := leader.QueryRow(ctx, "select pg_try_advisory_lock(hashtext('cairn-postgres restart'))").

@@ -52,13 +52,14 @@ func (c *fileChecker) check(ctx context.Context, in *instance, conn *pgx.Conn, m
 		return "", err
 	}
 	if f.overriddenDelay && !in.state.Load().Delayed {
-		in.warn(topicDelay, "recovery_min_apply_delay has no effect, because every copy must be able to take over: "+
+		in.warnings.setf(topicDelay, "recovery_min_apply_delay has no effect, because every copy must be able to take over: "+
 			"remove it, and set replay_delay for the agent of an observer")
 	} else {
-		in.clearWarning(topicDelay)
+		in.warnings.clear(topicDelay)
 	}
 	if f.errors != c.parsed {
-		if c.rejection, err = in.parseSettings(ctx, conn); err != nil {
+		c.rejection, err = in.parseSettings(ctx, conn)
+		if err != nil {
 			return "", err
 		}
 		c.parsed = f.errors
@@ -76,7 +77,7 @@ func (c *fileChecker) check(ctx context.Context, in *instance, conn *pgx.Conn, m
 	}
 	rules, err := checkRules(ctx, conn)
 	return cmp.Or(c.rejection, rules, in.server.checkInstallation(), f.checkLibraries(in.server, c.libDir),
-		f.checkTLS(in.server, in.agent.cfg.RequireTLS), f.checkReplication(members, userSlots)), err
+		f.checkTLS(in.server, in.cfg.RequireTLS), f.checkReplication(members, userSlots)), err
 }
 
 func readFileSettings(ctx context.Context, conn *pgx.Conn) (fileSettings, error) {
@@ -85,7 +86,8 @@ func readFileSettings(ctx context.Context, conn *pgx.Conn) (fileSettings, error)
 		from pg_file_settings order by seqno`)
 	f := fileSettings{values: map[string]string{}}
 	for _, r := range rows {
-		if f.values[r.Name] = r.Value; r.Error != "" {
+		f.values[r.Name] = r.Value
+		if r.Error != "" {
 			f.errors += fmt.Sprintln(r)
 		}
 		if r.Name == "recovery_min_apply_delay" && strings.ContainsAny(r.Value, "123456789") {
@@ -114,7 +116,8 @@ func (f fileSettings) isBelow(name string, limit int) bool {
 
 func (f fileSettings) list(name string) (items []string) {
 	for item := range strings.SplitSeq(f.get(name), ",") {
-		if item = strings.Trim(item, " \t\""); item != "" {
+		item = strings.Trim(item, " \t\"")
+		if item != "" {
 			items = append(items, item)
 		}
 	}
@@ -178,7 +181,8 @@ func (f fileSettings) checkLibraries(s server, libDir string) string {
 				}
 				path = filepath.Join(libDir, name)
 			}
-			if path = s.resolve(path); !exists(path) && !exists(path+".so") {
+			path = s.resolve(path)
+			if !exists(path) && !exists(path+".so") {
 				return fmt.Sprintf("the library %q of %s is not installed", name, parameter)
 			}
 		}
@@ -196,12 +200,14 @@ func (f fileSettings) checkTLS(s server, required bool) string {
 	}
 	content := map[string][]byte{}
 	for _, name := range []string{"ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"} {
-		var err error
 		if f.get(name) == "" {
 			continue
-		} else if content[name], err = os.ReadFile(s.resolve(f.get(name))); err != nil {
+		}
+		data, err := os.ReadFile(s.resolve(f.get(name)))
+		if err != nil {
 			return fmt.Sprintf("the server would not start: %s: %v", name, err)
 		}
+		content[name] = data
 	}
 	var key syscall.Stat_t
 	path := s.resolve(f.get("ssl_key_file"))

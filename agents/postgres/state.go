@@ -1,9 +1,7 @@
 package postgres
 
 import (
-	"encoding/json"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -85,44 +83,6 @@ type state struct {
 
 // hasData reports whether the agent runs a server on the copy's files.
 func (s *state) hasData() bool { return s.Phase == recovering || s.Phase == whole }
-
-func readState(dir string) (*state, error) {
-	s, path := &state{}, filepath.Join(dir, "state.json")
-	data, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return s, nil
-	} else if err == nil {
-		err = json.Unmarshal(data, s)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", path, err)
-	}
-	return s, nil
-}
-
-// update changes the state durably.
-func (in *instance) update(change func(*state)) error {
-	in.files.Lock()
-	defer in.files.Unlock()
-	next := *in.state.Load()
-	if change(&next); next == *in.state.Load() {
-		return nil
-	}
-	data, err := json.MarshalIndent(next, "", "  ")
-	if err != nil {
-		return err
-	}
-	if !exists(in.dir) {
-		if err := errors.Join(os.MkdirAll(in.dir, 0o700), platform.SyncDir(filepath.Dir(in.dir))); err != nil {
-			return err
-		}
-	}
-	if _, err := writeFile(filepath.Join(in.dir, "state.json"), string(data)+"\n"); err != nil {
-		return err
-	}
-	in.state.Store(&next)
-	return nil
-}
 
 // writeFile replaces a file atomically and durably, unless it has that content already.
 func writeFile(path, content string) (changed bool, err error) {

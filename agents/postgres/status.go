@@ -8,16 +8,16 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// status describes the copy. It does not touch a disk that hangs, because Cairn learns of a failure only from here.
+// status describes the copy, except for its archive. It does not touch a disk that hangs, because Cairn learns of a failure only from here.
 func (in *instance) status() shard.Status {
-	s, o := in.state.Load(), in.lastObserved()
+	s, o := in.state.Load(), in.observed.load()
 	st := o.Status
-	st.ID, st.Database, st.Archive = in.id, "postgres", in.archiveStatus()
+	st.ID, st.Database = in.id, "postgres"
 	st.UpstreamShutDown = o.shutDownAt != 0 && o.shutDownAt == st.Held.Position.Offset
 	st.Followers = markStalled(st.Followers, o.stalled)
 	st.Held.Whole, st.Held.Missing = s.Phase == whole, s.Phase == absent || s.Phase == lost
 	diskAnswers := in.disks.check() == nil
-	st.Held.Missing = st.Held.Missing || diskAnswers && in.dataIsGone()
+	st.Held.Missing = st.Held.Missing || diskAnswers && in.dirs.dataIsGone()
 	if st.SetAside != "" && (!diskAnswers || !exists(o.setAsideDir)) {
 		st.SetAside = ""
 	}
@@ -30,11 +30,10 @@ func (in *instance) status() shard.Status {
 	if o.logins.refusesAll {
 		st.Obstacle = cmp.Or(st.Obstacle, o.logins.warning)
 	}
-	in.mu.Lock()
-	defer in.mu.Unlock()
 	st.Obstacle = cmp.Or(hungDisk, st.Obstacle)
-	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {
-		st.Warnings = append(st.Warnings, in.warnings[t])
+	texts := in.warnings.byTopic()
+	for _, t := range slices.Sorted(maps.Keys(texts)) {
+		st.Warnings = append(st.Warnings, texts[t])
 		// On a primary, topicSlots reports slots that are already lost, which is no risk for the next failover.
 		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == topicSlots && !s.Primary && s.Phase == whole
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,6 +17,7 @@ import (
 	"github.com/google/renameio/v2"
 
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard"
 )
 
 // Tablespaces
@@ -31,6 +33,15 @@ import (
 // state.Tablespaces lists these directories, so that they are known after the data directory was deleted. The agent
 // deletes nothing else in a location, and never creates a location, because a missing location may be a volume that is
 // not mounted.
+
+// directories are the data directory of a copy, its siblings such as data.cairn-new, and their version directories.
+type directories struct {
+	id      shard.ID
+	server  server
+	state   *store[state]
+	account *account
+	log     *slog.Logger
+}
 
 // tablespace is a tablespace of the leader.
 type tablespace struct {
@@ -99,69 +110,69 @@ func (s *state) setOwnedDirs(dirs []string) {
 }
 
 // recordOwnedDir adds a directory to state.Tablespaces.
-func (in *instance) recordOwnedDir(dir string) error {
-	return in.update(func(s *state) { s.setOwnedDirs(append(s.ownedDirs(), dir)) })
+func (d *directories) recordOwnedDir(dir string) error {
+	return d.state.update(func(s *state) { s.setOwnedDirs(append(s.ownedDirs(), dir)) })
 }
 
 func isVersionDir(dir string) bool { return strings.HasPrefix(filepath.Base(dir), "PG_") }
 
 // recordLinkedTablespaces keeps state.Tablespaces up to date while a server creates and drops tablespaces. An entry
 // stays for as long as its directory exists, because the links disappear first if the data directory is deleted.
-func (in *instance) recordLinkedTablespaces() error {
-	before := in.state.Load()
-	dirs := append(before.ownedDirs(), in.server.tablespaceDirs()...)
+func (d *directories) recordLinkedTablespaces() error {
+	before := d.state.Load()
+	dirs := append(before.ownedDirs(), d.server.tablespaceDirs()...)
 	dirs = slices.DeleteFunc(dirs, func(dir string) bool { return !exists(dir) })
-	return in.update(func(s *state) {
-		if s.Phase == whole && s.Tablespaces == before.Tablespaces && !in.dataIsGone() {
+	return d.state.update(func(s *state) {
+		if s.Phase == whole && s.Tablespaces == before.Tablespaces && !d.dataIsGone() {
 			s.setOwnedDirs(dirs)
 		}
 	})
 }
 
 // removeOwned deletes the directories of state.Tablespaces that match, unless another server uses them.
-func (in *instance) removeOwned(matches func(dir string) bool) error {
+func (d *directories) removeOwned(matches func(dir string) bool) error {
 	var kept []string
-	for _, dir := range in.state.Load().ownedDirs() {
+	for _, dir := range d.state.Load().ownedDirs() {
 		if !matches(dir) {
 			kept = append(kept, dir)
-		} else if in.server.sharesTablespace(dir) {
-			in.log.Warn("keeping a tablespace that another server uses", "path", dir)
+		} else if d.server.sharesTablespace(dir) {
+			d.log.Warn("keeping a tablespace that another server uses", "path", dir)
 		} else if err := os.RemoveAll(dir); err != nil {
 			return err
 		}
 	}
-	return in.update(func(s *state) { s.setOwnedDirs(kept) })
+	return d.state.update(func(s *state) { s.setOwnedDirs(kept) })
 }
 
 // removeSibling deletes the sibling of the data directory with the given suffix, such as data.cairn-old, and its
 // tablespaces.
-func (in *instance) removeSibling(suffix string) error {
-	return errors.Join(os.RemoveAll(in.server.realPath()+suffix),
-		in.removeOwned(func(dir string) bool { return strings.HasSuffix(dir, suffix) }))
+func (d *directories) removeSibling(suffix string) error {
+	return errors.Join(os.RemoveAll(d.server.realPath()+suffix),
+		d.removeOwned(func(dir string) bool { return strings.HasSuffix(dir, suffix) }))
 }
 
 // siblingDir returns the directory in a location that corresponds to the data directory with a suffix. For example,
 // data.cairn-new has its version directory in LOCATION/SHARD.cairn-new.
-func (in *instance) siblingDir(location, suffix string) string {
-	return filepath.Join(location, fmt.Sprint(in.id, suffix))
+func (d *directories) siblingDir(location, suffix string) string {
+	return filepath.Join(location, fmt.Sprint(d.id, suffix))
 }
 
 // placeTablespaces returns the leader's tablespaces, or refuses if this machine has no place for one of them.
-func (s *standby) placeTablespaces(ctx context.Context) ([]tablespace, error) {
+func (r *rebuilder) placeTablespaces(ctx context.Context) ([]tablespace, error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	all, err := queryAll[tablespace](ctx, s.leader.conn, `
+	all, err := queryAll[tablespace](ctx, r.leader.session.conn, `
 		select oid, spcname, pg_tablespace_location(oid), `+sqlVersionDir+` from pg_tablespace
 		where pg_tablespace_location(oid) like '/%' order by oid`)
 	for i := range all {
 		t := &all[i]
 		t.local = t.Location
-		for _, l := range s.server.tablespaceLinks() {
+		for _, l := range r.local.server.tablespaceLinks() {
 			if filepath.Base(l.path) == strconv.Itoa(int(t.OID)) && !strings.HasSuffix(l.location, oldSuffix) {
 				t.local = l.location
 			}
 		}
-		if err := s.checkPlace("tablespace "+t.Name, t.local, t.VersionDir); err != nil {
+		if err := r.local.dirs.checkPlace("tablespace "+t.Name, t.local, t.VersionDir); err != nil {
 			return nil, err
 		}
 	}
@@ -169,14 +180,14 @@ func (s *standby) placeTablespaces(ctx context.Context) ([]tablespace, error) {
 }
 
 // checkPlace refuses a location in which this copy cannot have a version directory. subject names the tablespace.
-func (in *instance) checkPlace(subject, location, version string) error {
-	owned := append(in.state.Load().ownedDirs(), in.server.tablespaceDirs()...)
+func (d *directories) checkPlace(subject, location, version string) error {
+	owned := append(d.state.Load().ownedDirs(), d.server.tablespaceDirs()...)
 	var file syscall.Stat_t
 	switch dir := filepath.Join(location, version); {
 	case syscall.Stat(location, &file) != nil || int(file.Uid) != os.Geteuid():
 		return refuse("%s needs the directory %s on this machine: create or mount it, for the user %s",
-			subject, location, in.agent.superuser)
-	case in.server.sharesTablespace(dir):
+			subject, location, d.account.superuser)
+	case d.server.sharesTablespace(dir):
 		return refuse("%s needs %s, which another server on this machine uses", subject, dir)
 	case !isEmpty(dir) && !slices.Contains(owned, dir):
 		return refuse("%s needs %s, which has files of another copy: move it away", subject, dir)
@@ -190,11 +201,11 @@ const sqlVersionDir = `(select format('PG_%s_%s',
 	from pg_control_system())`
 
 // stageTablespaces returns the options with which pg_basebackup writes the tablespaces beside the present ones.
-func (in *instance) stageTablespaces(all []tablespace) (options []string, _ error) {
+func (d *directories) stageTablespaces(all []tablespace) (options []string, _ error) {
 	escape := strings.NewReplacer("=", `\=`).Replace
 	for _, t := range all {
-		dir := in.siblingDir(t.local, newSuffix)
-		if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), in.recordOwnedDir(dir)); err != nil {
+		dir := d.siblingDir(t.local, newSuffix)
+		if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), d.recordOwnedDir(dir)); err != nil {
 			return nil, err
 		}
 		options = append(options, "--tablespace-mapping="+escape(t.Location)+"="+escape(dir))
@@ -208,19 +219,19 @@ const keepNothing = ""
 // vacateTablespaces clears the version directories of a stopped server out of their locations. Unless suffix is
 // keepNothing, the directories that pg_tblspc links to are moved to their siblingDir, and the data directory stays
 // usable. All other version directories of the copy are deleted.
-func (in *instance) vacateTablespaces(suffix string) error {
-	version := in.server.versionDir()
-	for _, l := range in.server.tablespaceLinks() {
-		dir, aside := filepath.Join(l.location, version), in.siblingDir(l.location, suffix)
+func (d *directories) vacateTablespaces(suffix string) error {
+	version := d.server.versionDir()
+	for _, l := range d.server.tablespaceLinks() {
+		dir, aside := filepath.Join(l.location, version), d.siblingDir(l.location, suffix)
 		var err error
 		switch {
 		case suffix != keepNothing && strings.HasSuffix(l.location, suffix): // an interrupted call has moved it
 		case !exists(dir) && !exists(filepath.Join(aside, version)):
-		case strings.HasSuffix(l.location, oldSuffix) || in.server.sharesTablespace(dir):
+		case strings.HasSuffix(l.location, oldSuffix) || d.server.sharesTablespace(dir):
 		case suffix == keepNothing:
-			err = in.recordOwnedDir(dir)
+			err = d.recordOwnedDir(dir)
 		case suffix == oldSuffix:
-			err = errors.Join(os.MkdirAll(aside, 0o700), in.recordOwnedDir(aside), l.move(version, aside))
+			err = errors.Join(os.MkdirAll(aside, 0o700), d.recordOwnedDir(aside), l.move(version, aside))
 		default:
 			err = errors.Join(os.MkdirAll(aside, 0o700), l.move(version, aside))
 		}
@@ -228,19 +239,19 @@ func (in *instance) vacateTablespaces(suffix string) error {
 			return err
 		}
 	}
-	return in.removeOwned(isVersionDir)
+	return d.removeOwned(isVersionDir)
 }
 
 // installTablespaces moves the tablespaces of the sibling with the given suffix to their locations, after
 // vacateTablespaces.
-func (in *instance) installTablespaces(next server, suffix string) error {
+func (d *directories) installTablespaces(next server, suffix string) error {
 	version := next.versionDir()
 	for _, l := range next.tablespaceLinks() {
 		if !strings.HasSuffix(l.location, suffix) { // it is in its place, as when it was created during a clone
 			continue
 		}
 		location := filepath.Dir(l.location)
-		if err := in.recordOwnedDir(filepath.Join(location, version)); err != nil {
+		if err := d.recordOwnedDir(filepath.Join(location, version)); err != nil {
 			return err
 		}
 		if err := errors.Join(l.move(version, location), os.Remove(l.location)); err != nil {

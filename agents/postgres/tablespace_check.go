@@ -27,20 +27,20 @@ const (
 // moduleSocket returns the path of the socket that the module connects to. The path is no longer than that of the
 // server's own socket, whose length Config.Validate has checked.
 func (in *instance) moduleSocket() string {
-	return filepath.Join(in.agent.cfg.Directory, fmt.Sprint(".module.", in.id))
+	return filepath.Join(in.cfg.Directory, fmt.Sprint(".module.", in.id))
 }
 
 // serveTablespaceChecks answers the module until ctx ends.
-func (in *instance) serveTablespaceChecks(ctx context.Context) {
-	_ = os.Remove(in.moduleSocket()) // if this fails, ListenUnix returns an error
-	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: in.moduleSocket()})
+func (w *watcher) serveTablespaceChecks(ctx context.Context) {
+	_ = os.Remove(w.local.moduleSocket()) // if this fails, ListenUnix returns an error
+	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: w.local.moduleSocket()})
 	if err != nil {
-		in.log.Warn("cannot check new tablespaces, so they are refused", "error", err)
+		w.local.log.Warn("cannot check new tablespaces, so they are refused", "error", err)
 		return
 	}
 	l.SetUnlinkOnClose(false) // the file may belong to the next primary by then
 	context.AfterFunc(ctx, func() { _ = l.Close() })
-	_ = os.Chmod(in.moduleSocket(), 0o600) // with the usual umask, only the owner can connect anyway
+	_ = os.Chmod(w.local.moduleSocket(), 0o600) // with the usual umask, only the owner can connect anyway
 	for ctx.Err() == nil {
 		conn, err := l.Accept()
 		if err != nil {
@@ -50,7 +50,7 @@ func (in *instance) serveTablespaceChecks(ctx context.Context) {
 		_ = conn.SetDeadline(time.Now().Add(inspectTimeout + queryTimeout))
 		location, err := io.ReadAll(io.LimitReader(conn, maxPathBytes))
 		if err == nil {
-			err = in.checkLocation(ctx, filepath.Clean(string(location)))
+			err = w.checkLocation(ctx, filepath.Clean(string(location)))
 		}
 		answer := tablespaceAccepted
 		if err != nil {
@@ -62,10 +62,10 @@ func (in *instance) serveTablespaceChecks(ctx context.Context) {
 }
 
 // checkLocation returns an error unless every other copy could create a tablespace in a directory.
-func (in *instance) checkLocation(ctx context.Context, location string) error {
+func (w *watcher) checkLocation(ctx context.Context, location string) error {
 	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
-	p := in.primary.Load()
+	p := w.local.leadership.Load()
 	if p == nil {
 		return errors.New("this server does not lead")
 	}
@@ -83,15 +83,15 @@ func (in *instance) checkLocation(ctx context.Context, location string) error {
 		} else if m.Endpoint == "" {
 			return errors.New("the address of a new copy is not known yet")
 		}
-		if err := in.checkLocationOn(ctx, m.Endpoint, location, marker.Name()); err != nil {
+		if err := w.checkLocationOn(ctx, m.Endpoint, location, marker.Name()); err != nil {
 			return fmt.Errorf("on the standby at %s: %w", m.Endpoint, err)
 		}
 	}
 	return nil
 }
 
-func (in *instance) checkLocationOn(ctx context.Context, endpoint, location, marker string) error {
-	conn, err := in.connectPeer(ctx, endpoint)
+func (w *watcher) checkLocationOn(ctx context.Context, endpoint, location, marker string) error {
+	conn, err := w.local.dialer.connectPeer(ctx, endpoint)
 	if err != nil {
 		return fmt.Errorf("cannot check the directory: %w", err)
 	}

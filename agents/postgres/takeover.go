@@ -30,9 +30,11 @@ var riskTopics = []topic{
 // inspector runs the checks beside the task of a copy. It has its own session, so a blocked check does not delay the
 // task.
 type inspector struct {
-	*instance
+	local   *instance
+	archive *keeper
+	watcher *watcher
 	copy    shard.Copy
-	local   session
+	session session
 	checker fileChecker
 
 	storedMatch, usedMatch passwordMatch // for the password in the file, and the one in use
@@ -43,27 +45,27 @@ type inspector struct {
 }
 
 // inspectRegularly runs until ctx ends. It also tells Cairn when the result changes.
-func (in *instance) inspectRegularly(ctx context.Context, c shard.Copy) {
-	i := &inspector{instance: in, copy: c}
-	i.local.open = in.connectWithLockTimeout
-	defer i.local.close()
+func (w *watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
+	i := &inspector{local: w.local, archive: w.archive, watcher: w, copy: c}
+	i.session.open = w.local.dialer.connectWithLockTimeout
+	defer i.session.close()
 	if c.Leader.Replica == c.Replica {
-		in.clearWarning(topicDifferences)
-		go in.serveTablespaceChecks(ctx)
+		w.local.warnings.clear(topicDifferences)
+		go w.serveTablespaceChecks(ctx)
 	}
 	checkedAt := time.Now()
-	for last := in.status(); wait(ctx, upkeepInterval) == nil; {
+	for last := w.local.status(); wait(ctx, upkeepInterval) == nil; {
 		var err error
-		if in.state.Load().Phase == whole {
+		if w.local.state.Load().Phase == whole {
 			err = i.inspect(ctx)
 		}
-		if err == nil || !in.isHealthy() || in.isObserver() { // a copy that is down has another warning
+		if err == nil || !w.local.isHealthy() || w.local.isObserver() { // a copy that is down has another warning
 			checkedAt = time.Now()
-			in.clearWarning(topicUnchecked)
+			w.local.warnings.clear(topicUnchecked)
 		} else if ctx.Err() == nil && time.Since(checkedAt) > uncheckedAfter {
-			in.warn(topicUnchecked, "the agent cannot check whether a failover would work: %v", err)
+			w.local.warnings.setf(topicUnchecked, "the agent cannot check whether a failover would work: %v", err)
 		}
-		if now := in.status(); now.Obstacle != last.Obstacle || now.AtRisk != last.AtRisk {
+		if now := w.local.status(); now.Obstacle != last.Obstacle || now.AtRisk != last.AtRisk {
 			last = now
 			c.Notify()
 		}
@@ -73,7 +75,7 @@ func (in *instance) inspectRegularly(ctx context.Context, c shard.Copy) {
 func (i *inspector) inspect(task context.Context) error {
 	ctx, cancel := context.WithTimeout(task, inspectTimeout)
 	defer cancel()
-	conn, err := i.local.get(ctx)
+	conn, err := i.session.get(ctx)
 	if err != nil {
 		return err
 	}
@@ -93,38 +95,38 @@ func (i *inspector) inspect(task context.Context) error {
 	if len(found) == 0 {
 		i.probeStandbys(ctx)
 	}
-	return errors.Join(i.repeatReload(ctx, conn), i.checkArchive(ctx, conn), i.checkSubscriptions(ctx, conn),
-		i.recordLinkedTablespaces())
+	return errors.Join(i.repeatReload(ctx, conn), i.archive.observeArchiver(ctx, conn), i.checkSubscriptions(ctx, conn),
+		i.local.dirs.recordLinkedTablespaces())
 }
 
 // obstacleCheck returns why the copy could not take over, or "".
 type obstacleCheck func(context.Context, *pgx.Conn) (string, error)
 
 func (i *inspector) checks() []obstacleCheck {
-	if i.isObserver() { // it never takes over
+	if i.local.isObserver() { // it never takes over
 		return nil
 	}
 	return []obstacleCheck{i.checkFiles, i.checkRole, i.checkReplay, i.checkAddress, i.checkVirtualIPs, i.checkVolumes}
 }
 
-func (in *instance) setObstacle(obstacle string) {
-	in.updateObserved(func(o *observation) { o.Obstacle = obstacle })
+func (i *inspector) setObstacle(obstacle string) {
+	i.local.observed.update(func(o *observation) { o.Obstacle = obstacle })
 	switch {
 	case obstacle == "":
-		in.clearWarning(topicObstacle)
-	case in.state.Load().Primary:
-		in.warn(topicObstacle, "would be unable to rejoin as a standby after a failover: %s", obstacle)
+		i.local.warnings.clear(topicObstacle)
+	case i.local.state.Load().Primary:
+		i.local.warnings.setf(topicObstacle, "would be unable to rejoin as a standby after a failover: %s", obstacle)
 	default:
-		in.warn(topicObstacle, "cannot take over: %s", obstacle)
+		i.local.warnings.setf(topicObstacle, "cannot take over: %s", obstacle)
 	}
 }
 
 func (i *inspector) checkFiles(ctx context.Context, conn *pgx.Conn) (string, error) {
-	return i.checker.check(ctx, i.instance, conn, i.copy.Members)
+	return i.checker.check(ctx, i.local, conn, i.copy.Members)
 }
 
 func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, error) {
-	if err := i.checkListening(ctx, conn); err != nil && !conn.IsClosed() {
+	if err := i.local.checkListening(ctx, conn); err != nil && !conn.IsClosed() {
 		return err.Error(), nil
 	}
 	return "", ctx.Err()
@@ -134,18 +136,18 @@ func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, e
 // WAL of a new timeline.
 func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 	const writeOK = 2 // W_OK of access(2)
-	for _, dir := range []string{i.dir, i.server.data, i.server.path("pg_wal")} {
+	for _, dir := range []string{i.local.dir, i.local.server.data, i.local.server.path("pg_wal")} {
 		if err := syscall.Access(dir, writeOK); errors.Is(err, syscall.EACCES) || errors.Is(err, syscall.EROFS) {
-			return fmt.Sprintf("the user %s cannot write to %s: %v", i.agent.superuser, dir, err), nil
+			return fmt.Sprintf("the user %s cannot write to %s: %v", i.local.account.superuser, dir, err), nil
 		}
 	}
-	for _, l := range i.server.tablespaceLinks() {
+	for _, l := range i.local.server.tablespaceLinks() {
 		if !exists(l.location) {
 			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", l.location), nil
 		}
 	}
 	var disk syscall.Statfs_t
-	wal := i.server.path("pg_wal")
+	wal := i.local.server.path("pg_wal")
 	if syscall.Statfs(wal, &disk) == nil && disk.Bavail*uint64(disk.Bsize) < fullDiskBytes {
 		return fmt.Sprintf("less than %d MiB are free for %s: make room", fullDiskBytes>>20, wal), nil
 	}
@@ -164,10 +166,10 @@ func (i *inspector) checkSubscriptions(ctx context.Context, conn *pgx.Conn) erro
 		return err
 	}
 	if len(names) == 0 {
-		i.clearWarning(topicSubscriptions)
+		i.local.warnings.clear(topicSubscriptions)
 		return nil
 	}
-	i.warn(topicSubscriptions, "a failover may lose rows of subscription %s, because the server lacks the current "+
+	i.local.warnings.setf(topicSubscriptions, "a failover may lose rows of subscription %s, because the server lacks the current "+
 		"module: run ALTER SUBSCRIPTION … SET (synchronous_commit = on)", strings.Join(names, ", "))
 	return nil
 }
@@ -180,8 +182,8 @@ func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
 		select exists (select from pg_file_settings
 		               where applied and name in ('primary_conninfo', 'primary_slot_name', 'synchronous_standby_names')
 		                     and setting <> current_setting(name))`).Scan(&outdated)
-	if outdated && !i.state.Load().Paused {
-		i.server.signal(syscall.SIGHUP)
+	if outdated && !i.local.state.Load().Paused {
+		i.local.server.signal(syscall.SIGHUP)
 	}
 	return err
 }
@@ -189,37 +191,37 @@ func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
 // probeStandbys lets a primary log in to its standbys, as it would have to after a failover. Only the second failure in
 // a row is reported, because a standby may be restarting.
 func (i *inspector) probeStandbys(ctx context.Context) {
-	p := i.primary.Load()
+	p := i.local.leadership.Load()
 	if p == nil {
-		i.clearWarning(topicPeers)
+		i.local.warnings.clear(topicPeers)
 		return
 	} else if time.Since(i.probedAt) < peerProbeInterval {
 		return
 	}
 	i.probedAt = time.Now()
-	followers, problem := i.status().Followers, ""
+	followers, problem := i.local.status().Followers, ""
 	for _, m := range p.members.Load().Members {
 		streams := func(f shard.Follower) bool { return f.Replica == m.Replica && f.CaughtUp }
 		if m.Endpoint == "" || !slices.ContainsFunc(followers, streams) {
 			continue
 		}
 		if m.Observer {
-			i.probeObserver(ctx, m)
-		} else if conn, err := i.connectPeer(ctx, m.Endpoint); err != nil {
+			i.watcher.probeObserver(ctx, m)
+		} else if conn, err := i.local.dialer.connectPeer(ctx, m.Endpoint); err != nil {
 			problem = fmt.Sprintf("would be unable to follow the standby at %s after a failover: %v", m.Endpoint, err)
 		} else {
 			_ = conn.Close(ctx) // only the login was being tested
 		}
 	}
 	if ctx.Err() == nil && (problem == "" || i.unreachable) {
-		i.setWarning(topicPeers, problem)
+		i.local.warnings.set(topicPeers, problem)
 	}
 	i.unreachable = problem != ""
 }
 
 // compareWithPrimary warns about the primary's settings and physical slots that a failover to this standby would lose.
 func (s *standby) compareWithPrimary(ctx context.Context, local, leader *pgx.Conn) error {
-	if s.isObserver() {
+	if s.local.isObserver() {
 		return nil
 	}
 	ours, err := readFileSettings(ctx, local)
@@ -231,14 +233,17 @@ func (s *standby) compareWithPrimary(ctx context.Context, local, leader *pgx.Con
 		return err
 	}
 	missing, err := followPhysicalSlots(ctx, local, leader)
-	if err != nil || !s.agent.applying.TryLock() {
+	if err != nil {
 		return err
 	}
+	document, ok := s.local.settings.tryDocument()
+	if !ok {
+		return nil
+	}
 	differences := slices.DeleteFunc(ours.shortfalls(theirs), func(name string) bool {
-		_, rolledOut := s.agent.document.Parameters[name] // a rollout reaches the primary last
-		return rolledOut || name == "archive_command" && s.agent.fencesArchive()
+		_, rolledOut := document.Parameters[name] // a rollout reaches the primary last
+		return rolledOut || name == "archive_command" && s.local.machine.fencesArchive()
 	})
-	s.agent.applying.Unlock()
 	var risks []string
 	for _, name := range differences {
 		risks = append(risks, fmt.Sprintf("a failover to this standby would change %s from %q to %q: "+
@@ -249,6 +254,6 @@ func (s *standby) compareWithPrimary(ctx context.Context, local, leader *pgx.Con
 		risks = append(risks, fmt.Sprintf("the physical slot %s would not survive a failover to this standby: "+
 			"run select pg_create_physical_replication_slot('%[1]s', true) here too, or drop the slot", name))
 	}
-	s.setWarning(topicDifferences, strings.Join(risks, "; "))
+	s.local.warnings.set(topicDifferences, strings.Join(risks, "; "))
 	return nil
 }

@@ -51,17 +51,17 @@ func formatLSN(lsn uint64) string { return fmt.Sprintf("%X/%X", lsn>>32, uint32(
 func historyName(timeline shard.Epoch) string { return fmt.Sprintf("%08X.history", uint64(timeline)) }
 
 // reserveTimelines makes the next promotion of a server on timeline `current` choose `next`.
-func (s server) reserveTimelines(current, next shard.Epoch) error {
-	if exists(s.path("pg_wal", historyName(next))) {
+func (d walDir) reserveTimelines(current, next shard.Epoch) error {
+	if exists(d.server.path("pg_wal", historyName(next))) {
 		return fmt.Errorf("timeline %d is in use already: was a server promoted by hand?", next)
 	}
-	return s.writePlaceholders(current, next)
+	return d.writePlaceholders(current, next)
 }
 
 // writePlaceholders creates the missing history files between two timelines.
-func (s server) writePlaceholders(current, next shard.Epoch) error {
+func (d walDir) writePlaceholders(current, next shard.Epoch) error {
 	for t := current + 1; t < next; t++ {
-		if path := s.path("pg_wal", historyName(t)); !exists(path) {
+		if path := d.server.path("pg_wal", historyName(t)); !exists(path) {
 			if _, err := writeFile(path, placeholder); err != nil {
 				return err
 			}
@@ -73,13 +73,13 @@ func (s server) writePlaceholders(current, next shard.Epoch) error {
 // trimHistories deletes the newest history files of a stopped server, until it reaches a timeline of which the server
 // has WAL. A server refuses to start if it cannot follow the newest history file. It later fetches the deleted files
 // from its primary again.
-func (s server) trimHistories() error {
-	for _, path := range slices.Backward(s.walFiles("*.history")) {
+func (d walDir) trimHistories() error {
+	for _, path := range slices.Backward(d.files("*.history")) {
 		content, err := os.ReadFile(path)
 		if err != nil {
 			return err
 		}
-		if string(content) != placeholder && len(s.walFiles(filepath.Base(path)[:8]+strings.Repeat("?", 16))) > 0 {
+		if string(content) != placeholder && len(d.files(filepath.Base(path)[:8]+strings.Repeat("?", 16))) > 0 {
 			break
 		}
 		if err := os.Remove(path); err != nil {
@@ -90,8 +90,8 @@ func (s server) trimHistories() error {
 }
 
 // newestHistory returns the highest timeline with a history file, or 0.
-func (s server) newestHistory() shard.Epoch {
-	files := s.walFiles("????????.history")
+func (d walDir) newestHistory() shard.Epoch {
+	files := d.files("????????.history")
 	if len(files) == 0 {
 		return 0
 	}
@@ -99,12 +99,12 @@ func (s server) newestHistory() shard.Epoch {
 	return shard.Epoch(n)
 }
 
-// walFiles returns the paths of the files in pg_wal that match a pattern, in order.
-func (s server) walFiles(pattern string) (paths []string) {
-	entries, _ := os.ReadDir(s.path("pg_wal")) // the server reports a missing directory
+// files returns the paths of the files in pg_wal that match a pattern, in order.
+func (d walDir) files(pattern string) (paths []string) {
+	entries, _ := os.ReadDir(d.server.path("pg_wal")) // the server reports a missing directory
 	for _, e := range entries {
 		if ok, _ := filepath.Match(pattern, e.Name()); ok {
-			paths = append(paths, s.path("pg_wal", e.Name()))
+			paths = append(paths, d.server.path("pg_wal", e.Name()))
 		}
 	}
 	return paths

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"math/bits"
 	"os"
 	"os/exec"
@@ -11,12 +12,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/jackc/pgx/v5/pgconn"
 	"pgregory.net/rapid"
 
 	"github.com/cairndb/cairn/shard"
-
-	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // Any set of standbys that satisfies the rule must form, with the leader, a majority of both the old and the new
@@ -34,7 +35,8 @@ func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 		for i := range c.Members {
 			c.Members[i].Replica = uint64(i)
 		}
-		if rule = quorumRule(c); c.All && rule == "" {
+		rule = quorumRule(c)
+		if c.All && rule == "" {
 			t.Fatal("the rule for an in-sync set is empty")
 		}
 		_, _ = fmt.Sscanf(rule, "ANY %d", &n) // an empty rule or selfName asks for none
@@ -82,10 +84,10 @@ func TestTrimHistoriesKeepsThoseBelowTheNewestWAL(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := s.trimHistories(); err != nil {
+	if err := walOf(s).trimHistories(); err != nil {
 		t.Fatal(err)
 	}
-	if got := s.walFiles("*.history"); len(got) != 2 || filepath.Base(got[1]) != "00000003.history" {
+	if got := walOf(s).files("*.history"); len(got) != 2 || filepath.Base(got[1]) != "00000003.history" {
 		t.Errorf("got %v, want the histories of timelines 2 and 3", got)
 	}
 }
@@ -95,7 +97,8 @@ func TestStripParametersKeepsOnlyForeignEntries(t *testing.T) {
 		"# comment\nWork_Mem = '1MB'\nlock_timeout = '3s'\nport = '1'\ncairn.managed = 'cairn.managed,work_mem'\n",
 		map[string]string{"port": "2"})
 	got += formatParameters(map[string]string{"port": `it's`})
-	if _, got, _ = strings.Cut(got, "\n"); got != "lock_timeout = '3s'\nport = 'it''s'\n" {
+	_, got, _ = strings.Cut(got, "\n")
+	if got != "lock_timeout = '3s'\nport = 'it''s'\n" {
 		t.Errorf("got %q", got)
 	}
 }
@@ -219,32 +222,32 @@ func FuzzConfig(f *testing.F) {
 }
 
 func TestLateConfirmKeepsTheMembers(t *testing.T) {
-	p := &primary{}
-	p.members.Store(&shard.Copy{Generation: 5})
-	if err := p.confirm(t.Context(), shard.Copy{Generation: 4}); err == nil || p.members.Load().Generation != 5 {
+	p := &primary{term: &leadership{}}
+	p.term.members.Store(&shard.Copy{Generation: 5})
+	if err := p.confirm(t.Context(), shard.Copy{Generation: 4}); err == nil || p.term.members.Load().Generation != 5 {
 		t.Errorf("got the members of generation %d and the error %v, want generation 5 and an error",
-			p.members.Load().Generation, err)
+			p.term.members.Load().Generation, err)
 	}
 }
 
 func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
 	const size = 0x100 // the size of a WAL segment
-	s := &standby{
-		instance: &instance{dir: t.TempDir(), server: server{data: t.TempDir()}},
-		copy:     shard.Copy{Async: true, Notify: func() {}},
+	s := &rebuilder{
+		local: testInstance(t, state{}),
+		copy:  shard.Copy{Async: true, Notify: func() {}},
 	}
 	discarded := []string{
 		"000000020000000000000002", "000000020000000000000003", "00000003.history",
 		"000000030000000000000003", "000000030000000000000004",
 	}
-	err := os.Mkdir(s.server.path("pg_wal"), 0o700)
+	err := os.Mkdir(s.local.server.path("pg_wal"), 0o700)
 	for _, name := range append([]string{"000000020000000000000001", "000000030000000000000005"}, discarded...) {
-		err = errors.Join(err, os.WriteFile(s.server.path("pg_wal", name), make([]byte, size), 0o600))
+		err = errors.Join(err, os.WriteFile(s.local.server.path("pg_wal", name), make([]byte, size), 0o600))
 	}
 	if err := errors.Join(err, s.setAside(2*size+1, shard.Position{Epoch: 3, Offset: 4*size + 1})); err != nil {
 		t.Fatal(err)
 	}
-	saved, _ := fs.Glob(os.DirFS(filepath.Join(s.dir, "set-aside", "3-401")), "*")
+	saved, _ := fs.Glob(os.DirFS(filepath.Join(s.local.dir, "set-aside", "3-401")), "*")
 	if !slices.Equal(saved, discarded) {
 		t.Errorf("saved %v, want %v", saved, discarded)
 	}
@@ -283,4 +286,19 @@ func TestFailoverNeedsMajorityOrAllStandbys(t *testing.T) {
 			t.Errorf("%+v: got %t", tc, got)
 		}
 	}
+}
+
+// testInstance returns a copy in the given state, with an empty data directory and no server.
+func testInstance(t *testing.T, st state) *instance {
+	t.Helper()
+	m := newMachine(Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second})
+	m.settings.Store(&Settings{})
+	in, err := newInstance(m, 0, slog.New(slog.DiscardHandler))
+	if err == nil {
+		err = errors.Join(os.MkdirAll(in.server.data, 0o700), in.state.update(func(s *state) { *s = st }))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return in
 }

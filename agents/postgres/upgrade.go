@@ -31,7 +31,9 @@ import (
 
 // upgrade is one step of a major upgrade on one copy.
 type upgrade struct {
-	*instance
+	local      *instance
+	archive    *keeper
+	stage      stage
 	step       *step
 	to         programs
 	rehearse   bool // the check includes rehearseSchema
@@ -56,11 +58,11 @@ const (
 )
 
 // upgradeStep runs a step. The Result of StepStop is the LSN of the primary's last checkpoint.
-func (in *instance) upgradeStep(ctx context.Context, s *step) (result shard.Progress, err error) {
+func (r *replacer) upgradeStep(ctx context.Context, s *step) (result shard.Progress, err error) {
 	if s.Step == shard.StepFinish {
-		return result, in.analyze(ctx, s)
+		return result, r.analyze(ctx, s)
 	}
-	u, err := newUpgrade(ctx, in, s)
+	u, err := r.newUpgrade(ctx, s)
 	if err != nil {
 		return result, err
 	}
@@ -81,8 +83,8 @@ func (in *instance) upgradeStep(ctx context.Context, s *step) (result shard.Prog
 	return result, err
 }
 
-func newUpgrade(ctx context.Context, in *instance, s *step) (u *upgrade, err error) {
-	u = &upgrade{instance: in, step: s, rehearse: true}
+func (r *replacer) newUpgrade(ctx context.Context, s *step) (u *upgrade, err error) {
+	u = &upgrade{local: r.local, archive: r.archive, stage: r.stage, step: s, rehearse: true}
 	switches := map[string]*bool{"keep-former": &u.keepFormer, "rehearse": &u.rehearse}
 	for name, value := range s.Options {
 		if switches[name] != nil && (value == "true" || value == "false") {
@@ -92,7 +94,7 @@ func newUpgrade(ctx context.Context, in *instance, s *step) (u *upgrade, err err
 				name, value)
 		}
 	}
-	u.to, err = in.agent.installed.inspectRemote(ctx, filepath.Clean(s.Options["bin-dir"]))
+	u.to, err = r.local.machine.installed.inspectRemote(ctx, filepath.Clean(s.Options["bin-dir"]))
 	return u, err
 }
 
@@ -101,29 +103,29 @@ func (u *upgrade) clonesLater() bool {
 	votes := slices.ContainsFunc(u.step.Members, func(m shard.Member) bool {
 		return m.Replica == u.step.Replica && m.Voter
 	})
-	return !votes && (u.wantsDelay() || !u.isHealthy())
+	return !votes && (u.local.wantsDelay() || !u.local.isHealthy())
 }
 
 // prepare shortens the time without writes. The checkpoint leaves less for the shutdown to write.
 func (u *upgrade) prepare(ctx context.Context) error {
-	if err := u.agent.installed.remember(u.to); err != nil || u.clonesLater() {
+	if err := u.local.machine.installed.remember(u.to); err != nil || u.clonesLater() {
 		return err
 	}
-	if err := u.removeOldData(); err != nil { // the switch needs that name
+	if err := u.local.dirs.removeOldData(); err != nil { // the switch needs that name
 		return err
 	}
 	if u.step.isSource() {
-		if err := u.removeStaged(ctx); err != nil {
+		if err := u.stage.remove(ctx); err != nil {
 			return err
 		}
-		if err := u.initdb(ctx, u.stagedData()); err != nil {
+		if err := u.initdb(ctx, u.stage.server()); err != nil {
 			return err
 		}
 	} else if err := u.catchUp(ctx); err != nil {
 		return err
 	}
 	u.step.report("writing a checkpoint", 0, 0)
-	conn, err := u.connect(ctx)
+	conn, err := u.local.dialer.connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -134,7 +136,7 @@ func (u *upgrade) prepare(ctx context.Context) error {
 
 // catchUp waits until a standby has replayed the WAL that the primary has now.
 func (u *upgrade) catchUp(ctx context.Context) error {
-	primary, err := u.connectPeer(ctx, u.step.Source.Endpoint)
+	primary, err := u.local.dialer.connectPeer(ctx, u.step.Source.Endpoint)
 	if err != nil {
 		return err
 	}
@@ -149,7 +151,7 @@ func (u *upgrade) catchUp(ctx context.Context) error {
 // awaitReplay waits until a standby has replayed up to an LSN. It fails if the replay stands still.
 func (u *upgrade) awaitReplay(ctx context.Context, lsn uint64) error {
 	u.step.report("replaying WAL", 0, 0)
-	conn, err := u.connect(ctx)
+	conn, err := u.local.dialer.connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -164,7 +166,7 @@ func (u *upgrade) awaitReplay(ctx context.Context, lsn uint64) error {
 			previous, movedAt = replayed, time.Now()
 		case time.Since(movedAt) > upgradeReplayIdle:
 			return false, fmt.Errorf("the standby's replay stands still at %s, before %s: see %s",
-				formatLSN(replayed), formatLSN(lsn), u.server.log)
+				formatLSN(replayed), formatLSN(lsn), u.local.server.log)
 		case u.step.Step == shard.StepComplete: // the server is about to end all sessions anyway
 			return false, unblockReplay(ctx, conn)
 		}
@@ -176,40 +178,40 @@ func (u *upgrade) awaitReplay(ctx context.Context, lsn uint64) error {
 // of the last record.
 func (u *upgrade) stopPrimary(ctx context.Context) (string, error) {
 	u.step.report("shutting down", 0, 0)
-	if err := u.stopServer(ctx); err != nil {
+	if err := u.local.stopServer(ctx); err != nil {
 		return "", err
 	}
-	control, err := u.server.controlData(ctx)
+	control, err := u.local.server.controlData(ctx)
 	switch {
 	case err != nil:
 		return "", err
 	case control["Database cluster state"] != "shut down":
-		return "", fmt.Errorf("the primary has not shut down in order: see %s", u.server.log)
-	case u.server.archiving():
+		return "", fmt.Errorf("the primary has not shut down in order: see %s", u.local.server.log)
+	case u.local.wal.archiving():
 		return "", fmt.Errorf("the last WAL of version %d has not reached the archive: see %s",
-			u.server.major(), u.server.log)
+			u.local.server.major(), u.local.server.log)
 	}
 	return control["Latest checkpoint location"], nil
 }
 
 // convertPrimary runs pg_upgrade. It leaves the staged server running, so that the standbys can fetch the skeleton.
 func (u *upgrade) convertPrimary(ctx context.Context) error {
-	staged := u.stagedData()
-	if u.state.Load().Staged.Linked {
+	staged := u.stage.server()
+	if u.local.state.Load().Staged.Linked {
 		return errors.New("the agent has restarted during the upgrade: try again")
 	}
 	if err := u.checkLastCheckpoint(ctx); err != nil {
 		return err
 	}
-	if err := u.update(func(s *state) { s.Staged.Linked = true }); err != nil {
+	if err := u.local.state.update(func(s *state) { s.Staged.Linked = true }); err != nil {
 		return err
 	}
 	u.step.report("running pg_upgrade", 0, 0)
-	err := os.Remove(u.server.path("standby.signal"))
+	err := os.Remove(u.local.server.path("standby.signal"))
 	if err == nil {
 		err = u.pgUpgrade(ctx, staged, fmt.Sprint("--jobs=", runtime.NumCPU()))
 	}
-	if err := errors.Join(err, u.reclaimData(ctx)); err != nil {
+	if err := errors.Join(err, u.stage.reclaimData(ctx)); err != nil {
 		return err
 	}
 	f, err := os.OpenFile(staged.path(skeletonFile), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
@@ -217,7 +219,7 @@ func (u *upgrade) convertPrimary(ctx context.Context) error {
 		return err
 	}
 	buffer := bufio.NewWriter(f)
-	err = skeleton.Write(ctx, buffer, skeleton.Directory{Path: u.server.data, VersionDir: u.server.versionDir()},
+	err = skeleton.Write(ctx, buffer, skeleton.Directory{Path: u.local.server.data, VersionDir: u.local.server.versionDir()},
 		skeleton.Directory{Path: staged.data, VersionDir: staged.versionDir()})
 	if err := errors.Join(err, buffer.Flush(), f.Close()); err != nil {
 		return err
@@ -227,7 +229,7 @@ func (u *upgrade) convertPrimary(ctx context.Context) error {
 
 // checkLastCheckpoint proves that the files of the stopped server have the effects of exactly the primary's WAL.
 func (u *upgrade) checkLastCheckpoint(ctx context.Context) error {
-	control, err := u.server.controlData(ctx)
+	control, err := u.local.server.controlData(ctx)
 	lsn, timeline := control["Latest checkpoint location"], control["Latest checkpoint's TimeLineID"]
 	if err == nil && (lsn != u.step.Result || timeline != fmt.Sprint(u.step.History)) {
 		return fmt.Errorf("the last checkpoint is at %s on timeline %s, but the primary shut down at %s on timeline %d",
@@ -238,38 +240,38 @@ func (u *upgrade) checkLastCheckpoint(ctx context.Context) error {
 
 // reclaimData makes the present data a stopped standby again, wherever pg_upgrade has ended. That program runs a
 // primary on the data, and then renames the control file. reclaimData does nothing outside of an upgrade.
-func (in *instance) reclaimData(ctx context.Context) error {
-	if st := in.state.Load(); !st.Staged.Linked || !st.hasData() {
+func (s stage) reclaimData(ctx context.Context) error {
+	if st := s.local.state.Load(); !st.Staged.Linked || !st.hasData() {
 		return nil
 	}
-	if err := errors.Join(in.stagedData().kill(ctx), in.server.kill(ctx)); err != nil || in.dataIsGone() {
+	if err := errors.Join(s.server().kill(ctx), s.local.server.kill(ctx)); err != nil || s.local.dirs.dataIsGone() {
 		return err
 	}
-	if control := in.server.path("global", "pg_control"); !exists(control) {
+	if control := s.local.server.path("global", "pg_control"); !exists(control) {
 		if err := os.Rename(control+".old", control); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
-	return errors.Join(platform.SyncDir(in.server.path("global")), in.server.markStandby())
+	return errors.Join(platform.SyncDir(s.local.server.path("global")), s.local.server.markStandby())
 }
 
 // convertStandby builds the staged data from the source's skeleton. It can be repeated after a restart.
 func (u *upgrade) convertStandby(ctx context.Context) error {
-	if u.state.Load().Staged.Complete { // the source may have switched already
+	if u.local.state.Load().Staged.Complete { // the source may have switched already
 		return nil
 	}
-	if u.server.running() {
+	if u.local.server.running() {
 		if err := u.awaitReplay(ctx, parseLSN(u.step.Result)+1); err != nil {
 			return err
 		}
 	}
-	if err := u.stopServer(ctx); err != nil {
+	if err := u.local.stopServer(ctx); err != nil {
 		return err
 	}
-	if err := errors.Join(u.checkLastCheckpoint(ctx), u.removeStaged(ctx)); err != nil {
+	if err := errors.Join(u.checkLastCheckpoint(ctx), u.stage.remove(ctx)); err != nil {
 		return err
 	}
-	staged := u.stagedData()
+	staged := u.stage.server()
 	if err := u.buildFromSkeleton(ctx, staged); err != nil {
 		return fmt.Errorf("build %s: %w", staged.data, err)
 	}
@@ -288,16 +290,16 @@ func (u *upgrade) buildFromSkeleton(ctx context.Context, staged server) error {
 		transfer, activity = skeleton.Copy, "copying the tables"
 	}
 	u.step.report(activity, 0, 0)
-	if err := u.update(func(s *state) { s.Staged.Linked = !u.keepFormer }); err != nil {
+	if err := u.local.state.update(func(s *state) { s.Staged.Linked = !u.keepFormer }); err != nil {
 		return err
 	}
-	source, err := u.connectPeer(ctx, u.step.Source.Endpoint)
+	source, err := u.local.dialer.connectPeer(ctx, u.step.Source.Endpoint)
 	if err != nil {
 		return err
 	}
 	defer source.Close(ctx)
 	file := bufio.NewReaderSize(&remoteFile{ctx: ctx, conn: source, path: skeletonFile}, remoteReadBytes)
-	return skeleton.Build(ctx, file, u.server.data, staged.data, transfer)
+	return skeleton.Build(ctx, file, u.local.server.data, staged.data, transfer)
 }
 
 // Read implements io.Reader.
@@ -306,23 +308,24 @@ func (f *remoteFile) Read(p []byte) (int, error) {
 	defer cancel()
 	var data []byte
 	err := f.conn.QueryRow(ctx, "select pg_read_binary_file($1, $2, $3)", f.path, f.offset, len(p)).Scan(&data)
-	if f.offset += len(data); err == nil && len(data) == 0 {
+	f.offset += len(data)
+	if err == nil && len(data) == 0 {
 		err = io.EOF
 	}
 	return copy(p, data), err
 }
 
 // removeLinkedData deletes the former data after a switch, because the new server is about to change its tables. The
-// control file goes first, so that no server can start on what a crash leaves behind. in.replacer.mu is held.
-func (in *instance) removeLinkedData() error {
-	former := in.server.at(in.server.realPath() + oldSuffix)
-	err := errors.Join(os.RemoveAll(former.path("global", "pg_control")), os.RemoveAll(in.server.path(skeletonFile)))
+// control file goes first, so that no server can start on what a crash leaves behind. r.mu is held.
+func (r *replacer) removeLinkedData() error {
+	former := r.local.server.at(r.local.server.realPath() + oldSuffix)
+	err := errors.Join(os.RemoveAll(former.path("global", "pg_control")), os.RemoveAll(r.local.server.path(skeletonFile)))
 	if err != nil {
 		return err
 	}
-	in.replacer.start(func(context.Context) {
-		if err := in.removeOldData(); err != nil {
-			in.log.Warn("cannot delete the former data", "path", former.data, "error", err)
+	r.start(func(context.Context) {
+		if err := r.local.dirs.removeOldData(); err != nil {
+			r.local.log.Warn("cannot delete the former data", "path", former.data, "error", err)
 		}
 	})
 	return nil
@@ -355,18 +358,18 @@ func (s server) predecessors() string {
 }
 
 // analyze builds the planner's statistics. Since version 18, pg_upgrade keeps most of them.
-func (in *instance) analyze(ctx context.Context, s *step) error {
+func (r *replacer) analyze(ctx context.Context, s *step) error {
 	s.report("collecting statistics", 0, 0)
 	args := []string{
 		"--all",
 		"--analyze-in-stages",
 		"--maintenance-db",
-		in.localConninfo(in.server.readPIDFile()) + " dbname=template1",
+		r.local.dialer.localConninfo(r.local.server.readPIDFile()) + " dbname=template1",
 	}
-	if in.server.major() >= 18 {
+	if r.local.server.major() >= 18 {
 		args = append(args, "--missing-stats-only")
 	}
-	if _, err := in.server.run(ctx, "vacuumdb", args...); err != nil {
+	if _, err := r.local.server.run(ctx, "vacuumdb", args...); err != nil {
 		return fmt.Errorf("%w: run vacuumdb --all --analyze-in-stages", err)
 	}
 	return nil

@@ -41,8 +41,8 @@ func (u *upgrade) check(ctx context.Context) (notes []string, err error) {
 		return nil, err
 	}
 	if u.clonesLater() {
-		notes = append(notes, "the copy on "+u.host+" is delayed or does not stream, so it is cloned afterwards")
-		if !u.isHealthy() {
+		notes = append(notes, "the copy on "+u.local.host+" is delayed or does not stream, so it is cloned afterwards")
+		if !u.local.isHealthy() {
 			return notes, nil
 		}
 	}
@@ -58,8 +58,8 @@ func (u *upgrade) check(ctx context.Context) (notes []string, err error) {
 		return nil, err
 	}
 	outdated, err := u.tryNewVersion(ctx, found.extensions)
-	if wal, err := os.Readlink(u.server.path("pg_wal")); err == nil {
-		notes = append(notes, "on "+u.host+", the WAL moves from "+wal+" into the data directory")
+	if wal, err := os.Readlink(u.local.server.path("pg_wal")); err == nil {
+		notes = append(notes, "on "+u.local.host+", the WAL moves from "+wal+" into the data directory")
 	}
 	if u.step.isSource() {
 		notes = append(u.describe(found, outdated), notes...)
@@ -68,8 +68,8 @@ func (u *upgrade) check(ctx context.Context) (notes []string, err error) {
 }
 
 func (u *upgrade) checkPrograms(ctx context.Context) error {
-	from := u.server.programs()
-	configured, _ := u.agent.installed.inspect(ctx, u.agent.cfg.BinDir) // it may have been uninstalled
+	from := u.local.server.programs()
+	configured, _ := u.local.machine.installed.inspect(ctx, u.local.cfg.BinDir) // it may have been uninstalled
 	build := "cairn-postgres install-module --bin-dir " + u.to.bin
 	switch {
 	case u.to.major <= from.major:
@@ -85,29 +85,29 @@ func (u *upgrade) checkPrograms(ctx context.Context) error {
 		return fmt.Errorf("the module for PostgreSQL %d is missing: run %s --output %s",
 			u.to.major, build, filepath.Join(filepath.Dir(from.module), moduleName(u.to.major)))
 	}
-	if err := u.to.checkSettings(ctx, u.agent.settings.Load()); err != nil {
+	if err := checkParameters(ctx, u.to, u.local.settings.Load()); err != nil {
 		return fmt.Errorf("PostgreSQL %d rejects the %w: change the agent's file or the document", u.to.major, err)
 	}
 	return nil
 }
 
 func (u *upgrade) checkCopy() error {
-	switch status := u.status(); {
-	case u.state.Load().Paused:
+	switch status, archived := u.local.status(), u.archive.status(); {
+	case u.local.state.Load().Paused:
 		return errPaused
 	case u.clonesLater():
-	case !u.isHealthy():
-		return fmt.Errorf("the server neither leads nor streams: see cairn shard show %s", u.name())
+	case !u.local.isHealthy():
+		return fmt.Errorf("the server neither leads nor streams: see cairn shard show %s", u.local.name())
 	case status.Obstacle != "":
 		return errors.New(status.Obstacle)
-	case status.Archive != nil && status.Archive.Failure != "": // afterwards, it accepts only WAL of the new version
-		return fmt.Errorf("repair the archive first: %s", status.Archive.Failure)
+	case archived != nil && archived.Failure != "": // afterwards, it accepts only WAL of the new version
+		return fmt.Errorf("repair the archive first: %s", archived.Failure)
 	}
 	return nil
 }
 
 func (u *upgrade) takeInventory(ctx context.Context) (found inventory, err error) {
-	conn, err := u.connect(ctx)
+	conn, err := u.local.dialer.connect(ctx)
 	if err != nil {
 		return found, err
 	}
@@ -122,7 +122,7 @@ func (u *upgrade) takeInventory(ctx context.Context) (found inventory, err error
 		return found, err
 	}
 	for _, name := range databases {
-		database, err := u.connect(ctx, "dbname="+quoteOption(name))
+		database, err := u.local.dialer.connect(ctx, "dbname="+quoteOption(name))
 		if err == nil {
 			err = errors.Join(found.add(ctx, database), database.Close(ctx))
 		}
@@ -153,7 +153,7 @@ func (found *inventory) add(ctx context.Context, database *pgx.Conn) error {
 
 // checkSpace looks only at the file system of the data directory, which gets the catalogs and the WAL.
 func (u *upgrade) checkSpace(found inventory) error {
-	dir := u.server.realPath()
+	dir := u.local.server.realPath()
 	needed := upgradeSpareBytes + catalogCopies*found.catalogBytes
 	if u.clonesLater() || u.keepFormer && !u.step.isSource() {
 		needed += found.totalBytes
@@ -176,19 +176,19 @@ func (u *upgrade) checkSpace(found inventory) error {
 
 // tryNewVersion runs the checks that need a database of the new version. It returns the extensions that have an update.
 func (u *upgrade) tryNewVersion(ctx context.Context, extensions []extension) (outdated []string, err error) {
-	trial := server{bin: u.to.bin, data: u.server.realPath() + checkSuffix, log: u.stagedData().log}
-	if err := u.removeCheckData(ctx); err != nil {
+	trial := server{bin: u.to.bin, data: u.local.server.realPath() + checkSuffix, log: u.stage.server().log}
+	if err := u.stage.removeCheckData(ctx); err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, u.removeCheckData(ctx)) }()
+	defer func() { err = errors.Join(err, u.stage.removeCheckData(ctx)) }()
 	if err := u.initdb(ctx, trial); err != nil {
 		return nil, err
 	}
-	if err := u.agent.cfg.Backup.CheckVersion(ctx, trial.path("repository"), u.backupServer(trial)); err != nil {
+	if err := u.local.cfg.Backup.CheckVersion(ctx, trial.path("repository"), u.local.backupServer(trial)); err != nil {
 		return nil, fmt.Errorf("the backup tool cannot handle PostgreSQL %d: update it on every node: %w",
 			u.to.major, err)
 	}
-	options := append(u.isolated(trial, "--listen_addresses=", "--unix_socket_directories="+u.dir, "--fsync=off"),
+	options := append(u.isolated(trial, "--listen_addresses=", "--unix_socket_directories="+u.local.dir, "--fsync=off"),
 		littleMemory...)
 	if err := u.startNewVersion(ctx, trial, options); err != nil {
 		return nil, err
@@ -216,14 +216,14 @@ func (u *upgrade) tryNewVersion(ctx context.Context, extensions []extension) (ou
 func (u *upgrade) rehearseSchema(ctx context.Context, trial server) error {
 	u.step.report("rehearsing the conversion of the schema", 0, 0)
 	dump := trial.path("schema.sql")
-	_, err := trial.run(ctx, "pg_dumpall", "--dbname", u.localConninfo(u.server.readPIDFile()),
+	_, err := trial.run(ctx, "pg_dumpall", "--dbname", u.local.dialer.localConninfo(u.local.server.readPIDFile()),
 		"--file", dump, "--no-sync",
 		"--schema-only", "--binary-upgrade", "--quote-all-identifiers", "--no-tablespaces", "--no-role-passwords",
 		fmt.Sprint("--lock-wait-timeout=", inspectTimeout.Milliseconds()))
 	if err != nil {
 		return err
 	}
-	_, err = trial.run(ctx, "psql", "--dbname", u.localConninfo(trial.readPIDFile()),
+	_, err = trial.run(ctx, "psql", "--dbname", u.local.dialer.localConninfo(trial.readPIDFile()),
 		"--file", dump, "--no-psqlrc", "--echo-errors",
 		"--set=ON_ERROR_STOP=1", "--set=VERBOSITY=terse", "--output", os.DevNull)
 	if cause := reportedError.FindString(stderrOf(err)); cause != "" {
@@ -235,8 +235,8 @@ func (u *upgrade) rehearseSchema(ctx context.Context, trial server) error {
 }
 
 // removeCheckData deletes the database of a check, even if ctx has ended.
-func (in *instance) removeCheckData(ctx context.Context) error {
-	trial := in.server.at(in.server.realPath() + checkSuffix)
+func (s stage) removeCheckData(ctx context.Context) error {
+	trial := s.local.server.at(s.local.server.realPath() + checkSuffix)
 	if !exists(trial.data) {
 		return nil
 	}
@@ -249,7 +249,7 @@ func (in *instance) removeCheckData(ctx context.Context) error {
 func (u *upgrade) checkExtensions(
 	ctx context.Context, trial server, extensions []extension,
 ) (outdated []string, err error) {
-	conn, err := u.agent.login(ctx, u.localConninfo(trial.readPIDFile()))
+	conn, err := u.local.account.login(ctx, u.local.dialer.localConninfo(trial.readPIDFile()))
 	if err != nil {
 		return nil, err
 	}
@@ -281,10 +281,10 @@ func (u *upgrade) describe(found inventory, outdated []string) []string {
 	if u.keepFormer {
 		former = fmt.Sprintf("each standby copies %d MiB to keep its former data", found.totalBytes>>20)
 	}
-	notes := []string{fmt.Sprintf("PostgreSQL %d to %d: %s", u.server.major(), u.to.major, former)}
-	if u.repository() != nil {
+	notes := []string{fmt.Sprintf("PostgreSQL %d to %d: %s", u.local.server.major(), u.to.major, former)}
+	if u.local.repository() != nil {
 		notes = append(notes,
-			"after the switch, nothing can be restored until the next backup: run cairn shard backup create "+u.name())
+			"after the switch, nothing can be restored until the next backup: run cairn shard backup "+u.local.name())
 	}
 	if found.unlogged > 0 {
 		notes = append(notes, fmt.Sprintf("unlogged tables (%d) are emptied, as by a switchover", found.unlogged))

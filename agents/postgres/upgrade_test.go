@@ -189,7 +189,8 @@ func (v faultyVersion) startAndHold(pattern, commands string, flags ...string) (
 func (m *machine) wantFiles(pattern string, want int) (got []string) {
 	m.cluster.Helper()
 	m.cluster.await("the files of "+m.name, func() error {
-		if got, _ = filepath.Glob(m.path(pattern)); len(got) != want {
+		got, _ = filepath.Glob(m.path(pattern))
+		if len(got) != want {
 			return fmt.Errorf("got %v, want %d", got, want)
 		}
 		return nil
@@ -215,7 +216,8 @@ func startWithTablespace(t *testing.T) *cluster {
 func (c *cluster) wantNoLeftovers() {
 	c.Helper()
 	for _, m := range c.machines {
-		if m.wantFiles("pg/0/data*", 1); m.mount != "" {
+		m.wantFiles("pg/0/data*", 1)
+		if m.mount != "" {
 			m.wantFiles("volume/fast/*", 1)
 		}
 	}

@@ -32,7 +32,7 @@ var (
 // initdb creates the empty database cluster that pg_upgrade fills. That program sets the locale and the encoding.
 func (u *upgrade) initdb(ctx context.Context, target server) error {
 	u.step.report("creating an empty database", 0, 0)
-	control, err := u.server.controlData(ctx)
+	control, err := u.local.server.controlData(ctx)
 	if err != nil {
 		return err
 	}
@@ -51,12 +51,12 @@ func (u *upgrade) initdb(ctx context.Context, target server) error {
 
 // copyConfiguration gives target the copy's configuration files and certificates, and the settings of a fenced standby.
 func (u *upgrade) copyConfiguration(target server) error {
-	err := fs.WalkDir(os.DirFS(u.server.data), ".", func(name string, e fs.DirEntry, err error) error {
+	err := fs.WalkDir(os.DirFS(u.local.server.data), ".", func(name string, e fs.DirEntry, err error) error {
 		if err != nil || name == "." {
 			return err
 		}
 		skip := name == e.Name() && (skeleton.IsData(e) || transientFile.MatchString(name))
-		switch from, to := u.server.path(name), target.path(name); {
+		switch from, to := u.local.server.path(name), target.path(name); {
 		case skip && e.IsDir():
 			return fs.SkipDir
 		case skip:
@@ -73,26 +73,26 @@ func (u *upgrade) copyConfiguration(target server) error {
 	if err != nil {
 		return err
 	}
-	old, err := u.server.readAutoFile()
+	old, err := autoConfOf(u.local.server).read()
 	if err != nil {
 		return err
 	}
-	p := u.parameters(role{}, u.state.Load())
+	p := u.local.parameters(role{}, u.local.state.Load())
 	if u.to.module != "" {
-		p["shared_preload_libraries"] = u.to.withModule(u.agent.settings.Load().Parameters["shared_preload_libraries"])
+		p["shared_preload_libraries"] = u.to.withModule(u.local.settings.Load().Parameters["shared_preload_libraries"])
 	}
 	others, _ := stripParameters(old, p)
 	if _, err := writeFile(target.path(autoFile), others+formatParameters(p)); err != nil {
 		return err
 	}
-	_, err = writeFile(target.path(predecessorFile), u.server.predecessors()+fmt.Sprintln(u.server.systemID()))
+	_, err = writeFile(target.path(predecessorFile), u.local.server.predecessors()+fmt.Sprintln(u.local.server.systemID()))
 	return err
 }
 
 // isolated returns the options for a server that must have no effect on the shard, its archive or its log files. An
 // adopted server's configuration file may name the data directory.
 func (u *upgrade) isolated(s server, more ...string) []string {
-	return slices.Concat(u.configOption(), []string{
+	return slices.Concat(u.local.configOption(), []string{
 		"--data_directory=" + s.data, "--external_pid_file=" + s.path("postmaster.external"), "--archive_mode=off",
 		"--restore_command=", "--synchronous_standby_names=", "--logging_collector=off", "--log_destination=stderr",
 		"--max_logical_replication_workers=0", // a subscription would confirm rows that no standby receives
@@ -105,7 +105,7 @@ func (u *upgrade) startTrial(ctx context.Context, staged server) error {
 	if err := errors.Join(err, staged.markStandby()); err != nil {
 		return err
 	}
-	limits, err := u.standbyOptions(ctx, control)
+	limits, err := u.local.standbyOptions(ctx, control)
 	if err != nil {
 		return err
 	}
@@ -140,21 +140,21 @@ func (u *upgrade) startNewVersion(ctx context.Context, s server, options []strin
 // pgUpgrade runs pg_upgrade from the present data to target. Its servers listen only on a socket in a private
 // directory. They outlive a cancelled call.
 func (u *upgrade) pgUpgrade(ctx context.Context, target server, args ...string) error {
-	dir := filepath.Join(u.dir, "upgrade")
+	dir := filepath.Join(u.local.dir, "upgrade")
 	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700)); err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir) // it has a script that would delete the data directory
 	const withoutLease = "--cairn.lease_file="
-	oldOptions := u.isolated(u.server, withoutLease, "--wal_keep_size=1TB")      // the way back may need a rewind
-	newOptions := u.isolated(target, withoutLease, "--"+tablespaceParameter+"=") // no standby replays its WAL
-	if u.server.running() {
+	oldOptions := u.isolated(u.local.server, withoutLease, "--wal_keep_size=1TB") // the way back may need a rewind
+	newOptions := u.isolated(target, withoutLease, "--"+tablespaceParameter+"=")  // no standby replays its WAL
+	if u.local.server.running() {
 		newOptions = append(newOptions, littleMemory...)
 	} else { // otherwise pg_upgrade has to use the socket of the running server
 		args = append(args, "--socketdir", dir)
 	}
 	out, err := server{bin: u.to.bin}.runIn(ctx, dir, "pg_upgrade", append(args, "--link",
-		"--old-bindir", u.server.programs().bin, "--old-datadir", u.server.data, fmt.Sprint("--old-port=", u.port),
+		"--old-bindir", u.local.server.programs().bin, "--old-datadir", u.local.server.data, fmt.Sprint("--old-port=", u.local.port),
 		"--new-bindir", u.to.bin, "--new-datadir", target.data,
 		"--old-options", quoteForUpgrade(oldOptions), "--new-options", quoteForUpgrade(newOptions))...)
 	if err != nil && ctx.Err() == nil {
@@ -175,7 +175,7 @@ func quoteForUpgrade(options []string) string {
 
 // explainFailure saves the output of pg_upgrade and the reports that it names, which are deleted with target.
 func (u *upgrade) explainFailure(target server, output string) error {
-	path := filepath.Join(u.dir, "pg_upgrade.log")
+	path := filepath.Join(u.local.dir, "pg_upgrade.log")
 	reason := upgradeFailure.FindStringSubmatch(output)[1]
 	for _, name := range upgradeReport.FindAllString(reason, -1) {
 		report, _ := os.ReadFile(target.path(name)) // the reason is useful even without it

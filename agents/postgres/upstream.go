@@ -26,20 +26,20 @@ const upstreamSlotPrefix = "cairn_follower_"
 var finalShutdown = regexp.MustCompile(`lsn: (\S+), prev \S+ desc: CHECKPOINT_SHUTDOWN .*\n$`)
 
 // slot returns the name of the copy's slot on the server that it streams from.
-func (s *standby) slot() string {
-	if s.copy.Upstream != "" {
-		return s.upstreamSlot()
+func (l *leaderLink) slot() string {
+	if l.copy.Upstream != "" {
+		return l.local.upstreamSlot()
 	}
-	return slotName(s.copy.Replica)
+	return slotName(l.copy.Replica)
 }
 
 // upstreamSlot derives the name from the copy's address, because several clusters may follow one primary.
 func (in *instance) upstreamSlot() string {
-	return fmt.Sprintf("%s%08x", upstreamSlotPrefix, crc32.ChecksumIEEE([]byte(in.agent.cfg.Listen)))
+	return fmt.Sprintf("%s%08x", upstreamSlotPrefix, crc32.ChecksumIEEE([]byte(in.cfg.Listen)))
 }
 
 // prepareUpstream checks the foreign primary, and creates the copy's slot there.
-func (s *standby) prepareUpstream(ctx context.Context, conn *pgx.Conn) error {
+func (l *leaderLink) prepareUpstream(ctx context.Context, conn *pgx.Conn) error {
 	found, err := queryOne[struct{ Superuser, Standby bool }](ctx, conn,
 		"select current_setting('is_superuser')::bool, pg_is_in_recovery()")
 	switch {
@@ -50,15 +50,15 @@ func (s *standby) prepareUpstream(ctx context.Context, conn *pgx.Conn) error {
 	case found.Standby:
 		return errors.New("it is a standby, and only a primary can be followed")
 	}
-	if _, err := s.agent.installed.matching(ctx, conn); err != nil {
+	if _, err := l.local.machine.installed.matching(ctx, conn); err != nil {
 		return err
 	}
-	if _, err := conn.Exec(ctx, sqlDropSlot+" and wal_status = 'lost'", s.slot()); err != nil {
+	if _, err := conn.Exec(ctx, sqlDropSlot+" and wal_status = 'lost'", l.slot()); err != nil {
 		return err
 	}
 	_, err = conn.Exec(ctx, `
 		select pg_create_physical_replication_slot($1, true)
-		where not exists (select from pg_replication_slots where slot_name = $1)`, s.slot())
+		where not exists (select from pg_replication_slots where slot_name = $1)`, l.slot())
 	return err
 }
 
@@ -66,14 +66,14 @@ const sqlDropSlot = "select pg_drop_replication_slot(slot_name) from pg_replicat
 
 // dropUpstreamSlot frees the WAL that a foreign primary keeps for a deleted copy. That primary may be gone for good, so
 // a failure is only logged.
-func (in *instance) dropUpstreamSlot(ctx context.Context, upstream string) {
+func (f *follower) dropUpstreamSlot(ctx context.Context, upstream string) {
 	ctx, cancel := context.WithTimeout(ctx, 2*queryTimeout)
 	defer cancel()
-	conn, err := in.connectPeer(ctx, upstream)
+	conn, err := f.local.dialer.connectPeer(ctx, upstream)
 	if err == nil {
 		defer conn.Close(ctx)
 		err = poll(ctx, func() (bool, error) {
-			_, err := conn.Exec(ctx, sqlDropSlot, in.upstreamSlot())
+			_, err := conn.Exec(ctx, sqlDropSlot, f.local.upstreamSlot())
 			if hasCode(err, objectInUse) { // its WAL sender has yet to exit
 				return false, nil
 			}
@@ -81,36 +81,37 @@ func (in *instance) dropUpstreamSlot(ctx context.Context, upstream string) {
 		})
 	}
 	if err != nil {
-		in.log.Warn("cannot drop the slot on the foreign primary; drop it by hand",
-			"primary", upstream, "slot", in.upstreamSlot(), "error", err)
+		f.local.log.Warn("cannot drop the slot on the foreign primary; drop it by hand",
+			"primary", upstream, "slot", f.local.upstreamSlot(), "error", err)
 	}
 }
 
 // watchUpstream keeps Status.UpstreamRunning and UpstreamShutDown up to date until ctx ends. It reports that the
 // primary has stopped only together with the position that the copy had afterwards.
-func (in *instance) watchUpstream(ctx context.Context, upstream string) {
-	defer in.updateObserved(func(o *observation) { o.UpstreamRunning, o.shutDownAt = false, 0 })
+func (s *standby) watchUpstream(ctx context.Context, upstream string) {
+	defer s.local.observed.update(func(o *observation) { o.UpstreamRunning, o.shutDownAt = false, 0 })
 	var end shard.Position // of the WAL, when it was last read
 	var shutDownAt uint64
 	for wait(ctx, tick) == nil {
-		running := in.lastObserved().streaming || in.answers(ctx, upstream)
+		running := s.local.observed.load().streaming || s.local.dialer.answers(ctx, upstream)
 		if running {
 			shutDownAt = 0 // if it has started again, an earlier shutdown record proves nothing
-		} else if at, ok := in.observePosition(ctx); ok && at != end {
-			if end = at; in.server.endsWithShutdown(ctx, at) {
+		} else if at, ok := s.local.observePosition(ctx); ok && at != end {
+			end = at
+			if s.local.wal.endsWithShutdown(ctx, at) {
 				shutDownAt = at.Offset
 			}
 		}
-		in.updateObserved(func(o *observation) { o.UpstreamRunning, o.shutDownAt = running, shutDownAt })
-		if running && in.state.Load().Phase != whole {
+		s.local.observed.update(func(o *observation) { o.UpstreamRunning, o.shutDownAt = running, shutDownAt })
+		if running && s.local.state.Load().Phase != whole {
 			_ = wait(ctx, probeInterval) // a clone may take hours, and each probe is a login
 		}
 	}
 }
 
 // answers reports whether a server accepts or refuses a login. An open port is not enough, since it may be a proxy's.
-func (in *instance) answers(ctx context.Context, endpoint string) bool {
-	conn, err := pgconn.Connect(ctx, in.peerConninfo(endpoint, in.password()))
+func (d *dialer) answers(ctx context.Context, endpoint string) bool {
+	conn, err := pgconn.Connect(ctx, d.peerConninfo(endpoint, d.password()))
 	if err == nil {
 		_ = conn.Close(ctx) // only the login was being tested
 	}
@@ -120,7 +121,7 @@ func (in *instance) answers(ctx context.Context, endpoint string) bool {
 
 // endsWithShutdown reports whether the last record of the WAL, which ends at the given position, is the checkpoint of a
 // primary's shutdown.
-func (s server) endsWithShutdown(ctx context.Context, end shard.Position) bool {
+func (d walDir) endsWithShutdown(ctx context.Context, end shard.Position) bool {
 	const (
 		pageBytes  = 8192
 		tailBytes  = 256  // more than a checkpoint record and a page header
@@ -131,7 +132,7 @@ func (s server) endsWithShutdown(ctx context.Context, end shard.Position) bool {
 	tail := end.Offset - tailBytes
 	for _, start := range []uint64{max(tail, (end.Offset-1)&^(pageBytes-1)), tail} {
 		// pg_waldump prints the records, and then fails at the end of the WAL.
-		out, _ := s.run(ctx, "pg_waldump", "--path", s.path("pg_wal"), "--timeline", fmt.Sprint(end.Epoch),
+		out, _ := d.server.run(ctx, "pg_waldump", "--path", d.server.path("pg_wal"), "--timeline", fmt.Sprint(end.Epoch),
 			"--start", formatLSN(start), "--limit", maxRecords)
 		if m := finalShutdown.FindStringSubmatch(out); m != nil {
 			return parseLSN(m[1]) < end.Offset

@@ -39,7 +39,8 @@ func (c *cluster) awaitPair() (primary, standby *machine) {
 		if err != nil || json.Unmarshal([]byte(out), &view) != nil || len(view.InSync) != 2 {
 			return errors.Join(err, errors.New(out))
 		}
-		if primary, standby = c.machines[1], c.machines[2]; standby.check("/primary") == nil {
+		primary, standby = c.machines[1], c.machines[2]
+		if standby.check("/primary") == nil {
 			primary, standby = standby, primary
 		}
 		return errors.Join(primary.check("/primary"), standby.check("/replica"))

@@ -15,17 +15,17 @@ import (
 // prepareYield runs while the primary still serves. It checks the successor, writes a checkpoint, and waits for the
 // successor to replay it, so that the shutdown and the promotion will be short.
 func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
-	successor, err := p.instance.connectPeer(ctx, to.Endpoint)
+	successor, err := p.local.dialer.connectPeer(ctx, to.Endpoint)
 	if err != nil {
 		return err
 	}
 	defer successor.Close(ctx)
-	if err := checkSuccessor(ctx, successor, to, p.epoch); err != nil {
+	if err := checkSuccessor(ctx, successor, to, p.term.epoch); err != nil {
 		return err
 	}
 	login, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	conn, err := p.instance.awaitSession(login)
+	conn, err := p.local.dialer.awaitSession(login)
 	if err != nil {
 		return p.prepareWithoutSession(ctx, to, err)
 	}
@@ -33,14 +33,14 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 	senders, err := querySenders(ctx, conn)
 	if err != nil {
 		return err
-	} else if !findSender(senders, voterName(to.Replica, p.epoch)).Streaming {
+	} else if !findSender(senders, voterName(to.Replica, p.term.epoch)).Streaming {
 		return fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 	}
-	p.instance.server.signalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
+	p.local.server.signalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
 	archived, cancel := context.WithTimeout(ctx, archiveWait)
 	defer cancel()
 	_ = poll(archived, func() (bool, error) {
-		return !p.instance.server.archiving() || p.instance.archiving.load().ready.failure != "", nil
+		return !p.local.wal.archiving() || p.archive.archiverFailure() != "", nil
 	})
 	return repeatUntilQuick(ctx, func() error { return p.replicateCheckpoint(ctx, conn, to) })
 }
@@ -50,11 +50,11 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 func (p *primary) prepareWithoutSession(ctx context.Context, to shard.Member, loginErr error) error {
 	if ctx.Err() != nil || errors.Is(loginErr, errNotRunning) {
 		return loginErr
-	} else if stall := p.instance.disks.essential.load(); stall.waited > 0 {
-		return hungDiskError{stall.dir}
+	} else if stall := p.local.disks.stall(); stall.waited > 0 {
+		return hungDiskError{dir: stall.dir}
 	}
-	p.instance.log.Warn("skipping the checkpoint before a hand-over", "reason", loginErr)
-	p.successorPID = findSender(p.senders.load(), voterName(to.Replica, p.epoch)).PID
+	p.local.log.Warn("skipping the checkpoint before a hand-over", "reason", loginErr)
+	p.successorPID = findSender(p.senders.load(), voterName(to.Replica, p.term.epoch)).PID
 	if !senderTitle.MatchString(readProcess(p.successorPID).title) { // the monitor may have lost its session too
 		p.successorPID = 0
 	}
@@ -72,8 +72,9 @@ func (p *primary) replicateCheckpoint(ctx context.Context, conn *pgx.Conn, to sh
 	}
 	return poll(ctx, func() (bool, error) {
 		senders, err := querySenders(ctx, conn)
-		s := findSender(senders, voterName(to.Replica, p.epoch))
-		if p.successorPID = s.PID; err == nil && !s.Streaming {
+		s := findSender(senders, voterName(to.Replica, p.term.epoch))
+		p.successorPID = s.PID
+		if err == nil && !s.Streaming {
 			err = fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 		}
 		return s.Replayed >= lsn, err
@@ -108,39 +109,38 @@ func checkSuccessor(ctx context.Context, successor *pgx.Conn, to shard.Member, e
 // yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow
 // without a rewind.
 func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, error) {
-	in := p.instance
-	in.stopTask()
-	in.self.stop()
-	in.log.Info("handing over", "to", to.Endpoint)
+	p.local.calls.stopTask()
+	p.local.self.stop()
+	p.local.log.Info("handing over", "to", to.Endpoint)
 	at, err := p.shutDown(ctx, to)
-	if err == nil && in.server.running() && in.server.archiving() {
+	if err == nil && p.local.server.running() && p.local.wal.archiving() {
 		// Let the archiver finish, but not for long if the successor can archive the rest: its commits may need this
 		// copy. The server writes no WAL any more.
-		pid, limit := in.server.readPIDFile().pid, stopTimeout
-		if in.repository() != nil {
+		pid, limit := p.local.server.readPIDFile().pid, stopTimeout
+		if p.local.repository() != nil {
 			limit = lastArchiveWait
 		}
 		time.AfterFunc(limit, func() {
-			if in.server.readPIDFile().pid == pid {
-				in.server.signal(syscall.SIGQUIT)
+			if p.local.server.readPIDFile().pid == pid {
+				p.local.server.signal(syscall.SIGQUIT)
 			}
 		})
 	} else {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
 		defer cancel()
-		if err = errors.Join(err, in.killPrimary(ctx)); err != nil { // the server may still wait for other standbys
+		if err = errors.Join(err, p.local.killPrimary(ctx)); err != nil { // the server may still wait for other standbys
 			return at, err
 		}
 	}
-	in.lastStart = time.Time{}
-	return at, in.update(func(s *state) { s.Primary, s.Unverified = false, false })
+	p.local.expectRestart()
+	return at, p.local.state.update(func(s *state) { s.Primary, s.Unverified = false, false })
 }
 
 func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Position, err error) {
-	server := p.instance.server
+	server := p.local.server
 	server.signal(syscall.SIGINT)
 	server.signalAll(anyTitle, syscall.SIGCONT) // the watchdog may have frozen it
-	successor, err := p.instance.connectPeer(ctx, to.Endpoint)
+	successor, err := p.local.dialer.connectPeer(ctx, to.Endpoint)
 	if err != nil {
 		return at, err
 	}
@@ -152,7 +152,8 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 		if control, err = server.controlData(ctx); err != nil {
 			return at, fmt.Errorf("the shutdown has not completed: %w", err)
 		}
-		if done = control["Database cluster state"] == "shut down"; exited && !done {
+		done = control["Database cluster state"] == "shut down"
+		if exited && !done {
 			return at, server.exitError(crash)
 		}
 		// Terminate all WAL senders except the successor's, because a receiver that does not read delays the shutdown.
@@ -160,7 +161,7 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 			server.signalAll("walsender", syscall.SIGTERM, p.successorPID)
 		}
 	}
-	at.Epoch = p.instance.status().Held.Position.Epoch
+	at.Epoch = p.local.status().Held.Position.Epoch
 	err = poll(ctx, func() (bool, error) {
 		at.Offset, err = queryReplayed(ctx, successor)
 		return at.Offset > parseLSN(control["Latest checkpoint location"]), err

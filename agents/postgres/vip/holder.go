@@ -70,7 +70,8 @@ func (h *Holder) Step() error {
 		h.refusal = nil
 		return h.bridgeLapse()
 	}
-	if h.leasedAt = time.Now(); h.holding == nil {
+	h.leasedAt = time.Now()
+	if h.holding == nil {
 		return h.takeWithBackoff()
 	}
 	return errors.Join(h.holding.renew(), h.holding.announceIfDue())
@@ -137,7 +138,8 @@ func (h *Holder) take() error {
 		return &ConflictError{other}
 	}
 	if conflict, ok := errors.AsType[*ConflictError](h.refusal.err); ok {
-		if h.refusal.silentProbes++; h.refusal.silentProbes < silentProbesAfterConflict {
+		h.refusal.silentProbes++
+		if h.refusal.silentProbes < silentProbesAfterConflict {
 			return conflict
 		}
 	}
@@ -167,7 +169,8 @@ func (h *holding) renew() error {
 
 func (h *holding) announceIfDue() error {
 	if h.announcements < announcements && time.Since(h.announcedAt) >= announceInterval {
-		if h.announcedAt, h.announceErr = time.Now(), h.announce(); h.announceErr == nil {
+		h.announcedAt, h.announceErr = time.Now(), h.announce()
+		if h.announceErr == nil {
 			h.announcements++
 		}
 	}

@@ -221,7 +221,8 @@ func TestReleaseResetsOnlyConnectionsToAddress(t *testing.T) {
 		waiting, _ := connect(p.right, p.left, p.address)
 		outgoing, _ := connect(p.left, p.right, p.right.own)
 		p.left.leased = false
-		if p.must(p.left.step()); p.left.has() {
+		p.must(p.left.step())
+		if p.left.has() {
 			p.Error("the address has outlasted the lease and the patience")
 		}
 		_, err := waiting.Read(make([]byte, 1))
@@ -235,11 +236,13 @@ func TestCheckNamesWhatIsMissing(t *testing.T) {
 	runPair(t, func(p *pair) {
 		p.must(Check(p.address))
 		p.wantError(Check(netip.MustParseAddr("203.0.113.1")), "no interface")
-		if p.left.setIPv6("ndisc_notify", "0"); p.address.Is6() {
+		p.left.setIPv6("ndisc_notify", "0")
+		if p.address.Is6() {
 			p.wantError(Check(p.address), "sysctl -w net/ipv6/conf/eth0/ndisc_notify=1")
 			p.left.setIPv6("accept_dad", "1")
 			p.left.leased = true
-			if p.wantError(p.left.step(), "eth0/accept_dad=0"); !p.left.has() {
+			p.wantError(p.left.step(), "eth0/accept_dad=0")
+			if !p.left.has() {
 				p.Error("the holder lacks the address, want it to serve the clients that ask for it")
 			}
 		}
