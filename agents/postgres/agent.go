@@ -8,58 +8,12 @@
 // In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an
 // LSN. Do not compare it with shard.Copy.Epoch, which is Cairn's epoch.
 //
-// A copy is whole if it has every commit that it has acknowledged (see phase). The module is a library that the server
-// loads, and that keeps clients out of a primary without a lease. A hand-over is a switchover.
+// A copy is whole if it has every commit that it has acknowledged (see local.Phase). The module is a library that the
+// server loads, and that keeps clients out of a primary without a lease. A hand-over is a switchover.
 //
-//	agent.go      the methods that Cairn calls; start here
-//	instance.go   one copy, and its background task
-//	state.go      the phases of a copy, and its durable state
-//	server.go     PostgreSQL's processes and programs
-//	programs.go   which version of PostgreSQL runs a data directory
-//	connect.go    sessions, and the password files
-//	login.go      log in despite catalog locks, or without the database "postgres"
-//	process.go    the server's processes, as the kernel shows them
-//	fence.go      stop replication
-//	position.go   find the position, with or without a session
-//	lead.go       lead
-//	confirm.go    change the members
-//	alone.go      commit while no standby is in sync; stream.go speaks the replication protocol
-//	stall.go      find the standbys that hold up commits
-//	promote.go    end the recovery of a standby
-//	timeline.go   give each leader a unique timeline
-//	quorum.go     the rule for acknowledgements: synchronous_standby_names
-//	yield.go      hand over
-//	primary.go    watch a primary and its lease
-//	health.go     tell a server that hangs from one that is busy or locked
-//	disk.go       notice a disk that hangs; login_probe.go and loopback.go notice that clients cannot get in
-//	status.go     report a copy to Cairn
-//	patience.go   wait for steps that take long with much data
-//	standby.go    keep a standby streaming
-//	upstream.go   follow a foreign primary
-//	delay.go      delay an observer; incoming.go links the files of pg_receivewal
-//	rebuild.go    initdb, clone, rewind
-//	replace.go    run the steps of a restore or an upgrade; switch.go puts their data in place
-//	restore.go    restore a backup; the files restore_*.go have its parts
-//	upgrade.go    major upgrades; upgrade_check.go comes first, and upgrade_tools.go runs pg_upgrade
-//	backoff.go    pauses between clones and restarts
-//	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one
-//	takeover.go   could this copy take over now?
-//	startable.go  would its server start again?
-//	password.go   check and change the agents' password
-//	pause.go      respect a paused replay
-//	slots.go      replication slots
-//	repository.go take and list backups; backup/ runs the tool
-//	archive.go    keep the WAL archive complete, with inherit.go and spool.go; segments.go names the files
-//	              and archive_fence.go keeps other servers out
-//	retention.go  let a standby give up WAL before its disk is full
-//	catchup.go    give a standby data and WAL from the repository
-//	settings.go   the configuration files of a server; autoconf.go keeps the agent's parameters out of backups
-//	document.go   settings from Cairn, and reading them back
-//	adopt.go      take over a running server, and hand it back
-//	config.go     the agent's configuration file; secrets.go finds the keys that it exposes
-//	routing.go    virtual IP addresses (package vip), and the role hook (package hook)
-//	http.go       health checks and metrics
-//	module/       the part of fencing that runs inside the server
+// This package only receives Cairn's calls (agent.go; start here), connects the parts of each copy (copy.go), and
+// serves health checks and metrics (http.go). The packages below internal do the work, and
+// docs/explanation/architecture.md lists them. module/ has the part of fencing that runs inside the server.
 package postgres
 
 import (
@@ -80,15 +34,19 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cairndb/cairn/agents/postgres/vip"
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/primary"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
 )
 
 // Agent runs the PostgreSQL servers of one node. Pass it to agent.Serve. It is safe for concurrent use.
 type Agent struct {
-	machine  *machine
-	cfg      *Config       // the machine's
-	settings *liveSettings // the machine's
+	machine  *local.Machine
+	cfg      *Config            // the machine's
+	settings *conf.LiveSettings // the machine's
 	log      *slog.Logger
 
 	stopDraining context.CancelFunc // ends drainSpools
@@ -106,39 +64,40 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		return nil, err
 	}
 	for _, m := range a.allCopies() {
-		if m.local.state.Load().Released {
+		if m.local.State.Load().Released {
 			continue
 		}
-		if err := errors.Join(m.local.killPrimary(ctx), m.replacer.tidyStaged(ctx)); err != nil {
+		if err := errors.Join(m.local.KillPrimary(ctx), m.replacer.TidyStaged(ctx)); err != nil {
 			return nil, err
 		}
-		m.archive.removeScratch()
+		m.archive.RemoveScratch()
 	}
 	document, documentErr := a.readDocument()
 	if err := errors.Join(a.inspectMachine(ctx), documentErr); err != nil {
 		return nil, err
 	}
 	if len(a.cfg.VirtualIPs) > 0 { // not part of Check, which the node runs without the agent's capabilities
-		if err := vip.CheckCapability(); err != nil {
+		if err := supervisor.CheckCapability(); err != nil {
 			return nil, fmt.Errorf("virtual_ips: %w", err)
 		}
 	}
 	for _, path := range []string{cfg.PasswordFile, cfg.SuperuserPasswordFile} {
-		if isPublic(path) { // only logged, because that is usual for a secret that is mounted into a container
+		// Only logged, because that is usual for a secret that is mounted into a container.
+		if supervisor.IsPublic(path) {
 			log.Warn("every account can read a password file: give it to the agent's user, with mode 600", "path", path)
 		}
 	}
-	present, unlock := a.settings.lock()
-	*present = layers{file: cfg.Settings, document: document}
-	a.settings.Store(present.merged())
+	present, unlock := a.settings.Lock()
+	*present = conf.Layers{File: cfg.Settings, Document: document}
+	a.settings.Store(present.Merged())
 	unlock()
 	if cfg.RestoreFrom != nil {
-		if err := cfg.RestoreFrom.Install(cfg.restoreFromDir()); err != nil {
+		if err := cfg.RestoreFrom.Install(cfg.RestoreFromDir()); err != nil {
 			return nil, fmt.Errorf("restore_from: %w", err)
 		}
 	}
 	if cfg.Backup != nil {
-		if err := cfg.Backup.Install(cfg.backupDir()); err != nil {
+		if err := cfg.Backup.Install(cfg.BackupDir()); err != nil {
 			return nil, fmt.Errorf("backup: %w", err)
 		}
 	}
@@ -158,8 +117,8 @@ func Check(ctx context.Context, cfg Config) error {
 
 // load returns an agent that has read the state of its copies.
 func load(cfg Config, log *slog.Logger) (*Agent, error) {
-	m := newMachine(cfg)
-	a := &Agent{machine: m, cfg: m.cfg, settings: m.settings, log: log, copies: map[shard.ID]*managedCopy{}}
+	m := local.NewMachine(cfg)
+	a := &Agent{machine: m, cfg: m.Cfg, settings: m.Settings, log: log, copies: map[shard.ID]*managedCopy{}}
 	entries, err := os.ReadDir(cfg.Directory)
 	for _, e := range entries {
 		if id, err := strconv.ParseUint(e.Name(), 10, 32); err == nil {
@@ -180,7 +139,7 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	a.machine.account.usualMajor = versions[0].major
+	a.machine.Account.UsualMajor = versions[0].Major
 	host, _, _ := net.SplitHostPort(a.cfg.Listen)
 	l, err := net.Listen("tcp", net.JoinHostPort(host, "0"))
 	if err != nil {
@@ -195,11 +154,11 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 	if err := syscall.Statfs(a.cfg.Directory, &disk); err != nil {
 		return err
 	}
-	a.machine.account.superuser = self.Username
-	a.machine.diskBytes = disk.Blocks * uint64(disk.Bsize)
-	a.machine.account.password, err = readPassword(a.cfg.PasswordFile)
+	a.machine.Account.Superuser = self.Username
+	a.machine.DiskBytes = disk.Blocks * uint64(disk.Bsize)
+	a.machine.Account.Password, err = conf.ReadPassword(a.cfg.PasswordFile)
 	if err != nil {
-		return fmt.Errorf("password_file, read as user %s: %w", a.machine.account.superuser, err)
+		return fmt.Errorf("password_file, read as user %s: %w", a.machine.Account.Superuser, err)
 	}
 	return a.checkSettings(ctx, &a.cfg.Settings)
 }
@@ -211,11 +170,11 @@ func (a *Agent) Close(ctx context.Context) error {
 	errs := make([]error, len(all))
 	var wg sync.WaitGroup
 	for i, m := range all {
-		m.promoter.interruptPromotion(afterAllEpochs)
+		m.promoter.InterruptPromotion(primary.AfterAllEpochs)
 		wg.Go(func() {
-			errs[i] = m.local.calls.runExclusive(ctx, func() error { return m.close(ctx) })
-			m.router.close()
-			m.local.disks.stop()
+			errs[i] = m.local.Calls.RunExclusive(ctx, func() error { return m.close(ctx) })
+			m.router.Close()
+			m.local.Disks.Stop()
 		})
 	}
 	wg.Wait()
@@ -232,8 +191,9 @@ func (a *Agent) Supports(c shard.Capability) bool {
 func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
 	var held shard.Held
 	err := a.call(ctx, id, e, func(ctx context.Context, m *managedCopy) (err error) {
-		held, err = m.local.fence(ctx, e)
-		return cmp.Or(err, m.local.disks.check()) // if only the disk of the WAL hangs, the copy answers, but cannot lead
+		held, err = m.local.Fence(ctx, e)
+		// If only the disk of the WAL hangs, the copy answers, but cannot lead.
+		return cmp.Or(err, m.local.Disks.Check())
 	})
 	if err != nil {
 		return shard.Held{}, err
@@ -248,17 +208,23 @@ func (a *Agent) Follow(ctx context.Context, c shard.Copy) error {
 	} else if c.History == 0 {
 		return errors.New("PostgreSQL does not elect its leaders: create the group with --storage postgres")
 	}
-	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, m *managedCopy) error { return m.follower.follow(ctx, c) })
+	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, m *managedCopy) error {
+		return m.follower.Follow(ctx, c)
+	})
 }
 
 // Lead implements shard.Storage.
 func (a *Agent) Lead(ctx context.Context, c shard.Copy) error {
-	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, m *managedCopy) error { return m.promoter.lead(ctx, c) })
+	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, m *managedCopy) error {
+		return m.promoter.Lead(ctx, c)
+	})
 }
 
 // Confirm implements shard.Storage.
 func (a *Agent) Confirm(ctx context.Context, c shard.Copy) error {
-	return a.callPrimary(ctx, c.ID, c.Epoch, func(ctx context.Context, p *primary) error { return p.confirm(ctx, c) })
+	return a.callPrimary(ctx, c.ID, c.Epoch, func(ctx context.Context, p *primary.Task) error {
+		return p.Confirm(ctx, c)
+	})
 }
 
 // PrepareYield implements shard.Supervisor.
@@ -268,11 +234,13 @@ func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 		return err
 	}
 	// Give up sooner than other calls, because a forced transfer waits for this error.
-	err = m.local.disks.abandonAfter(ctx, m.local.unresponsiveAfter(), func(ctx context.Context) error {
-		return a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary) error { return p.prepareYield(ctx, to) })
+	err = m.local.Disks.AbandonAfter(ctx, m.local.UnresponsiveAfter(), func(ctx context.Context) error {
+		return a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary.Task) error {
+			return p.PrepareYield(ctx, to)
+		})
 	})
 	if err == nil {
-		m.router.announceSwitchover(ctx) // outside callPrimary, so that Fence does not wait for the hook
+		m.router.AnnounceSwitchover(ctx) // outside callPrimary, so that Fence does not wait for the hook
 	}
 	return err
 }
@@ -281,8 +249,8 @@ func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 // next Lead fails too, and the epoch ends.
 func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
 	var at shard.Position
-	err := a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary) (err error) {
-		at, err = p.yield(ctx, to)
+	err := a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary.Task) (err error) {
+		at, err = p.Yield(ctx, to)
 		return err
 	})
 	if err != nil {
@@ -294,10 +262,10 @@ func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.
 // SetPaused implements shard.Supervisor.
 func (a *Agent) SetPaused(_ context.Context, id shard.ID, paused bool) error {
 	m, err := a.copyOf(id)
-	if err != nil || m.local.state.Load().Paused == paused { // update would wait for any write that hangs
+	if err != nil || m.local.State.Load().Paused == paused { // update would wait for any write that hangs
 		return err
 	}
-	return m.local.state.update(func(s *state) { s.Paused = paused })
+	return m.local.State.Update(func(s *local.State) { s.Paused = paused })
 }
 
 // Drop implements shard.Storage. It deletes only data that the agent has created or adopted, and has not released.
@@ -306,17 +274,17 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 	if err != nil {
 		return err
 	}
-	m.promoter.interruptPromotion(afterAllEpochs)
-	return m.local.calls.runExclusive(ctx, func() error { return m.drop(ctx) })
+	m.promoter.InterruptPromotion(primary.AfterAllEpochs)
+	return m.local.Calls.RunExclusive(ctx, func() error { return m.drop(ctx) })
 }
 
 // Status implements shard.Storage. It includes a missing copy that has something to report: warnings, or the followers
 // of a primary that is being adopted.
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
 	for _, m := range a.allCopies() {
-		if st := m.local.status(); (len(ids) == 0 || slices.Contains(ids, m.local.id)) &&
+		if st := m.local.Status(); (len(ids) == 0 || slices.Contains(ids, m.local.ID)) &&
 			(!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {
-			st.Archive = m.archive.status()
+			st.Archive = m.archive.Status()
 			all = append(all, st)
 		}
 	}
@@ -328,26 +296,29 @@ func (a *Agent) Latency(context.Context) (time.Duration, error) { return 0, nil 
 
 // LimitCopying implements shard.Throttler. The limit applies to each clone that starts afterwards.
 func (a *Agent) LimitCopying(_ context.Context, bytesPerSecond int64) error {
-	a.machine.limitCopying(bytesPerSecond)
+	a.machine.LimitCopying(bytesPerSecond)
 	return nil
 }
 
 // call runs f, serialized with all other calls for the copy. It fails if the copy was released, or has accepted an
-// epoch after e. If the disk hangs, it fails while f is still running: see abandonAfter.
-func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *managedCopy) error) error {
+// epoch after e. If the disk hangs, it fails while f is still running: see AbandonAfter.
+func (a *Agent) call(
+	ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *managedCopy) error,
+) error {
 	m, err := a.copyOf(id)
 	if err != nil {
 		return err
 	}
-	m.local.watchDisks()
-	m.promoter.interruptPromotion(e)
-	return m.local.disks.abandonAfter(ctx, diskPatience(a.cfg, m.local.leadership.Load()), func(ctx context.Context) error {
-		return m.local.calls.runExclusive(ctx, func() error {
-			switch st := m.local.state.Load(); {
+	m.local.WatchDisks()
+	m.promoter.InterruptPromotion(e)
+	patience := local.DiskPatience(a.cfg, m.local.Leadership.Load())
+	return m.local.Disks.AbandonAfter(ctx, patience, func(ctx context.Context) error {
+		return m.local.Calls.RunExclusive(ctx, func() error {
+			switch st := m.local.State.Load(); {
 			case st.Released:
-				return errReleased
+				return local.ErrReleased
 			case e < st.Epoch:
-				return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, m.local.dir, st.Epoch)
+				return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, m.local.Dir, st.Epoch)
 			}
 			return f(ctx, m)
 		})
@@ -355,10 +326,10 @@ func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(con
 }
 
 func (a *Agent) callPrimary(
-	ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *primary) error,
+	ctx context.Context, id shard.ID, e shard.Epoch, f func(context.Context, *primary.Task) error,
 ) error {
 	return a.call(ctx, id, e, func(ctx context.Context, m *managedCopy) error {
-		p, err := m.promoter.leadingAt(e)
+		p, err := m.promoter.LeadingAt(e)
 		if err != nil {
 			return err
 		}
@@ -371,7 +342,7 @@ func (a *Agent) copyOf(id shard.ID) (*managedCopy, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.copies[id] == nil {
-		in, err := newInstance(a.machine, id, a.log)
+		in, err := local.New(a.machine, id, a.log)
 		if err != nil {
 			return nil, err
 		}
@@ -384,5 +355,45 @@ func (a *Agent) copyOf(id shard.ID) (*managedCopy, error) {
 func (a *Agent) allCopies() []*managedCopy {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return slices.SortedFunc(maps.Values(a.copies), func(x, y *managedCopy) int { return cmp.Compare(x.local.id, y.local.id) })
+	return slices.SortedFunc(maps.Values(a.copies), func(x, y *managedCopy) int {
+		return cmp.Compare(x.local.ID, y.local.ID)
+	})
+}
+
+// Release hands the servers of this node back to the operator, without a restart. Replication continues as it is, but
+// nothing fences or fails over any more, and dropping the group deletes no data. All shards must be paused.
+func (a *Agent) Release(ctx context.Context) error {
+	pausing, cancel := context.WithTimeout(ctx, pauseArrival)
+	defer cancel()
+	for _, m := range a.allCopies() {
+		mayRelease := func() (bool, error) {
+			st := m.local.State.Load()
+			return st.Phase == local.Absent || st.Paused, nil
+		}
+		if supervisor.Poll(pausing, mayRelease) != nil {
+			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", m.local.ID, a.cfg.Group)
+		}
+	}
+	for _, m := range a.allCopies() {
+		if err := m.local.Calls.RunExclusive(ctx, func() error { return m.local.Release() }); err != nil {
+			return fmt.Errorf("shard %d: %w", m.local.ID, err)
+		}
+	}
+	return nil
+}
+
+// programsInUse returns the versions that run this node's copies, or the version in bin_dir if there is no copy. The
+// settings must suit only those versions, and the others may be uninstalled.
+func (a *Agent) programsInUse(ctx context.Context) ([]server.Programs, error) {
+	var used []server.Programs
+	for _, m := range a.allCopies() {
+		if p := m.local.Server.Programs(); p.Major != 0 && !slices.Contains(used, p) {
+			used = append(used, p)
+		}
+	}
+	if len(used) > 0 {
+		return used, nil
+	}
+	p, err := a.machine.Installed.Inspect(ctx, a.cfg.BinDir)
+	return []server.Programs{p}, err
 }

@@ -11,6 +11,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -43,7 +45,7 @@ var states = []string{
 func (a *Agent) Reports() []Report {
 	all := []Report{}
 	for _, m := range a.allCopies() {
-		if m.local.state.Load().Phase != absent {
+		if m.local.State.Load().Phase != local.Absent {
 			all = append(all, m.report())
 		}
 	}
@@ -51,42 +53,42 @@ func (a *Agent) Reports() []Report {
 }
 
 func (m *managedCopy) report() Report {
-	st, o := m.local.state.Load(), m.local.observed.load()
+	st, o := m.local.State.Load(), m.local.Observed.Load()
 	at := o.Held.Position
 	r := Report{
-		Shard:    m.local.id,
-		Port:     m.local.port,
-		State:    o.activity,
+		Shard:    m.local.ID,
+		Port:     m.local.Port,
+		State:    o.Activity,
 		Epoch:    uint64(st.Epoch),
 		Timeline: uint64(at.Epoch),
-		LSN:      formatLSN(at.Offset),
+		LSN:      wal.FormatLSN(at.Offset),
 		Paused:   st.Paused,
-		Warnings: m.local.status().Warnings,
+		Warnings: m.local.Status().Warnings,
 		lsn:      at.Offset,
 	}
 	if st.Delayed {
-		r.ReplayDelaySeconds = m.local.cfg.ReplayDelay.Seconds()
+		r.ReplayDelaySeconds = m.local.Cfg.ReplayDelay.Seconds()
 	}
-	diskStalls := m.local.disks.check() != nil // if so, the cases that read files must not be reached
-	switch p := m.local.leadership.Load(); {
+	diskStalls := m.local.Disks.Check() != nil // if so, the cases that read files must not be reached
+	switch p := m.local.Leadership.Load(); {
 	case st.Released:
 		r.State = "released"
-	case o.logins.refusesAll, p != nil && p.diskHung.Load():
+	case o.Logins.RefusesAll, p != nil && p.DiskHung.Load():
 		r.State = "unresponsive"
-	case diskStalls && p.serves(): // a load balancer would end the sessions, and has no other primary yet
+	case diskStalls && p.Serves(): // a load balancer would end the sessions, and has no other primary yet
 		r.State = "primary"
-	case diskStalls, m.local.isHung(), (p != nil || o.streaming) && m.local.server.isStopping():
+	case diskStalls, m.local.IsHung(), (p != nil || o.Streaming) && m.local.Server.IsStopping():
 		r.State = "unresponsive"
-	case p.serves():
+	case p.Serves():
 		r.State = "primary"
-	case p != nil && !p.established.Load():
+	case p != nil && !p.Established.Load():
 		r.State = "promoting"
-	case o.streaming && m.local.isObserver():
-		r.State, r.LagBytes = "observer", o.lag
-	case o.streaming:
-		r.State, r.LagBytes = "standby", o.lag
+	case o.Streaming && m.local.IsObserver():
+		r.State, r.LagBytes = "observer", o.Lag
+	case o.Streaming:
+		r.State, r.LagBytes = "standby", o.Lag
 	case p == nil && r.State != "": // report the standby's activity, such as "cloning"
-	case m.local.server.running():
+	case m.local.Server.Running():
 		r.State = "fenced"
 	default:
 		r.State = "stopped"

@@ -18,7 +18,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/agents/postgres"
-	"github.com/cairndb/cairn/agents/postgres/vip"
 	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/agent"
@@ -121,7 +120,7 @@ func becomeUser(cfg postgres.Config) error {
 		}
 		setUID := syscall.Setuid
 		if len(cfg.VirtualIPs) > 0 {
-			setUID = vip.SetUID
+			setUID = postgres.SetUID
 		}
 		uid, gid := number(u.Uid), number(u.Gid)
 		if err := errors.Join(os.Chown(cfg.Directory, uid, gid), syscall.Setgroups(groups), syscall.Setgid(gid),
@@ -129,7 +128,7 @@ func becomeUser(cfg postgres.Config) error {
 			return fmt.Errorf("switch to user %s: %w", cfg.User, err)
 		}
 	}
-	if err := vip.WithholdCapability(); err != nil {
+	if err := postgres.WithholdCapability(); err != nil {
 		return fmt.Errorf("keep CAP_NET_ADMIN from the servers: %w", err)
 	}
 	syscall.Umask(0o077)

@@ -1,0 +1,25 @@
+package checks
+
+import (
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+)
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// measureInterval is the interval at which the agent walks a data directory for its size.
+	measureInterval = 10 * time.Second
+	// loginProbeInterval is the pause between two tests of a server's logins, which the server may log. A problem is
+	// reported after minLoginFailures in a row, because a server that restarts refuses a login too.
+	loginProbeInterval = 3 * time.Second
+	minLoginFailures   = 3
+	// uncheckedAfter is how long the checks for a takeover may fail without a warning: longer than a restart.
+	uncheckedAfter = 2 * server.InspectTimeout
+	// peerProbeInterval is the interval at which a primary logs in to its standbys, which may log each login.
+	peerProbeInterval = 10 * time.Second
+	// passwordExpiryWarning is how long before its expiry the password causes a warning: longer than a weekend.
+	passwordExpiryWarning = 7 * 24 * time.Hour
+	// maxPathBytes is the limit of Linux for a path.
+	maxPathBytes = 4096
+)

@@ -1,0 +1,80 @@
+package checks
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// loopbackCheck finds out whether the host of Config.Listen is a loopback address although other copies are on other
+// machines. Debian's installer causes that with a line such as "127.0.1.1 db1" in /etc/hosts.
+//
+// The check keeps the first address that it has resolved, because the agent and its servers keep their sockets too.
+type loopbackCheck struct {
+	address supervisor.Guarded[netip.Addr]
+}
+
+// run updates the copy's warning until ctx ends, or the result is final.
+func (l *loopbackCheck) run(ctx context.Context, in *local.Instance) {
+	for supervisor.Wait(ctx, supervisor.UpkeepInterval) == nil {
+		own := l.address.Load()
+		if !own.IsValid() {
+			own = resolveHost(ctx, in.Cfg.Listen)
+			l.address.Update(func(a *netip.Addr) { *a = own })
+		}
+		if own.IsValid() && !own.IsLoopback() {
+			return
+		}
+		c := in.LatestCopy.Load()
+		if p := in.Leadership.Load(); p != nil {
+			c = p.Members.Load()
+		}
+		isRemote := func(m shard.Member) bool { return resolveHost(ctx, m.Endpoint).IsGlobalUnicast() }
+		if own.IsLoopback() && slices.ContainsFunc(c.Members, isRemote) {
+			_, overridden := in.Settings.Load().Parameters["listen_addresses"]
+			overridden = overridden || len(in.VirtualIPs()) > 0 || in.Adopts
+			in.Warnings.Set(local.TopicLoopback, loopbackWarning(in.Cfg, own, overridden))
+		}
+	}
+}
+
+// loopbackWarning names what listens on a loopback address by mistake, or returns "". overridden is true if the
+// server's listen_addresses does not come from cfg.Listen.
+func loopbackWarning(cfg *conf.Config, address netip.Addr, overridden bool) string {
+	host, _, _ := net.SplitHostPort(cfg.Listen)
+	httpHost, _, _ := net.SplitHostPort(cfg.HTTP)
+	unreachable := "PostgreSQL"
+	switch {
+	case host == address.String():
+		return fmt.Sprintf("other machines cannot reach %s: correct listen, and restart the agent", cfg.Listen)
+	case overridden && httpHost != host:
+		return ""
+	case overridden:
+		unreachable = "the health checks"
+	}
+	return fmt.Sprintf("%s resolves to %s on its own machine, so other machines cannot reach %s: "+
+		"correct /etc/hosts or give listen an IP address, and restart the agent", host, address, unreachable)
+}
+
+// resolveHost returns an address of a HOST:PORT, or the zero address. The result is a loopback address only if the host
+// has no other.
+func resolveHost(ctx context.Context, endpoint string) (address netip.Addr) {
+	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+	defer cancel()
+	host, _, _ := net.SplitHostPort(endpoint)
+	all, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host) // the caller tries again
+	for _, a := range all {
+		if !address.IsValid() || a.IsGlobalUnicast() {
+			address = a.Unmap()
+		}
+	}
+	return address
+}

@@ -1,0 +1,51 @@
+package checks
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+)
+
+// measure runs until ctx ends. It regularly measures the size of the copy, updates the warnings about its files and
+// processes, and rotates the server's log.
+func (w *Watcher) measure(ctx context.Context) {
+	for interval := supervisor.Tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
+		hadData := w.local.State.Load().HasData()
+		bytes, unreadable, full := int64(0), "", ""
+		for _, dir := range append([]string{w.local.Server.RealPath()}, w.local.Server.TablespaceDirs()...) {
+			n, path := server.WalkFiles(ctx, dir)
+			bytes = bytes + n
+			unreadable = cmp.Or(unreadable, path)
+			full = cmp.Or(full, supervisor.CheckDisk(dir))
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		w.local.Observed.Update(func(o *local.Observation) {
+			o.Bytes, o.CopyTime = bytes, w.local.Machine.CloneTime(bytes)
+		})
+		w.local.Warnings.Set(local.TopicDisk, cmp.Or(full, supervisor.CheckDisk(w.local.Server.Path("pg_wal"))))
+		if unreadable == "" {
+			w.local.Warnings.Clear(local.TopicUnreadable)
+		} else {
+			w.local.Warnings.Setf(local.TopicUnreadable, "the server cannot read %s, so clones and rewinds fail: "+
+				"move it away, or give it to the user %s",
+				unreadable, w.local.Account.Superuser)
+		}
+		w.local.Warnings.Set(local.TopicSecrets, w.local.Cfg.ExposedSecrets())
+		w.local.Warnings.Set(local.TopicStopped, w.local.Server.CheckProcesses())
+		if err := w.local.Server.RotateLog(); err != nil {
+			w.local.Log.Warn("cannot rotate the server's log", "error", err)
+		}
+		// The end of a clone ends the pause, so that a new standby does not report the size of an empty directory.
+		for start := time.Now(); time.Since(start) < interval && w.local.State.Load().HasData() == hadData; {
+			if supervisor.Wait(ctx, supervisor.Tick) != nil {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,50 @@
+package checks
+
+import (
+	"context"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+)
+
+// watchPostmaster keeps local.Instance.HungPID up to date until ctx ends. The agent's sessions cannot show that the
+// postmaster hangs: they are open already.
+func (w *Watcher) watchPostmaster(ctx context.Context) {
+	for supervisor.Wait(ctx, local.ProbeInterval) == nil {
+		answered := make(chan struct{})
+		go func() {
+			defer close(answered)
+			for !w.local.AcceptsConnection(ctx) && supervisor.Wait(ctx, supervisor.Tick) == nil {
+			}
+		}()
+		if pid, hung := w.awaitPostmaster(answered); hung {
+			w.local.HungPID.Store(int64(pid))
+			<-answered
+		}
+		w.local.HungPID.Store(0)
+	}
+}
+
+// awaitPostmaster waits for the answer to a probe, and reports whether the postmaster hangs. It counts ticks instead of
+// reading the clock, so that a pause of the whole machine is ignored. A postmaster that is busy, as in a storm of
+// connections, gets local.BusyFactor times as long. That does not apply during a shutdown, when its only work is to
+// refuse clients.
+func (w *Watcher) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
+	before := server.ReadProcess(w.local.Server.ReadPIDFile().PID)
+	for waited := time.Duration(0); waited < w.local.UnresponsiveAfter(); {
+		select {
+		case <-answered:
+			return 0, false
+		case <-time.After(supervisor.Tick):
+		}
+		now := server.ReadProcess(before.PID)
+		if (now.State == "R" || now.Work != before.Work) && !w.local.Server.IsStopping() {
+			waited += supervisor.Tick / local.BusyFactor
+		} else {
+			waited += supervisor.Tick
+		}
+	}
+	return before.PID, true
+}

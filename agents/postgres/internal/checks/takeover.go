@@ -1,0 +1,253 @@
+package checks
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/archive"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Could this copy take over now?
+//
+// A running server hides many faults: it keeps the settings that it has loaded, and the connections that it has. The
+// faults would appear only at the next failover. So the agent keeps looking for them. An obstacle would make a takeover
+// fail, and Cairn refuses a hand-over because of it. A risk lets a takeover succeed but do harm, and only raises an
+// alert. If the server does not answer a check, the previous result stays, and a warning says so after a while.
+
+// inspector runs the checks beside the task of a copy. It has its own session, so a blocked check does not delay the
+// task.
+type inspector struct {
+	local   *local.Instance
+	archive *archive.Keeper
+	watcher *Watcher
+	copy    shard.Copy
+	session session.Session
+	checker FileChecker
+
+	storedMatch, usedMatch passwordMatch // for the password in the file, and the one in use
+
+	replayChecked bool // checkReplay has succeeded at least once
+	probedAt      time.Time
+	unreachable   bool // the last probe of the standbys has failed
+}
+
+// inspectRegularly runs until ctx ends. It also tells Cairn when the result changes.
+func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
+	i := &inspector{local: w.local, archive: w.archive, watcher: w, copy: c}
+	i.session.Open = w.local.Dialer.ConnectWithLockTimeout
+	defer i.session.Close()
+	if c.Leader.Replica == c.Replica {
+		w.local.Warnings.Clear(local.TopicDifferences)
+		go w.serveTablespaceChecks(ctx)
+	}
+	checkedAt := time.Now()
+	for last := w.local.Status(); supervisor.Wait(ctx, supervisor.UpkeepInterval) == nil; {
+		var err error
+		if w.local.State.Load().Phase == local.Whole {
+			err = i.inspect(ctx)
+		}
+		if err == nil || !w.local.IsHealthy() || w.local.IsObserver() { // a copy that is down has another warning
+			checkedAt = time.Now()
+			w.local.Warnings.Clear(local.TopicUnchecked)
+		} else if ctx.Err() == nil && time.Since(checkedAt) > uncheckedAfter {
+			w.local.Warnings.Setf(local.TopicUnchecked, "the agent cannot check whether a failover would work: %v", err)
+		}
+		if now := w.local.Status(); now.Obstacle != last.Obstacle || now.AtRisk != last.AtRisk {
+			last = now
+			c.Notify()
+		}
+	}
+}
+
+func (i *inspector) inspect(task context.Context) error {
+	ctx, cancel := context.WithTimeout(task, server.InspectTimeout)
+	defer cancel()
+	conn, err := i.session.Get(ctx)
+	if err != nil {
+		return err
+	}
+	var found []string
+	for _, check := range i.checks() {
+		obstacle, err := check(ctx, conn)
+		if err != nil {
+			return err
+		} else if obstacle != "" {
+			found = append(found, obstacle)
+		}
+	}
+	if task.Err() != nil { // the copy may have been dropped
+		return task.Err()
+	}
+	i.setObstacle(strings.Join(found, "; "))
+	if len(found) == 0 {
+		i.probeStandbys(ctx)
+	}
+	return errors.Join(i.repeatReload(ctx, conn), i.archive.ObserveArchiver(ctx, conn), i.checkSubscriptions(ctx, conn),
+		i.local.Dirs.RecordLinkedTablespaces())
+}
+
+// obstacleCheck returns why the copy could not take over, or "".
+type obstacleCheck func(context.Context, *pgx.Conn) (string, error)
+
+func (i *inspector) checks() []obstacleCheck {
+	if i.local.IsObserver() { // it never takes over
+		return nil
+	}
+	return []obstacleCheck{i.checkFiles, i.checkRole, i.checkReplay, i.checkAddress, i.checkVirtualIPs, i.checkVolumes}
+}
+
+func (i *inspector) setObstacle(obstacle string) {
+	i.local.Observed.Update(func(o *local.Observation) { o.Obstacle = obstacle })
+	switch {
+	case obstacle == "":
+		i.local.Warnings.Clear(local.TopicObstacle)
+	case i.local.State.Load().Primary:
+		i.local.Warnings.Setf(local.TopicObstacle, "would be unable to rejoin as a standby after a failover: %s",
+			obstacle)
+	default:
+		i.local.Warnings.Setf(local.TopicObstacle, "cannot take over: %s", obstacle)
+	}
+}
+
+func (i *inspector) checkFiles(ctx context.Context, conn *pgx.Conn) (string, error) {
+	return i.checker.Check(ctx, i.local, conn, i.copy.Members)
+}
+
+func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, error) {
+	if err := i.local.CheckListening(ctx, conn); err != nil && !conn.IsClosed() {
+		return err.Error(), nil
+	}
+	return "", ctx.Err()
+}
+
+// checkVolumes finds a directory that is read-only, a tablespace that is not mounted, and a disk without room for the
+// WAL of a new timeline.
+func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
+	const writeOK = 2 // W_OK of access(2)
+	for _, dir := range []string{i.local.Dir, i.local.Server.Data, i.local.Server.Path("pg_wal")} {
+		if err := syscall.Access(dir, writeOK); errors.Is(err, syscall.EACCES) || errors.Is(err, syscall.EROFS) {
+			return fmt.Sprintf("the user %s cannot write to %s: %v", i.local.Account.Superuser, dir, err), nil
+		}
+	}
+	for _, l := range i.local.Server.TablespaceLinks() {
+		if !supervisor.Exists(l.Location) {
+			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", l.Location), nil
+		}
+	}
+	var disk syscall.Statfs_t
+	walDir := i.local.Server.Path("pg_wal")
+	if syscall.Statfs(walDir, &disk) == nil && disk.Bavail*uint64(disk.Bsize) < archive.FullDiskBytes {
+		return fmt.Sprintf("less than %d MiB are free for %s: make room", archive.FullDiskBytes>>20, walDir), nil
+	}
+	return "", nil
+}
+
+// checkSubscriptions warns if a primary confirms rows to a publisher before its standbys have them. The module prevents
+// that since it has the parameter cairn.guards_workers.
+func (i *inspector) checkSubscriptions(ctx context.Context, conn *pgx.Conn) error {
+	var names []string
+	if err := conn.QueryRow(ctx, `
+		select array_agg(subname::text order by subname) from pg_subscription
+		where subenabled and lower(subsynccommit) not in ('on', 'true', 'yes', '1', 'remote_apply')
+		      and not pg_is_in_recovery() and current_setting('synchronous_standby_names') <> ''
+		      and current_setting('cairn.guards_workers', true) is null`).Scan(&names); err != nil {
+		return err
+	}
+	if len(names) == 0 {
+		i.local.Warnings.Clear(local.TopicSubscriptions)
+		return nil
+	}
+	i.local.Warnings.Setf(local.TopicSubscriptions,
+		"a failover may lose rows of subscription %s, because the server lacks the current "+
+			"module: run ALTER SUBSCRIPTION … SET (synchronous_commit = on)", strings.Join(names, ", "))
+	return nil
+}
+
+// repeatReload reloads the server again if its replication settings differ from the files. That happens if the files
+// had an error at the previous reload.
+func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
+	var outdated bool
+	err := conn.QueryRow(ctx, `
+		select exists (select from pg_file_settings
+		               where applied and name in ('primary_conninfo', 'primary_slot_name', 'synchronous_standby_names')
+		                     and setting <> current_setting(name))`).Scan(&outdated)
+	if outdated && !i.local.State.Load().Paused {
+		i.local.Server.Signal(syscall.SIGHUP)
+	}
+	return err
+}
+
+// probeStandbys lets a primary log in to its standbys, as it would have to after a failover. Only the second failure in
+// a row is reported, because a standby may be restarting.
+func (i *inspector) probeStandbys(ctx context.Context) {
+	p := i.local.Leadership.Load()
+	if p == nil {
+		i.local.Warnings.Clear(local.TopicPeers)
+		return
+	} else if time.Since(i.probedAt) < peerProbeInterval {
+		return
+	}
+	i.probedAt = time.Now()
+	followers, problem := i.local.Status().Followers, ""
+	for _, m := range p.Members.Load().Members {
+		streams := func(f shard.Follower) bool { return f.Replica == m.Replica && f.CaughtUp }
+		if m.Endpoint == "" || !slices.ContainsFunc(followers, streams) {
+			continue
+		}
+		if m.Observer {
+			i.watcher.probeObserver(ctx, m)
+		} else if conn, err := i.local.Dialer.ConnectPeer(ctx, m.Endpoint); err != nil {
+			problem = fmt.Sprintf("would be unable to follow the standby at %s after a failover: %v", m.Endpoint, err)
+		} else {
+			_ = conn.Close(ctx) // only the login was being tested
+		}
+	}
+	if ctx.Err() == nil && (problem == "" || i.unreachable) {
+		i.local.Warnings.Set(local.TopicPeers, problem)
+	}
+	i.unreachable = problem != ""
+}
+
+// listensOnAll reports whether listen_addresses has a wildcard for an address. Naming the address is not enough,
+// because a standby lacks the address when it starts.
+func listensOnAll(listen string, address netip.Addr) bool {
+	return slices.ContainsFunc(strings.Split(listen, ","), func(entry string) bool {
+		entry = strings.TrimSpace(entry)
+		return entry == "*" || entry == "0.0.0.0" && address.Is4() || entry == "::" && address.Is6()
+	})
+}
+
+// checkVirtualIPs returns why clients could not reach this copy at its virtual addresses after a takeover. On a
+// primary, that is a warning instead of an obstacle, because a hand-over is the remedy.
+func (i *inspector) checkVirtualIPs(ctx context.Context, conn *pgx.Conn) (problem string, _ error) {
+	for _, address := range i.local.VirtualIPs() {
+		var listen string
+		if err := conn.QueryRow(ctx, "show listen_addresses").Scan(&listen); err != nil {
+			return "", err
+		}
+		if err := supervisor.CheckAddress(address); err != nil {
+			problem = supervisor.VirtualIPProblem(address, err)
+		} else if !listensOnAll(listen, address) {
+			problem = supervisor.VirtualIPProblem(address, fmt.Errorf("listen_addresses is %q: set it to '*'", listen))
+		}
+	}
+	if i.local.State.Load().Primary {
+		i.local.Warnings.Set(local.TopicVirtualIPSetup, problem)
+		return "", nil
+	}
+	i.local.Warnings.Clear(local.TopicVirtualIPSetup)
+	return problem, nil
+}

@@ -1,0 +1,40 @@
+package conf
+
+import (
+	"sync"
+	"sync/atomic"
+)
+
+// LiveSettings are the settings of all servers on a node. They are safe for concurrent use.
+type LiveSettings struct {
+	applying sync.Mutex
+	layers   Layers                   // guarded by applying
+	inForce  atomic.Pointer[Settings] // the result of layers, or of the layers that are being applied
+}
+
+// Layers are the two sources of the settings.
+type Layers struct {
+	File     Settings // from the configuration file
+	Document Settings // from Cairn
+}
+
+// Load returns the settings in force, which the caller must not change. It never waits.
+func (s *LiveSettings) Load() *Settings { return s.inForce.Load() }
+
+// Store puts settings in force. The caller holds the lock.
+func (s *LiveSettings) Store(next *Settings) { s.inForce.Store(next) }
+
+// Lock waits until no change is being applied. The caller may read and change the layers until it calls unlock.
+func (s *LiveSettings) Lock() (_ *Layers, unlock func()) {
+	s.applying.Lock()
+	return &s.layers, s.applying.Unlock
+}
+
+// TryDocument returns the document. ok is false while the lock is held.
+func (s *LiveSettings) TryDocument() (_ Settings, ok bool) {
+	if !s.applying.TryLock() {
+		return Settings{}, false
+	}
+	defer s.applying.Unlock()
+	return s.layers.Document, true
+}

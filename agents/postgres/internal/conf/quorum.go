@@ -1,0 +1,84 @@
+package conf
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// SelfName is the application_name with which the agent acknowledges the commits of a primary that is alone.
+const SelfName = "cairn_self"
+
+// VoterName is the application_name with which a whole copy streams. It contains the epoch, so only a copy that has
+// accepted the epoch can acknowledge.
+func VoterName(replica uint64, e shard.Epoch) string {
+	return fmt.Sprintf("%s_e%d", SlotName(replica), e)
+}
+
+// NonVoterName is the application_name of a copy that is not whole. synchronous_standby_names never lists this name, so
+// such a copy cannot acknowledge commits.
+func NonVoterName(replica uint64) string { return SlotName(replica) + NonVoterSuffix }
+
+// NonVoterSuffix ends each NonVoterName.
+const NonVoterSuffix = "_copy"
+
+// QuorumRule returns synchronous_standby_names for the leader c. PostgreSQL has only one list. So during a change of
+// members, the rule asks for so many standbys that any choice of them includes a majority of the old voters and a
+// majority of the new voters. With an in-sync set, the rule asks for all voters, and is never empty.
+func QuorumRule(c shard.Copy) string {
+	var names []string
+	for _, m := range OtherVoters(c) {
+		names = append(names, VoterName(m.Replica, c.Epoch))
+	}
+	if c.All && len(names) == 0 {
+		return SelfName
+	} else if c.All {
+		return anyOf(len(names), names)
+	}
+	n := 0
+	for _, old := range []bool{true, false} {
+		voters, standbys := 0, 0
+		for _, m := range c.Members {
+			if m.Voter && (old && !m.Joining || !old && !m.Leaving) {
+				voters++
+				if m.Replica != c.Replica {
+					standbys++
+				}
+			}
+		}
+		// need is the number of standbys that complete a majority of this set of voters. In the worst case, all the
+		// listed standbys outside the set acknowledge first.
+		if need := voters/2 + 1 - (voters - standbys); need > 0 {
+			n = max(n, len(names)-standbys+need)
+		}
+	}
+	if c.Async || n == 0 {
+		return ""
+	}
+	return anyOf(n, names)
+}
+
+func anyOf(n int, names []string) string {
+	return fmt.Sprintf("ANY %d (%s)", n, strings.Join(names, ", "))
+}
+
+// OtherVoters returns the voters except for the local copy.
+func OtherVoters(c shard.Copy) []shard.Member {
+	return slices.DeleteFunc(slices.Clone(c.Members), func(m shard.Member) bool {
+		return !m.Voter || m.Replica == c.Replica
+	})
+}
+
+// CanReplaceLeader reports whether some of the OtherVoters of the leader c suffice for a failover: they must be all of
+// them, or a majority of the voters. An in-sync set needs all, because Cairn may promote any member of the set.
+func CanReplaceLeader(c shard.Copy, working []uint64) bool {
+	isMajority := c.Committed(func(m shard.Member) uint64 {
+		if slices.Contains(working, m.Replica) {
+			return 1
+		}
+		return 0
+	}) == 1
+	return isMajority || len(working) > 0 && len(working) == len(OtherVoters(c))
+}

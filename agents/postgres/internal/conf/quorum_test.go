@@ -1,0 +1,79 @@
+package conf
+
+import (
+	"fmt"
+	"math/bits"
+	"slices"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Any set of standbys that satisfies the rule must form, with the leader, a majority of both the old and the new
+// voters. If the rule asked for one standby fewer, some set would not.
+func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		c := shard.Copy{Replica: 0, Epoch: 7, All: rapid.Bool().Draw(t, "all")}
+		kinds := []shard.Member{{Voter: true}, {Voter: true, Joining: true}, {Voter: true, Leaving: true}, {}}
+		c.Members = append(c.Members, rapid.SampledFrom(kinds[:3]).Draw(t, "leader"))
+		c.Members = append(c.Members, rapid.SliceOfN(rapid.SampledFrom(kinds), 0, 6).Draw(t, "others")...)
+		if !slices.Contains(c.Members, kinds[0]) {
+			c.Members = append(c.Members, kinds[0]) // so that there are both old and new voters
+		}
+		rule, named, n := "", uint(0), 0
+		for i := range c.Members {
+			c.Members[i].Replica = uint64(i)
+		}
+		rule = QuorumRule(c)
+		if c.All && rule == "" {
+			t.Fatal("the rule for an in-sync set is empty")
+		}
+		_, _ = fmt.Sscanf(rule, "ANY %d", &n) // an empty rule or SelfName asks for none
+		for i := range c.Members {
+			if strings.Contains(rule, VoterName(uint64(i), c.Epoch)) {
+				named |= 1 << i
+			}
+		}
+		smallerIsSafe := n > 0
+		for acks := range uint(1) << len(c.Members) {
+			committed := c.Committed(func(m shard.Member) uint64 { return uint64((acks | 1) >> m.Replica & 1) }) == 1
+			switch count := bits.OnesCount(acks & named); {
+			case count >= n && !committed:
+				t.Fatalf("%s is satisfied by the replicas %b, which are no quorum", rule, acks)
+			case count == n-1 && !committed:
+				smallerIsSafe = false
+			}
+		}
+		if smallerIsSafe {
+			t.Fatalf("%s asks for more standbys than it needs", rule)
+		}
+	})
+}
+
+func TestFailoverNeedsMajorityOrAllStandbys(t *testing.T) {
+	for _, tc := range []struct {
+		voters          uint64
+		working         []uint64
+		inSyncSet, want bool
+	}{
+		{voters: 1},
+		{voters: 3, working: []uint64{1}},
+		{voters: 3, working: []uint64{1, 2}, want: true},
+		{voters: 5, working: []uint64{1, 2}},
+		{voters: 5, working: []uint64{1, 2, 3}, want: true},
+		{voters: 1, inSyncSet: true},
+		{voters: 2, inSyncSet: true, working: []uint64{1}, want: true},
+		{voters: 3, inSyncSet: true, working: []uint64{1}},
+	} {
+		c := shard.Copy{Replica: tc.voters, All: tc.inSyncSet}
+		for i := range tc.voters {
+			c.Members = append(c.Members, shard.Member{Replica: i + 1, Voter: true})
+		}
+		if got := CanReplaceLeader(c, tc.working); got != tc.want {
+			t.Errorf("%+v: got %t", tc, got)
+		}
+	}
+}

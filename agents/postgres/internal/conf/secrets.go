@@ -1,0 +1,52 @@
+package conf
+
+import (
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/backup"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+)
+
+var (
+	// secretOption matches a secret option of pgBackRest, in YAML or in pgBackRest's own format.
+	secretOption = regexp.MustCompile(
+		`(?m)^[^#\n]*\brepo\d*-(s3-key|s3-key-secret|s3-token|s3-sse-customer-key|azure-key|cipher-pass|` +
+			`sftp-private-key-passphrase)["']?\s*[:=]`)
+	// secretVariable matches a literal value for a variable such as AWS_SECRET_ACCESS_KEY, in a shell command.
+	secretVariable = regexp.MustCompile(
+		`\b[A-Z0-9_]*(SECRET|ACCESS_KEY|STORAGE_KEY|SODIUM_KEY|PASSWORD|PASSPHRASE|_PASS|TOKEN)=["']?[\w+/]`)
+)
+
+// ExposedSecrets describes the secrets of the backup tool or the hook that every account can read, or returns "".
+func (c *Config) ExposedSecrets() string {
+	files, commands := []string{c.file}, []string{c.OnRoleChange, c.Parameters["archive_command"]}
+	for _, tool := range []*backup.Config{c.Backup, c.RestoreFrom} {
+		if tool == nil {
+			continue
+		}
+		files = append(files, tool.PgBackRest["config"])
+		if t := tool.Commands; t != nil {
+			commands = append(commands, t.Archive, t.Fetch, t.Backup, t.List, t.Restore)
+		}
+	}
+	var problems []string
+	for _, path := range files {
+		if !supervisor.IsPublic(path) {
+			continue
+		}
+		content, _ := os.ReadFile(path) // if the agent cannot read the file, then not every account can
+		if secretOption.Match(content) {
+			problems = append(problems, fmt.Sprintf("every account on this machine can read the repository's keys "+
+				"in %s: run chgrp cairn-agent %[1]s && chmod 640 %[1]s, and change the keys", path))
+		}
+	}
+	if slices.ContainsFunc(commands, secretVariable.MatchString) {
+		problems = append(problems, "a command in the agent's file contains a secret, which every account on this "+
+			"machine sees in the list of processes: let the command read it from a file, and restart the agent")
+	}
+	return strings.Join(problems, "; ")
+}

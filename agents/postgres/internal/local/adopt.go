@@ -1,0 +1,165 @@
+package local
+
+import (
+	"context"
+	"errors"
+	"os"
+	"strings"
+	"syscall"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Adoption
+//
+// A running primary becomes the shard's first leader without a restart, and keeps its timeline. No other copy is whole
+// yet (see Phase), so Cairn cannot choose another leader. The primary keeps its own synchronous_standby_names until a
+// majority of the copies streams from it. The standbys become whole only after the agent has replaced that setting with
+// Cairn's quorum rule.
+
+// ErrReleased is the answer of a copy that was handed back to the operator.
+var ErrReleased = errors.New("the server was released: drop its shard group")
+
+// ForeignServer is a running server that the agent does not manage yet.
+type ForeignServer struct {
+	Standby                        bool
+	SystemID                       uint64
+	Port                           int
+	ConfigFile, HBAFile, Libraries string
+	RecoveryTarget                 string // the name of a recovery_target parameter that is set, if any
+	Addresses, Sockets             string // see State.Addresses
+	HasPatroni                     bool   // Patroni has a session, which it keeps for as long as it runs
+}
+
+// InspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage
+// that server.
+func (in *Instance) InspectForeign(ctx context.Context) (_ *pgx.Conn, f ForeignServer, err error) {
+	if err := in.Server.CheckVersion(); err != nil {
+		return nil, f, err
+	}
+	if !in.Server.Running() {
+		return nil, f, supervisor.Refuse("adopt: no server of user %s runs in %s: start it",
+			in.Account.Superuser, in.Server.Data)
+	}
+	conn, err := in.Dialer.Connect(ctx)
+	if err != nil {
+		return nil, f, supervisor.Refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`",
+			err, in.Account.Superuser)
+	}
+	// The agent must remember the server's addresses if they come from one of two sources that will not last. The
+	// command line is lost at the next start. postgresql.auto.conf may have entries of an earlier agent, for example
+	// after a backup was restored, and this agent removes those entries.
+	f, err = session.QueryOne[ForeignServer](ctx, conn, `
+		with transient as (select name, setting from pg_settings
+		                   where source = 'command line' or sourcefile like '%/postgresql.auto.conf')
+		select pg_is_in_recovery(), system_identifier, current_setting('port')::int,
+		       current_setting('config_file'), current_setting('hba_file'),
+		       current_setting('shared_preload_libraries'),
+		       (select coalesce(min(name), '') from pg_settings
+		        where name ~ '^recovery_target(_lsn|_name|_time|_xid)?$' and setting <> ''),
+		       coalesce((select setting from transient where name = 'listen_addresses'), ''),
+		       coalesce((select setting from transient where name = 'unix_socket_directories'), ''),
+		       exists (select from pg_stat_activity where application_name ~ '^Patroni( heartbeat| restapi)?$')
+		from pg_control_system()`)
+	_, listed := in.Settings.Load().Parameters["shared_preload_libraries"]
+	switch {
+	case err != nil:
+	case f.HasPatroni: // even a paused Patroni rewrites the settings for replication
+		err = supervisor.Refuse(
+			"adopt: Patroni still manages the server in %s: run patronictl pause --wait, then stop Patroni",
+			in.Server.Data)
+	case f.Port != in.Port:
+		err = supervisor.Refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen",
+			in.Server.Data, f.Port, in.ID, in.Port)
+	case in.CheckPort() == nil: // the port is free, so the server is not listening there
+		err = supervisor.Refuse(
+			"adopt: the server in %s does not listen on %s: change its listen_addresses, and restart it",
+			in.Server.Data, in.Host)
+	case f.RecoveryTarget != "":
+		err = supervisor.Refuse(
+			"adopt: the server in %s has a %s, at which a standby would stop: remove it, and restart the server",
+			in.Server.Data, f.RecoveryTarget)
+	case f.Libraries != "" && !listed && !strings.Contains(f.Libraries, "cairn"):
+		err = supervisor.Refuse(
+			"adopt: the server in %s loads libraries: add `shared_preload_libraries: %s` to parameters",
+			in.Server.Data, f.Libraries)
+	case !f.Standby && supervisor.Exists(in.Server.Path("standby.signal")):
+		err = supervisor.Refuse(
+			"adopt: the primary in %s is managed by another agent, or %s was deleted: stop the server, and start it again",
+			in.Server.Data, in.Dir)
+	}
+	if err != nil {
+		return nil, f, errors.Join(err, conn.Close(ctx))
+	}
+	return conn, f, nil
+}
+
+// foreignPrimary returns the position of a running primary that has yet to be adopted. ok is false if there is no such
+// primary.
+func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok bool, err error) {
+	if phase := in.State.Load().Phase; !in.Adopts || phase != Absent && phase != Empty ||
+		supervisor.IsEmpty(in.Server.Data) {
+		return held, false, nil
+	}
+	conn, f, err := in.InspectForeign(ctx)
+	if err != nil {
+		return held, false, err
+	}
+	defer conn.Close(ctx)
+	if f.Standby {
+		return held, false, nil
+	} else if in.State.Load().Phase == Empty {
+		// Cairn has already told this copy to follow another leader. This primary has an unrelated history, so its
+		// position must not be compared with the positions of the other copies.
+		return held, false, supervisor.Refuse("%s is not a standby of the shard's leader: it was left alone",
+			in.Server.Data)
+	}
+	err = conn.QueryRow(ctx, "select "+session.SQLTimeline+", "+session.SQLFlushed).
+		Scan(&held.Position.Epoch, &held.Position.Offset)
+	held.Whole, held.History = true, uint64(held.Position.Epoch)-1
+	return held, err == nil, err
+}
+
+// Record stores in s what the agent must remember about a server that it adopts at epoch e.
+func (f *ForeignServer) Record(s *State, p Phase, e shard.Epoch) {
+	s.Phase = p
+	s.SystemID = f.SystemID
+	s.Adopted = e
+	s.ConfigFile = f.ConfigFile
+	s.HBAFile = f.HBAFile
+	s.Addresses, s.Sockets = f.Addresses, f.Sockets
+}
+
+// Release stops the task, and leaves the server with settings that work without the agent.
+func (in *Instance) Release() error {
+	st := in.State.Load()
+	if st.Phase == Absent {
+		return nil
+	}
+	in.Calls.StopTask()
+	if err := in.State.Update(func(s *State) { s.Released = true }); err != nil || !st.HasData() {
+		return err
+	}
+	defer in.Self.Stop()
+	in.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
+	in.Warnings.Setf(TopicProblem, "%v", ErrReleased)
+	if st.Primary {
+		if err := os.RemoveAll(in.Server.Path("standby.signal")); err != nil {
+			return err
+		}
+	}
+	if c := in.LatestCopy.Load(); c != nil && st.Delayed { // the server has to receive its WAL itself from now on
+		return in.Configure(Role{
+			Primary: c.Leader.Endpoint,
+			Name:    conf.NonVoterName(c.Replica),
+			Slot:    conf.SlotName(c.Replica),
+		})
+	}
+	return in.Reconfigure()
+}

@@ -1,0 +1,170 @@
+package local
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Fence refuses all epochs below e, and returns what the copy holds.
+func (in *Instance) Fence(ctx context.Context, e shard.Epoch) (shard.Held, error) {
+	if in.Calls.TaskRuns(e) { // a late call must not stop the task that already runs at this epoch
+		return shard.Held{}, fmt.Errorf("epoch %d has a leader already", e)
+	}
+	if err := in.Accept(ctx, e); err != nil {
+		return shard.Held{}, err
+	}
+	held, err := in.Held(ctx)
+	if err == nil {
+		in.Observed.Update(func(o *Observation) {
+			held.Heard = o.Held.Heard
+			o.Failure = ""
+			o.Held.Position = held.Position
+		})
+	}
+	return held, err
+}
+
+// Accept ends the replication of earlier epochs, in both directions, and then records the epoch.
+func (in *Instance) Accept(ctx context.Context, e shard.Epoch) error {
+	term := in.Leadership.Load()
+	in.Calls.StopTask()
+	in.ShutDownFenced(ctx, term)
+	if err := in.KillPrimary(ctx); err != nil {
+		return err
+	}
+	if err := in.CheckData(ctx); err != nil {
+		return err
+	}
+	if st := in.State.Load(); st.HasData() && st.Attached != e {
+		if err := in.Disconnect(ctx); err != nil {
+			return err
+		}
+	}
+	return in.State.Update(func(s *State) {
+		s.Superseded = s.Superseded || s.HasData() && e.Recoveries() > s.Epoch.Recoveries()
+		s.Epoch = e
+	})
+}
+
+// Disconnect stops a standby's WAL receiver, and keeps it from reconnecting. Configuring the zero role clears the
+// receiver's password file, which takes effect without a reload (see WritePassfile).
+func (in *Instance) Disconnect(ctx context.Context) error {
+	if err := in.Configure(Role{}); err != nil {
+		return err
+	}
+	err := supervisor.Poll(ctx, func() (bool, error) {
+		gone := in.Server.SignalAll("walreceiver", syscall.SIGTERM) == 0
+		if !gone {
+			in.Server.SignalAll("walreceiver", syscall.SIGCONT) // a suspended process cannot handle SIGTERM
+		}
+		return gone, nil
+	})
+	if err != nil {
+		return fmt.Errorf("stop the WAL receiver: %w", err)
+	}
+	return nil
+}
+
+// ShutDownFenced tries a fast shutdown of a primary that has lost its role, if the module keeps its clients out. The
+// clients then get a proper error, and the server needs no crash recovery. term may be nil. The caller kills any
+// remaining processes.
+//
+// A commit that waits for standbys never ends by itself, and the next leader may need this copy. So the sessions get
+// only sessionsExitTimeout, and the last checkpoint only fencedStopTimeout.
+func (in *Instance) ShutDownFenced(ctx context.Context, term *Leadership) {
+	if term == nil || !term.HasModule.Load() || term.HasLease() || !in.Server.Running() || in.State.Load().Paused {
+		return // the shutdown checkpoint would make a rewind necessary, and a paused shard refuses rewinds
+	}
+	if in.Configure(Role{keepsWAL: true}) != nil {
+		return
+	}
+	limit := fencedStopTimeout
+	if deadline, ok := ctx.Deadline(); ok { // leave most of the time for the caller's remaining steps
+		limit = min(limit, time.Until(deadline)/4)
+	}
+	in.Log.Info("shutting down the primary", "reason", "its epoch has ended")
+	in.killed = true
+	in.Server.Signal(syscall.SIGINT)
+	start := time.Now()
+	_ = supervisor.Poll(ctx, func() (bool, error) { // after an error, the server is killed
+		in.Server.SignalAll("walsender", syscall.SIGTERM) // they would wait for standbys that follow another primary
+		stuck := time.Since(start) > sessionsExitTimeout &&
+			slices.ContainsFunc(in.Server.ReadProcesses(), server.Process.IsSession)
+		return !in.Server.Running() || stuck || time.Since(start) > limit, nil
+	})
+}
+
+// KillPrimary kills the server if it may be a primary. A shutdown would wait for sessions and standbys.
+func (in *Instance) KillPrimary(ctx context.Context) error {
+	in.Self.Stop()
+	switch st := in.State.Load(); {
+	case !st.Primary:
+		return nil
+	case st.Paused && !supervisor.Exists(in.Server.Path("postmaster.pid")) &&
+		supervisor.Exists(in.Server.Path("standby.signal")):
+		// An operator has stopped the server. Any processes belong to the operator's restart, which comes up as a
+		// standby, so do not kill them.
+		return in.State.Update(func(s *State) { s.Primary = false })
+	}
+	if in.Server.Running() {
+		in.Log.Info("killing the primary", "reason", "its epoch has ended")
+		in.killed = true
+	}
+	if err := in.Server.Kill(ctx); err != nil {
+		return err
+	}
+	in.lastStart = time.Time{}
+	if in.Server.SystemID() == in.State.Load().SystemID {
+		if err := in.Server.MarkStandby(); err != nil {
+			return err
+		}
+	}
+	return in.State.Update(func(s *State) { s.Primary = false })
+}
+
+// KillPostmaster kills the server's first process without any access to the disk.
+func (in *Instance) KillPostmaster(p *os.Process) { in.killed = p.Kill() == nil }
+
+// Held returns the position of a fenced copy, and whether the copy is fit to lead.
+func (in *Instance) Held(ctx context.Context) (shard.Held, error) {
+	switch st := in.State.Load(); st.Phase {
+	case Absent, Empty:
+		if held, ok, err := in.foreignPrimary(ctx); ok || err != nil {
+			return held, err
+		}
+		// An empty copy has everything up to the zero position, so it may become the first leader and run initdb,
+		// unless there is data to adopt.
+		return shard.Held{
+			Missing:      st.Phase == Absent,
+			CannotCreate: in.Adopts,
+			Whole:        st.Phase == Empty && !in.Adopts,
+		}, nil
+	case Lost:
+		return shard.Held{}, errors.New("the copy has lost its data, and has not reached a leader since")
+	case Partial, Recovering:
+		return shard.Held{Position: st.Floor, History: uint64(st.Floor.Epoch)}, nil
+	}
+	if err := in.EnsureRunning(ctx); err != nil {
+		return shard.Held{}, err
+	}
+	end, err := in.FinalPosition(ctx)
+	if err != nil {
+		return shard.Held{}, err
+	}
+	progress, _ := in.WAL.ReadProgress() // zero without an archive
+	return shard.Held{
+		Position:  end.Position,
+		Whole:     true,
+		History:   uint64(max(end.Epoch, in.State.Load().ArchivedTimeline, progress.ArchivedTimeline)),
+		LeadDelay: in.leadDelay(end),
+	}, nil
+}

@@ -1,0 +1,119 @@
+package local
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"path/filepath"
+	"regexp"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+)
+
+var recoveringTitle = regexp.MustCompile(` recovering ([0-9A-F]{24})$`)
+
+// UnresponsiveAfter returns how long the server may fail to answer. For a primary, the group's failover_after is added.
+func (in *Instance) UnresponsiveAfter() time.Duration {
+	return in.Cfg.UnresponsiveAfter + in.Leadership.Load().FailoverAfter()
+}
+
+// IsHung reports whether the present postmaster has accepted no connection for too long.
+func (in *Instance) IsHung() bool {
+	pid := in.HungPID.Load()
+	return pid != 0 && pid == int64(in.Server.ReadPIDFile().PID) && in.Server.Running()
+}
+
+// AcceptsConnection connects to the clients' port, sends nothing, and waits until the server closes the connection.
+// That needs the postmaster and a new process, but no login, which a lock could block. If the port is unreachable from
+// this machine, it tries the Unix socket instead. The result is true if the agent cannot tell.
+func (in *Instance) AcceptsConnection(ctx context.Context) bool {
+	file := in.Server.ReadPIDFile()
+	switch {
+	case !in.Server.Running() || file.Status == "" || file.Status == "starting":
+		return true
+	case file.Status == "stopping": // a smart shutdown refuses logins, and lasts as long as any session
+		return false
+	}
+	dialer := net.Dialer{Timeout: ProbeInterval}
+	conn, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.Host, fmt.Sprint(in.Port)))
+	if err != nil {
+		conn, err = dialer.DialContext(ctx, "unix", filepath.Join(file.SocketDir, fmt.Sprint(".s.PGSQL.", file.Port)))
+	}
+	if err != nil {
+		return !errors.Is(err, syscall.EAGAIN) // EAGAIN means that the listen backlog is full
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	if half, ok := conn.(interface{ CloseWrite() error }); ok && half.CloseWrite() == nil {
+		_, _ = io.Copy(io.Discard, conn) // a reset is an answer too
+	}
+	return true
+}
+
+// CheckListening returns an error if the server refuses connections at the address of its node. As a primary, it would
+// wait for its standbys in vain.
+func (in *Instance) CheckListening(ctx context.Context, conn *pgx.Conn) error {
+	var addresses string
+	if err := conn.QueryRow(ctx, "show listen_addresses").Scan(&addresses); err != nil ||
+		addresses == in.Host || addresses == "*" {
+		return err
+	}
+	dialer := net.Dialer{Timeout: supervisor.Tick}
+	probe, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.Host, fmt.Sprint(in.Port)))
+	if errors.Is(err, syscall.ECONNREFUSED) {
+		return fmt.Errorf("the server does not listen on %s, but on %q: correct listen_addresses", in.Host, addresses)
+	} else if err == nil {
+		_ = probe.Close()
+	}
+	return nil // other errors, such as a slow resolver, must not prevent a failover
+}
+
+// ObserveLocalReplay counts a standby as healthy whenever its replay reaches a further segment. After a restart, it
+// must replay all WAL since its last restartpoint before it streams, and may accept no session until then.
+func (in *Instance) ObserveLocalReplay() {
+	if time.Since(in.Observed.Load().HealthyAt) < StuckAfter { // listing the processes would slow down a failover
+		return
+	}
+	m := recoveringTitle.FindStringSubmatch(in.Server.StartupProcess().Title)
+	in.Observed.Update(func(o *Observation) {
+		if m != nil && m[1] > o.ReplayedSegment {
+			o.HealthyAt, o.ReplayedSegment = time.Now(), m[1]
+		}
+	})
+}
+
+// WatchDisks starts the tests of the copy's disks. Only the first call has an effect.
+func (in *Instance) WatchDisks() {
+	in.Disks.Start(supervisor.DiskConfig{
+		Essential: func() []string { return []string{in.Server.Data, in.Server.Path("pg_wal"), in.Dir} },
+		Tablespaces: func() (dirs []string) {
+			for _, l := range in.Server.TablespaceLinks() {
+				dirs = append(dirs, l.Location)
+			}
+			return dirs
+		},
+		HasFiles: func() bool {
+			st := in.State.Load()
+			return st.Phase != Absent && !st.Released
+		},
+		OverdueAfter: in.Cfg.UnresponsiveAfter,
+		Notify: func() {
+			if c := in.LatestCopy.Load(); c != nil {
+				c.Notify()
+			}
+		},
+		Log: in.Log,
+	})
+}
+
+// DiskPatience returns how long a disk may hang before the copy gives up its role. term may be nil.
+func DiskPatience(cfg *conf.Config, term *Leadership) time.Duration {
+	return diskFactor*cfg.UnresponsiveAfter + term.FailoverAfter()
+}

@@ -1,0 +1,105 @@
+package local
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/internal/platform"
+)
+
+// Suffixes of the directories beside the data directory: new data while it is written, and the previous data until the
+// new copy is whole.
+const (
+	NewSuffix = ".cairn-new"
+	OldSuffix = ".cairn-old"
+)
+
+var authenticationFileLine = regexp.MustCompile(`(?m)^\s*(hba|ident)_file\s*=\s*'.*/pg_(hba|ident)\.conf'.*\n`)
+
+// KeptSuffix returns the suffix for data that only an operator may delete.
+func KeptSuffix() string { return fmt.Sprint(".cairn-kept-", time.Now().Unix()) }
+
+// Initdb creates the shard's first copy.
+func (in *Instance) Initdb(ctx context.Context) error {
+	next := in.Dirs.NewData()
+	if err := errors.Join(in.CheckPort(), os.RemoveAll(next.Data)); err != nil {
+		return err
+	}
+	in.Log.Info("creating the database", "path", in.Server.Data)
+	args := []string{"-D", next.Data, "--data-checksums", "--encoding=UTF8", "--auth=reject"}
+	if file := in.Cfg.SuperuserPasswordFile; file != "" {
+		args = append(args, "--pwfile", file)
+	}
+	if _, err := in.Server.Run(ctx, "initdb", args...); err != nil {
+		return err
+	}
+	return in.Install(next, Whole)
+}
+
+// Install replaces the data directory of a stopped server.
+func (in *Instance) Install(next server.Server, p Phase) error {
+	id := next.SystemID()
+	if err := in.forgetSourcePaths(next); err != nil {
+		return err
+	}
+	if err := errors.Join(conf.WriteFiles(next, conf.ReadFiles(in.Server)), next.MarkStandby()); err != nil {
+		return err
+	}
+	dir := in.Server.RealPath()
+	suffix := OldSuffix
+	if previous := in.Server.SystemID(); previous != 0 && (previous != id || in.State.Load().Superseded) {
+		suffix = KeptSuffix()
+		in.Observed.Update(func(o *Observation) {
+			o.SetAsideDir = dir + suffix
+			o.SetAside = "a database that the leader does not have is in " + dir + suffix
+		})
+	}
+	if err := in.Dirs.RemoveSibling(suffix); err != nil {
+		return err
+	}
+	if err := in.Dirs.VacateTablespaces(suffix); err != nil {
+		return err
+	}
+	if err := in.Dirs.InstallTablespaces(next, NewSuffix); err != nil {
+		return err
+	}
+	if err := os.Rename(dir, dir+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := errors.Join(os.Rename(next.Data, dir), platform.SyncDir(filepath.Dir(dir))); err != nil {
+		return err
+	}
+	in.ForgetWritten()
+	return in.State.Update(func(s *State) {
+		s.Phase = p
+		s.SystemID = id
+		s.Attached = 0
+		s.Rewinds = 0
+		s.WasWhole = false
+		s.Superseded = false
+		s.Delayed = false
+	})
+}
+
+// forgetSourcePaths makes a clone read the pg_hba.conf and pg_ident.conf in its own data directory, if that is where
+// the agent writes its rules. Patroni puts their absolute paths into postgresql.conf, and those suit only the source.
+func (in *Instance) forgetSourcePaths(clone server.Server) error {
+	if file := in.State.Load().HBAFile; file != "" && file != in.Server.Path("pg_hba.conf") {
+		return nil
+	}
+	content, err := os.ReadFile(clone.Path("postgresql.conf"))
+	if err == nil {
+		_, err = supervisor.WriteFile(clone.Path("postgresql.conf"),
+			authenticationFileLine.ReplaceAllString(string(content), ""))
+	}
+	return err
+}

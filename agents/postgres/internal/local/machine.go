@@ -1,0 +1,55 @@
+package local
+
+import (
+	"cmp"
+	"sync/atomic"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+)
+
+// Machine is what all copies on a node have in common. It knows none of them.
+type Machine struct {
+	Cfg       *conf.Config
+	Settings  *conf.LiveSettings
+	Installed *server.Installations
+	Account   *session.Account
+	DiskBytes uint64 // size of the file system; set before any server starts
+
+	copyRate    atomic.Int64 // bytes per second; 0: new clones wait
+	hasCopyRate atomic.Bool  // the node has set copyRate
+}
+
+// NewMachine does no I/O. The caller completes the settings, the account and DiskBytes.
+func NewMachine(cfg conf.Config) *Machine {
+	programs := server.ProgramsConfig{BinDir: cfg.BinDir, Module: cfg.Module, Directory: cfg.Directory}
+	m := &Machine{
+		Cfg:       &cfg,
+		Settings:  &conf.LiveSettings{},
+		Installed: server.NewInstallations(programs),
+		Account:   &session.Account{},
+	}
+	m.copyRate.Store(1 << 30)
+	return m
+}
+
+// LimitCopying sets the rate of the clones that start afterwards.
+func (m *Machine) LimitCopying(bytesPerSecond int64) {
+	m.copyRate.Store(bytesPerSecond)
+	m.hasCopyRate.Store(true)
+}
+
+// CopyLimit returns the rate of a new clone, which has to wait if that is 0. known is false until the node has set it.
+func (m *Machine) CopyLimit() (bytesPerSecond int64, known bool) {
+	known = m.hasCopyRate.Load()
+	return m.copyRate.Load(), known
+}
+
+// CloneTime returns shard.Status.CopyTime. A move needs it, because the primary sees no progress while the new copy
+// restores a backup, syncs its files, or replays its local WAL.
+func (m *Machine) CloneTime(bytes int64) time.Duration {
+	rate := min(cmp.Or(m.copyRate.Load(), slowCloneRate), slowCloneRate)
+	return time.Duration(bytes/rate) * time.Second
+}

@@ -1,0 +1,250 @@
+package local
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Role is the part of a server's settings that depends on its place in the shard.
+type Role struct {
+	Group uint64      // shard.Copy.GroupID; only on a primary
+	Epoch shard.Epoch // only on a primary
+	Rule  string      // synchronous_standby_names of a primary
+
+	Observers string // the slots of a primary's observers, separated by commas
+
+	keepsWAL bool // a former primary shuts down, and its checkpoint must not remove the WAL that a rewind needs
+
+	Primary    string // endpoint that a standby streams from; empty: it is fenced
+	Name, Slot string // the application_name and the replication slot with which the standby streams
+}
+
+var hbaBlock = regexp.MustCompile(`(?s)# BEGIN cairn-postgres.*?# END cairn-postgres\n`)
+
+// Configure sets the server's role, and reloads the server if its files have changed.
+func (in *Instance) Configure(r Role) error {
+	in.files.Lock()
+	in.role = &r
+	in.files.Unlock()
+	return in.Reconfigure()
+}
+
+// HasRole reports whether the server's files are known to have been written for a role.
+func (in *Instance) HasRole(r Role) bool {
+	in.files.Lock()
+	defer in.files.Unlock()
+	return in.role != nil && *in.role == r && in.written != nil
+}
+
+// AdmitAgents writes the agent's rules to the pg_hba.conf of a server that it does not manage yet.
+func (in *Instance) AdmitAgents(hbaFile string) error {
+	in.files.Lock()
+	defer in.files.Unlock()
+	_, err := in.writeHBA(hbaFile)
+	return err
+}
+
+// Reconfigure writes the files for the present role, settings and state. If a user has changed a parameter that
+// the agent manages, that change is reverted.
+func (in *Instance) Reconfigure() error {
+	in.files.Lock()
+	defer in.files.Unlock()
+	if in.role == nil {
+		return nil
+	}
+	st := in.State.Load()
+	if err := in.Dialer.WritePassfile(in.role.Primary); err != nil {
+		return err
+	}
+	hbaChanged, err := in.writeHBA(st.HBAFile)
+	if err != nil {
+		return err
+	}
+	changed, err := in.writeParameters(in.Parameters(*in.role, st))
+	if changed || hbaChanged {
+		in.Server.Signal(syscall.SIGHUP)
+	}
+	return err
+}
+
+// Parameters returns all parameters that the agent manages.
+func (in *Instance) Parameters(r Role, st *State) map[string]string {
+	p := map[string]string{ // defaults
+		"hot_standby_feedback":   "on", // keeps the catalog rows that copies of logical slots need
+		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", in.Machine.DiskBytes/SlotDiskDivisor>>20),
+		// A standby has no slots for the other copies until it is promoted, so this setting retains WAL for them.
+		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, in.Machine.DiskBytes/SlotDiskDivisor/2>>20)),
+		"wal_receiver_timeout": "10s",
+		"wal_sender_timeout":   "10s",
+	}
+	p["update_process_title"] = "on" // shows that a login waits for a lock
+	p["listen_addresses"], p["unix_socket_directories"] = in.Host, in.Cfg.Directory
+	if st.Adopted != 0 {
+		p["listen_addresses"], p["unix_socket_directories"] = st.Addresses, st.Sockets
+		// An empty value means that the adopted server's own configuration files set the parameter.
+		maps.DeleteFunc(p, func(_, value string) bool { return value == "" })
+	}
+	if len(in.VirtualIPs()) > 0 {
+		p["listen_addresses"] = "*" // see checks.listensOnAll
+	}
+	maps.Copy(p, in.Settings.Load().Parameters)
+	maps.Copy(p, conf.FixedParameters)
+	in.setArchiveParameters(p, st)
+	if in.Cfg.RestoreFrom != nil { // the backup's postgresql.conf may have the archive_command of the original
+		p["archive_mode"], p["archive_command"], p["archive_cleanup_command"] = "off", "", ""
+		p["max_logical_replication_workers"] = "0" // a subscription would take the changes from the original's slot
+	}
+	if in.WantsDelay() {
+		p["hot_standby_feedback"] = "off" // see startDelay
+	}
+	if st.Delayed {
+		p["recovery_min_apply_delay"] = fmt.Sprint(in.Cfg.ReplayDelay.Milliseconds())
+		p["wal_retrieve_retry_interval"] = fmt.Sprint(delayedRetryInterval.Milliseconds())
+	}
+	if r.keepsWAL {
+		p["wal_keep_size"], p["max_slot_wal_keep_size"] = "1TB", "-1"
+	}
+	p["port"], p["synchronous_standby_names"] = fmt.Sprint(in.Port), conf.NoStandby
+	p["primary_conninfo"], p["primary_slot_name"] = "", r.Slot
+	if r.Primary != "" {
+		p["primary_conninfo"] = in.Dialer.Conninfo(r.Primary, r.Name, in.Dialer.Passfile())
+	}
+	p[conf.GroupParameter], p["cairn.epoch"] = "", ""
+	if r.Epoch != 0 {
+		p[conf.GroupParameter], p["cairn.epoch"] = fmt.Sprint(r.Group), fmt.Sprint(r.Epoch)
+		p["synchronous_standby_names"] = r.Rule
+	}
+	if st.Released {
+		return conf.ReleasedParameters(p)
+	}
+	if version := in.Server.Programs(); version.Module != "" {
+		p["shared_preload_libraries"] = version.WithModule(p["shared_preload_libraries"])
+	}
+	p[conf.ObserversParameter] = r.Observers
+	p["cairn.lease_file"] = in.Cfg.Socket() + ".lease"
+	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.ID), fmt.Sprint(st.Unverified)
+	p[conf.TablespaceParameter] = in.ModuleSocket()
+	return conf.WithManagedList(p)
+}
+
+// writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. An empty path means the file in the
+// data directory. in.files is held.
+func (in *Instance) writeHBA(path string) (changed bool, err error) {
+	path = cmp.Or(path, in.Server.Path("pg_hba.conf"))
+	old, err := os.ReadFile(path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return false, err
+	}
+	rules := in.Machine.HBARules(in.Settings.Load())
+	// in.written is nil if the agent has replaced the files since it wrote them.
+	if found := hbaBlock.FindString(string(old)); in.written != nil && found != "" && found != in.writtenRules {
+		in.Warnings.SetTemporarily(TopicRules, "reverted a change of pg_hba.conf in the agent's block: "+
+			"add rules below it, or to pg_hba in the agent's file")
+	}
+	withRules := func(old string) string { return rules + hbaBlock.ReplaceAllString(old, "") }
+	if withRules(string(old)) != string(old) {
+		changed, err = supervisor.EditFile(path, true /* urgent */, withRules)
+	}
+	if err == nil {
+		in.writtenRules = rules
+	}
+	return changed, err
+}
+
+// writeParameters updates conf.AutoFile and conf.PrivateFile. in.files is held.
+func (in *Instance) writeParameters(p map[string]string) (changed bool, err error) {
+	auto, private, err := conf.AutoConfOf(in.Server).ReadBoth()
+	if err != nil {
+		return false, err
+	}
+	_, found := conf.StripParameters(conf.ExpandInclude(auto, private), p)
+	var tampered []string
+	for name, value := range in.written {
+		if found[name] != conf.Quote(value) {
+			tampered = append(tampered, name)
+		}
+	}
+	if changed, err = supervisor.WriteFile(in.Server.Path(conf.PrivateFile), conf.FormatParameters(p)); err != nil {
+		return false, err
+	}
+	ours := conf.FormatParameters(in.Machine.portableParameters(p)) + conf.IncludePrivate
+	if in.State.Load().Released { // the operator expects one ordinary file
+		ours = conf.FormatParameters(p)
+	}
+	urgent := changed || len(tampered) > 0 || !maps.Equal(p, in.written) // otherwise it only separates the files
+	autoChanged, err := supervisor.EditFile(in.Server.Path(conf.AutoFile), urgent, func(auto string) string {
+		others, _ := conf.StripParameters(conf.ExpandInclude(auto, private), p)
+		return others + ours
+	})
+	if err != nil {
+		return changed, err
+	}
+	in.written = p
+	if len(tampered) > 0 {
+		slices.Sort(tampered)
+		in.Warnings.Setf(TopicDrift,
+			"reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead",
+			strings.Join(tampered, ", "))
+	}
+	return changed || autoChanged, nil
+}
+
+// ForgetWritten is called after a clone or a rewind has replaced postgresql.auto.conf, so that the new content is not
+// mistaken for a user's ALTER SYSTEM.
+func (in *Instance) ForgetWritten() {
+	in.files.Lock()
+	defer in.files.Unlock()
+	in.written = nil
+}
+
+// ModuleSocket returns the path of the socket that the module connects to. The path is no longer than that of the
+// server's own socket, whose length Config.Validate has checked.
+func (in *Instance) ModuleSocket() string {
+	return filepath.Join(in.Cfg.Directory, fmt.Sprint(".module.", in.ID))
+}
+
+// HBARules returns the agent's block of pg_hba.conf.
+func (m *Machine) HBARules(s *conf.Settings) string {
+	kind := "host"
+	if m.Cfg.RequireTLS {
+		kind = "hostssl"
+	}
+	return strings.Join(slices.Concat([]string{
+		"# BEGIN cairn-postgres: change these rules in its configuration file",
+		fmt.Sprintf("local all,replication %q peer", m.Account.Superuser),
+		// Fencing relies on this rule asking for a password: see WritePassfile.
+		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, server.AgentRole, m.Cfg.Peers),
+		fmt.Sprintf("host all,replication %s all reject", server.AgentRole),
+	}, s.HBA, []string{"# END cairn-postgres\n"}), "\n")
+}
+
+// portableParameters returns the operator's parameters that a backup keeps. Its recovery needs some of them, such as
+// max_connections. cairn.managed lets the agent of a clone tell them from the results of ALTER SYSTEM.
+func (m *Machine) portableParameters(managed map[string]string) map[string]string {
+	p := map[string]string{"cairn.managed": managed["cairn.managed"]}
+	for name, value := range m.Settings.Load().Parameters {
+		_, isManaged := managed[name] // the settings may have just changed
+		if isManaged && !conf.IsMachineParameter(name) && name != "ssl" {
+			p[name] = value
+		}
+	}
+	p["synchronous_standby_names"] = "" // the postgresql.conf of an adopted server may set both parameters
+	if managed["archive_mode"] != "" {
+		p["archive_mode"] = "off"
+	}
+	return p
+}

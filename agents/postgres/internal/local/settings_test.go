@@ -1,0 +1,77 @@
+package local
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+)
+
+func TestUpkeepKeepsConcurrentEditsOfHBA(t *testing.T) {
+	in := testInstance(t, State{})
+	if _, err := in.writeHBA(""); err != nil {
+		t.Fatal(err)
+	}
+	file, err := os.OpenFile(in.Server.Path("pg_hba.conf"), os.O_WRONLY|os.O_APPEND, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+
+	var operator sync.WaitGroup
+	var done atomic.Bool
+	defer operator.Wait()
+	operator.Go(func() {
+		defer done.Store(true)
+		for i := range 20_000 {
+			if _, err := fmt.Fprintf(file, "local all user%d peer\n", i); err != nil {
+				t.Error(err)
+				return
+			}
+		}
+	})
+	for !done.Load() {
+		if replaced, err := in.writeHBA(""); replaced || err != nil {
+			t.Fatalf("got replaced = %t and error %v, want the operator's file left alone", replaced, err)
+		}
+	}
+}
+
+func TestUnarchivedWALNeverLowersWALKeepSize(t *testing.T) {
+	s := State{KeepWALBytes: 256 << 20}
+	for value, want := range map[string]bool{
+		"0":      true,
+		"255":    true,
+		"256":    false,
+		"200MB":  true,
+		"1 GB":   false,
+		"0.5GB":  false,
+		"4096kB": true,
+		"1TB":    false,
+	} {
+		if got := s.RaisesWALKeepSize(value); got != want {
+			t.Errorf("wal_keep_size = %s: got %t, want %t", value, got, want)
+		}
+	}
+}
+
+// supervisor.testInstance returns a copy in the given state, with an empty data directory and no server.
+func testInstance(t *testing.T, st State) *Instance {
+	t.Helper()
+	m := NewMachine(conf.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second})
+	m.Settings.Store(&conf.Settings{})
+	in, err := New(m, 0, slog.New(slog.DiscardHandler))
+	if err == nil {
+		err = errors.Join(os.MkdirAll(in.Server.Data, 0o700), in.State.Update(func(s *State) { *s = st }))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return in
+}

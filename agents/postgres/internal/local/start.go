@@ -1,0 +1,150 @@
+package local
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+)
+
+// EnsureRunning starts the server as a standby, unless it is already running.
+func (in *Instance) EnsureRunning(ctx context.Context) error {
+	if in.Server.Running() {
+		return nil
+	}
+	if time.Since(in.lastStart) < startInterval {
+		return supervisor.AsRefusal(in.Server.ExitError(server.StartFailure))
+	}
+	control, err := in.PrepareStart(ctx)
+	if err != nil {
+		return err
+	}
+	options, err := in.StandbyOptions(ctx, control)
+	if err != nil {
+		return err
+	}
+	return in.Start(ctx, options...)
+}
+
+// PrepareStart checks a stopped server, and returns its control data.
+func (in *Instance) PrepareStart(ctx context.Context) (control map[string]string, err error) {
+	if in.State.Load().Paused && !in.killed {
+		return nil, ErrPaused
+	}
+	if err := in.Server.CheckVersion(); err != nil {
+		return nil, err
+	}
+	if control, err = in.Server.ControlData(ctx); err != nil {
+		return nil, err
+	}
+	if err := in.Server.Kill(ctx); err != nil {
+		return nil, err
+	}
+	return control, errors.Join(in.CheckPort(), in.WAL.LinkIncoming(), in.WAL.TrimHistories(), in.Reconfigure())
+}
+
+// CheckPort returns a refusal unless the server's port is free.
+func (in *Instance) CheckPort() error {
+	l, err := net.Listen("tcp", net.JoinHostPort(in.Host, fmt.Sprint(in.Port)))
+	if err != nil {
+		return supervisor.Refuse("%w: stop the process that uses the port, or change listen", err)
+	}
+	return l.Close()
+}
+
+// StandbyOptions returns the options that raise conf.StandbyLimits to the primary's values. If an operator lowers one
+// of these limits, a standby thus keeps the higher value until the primary has the lower value.
+func (in *Instance) StandbyOptions(ctx context.Context, control map[string]string) (options []string, err error) {
+	for _, limit := range conf.StandbyLimits {
+		needed, _ := strconv.Atoi(control[limit.Control])
+		if _, set := in.Settings.Load().Parameters[limit.Name]; !set && needed <= limit.ByDefault {
+			continue
+		}
+		out, err := in.Server.Run(ctx, "postgres",
+			append([]string{"-C", limit.Name, "-D", in.Server.Data}, in.ConfigOption()...)...)
+		if err != nil {
+			return nil, supervisor.AsRefusal(err)
+		}
+		if configured, _ := strconv.Atoi(strings.TrimSpace(out)); configured < needed {
+			options = append(options, fmt.Sprintf("--%s=%d", limit.Name, needed))
+		}
+	}
+	return options, nil
+}
+
+// ConfigOption returns the option that names the configuration file of an adopted server, or nil.
+func (in *Instance) ConfigOption() []string {
+	if file := in.State.Load().ConfigFile; file != "" {
+		return []string{"--config-file=" + file}
+	}
+	return nil
+}
+
+// Start starts the server. The caller has called PrepareStart.
+func (in *Instance) Start(ctx context.Context, options ...string) error {
+	in.Log.Info("starting the server", "options", options)
+	in.lastStart, in.killed = time.Now(), false
+	in.Observed.Update(func(o *Observation) { o.Starts++ })
+	if err := in.Server.Start(ctx, append(in.ConfigOption(), options...)); err != nil {
+		return supervisor.AsRefusal(err)
+	}
+	return nil
+}
+
+// StartedAt returns when the agent has last started the server, or the zero time if it has stopped it on purpose since.
+func (in *Instance) StartedAt() time.Time { return in.lastStart }
+
+// ExpectRestart records that the server was stopped on purpose, so that its next start need not wait.
+func (in *Instance) ExpectRestart() { in.lastStart = time.Time{} }
+
+// Stop shuts down a standby.
+func (in *Instance) Stop(ctx context.Context, reason string) error {
+	if in.State.Load().Paused {
+		return ErrPaused
+	}
+	if in.Server.Running() {
+		in.Log.Info("stopping the server", "reason", reason)
+	}
+	in.lastStart = time.Time{}
+	start := time.Now()
+	in.Observed.Update(func(o *Observation) { o.Starts = 0 })
+	// The time of a planned shutdown does not count towards postgres.unhealthyAfter.
+	defer in.Observed.Update(func(o *Observation) { o.HealthyAt = o.HealthyAt.Add(time.Since(start)) })
+	return in.Server.Stop(ctx)
+}
+
+// StopServer stops the copy's task, and shuts its server down. Only the next Fence or Follow starts them again.
+func (in *Instance) StopServer(ctx context.Context) error {
+	return in.Calls.RunExclusive(ctx, func() error {
+		in.Calls.StopTask()
+		in.lastStart = time.Time{}
+		return errors.Join(in.Server.Stop(ctx), in.KillPrimary(ctx))
+	})
+}
+
+// SetDelayed starts or ends the delay. It stops the server, which must not assume that it knows the files in pg_wal.
+func (in *Instance) SetDelayed(ctx context.Context, delayed bool) error {
+	if in.State.Load().Delayed == delayed {
+		return nil
+	}
+	in.Observed.Update(func(o *Observation) { o.Streaming = false })
+	if err := in.Stop(ctx, "its replay delay starts or ends"); err != nil {
+		return err
+	}
+	if err := in.WAL.LinkIncoming(); err != nil {
+		return err
+	}
+	if err := os.RemoveAll(in.Server.Path("pg_wal", wal.IncomingDir)); err != nil {
+		return err
+	}
+	return in.State.Update(func(s *State) { s.Delayed, s.Attached = delayed, 0 })
+}

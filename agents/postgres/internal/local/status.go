@@ -1,0 +1,139 @@
+package local
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Observation is what the agent has last seen of a copy.
+type Observation struct {
+	shard.Status
+	Activity  string   // what the agent does, such as "cloning"
+	Streaming bool     // it is a standby that receives the WAL of the leader
+	Lag       int64    // bytes that such a standby has not replayed
+	StuckAt   uint64   // the LSN at which replay is stuck (see ReplayProgress), or 0
+	Stalled   []uint64 // the replicas that hold up the commits of a primary
+
+	Logins      LoginResult
+	SetAsideDir string // the directory that Status.SetAside names
+
+	ShutDownAt uint64 // the LSN at which the shutdown record of a foreign primary ends, or 0
+
+	ReplayedSegment string // the newest WAL segment that the server has opened since it last streamed
+
+	HealthyAt time.Time // when the copy last led, streamed, or advanced in the replay of its local WAL
+	Starts    int       // the server's starts since HealthyAt; a planned stop or new settings reset the count
+}
+
+// The topics of warnings, in the order in which the status lists them.
+const (
+	TopicProblem supervisor.Topic = iota // why the copy neither leads nor streams
+	TopicLoopback
+	TopicObstacle
+	TopicVirtualIP
+	TopicVirtualIPSetup
+	TopicHook
+	TopicDisk
+	TopicModule
+	TopicRestart
+	TopicSettings
+	TopicDrift
+	TopicSlots
+	TopicUnreadable
+	TopicPassword
+	TopicArchive
+	TopicBackupOptions
+	TopicRetention
+	TopicSecrets
+	TopicSubscriptions
+	TopicUnchecked
+	TopicPeers
+	TopicDifferences
+	TopicDelay
+	TopicResumed
+	TopicRules
+	TopicStopped
+)
+
+// riskTopics are the warnings that set shard.Status.AtRisk.
+var riskTopics = []supervisor.Topic{
+	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
+	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
+}
+
+// LoginResult is the result of one test. The zero value means that logins work.
+type LoginResult struct {
+	Warning    string
+	RefusesAll bool
+}
+
+// ReplayProgress detects a standby that has stopped replaying although it has unreplayed WAL.
+type ReplayProgress struct {
+	lsn   uint64
+	since time.Time
+}
+
+// Status describes the copy, except for its archive. It does not touch a disk that hangs, because Cairn learns of a
+// failure only from here.
+func (in *Instance) Status() shard.Status {
+	s, o := in.State.Load(), in.Observed.Load()
+	st := o.Status
+	st.ID, st.Database = in.ID, "postgres"
+	st.UpstreamShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
+	st.Followers = markStalled(st.Followers, o.Stalled)
+	st.Held.Whole, st.Held.Missing = s.Phase == Whole, s.Phase == Absent || s.Phase == Lost
+	diskAnswers := in.Disks.Check() == nil
+	st.Held.Missing = st.Held.Missing || diskAnswers && in.Dirs.DataIsGone()
+	if st.SetAside != "" && (!diskAnswers || !supervisor.Exists(o.SetAsideDir)) {
+		st.SetAside = ""
+	}
+	hungDisk := in.Disks.Warning()
+	for _, text := range []string{hungDisk, o.Logins.Warning} {
+		if text != "" {
+			st.Warnings, st.AtRisk = append(st.Warnings, text), true
+		}
+	}
+	if o.Logins.RefusesAll {
+		st.Obstacle = cmp.Or(st.Obstacle, o.Logins.Warning)
+	}
+	st.Obstacle = cmp.Or(hungDisk, st.Obstacle)
+	texts := in.Warnings.ByTopic()
+	for _, t := range slices.Sorted(maps.Keys(texts)) {
+		st.Warnings = append(st.Warnings, texts[t])
+		// On a primary, TopicSlots reports slots that are already lost, which is no risk for the next failover.
+		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == TopicSlots && !s.Primary && s.Phase == Whole
+	}
+	st.AtRisk = st.AtRisk && !in.IsObserver() // no failover involves an observer
+	return st
+}
+
+// markStalled returns a copy of followers in which the given replicas are stalled, also if they are not connected.
+func markStalled(followers []shard.Follower, stalled []uint64) []shard.Follower {
+	followers = slices.Clone(followers)
+	for _, replica := range stalled {
+		if i := slices.IndexFunc(followers, func(f shard.Follower) bool { return f.Replica == replica }); i >= 0 {
+			followers[i].CaughtUp, followers[i].Stalled = false, true
+		} else {
+			followers = append(followers, shard.Follower{Replica: replica, Stalled: true})
+		}
+	}
+	return followers
+}
+
+// IsStuck records a sample, and reports whether the replay has stayed at one LSN for StuckAfter.
+func (r *ReplayProgress) IsStuck(replayed, flushed uint64) bool {
+	if replayed != r.lsn || replayed >= flushed || r.since.IsZero() {
+		r.lsn, r.since = replayed, time.Now()
+	}
+	return time.Since(r.since) > StuckAfter
+}
+
+// IsHealthy reports whether the copy leads or streams.
+func (in *Instance) IsHealthy() bool {
+	return in.Leadership.Load() != nil || in.Observed.Load().Streaming
+}

@@ -1,0 +1,200 @@
+package local
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Tablespaces
+//
+// A tablespace is a link in pg_tblspc to a location, which belongs to the administrator. The copy's files are in one
+// subdirectory of the location, the version directory. Whatever the agent does with a data directory, it does with its
+// version directories:
+//
+//	data.cairn-new     LOCATION/SHARD.cairn-new/PG_15_202209061
+//	data               LOCATION/PG_15_202209061
+//	data.cairn-old     LOCATION/SHARD.cairn-old/PG_15_202209061
+//
+// State.Tablespaces lists these directories, so that they are known after the data directory was deleted. The agent
+// deletes nothing else in a location, and never creates a location, because a missing location may be a volume that is
+// not mounted.
+
+// Directories are the data directory of a copy, its siblings such as data.cairn-new, and their version directories.
+type Directories struct {
+	id      shard.ID
+	server  server.Server
+	state   *supervisor.Store[State]
+	account *session.Account
+	log     *slog.Logger
+}
+
+// Tablespace is a tablespace of the leader.
+type Tablespace struct {
+	OID                        uint32
+	Name, Location, VersionDir string
+
+	Local string `db:"-"` // the location on this machine; it differs if an adopted standby has mapped it
+}
+
+// OwnedDirs splits State.Tablespaces. The separator is NUL, the only byte that a path cannot contain.
+func (s *State) OwnedDirs() []string {
+	return strings.FieldsFunc(s.Tablespaces, func(r rune) bool { return r == 0 })
+}
+
+func (s *State) setOwnedDirs(dirs []string) {
+	slices.Sort(dirs)
+	s.Tablespaces = strings.Join(slices.Compact(dirs), "\x00")
+}
+
+// RecordOwnedDir adds a directory to State.Tablespaces.
+func (d *Directories) RecordOwnedDir(dir string) error {
+	return d.state.Update(func(s *State) { s.setOwnedDirs(append(s.OwnedDirs(), dir)) })
+}
+
+// IsVersionDir tells a version directory from the sibling directories in a location.
+func IsVersionDir(dir string) bool { return strings.HasPrefix(filepath.Base(dir), "PG_") }
+
+// RecordLinkedTablespaces keeps State.Tablespaces up to date while a server creates and drops tablespaces. An entry
+// stays for as long as its directory exists, because the links disappear first if the data directory is deleted.
+func (d *Directories) RecordLinkedTablespaces() error {
+	before := d.state.Load()
+	dirs := append(before.OwnedDirs(), d.server.TablespaceDirs()...)
+	dirs = slices.DeleteFunc(dirs, func(dir string) bool { return !supervisor.Exists(dir) })
+	return d.state.Update(func(s *State) {
+		if s.Phase == Whole && s.Tablespaces == before.Tablespaces && !d.DataIsGone() {
+			s.setOwnedDirs(dirs)
+		}
+	})
+}
+
+// RemoveOwned deletes the directories of State.Tablespaces that match, unless another server uses them.
+func (d *Directories) RemoveOwned(matches func(dir string) bool) error {
+	var kept []string
+	for _, dir := range d.state.Load().OwnedDirs() {
+		if !matches(dir) {
+			kept = append(kept, dir)
+		} else if d.server.SharesTablespace(dir) {
+			d.log.Warn("keeping a tablespace that another server uses", "path", dir)
+		} else if err := os.RemoveAll(dir); err != nil {
+			return err
+		}
+	}
+	return d.state.Update(func(s *State) { s.setOwnedDirs(kept) })
+}
+
+// RemoveSibling deletes the sibling of the data directory with the given suffix, such as data.cairn-old, and its
+// tablespaces.
+func (d *Directories) RemoveSibling(suffix string) error {
+	return errors.Join(os.RemoveAll(d.server.RealPath()+suffix),
+		d.RemoveOwned(func(dir string) bool { return strings.HasSuffix(dir, suffix) }))
+}
+
+// SiblingDir returns the directory in a location that corresponds to the data directory with a suffix. For example,
+// data.cairn-new has its version directory in LOCATION/SHARD.cairn-new.
+func (d *Directories) SiblingDir(location, suffix string) string {
+	return filepath.Join(location, fmt.Sprint(d.id, suffix))
+}
+
+// CheckPlace refuses a location in which this copy cannot have a version directory. subject names the tablespace.
+func (d *Directories) CheckPlace(subject, location, version string) error {
+	owned := append(d.state.Load().OwnedDirs(), d.server.TablespaceDirs()...)
+	var file syscall.Stat_t
+	switch dir := filepath.Join(location, version); {
+	case syscall.Stat(location, &file) != nil || int(file.Uid) != os.Geteuid():
+		return supervisor.Refuse("%s needs the directory %s on this machine: create or mount it, for the user %s",
+			subject, location, d.account.Superuser)
+	case d.server.SharesTablespace(dir):
+		return supervisor.Refuse("%s needs %s, which another server on this machine uses", subject, dir)
+	case !supervisor.IsEmpty(dir) && !slices.Contains(owned, dir):
+		return supervisor.Refuse("%s needs %s, which has files of another copy: move it away", subject, dir)
+	}
+	return nil
+}
+
+// StageTablespaces returns the options with which pg_basebackup writes the tablespaces beside the present ones.
+func (d *Directories) StageTablespaces(all []Tablespace) (options []string, _ error) {
+	escape := strings.NewReplacer("=", `\=`).Replace
+	for _, t := range all {
+		dir := d.SiblingDir(t.Local, NewSuffix)
+		if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), d.RecordOwnedDir(dir)); err != nil {
+			return nil, err
+		}
+		options = append(options, "--tablespace-mapping="+escape(t.Location)+"="+escape(dir))
+	}
+	return options, nil
+}
+
+// KeepNothing is the suffix that makes VacateTablespaces delete all version directories.
+const KeepNothing = ""
+
+// VacateTablespaces clears the version directories of a stopped server out of their locations. Unless suffix is
+// KeepNothing, the directories that pg_tblspc links to are moved to their SiblingDir, and the data directory stays
+// usable. All other version directories of the copy are deleted.
+func (d *Directories) VacateTablespaces(suffix string) error {
+	version := d.server.VersionDir()
+	for _, l := range d.server.TablespaceLinks() {
+		dir, aside := filepath.Join(l.Location, version), d.SiblingDir(l.Location, suffix)
+		var err error
+		switch {
+		case suffix != KeepNothing && strings.HasSuffix(l.Location, suffix): // an interrupted call has moved it
+		case !supervisor.Exists(dir) && !supervisor.Exists(filepath.Join(aside, version)):
+		case strings.HasSuffix(l.Location, OldSuffix) || d.server.SharesTablespace(dir):
+		case suffix == KeepNothing:
+			err = d.RecordOwnedDir(dir)
+		case suffix == OldSuffix:
+			err = errors.Join(os.MkdirAll(aside, 0o700), d.RecordOwnedDir(aside), l.Move(version, aside))
+		default:
+			err = errors.Join(os.MkdirAll(aside, 0o700), l.Move(version, aside))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return d.RemoveOwned(IsVersionDir)
+}
+
+// InstallTablespaces moves the tablespaces of the sibling with the given suffix to their locations, after
+// VacateTablespaces.
+func (d *Directories) InstallTablespaces(next server.Server, suffix string) error {
+	version := next.VersionDir()
+	for _, l := range next.TablespaceLinks() {
+		if !strings.HasSuffix(l.Location, suffix) { // it is in its place, as when it was created during a clone
+			continue
+		}
+		location := filepath.Dir(l.Location)
+		if err := d.RecordOwnedDir(filepath.Join(location, version)); err != nil {
+			return err
+		}
+		if err := errors.Join(l.Move(version, location), os.Remove(l.Location)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// NewData returns the server on the directory to which initdb and clones write.
+func (d *Directories) NewData() server.Server {
+	return d.server.At(d.server.RealPath() + NewSuffix)
+}
+
+// RemoveOldData deletes the data that a clone or an upgrade has replaced.
+func (d *Directories) RemoveOldData() error { return d.RemoveSibling(OldSuffix) }
+
+// RemoveNewData deletes what an unfinished initdb or clone has written.
+func (d *Directories) RemoveNewData() error { return d.RemoveSibling(NewSuffix) }
+
+// DataIsGone reports whether the state promises data that the directory does not have.
+func (d *Directories) DataIsGone() bool {
+	return d.state.Load().HasData() && !supervisor.Exists(d.server.Path("PG_VERSION"))
+}

@@ -1,0 +1,284 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/archive"
+	"github.com/cairndb/cairn/agents/postgres/internal/checks"
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Task is the task of a copy that leads.
+type Task struct {
+	local       *local.Instance
+	archive     *archive.Keeper
+	watcher     *checks.Watcher
+	replication *replication
+	term        *local.Leadership
+	// postmaster can be signalled without any access to the disk. It is nil if the server had no pid file.
+	postmaster *os.Process
+
+	// Used by the monitor.
+	quorumAt       time.Time             // when enough standbys were last streaming
+	walStall       time.Duration         // how long processes have waited for a WAL write without any flush
+	stoppedSenders map[int]time.Duration // how long each WAL sender has been suspended, by pid
+
+	// Guarded by local.Instance.Calls.
+	rule         string          // the synchronous_standby_names that was written last
+	commitsWait  bool            // the checkpointer is known to have loaded a rule that is not empty
+	successorPID int             // pid of the WAL sender for the hand-over that was prepared last; 0: unknown
+	reserved     session.Session // see reserveSession
+
+	callWaits  atomic.Bool                          // Lead or Confirm is waiting for the standbys
+	awaitsDisk atomic.Bool                          // its disk stalls, and no copy could take over
+	senders    supervisor.Guarded[[]session.Sender] // as the monitor has last seen them
+	lacksSlots atomic.Bool                          // the replication slot of some member could not be created
+}
+
+// run watches the server until one of the watchers fails, or the task is cancelled.
+func (p *Task) run(task context.Context) error {
+	g, ctx := errgroup.WithContext(task)
+	g.Go(func() error { return p.monitor(ctx) })
+	g.Go(func() error { return p.watchdog(ctx) })
+	g.Go(func() error { return p.watchConnections(ctx) })
+	g.Go(func() error { return p.watchStalls(ctx) })
+	g.Go(func() error { return p.watchDisk(ctx) })
+	g.Go(func() error { return p.watchLogins(ctx) })
+	<-ctx.Done()
+	p.local.Leadership.Store(nil)
+	return p.resign(task, context.Cause(ctx), g)
+}
+
+// resign waits for the watchers, and stops the server unless the task was cancelled. Both take as long as a disk hangs,
+// so resign reports the cause to Cairn without waiting for them. Cairn then revokes the lease, and elects a successor.
+func (p *Task) resign(task context.Context, cause error, watchers *errgroup.Group) error {
+	if task.Err() == nil && p.local.Disks.Check() != nil && p.postmaster != nil { // KillPrimary reads files first
+		p.local.KillPostmaster(p.postmaster)
+	}
+	stopped := make(chan error, 1)
+	go func() {
+		if errors.Is(cause, errNoLease) {
+			p.local.ShutDownFenced(task, p.term)
+		}
+		var err error
+		if task.Err() == nil {
+			err = p.local.KillPrimary(task)
+		}
+		_ = watchers.Wait() // cause is their first error
+		stopped <- err
+	}()
+	select {
+	case err := <-stopped:
+		return errors.Join(cause, err)
+	case <-task.Done():
+	case <-time.After(resignDelay):
+		p.local.Observed.Update(func(o *local.Observation) {
+			o.Activity = ""
+			o.Followers = nil
+			o.Failure = cause.Error()
+		})
+		p.local.Warnings.Set(local.TopicProblem, cause.Error())
+		p.term.Members.Load().Notify()
+	}
+	return errors.Join(cause, <-stopped)
+}
+
+var errNoLease = errors.New("the primary was stopped because it had no lease")
+
+// watchdog fails after leaseGrace plus failover_after without a lease. Until then, it freezes a server that lacks the
+// module, and resumes it if the lease returns. It adds up its intervals instead of reading the clock, so that a pause
+// of the agent itself is ignored.
+func (p *Task) watchdog(ctx context.Context) error {
+	if err := p.awaitEstablished(ctx); err != nil {
+		return err
+	}
+	frozen, waited := false, time.Duration(0)
+	for interval := firstLeaseWait; supervisor.Wait(ctx, interval) == nil; {
+		waited += interval
+		switch {
+		case p.term.HasLease():
+			p.term.LeasedAt.Store(new(time.Now()))
+			waited = 0
+			if frozen {
+				frozen = false
+				p.local.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
+			}
+		case waited > leaseGrace+p.term.FailoverAfter():
+			return errNoLease
+		case !p.term.HasModule.Load():
+			frozen = true
+			p.local.Server.SignalAll(server.AnyTitle, syscall.SIGSTOP)
+		}
+		interval = watchdogInterval
+		if p.term.HasModule.Load() {
+			interval = supervisor.Tick
+		}
+	}
+	return ctx.Err()
+}
+
+// awaitEstablished waits until Lead has succeeded. It fails if Cairn has interrupted Lead and does not repeat it, as
+// happens on a node that is cut off.
+func (p *Task) awaitEstablished(ctx context.Context) error {
+	for abandoned := time.Duration(0); !p.term.Established.Load(); abandoned += watchdogInterval {
+		if p.callWaits.Load() {
+			abandoned = 0
+		} else if abandoned > leaseGrace+p.term.FailoverAfter() {
+			return errNoLease
+		}
+		if err := supervisor.Wait(ctx, watchdogInterval); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// monitor returns when the server has exited or hangs.
+func (p *Task) monitor(ctx context.Context) error {
+	own := session.Session{Open: p.local.Dialer.ConnectWithLockTimeout}
+	defer own.Close()
+	var lastUpkeep time.Time
+	var snapshot *timeoutSnapshot // set if the previous attempt timed out
+	postmaster := p.local.Server.ReadPIDFile().PID
+	for answered := time.Now(); ctx.Err() == nil; {
+		limit := p.local.UnresponsiveAfter()
+		attempt, cancel := context.WithTimeout(ctx, limit/2)
+		conn, err := own.Get(attempt)
+		if err == nil {
+			err = p.sample(attempt, conn)
+		}
+		previous := snapshot
+		snapshot = nil
+		if err != nil && attempt.Err() != nil {
+			snapshot = p.takeTimeoutSnapshot()
+		}
+		cancel()
+		if time.Since(lastUpkeep) >= supervisor.UpkeepInterval && ctx.Err() == nil {
+			lastUpkeep = time.Now()
+			p.upkeep(ctx, conn, err == nil)
+		}
+		switch {
+		case err == nil:
+			answered = time.Now()
+			idle, cancel := context.WithTimeout(ctx, supervisor.Tick)
+			// No notification ever arrives, but this wait ends at once if the postmaster dies.
+			_, _ = conn.WaitForNotification(idle)
+			cancel()
+		case !p.local.Server.Running():
+			return p.local.Server.ExitError(server.Crash)
+		case p.local.Server.ReadPIDFile().PID != postmaster:
+			return errors.New("the server was restarted by hand")
+		case p.mayHang(): // for example, an operator may be stopping it
+			_ = supervisor.Wait(ctx, supervisor.Tick)
+		case errors.Is(err, errWALStalled):
+			return err
+		case snapshot != nil && snapshot.noProgressSince(previous):
+			return fmt.Errorf("the primary was stopped because it did not answer for %s, and made no progress", limit)
+		default:
+			if time.Since(answered) > local.StuckAfter {
+				p.local.Warnings.Setf(local.TopicProblem,
+					"the primary keeps running, but the agent cannot query it: %v", err)
+			}
+			_ = supervisor.Wait(ctx, supervisor.PollInterval(answered))
+		}
+	}
+	return ctx.Err()
+}
+
+// sample reads the position of the primary and of its standbys.
+func (p *Task) sample(ctx context.Context, conn *pgx.Conn) error {
+	senders, err := session.QuerySenders(ctx, conn)
+	if err != nil {
+		return err
+	}
+	p.senders.Update(func(s *[]session.Sender) { *s = senders })
+	c := p.term.Members.Load()
+	name := func(replica uint64) string { return conf.VoterName(replica, c.Epoch) }
+	quorate := c.Async || session.MajorityStreams(*c, senders, name)
+	if conf.QuorumRule(*c) == conf.SelfName {
+		quorate = session.FindSender(senders, conf.SelfName).Flushed > 0
+	}
+	if quorate {
+		p.quorumAt = time.Now()
+		p.local.Warnings.Clear(local.TopicProblem)
+	} else if time.Since(p.quorumAt) > local.StuckAfter {
+		p.local.Warnings.Setf(local.TopicProblem, "commits wait, because too few standbys stream")
+	}
+	if !quorate && (!p.term.Established.Load() || time.Since(p.quorumAt) > local.StuckAfter) &&
+		!p.local.State.Load().Paused {
+		if err := p.freeSenders(ctx, conn, *c, senders); err != nil {
+			return err
+		}
+	}
+	p.endStoppedSenders(senders)
+	before := p.local.Status().Held.Position
+	if err := p.replication.reportFollowers(ctx, conn, *c, senders); err != nil {
+		return err
+	}
+	return p.checkWAL(ctx, conn, p.local.Status().Held.Position != before)
+}
+
+// freeSenders makes room under max_wal_senders for the standbys that are not connected. It terminates as few WAL
+// senders of backups and other consumers as necessary. It is only called while commits wait for those standbys.
+func (p *Task) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []session.Sender) error {
+	var limit int
+	if err := conn.QueryRow(ctx, "select current_setting('max_wal_senders')::int").Scan(&limit); err != nil {
+		return err
+	}
+	others := slices.DeleteFunc(slices.Clone(senders), func(s session.Sender) bool {
+		return strings.HasPrefix(s.Name, "cairn_") || s.Name == session.ApplicationName
+	})
+	slices.SortFunc(others, func(a, b session.Sender) int { return b.PID - a.PID }) // usually the newest first
+	excess := len(others) + len(c.Members) - 1 - limit
+	if c.All {
+		excess++ // for conf.SelfName
+	}
+	for _, s := range others[:min(max(excess, 0), len(others))] {
+		p.local.Log.Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
+			"pid", s.PID, "application", s.Name)
+		server.ReadProcess(s.PID).Terminate()
+	}
+	return nil
+}
+
+// upkeep repairs settings and slots. Its errors are no reason to replace the primary. It rewrites the configuration
+// files even if the agent cannot query the server, because a bad setting may be the cause.
+func (p *Task) upkeep(task context.Context, conn *pgx.Conn, canQuery bool) {
+	ctx, cancel := context.WithTimeout(task, session.QueryTimeout)
+	defer cancel()
+	var err error
+	paused := p.local.State.Load().Paused
+	if canQuery {
+		var module bool
+		module, err = p.watcher.InspectSettings(ctx, conn,
+			"at its next hand-over: cairn shard transfer SHARD --to NODE")
+		if err == nil {
+			p.term.HasModule.Store(module)
+		}
+		if err == nil && !paused {
+			err = p.repairSlots(ctx, conn)
+		}
+	}
+	if !paused && p.local.Server.Running() {
+		err = errors.Join(err, p.local.Reconfigure())
+	}
+	if err != nil && ctx.Err() == nil {
+		p.local.Log.Warn("upkeep of the primary failed", "error", err)
+	}
+}

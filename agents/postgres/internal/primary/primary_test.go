@@ -1,0 +1,124 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"os/exec"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+func TestLateConfirmKeepsTheMembers(t *testing.T) {
+	p := &Task{term: &local.Leadership{}}
+	p.term.Members.Store(&shard.Copy{Generation: 5})
+	if err := p.Confirm(t.Context(), shard.Copy{Generation: 4}); err == nil || p.term.Members.Load().Generation != 5 {
+		t.Errorf("got the members of generation %d and the error %v, want generation 5 and an error",
+			p.term.Members.Load().Generation, err)
+	}
+}
+
+func TestHandOverRepeatsSlowCheckpoints(t *testing.T) {
+	for name, seconds := range map[string][]time.Duration{
+		"quick": {1}, "converging": {20, 4, 1}, "always slow": {3, 3, 3, 3}, "no time for another": {40},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			calls := 0
+			err := repeatUntilQuick(ctx, func() error {
+				calls++
+				return supervisor.Wait(ctx, seconds[min(calls, len(seconds))-1]*time.Second)
+			})
+			if err != nil || calls != len(seconds) {
+				t.Errorf("%s: got %d checkpoints and error %v, want %d", name, calls, err, len(seconds))
+			}
+		})
+	}
+}
+
+func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
+	for name, tc := range map[string]struct {
+		writeTakes                   time.Duration
+		flushes, paused, alone, ends bool
+	}{
+		"hung":           {writeTakes: time.Minute, ends: true},
+		"slow":           {writeTakes: 29 * time.Second},
+		"WAL advances":   {writeTakes: time.Minute, flushes: true},
+		"paused":         {writeTakes: time.Minute, paused: true},
+		"no other voter": {writeTakes: time.Minute, alone: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			in := testInstance(t, local.State{Paused: tc.paused})
+			p := &Task{local: in, term: &local.Leadership{}}
+			p.term.Members.Store(&shard.Copy{
+				Members:       []shard.Member{{Voter: true}, {Replica: 1, Voter: !tc.alone}},
+				FailoverAfter: func() time.Duration { return 5 * time.Second },
+			})
+			ended := make(chan error, 1)
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			go func() { ended <- p.watchDisk(ctx) }()
+			go func() {
+				for tc.flushes && supervisor.Wait(ctx, 20*time.Second) == nil {
+					in.Observed.Update(func(o *local.Observation) { o.Held.Position.Offset++ })
+				}
+			}()
+			disks := supervisor.DiskConfig{OverdueAfter: in.Cfg.UnresponsiveAfter, Notify: func() {}, Log: in.Log}
+			for range 3 {
+				in.Disks.Essential.TimeWrite(disks, "data", func() { _ = supervisor.Wait(ctx, tc.writeTakes) })
+			}
+			if got := len(ended) > 0; got != tc.ends {
+				t.Errorf("%s: got ended=%t, want %t", name, got, tc.ends)
+			}
+		})
+	}
+}
+
+func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
+	in := testInstance(t, local.State{Primary: true})
+	overdue := make(chan struct{})
+	disks := supervisor.DiskConfig{Notify: func() { close(overdue) }, Log: in.Log}
+	go in.Disks.Essential.TimeWrite(disks, "data", func() { select {} })
+	<-overdue
+	if err := syscall.Mkfifo(in.Server.Path("postmaster.pid"), 0o600); err != nil { // a read blocks for good
+		t.Fatal(err)
+	}
+	postmaster := exec.Command("sleep", "20")
+	if err := postmaster.Start(); err != nil {
+		t.Fatal(err)
+	}
+	reported := make(chan struct{})
+	p := &Task{local: in, term: &local.Leadership{}, postmaster: postmaster.Process}
+	p.term.Members.Store(&shard.Copy{Notify: func() { close(reported) }})
+	go func() { _ = p.resign(t.Context(), os.ErrDeadlineExceeded, &errgroup.Group{}) }()
+	<-reported
+	if postmaster.Wait() == nil {
+		t.Error("the postmaster was not killed")
+	}
+}
+
+// supervisor.testInstance returns a copy in the given state, with an empty data directory and no server.
+func testInstance(t *testing.T, st local.State) *local.Instance {
+	t.Helper()
+	m := local.NewMachine(conf.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second})
+	m.Settings.Store(&conf.Settings{})
+	in, err := local.New(m, 0, slog.New(slog.DiscardHandler))
+	if err == nil {
+		err = errors.Join(os.MkdirAll(in.Server.Data, 0o700), in.State.Update(func(s *local.State) { *s = st }))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return in
+}

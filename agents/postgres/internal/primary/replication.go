@@ -1,0 +1,140 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/checks"
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/shard"
+)
+
+// replication sets the rule by which a primary waits for its standbys, and reports their progress. An adoption needs
+// both before the primary has a task.
+type replication struct {
+	local   *local.Instance
+	watcher *checks.Watcher
+
+	// replays has the progress of the standbys, by the pid of their WAL sender. It is used by the task, and by calls
+	// that have stopped it.
+	replays map[int]local.ReplayProgress
+}
+
+// markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see conf.QuorumRule).
+func (r *replication) markPrimary(c shard.Copy) error {
+	err := r.local.State.Update(func(s *local.State) {
+		s.Primary = true
+		s.Unverified = true
+		s.Async = c.Async
+		s.Attached = c.Epoch
+		s.Superseded, s.Upstream = false, ""
+	})
+	if err != nil {
+		return err
+	}
+	return r.local.Configure(primaryRole(c, conf.QuorumRule(c)))
+}
+
+func primaryRole(c shard.Copy, rule string) local.Role {
+	var observers []string
+	for _, m := range c.Members {
+		if m.Observer {
+			observers = append(observers, conf.SlotName(m.Replica))
+		}
+	}
+	return local.Role{Group: c.GroupID, Epoch: c.Epoch, Rule: rule, Observers: strings.Join(observers, ",")}
+}
+
+// reportFollowers updates the status of a primary. A standby has caught up if it has flushed all WAL that the primary
+// had at the previous call, and its replay is not stuck. An observer's replay may stand still on purpose.
+func (r *replication) reportFollowers(
+	ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []session.Sender,
+) error {
+	var at shard.Position
+	err := conn.QueryRow(ctx, "select "+session.SQLTimeline+", "+session.SQLFlushed).Scan(&at.Epoch, &at.Offset)
+	if err != nil {
+		return err
+	}
+	before := r.local.Observed.Load()
+	var followers []shard.Follower
+	replays := map[int]local.ReplayProgress{}
+	for _, m := range c.Members {
+		f := shard.Follower{Replica: m.Replica}
+		if s := session.FindSender(senders, conf.VoterName(m.Replica, c.Epoch)); s.PID != 0 {
+			f.CaughtUp = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset)
+			f.BytesLeft = max(0, int64(at.Offset-s.Flushed))
+			if lsn, ok := r.watcher.ObserverReplay(m); ok && m.Observer && s.Replayed == 0 {
+				s.Replayed = lsn
+			}
+			if replay := r.replays[s.PID]; s.Replayed > 0 {
+				stuck := replay.IsStuck(s.Replayed, s.Flushed) && !m.Observer
+				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
+				replays[s.PID] = replay
+			}
+		} else if s := session.FindSender(senders, conf.NonVoterName(m.Replica)); s.PID == 0 {
+			continue
+		} else if s.Replayed > 0 { // a clone or a rewind has ended, and the server catches up
+			f.BytesLeft = max(0, int64(at.Offset-s.Replayed))
+		} else if err := conn.QueryRow(ctx, `
+			select coalesce(max(coalesce(backup_total - backup_streamed, $2)), 0)
+			from pg_stat_progress_basebackup join pg_stat_activity using (pid)
+			where application_name = $1`, conf.NonVoterName(m.Replica), before.Bytes).Scan(&f.BytesLeft); err != nil {
+			return err
+		}
+		followers = append(followers, f)
+	}
+	r.replays = replays
+	r.local.Observed.Update(func(o *local.Observation) {
+		o.Held.Position = at
+		o.Followers = followers
+		o.HealthyAt = time.Now()
+		o.Starts = 0
+	})
+	sameState := func(a, b shard.Follower) bool { return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp }
+	if !slices.EqualFunc(before.Followers, followers, sameState) {
+		c.Notify()
+	}
+	return nil
+}
+
+// setRule sets synchronous_standby_names to the quorum rule for c, and returns a session that started after the server
+// had loaded the rule. commitsWait is false if the setting may have been empty before.
+func (r *replication) setRule(ctx context.Context, c shard.Copy, commitsWait bool) (*pgx.Conn, error) {
+	r.local.Self.Update(r.local.Dialer, c)
+	if err := r.markPrimary(c); err != nil {
+		return nil, err
+	}
+	conn, err := r.local.Dialer.ConnectReloaded(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// Commits start to wait for standbys only after the checkpointer has reloaded. A checkpoint proves that it has.
+	if err = r.checkRule(ctx, conn, c); err == nil && !commitsWait && conf.QuorumRule(c) != "" {
+		_, err = conn.Exec(ctx, "checkpoint")
+	}
+	if err != nil {
+		return nil, errors.Join(err, conn.Close(ctx))
+	}
+	return conn, nil
+}
+
+// checkRule fails if the session has not loaded the rule for c.
+func (r *replication) checkRule(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
+	if loaded, err := queryRule(ctx, conn); err != nil || loaded == conf.QuorumRule(c) {
+		return err
+	}
+	return fmt.Errorf("the server has not loaded its settings: see %s", r.local.Server.LogFile)
+}
+
+func queryRule(ctx context.Context, conn *pgx.Conn) (rule string, err error) {
+	err = conn.QueryRow(ctx, "show synchronous_standby_names").Scan(&rule)
+	return rule, err
+}

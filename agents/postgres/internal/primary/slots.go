@@ -1,0 +1,97 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/shard"
+)
+
+const insufficientResources = "53" // class of SQLSTATE
+
+// slotNames returns the physical slots that the primary c needs for the other members.
+func slotNames(c shard.Copy) []string {
+	names := []string{}
+	for _, m := range c.Members {
+		if m.Replica != c.Replica {
+			names = append(names, conf.SlotName(m.Replica))
+		}
+	}
+	return names
+}
+
+// ensureSlots gives the primary exactly the physical slots for c's members.
+func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
+	names := slotNames(c)
+	if err := session.DropSlots(ctx, conn, "slot_name <> all($2)", names); err != nil {
+		return err
+	}
+	_, err := conn.Exec(ctx, `
+		select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name
+		where name not in (select slot_name from pg_replication_slots)`,
+		names)
+	return err
+}
+
+// ensureSlots creates the slots of the current members. If the server lacks the resources for a slot, such as disk
+// space, it warns instead of failing. A missing slot only delays a new copy, whereas an error from Confirm would also
+// prevent the hand-over to a healthy node.
+func (p *Task) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
+	err := ensureSlots(ctx, conn, *p.term.Members.Load())
+	if e, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(e.Code, insufficientResources) {
+		p.lacksSlots.Store(true)
+		p.local.Warnings.Setf(local.TopicSlots, "a new copy waits for its slot: %s", e.Message)
+		return nil
+	}
+	if err == nil && p.lacksSlots.Swap(false) {
+		p.local.Warnings.Clear(local.TopicSlots)
+	}
+	return err
+}
+
+// repairSlots creates missing slots, and replaces those that have exceeded max_slot_wal_keep_size. Their standbys are
+// cloned when they return.
+func (p *Task) repairSlots(ctx context.Context, conn *pgx.Conn) error {
+	var lost, missing []string
+	if err := conn.QueryRow(ctx, `
+		select (select array_agg(slot_name::text order by slot_name)
+		        from pg_replication_slots where wal_status = 'lost'),
+		       (select array_agg(name) from unnest($1::text[]) name
+		        where name not in (select slot_name from pg_replication_slots))`,
+		slotNames(*p.term.Members.Load())).Scan(&lost, &missing); err != nil {
+		return err
+	}
+	if len(lost) > 0 {
+		p.local.Warnings.Setf(local.TopicSlots,
+			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: "+
+				"a standby is cloned again, other consumers must resynchronize",
+			strings.Join(lost, ", "))
+	} else if len(missing) == 0 && !p.lacksSlots.Load() {
+		return nil
+	}
+	return p.local.Calls.RunIfIdle(func() error { // Confirm changes the slots too
+		if len(missing) > 0 && !p.lacksSlots.Load() {
+			p.local.Log.Warn("creating a slot again: it was dropped, but a standby needs it", "slots", missing)
+		}
+		return errors.Join(session.DropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
+	})
+}
+
+// reportLostSlots warns about the logical slots that a new primary lacks.
+func (p *Promoter) reportLostSlots() {
+	if len(p.local.MissingSlots) == 0 {
+		p.local.Warnings.Clear(local.TopicSlots)
+		return
+	}
+	p.local.Warnings.Setf(local.TopicSlots,
+		"logical slot %s was lost in the failover: a new slot would skip changes, so resynchronize its consumer",
+		strings.Join(p.local.MissingSlots, ", "))
+	p.local.MissingSlots = nil
+}

@@ -1,0 +1,243 @@
+package rebuild
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/archive"
+	"github.com/cairndb/cairn/agents/postgres/internal/backup"
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/internal/platform"
+)
+
+// Standbys and the repository
+//
+// A standby gets data and WAL from the repository when that spares the primary a clone. The agent runs the tool's
+// restore_command itself. The server would run it before each attempt to stream, so a repository that hangs would stop
+// every failover, and a fenced standby could still receive the WAL of its former primary.
+
+// fetchProgress is the state of fetchAhead.
+type fetchProgress struct {
+	from, to uint64    // the server's LSN, and the end of the fetched segments
+	at       time.Time // when either last changed
+}
+
+// CatchUp continues a copy whose next WAL, from an LSN on, the leader has removed. It clones the leader if the archive
+// cannot help.
+func (r *Rebuilder) CatchUp(ctx context.Context, lsn uint64) error {
+	reason := "the leader no longer has the WAL from " + wal.FormatLSN(lsn)
+	if r.local.State.Load().Paused || !r.mayUseRepository(ctx) {
+		return r.Clone(ctx, reason)
+	}
+	if err := r.fetchAhead(ctx, lsn); ctx.Err() != nil || r.leader.Session.Conn.IsClosed() {
+		return errors.Join(err, InProgress("connecting"))
+	} else if err != nil {
+		return r.Clone(ctx, fmt.Sprint(reason, ", and the archive does not help: ", err))
+	}
+	return InProgress("replaying WAL from the archive")
+}
+
+// AwaitConsistency handles the clone of a backup that grants no session, for the given reason. It may need more WAL
+// than the tool has reported.
+func (r *Rebuilder) AwaitConsistency(ctx context.Context, reason error) error {
+	if at, err := r.local.WAL.MinRecoveryPoint(ctx); err == nil && at.Offset != 0 && r.leader.LacksWAL(ctx, at.Offset) {
+		return r.CatchUp(ctx, at.Offset)
+	}
+	return reason
+}
+
+// fetchAhead fetches the segments that the leader lacks, up to fetchAheadBytes beyond an LSN.
+func (r *Rebuilder) fetchAhead(ctx context.Context, lsn uint64) error {
+	b, theirs, err := r.leader.queryWAL(ctx, r.leader.Session.Conn)
+	if err != nil {
+		return err
+	}
+	if r.fetched.from != lsn {
+		r.fetched.from, r.fetched.at = lsn, time.Now()
+	} else if time.Since(r.fetched.at) > fetchedReplayTimeout {
+		return errors.New("the server does not replay its segments")
+	}
+	// The position of a whole copy must be final once the copy is fenced. With fetched segments, it would still grow.
+	if r.local.State.Load().Phase == local.Whole {
+		if err := r.archive.FindArchived(ctx, r.local.Repository(), b.Segment(lsn)); err != nil {
+			return err
+		}
+		floor, err := r.freezeFloor(ctx)
+		if err != nil {
+			return err
+		}
+		r.local.Log.Info("catching up from the archive", "lsn", wal.FormatLSN(lsn))
+		return r.local.State.Update(func(s *local.State) { s.Phase, s.Floor = local.Recovering, floor })
+	}
+	next := max(b.RoundDown(lsn), r.fetched.to)
+	for ; next < lsn+fetchAheadBytes+b.SegmentBytes && !slices.Contains(theirs, b.Segment(next)); next = r.fetched.to {
+		if err := r.fetchSegment(ctx, r.local.Server, b.Segment(next)); err != nil {
+			return err
+		}
+		r.fetched.to, r.fetched.at = next+b.SegmentBytes, time.Now()
+	}
+	return nil
+}
+
+// fetchSegment copies a segment from the archive to a server's pg_wal.
+func (r *Rebuilder) fetchSegment(ctx context.Context, to server.Server, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, archive.TransferTimeout)
+	defer cancel()
+	path := to.Path("pg_wal", "cairn_fetched", name)
+	defer os.RemoveAll(filepath.Dir(path))
+	if err := errors.Join(os.RemoveAll(filepath.Dir(path)), os.MkdirAll(filepath.Dir(path), 0o700)); err != nil {
+		return err
+	}
+	if err := r.local.RepositoryFor(to).Fetch(ctx, name, path); err != nil {
+		return err
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(f.Sync(), f.Close(), wal.CheckSegment(path, r.leader.Source.SystemID)); err != nil {
+		return err
+	}
+	return errors.Join(os.Rename(path, to.Path("pg_wal", name)), platform.SyncDir(to.Path("pg_wal")))
+}
+
+// mayUseRepository reports whether the leader can commit without this copy. If not, the database is down, and must not
+// also depend on the repository. A copy that has started to use the repository continues.
+func (r *Rebuilder) mayUseRepository(ctx context.Context) bool {
+	if r.local.Repository() == nil || r.copy.Upstream != "" {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+	defer cancel()
+	c := *r.local.LatestCopy.Load()
+	c.Replica = c.Leader.Replica
+	senders, err := session.QuerySenders(ctx, r.leader.Session.Conn)
+	return r.local.State.Load().FromBackup || r.fetched.to != 0 || c.All ||
+		err == nil && session.MajorityStreams(c, senders, func(replica uint64) string {
+			return conf.VoterName(replica, c.Epoch)
+		})
+}
+
+// cloneBackup fills a new data directory from the last backup, and reports whether it has done so. It tries only once
+// until the copy is whole, so the caller falls back to the leader whatever is wrong with the backup.
+func (r *Rebuilder) cloneBackup(ctx context.Context, to server.Server, tablespaces []local.Tablespace) bool {
+	if !r.local.Cfg.Backup.TakesBackups() || r.local.State.Load().FromBackup || !r.mayUseRepository(ctx) {
+		return false
+	}
+	b, err := r.chooseBackup(ctx)
+	if err == nil {
+		r.local.Log.Info("restoring a backup", "backup", b.Name)
+		err = r.restoreBackup(ctx, b, to, tablespaces)
+	}
+	if err != nil {
+		r.local.Log.Info("not cloning from a backup", "reason", errors.Join(err, r.local.Dirs.RemoveNewData()))
+	}
+	return err == nil
+}
+
+// replace.chooseBackup returns the last backup in the leader's history, unless its recovery would take longer than a
+// clone.
+func (r *Rebuilder) chooseBackup(ctx context.Context) (b backup.Backup, _ error) {
+	p, err := archive.QueryProgress(ctx, r.leader.Session.Conn)
+	if p == nil || err != nil {
+		return b, errors.Join(errors.New("the leader has archived nothing"), err)
+	}
+	info, err := r.archive.ReadRepository(ctx)
+	usable := slices.DeleteFunc(info.Backups, func(b backup.Backup) bool {
+		return !r.leader.Source.DescendsFrom(b) || p.HasGapAfter(uint64(b.StartLSN))
+	})
+	if len(usable) == 0 {
+		return b, errors.Join(errors.New("no backup leads to the present data"), err)
+	}
+	b = usable[len(usable)-1]
+	if wal := int64(r.leader.Source.Flushed) - int64(b.StartLSN); wal > max(b.Bytes, minReplayBytes) {
+		return b, fmt.Errorf("backup %s is followed by %d MiB of WAL", b.Name, wal>>20)
+	}
+	return b, nil
+}
+
+// restoreBackup writes a backup, the WAL that makes it consistent, and the leader's present configuration files.
+func (r *Rebuilder) restoreBackup(
+	ctx context.Context, b backup.Backup, to server.Server, tablespaces []local.Tablespace,
+) error {
+	branch, _, err := r.leader.queryWAL(ctx, r.leader.Session.Conn)
+	if err != nil {
+		return err
+	}
+	locations, err := r.stageBackupTablespaces(ctx, b, tablespaces)
+	if err != nil {
+		return err
+	}
+	err = whileGrowing(ctx, append(slices.Collect(maps.Values(locations)), to.Data), func(ctx context.Context) error {
+		return r.local.Repository().Restore(ctx, b.Name, to.Data, locations)
+	})
+	if err != nil {
+		return err
+	} else if to.SystemID() != r.leader.Source.SystemID {
+		return fmt.Errorf("backup %s belongs to another database", b.Name)
+	}
+	for lsn := branch.RoundDown(uint64(b.StartLSN)); lsn < uint64(b.StopLSN); lsn += branch.SegmentBytes {
+		if err := r.fetchSegment(ctx, to, branch.Segment(lsn)); err != nil {
+			return err
+		}
+	}
+	for t := branch.Timeline; t > 1; t-- {
+		if _, err := supervisor.WriteFile(to.Path("pg_wal", wal.HistoryName(t)), branch.HistoryOf(t)); err != nil {
+			return err
+		}
+	}
+	return r.leader.refreshConfig(ctx, to)
+}
+
+// stageBackupTablespaces returns the directories for the tablespaces of a backup, by OID.
+func (r *Rebuilder) stageBackupTablespaces(
+	ctx context.Context, b backup.Backup, present []local.Tablespace,
+) (map[uint32]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, archive.RepositoryTimeout)
+	defer cancel()
+	locations, err := r.local.Repository().Tablespaces(ctx, b.Name)
+	if err != nil {
+		return nil, err
+	}
+	if len(locations) != len(present) ||
+		slices.ContainsFunc(present, func(t local.Tablespace) bool { return locations[t.OID] == "" }) {
+		return nil, fmt.Errorf("backup %s does not have the leader's tablespaces", b.Name)
+	}
+	for _, t := range present {
+		locations[t.OID] = r.local.Dirs.SiblingDir(t.Local, local.NewSuffix)
+	}
+	_, err = r.local.Dirs.StageTablespaces(present)
+	return locations, err
+}
+
+// whileGrowing runs f, and cancels it if the size of the directories is the same after a cloneStallTimeout.
+func whileGrowing(ctx context.Context, dirs []string, f func(context.Context) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- f(ctx) }()
+	for before := int64(0); ; {
+		select {
+		case err := <-done:
+			return err
+		case <-time.After(cloneStallTimeout):
+		}
+		size := server.TotalSize(ctx, dirs)
+		if size == before {
+			cancel()
+			return errors.Join(fmt.Errorf("nothing was written for %s", cloneStallTimeout), <-done)
+		}
+		before = size
+	}
+}

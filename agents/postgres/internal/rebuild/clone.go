@@ -1,0 +1,178 @@
+package rebuild
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+)
+
+// Clone copies the leader's data from a backup, or with pg_basebackup. The copy's present data stays in use until that
+// has succeeded.
+func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
+	floor, err := r.freezeFloor(ctx)
+	if err != nil {
+		return err
+	}
+	if st := r.local.State.Load(); st.Phase == local.Lost {
+		if err := r.local.State.Update(func(s *local.State) { s.Phase, s.Floor = local.Partial, floor }); err != nil {
+			return supervisor.AsRefusal(err)
+		}
+	}
+	rate, err := r.awaitCopyRate(ctx)
+	switch {
+	case err != nil:
+		return err
+	case r.local.State.Load().Paused:
+		return local.ErrPaused
+	case rate == 0:
+		return errors.New("copying is paused")
+	case !r.local.Server.Running():
+		if err := r.local.CheckPort(); err != nil {
+			return err
+		}
+	}
+	version, err := r.local.Machine.Installed.Matching(ctx, r.leader.Session.Conn)
+	if err != nil {
+		return err
+	}
+	tablespaces, err := r.prepareClone(ctx)
+	if err != nil {
+		return err
+	}
+	r.local.Log.Info("cloning the leader",
+		"reason", reason, "leader", r.copy.Leader.Endpoint, "max_bytes_per_second", rate)
+	r.local.Observed.Update(func(o *local.Observation) { o.Activity = "cloning" })
+	next := r.local.Dirs.NewData()
+	next.Bin = version.Bin
+	r.FollowArchive(ctx)
+	fromBackup := r.cloneBackup(ctx, next, tablespaces)
+	if !fromBackup {
+		err = r.baseBackup(ctx, next, tablespaces, rate)
+	}
+	if err := r.onCloneEnded(ctx, err); err != nil {
+		return errors.Join(err, r.local.Dirs.RemoveNewData())
+	}
+	if err := r.local.Stop(ctx, "replace its data"); err != nil {
+		return err
+	}
+	err = r.local.State.Update(func(s *local.State) {
+		s.Phase = local.Partial
+		s.Floor = floor
+		s.FromBackup = fromBackup
+	})
+	if err != nil {
+		return supervisor.AsRefusal(err)
+	}
+	if err := r.local.Install(next, local.Recovering); err != nil {
+		return supervisor.AsRefusal(err)
+	}
+	r.rebuiltAt = time.Now()
+	r.fetched = fetchProgress{}
+	return InProgress("starting the clone")
+}
+
+// checkSpace refuses a clone that would fail only after it has copied everything, or would fill the disk of other
+// shards.
+func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespace) error {
+	dir := r.local.Server.RealPath()
+	var inside, outside syscall.Stat_t
+	if err := syscall.Stat(filepath.Dir(dir), &outside); err != nil {
+		return supervisor.Refuse("cannot clone into %s: %w", dir, err)
+	}
+	if syscall.Stat(dir, &inside) == nil && inside.Dev != outside.Dev {
+		return supervisor.Refuse("cannot clone into %s, which is a mount point: use a directory below it", dir)
+	}
+	var total int64
+	err := r.leader.Session.Conn.QueryRow(ctx, "select sum(pg_database_size(oid))::int8 from pg_database").Scan(&total)
+	if err != nil {
+		return err
+	}
+	// Add up the needed bytes by device. The total is first charged to the device of the data directory, and the size
+	// of each tablespace is then moved to the device of its location.
+	needed, places := map[uint64]int64{uint64(outside.Dev): total}, map[uint64]string{}
+	for _, t := range tablespaces {
+		var bytes int64
+		var location syscall.Stat_t
+		err := r.leader.Session.Conn.QueryRow(ctx, "select coalesce(pg_tablespace_size($1::oid), 0)",
+			t.OID).Scan(&bytes)
+		if err := errors.Join(err, syscall.Stat(t.Local, &location)); err != nil {
+			return err
+		}
+		needed[uint64(outside.Dev)] -= bytes
+		needed[uint64(location.Dev)] += bytes
+		places[uint64(location.Dev)] = filepath.Join(t.Local, t.VersionDir)
+	}
+	places[uint64(outside.Dev)] = dir
+	for device, place := range places {
+		var disk syscall.Statfs_t
+		if err := syscall.Statfs(filepath.Dir(place), &disk); err != nil {
+			return supervisor.Refuse("cannot clone into %s: %w", place, err)
+		}
+		if free := int64(disk.Bavail) * int64(disk.Bsize); free < needed[device] {
+			return supervisor.Refuse(
+				"a clone needs %d MiB beside %s, and %d MiB are free: make room, or delete that directory",
+				needed[device]>>20, place, free>>20)
+		}
+	}
+	return nil
+}
+
+func (r *Rebuilder) baseBackup(
+	ctx context.Context, to server.Server, tablespaces []local.Tablespace, bytesPerSecond int64,
+) error {
+	args, err := r.local.Dirs.StageTablespaces(tablespaces)
+	if err != nil {
+		return err
+	}
+	args = append(args, "--pgdata", to.Data, "--dbname", r.leader.toolConninfo(), "--no-password", "--checkpoint=fast",
+		"--no-manifest", "--wal-method=stream", "--slot", r.leader.Slot(),
+		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
+	r.leader.advanceOwnSlot(ctx)
+	if err := r.leader.RunTool(ctx, to, "pg_basebackup", args...); err != nil {
+		return err
+	}
+	return r.leader.fetchConfig(ctx, to)
+}
+
+// awaitCopyRate returns the limit for a clone, in bytes per second. An agent that has just started waits for its node
+// to send the limit, because pg_basebackup keeps the rate with which it has started.
+func (r *Rebuilder) awaitCopyRate(ctx context.Context) (rate int64, _ error) {
+	err := supervisor.Poll(ctx, func() (bool, error) {
+		var known bool
+		rate, known = r.local.Machine.CopyLimit()
+		return known || time.Since(r.started) > copyRateWait, nil
+	})
+	return rate, err
+}
+
+// placeTablespaces returns the leader's tablespaces, or refuses if this machine has no place for one of them.
+func (r *Rebuilder) placeTablespaces(ctx context.Context) ([]local.Tablespace, error) {
+	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+	defer cancel()
+	all, err := session.QueryAll[local.Tablespace](ctx, r.leader.Session.Conn, `
+		select oid, spcname, pg_tablespace_location(oid), `+server.SQLVersionDir+` from pg_tablespace
+		where pg_tablespace_location(oid) like '/%' order by oid`)
+	for i := range all {
+		t := &all[i]
+		t.Local = t.Location
+		for _, l := range r.local.Server.TablespaceLinks() {
+			if filepath.Base(l.Path) == strconv.Itoa(int(t.OID)) && !strings.HasSuffix(l.Location, local.OldSuffix) {
+				t.Local = l.Location
+			}
+		}
+		if err := r.local.Dirs.CheckPlace("tablespace "+t.Name, t.Local, t.VersionDir); err != nil {
+			return nil, err
+		}
+	}
+	return all, err
+}

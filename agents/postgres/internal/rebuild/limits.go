@@ -1,0 +1,23 @@
+package rebuild
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// copyRateWait is how long a clone waits for its limit. A node sends it within a second, but one of version 0.2 may
+	// not repeat it for an agent that has restarted.
+	copyRateWait = 3 * time.Second
+	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the
+	// first found nothing to do.
+	maxRewinds = 2
+	// cloneStallTimeout is how long the backup tool may write nothing before the copy is cloned from the primary
+	// instead. It leaves time for the tool's own retries, and for the final sync of the files.
+	cloneStallTimeout = 10 * time.Minute
+	// fetchAheadBytes limits the WAL from the archive that waits in a standby's pg_wal: some seconds of replay.
+	fetchAheadBytes = 256 << 20
+	// fetchedReplayTimeout is how long a standby may show no progress on such WAL before it is cloned. A server that is
+	// not consistent yet shows its progress only at each restartpoint, by default every five minutes.
+	fetchedReplayTimeout = 10 * time.Minute
+	// A copy is cloned from a backup if the WAL since then is at most max(size of the backup, minReplayBytes).
+	minReplayBytes = 1 << 30
+)

@@ -1,0 +1,129 @@
+package rebuild
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the
+// copy stays partial and is cloned.
+func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
+	switch {
+	case at.Epoch > r.leader.Source.Timeline:
+		return fmt.Errorf("the copy is on timeline %d, and the leader on the earlier timeline %d",
+			at.Epoch, r.leader.Source.Timeline)
+	case r.local.State.Load().Paused:
+		return local.ErrPaused
+	}
+	if _, err := r.placeTablespaces(ctx); err != nil { // pg_rewind would fail halfway, and leave no usable copy
+		return err
+	}
+	from := r.leader.ForkPoint(at.Epoch).Offset
+	if err := r.SetAside(from, at); err != nil {
+		return supervisor.AsRefusal(err)
+	}
+	switch {
+	case r.local.State.Load().Rewinds >= maxRewinds:
+		return r.Clone(ctx, "rewinds have not helped")
+	case r.leader.LacksWAL(ctx, from): // pg_rewind would succeed, but the server would never get the missing WAL
+		return r.Clone(ctx, "the leader no longer has the WAL from the fork at "+wal.FormatLSN(from))
+	}
+	r.local.Log.Info("rewinding",
+		"timeline", at.Epoch, "lsn", wal.FormatLSN(at.Offset), "leader_timeline", r.leader.Source.Timeline)
+	r.local.Observed.Update(func(o *local.Observation) { o.Activity = "rewinding" })
+	if err := session.CheckpointAfterPromotion(ctx, r.leader.Session.Conn); err != nil {
+		return err
+	}
+	r.FollowArchive(ctx)
+	if err := r.local.Stop(ctx, "rewind"); err != nil {
+		return err
+	}
+	err := r.local.State.Update(func(s *local.State) {
+		if s.Phase == local.Whole {
+			s.Floor = at
+		}
+		s.Phase, s.Rewinds = local.Partial, s.Rewinds+1
+	})
+	if err != nil {
+		return supervisor.AsRefusal(err)
+	}
+	r.rebuiltAt = time.Now()
+	files := conf.ReadFiles(r.local.Server)
+	if err = r.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
+		err = r.leader.RunTool(ctx, r.local.Server, "pg_rewind", "--target-pgdata", r.local.Server.Data,
+			"--source-server", r.leader.toolConninfo()+" "+r.local.Dialer.SessionOptions(), "--no-ensure-shutdown")
+	}
+	r.local.ForgetWritten()
+	if err := errors.Join(err, conf.WriteFiles(r.local.Server, files), r.leader.fetchConfig(ctx, r.local.Server),
+		r.local.Server.MarkStandby()); err != nil {
+		r.local.Warnings.Setf(local.TopicProblem, "the rewind failed, so the copy is cloned: %v", err)
+		return InProgress("cloning")
+	}
+	err = r.local.State.Update(func(s *local.State) { s.Phase = local.Recovering })
+	return errors.Join(InProgress("starting after the rewind"), err)
+}
+
+// checkpointOwnTimeline writes a checkpoint on a stopped standby, so that its control file has the timeline that it
+// last replayed. If the primary of that timeline died before its first checkpoint, pg_rewind would look for the fork on
+// an earlier one, and fail. A standby cannot write a checkpoint, but a crash recovery does.
+func (r *Rebuilder) checkpointOwnTimeline(ctx context.Context, timeline shard.Epoch) error {
+	control, err := r.local.Server.ControlData(ctx)
+	if err != nil || control["Latest checkpoint's TimeLineID"] == fmt.Sprint(timeline) {
+		return err
+	}
+	if err := os.Remove(r.local.Server.Path("standby.signal")); err != nil {
+		return err
+	}
+	// The checkpoint must keep the WAL since the fork.
+	args := []string{"--single", "-D", r.local.Server.Data, "--wal_keep_size=1TB"}
+	_, err = r.local.Server.Run(ctx, "postgres", slices.Concat(args, r.local.ConfigOption(), []string{"template1"})...)
+	return err
+}
+
+// SetAside saves the WAL that a rewind discards, if it may contain acknowledged commits. That WAL runs from the LSN of
+// the fork to the copy's position, and may span several timelines.
+func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
+	if !r.copy.Async && r.local.State.Load().Upstream == "" {
+		return nil
+	}
+	dir := filepath.Join(r.local.Dir, "set-aside", fmt.Sprintf("%d-%X", at.Epoch, at.Offset))
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	saved := r.local.WAL.Files(wal.HistoryName(at.Epoch))
+	for _, path := range r.local.WAL.Files(strings.Repeat("?", 24)) {
+		var high, segment uint64
+		info, err := os.Stat(path)
+		if _, scanErr := fmt.Sscanf(filepath.Base(path)[8:], "%8X%8X", &high, &segment); err != nil || scanErr != nil {
+			return errors.Join(err, scanErr)
+		}
+		if start := high<<32 + segment*uint64(info.Size()); start < at.Offset && from < start+uint64(info.Size()) {
+			saved = append(saved, path)
+		}
+	}
+	for _, path := range saved {
+		if err := supervisor.CopyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
+			return err
+		}
+	}
+	r.local.Observed.Update(func(o *local.Observation) {
+		o.SetAsideDir = dir
+		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump",
+			wal.FormatLSN(from), wal.FormatLSN(at.Offset), at.Epoch, dir)
+	})
+	r.copy.Notify()
+	return nil
+}

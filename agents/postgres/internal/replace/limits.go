@@ -1,0 +1,34 @@
+package replace
+
+import (
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+)
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// diskWatchInterval is how often a restore looks at the free space. At 5 GB/s, it writes a tenth of
+	// supervisor.lowDiskBytes in that time.
+	diskWatchInterval = 20 * time.Millisecond
+	// planTimeout limits the choice of a backup and a timeline, which reads dozens of small files from the repository.
+	planTimeout = 2 * time.Minute
+	// flushArchiveTimeout is how long a restore waits for the primary's archiver. A broken archiver must not prevent a
+	// restore to an earlier target. After a failover, the inherited WAL may wait for server.StopTimeout.
+	flushArchiveTimeout = server.StopTimeout + 15*time.Second
+	// maxReplayRuns limits the starts of a server that replays the archive. It may need one each to meet a new
+	// tablespace, to find the end of the archive, to stop there, and to record its position.
+	maxReplayRuns = 4
+	// upgradeReplayIdle is how long an upgrade waits for a standby whose replay stands still. Writes may be waiting
+	// too.
+	upgradeReplayIdle = 10 * time.Second
+	// trialTimeout limits the start of a new version, which has no WAL to replay.
+	trialTimeout = time.Minute
+	// remoteReadBytes is how much of a file one query fetches. At 1 Mbit/s, that takes less than server.InspectTimeout.
+	remoteReadBytes = 1 << 20
+	// An upgrade needs upgradeSpareBytes + catalogCopies * (size of the catalogs) of free space. The copies are the
+	// dump, the new catalogs, their WAL and the skeleton. The spare bytes are for an empty database and its first
+	// segments.
+	upgradeSpareBytes = 256 << 20
+	catalogCopies     = 4
+)

@@ -1,0 +1,77 @@
+package replace
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/internal/platform"
+)
+
+// stage is the place beside a copy's present data in which a replacement builds new data.
+type stage struct{ local *local.Instance }
+
+// stagedSuffix is the suffix of the directory with the staged data.
+const stagedSuffix = ".cairn-staged"
+
+// server returns the server on the staged data.
+func (s stage) server() server.Server {
+	staged := s.local.Server.At(s.local.Server.RealPath() + stagedSuffix)
+	staged.LogFile = filepath.Join(s.local.Dir, "staged.log")
+	return staged
+}
+
+// remove deletes the staged data and its tablespaces.
+func (s stage) remove(ctx context.Context) error {
+	staged := s.server()
+	if err := staged.Kill(ctx); err != nil {
+		return err
+	}
+	_ = os.Chmod(staged.Path("pg_tblspc"), 0o700) // an interrupted restore leaves it read-only
+	// A tablespace is staged directly in its location if the present data does not use that version directory.
+	present := append(s.local.Server.TablespaceDirs(), s.local.State.Load().OwnedDirs()...)
+	for _, dir := range staged.TablespaceDirs() {
+		if !strings.HasSuffix(filepath.Dir(dir), stagedSuffix) && !slices.Contains(present, dir) &&
+			!staged.SharesTablespace(dir) {
+			if err := os.RemoveAll(dir); err != nil {
+				return err
+			}
+		}
+	}
+	return s.local.Dirs.RemoveSibling(stagedSuffix)
+}
+
+// reclaimData makes the present data a stopped standby again, wherever pg_upgrade has ended. That program runs a
+// primary on the data, and then renames the control file. reclaimData does nothing outside of an upgrade.
+func (s stage) reclaimData(ctx context.Context) error {
+	if st := s.local.State.Load(); !st.Staged.Linked || !st.HasData() {
+		return nil
+	}
+	if err := errors.Join(s.server().Kill(ctx), s.local.Server.Kill(ctx)); err != nil || s.local.Dirs.DataIsGone() {
+		return err
+	}
+	if control := s.local.Server.Path("global", "pg_control"); !supervisor.Exists(control) {
+		if err := os.Rename(control+".old", control); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+	}
+	return errors.Join(platform.SyncDir(s.local.Server.Path("global")), s.local.Server.MarkStandby())
+}
+
+// removeCheckData deletes the database of a check, even if ctx has ended.
+func (s stage) removeCheckData(ctx context.Context) error {
+	trial := s.local.Server.At(s.local.Server.RealPath() + checkSuffix)
+	if !supervisor.Exists(trial.Data) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), server.StopTimeout)
+	defer cancel()
+	return errors.Join(trial.Stop(ctx), os.RemoveAll(trial.Data))
+}

@@ -1,0 +1,201 @@
+package replace
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard"
+)
+
+// The switch to staged data
+//
+// A switch renames several directories, so a crash can interrupt it. Each of its three parts can be repeated, and ends
+// with an update of the state:
+//
+//  1. Stop the server. The copy becomes partial, so that nothing starts it again, and local.State.KeepAs is set.
+//  2. Rename the present data to data.cairn-kept-TIME. The copy becomes absent.
+//  3. Rename the staged data, if it is complete. The copy becomes whole, and has the new lineage.
+
+// keptParameters let an operator start data that was set aside, without any effect on the shard or on its archive.
+var keptParameters = map[string]string{
+	"archive_mode": "off", "restore_command": "", "primary_conninfo": "", "synchronous_standby_names": "",
+	"cairn.lease_file": "", "recovery_min_apply_delay": "0", "max_logical_replication_workers": "0",
+}
+
+// SwitchLineage sets the copy's data aside, and installs the staged data if that belongs to l. It runs within a call.
+func (r *Replacer) SwitchLineage(ctx context.Context, e shard.Epoch, l shard.Lineage) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err := r.stop(ctx); err != nil {
+		return err
+	}
+	r.local.Calls.StopTask()
+	staged, st := r.stage.server(), r.local.State.Load()
+	// An earlier call may have been interrupted after its last rename.
+	installed := st.Staged.Complete && st.Phase == local.Absent && st.KeepAs != "" && !supervisor.Exists(staged.Data) &&
+		r.local.Server.SystemID() != 0
+	install := l.Prepared && st.Staged.Replacement == l.ID && st.Staged.Complete &&
+		(installed || staged.SystemID() != 0)
+	linked := install && st.Staged.Linked
+	if err := r.stage.reclaimData(ctx); err != nil {
+		return err
+	}
+	if st.Phase != local.Absent && st.Phase != local.Empty || installed && !install {
+		if err := r.setDataAside(ctx, e, linked); err != nil {
+			return err
+		}
+	}
+	if install && !installed {
+		if err := r.installStaged(staged); err != nil {
+			return err
+		}
+	} else if !install && st.Staged.Replacement != 0 {
+		if err := r.discardStaged(ctx); err != nil {
+			return err
+		}
+	}
+	if linked {
+		if err := r.removeLinkedData(); err != nil {
+			return err
+		}
+	}
+	r.forgetServer()
+	r.local.Log.Info("switching to new data", "lineage", l.ID, "prepared", install)
+	return r.local.State.Update(func(s *local.State) {
+		next := local.State{
+			Epoch:       e,
+			Lineage:     l.ID,
+			Staged:      s.Staged,
+			Paused:      s.Paused,
+			Tablespaces: s.Tablespaces,
+			Adopted:     s.Adopted,
+			ConfigFile:  s.ConfigFile,
+			HBAFile:     s.HBAFile,
+			Addresses:   s.Addresses,
+			Sockets:     s.Sockets,
+		}
+		if install {
+			next.Phase = local.Whole
+			next.SystemID = r.local.Server.SystemID()
+			next.Staged = local.Staging{}
+			next.Restored = s.Staged.Restore.Backup != ""
+		}
+		*s = next
+	})
+}
+
+// setDataAside stops the server, and renames its data directory and tablespaces. Only an operator deletes them,
+// unless they are linked with the staged data.
+func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool) error {
+	// The shard is down until the switch has ended, so it does not wait for the last checkpoint of a standby.
+	if err := errors.Join(r.local.KillPrimary(ctx), r.local.Server.Kill(ctx)); err != nil {
+		return err
+	}
+	err := r.local.State.Update(func(s *local.State) {
+		if linked {
+			s.KeepAs = local.OldSuffix
+		} else if s.Phase != local.Partial || s.KeepAs == "" {
+			s.KeepAs = local.KeptSuffix()
+		}
+		s.Phase, s.Epoch = local.Partial, e
+	})
+	if err != nil {
+		return err
+	}
+	if dir, suffix := r.local.Server.RealPath(), r.local.State.Load().KeepAs; !supervisor.IsEmpty(dir) {
+		// The data may be damaged.
+		if err := conf.AutoConfOf(r.local.Server).AppendParameters(keptParameters); err != nil {
+			r.local.Log.Warn("cannot change the settings of the former data", "error", err)
+		}
+		if err := r.local.Dirs.VacateTablespaces(suffix); err != nil {
+			return err
+		}
+		if err := errors.Join(os.Rename(dir, dir+suffix), platform.SyncDir(filepath.Dir(dir))); err != nil {
+			return err
+		}
+	} else if err := r.local.Dirs.RemoveOwned(local.IsVersionDir); err != nil {
+		// They are useless without their data directory.
+		return err
+	}
+	return r.local.State.Update(func(s *local.State) { s.Phase = local.Absent })
+}
+
+// installStaged moves the staged data to the place of the data directory, which must be missing or empty.
+func (r *Replacer) installStaged(staged server.Server) error {
+	err := r.local.State.Update(func(s *local.State) {
+		s.Phase, s.KeepAs = local.Absent, cmp.Or(s.KeepAs, local.KeptSuffix())
+	})
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(staged.MarkStandby(), r.local.Dirs.InstallTablespaces(staged, stagedSuffix)); err != nil {
+		return err
+	}
+	dir := r.local.Server.RealPath()
+	_ = os.Remove(dir) // succeeds only if it is empty
+	return errors.Join(os.Rename(staged.Data, dir), platform.SyncDir(filepath.Dir(dir)))
+}
+
+// forgetServer clears what the agent has observed of the former data, and reports where that data is.
+func (r *Replacer) forgetServer() {
+	r.local.ForgetServer()
+	r.local.ExpectRestart()
+	suffix := r.local.State.Load().KeepAs
+	dir := r.local.Server.RealPath() + suffix
+	if suffix != "" && suffix != local.OldSuffix {
+		r.local.Observed.Update(func(o *local.Observation) {
+			o.SetAside, o.SetAsideDir = "the former data is in "+dir, dir
+		})
+	}
+}
+
+// discardStaged gives up the staged data. It deletes the files in the background, because the shard may be waiting for
+// this copy. r.mu is held.
+func (r *Replacer) discardStaged(ctx context.Context) error {
+	if err := r.stage.reclaimData(ctx); err != nil {
+		return err
+	}
+	err := r.local.State.Update(func(s *local.State) {
+		s.Staged = local.Staging{Replacement: s.Staged.Replacement, Discarded: true}
+	})
+	if err != nil { // the staged data may have filled the disk
+		return errors.Join(err, r.stage.remove(ctx))
+	}
+	r.start(func(ctx context.Context) {
+		// A dry run must not end this task.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), server.StopTimeout)
+		defer cancel()
+		err := r.stage.remove(ctx)
+		if err == nil {
+			err = r.local.State.Update(func(s *local.State) { s.Staged = local.Staging{} })
+		}
+		if err != nil {
+			r.local.Log.Warn("cannot delete the staged data", "path", r.stage.server().Data, "error", err)
+		}
+	})
+	return nil
+}
+
+// TidyStaged ends what a previous agent has left unfinished: a server on the staged data, or the deletion of that data.
+func (r *Replacer) TidyStaged(ctx context.Context) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err := r.stage.removeCheckData(ctx); err != nil {
+		return err
+	}
+	switch staged := r.local.State.Load().Staged; {
+	case staged.Discarded:
+		return r.discardStaged(ctx)
+	case staged.Replacement != 0:
+		return errors.Join(r.stage.server().Kill(ctx), r.stage.reclaimData(ctx))
+	}
+	return nil
+}

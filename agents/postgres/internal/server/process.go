@@ -1,0 +1,136 @@
+package server
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+)
+
+// Process is what the kernel knows about one of a server's processes. Unlike a query, reading it needs no session.
+type Process struct {
+	PID   int
+	Title string
+	State string // as ps shows it
+	Work  uint64 // page faults and CPU time; only its changes have a meaning
+}
+
+// These patterns match process titles, as ps shows them. The optional group after "postgres: " matches cluster_name.
+var (
+	startupTitle = regexp.MustCompile(`^postgres: (.*: )?startup( recovering .*| waiting.*)?$`)
+	SenderTitle  = regexp.MustCompile(`^postgres: (.*: )?walsender `)
+	sessionTitle = regexp.MustCompile(`^postgres: .* (\S+\(\d+\)|\[local\])( |$)`)
+	// agentWaitsTitle matches a session that is blocked on a lock, during or after its login, and that may belong to an
+	// agent.
+	agentWaitsTitle = regexp.MustCompile(`( \[local\]| ` + AgentRole + ` .*\(\d+\)) .*waiting$`)
+)
+
+// AgentRole is the database role with which agents and standbys log in to other nodes.
+const AgentRole = "cairn"
+
+// ReadProcess reads a process from /proc. The state is empty if the process has exited.
+func ReadProcess(pid int) Process {
+	title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	p := Process{PID: pid, Title: strings.TrimRight(string(title), "\x00 ")}
+	const minorFaults, majorFaults, userTime, systemTime = 7, 9, 11, 12 // counted from the state; see proc_pid_stat(5)
+	if fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:])); len(fields) > systemTime {
+		p.State = fields[0]
+		for _, i := range []int{minorFaults, majorFaults, userTime, systemTime} {
+			n, _ := strconv.ParseUint(fields[i], 10, 64) // the kernel writes numbers
+			p.Work += n
+		}
+	}
+	return p
+}
+
+// ReadProcesses returns the processes of the server.
+func (s Server) ReadProcesses() (all []Process) {
+	for _, pid := range s.processes() {
+		all = append(all, ReadProcess(pid))
+	}
+	return all
+}
+
+// StartupProcess returns the process that replays WAL, or the zero process.
+func (s Server) StartupProcess() Process { return s.findProcess(startupTitle) }
+
+func (s Server) findProcess(title *regexp.Regexp) Process {
+	for _, p := range s.ReadProcesses() {
+		if title.MatchString(p.Title) {
+			return p
+		}
+	}
+	return Process{}
+}
+
+// AgentWaitsForLock reports whether a session is blocked on a lock. It considers only sessions that may belong to an
+// agent.
+func (s Server) AgentWaitsForLock() bool {
+	return slices.ContainsFunc(s.ReadProcesses(), func(p Process) bool { return agentWaitsTitle.MatchString(p.Title) })
+}
+
+// CheckProcesses returns a warning about a suspended background process, or "". Queries would not reveal it: with a
+// suspended checkpointer or logger, the server keeps answering until the WAL has filled the disk, or the log has filled
+// its pipe.
+func (s Server) CheckProcesses() string {
+	if ReadProcess(s.ReadPIDFile().PID).IsSuspended() { // the watchdog has frozen the whole server, or it hangs
+		return ""
+	}
+	for _, p := range s.ReadProcesses() {
+		if p.State == "T" && !p.IsSession() { // ignore the state "t": a tracer stops a process only briefly
+			return fmt.Sprintf("the process %q is stopped: kill -CONT %d", p.Title, p.PID)
+		}
+	}
+	return ""
+}
+
+// EndClientSessions terminates all sessions except those of agents on other nodes and of replication.
+func (s Server) EndClientSessions() {
+	for _, p := range s.ReadProcesses() {
+		if p.IsSession() && !strings.Contains(p.Title, ": "+AgentRole+" ") {
+			p.Terminate()
+		}
+	}
+}
+
+// IsSession reports whether the process serves a client. A WAL sender does not count.
+func (p Process) IsSession() bool {
+	return sessionTitle.MatchString(p.Title) && !SenderTitle.MatchString(p.Title)
+}
+
+// IsSuspended reports whether a signal or a debugger has suspended the process.
+func (p Process) IsSuspended() bool { return p.State == "T" || p.State == "t" }
+
+// IsActive reports whether the process runs, or waits for a CPU or for the disk.
+func (p Process) IsActive() bool { return p.State == "R" || p.State == "D" }
+
+// Terminate asks the process to exit, even if it is suspended.
+func (p Process) Terminate() {
+	_ = syscall.Kill(p.PID, syscall.SIGTERM) // it may have exited
+	_ = syscall.Kill(p.PID, syscall.SIGCONT)
+}
+
+// WithTimeoutOrLockWait returns a context that ends after a timeout, or when a session of the agent waits for a lock.
+func (s Server) WithTimeoutOrLockWait(
+	ctx context.Context, timeout time.Duration,
+) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	go func() {
+		defer cancel()
+		for supervisor.Wait(ctx, supervisor.Tick) == nil && !s.AgentWaitsForLock() {
+		}
+	}()
+	return ctx, cancel
+}
+
+// WakeArchiver makes the archiver try again. After three failures, it would pause for a minute.
+func (s Server) WakeArchiver() { s.SignalAll("archiver", syscall.SIGUSR1) }

@@ -1,0 +1,17 @@
+package session
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// QueryTimeout limits connections and queries that take milliseconds on a healthy server.
+	QueryTimeout = 3 * time.Second
+	// LockTimeout is the lock_timeout of the sessions that monitor a server. A blocked query then fails, but the
+	// session stays open.
+	LockTimeout = 500 * time.Millisecond
+	// maxPendingLogins limits the unanswered logins per connection string, each of which occupies a connection slot
+	// while a catalog is locked. It is above one, so that a single stuck process blocks no other login.
+	maxPendingLogins = 2
+	// ReloadTimeout ends the wait for a reload that has failed, which the server only logs.
+	ReloadTimeout = 2 * time.Second
+)

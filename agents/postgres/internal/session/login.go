@@ -1,0 +1,122 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"golang.org/x/sync/semaphore"
+)
+
+// Codes of SQLSTATE.
+const (
+	InvalidAuthorization = "28000"
+	InvalidPassword      = "28P01"
+	ProgramFailed        = "38000"
+	UnknownDatabase      = "3D000"
+	NoPermission         = "42501"
+	undefinedObject      = "42704"
+	TooManyConnections   = "53300"
+	ClosedDatabase       = "55000"
+	ObjectInUse          = "55006"
+	LockNotAvailable     = "55P03"
+	QueryCanceled        = "57014"
+	undefinedFile        = "58P01"
+)
+
+// Account is what all copies of a node share for their logins. Its fields are set before the first login.
+type Account struct {
+	Superuser  string
+	Password   string // as read when the agent started; Dialer.Password returns the current password
+	UsualMajor int    // the major version of the first copy when the agent started, or else that in bin_dir
+
+	logins sync.Map // by connection string: a semaphore for the logins that are in progress
+}
+
+// Login opens a session on a server of any supported version.
+func (a *Account) Login(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+	conn, err := a.loginAnywhere(ctx, conninfo)
+	if HasCode(err, undefinedObject) { // the server is older than SessionOptions has assumed
+		return a.loginAnywhere(ctx, conninfo+" "+formatOptions(sessionSettings))
+	}
+	return conn, err
+}
+
+// loginAnywhere opens a session. If the database "postgres" was dropped or refuses connections, it uses the oldest
+// other database. template1 is the last choice, because a session there blocks CREATE DATABASE.
+func (a *Account) loginAnywhere(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+	conn, err := a.loginOnce(ctx, conninfo)
+	if !HasCode(err, UnknownDatabase, ClosedDatabase) {
+		return conn, err
+	}
+	if cfg, parseErr := pgconn.ParseConfig(conninfo); parseErr != nil || cfg.Database != "postgres" {
+		return nil, err
+	}
+	template, templateErr := a.loginOnce(ctx, conninfo+" dbname=template1")
+	if templateErr != nil {
+		return nil, err
+	}
+	var name string
+	err = template.QueryRow(ctx, `
+		select datname from pg_database where datallowconn and datconnlimit <> -2 order by datistemplate, oid limit 1`,
+	).Scan(&name) // the limit -2 marks a database whose drop was interrupted
+	if err := errors.Join(err, template.Close(ctx)); err != nil {
+		return nil, err
+	}
+	return a.loginOnce(ctx, conninfo+" dbname="+QuoteOption(name))
+}
+
+// loginOnce opens a session, unless maxPendingLogins earlier logins are still unanswered.
+//
+// A login that waits for a lock on a catalog keeps its connection slot even if the client has gone, so retries would
+// use up max_connections. Therefore a login continues after ctx has ended, until the server answers or exits.
+func (a *Account) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+	cfg, err := pgx.ParseConfig(conninfo)
+	if err != nil {
+		return nil, err
+	}
+	cfg.ConnectTimeout = 0 // the timeout still applies to dialing, through cfg.DialFunc
+	entry, _ := a.logins.LoadOrStore(conninfo, semaphore.NewWeighted(maxPendingLogins))
+	pending := entry.(*semaphore.Weighted)
+	if err := pending.Acquire(ctx, 1); err != nil {
+		return nil, loginTimeout{err}
+	}
+	type result struct {
+		conn *pgx.Conn
+		err  error
+	}
+	done := make(chan result)
+	go func() {
+		defer pending.Release(1)
+		conn, err := pgx.ConnectConfig(context.WithoutCancel(ctx), cfg)
+		select {
+		case done <- result{conn, err}:
+		case <-ctx.Done():
+			(&Session{Conn: conn}).Close()
+		}
+	}()
+	select {
+	case r := <-done:
+		return r.conn, r.err
+	case <-ctx.Done():
+		return nil, loginTimeout{ctx.Err()}
+	}
+}
+
+// loginTimeout is the error of a login that the server has neither accepted nor refused.
+type loginTimeout struct{ cause error }
+
+func (loginTimeout) Error() string {
+	return "a login gets no answer: look for a lock on a system catalog"
+}
+
+func (e loginTimeout) Unwrap() error { return e.cause }
+
+// HasCode reports whether the server has answered with one of the given codes of SQLSTATE.
+func HasCode(err error, codes ...string) bool {
+	e, ok := errors.AsType[*pgconn.PgError](err)
+	return ok && slices.Contains(codes, e.Code)
+}

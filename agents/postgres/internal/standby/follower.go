@@ -1,0 +1,78 @@
+// Package standby keeps a copy streaming from its leader, or from a foreign primary.
+package standby
+
+import (
+	"context"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/archive"
+	"github.com/cairndb/cairn/agents/postgres/internal/checks"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Follower makes a copy follow its leaders. It keeps what must outlast the task of one epoch. Its methods run within
+// the calls of the copy.
+type Follower struct {
+	local   *local.Instance
+	archive *archive.Keeper
+	watcher *checks.Watcher
+
+	// Used by the task, and by calls that have stopped it.
+	clones   rebuild.CloneAttempts
+	restarts supervisor.Backoff // spaces out the restarts that settings, logical slots and updates require
+}
+
+// NewFollower returns the follower of a copy.
+func NewFollower(in *local.Instance, k *archive.Keeper, w *checks.Watcher) *Follower {
+	return &Follower{local: in, archive: k, watcher: w}
+}
+
+// ForgetClones lets the next clone start at once. No task may be running.
+func (f *Follower) ForgetClones() { f.clones = rebuild.CloneAttempts{} }
+
+// Follow accepts the epoch, and starts the task.
+func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
+	if old := f.local.LatestCopy.Load(); !f.local.Calls.TaskRuns(c.Epoch) || c.Generation >= old.Generation {
+		f.local.LatestCopy.Store(&c)
+	}
+	if f.local.Calls.TaskRuns(c.Epoch) {
+		return nil
+	}
+	fenced := f.local.State.Load().Epoch == c.Epoch
+	if err := f.local.Accept(ctx, c.Epoch); err != nil {
+		return err
+	}
+	err := f.local.State.Update(func(s *local.State) {
+		if s.Phase == local.Absent && c.Lost {
+			s.Phase = local.Lost
+		} else if s.Phase == local.Absent {
+			s.Phase = local.Empty
+		}
+		if c.Upstream != "" {
+			s.Upstream, s.Superseded = c.Upstream, false
+		}
+	})
+	if err != nil {
+		return err
+	}
+	leader := rebuild.NewLeader(f.local, c)
+	s := &task{
+		local:         f.local,
+		watcher:       f.watcher,
+		rebuilder:     rebuild.New(leader, f.archive, &f.clones),
+		leader:        leader,
+		copy:          c,
+		started:       time.Now(),
+		restarts:      &f.restarts,
+		afterFailover: fenced,
+	}
+	s.session.Open = func(ctx context.Context) (*pgx.Conn, error) { return f.local.Dialer.Connect(ctx) }
+	f.local.Observed.Update(func(o *local.Observation) { o.UpstreamRunning = c.Upstream != "" })
+	f.watcher.StartTask(c, s.run)
+	return nil
+}

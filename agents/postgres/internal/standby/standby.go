@@ -1,0 +1,388 @@
+package standby
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/checks"
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/shard"
+)
+
+// task is the task of a copy that follows. Each step compares the copy with the leader, and removes one difference.
+type task struct {
+	local     *local.Instance
+	watcher   *checks.Watcher
+	rebuilder *rebuild.Rebuilder
+	leader    *rebuild.Leader
+	copy      shard.Copy
+	session   session.Session // on the local server
+	started   time.Time
+
+	receiver   int       // process ID of the WAL receiver at the last sample
+	stuckSince time.Time // when the attached copy first failed to stream from a ready leader
+	replayed   uint64    // the replayed LSN at the last sample
+	replayedAt time.Time // when replayed last changed, or could not be read
+	replay     local.ReplayProgress
+	lastUpkeep time.Time
+	restarting bool                // this standby holds the restart lock; see lockRestart
+	restarts   *supervisor.Backoff // outlasts the task
+
+	endObserved   bool // the status of a delayed copy has the end of its WAL
+	checker       checks.FileChecker
+	afterFailover bool      // the copy was fenced for this epoch, which a hand-over does not do
+	neededSince   time.Time // when the leader began to lack a majority during a pause of the replay
+}
+
+func (s *task) run(ctx context.Context) error {
+	defer s.session.Close()
+	defer s.leader.Session.Close()
+	stopTrimming := s.trimWAL(ctx)
+	defer stopTrimming()
+	if s.copy.Upstream != "" {
+		var watcher sync.WaitGroup
+		defer watcher.Wait()
+		watch, cancel := context.WithCancel(ctx)
+		defer cancel()
+		watcher.Go(func() { s.watchUpstream(watch, s.copy.Upstream) })
+	}
+	for since, previous := time.Now(), rebuild.InProgress(""); ; {
+		err := s.step(ctx)
+		if supervisor.IsRefusal(err) || ctx.Err() != nil {
+			return err
+		}
+		if current, _ := errors.AsType[rebuild.InProgress](err); err == nil || current != previous {
+			since, previous = time.Now(), current
+		}
+		interval := supervisor.PollInterval(since)
+		if err == nil {
+			interval = supervisor.Tick
+		} else if time.Since(since) > local.StuckAfter {
+			s.local.Warnings.Setf(local.TopicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
+		}
+		if err := supervisor.Wait(ctx, interval); err != nil {
+			return err
+		}
+	}
+}
+
+// step takes the next action that the copy needs in order to stream. It returns nil if the copy is whole and streams
+// from the leader.
+func (s *task) step(ctx context.Context) error {
+	if s.local.Dirs.DataIsGone() && !s.local.State.Load().Paused {
+		return supervisor.Refuse("the data directory %s has disappeared", s.local.Server.Data)
+	}
+	if err := s.local.CheckData(ctx); err != nil {
+		return err
+	}
+	st := s.local.State.Load()
+	if st.HasData() && st.Superseded {
+		return s.replaceSuperseded(ctx)
+	}
+	if st.HasData() {
+		if err := s.runServer(ctx, st); err != nil {
+			return err
+		}
+		if s.local.IsHung() {
+			stopErr := s.local.Stop(ctx, "it accepts no connections")
+			return errors.Join(errors.New("the server accepts no connections"), stopErr)
+		}
+		if st.Delayed {
+			return s.stepDelayed(ctx)
+		}
+		if s.observeStreaming(ctx) {
+			return s.onStreaming(ctx)
+		}
+		s.local.ObserveLocalReplay()
+	}
+	if err := s.leader.Inspect(ctx); err != nil {
+		s.stuckSince = time.Time{}
+		if time.Since(s.started) > local.StuckAfter { // before that, a new leader may be waiting for this copy
+			s.local.ObservePosition(ctx)
+		}
+		return err
+	}
+	if err := s.awaitResume(ctx); err != nil {
+		return err
+	}
+	switch {
+	case !st.HasData():
+		return s.create(ctx)
+	case st.SystemID != s.leader.Source.SystemID && st.Adopted == 0 && s.copy.Upstream == "":
+		// Two copies have run initdb, and the other one has won.
+		return s.rebuilder.Clone(ctx, "the leader has created another database")
+	case st.SystemID != s.leader.Source.SystemID:
+		return s.leader.RefuseOtherCluster(st.SystemID)
+	case st.Attached != s.copy.Epoch:
+		return s.attach(ctx)
+	}
+	return s.diagnose(ctx)
+}
+
+// runServer gives the server its role, and starts it.
+func (s *task) runServer(ctx context.Context, st *local.State) error {
+	var r local.Role
+	if st.Attached == s.copy.Epoch {
+		r = local.Role{Primary: s.copy.Leader.Endpoint, Name: conf.NonVoterName(s.copy.Replica), Slot: s.leader.Slot()}
+		if st.Phase == local.Whole {
+			r.Name = conf.VoterName(s.copy.Replica, s.copy.Epoch)
+		}
+	}
+	if !s.local.HasRole(r) {
+		if err := s.local.Configure(r); err != nil {
+			return supervisor.AsRefusal(err)
+		}
+	}
+	if (st.Rewinds > 0 || st.FromBackup) && !s.local.StartedAt().IsZero() && !s.local.Server.Running() {
+		s.local.Log.Warn("the server has failed after a rewind or on a backup",
+			"error", s.local.Server.ExitError(server.StartFailure))
+		err := s.local.State.Update(func(s *local.State) { s.Phase = local.Partial })
+		return errors.Join(rebuild.InProgress("cloning"), err)
+	}
+	return s.local.EnsureRunning(ctx)
+}
+
+// observeStreaming records the state of the server, and reports whether it streams the leader's timeline.
+func (s *task) observeStreaming(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+	defer cancel()
+	// A lock of the former primary lasts until the standby streams again.
+	if s.local.State.Load().Attached != s.copy.Epoch {
+		ctx, cancel = s.local.Server.WithTimeoutOrLockWait(ctx, session.QueryTimeout)
+		defer cancel()
+	}
+	var r struct {
+		Streaming, Silent        bool
+		Timeline                 shard.Epoch
+		Flushed, Replayed, Heard uint64
+		Receiver                 int
+		IsNonVoter               bool
+	}
+	conn, err := s.session.Get(ctx)
+	if err == nil {
+		err = conn.QueryRow(ctx, `
+			select coalesce(status = 'streaming' and slot_name = $1, false), coalesce(received_tli, 0),
+			       coalesce(flushed_lsn - '0/0', 0)::int8,
+			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8,
+			       coalesce(pid, 0), coalesce(now() - last_msg_receipt_time >
+			                nullif(current_setting('wal_receiver_timeout')::interval, '0'), false),
+			       coalesce(strpos(conninfo, 'application_name=' || $2) > 0, false)
+			from (select) one left join pg_stat_wal_receiver on true`,
+			s.leader.Slot(), conf.NonVoterName(s.copy.Replica),
+		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent, &r.IsNonVoter)
+	}
+	// A suspended receiver cannot enforce its timeout, and says "streaming" after its leader has given up on it.
+	if receiver := server.ReadProcess(r.Receiver); r.Silent && receiver.IsSuspended() && !s.local.State.Load().Paused {
+		s.local.Log.Warn("ending the WAL receiver, which is stopped", "pid", receiver.PID)
+		receiver.Terminate()
+	}
+	if err != nil || r.Replayed != s.replayed {
+		s.replayed, s.replayedAt = r.Replayed, time.Now()
+	}
+	streaming := err == nil && r.Streaming && !r.Silent && r.Timeline == s.leader.Source.Timeline
+	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. So the receiver
+	// counts as accepted only if it has received a message, or has survived since the previous sample.
+	accepted := r.Heard > 0 || r.Receiver == s.receiver
+	s.receiver = r.Receiver
+	// A copy that has just become whole is about to reconnect under its conf.VoterName. Report it as streaming only
+	// after the reconnection, so that its health check does not flap.
+	isVoter := s.local.State.Load().Phase == local.Whole && !r.IsNonVoter
+	s.local.Observed.Update(func(o *local.Observation) {
+		o.Activity, o.Streaming = "connecting", streaming && accepted && isVoter && !s.local.WantsDelay()
+		if streaming {
+			o.HealthyAt = time.Now()
+			o.Starts = 0
+			o.ReplayedSegment = ""
+			o.Lag, o.StuckAt = max(0, int64(r.Heard-r.Replayed)), 0
+			if s.replay.IsStuck(r.Replayed, r.Flushed) {
+				o.StuckAt = r.Replayed
+			}
+			// A receiver starts at the beginning of a segment, and reports that until the leader has sent new WAL.
+			o.Held.Position = shard.Position{Epoch: r.Timeline, Offset: max(r.Flushed, r.Replayed)}
+			o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: r.Heard}
+		}
+	})
+	return streaming
+}
+
+// create provides the data of a copy that has none, by adopting a running standby or by cloning the leader.
+func (s *task) create(ctx context.Context) error {
+	if st := s.local.State.Load(); st.SystemID == 0 && st.Phase != local.Partial && s.local.Adopts &&
+		!supervisor.IsEmpty(s.local.Server.Data) {
+		return s.rebuilder.AdoptStandby(ctx)
+	}
+	return s.rebuilder.Clone(ctx, "the copy is "+string(s.local.State.Load().Phase))
+}
+
+// attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect:
+// it would report its own LSNs as flushed. A recovering copy is not checked: it may need the stream before it accepts
+// sessions, and it streams under its conf.NonVoterName, which cannot acknowledge commits. diagnose finds out if it has
+// diverged.
+func (s *task) attach(ctx context.Context) error {
+	if !s.local.State.Load().Paused {
+		// The new leader may need this standby for its first commit.
+		s.local.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
+	}
+	if s.local.State.Load().Phase == local.Whole {
+		end, err := s.localPosition(ctx)
+		if err != nil {
+			return err
+		}
+		at := end.Position
+		// WAL beyond the fork that was not replayed may be only part of a record. After a restart, the server reports
+		// only complete records, so one restart may make the rewind unnecessary.
+		if s.leader.Diverged(at) && !s.leader.Diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) &&
+			s.local.StartedAt().Before(s.started) {
+			return errors.Join(rebuild.InProgress("restarting"), s.local.Stop(ctx, "its WAL may end within a record"))
+		} else if s.leader.Diverged(at) {
+			return s.rebuilder.Rewind(ctx, at)
+		}
+	}
+	err := s.local.State.Update(func(st *local.State) { st.Attached = s.copy.Epoch })
+	return errors.Join(rebuild.InProgress("connecting"), err)
+}
+
+// localPosition returns the end of the standby's WAL. If the WAL has diverged, it fails until the server has replayed
+// all local files: pg_rewind undoes only what the server is known to have replayed.
+func (s *task) localPosition(ctx context.Context) (wal.End, error) {
+	if s.local.State.Load().Phase != local.Whole { // its files may have gaps
+		ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+		defer cancel()
+		return s.local.Dialer.QueryEnd(ctx)
+	}
+	end, err := s.local.FinalPosition(ctx)
+	if err != nil || end.NoSession == nil || !s.leader.Diverged(end.Position) {
+		return end, err
+	}
+	s.replayed = end.Replayed
+	if end.Replayed >= end.Offset {
+		return end, nil
+	}
+	before := s.local.Server.StartupProcess()
+	if err := supervisor.Wait(ctx, supervisor.Tick); err != nil {
+		return end, err
+	}
+	if now := s.local.Server.StartupProcess(); now.PID == 0 || now.IsActive() || now.Work != before.Work {
+		return end, rebuild.InProgress("replaying its local WAL")
+	}
+	return end, errors.Join(rebuild.InProgress("restarting"),
+		s.local.Stop(ctx, "only a shutdown records how far it has replayed"))
+}
+
+// diagnose finds out why an attached standby does not stream from a leader that is ready. PostgreSQL would retry
+// indefinitely.
+func (s *task) diagnose(ctx context.Context) error {
+	if s.stuckSince.IsZero() || s.rebuilder.HasRebuiltSince(s.stuckSince) {
+		s.stuckSince = time.Now()
+	}
+	if time.Since(s.stuckSince) < local.StuckAfter {
+		return rebuild.InProgress("connecting")
+	}
+	end, err := s.localPosition(ctx)
+	switch at := end.Position; {
+	case err != nil && s.local.State.Load().Rewinds > 0 && s.cannotCompleteRewind(ctx):
+		return s.rebuilder.Clone(ctx, "the leader does not have the WAL that completes the rewind")
+	case err != nil && s.local.State.Load().FromBackup:
+		return s.rebuilder.AwaitConsistency(ctx, err)
+	case err != nil:
+		return err
+	case s.leader.Diverged(at):
+		return s.rebuilder.Rewind(ctx, at)
+	case s.leader.LacksWAL(ctx, at.Offset):
+		return s.rebuilder.CatchUp(ctx, at.Offset)
+	case end.NoSession != nil:
+		return fmt.Errorf("the agent cannot query the server: %w", end.NoSession)
+	case time.Since(s.replayedAt) < local.StuckAfter:
+		return rebuild.InProgress("replaying its local WAL")
+	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter ||
+		s.local.WAL.NewestHistory() > at.Epoch+1 && at.Epoch < s.leader.Source.Timeline:
+		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. Such an
+		// outdated target is likely if there is a timeline between the standby's own and the newest.
+		s.stuckSince = time.Time{}
+		return errors.Join(rebuild.InProgress("restarting"), s.local.Stop(ctx, "it does not stream"))
+	}
+	s.leader.Session.Close() // force a new login at the next step, which reveals whether the password has changed
+	return fmt.Errorf("the WAL receiver does not connect: see %s", s.local.Server.LogFile)
+}
+
+// cannotCompleteRewind reports whether a server that accepts no connections yet can never become consistent. It may
+// have been rewound to an earlier leader.
+func (s *task) cannotCompleteRewind(ctx context.Context) bool {
+	needed, err := s.local.WAL.MinRecoveryPoint(ctx)
+	return err == nil && (s.leader.Diverged(needed) || s.leader.LacksWAL(ctx, needed.Offset))
+}
+
+// onStreaming completes a recovering copy, and does the upkeep of a whole one.
+func (s *task) onStreaming(ctx context.Context) error {
+	s.stuckSince = time.Time{}
+	if st := s.local.State.Load(); st.Phase == local.Recovering {
+		at, err := s.local.Dialer.Position(ctx)
+		// Nothing fences an unmanaged primary, so this copy must not become whole.
+		if err == nil && !s.leader.Source.Managed {
+			err = s.leader.Inspect(ctx)
+		}
+		if err != nil {
+			return err
+		}
+		// The offset of a Floor on an earlier timeline does not matter: a copy on the leader's timeline has all of the
+		// leader's earlier WAL.
+		if !s.leader.Source.Managed || at.Epoch != s.leader.Source.Timeline ||
+			at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
+			return rebuild.InProgress("catching up")
+		}
+		s.local.Log.Info("the copy is complete")
+		s.rebuilder.ForgetAttempts()
+		s.rebuilder.FollowArchive(ctx)
+		defer s.copy.Notify()
+		err = s.local.State.Update(func(s *local.State) {
+			s.Phase = local.Whole
+			s.Floor = shard.Position{}
+			s.Rewinds = 0
+			s.FromBackup = false
+		})
+		return errors.Join(rebuild.InProgress("connecting"), err, s.local.Dirs.RemoveOldData())
+	}
+	s.local.Warnings.Clear(local.TopicProblem)
+	if st := s.local.State.Load(); st.Unverified || st.Upstream != s.copy.Upstream {
+		err := s.local.State.Update(func(st *local.State) { st.Unverified, st.Upstream = false, s.copy.Upstream })
+		if err := errors.Join(err, s.local.Reconfigure()); err != nil {
+			return supervisor.AsRefusal(err)
+		}
+	}
+	if s.local.WantsDelay() && !s.local.State.Load().Delayed {
+		return s.startDelay(ctx)
+	}
+	if time.Since(s.lastUpkeep) >= supervisor.UpkeepInterval {
+		s.lastUpkeep = time.Now()
+		s.rebuilder.FollowArchive(ctx)
+		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {
+			s.local.Log.Debug("upkeep of the standby failed", "error", err)
+		}
+	}
+	return nil
+}
+
+// replaceSuperseded replaces data from before a recovery by a clone. The copy stays whole until the clone is complete,
+// so that another recovery can use it if the leader is lost meanwhile.
+func (s *task) replaceSuperseded(ctx context.Context) error {
+	const reason = "the shard was recovered from another copy"
+	if s.local.Server.Running() {
+		if err := s.local.Stop(ctx, reason); err != nil {
+			return err
+		}
+	}
+	if err := s.leader.Inspect(ctx); err != nil {
+		return err
+	}
+	return s.rebuilder.Clone(ctx, reason)
+}

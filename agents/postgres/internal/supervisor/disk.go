@@ -1,0 +1,168 @@
+package supervisor
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/internal/platform"
+)
+
+// A disk that hangs
+//
+// Every access to a hung disk may block, even a read of a cached file, and no signal or context ends the wait. That
+// applies to the server's processes, to the agent's tasks, and to everything that waits for their locks. So separate
+// goroutines test the disks, and the code that acts on the result uses only memory.
+
+// DiskWatch tests the disks of one copy. The zero value reports no stall. It is safe for concurrent use.
+type DiskWatch struct {
+	started sync.Once
+	cancel  context.CancelFunc
+	// Essential covers the agent's files, the data directory and the WAL. A stall of a tablespace only causes a
+	// warning, because the server may do without it, and all machines may mount it from one file server.
+	Essential, tablespaces DiskProbe
+}
+
+// DiskConfig describes the copy whose disks are tested.
+type DiskConfig struct {
+	Essential, Tablespaces func() []string // return the directories to test
+	HasFiles               func() bool     // nothing is tested while it returns false
+	OverdueAfter           time.Duration   // unresponsive_after
+	Notify                 func()          // is called when a write becomes overdue, and when such a write ends
+	Log                    *slog.Logger
+}
+
+// DiskProbe times one test write after another.
+type DiskProbe struct{ stall Guarded[DiskStall] }
+
+// DiskStall describes the test write that is in progress.
+type DiskStall struct {
+	Dir     string
+	Waited  time.Duration
+	overdue bool // waited has reached unresponsive_after
+}
+
+// HungDiskError names a directory whose disk does not answer.
+type HungDiskError struct{ Dir string }
+
+func (e HungDiskError) Error() string {
+	return fmt.Sprintf("the disk of %s has not completed a write for too long: check the device, and dmesg", e.Dir)
+}
+
+// Start tests the disks of a copy whenever the copy has files. Only the first call has an effect.
+func (w *DiskWatch) Start(cfg DiskConfig) {
+	w.started.Do(func() {
+		ctx, cancel := context.WithCancel(context.Background())
+		w.cancel = cancel
+		go w.Essential.run(ctx, cfg, cfg.Essential)
+		go w.tablespaces.run(ctx, cfg, cfg.Tablespaces)
+	})
+}
+
+// Stop ends the tests for good.
+func (w *DiskWatch) Stop() {
+	w.started.Do(func() { w.cancel = func() {} })
+	w.cancel()
+}
+
+// Stall describes the test write to an essential disk that is in progress.
+func (w *DiskWatch) Stall() DiskStall { return w.Essential.stall.Load() }
+
+// Check returns an error if a write to an essential disk is overdue.
+func (w *DiskWatch) Check() error {
+	if stall := w.Essential.stall.Load(); stall.overdue {
+		return HungDiskError{Dir: stall.Dir}
+	}
+	return nil
+}
+
+// Warning describes an overdue write to any disk, or returns "".
+func (w *DiskWatch) Warning() string {
+	for _, stall := range []DiskStall{w.Essential.stall.Load(), w.tablespaces.stall.Load()} {
+		if stall.overdue {
+			return HungDiskError{Dir: stall.Dir}.Error()
+		}
+	}
+	return ""
+}
+
+// AbandonAfter runs f, but stops waiting for it when an essential disk has hung for the given time. It then cancels the
+// context of f, and f ends when the disk answers. So after an error, the caller must not read what f writes.
+func (w *DiskWatch) AbandonAfter(ctx context.Context, limit time.Duration, f func(context.Context) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- f(ctx) }()
+	for {
+		select {
+		case err := <-done:
+			return err
+		case <-time.After(Tick):
+		}
+		if stall := w.Essential.stall.Load(); stall.overdue && stall.Waited >= limit {
+			return HungDiskError{Dir: stall.Dir}
+		}
+	}
+}
+
+func (p *DiskProbe) run(ctx context.Context, cfg DiskConfig, dirs func() []string) {
+	for Wait(ctx, DiskProbeInterval) == nil {
+		if !cfg.HasFiles() {
+			continue
+		}
+		tested := map[uint64]bool{}
+		for _, dir := range dirs() {
+			p.TimeWrite(cfg, dir, func() { touchDevice(dir, tested) })
+		}
+	}
+}
+
+// TimeWrite publishes for how long a write has lasted, until the write ends. It counts ticks instead of reading the
+// clock, so that a pause of the whole machine is ignored.
+func (p *DiskProbe) TimeWrite(cfg DiskConfig, dir string, write func()) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		write()
+	}()
+	ticker := time.NewTicker(Tick)
+	defer ticker.Stop()
+	for waited := Tick; ; waited += Tick {
+		select {
+		case <-done:
+			p.publish(cfg, DiskStall{})
+			return
+		case <-ticker.C:
+			p.publish(cfg, DiskStall{Dir: dir, Waited: waited, overdue: waited >= cfg.OverdueAfter})
+		}
+	}
+}
+
+func (p *DiskProbe) publish(cfg DiskConfig, stall DiskStall) {
+	previous := p.stall.Load()
+	p.stall.Update(func(s *DiskStall) { *s = stall })
+	switch {
+	case stall.overdue == previous.overdue:
+		return
+	case stall.overdue:
+		cfg.Log.Warn("a disk does not answer", "path", stall.Dir)
+	default:
+		cfg.Log.Info("a disk answers again", "path", previous.Dir, "after", previous.Waited)
+	}
+	cfg.Notify()
+}
+
+// touchDevice writes to the device of a directory, unless that device is in tested. It only changes the directory's
+// access time, so it needs no free space, and leaves no file for a backup to find. An error counts as an answer.
+func touchDevice(dir string, tested map[uint64]bool) {
+	var stat syscall.Stat_t
+	if syscall.Stat(dir, &stat) != nil || tested[uint64(stat.Dev)] {
+		return
+	}
+	tested[uint64(stat.Dev)] = cmp.Or(os.Chtimes(dir, time.Now(), time.Time{}), platform.SyncDir(dir)) == nil
+}

@@ -1,0 +1,52 @@
+package supervisor
+
+import (
+	"context"
+	"time"
+)
+
+// Backoff spaces out attempts that burden the healthy copies, such as clones and restarts. The zero value allows an
+// attempt at once.
+type Backoff struct {
+	pause time.Duration
+	until time.Time
+}
+
+// IsWaiting reports whether the present pause still lasts.
+func (b *Backoff) IsWaiting() bool { return time.Now().Before(b.until) }
+
+// WaitBriefly starts the shortest pause, without any effect on the length of later ones.
+func (b *Backoff) WaitBriefly() { b.until = time.Now().Add(minBackoff) }
+
+// Extend starts the next pause, which is twice as long as the previous one, and returns its length.
+func (b *Backoff) Extend() time.Duration {
+	b.pause = min(max(2*b.pause, minBackoff), maxBackoff)
+	b.until = time.Now().Add(b.pause)
+	return b.pause
+}
+
+// Poll calls f until it returns true or an error, or until ctx ends.
+func Poll(ctx context.Context, f func() (bool, error)) error {
+	for start := time.Now(); ; {
+		if done, err := f(); done || err != nil {
+			return err
+		}
+		if err := Wait(ctx, PollInterval(start)); err != nil {
+			return err
+		}
+	}
+}
+
+// PollInterval returns the pause before the next look at something that has been awaited since start.
+func PollInterval(start time.Time) time.Duration {
+	return min(max(time.Since(start)/10, pollMin), Tick)
+}
+
+// Wait returns after a duration, or with the error of ctx when that ends.
+func Wait(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err()
+}
