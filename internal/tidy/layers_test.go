@@ -2,7 +2,9 @@ package tidy
 
 import (
 	"go/ast"
+	"path"
 	"regexp"
+	"slices"
 	"sort"
 	"strconv"
 	"strings"
@@ -32,7 +34,7 @@ var layers = []struct {
 	{layer: 3, packages: []string{"linearizability", "linearizability/growth"}, sees: []string{"internal", "api"}},
 	{layer: 3, packages: []string{"node/recorder"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
-	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard", "internal/platform"}},
+	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard", "internal/base", "internal/platform"}},
 	{
 		layer:    4,
 		packages: []string{"agents/etcd"},
@@ -171,6 +173,45 @@ func ruleLayers(t *tree) (found []finding) {
 			}
 		})
 	}
+	return found
+}
+
+// postgresLayers lists the packages of the PostgreSQL agent, lowest first. Those in one row do not import each other.
+var postgresLayers = [][]string{
+	{"supervisor", "backup"},
+	{"server"},
+	{"wal", "conf"},
+	{"session"},
+	{"local"},
+	{"archive"},
+	{"checks", "rebuild", "replace"},
+	{"standby", "primary"},
+	{"postgres"},
+}
+
+// rulePostgresLayers: a package of the PostgreSQL agent imports only those of lower rows in postgresLayers.
+func rulePostgresLayers(t *tree) (found []finding) {
+	const agent = "agents/postgres"
+	rowOf := func(dir string) int {
+		return slices.IndexFunc(postgresLayers, func(row []string) bool { return slices.Contains(row, path.Base(dir)) })
+	}
+	t.written(func(s *source) {
+		if !under(s.dir, agent) {
+			return
+		}
+		if rowOf(s.dir) < 0 {
+			found = append(found, t.at(s.ast.Package, "%s has no row: add it to postgresLayers and %s",
+				s.dir, architecture))
+			return
+		}
+		s.imports(func(p string, spec *ast.ImportSpec) {
+			if under(p, modulePath+"/"+agent) && rowOf(p) >= rowOf(s.dir) {
+				found = append(found, t.at(spec.Pos(),
+					"%s imports %s, which is not below it: move the shared part down, or pass it as a value",
+					s.dir, path.Base(p)))
+			}
+		})
+	})
 	return found
 }
 

@@ -34,6 +34,12 @@ func TestRules(t *testing.T) {
 			map[string]string{architecture: strings.Replace(table(""), "| L8 | node |", "| L3 | node |", 1)},
 			"does not list node in L8"},
 
+		{"postgres layers", src("agents/postgres/internal/other/a.go", "other", ""), "has no row"},
+		{"postgres layers", src("agents/postgres/internal/primary/a.go", "primary",
+			`import _ "github.com/cairndb/cairn/agents/postgres/internal/standby"`), "not below it"},
+		{"postgres layers", src("agents/postgres/internal/primary/a.go", "primary",
+			`import _ "github.com/cairndb/cairn/agents/postgres/internal/local"`), ""},
+
 		{"foreign imports", src("node/store/a.go", "store", `import _ "github.com/cockroachdb/pebble/v2"`),
 			"Engine interface"},
 		{"foreign imports", src("kv/engine/a.go", "engine", `import _ "github.com/cockroachdb/pebble/v2/vfs"`), ""},

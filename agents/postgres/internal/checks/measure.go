@@ -8,17 +8,19 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // measure runs until ctx ends. It regularly measures the size of the copy, updates the warnings about its files and
 // processes, and rotates the server's log.
 func (w *Watcher) measure(ctx context.Context) {
-	for interval := supervisor.Tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
+	pauses := base.Backoff{Min: supervisor.Tick, Max: measureInterval} // a new copy grows at first
+	for interval := pauses.Min; ; interval = pauses.Next(interval) {
 		hadData := w.local.State.Load().HasData()
 		bytes, unreadable, full := int64(0), "", ""
 		for _, dir := range append([]string{w.local.Server.RealPath()}, w.local.Server.TablespaceDirs()...) {
 			n, path := server.WalkFiles(ctx, dir)
-			bytes = bytes + n
+			bytes += n
 			unreadable = cmp.Or(unreadable, path)
 			full = cmp.Or(full, supervisor.CheckDisk(dir))
 		}

@@ -46,7 +46,7 @@ func TestCopyIsMeasuredWhenItsCloneEnds(t *testing.T) {
 	}
 }
 
-// supervisor.testInstance returns a copy in the given state, with an empty data directory and no server.
+// testInstance returns a copy in the given state, with an empty data directory and no server.
 func testInstance(t *testing.T, st local.State) *local.Instance {
 	t.Helper()
 	m := local.NewMachine(conf.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second})

@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 )
 
-// supervisor.startTitledShell runs a shell that looks like a process of the server. A real server would need many
+// startTitledShell runs a shell that looks like a process of the server. A real server would need many
 // gigabytes to be slow. The result is the input of the shell.
 func startTitledShell(t *testing.T, s server.Server, title string) io.Writer {
 	t.Helper()

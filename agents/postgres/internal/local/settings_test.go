@@ -61,7 +61,7 @@ func TestUnarchivedWALNeverLowersWALKeepSize(t *testing.T) {
 	}
 }
 
-// supervisor.testInstance returns a copy in the given state, with an empty data directory and no server.
+// testInstance returns a copy in the given state, with an empty data directory and no server.
 func testInstance(t *testing.T, st State) *Instance {
 	t.Helper()
 	m := NewMachine(conf.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second})

@@ -17,7 +17,7 @@ import (
 // checkpoint, two segments of WAL and a read of its data. Cairn repeats a failed Follow at once, so this state must
 // outlive the standby's task, and even a drop of the copy.
 type CloneAttempts struct {
-	pauses     supervisor.Backoff
+	pauses     supervisor.Pacer
 	leader     string // the endpoint that was cloned; a new leader resets the backoff
 	cause      error  // why the next attempt has to wait
 	unreadable string // the primary's file at which the last attempt has failed

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// supervisor.startTitledShell runs a shell that looks like a process of the server. A real server would need many
+// startTitledShell runs a shell that looks like a process of the server. A real server would need many
 // gigabytes to be slow. The result is the input of the shell.
 func startTitledShell(t *testing.T, s Server, title string) io.Writer {
 	t.Helper()

@@ -24,7 +24,7 @@ type Follower struct {
 
 	// Used by the task, and by calls that have stopped it.
 	clones   rebuild.CloneAttempts
-	restarts supervisor.Backoff // spaces out the restarts that settings, logical slots and updates require
+	restarts supervisor.Pacer // spaces out the restarts that settings, logical slots and updates require
 }
 
 // NewFollower returns the follower of a copy.

@@ -105,7 +105,7 @@ func (s *task) upkeep(task context.Context) error {
 	}
 	needed := facts.useful || len(slots) > 0
 	if !needed {
-		*s.restarts = supervisor.Backoff{}
+		*s.restarts = supervisor.Pacer{}
 	}
 	if ok, err := s.lockRestart(ctx, leader, needed && !facts.justAdopted && !paused && s.canRestart(ctx)); !ok {
 		return err

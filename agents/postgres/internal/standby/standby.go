@@ -35,8 +35,8 @@ type task struct {
 	replayedAt time.Time // when replayed last changed, or could not be read
 	replay     local.ReplayProgress
 	lastUpkeep time.Time
-	restarting bool                // this standby holds the restart lock; see lockRestart
-	restarts   *supervisor.Backoff // outlasts the task
+	restarting bool              // this standby holds the restart lock; see lockRestart
+	restarts   *supervisor.Pacer // outlasts the task
 
 	endObserved   bool // the status of a delayed copy has the end of its WAL
 	checker       checks.FileChecker

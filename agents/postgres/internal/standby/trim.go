@@ -20,7 +20,7 @@ import (
 type walTrimmer struct {
 	local       *local.Instance
 	copy        shard.Copy
-	checkpoints supervisor.Backoff
+	checkpoints supervisor.Pacer
 }
 
 // trimWAL keeps the standby within its conf.WALBudget, until the result is called.
@@ -74,7 +74,7 @@ func (t *walTrimmer) step(ctx context.Context) error {
 	}
 	_, oldestNow, err := t.local.WAL.Measure(replayed)
 	if oldestNow > oldest {
-		t.checkpoints = supervisor.Backoff{}
+		t.checkpoints = supervisor.Pacer{}
 	}
 	return err
 }

@@ -3,26 +3,28 @@ package supervisor
 import (
 	"context"
 	"time"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
-// Backoff spaces out attempts that burden the healthy copies, such as clones and restarts. The zero value allows an
+// Pacer spaces out attempts that burden the healthy copies, such as clones and restarts. The zero value allows an
 // attempt at once.
-type Backoff struct {
+type Pacer struct {
 	pause time.Duration
 	until time.Time
 }
 
 // IsWaiting reports whether the present pause still lasts.
-func (b *Backoff) IsWaiting() bool { return time.Now().Before(b.until) }
+func (p *Pacer) IsWaiting() bool { return time.Now().Before(p.until) }
 
 // WaitBriefly starts the shortest pause, without any effect on the length of later ones.
-func (b *Backoff) WaitBriefly() { b.until = time.Now().Add(minBackoff) }
+func (p *Pacer) WaitBriefly() { p.until = time.Now().Add(minBackoff) }
 
 // Extend starts the next pause, which is twice as long as the previous one, and returns its length.
-func (b *Backoff) Extend() time.Duration {
-	b.pause = min(max(2*b.pause, minBackoff), maxBackoff)
-	b.until = time.Now().Add(b.pause)
-	return b.pause
+func (p *Pacer) Extend() time.Duration {
+	p.pause = base.Backoff{Min: minBackoff, Max: maxBackoff}.Next(p.pause)
+	p.until = time.Now().Add(p.pause)
+	return p.pause
 }
 
 // Poll calls f until it returns true or an error, or until ctx ends.
