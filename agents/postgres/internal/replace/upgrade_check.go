@@ -282,7 +282,8 @@ func (u *upgrade) describe(found inventory, outdated []string) []string {
 	notes := []string{fmt.Sprintf("PostgreSQL %d to %d: %s", u.local.Server.Major(), u.to.Major, former)}
 	if u.local.Repository() != nil {
 		notes = append(notes,
-			"after the switch, nothing can be restored until the next backup: run cairn shard backup "+u.local.Name())
+			"after the switch, nothing can be restored until the next backup: run cairn shard backup create "+
+				u.local.Name())
 	}
 	if found.unlogged > 0 {
 		notes = append(notes, fmt.Sprintf("unlogged tables (%d) are emptied, as by a switchover", found.unlogged))
