@@ -14,8 +14,8 @@
 //	shards.go          Shards, which connects the parts, and passes the node's events to the copies
 //	shards_peers.go    requests of other nodes
 //	shards_handover.go requests for another leader
-//	shards_status.go   answers for node/ranges, node/placement, node/configsync and cairn recover
 //	shards_inspect.go  answers for operators; shards_backups.go and shards_reshard.go have their requests
+//	shards_status.go   answers for node/ranges, node/placement, node/configsync and cairn recover
 //	agent.go           a storage in another process (package agentclient)
 //	service.go         an owner in another process, for a group whose shards have no data
 //	drain.go           moves the leaders away before a node or a storage stops
