@@ -251,7 +251,10 @@ func (c *cluster) snapshot() *allocator.Snapshot {
 	s := allocator.NewSnapshot()
 	s.SetPolicy(scheduler.Policies(c.policies, c.descriptors()...))
 	for _, n := range scheduler.PlannerNodes(c.nodes, slices.Collect(maps.Values(c.health)), nil /* ops */) {
-		n.Cordoned = n.Cordoned || slices.Contains(c.onHold, uint64(n.ID))
+		if slices.Contains(c.onHold, uint64(n.ID)) {
+			n.Cordoned = true
+			n.Suspected = 0 // the stop is planned, so the node's replicas are not replaced
+		}
 		s.SetNode(n)
 	}
 	for i := range c.ranges {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -96,5 +97,17 @@ func TestPlannerSeesWeightsAndHolds(t *testing.T) {
 	}
 	if !nodes[0].Cordoned || nodes[1].Cordoned {
 		t.Errorf("got %+v, want only the node on hold cordoned", nodes)
+	}
+}
+
+// The stop of a node on hold is planned, so its replicas do not count as lost, however long it has been suspect.
+func TestNodeOnHoldIsNotOverdue(t *testing.T) {
+	c := &cluster{onHold: []uint64{1}, health: map[uint64]*metapb.NodeHealth{}}
+	for _, id := range []uint64{1, 2} {
+		c.nodes = append(c.nodes, &metapb.NodeRecord{NodeId: id, State: metapb.NodeState_NODE_STATE_SUSPECT})
+		c.health[id] = &metapb.NodeHealth{NodeId: id, SuspectedMicros: time.Hour.Microseconds()}
+	}
+	if nodes := c.snapshot().Nodes(); nodes[0].Suspected != 0 || nodes[1].Suspected != time.Hour {
+		t.Errorf("got %s with a hold and %s without, want 0s and 1h", nodes[0].Suspected, nodes[1].Suspected)
 	}
 }
