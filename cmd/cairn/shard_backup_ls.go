@@ -43,8 +43,8 @@ func newShardBackupLs(e cli.Env) *cobra.Command {
 
 A backup is outdated if the archived log does not lead from it to the present data, for example after a major
 upgrade. cairn shard show prints the times to which the other backups can be restored.`,
-		Example: `  cairn shard backups pg/0
-  cairn shard backups pg/0 -o json | jq -r 'last.finished'`,
+		Example: `  cairn shard backup ls pg/0
+  cairn shard backup ls pg/0 -o json | jq -r 'last.finished'`,
 		Args: cobra.ExactArgs(1),
 	}
 	cli.CompleteArgs(c, e, listShards)
