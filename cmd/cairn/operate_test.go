@@ -509,3 +509,13 @@ func TestFirstArgumentSelectsPolicy(t *testing.T) {
 		}
 	}
 }
+
+func TestRepeatedPolicyKeyIsRefused(t *testing.T) {
+	at := serveOperateNode(t, &operateNode{})
+	for _, command := range []string{"policy set pg", "what-if pg", "shard-group create pg --shards 1"} {
+		_, stderr, code := cairn(t, at, strings.Fields(command+" constraints=+ssd constraints=-zone=a")...)
+		if code != cli.ExitUsage || !strings.Contains(stderr, "constraints is given twice") {
+			t.Errorf("%s: got exit code %d, stderr %q; want a refusal", command, code, stderr)
+		}
+	}
+}

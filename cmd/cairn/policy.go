@@ -88,11 +88,25 @@ func (s *policyScope) buildChange(
 		Shard:    query.Shard,
 		Policy:   proto.CloneOf(current.Stored),
 	}
-	var problems []error
+	problems := repeatedKeys(assignments)
 	for _, a := range assignments {
 		problems = append(problems, policy.Set(req.Policy, a))
 	}
 	return current.Stored, req, cli.JoinUsageErrors(problems...)
+}
+
+// repeatedKeys returns an error for each assignment that would silently replace an earlier one.
+func repeatedKeys(assignments []string) (problems []error) {
+	seen := map[string]bool{}
+	for _, a := range assignments {
+		key, _, _ := strings.Cut(a, "=")
+		if seen[key] {
+			problems = append(problems,
+				fmt.Errorf("%s is given twice: give it once, and separate the elements of a list by commas", key))
+		}
+		seen[key] = true
+	}
+	return problems
 }
 
 func newPolicyShow(e cli.Env) *cobra.Command {

@@ -185,6 +185,7 @@ func (f *groupFlags) mode() (desc.Mode, error) {
 // firstPlacement returns the policy of a new group, from assignments of the form KEY=VALUE.
 func firstPlacement(mode desc.Mode, assignments []string) (_ *metapb.PlacementPolicy, problems []error) {
 	p := &metapb.PlacementPolicy{}
+	problems = repeatedKeys(assignments)
 	for _, a := range assignments {
 		record := &metapb.PolicyRecord{Placement: p}
 		err := policy.Set(record, a)
