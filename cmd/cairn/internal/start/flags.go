@@ -174,7 +174,7 @@ func (f *startFlags) diagnosticFlags(fs *pflag.FlagSet) {
 // deprecatedGroup is the title of the flags that deprecatedFlags defines.
 const deprecatedGroup = "Deprecated"
 
-// deprecatedFlags defines the settings of release 0.3 that have been replaced. They cannot be refused, because an
+// deprecatedFlags defines the settings of release 0.3 that are obsolete. They cannot be refused, because an
 // upgrade starts the new binary with the settings of the old one. The two limits keep their effect, because their
 // policies can be set only after the upgrade is finalized.
 func (f *startFlags) deprecatedFlags(fs *pflag.FlagSet) {
@@ -184,6 +184,7 @@ func (f *startFlags) deprecatedFlags(fs *pflag.FlagSet) {
 		"set the policy split_load instead; until then, this node splits a range that exceeds `N` requests per "+
 			"second, unless N is 0")
 	fs.Duration("support-interval", 0, "this has no effect, because the interval is a third of --support-duration")
+	fs.Bool("grpc-go", false, "this has no effect, because nodes always use grpc-go")
 	fs.VisitAll(func(flag *pflag.Flag) { flag.Hidden = true })
 }
 

@@ -328,7 +328,7 @@ func TestErrorsNameSettingsAsTheyWereGiven(t *testing.T) {
 // An upgrade starts the new binary with the flags, the variables and the file of the old one.
 func TestDeprecatedSettingsAreAcceptedWithWarning(t *testing.T) {
 	writeSettings(t, "store: d\nsplit-bytes: 4000000")
-	f := mustLoad(t, map[string]string{"CAIRN_SPLIT_QPS": "0"}, "--support-interval", "100ms")
+	f := mustLoad(t, map[string]string{"CAIRN_SPLIT_QPS": "0"}, "--support-interval", "100ms", "--grpc-go")
 	if cfg, err := f.config(envWith(nil)); err != nil || cfg.SplitBytes != 4000000 || cfg.SplitQPS != 0 {
 		t.Errorf("got the limits %d and %v, error %v; want 4000000 and 0", cfg.SplitBytes, cfg.SplitQPS, err)
 	}
