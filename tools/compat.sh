@@ -25,5 +25,5 @@ for package in . ./cairntest ./client ./shard ./shard/agent ./shard/shardtest; d
 done
 
 echo "stores, nodes, routes and commands of $version"
-go build -C "$old" -o bin/ ./cmd/cairn ./cmd/shardkv
+go build -C "$old" -o bin/ ./cmd/cairn ./...cmd/shardkv # shardkv has moved since 0.3
 go test -count=1 -v ./node/e2e -run TestReleased -released "$old"

@@ -203,6 +203,8 @@ func startReleased(t *testing.T, release programs) *releasedCluster {
 	}
 	c.await(c.cairn, "status --ranges", `(?s)(active.*){3}((db\d:\d+\s){3}.*){4}`)
 	c.certs = filepath.Join(t.TempDir(), "app")
+	// Release 0.3 has another name for this policy.
+	replaceAfter := regexp.MustCompile(`(?m)^(failed|replace)_after`).FindString(c.await(c.cairn, "policy show", ""))
 	for _, command := range []string{
 		"keyspace create split --sharded",
 		"range split --keyspace split --key m",
@@ -210,7 +212,7 @@ func startReleased(t *testing.T, release programs) *releasedCluster {
 		"user add app --role viewer --out " + c.certs,
 		"user grant app --role readwrite --keyspace split",
 		"token create",
-		"policy set failed_after=7m",
+		"policy set " + replaceAfter + "=7m",
 		"config set orders --file " + c.file("commit_delay: 1ms"),
 		"config rollout orders --stages 1 --settle 1ms --bake 3s --wait",
 	} {
