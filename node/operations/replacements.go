@@ -101,7 +101,9 @@ func (d *replacementDriver) advance(ctx context.Context) (schedule, error) {
 	return schedule{after: 0}, d.store(ctx, op, next)
 }
 
-func (d *replacementDriver) shardByName(ctx context.Context, group string, shard uint32) (*metapb.RangeDescriptor, error) {
+func (d *replacementDriver) shardByName(
+	ctx context.Context, group string, shard uint32,
+) (*metapb.RangeDescriptor, error) {
 	all, err := sysrecords.Keyspaces(ctx, d.cfg.Cluster)
 	if err != nil {
 		return nil, err
@@ -172,7 +174,9 @@ func (d *replacementDriver) readShard(ctx context.Context, r *metapb.Replacement
 }
 
 // askCopies asks the copies for the present step, and completes the facts with their answers.
-func (d *replacementDriver) askCopies(ctx context.Context, r *metapb.Replacement, f replacement.Facts) replacement.Facts {
+func (d *replacementDriver) askCopies(
+	ctx context.Context, r *metapb.Replacement, f replacement.Facts,
+) replacement.Facts {
 	ctx, cancel := context.WithTimeout(ctx, replaceTimeout)
 	defer cancel()
 	var asked []*metapb.Replica
