@@ -8,8 +8,8 @@ import (
 )
 
 // ownBackoff lists the packages that double their pauses by hand. The examples use only what Cairn's users can import,
-// and the contract with a database imports nothing of Cairn.
-var ownBackoff = []string{"examples", "shard"}
+// and neither the contract with a database nor the simulated kernel may import internal/base.
+var ownBackoff = []string{"examples", "shard", "linearizability/virtual"}
 
 var pauseName = regexp.MustCompile(`(?i)(pause|wait|delay|retry|backoff|interval)$`)
 

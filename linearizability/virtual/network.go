@@ -7,8 +7,6 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/cairndb/cairn/internal/base"
 )
 
 // Link is one direction of the network between two machines. Its fields may be changed at any time. The zero value is
@@ -164,7 +162,7 @@ func (s *socket) deliver() {
 func (s *socket) retransmit(seg segment) {
 	switch {
 	case s.backoff > 0:
-		s.backoff = base.Backoff{Min: minRetransmission, Max: maxRetransmission}.Next(s.backoff)
+		s.backoff = min(2*s.backoff, maxRetransmission)
 	case seg.kind == syn:
 		s.backoff, s.blockedSince = synRetransmission, time.Now()
 	default:
