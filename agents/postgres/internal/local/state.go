@@ -26,7 +26,7 @@ type State struct {
 	Phase Phase
 	Epoch shard.Epoch // lower epochs are refused
 	// Attached is the epoch at which the copy became the primary, or was allowed to stream from the primary (see
-	// task.attach).
+	// standby/next.go).
 	Attached shard.Epoch
 	// Floor is an upper bound of what the copy has acknowledged. Fence reports it while the copy is partial or
 	// recovering. After a rewind, it may be on the discarded timeline.

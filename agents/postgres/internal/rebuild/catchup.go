@@ -27,38 +27,14 @@ import (
 // restore_command itself. The server would run it before each attempt to stream, so a repository that hangs would stop
 // every failover, and a fenced standby could still receive the WAL of its former primary.
 
-// fetchProgress is the state of fetchAhead.
+// fetchProgress is the state of FetchAhead.
 type fetchProgress struct {
 	from, to uint64    // the server's LSN, and the end of the fetched segments
 	at       time.Time // when either last changed
 }
 
-// CatchUp continues a copy whose next WAL, from an LSN on, the leader has removed. It clones the leader if the archive
-// cannot help.
-func (r *Rebuilder) CatchUp(ctx context.Context, lsn uint64) error {
-	reason := "the leader no longer has the WAL from " + wal.FormatLSN(lsn)
-	if r.local.State.Load().Paused || !r.mayUseRepository(ctx) {
-		return r.Clone(ctx, reason)
-	}
-	if err := r.fetchAhead(ctx, lsn); ctx.Err() != nil || r.leader.Session.Conn.IsClosed() {
-		return errors.Join(err, InProgress("connecting"))
-	} else if err != nil {
-		return r.Clone(ctx, fmt.Sprint(reason, ", and the archive does not help: ", err))
-	}
-	return InProgress("replaying WAL from the archive")
-}
-
-// AwaitConsistency handles the clone of a backup that grants no session, for the given reason. It may need more WAL
-// than the tool has reported.
-func (r *Rebuilder) AwaitConsistency(ctx context.Context, reason error) error {
-	if at, err := r.local.WAL.MinRecoveryPoint(ctx); err == nil && at.Offset != 0 && r.leader.LacksWAL(ctx, at.Offset) {
-		return r.CatchUp(ctx, at.Offset)
-	}
-	return reason
-}
-
-// fetchAhead fetches the segments that the leader lacks, up to fetchAheadBytes beyond an LSN.
-func (r *Rebuilder) fetchAhead(ctx context.Context, lsn uint64) error {
+// FetchAhead fetches the segments that the leader lacks, up to fetchAheadBytes beyond an LSN.
+func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 	b, theirs, err := r.leader.queryWAL(ctx, r.leader.Session.Conn)
 	if err != nil {
 		return err
@@ -112,9 +88,9 @@ func (r *Rebuilder) fetchSegment(ctx context.Context, to server.Server, name str
 	return errors.Join(os.Rename(path, to.Path("pg_wal", name)), platform.SyncDir(to.Path("pg_wal")))
 }
 
-// mayUseRepository reports whether the leader can commit without this copy. If not, the database is down, and must not
+// MayUseRepository reports whether the leader can commit without this copy. If not, the database is down, and must not
 // also depend on the repository. A copy that has started to use the repository continues.
-func (r *Rebuilder) mayUseRepository(ctx context.Context) bool {
+func (r *Rebuilder) MayUseRepository(ctx context.Context) bool {
 	if r.local.Repository() == nil || r.copy.Upstream != "" {
 		return false
 	}
@@ -132,7 +108,7 @@ func (r *Rebuilder) mayUseRepository(ctx context.Context) bool {
 // cloneBackup fills a new data directory from the last backup, and reports whether it has done so. It tries only once
 // until the copy is whole, so the caller falls back to the leader whatever is wrong with the backup.
 func (r *Rebuilder) cloneBackup(ctx context.Context, to server.Server, tablespaces []local.Tablespace) bool {
-	if !r.local.Cfg.Backup.TakesBackups() || r.local.State.Load().FromBackup || !r.mayUseRepository(ctx) {
+	if !r.local.Cfg.Backup.TakesBackups() || r.local.State.Load().FromBackup || !r.MayUseRepository(ctx) {
 		return false
 	}
 	b, err := r.chooseBackup(ctx)

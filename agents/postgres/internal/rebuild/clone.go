@@ -19,14 +19,9 @@ import (
 // Clone copies the leader's data from a backup, or with pg_basebackup. The copy's present data stays in use until that
 // has succeeded.
 func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
-	floor, err := r.freezeFloor(ctx)
+	floor, err := r.Freeze(ctx)
 	if err != nil {
 		return err
-	}
-	if st := r.local.State.Load(); st.Phase == local.Lost {
-		if err := r.local.State.Update(func(s *local.State) { s.Phase, s.Floor = local.Partial, floor }); err != nil {
-			return supervisor.AsRefusal(err)
-		}
 	}
 	rate, err := r.awaitCopyRate(ctx)
 	switch {

@@ -130,7 +130,7 @@ func (l *Leader) fetchConfig(ctx context.Context, to server.Server) error {
 func (l *Leader) ForkPoint(timeline shard.Epoch) shard.Position {
 	history, _ := os.ReadFile(l.local.Server.Path("pg_wal", wal.HistoryName(timeline))) // timeline 1 has none
 	for t := timeline; t > 0; t-- {
-		if lsn := min(wal.ForkLSN(string(history), timeline, t), l.ForkOf(t)); lsn > 0 {
+		if lsn := min(wal.ForkLSN(string(history), timeline, t), l.Source.ForkOf(t)); lsn > 0 {
 			return shard.Position{Epoch: t, Offset: lsn}
 		}
 	}
@@ -199,14 +199,6 @@ func (l *Leader) Inspect(ctx context.Context) error {
 			"start this machine's Cairn node, which deletes the copy")
 	}
 	return err
-}
-
-// Diverged reports whether a position lies beyond the point at which the leader's history left its timeline.
-func (l *Leader) Diverged(at shard.Position) bool { return at.Offset > l.ForkOf(at.Epoch) }
-
-// ForkOf returns the wal.ForkLSN of a timeline in the leader's history.
-func (l *Leader) ForkOf(timeline shard.Epoch) uint64 {
-	return wal.ForkLSN(l.Source.History, l.Source.Timeline, timeline)
 }
 
 // LacksWAL reports whether the leader has removed the WAL that follows an LSN.

@@ -7,9 +7,6 @@ const (
 	// copyRateWait is how long a clone waits for its limit. A node sends it within a second, but one of version 0.2 may
 	// not repeat it for an agent that has restarted.
 	copyRateWait = 3 * time.Second
-	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the
-	// first found nothing to do.
-	maxRewinds = 2
 	// cloneStallTimeout is how long the backup tool may write nothing before the copy is cloned from the primary
 	// instead. It leaves time for the tool's own retries, and for the final sync of the files.
 	cloneStallTimeout = 10 * time.Minute

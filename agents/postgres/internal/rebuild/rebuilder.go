@@ -47,6 +47,19 @@ func (r *Rebuilder) ForgetAttempts() {
 
 func (p InProgress) Error() string { return string(p) }
 
+// Freeze is the first step of a clone, and touches no data. It returns the result of freezeFloor. A lost copy records
+// that floor, and can answer in an election again.
+func (r *Rebuilder) Freeze(ctx context.Context) (shard.Position, error) {
+	floor, err := r.freezeFloor(ctx)
+	if err != nil || r.local.State.Load().Phase != local.Lost {
+		return floor, err
+	}
+	if err := r.local.State.Update(func(s *local.State) { s.Phase, s.Floor = local.Partial, floor }); err != nil {
+		return floor, supervisor.AsRefusal(err)
+	}
+	return floor, nil
+}
+
 // freezeFloor returns the value for local.State.Floor: a position that covers everything that the copy has
 // acknowledged. It also stops a whole copy from acknowledging more.
 func (r *Rebuilder) freezeFloor(ctx context.Context) (shard.Position, error) {

@@ -18,29 +18,21 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the
-// copy stays partial and is cloned.
-func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
-	switch {
-	case at.Epoch > r.leader.Source.Timeline:
-		return fmt.Errorf("the copy is on timeline %d, and the leader on the earlier timeline %d",
-			at.Epoch, r.leader.Source.Timeline)
-	case r.local.State.Load().Paused:
-		return local.ErrPaused
-	}
+// PrepareRewind comes before a copy at a position discards its WAL after the LSN fork, by a rewind or by a clone. It
+// saves that WAL if necessary.
+func (r *Rebuilder) PrepareRewind(ctx context.Context, fork uint64, at shard.Position) error {
 	if _, err := r.placeTablespaces(ctx); err != nil { // pg_rewind would fail halfway, and leave no usable copy
 		return err
 	}
-	from := r.leader.ForkPoint(at.Epoch).Offset
-	if err := r.SetAside(from, at); err != nil {
+	if err := r.SetAside(fork, at); err != nil {
 		return supervisor.AsRefusal(err)
 	}
-	switch {
-	case r.local.State.Load().Rewinds >= maxRewinds:
-		return r.Clone(ctx, "rewinds have not helped")
-	case r.leader.LacksWAL(ctx, from): // pg_rewind would succeed, but the server would never get the missing WAL
-		return r.Clone(ctx, "the leader no longer has the WAL from the fork at "+wal.FormatLSN(from))
-	}
+	return nil
+}
+
+// Rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the
+// copy stays partial and is cloned.
+func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	r.local.Log.Info("rewinding",
 		"timeline", at.Epoch, "lsn", wal.FormatLSN(at.Offset), "leader_timeline", r.leader.Source.Timeline)
 	r.local.Observed.Update(func(o *local.Observation) { o.Activity = "rewinding" })

@@ -66,11 +66,11 @@ func (s *task) stepDelayed(ctx context.Context) error {
 	}
 	// The server may aim at an abandoned timeline even if it has no record of it.
 	shared, target := end.Position, max(end.Epoch, s.local.WAL.NewestHistory())
-	if s.leader.Diverged(shared) {
+	if s.leader.Source.Diverged(shared) {
 		shared = s.leader.ForkPoint(end.Epoch)
 	}
 	switch available := !s.leader.LacksWAL(ctx, shared.Offset-1); {
-	case available && shared == end.Position && s.leader.ForkOf(target) != 0:
+	case available && shared == end.Position && s.leader.Source.ForkOf(target) != 0:
 		return s.streamDelayed(ctx, shared)
 	case s.isPausedByHand(ctx):
 		return checks.ErrReplayPaused
@@ -101,7 +101,7 @@ func (s *task) leaveBranch(ctx context.Context, fork, end shard.Position) error 
 	replayed, err := s.local.WAL.MinRecoveryPoint(ctx)
 	if err != nil {
 		return err
-	} else if s.leader.Diverged(replayed) || end.Epoch > s.leader.Source.Timeline {
+	} else if s.leader.Source.Diverged(replayed) || end.Epoch > s.leader.Source.Timeline {
 		return s.local.SetDelayed(ctx, false)
 	}
 	if err := errors.Join(s.rebuilder.SetAside(fork.Offset, end), s.local.WAL.ResetIncoming(fork)); err != nil {

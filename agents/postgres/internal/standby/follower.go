@@ -1,4 +1,5 @@
-// Package standby keeps a copy streaming from its leader, or from a foreign primary.
+// Package standby keeps a copy streaming from its leader, or from a foreign primary. next.go decides what a
+// copy does that does not stream: above all, whether it is rewound or cloned.
 package standby
 
 import (

@@ -4,6 +4,9 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the
+	// first found nothing to do.
+	maxRewinds = 2
 	// restartAfter is how long a standby may fail to stream without a known cause before it is restarted.
 	restartAfter = 15 * time.Second
 	// maxSlotAdvance limits the bytes of WAL that a standby decodes for one slot in one upkeep. Decoding them takes

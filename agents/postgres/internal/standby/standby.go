@@ -3,9 +3,7 @@ package standby
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
@@ -15,7 +13,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
-	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -115,18 +112,7 @@ func (s *task) step(ctx context.Context) error {
 	if err := s.awaitResume(ctx); err != nil {
 		return err
 	}
-	switch {
-	case !st.HasData():
-		return s.create(ctx)
-	case st.SystemID != s.leader.Source.SystemID && st.Adopted == 0 && s.copy.Upstream == "":
-		// Two copies have run initdb, and the other one has won.
-		return s.rebuilder.Clone(ctx, "the leader has created another database")
-	case st.SystemID != s.leader.Source.SystemID:
-		return s.leader.RefuseOtherCluster(st.SystemID)
-	case st.Attached != s.copy.Epoch:
-		return s.attach(ctx)
-	}
-	return s.diagnose(ctx)
+	return s.repair(ctx)
 }
 
 // runServer gives the server its role, and starts it.
@@ -215,113 +201,6 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 	return streaming
 }
 
-// create provides the data of a copy that has none, by adopting a running standby or by cloning the leader.
-func (s *task) create(ctx context.Context) error {
-	if st := s.local.State.Load(); st.SystemID == 0 && st.Phase != local.Partial && s.local.Adopts &&
-		!supervisor.IsEmpty(s.local.Server.Data) {
-		return s.rebuilder.AdoptStandby(ctx)
-	}
-	return s.rebuilder.Clone(ctx, "the copy is "+string(s.local.State.Load().Phase))
-}
-
-// attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect:
-// it would report its own LSNs as flushed. A recovering copy is not checked: it may need the stream before it accepts
-// sessions, and it streams under its conf.NonVoterName, which cannot acknowledge commits. diagnose finds out if it has
-// diverged.
-func (s *task) attach(ctx context.Context) error {
-	if !s.local.State.Load().Paused {
-		// The new leader may need this standby for its first commit.
-		s.local.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
-	}
-	if s.local.State.Load().Phase == local.Whole {
-		end, err := s.localPosition(ctx)
-		if err != nil {
-			return err
-		}
-		at := end.Position
-		// WAL beyond the fork that was not replayed may be only part of a record. After a restart, the server reports
-		// only complete records, so one restart may make the rewind unnecessary.
-		if s.leader.Diverged(at) && !s.leader.Diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) &&
-			s.local.StartedAt().Before(s.started) {
-			return errors.Join(rebuild.InProgress("restarting"), s.local.Stop(ctx, "its WAL may end within a record"))
-		} else if s.leader.Diverged(at) {
-			return s.rebuilder.Rewind(ctx, at)
-		}
-	}
-	err := s.local.State.Update(func(st *local.State) { st.Attached = s.copy.Epoch })
-	return errors.Join(rebuild.InProgress("connecting"), err)
-}
-
-// localPosition returns the end of the standby's WAL. If the WAL has diverged, it fails until the server has replayed
-// all local files: pg_rewind undoes only what the server is known to have replayed.
-func (s *task) localPosition(ctx context.Context) (wal.End, error) {
-	if s.local.State.Load().Phase != local.Whole { // its files may have gaps
-		ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
-		defer cancel()
-		return s.local.Dialer.QueryEnd(ctx)
-	}
-	end, err := s.local.FinalPosition(ctx)
-	if err != nil || end.NoSession == nil || !s.leader.Diverged(end.Position) {
-		return end, err
-	}
-	s.replayed = end.Replayed
-	if end.Replayed >= end.Offset {
-		return end, nil
-	}
-	before := s.local.Server.StartupProcess()
-	if err := supervisor.Wait(ctx, supervisor.Tick); err != nil {
-		return end, err
-	}
-	if now := s.local.Server.StartupProcess(); now.PID == 0 || now.IsActive() || now.Work != before.Work {
-		return end, rebuild.InProgress("replaying its local WAL")
-	}
-	return end, errors.Join(rebuild.InProgress("restarting"),
-		s.local.Stop(ctx, "only a shutdown records how far it has replayed"))
-}
-
-// diagnose finds out why an attached standby does not stream from a leader that is ready. PostgreSQL would retry
-// indefinitely.
-func (s *task) diagnose(ctx context.Context) error {
-	if s.stuckSince.IsZero() || s.rebuilder.HasRebuiltSince(s.stuckSince) {
-		s.stuckSince = time.Now()
-	}
-	if time.Since(s.stuckSince) < local.StuckAfter {
-		return rebuild.InProgress("connecting")
-	}
-	end, err := s.localPosition(ctx)
-	switch at := end.Position; {
-	case err != nil && s.local.State.Load().Rewinds > 0 && s.cannotCompleteRewind(ctx):
-		return s.rebuilder.Clone(ctx, "the leader does not have the WAL that completes the rewind")
-	case err != nil && s.local.State.Load().FromBackup:
-		return s.rebuilder.AwaitConsistency(ctx, err)
-	case err != nil:
-		return err
-	case s.leader.Diverged(at):
-		return s.rebuilder.Rewind(ctx, at)
-	case s.leader.LacksWAL(ctx, at.Offset):
-		return s.rebuilder.CatchUp(ctx, at.Offset)
-	case end.NoSession != nil:
-		return fmt.Errorf("the agent cannot query the server: %w", end.NoSession)
-	case time.Since(s.replayedAt) < local.StuckAfter:
-		return rebuild.InProgress("replaying its local WAL")
-	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter ||
-		s.local.WAL.NewestHistory() > at.Epoch+1 && at.Epoch < s.leader.Source.Timeline:
-		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. Such an
-		// outdated target is likely if there is a timeline between the standby's own and the newest.
-		s.stuckSince = time.Time{}
-		return errors.Join(rebuild.InProgress("restarting"), s.local.Stop(ctx, "it does not stream"))
-	}
-	s.leader.Session.Close() // force a new login at the next step, which reveals whether the password has changed
-	return fmt.Errorf("the WAL receiver does not connect: see %s", s.local.Server.LogFile)
-}
-
-// cannotCompleteRewind reports whether a server that accepts no connections yet can never become consistent. It may
-// have been rewound to an earlier leader.
-func (s *task) cannotCompleteRewind(ctx context.Context) bool {
-	needed, err := s.local.WAL.MinRecoveryPoint(ctx)
-	return err == nil && (s.leader.Diverged(needed) || s.leader.LacksWAL(ctx, needed.Offset))
-}
-
 // onStreaming completes a recovering copy, and does the upkeep of a whole one.
 func (s *task) onStreaming(ctx context.Context) error {
 	s.stuckSince = time.Time{}
@@ -370,19 +249,4 @@ func (s *task) onStreaming(ctx context.Context) error {
 		}
 	}
 	return nil
-}
-
-// replaceSuperseded replaces data from before a recovery by a clone. The copy stays whole until the clone is complete,
-// so that another recovery can use it if the leader is lost meanwhile.
-func (s *task) replaceSuperseded(ctx context.Context) error {
-	const reason = "the shard was recovered from another copy"
-	if s.local.Server.Running() {
-		if err := s.local.Stop(ctx, reason); err != nil {
-			return err
-		}
-	}
-	if err := s.leader.Inspect(ctx); err != nil {
-		return err
-	}
-	return s.rebuilder.Clone(ctx, reason)
 }

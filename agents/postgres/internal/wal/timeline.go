@@ -119,3 +119,9 @@ func (s Source) DescendsFrom(b backup.Backup) bool {
 	return cmp.Or(b.SystemID, s.SystemID) == s.SystemID &&
 		uint64(b.StopLSN) <= ForkLSN(s.History, s.Timeline, shard.Epoch(b.Timeline))
 }
+
+// Diverged reports whether a position lies beyond the point at which the leader's history left its timeline.
+func (s Source) Diverged(at shard.Position) bool { return at.Offset > s.ForkOf(at.Epoch) }
+
+// ForkOf returns the ForkLSN of a timeline in the leader's history.
+func (s Source) ForkOf(timeline shard.Epoch) uint64 { return ForkLSN(s.History, s.Timeline, timeline) }
