@@ -2,10 +2,7 @@ package primary
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"os"
-	"slices"
 	"strings"
 	"time"
 
@@ -18,38 +15,29 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 )
 
-// Health
-//
-// A failover ends all sessions, so a primary is replaced only on evidence that its clients are not served:
-//
-//   - its postmaster accepts no connections (watchPostmaster), or
-//   - the agent's queries time out, no lock explains that, and the server makes no progress (timeoutSnapshot), or
-//   - its commits wait for a write of the WAL that does not end (checkWAL), or
-//   - its disk hangs (watchDisk), or
-//   - it refuses every login, and its standbys do not (watchLogins).
-//
-// Any other error from the server counts as an answer. It shows that the server is alive, and that the agent merely
-// lacks something, such as a connection slot.
-
-// mayHang reports whether the primary keeps its role even if it does not answer.
-func (p *Task) mayHang() bool { return p.local.State.Load().Paused || p.awaitsDisk.Load() }
+// baseFacts returns the facts that all watchers need. It reads only memory.
+func (p *Task) baseFacts() facts {
+	return facts{
+		paused:            p.local.State.Load().Paused,
+		async:             p.term.Members.Load().Async,
+		awaitsDisk:        p.awaitsDisk.Load(),
+		failoverAfter:     p.term.FailoverAfter(),
+		unresponsiveAfter: p.local.UnresponsiveAfter(),
+		diskPatience:      local.DiskPatience(p.local.Cfg, p.term),
+	}
+}
 
 // watchConnections fails when the primary's postmaster hangs.
 func (p *Task) watchConnections(ctx context.Context) error {
 	for supervisor.Wait(ctx, supervisor.Tick) == nil {
-		if p.local.IsHung() && !p.mayHang() {
-			return fmt.Errorf("the primary was stopped because it did not answer for %s: it accepts no connections",
-				p.local.UnresponsiveAfter())
+		hung := p.local.IsHung()
+		f := p.baseFacts()
+		f.postmasterHung = hung
+		if v := judge(f); v.action == resign {
+			return v.reason
 		}
 	}
 	return ctx.Err()
-}
-
-// timeoutSnapshot is the state of a server at the time when an attempt to query it has timed out.
-type timeoutSnapshot struct {
-	processes    []server.Process
-	walTime      time.Time // of the last write to the WAL
-	inconclusive bool      // the timeout proves nothing: the agent waits for a lock, or process titles are off
 }
 
 func (p *Task) takeTimeoutSnapshot() *timeoutSnapshot {
@@ -65,24 +53,9 @@ func (p *Task) takeTimeoutSnapshot() *timeoutSnapshot {
 	return s
 }
 
-// noProgressSince reports whether the server has made no progress between two attempts in a row. The second attempt
-// uses a new session, so a single stuck process does not count.
-func (s *timeoutSnapshot) noProgressSince(earlier *timeoutSnapshot) bool {
-	if earlier == nil || earlier.inconclusive || s.inconclusive || !s.walTime.Equal(earlier.walTime) {
-		return false
-	}
-	return !slices.ContainsFunc(s.processes, func(p server.Process) bool {
-		i := slices.IndexFunc(earlier.processes, func(e server.Process) bool { return e.PID == p.PID })
-		return p.State == "R" || i >= 0 && p.IsSession() && p.Work != earlier.processes[i].Work
-	})
-}
-
-// errWALStalled ends a primary that still answers queries, but cannot commit.
-var errWALStalled = errors.New("the primary was stopped because it could not write its WAL")
-
-// checkWAL fails if processes have been blocked on WAL writes for too long. flushed reports whether any WAL was flushed
-// since the previous call, which resets the timer. It is called once per tick.
-func (p *Task) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) error {
+// observeWAL measures for how long processes have been blocked on WAL writes. flushed reports whether any WAL was
+// flushed since the previous call, which resets the timer. It is called once per tick.
+func (p *Task) observeWAL(ctx context.Context, conn *pgx.Conn, flushed bool) error {
 	waits := false
 	if !flushed {
 		if err := conn.QueryRow(ctx, `
@@ -92,11 +65,8 @@ func (p *Task) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) error
 		}
 	}
 	p.walStall += supervisor.Tick
-	if !waits || p.mayHang() {
+	if !waits || p.baseFacts().mayHang() {
 		p.walStall = 0
-	}
-	if limit := local.DiskPatience(p.local.Cfg, p.term); p.walStall >= limit {
-		return fmt.Errorf("%w for %s: check its disk", errWALStalled, limit)
 	}
 	return nil
 }
@@ -135,34 +105,36 @@ func (p *Task) watchDisk(ctx context.Context) error {
 			grace = p.local.Cfg.UnresponsiveAfter
 		}
 		p.awaitsDisk.Store(grace > 0 && len(conf.OtherVoters(*p.term.Members.Load())) == 0)
-		limit := local.DiskPatience(p.local.Cfg, p.term)
-		p.term.DiskHung.Store(stall.Waited-excused >= limit)
-		if p.term.DiskHung.Load() && !p.mayHang() {
-			return fmt.Errorf("the primary was stopped because the disk of %s did not answer for %s", stall.Dir, limit)
+		f := p.baseFacts()
+		f.disk = diskFacts{dir: stall.Dir, waited: stall.Waited, excused: excused}
+		p.term.DiskHung.Store(f.isDiskHung())
+		if v := judge(f); v.action == resign {
+			return v.reason
 		}
 	}
 	return ctx.Err()
 }
 
-// watchLogins fails when the primary has refused every login for a long time, and its standbys would do better. Open
-// sessions may still commit, so an asynchronous primary is kept: a failover could lose their commits.
+// watchLogins fails when the primary has refused every login for a long time, and its standbys would do better.
 func (p *Task) watchLogins(ctx context.Context) error {
 	for refused, logged := time.Duration(0), false; supervisor.Wait(ctx, local.ProbeInterval) == nil; {
-		logins, c := p.local.Observed.Load().Logins, p.term.Members.Load()
-		if !logins.RefusesAll || c.Async || p.local.State.Load().Paused {
+		logins, f := p.local.Observed.Load().Logins, p.baseFacts()
+		if !logins.RefusesAll || !f.mayResignForLogins() {
 			refused, logged = 0, false
 			continue
 		}
 		refused += local.ProbeInterval
-		if refused < local.BusyFactor*p.local.UnresponsiveAfter() {
-			continue
+		f.logins = loginFacts{warning: logins.Warning, refusedFor: refused}
+		if judge(f).action == testStandbys {
+			f.logins.standbysErr = p.watcher.TestStandbys(ctx, *p.term.Members.Load())
+			f.logins.standbysTested = true
 		}
-		err := p.watcher.TestStandbys(ctx, *c)
-		if err == nil {
-			return errors.New("the primary was stopped because " + logins.Warning)
-		} else if !logged {
+		if v := judge(f); v.action == resign {
+			return v.reason
+		} else if v.action == warn && !logged {
 			logged = true
-			p.local.Log.Warn("keeping a primary that refuses logins, because a failover may not help", "reason", err)
+			p.local.Log.Warn("keeping a primary that refuses logins, because a failover may not help", "reason",
+				v.reason)
 		}
 	}
 	return ctx.Err()

@@ -1,5 +1,5 @@
 // Package primary promotes a copy (Promoter). It then watches the primary and its lease, changes its members, and hands
-// it over (Task).
+// it over (Task). judge.go decides when a primary resigns.
 package primary
 
 import (

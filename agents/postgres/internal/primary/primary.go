@@ -3,7 +3,6 @@ package primary
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"slices"
 	"strings"
@@ -99,8 +98,6 @@ func (p *Task) resign(task context.Context, cause error, watchers *errgroup.Grou
 	return errors.Join(cause, <-stopped)
 }
 
-var errNoLease = errors.New("the primary was stopped because it had no lease")
-
 // watchdog fails after leaseGrace plus failover_after without a lease. Until then, it freezes a server that lacks the
 // module, and resumes it if the lease returns. It adds up its intervals instead of reading the clock, so that a pause
 // of the agent itself is ignored.
@@ -111,7 +108,9 @@ func (p *Task) watchdog(ctx context.Context) error {
 	frozen, waited := false, time.Duration(0)
 	for interval := firstLeaseWait; supervisor.Wait(ctx, interval) == nil; {
 		waited += interval
-		switch {
+		f := p.baseFacts()
+		f.withoutLease = waited
+		switch v := judge(f); {
 		case p.term.HasLease():
 			p.term.LeasedAt.Store(new(time.Now()))
 			waited = 0
@@ -119,8 +118,8 @@ func (p *Task) watchdog(ctx context.Context) error {
 				frozen = false
 				p.local.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
 			}
-		case waited > leaseGrace+p.term.FailoverAfter():
-			return errNoLease
+		case v.action == resign:
+			return v.reason
 		case !p.term.HasModule.Load():
 			frozen = true
 			p.local.Server.SignalAll(server.AnyTitle, syscall.SIGSTOP)
@@ -139,8 +138,11 @@ func (p *Task) awaitEstablished(ctx context.Context) error {
 	for abandoned := time.Duration(0); !p.term.Established.Load(); abandoned += watchdogInterval {
 		if p.callWaits.Load() {
 			abandoned = 0
-		} else if abandoned > leaseGrace+p.term.FailoverAfter() {
-			return errNoLease
+		}
+		f := p.baseFacts()
+		f.withoutLease = abandoned
+		if v := judge(f); v.action == resign {
+			return v.reason
 		}
 		if err := supervisor.Wait(ctx, watchdogInterval); err != nil {
 			return err
@@ -157,8 +159,7 @@ func (p *Task) monitor(ctx context.Context) error {
 	var snapshot *timeoutSnapshot // set if the previous attempt timed out
 	postmaster := p.local.Server.ReadPIDFile().PID
 	for answered := time.Now(); ctx.Err() == nil; {
-		limit := p.local.UnresponsiveAfter()
-		attempt, cancel := context.WithTimeout(ctx, limit/2)
+		attempt, cancel := context.WithTimeout(ctx, p.local.UnresponsiveAfter()/2)
 		conn, err := own.Get(attempt)
 		if err == nil {
 			err = p.sample(attempt, conn)
@@ -169,34 +170,43 @@ func (p *Task) monitor(ctx context.Context) error {
 			snapshot = p.takeTimeoutSnapshot()
 		}
 		cancel()
+		if err == nil {
+			f := p.baseFacts()
+			f.walStall = p.walStall
+			if v := judge(f); v.action == resign {
+				return v.reason
+			}
+		}
 		if time.Since(lastUpkeep) >= supervisor.UpkeepInterval && ctx.Err() == nil {
 			lastUpkeep = time.Now()
 			p.upkeep(ctx, conn, err == nil)
 		}
-		switch {
-		case err == nil:
+		if err == nil {
 			answered = time.Now()
 			idle, cancel := context.WithTimeout(ctx, supervisor.Tick)
 			// No notification ever arrives, but this wait ends at once if the postmaster dies.
 			_, _ = conn.WaitForNotification(idle)
 			cancel()
-		case !p.local.Server.Running():
-			return p.local.Server.ExitError(server.Crash)
-		case p.local.Server.ReadPIDFile().PID != postmaster:
-			return errors.New("the server was restarted by hand")
-		case p.mayHang(): // for example, an operator may be stopping it
-			_ = supervisor.Wait(ctx, supervisor.Tick)
-		case errors.Is(err, errWALStalled):
-			return err
-		case snapshot != nil && snapshot.noProgressSince(previous):
-			return fmt.Errorf("the primary was stopped because it did not answer for %s, and made no progress", limit)
-		default:
-			if time.Since(answered) > local.StuckAfter {
-				p.local.Warnings.Setf(local.TopicProblem,
-					"the primary keeps running, but the agent cannot query it: %v", err)
-			}
-			_ = supervisor.Wait(ctx, supervisor.PollInterval(answered))
+			continue
 		}
+		query := queryFacts{err: err, unanswered: time.Since(answered), snapshot: snapshot, previous: previous}
+		if p.local.Server.Running() {
+			query.restarted = p.local.Server.ReadPIDFile().PID != postmaster
+		} else {
+			query.exit = p.local.Server.ExitError(server.Crash)
+		}
+		f := p.baseFacts()
+		f.query = query
+		interval := supervisor.PollInterval(answered)
+		switch v := judge(f); {
+		case v.action == resign:
+			return v.reason
+		case v.action == warn:
+			p.local.Warnings.Set(local.TopicProblem, v.reason.Error())
+		case f.mayHang():
+			interval = supervisor.Tick
+		}
+		_ = supervisor.Wait(ctx, interval)
 	}
 	return ctx.Err()
 }
@@ -231,7 +241,7 @@ func (p *Task) sample(ctx context.Context, conn *pgx.Conn) error {
 	if err := p.replication.reportFollowers(ctx, conn, *c, senders); err != nil {
 		return err
 	}
-	return p.checkWAL(ctx, conn, p.local.Status().Held.Position != before)
+	return p.observeWAL(ctx, conn, p.local.Status().Held.Position != before)
 }
 
 // freeSenders makes room under max_wal_senders for the standbys that are not connected. It terminates as few WAL

@@ -1,0 +1,149 @@
+package primary
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/shard"
+)
+
+const testPatience = 25 * time.Second
+
+var errTest = errors.New("test")
+
+// timeOut makes two queries in a row time out on a server whose only session does nothing.
+func timeOut(f *facts) {
+	idle := func() *timeoutSnapshot {
+		return &timeoutSnapshot{processes: []server.Process{{PID: 1, Title: "postgres: a b [local] idle", State: "S"}}}
+	}
+	f.query = queryFacts{err: errTest, unanswered: time.Minute, snapshot: idle(), previous: idle()}
+}
+
+// observations are the ways in which a primary can differ from a healthy one.
+var observations = map[string]func(*facts){
+	"paused":          func(f *facts) { f.paused = true },
+	"async":           func(f *facts) { f.async = true },
+	"only voter":      func(f *facts) { f.awaitsDisk = true },
+	"late lease":      func(f *facts) { f.withoutLease = leaseGrace + f.failoverAfter },
+	"no lease":        func(f *facts) { f.withoutLease = leaseGrace + f.failoverAfter + 1 },
+	"exited":          func(f *facts) { f.query.exit = errTest },
+	"restarted":       func(f *facts) { f.query.restarted = true },
+	"no connections":  func(f *facts) { f.postmasterHung = true },
+	"slow WAL":        func(f *facts) { f.walStall = testPatience - 1 },
+	"stalled WAL":     func(f *facts) { f.walStall = testPatience },
+	"hung disk":       func(f *facts) { f.disk.waited = testPatience },
+	"flushes":         func(f *facts) { f.disk.excused = time.Second },
+	"query fails":     func(f *facts) { f.query.err = errTest },
+	"queries fail":    func(f *facts) { f.query.err, f.query.unanswered = errTest, time.Hour },
+	"timeouts":        timeOut,
+	"just refuses":    func(f *facts) { f.logins.refusedFor = f.unresponsiveAfter },
+	"refuses":         func(f *facts) { f.logins.refusedFor = local.BusyFactor * f.unresponsiveAfter },
+	"standbys accept": func(f *facts) { f.logins.standbysTested = true },
+	"standbys refuse": func(f *facts) { f.logins.standbysTested, f.logins.standbysErr = true, errTest },
+}
+
+func factsWith(names ...string) facts {
+	f := facts{failoverAfter: time.Second, unresponsiveAfter: 5 * time.Second, diskPatience: testPatience}
+	for _, name := range names {
+		observations[name](&f)
+	}
+	return f
+}
+
+func drawFacts(t *rapid.T) facts {
+	names := rapid.SampledFrom(slices.Sorted(maps.Keys(observations)))
+	return factsWith(rapid.SliceOfN(names, 0, 4).Draw(t, "observations")...)
+}
+
+func TestJudge(t *testing.T) {
+	for names, want := range map[string]action{
+		"late lease":               keep,
+		"no lease, paused":         resign,
+		"exited, paused":           resign,
+		"restarted, paused":        resign,
+		"no connections":           resign,
+		"no connections, paused":   keep,
+		"slow WAL":                 keep,
+		"stalled WAL":              resign,
+		"stalled WAL, paused":      keep,
+		"stalled WAL, only voter":  keep,
+		"hung disk":                resign,
+		"hung disk, flushes":       keep,
+		"hung disk, only voter":    keep,
+		"query fails":              keep,
+		"queries fail":             warn,
+		"timeouts":                 resign,
+		"timeouts, paused":         keep,
+		"just refuses":             keep,
+		"refuses":                  testStandbys,
+		"refuses, standbys accept": resign,
+		"refuses, standbys refuse": warn,
+		"refuses, async":           keep,
+		"refuses, paused":          keep,
+	} {
+		if got := judge(factsWith(strings.Split(names, ", ")...)); got.action != want {
+			t.Errorf("%s: got %v, want %s", names, got, want)
+		}
+	}
+}
+
+func TestAnyProgressExcusesTimeouts(t *testing.T) {
+	for name, progress := range map[string]func(*queryFacts){
+		"the previous query was answered": func(q *queryFacts) { q.previous = nil },
+		"the WAL was written":             func(q *queryFacts) { q.snapshot.walTime = time.Unix(1, 0) },
+		"a process runs":                  func(q *queryFacts) { q.snapshot.processes[0].State = "R" },
+		"a session has worked":            func(q *queryFacts) { q.snapshot.processes[0].Work++ },
+	} {
+		f := factsWith("timeouts")
+		progress(&f.query)
+		if got := judge(f); got.action != warn {
+			t.Errorf("%s: got %v, want a warning", name, got)
+		}
+	}
+}
+
+func TestLockAloneNeverCausesFailover(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		f := drawFacts(t)
+		before := judge(f)
+		timeOut(&f)
+		rapid.SampledFrom([]*timeoutSnapshot{f.query.previous, f.query.snapshot}).Draw(t, "locked").inconclusive = true
+		if got := judge(f); got.action == resign && before.action != resign {
+			t.Fatalf("got %v with the lock, and %v without", got, before)
+		}
+	})
+}
+
+// The exceptions are a paused shard, and a primary that no copy could replace.
+func TestStalledWALCausesFailoverInTime(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		f := drawFacts(t)
+		f.walStall = testPatience + time.Duration(rapid.Uint32().Draw(t, "overdue"))
+		if got := judge(f); got.action != resign && !f.paused && !f.awaitsDisk {
+			t.Fatalf("got %v, want a resignation", got)
+		}
+	})
+}
+
+// The warning does not depend on the verdict, so even a primary that is kept has it.
+func TestRefusedLoginsAlwaysWarn(t *testing.T) {
+	for _, paused := range []bool{false, true} {
+		in := testInstance(t, local.State{Phase: local.Whole, Primary: true, Paused: paused})
+		rapid.Check(t, func(t *rapid.T) {
+			logins := local.LoginResult{Warning: "refused", RefusesAll: rapid.Bool().Draw(t, "all")}
+			in.LatestCopy.Store(&shard.Copy{Async: rapid.Bool().Draw(t, "async")})
+			in.Observed.Update(func(o *local.Observation) { o.Logins = logins })
+			if got := in.Status(); !got.AtRisk || !slices.Contains(got.Warnings, logins.Warning) {
+				t.Fatalf("got %+v, want the warning and a risk", got)
+			}
+		})
+	}
+}
