@@ -2,7 +2,6 @@ package local
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -136,22 +135,11 @@ func (in *Instance) KillPostmaster(p *os.Process) { in.killed = p.Kill() == nil 
 
 // Held returns the position of a fenced copy, and whether the copy is fit to lead.
 func (in *Instance) Held(ctx context.Context) (shard.Held, error) {
-	switch st := in.State.Load(); st.Phase {
-	case Absent, Empty:
-		if held, ok, err := in.foreignPrimary(ctx); ok || err != nil {
-			return held, err
-		}
-		// An empty copy has everything up to the zero position, so it may become the first leader and run initdb,
-		// unless there is data to adopt.
-		return shard.Held{
-			Missing:      st.Phase == Absent,
-			CannotCreate: in.Adopts,
-			Whole:        st.Phase == Empty && !in.Adopts,
-		}, nil
-	case Lost:
-		return shard.Held{}, errors.New("the copy has lost its data, and has not reached a leader since")
-	case Partial, Recovering:
-		return shard.Held{Position: st.Floor, History: uint64(st.Floor.Epoch)}, nil
+	if held, ok, err := in.foreignPrimary(ctx); ok || err != nil {
+		return held, err
+	}
+	if st := in.State.Load(); st.Phase != Whole {
+		return heldByState(*st, in.Adopts)
 	}
 	if err := in.EnsureRunning(ctx); err != nil {
 		return shard.Held{}, err

@@ -1,5 +1,5 @@
 // Package local has the copy of a shard on this node (Instance), whatever its role: its durable state, its
-// directories, the settings of its server, and its fencing.
+// directories, the settings of its server, and its fencing. classify.go decides what its data is worth.
 package local
 
 import (
@@ -143,31 +143,34 @@ func (in *Instance) IsObserver() bool { return in.member().Observer }
 // CheckData verifies that the data directory is the one that the state describes. If it has disappeared, the copy is
 // lost.
 func (in *Instance) CheckData(ctx context.Context) error {
-	switch st := in.State.Load(); {
-	case st.Phase == Absent && !in.Adopts && !supervisor.IsEmpty(in.Server.Data):
+	st := in.State.Load()
+	dir := directoryFacts{
+		adopts:     in.Adopts,
+		empty:      supervisor.IsEmpty(in.Server.Data),
+		systemID:   in.Server.SystemID(),
+		isStandby:  supervisor.Exists(in.Server.Path("standby.signal")),
+		hasVersion: supervisor.Exists(in.Server.Path("PG_VERSION")), // last, in case the directory is disappearing
+	}
+	switch found := classify(*st, dir); found {
+	case unknownData:
 		return supervisor.Refuse(
 			"%s contains data that this agent has not created: move it away, or list it under adopt",
 			in.Server.Data)
-	case st.Phase == Lost && st.WasWhole && in.Server.SystemID() == st.SystemID &&
-		supervisor.Exists(in.Server.Path("PG_VERSION")):
+	case returned:
 		in.Log.Info("the data directory has returned", "path", in.Server.Data)
-		return errors.Join(in.State.Update(func(s *State) { s.Phase, s.WasWhole = Whole, false }), in.Disconnect(ctx))
-	case !st.HasData():
-		return nil
-	case in.Dirs.DataIsGone() && st.Paused:
+		return errors.Join(in.State.Update(found.record), in.Disconnect(ctx))
+	case goneInPause:
 		return ErrPaused
-	case in.Dirs.DataIsGone():
+	case gone:
 		in.Log.Error("the data directory has disappeared", "path", in.Server.Data)
 		if err := in.Server.Kill(ctx); err != nil {
 			return err
 		}
-		return in.State.Update(func(s *State) {
-			s.Phase, s.WasWhole, s.Attached, s.Rewinds = Lost, s.Phase == Whole, 0, 0
-		})
-	case in.Server.SystemID() != st.SystemID:
+		return in.State.Update(found.record)
+	case otherCluster:
 		return supervisor.Refuse("%s belongs to another cluster (system identifier %d, not %d): move it away",
-			in.Server.Data, in.Server.SystemID(), st.SystemID)
-	case in.PromotedByHand():
+			in.Server.Data, dir.systemID, st.SystemID)
+	case promotedByHand:
 		// Its timeline may collide with one that Cairn assigns, so the server must neither lead nor follow.
 		refused := supervisor.Refuse("%s was promoted by hand, and was stopped: "+
 			"save what you need, then delete the directory to have it copied again", in.Server.Data)

@@ -43,12 +43,7 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	if err := r.local.Stop(ctx, "rewind"); err != nil {
 		return err
 	}
-	err := r.local.State.Update(func(s *local.State) {
-		if s.Phase == local.Whole {
-			s.Floor = at
-		}
-		s.Phase, s.Rewinds = local.Partial, s.Rewinds+1
-	})
+	err := r.local.State.Update(func(s *local.State) { s.BeginRewind(at) })
 	if err != nil {
 		return supervisor.AsRefusal(err)
 	}

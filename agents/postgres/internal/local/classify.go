@@ -1,0 +1,93 @@
+package local
+
+import (
+	"errors"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// What the data of a copy is worth
+//
+// This file decides whether a data directory is the one that the state describes, how the state changes if it is not,
+// and what the copy may claim in an election. It does no I/O.
+
+// directoryFacts describe what is in the place of the data directory.
+type directoryFacts struct {
+	adopts     bool // it is listed in Config.Adopt
+	empty      bool
+	systemID   uint64 // 0 if pg_control cannot be read
+	isStandby  bool   // it has standby.signal
+	hasVersion bool   // it has PG_VERSION
+}
+
+// finding is the result of classify.
+type finding string
+
+const (
+	asExpected     finding = "as expected"
+	unknownData    finding = "unknown data" // the agent has not created it
+	returned       finding = "returned"
+	gone           finding = "gone"
+	goneInPause    finding = "gone in a pause" // an operator may be working on it
+	otherCluster   finding = "other cluster"
+	promotedByHand finding = "promoted by hand"
+)
+
+// classify compares a data directory with the state. The only identity of a directory is its system identifier, which
+// all copies of a database share. So an older directory of the same database is not recognized.
+func classify(st State, dir directoryFacts) finding {
+	switch {
+	case st.Phase == Absent && !dir.adopts && !dir.empty:
+		return unknownData
+	case st.Phase == Lost && st.WasWhole && dir.systemID == st.SystemID && dir.hasVersion:
+		return returned
+	case !st.HasData():
+		return asExpected
+	case !dir.hasVersion && st.Paused:
+		return goneInPause
+	case !dir.hasVersion:
+		return gone
+	case dir.systemID != st.SystemID:
+		return otherCluster
+	case !st.Primary && !dir.isStandby:
+		return promotedByHand
+	}
+	return asExpected
+}
+
+// record changes the phase according to a finding.
+func (f finding) record(s *State) {
+	switch f {
+	case returned:
+		s.Phase = Whole
+		s.WasWhole = false
+	case gone:
+		s.WasWhole = s.Phase == Whole
+		s.Phase = Lost
+		s.Attached = 0
+		s.Rewinds = 0
+	}
+}
+
+// BeginRewind records that the files of a copy at a position are about to become unusable. A copy that is not whole has
+// acknowledged nothing since it got its floor, and keeps that floor.
+func (s *State) BeginRewind(at shard.Position) {
+	if s.Phase == Whole {
+		s.Floor = at
+	}
+	s.Phase = Partial
+	s.Rewinds++
+}
+
+// heldByState returns what a copy reports whose phase is not Whole. Only a whole copy has to ask its server.
+func heldByState(st State, adopts bool) (shard.Held, error) {
+	switch st.Phase {
+	case Absent, Empty:
+		// An empty copy has everything up to the zero position, so it may become the first leader and run initdb,
+		// unless there is data to adopt.
+		return shard.Held{Missing: st.Phase == Absent, CannotCreate: adopts, Whole: st.Phase == Empty && !adopts}, nil
+	case Lost:
+		return shard.Held{}, errors.New("the copy has lost its data, and has not reached a leader since")
+	}
+	return shard.Held{Position: st.Floor, History: uint64(st.Floor.Epoch)}, nil
+}
