@@ -15,7 +15,6 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
@@ -116,13 +115,10 @@ func (k *Keeper) destination() backup.Archive {
 // KeepUnarchived makes the server keep the WAL from p.Next to end, and as much again for the time until the next call.
 // The next upkeep applies the result.
 func (k *Keeper) KeepUnarchived(p wal.ArchiveProgress, end uint64) error {
-	keep := uint64(conf.MinKeepWALBytes)
-	for keep < 2*(end-min(p.Next, end)) {
-		keep *= 2
-	}
+	keep := walToKeep(end-min(p.Next, end), k.local.Machine.DiskBytes)
 	return k.local.State.Update(func(s *local.State) {
 		if s.HasData() {
-			s.KeepWALBytes = min(keep, k.local.Machine.DiskBytes/local.SlotDiskDivisor)
+			s.KeepWALBytes = keep
 		}
 	})
 }

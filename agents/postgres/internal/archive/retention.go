@@ -2,15 +2,29 @@ package archive
 
 import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 )
 
-// A standby gives up WAL first
+// How much WAL a copy keeps
+//
+// This file decides that, without I/O. Every copy keeps the WAL that the archive lacks (walToKeep), but a standby gives
+// up WAL first (StandbyBudget).
 //
 // A standby keeps WAL that it has replayed only for others: for the archive, for copies of slots, and for the standbys
 // that it would have as a primary. The primary has the same WAL. If all copies kept it to the end, their disks would
 // be full at the same moment, and none could take over.
+
+// walToKeep returns the wal_keep_size that covers twice the unarchived bytes, within a share of the disk. It moves in
+// powers of two, because each change reloads the server.
+func walToKeep(unarchived, diskBytes uint64) uint64 {
+	keep := uint64(conf.MinKeepWALBytes)
+	for keep < 2*unarchived {
+		keep *= 2
+	}
+	return min(keep, diskBytes/local.SlotDiskDivisor)
+}
 
 // StandbyBudget returns the WAL that fits beside a reserve. Receiving or removing WAL does not change that amount.
 func StandbyBudget(s wal.Space) conf.WALBudget {

@@ -1,9 +1,13 @@
 package archive
 
 import (
+	"fmt"
 	"maps"
 	"testing"
 
+	"pgregory.net/rapid"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 )
 
@@ -25,4 +29,33 @@ func TestStandbyKeepsOnlyWALThatFits(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}
 	}
+}
+
+func TestWALToKeep(t *testing.T) {
+	const mib, disk = 1 << 20, 10_000 << 20
+	for unarchived, want := range map[uint64]uint64{0: 128, 64: 128, 65: 256, 1000: 2048, 5000: 2500} {
+		if got := walToKeep(unarchived*mib, disk) / mib; got != want {
+			t.Errorf("%d MiB unarchived: got %d MiB, want %d", unarchived, got, want)
+		}
+	}
+}
+
+// However far the archive lags, the wal_keep_size of a standby leaves the room that a promotion needs. Slots are the
+// exception: they may keep conf.MinKeepWALBytes even on a full disk.
+func TestStandbyGivesUpWALBeforeItsDiskIsFull(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		mib := func(name string) uint64 { return rapid.Uint64Range(0, 1<<20).Draw(t, name) << 20 }
+		s := wal.Space{Free: mib("free"), Replayed: mib("replayed")}
+		room := s.Free + s.Replayed
+		s.Size = room + mib("tables")
+		p := map[string]string{"wal_keep_size": fmt.Sprint(walToKeep(mib("unarchived"), s.Size)>>20, "MB")}
+		budget := StandbyBudget(s)
+		maps.Copy(p, budget.Limits(p))
+		if kept := uint64(conf.ParseWALSize(p["wal_keep_size"])); kept > 0 && kept+FullDiskBytes > room {
+			t.Fatalf("the standby keeps %d bytes, and has room for %d", kept, room)
+		}
+		if trimmed := StandbyBudget(wal.Space{Size: s.Size, Free: room}); trimmed.Bytes != budget.Bytes {
+			t.Fatalf("removing WAL changes the budget from %d to %d", budget.Bytes, trimmed.Bytes)
+		}
+	})
 }

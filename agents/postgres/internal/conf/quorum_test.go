@@ -77,3 +77,31 @@ func TestFailoverNeedsMajorityOrAllStandbys(t *testing.T) {
 		}
 	}
 }
+
+func TestQuorumRule(t *testing.T) {
+	kinds := map[rune]shard.Member{
+		'v': {Voter: true}, 'j': {Voter: true, Joining: true}, 'l': {Voter: true, Leaving: true}, 'o': {Observer: true},
+	}
+	for _, tc := range []struct {
+		members string // the first one leads
+		copy    shard.Copy
+		want    string
+	}{
+		{"v", shard.Copy{}, ""},
+		{"vvvo", shard.Copy{}, "ANY 1 (cairn_r1_e0, cairn_r2_e0)"},
+		{"vvlj", shard.Copy{}, "ANY 2 (cairn_r1_e0, cairn_r2_e0, cairn_r3_e0)"},
+		{"vl", shard.Copy{Epoch: 7}, "ANY 1 (cairn_r1_e7)"},
+		{"vvv", shard.Copy{Async: true}, ""},
+		{"vvv", shard.Copy{All: true}, "ANY 2 (cairn_r1_e0, cairn_r2_e0)"},
+		{"vo", shard.Copy{All: true}, SelfName},
+	} {
+		for i, kind := range tc.members {
+			m := kinds[kind]
+			m.Replica = uint64(i)
+			tc.copy.Members = append(tc.copy.Members, m)
+		}
+		if got := QuorumRule(tc.copy); got != tc.want {
+			t.Errorf("%s: got %q, want %q", tc.members, got, tc.want)
+		}
+	}
+}

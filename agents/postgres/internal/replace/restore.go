@@ -130,11 +130,8 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 		if err != nil { // the archive may have the target all the same
 			r.local.Log.Warn("restoring without the primary's latest WAL", "reason", err)
 		}
-		if err := r.makePlan(ctx); err != nil {
+		if err := r.makePlan(ctx, archived); err != nil {
 			return err
-		}
-		if r.target.isLatest() {
-			r.plan.MinEnd = archived
 		}
 		_, err = r.primaryPosition(ctx)
 		r.plan.Lossless = r.target.isLatest() && err == nil
@@ -312,7 +309,7 @@ func (r *restore) completeOnce(ctx context.Context) error {
 	}
 	if r.target.isLatest() && r.plan.InPlace { // add what the shard has committed during the restore
 		if r.step.isSource() {
-			if err := r.makePlan(ctx); err != nil {
+			if err := r.makePlan(ctx, 0 /* flushed */); err != nil {
 				return err
 			}
 		}
@@ -335,4 +332,19 @@ func (r *restore) completeOnce(ctx context.Context) error {
 		abandoned = shard.Epoch(r.step.History)
 	}
 	return errors.Join(r.markRestored(r.plan.End.Epoch, abandoned, time.Now()), r.savePlan(r.plan))
+}
+
+// markRestored puts the restoreComment into the history of the next timeline. A promotion starts that history with a
+// copy of its parent's file, even for timeline 1, which usually has none.
+func (r *restore) markRestored(parent, abandoned shard.Epoch, now time.Time) error {
+	path := r.staged.Path("pg_wal", wal.HistoryName(parent))
+	history, err := os.ReadFile(path)
+	if err != nil && parent > 1 {
+		return err
+	}
+	if abandoned != 0 {
+		history = fmt.Appendf(history, "%s%d\n", abandonedComment, abandoned)
+	}
+	_, err = supervisor.WriteFile(path, string(history)+restoreComment+now.UTC().Format(time.RFC3339Nano)+"\n")
+	return err
 }

@@ -31,7 +31,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 		return nil, fmt.Errorf("%s contains data that this agent does not manage: move it away", r.local.Server.Data)
 	}
 	if r.step.isSource() {
-		if err := r.makePlan(ctx); err != nil {
+		if err := r.makePlan(ctx, 0 /* flushed */); err != nil {
 			return nil, err
 		}
 		if err := errors.Join(r.checkTargetIsPast(ctx), r.checkArchiver()); err != nil {
@@ -66,7 +66,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 }
 
 // makePlan reads the repository, and sets r.plan. Only the source calls it.
-func (r *restore) makePlan(ctx context.Context) error {
+func (r *restore) makePlan(ctx context.Context, flushed uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, planTimeout)
 	defer cancel()
 	origin := r.origin(r.local.Server)
@@ -82,7 +82,7 @@ func (r *restore) makePlan(ctx context.Context) error {
 	if r.local.Cfg.RestoreFrom == nil && !r.takeOver {
 		r.local.Server.MarkFormerBackups(info.Backups)
 	}
-	facts := restoreFacts{info: info, histories: map[shard.Epoch]string{}}
+	facts := restoreFacts{info: info, histories: map[shard.Epoch]string{}, flushed: flushed}
 	inPlace := r.local.Cfg.RestoreFrom == nil && (!r.takeOver || info.SystemID == r.local.State.Load().SystemID)
 	if inPlace {
 		progress, _ := r.local.WAL.ReadProgress() // a copy without data knows no gaps

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,7 +13,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 )
@@ -57,6 +55,9 @@ type restoreFacts struct {
 	// History is empty if only the number is known.
 	present wal.Source
 	gaps    []wal.ArchiveGap
+	// flushed is the position of the running primary, up to which it has just archived its WAL. It is 0 if that has
+	// failed, or was not tried. Then only checkNothingIsLost compares the result with the present data.
+	flushed uint64
 }
 
 // unreadHistory is the error with which planRestore asks for one more of restoreFacts.histories. An archive may have
@@ -123,6 +124,9 @@ func planRestore(f restoreFacts, target restoreTarget) (plan local.RestorePlan, 
 	plan.NewestTimeline, err = f.newestTimeline()
 	if err != nil {
 		return plan, err
+	}
+	if target.isLatest() {
+		plan.MinEnd = f.flushed
 	}
 	if target.timeline != 0 && target.timeline != f.present.Timeline {
 		f.present, f.gaps = wal.Source{Timeline: target.timeline}, nil
@@ -304,21 +308,6 @@ func lastRestore(history string) (at time.Time, abandoned shard.Epoch) {
 		previous = line
 	}
 	return at, abandoned
-}
-
-// markRestored puts the restoreComment into the history of the next timeline. A promotion starts that history with a
-// copy of its parent's file, even for timeline 1, which usually has none.
-func (r *restore) markRestored(parent, abandoned shard.Epoch, now time.Time) error {
-	path := r.staged.Path("pg_wal", wal.HistoryName(parent))
-	history, err := os.ReadFile(path)
-	if err != nil && parent > 1 {
-		return err
-	}
-	if abandoned != 0 {
-		history = fmt.Appendf(history, "%s%d\n", abandonedComment, abandoned)
-	}
-	_, err = supervisor.WriteFile(path, string(history)+restoreComment+now.UTC().Format(time.RFC3339Nano)+"\n")
-	return err
 }
 
 // chooseBackup returns the newest backup of a branch that ends before the target. backups is sorted by age.

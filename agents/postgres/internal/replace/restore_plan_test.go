@@ -3,9 +3,12 @@ package replace
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	"pgregory.net/rapid"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
@@ -103,4 +106,38 @@ func TestRestorePlanAvoidsForeignTimeline(t *testing.T) {
 			t.Errorf("%s: got %+v and error %v, want timeline %d up to %d", name, plan, err, c.want, c.maxEnd)
 		}
 	}
+}
+
+// The timelines form a random tree, the primary is on any of them, and the archive lacks some history files.
+func TestLatestFollowsPrimaryAndReachesItsPosition(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		histories, archived := map[shard.Epoch]string{}, map[shard.Epoch]string{}
+		backups := []backup.Backup{{Name: "1", Timeline: 1, StopLSN: 0x110}}
+		timelines := rapid.IntRange(1, 8).Draw(t, "timelines")
+		for i := 2; i <= timelines; i++ {
+			timeline, parent := shard.Epoch(i), shard.Epoch(rapid.IntRange(1, i-1).Draw(t, "parent"))
+			histories[timeline] = strings.TrimPrefix(fmt.Sprintf("%s\n%d\t0/%d00\n", histories[parent], parent, i),
+				"\n")
+			if rapid.Bool().Draw(t, "archived") {
+				archived[timeline] = histories[timeline]
+				stop := backup.LSN(i<<8 + 0x10)
+				backups = append(backups, backup.Backup{Name: fmt.Sprint(i), Timeline: uint32(i), StopLSN: stop})
+			}
+		}
+		own := shard.Epoch(rapid.IntRange(1, timelines).Draw(t, "primary"))
+		primary := wal.Source{Timeline: own, History: histories[own]}
+		facts := restoreFacts{info: backup.Info{Backups: backups}, present: primary, flushed: 0x1000}
+		plan, err := planWith(facts, archived, restoreTarget{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		chosen := backups[slices.IndexFunc(backups, func(b backup.Backup) bool { return b.Name == plan.Backup })]
+		if primary.ForkOf(plan.Timeline) == 0 || !primary.DescendsFrom(chosen) {
+			t.Fatalf("got %+v, which leaves the history %q", plan, primary.History)
+		}
+		end := rapid.Uint64Range(0, 2*facts.flushed).Draw(t, "end")
+		if got, want := checkEnd(plan, end) == nil, end >= facts.flushed && plan.Timeline == own; got != want {
+			t.Fatalf("%+v accepts a replay up to %X: got %t, want %t", plan, end, got, want)
+		}
+	})
 }
