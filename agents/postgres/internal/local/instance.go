@@ -10,13 +10,10 @@ import (
 	"hash/crc32"
 	"log/slog"
 	"net/netip"
-	"os/exec"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -192,22 +189,6 @@ func (in *Instance) WantsDelay() bool {
 
 // VirtualIPs returns the addresses that the copy holds as the primary.
 func (in *Instance) VirtualIPs() []netip.Addr { return in.Cfg.VirtualIPs[in.ID] }
-
-// ParseSettings returns why PostgreSQL rejects the server's configuration files, or "".
-func (in *Instance) ParseSettings(ctx context.Context, conn *pgx.Conn) (string, error) {
-	args := append([]string{"-C", "port", "-D", in.Server.Data}, in.ConfigOption()...)
-	_, err := in.Server.Run(ctx, "postgres", args...)
-	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || !exit.Exited() {
-		return "", err
-	}
-	if err := session.CheckConfigFiles(ctx, conn); err != nil && !conn.IsClosed() { // this error has the line number
-		return err.Error(), nil
-	}
-	if m := conf.RejectedParameter.FindStringSubmatch(server.StderrOf(err)); m != nil {
-		return "the server would not start: " + m[1], nil
-	}
-	return "the server would not start: " + err.Error(), nil
-}
 
 // UpstreamSlot derives the name from the copy's address, because several clusters may follow one primary.
 func (in *Instance) UpstreamSlot() string {

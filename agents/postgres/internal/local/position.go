@@ -56,17 +56,6 @@ func (in *Instance) ObservePosition(ctx context.Context) (at shard.Position, ok 
 	return at, err == nil
 }
 
-// ParseConfigFiles finds the same mistakes as session.CheckConfigFiles, but runs the postgres program instead of a
-// query.
-func (in *Instance) ParseConfigFiles(ctx context.Context) error {
-	args := append([]string{"-C", "port", "-D", in.Server.Data}, in.ConfigOption()...)
-	_, err := in.Server.Run(ctx, "postgres", args...)
-	if problem := rejectedFiles.FindString(server.StderrOf(err)); problem != "" {
-		return fmt.Errorf("PostgreSQL cannot reload its configuration: %s", problem)
-	}
-	return nil
-}
-
 // leadDelay estimates how long a standby with this WAL needs to become a primary.
 func (in *Instance) leadDelay(end wal.End) time.Duration {
 	backlog := end.Offset - min(end.Replayed, end.Offset)

@@ -2,19 +2,24 @@ package local
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"maps"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"syscall"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
 )
@@ -247,4 +252,31 @@ func (m *Machine) portableParameters(managed map[string]string) map[string]strin
 		p["archive_mode"] = "off"
 	}
 	return p
+}
+
+// ParseConfigFiles finds the same mistakes as session.CheckConfigFiles, but runs the postgres program instead of a
+// query.
+func (in *Instance) ParseConfigFiles(ctx context.Context) error {
+	args := append([]string{"-C", "port", "-D", in.Server.Data}, in.ConfigOption()...)
+	_, err := in.Server.Run(ctx, "postgres", args...)
+	if problem := rejectedFiles.FindString(server.StderrOf(err)); problem != "" {
+		return fmt.Errorf("PostgreSQL cannot reload its configuration: %s", problem)
+	}
+	return nil
+}
+
+// ParseSettings returns why PostgreSQL rejects the server's configuration files, or "".
+func (in *Instance) ParseSettings(ctx context.Context, conn *pgx.Conn) (string, error) {
+	args := append([]string{"-C", "port", "-D", in.Server.Data}, in.ConfigOption()...)
+	_, err := in.Server.Run(ctx, "postgres", args...)
+	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || !exit.Exited() {
+		return "", err
+	}
+	if err := session.CheckConfigFiles(ctx, conn); err != nil && !conn.IsClosed() { // this error has the line number
+		return err.Error(), nil
+	}
+	if m := conf.RejectedParameter.FindStringSubmatch(server.StderrOf(err)); m != nil {
+		return "the server would not start: " + m[1], nil
+	}
+	return "the server would not start: " + err.Error(), nil
 }
