@@ -84,9 +84,11 @@ func (m *managedCopy) report() Report {
 	case p != nil && !p.Established.Load():
 		r.State = "promoting"
 	case o.Streaming && m.local.IsObserver():
-		r.State, r.LagBytes = "observer", o.Lag
+		r.State = "observer"
+		r.LagBytes = o.Lag
 	case o.Streaming:
-		r.State, r.LagBytes = "standby", o.Lag
+		r.State = "standby"
+		r.LagBytes = o.Lag
 	case p == nil && r.State != "": // report the standby's activity, such as "cloning"
 	case m.local.Server.Running():
 		r.State = "fenced"

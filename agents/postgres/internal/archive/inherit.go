@@ -136,13 +136,15 @@ func (a *archiveTask) resume() error {
 	if end := b.End(p.Timeline); end != 0 {
 		p.Next = min(p.Next, b.RoundDown(end)) // the former primary may have archived WAL that was discarded
 	} else {
-		p.Timeline, p.Next = 0, b.RoundDown(at.Offset)
+		p.Timeline = 0
+		p.Next = b.RoundDown(at.Offset)
 		for p.Next > 0 && a.local.WAL.HasSegment(b.Segment(p.Next-1)) {
 			p.Next -= b.SegmentBytes
 		}
 	}
 	p.InRepository = a.local.Repository() != nil
-	a.branch, a.progress = b, p
+	a.branch = b
+	a.progress = p
 	return nil
 }
 

@@ -184,7 +184,8 @@ func (b *backlog) add(other backlog) {
 	if other.bytes > 0 && (b.bytes == 0 || other.since.Before(b.since)) {
 		b.since = other.since
 	}
-	b.bytes, b.failure = b.bytes+other.bytes, cmp.Or(b.failure, other.failure)
+	b.bytes += other.bytes
+	b.failure = cmp.Or(b.failure, other.failure)
 }
 
 // Status returns shard.Status.Archive.

@@ -114,7 +114,8 @@ func (k *Keeper) prepareRepository(ctx context.Context) (backup.Info, error) {
 				return info, fmt.Errorf("cannot prepare the repository for the new version: %w", err)
 			}
 		}
-		info.SystemID, info.NewestSegment = ours, ""
+		info.SystemID = ours
+		info.NewestSegment = ""
 		return info, k.acceptRepository(ctx, info)
 	case info.SystemID != 0 && info.SystemID != ours:
 		return info, fmt.Errorf("%s belongs to another database (system identifier %d, not %d): "+
@@ -164,7 +165,8 @@ func (k *Keeper) checkArchiveOwner(ctx context.Context, backups []backup.Backup)
 	}
 	lsn := b.SegmentBytes
 	if n := len(backups); n > 0 {
-		b.Timeline, lsn = shard.Epoch(backups[n-1].Timeline), uint64(backups[n-1].StartLSN)
+		b.Timeline = shard.Epoch(backups[n-1].Timeline)
+		lsn = uint64(backups[n-1].StartLSN)
 	}
 	err = k.FindArchived(ctx, k.local.Repository(), b.Segment(lsn))
 	other, _ := errors.AsType[wal.OtherDatabase](err)

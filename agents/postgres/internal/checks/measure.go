@@ -28,7 +28,8 @@ func (w *Watcher) measure(ctx context.Context) {
 			return
 		}
 		w.local.Observed.Update(func(o *local.Observation) {
-			o.Bytes, o.CopyTime = bytes, w.local.Machine.CloneTime(bytes)
+			o.Bytes = bytes
+			o.CopyTime = w.local.Machine.CloneTime(bytes)
 		})
 		w.local.Warnings.Set(local.TopicDisk, cmp.Or(full, supervisor.CheckDisk(w.local.Server.Path("pg_wal"))))
 		if unreadable == "" {

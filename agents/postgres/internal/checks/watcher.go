@@ -36,8 +36,10 @@ func (w *Watcher) StartTask(c shard.Copy, f func(context.Context) error) {
 	run := func(ctx context.Context) error {
 		failure := w.runWithChecks(ctx, c, f)
 		w.local.Observed.Update(func(o *local.Observation) {
-			o.Activity, o.Streaming = "", false
-			o.Followers, o.Stalled = nil, nil
+			o.Activity = ""
+			o.Streaming = false
+			o.Followers = nil
+			o.Stalled = nil
 			o.Logins = local.LoginResult{}
 			if failure != nil {
 				o.Failure = failure.Error()

@@ -122,7 +122,8 @@ func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 	}
 	err = conn.QueryRow(ctx, "select "+session.SQLTimeline+", "+session.SQLFlushed).
 		Scan(&held.Position.Epoch, &held.Position.Offset)
-	held.Whole, held.History = true, uint64(held.Position.Epoch)-1
+	held.Whole = true
+	held.History = uint64(held.Position.Epoch) - 1
 	return held, err == nil, err
 }
 
@@ -133,7 +134,8 @@ func (f *ForeignServer) Record(s *State, p Phase, e shard.Epoch) {
 	s.Adopted = e
 	s.ConfigFile = f.ConfigFile
 	s.HBAFile = f.HBAFile
-	s.Addresses, s.Sockets = f.Addresses, f.Sockets
+	s.Addresses = f.Addresses
+	s.Sockets = f.Sockets
 }
 
 // Release stops the task, and leaves the server with settings that work without the agent.

@@ -55,8 +55,8 @@ func TestReturningDataIsWholeOnlyIfItWasBefore(t *testing.T) {
 	}
 }
 
-// Whatever happens to its directory, and however often it is rewound, a copy that has begun a rewind does not claim to
-// be whole, and reports all that it has acknowledged or nothing at all.
+// Whatever happens to its directory, and however often it is rewound, a copy that has started a rewind does not claim
+// to be whole, and reports all that it has acknowledged or nothing at all.
 func TestFloorNeverFalls(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		acknowledged := rapid.Make[shard.Position]().Draw(t, "acknowledged")

@@ -84,7 +84,8 @@ func (in *Instance) ObserveLocalReplay() {
 	m := recoveringTitle.FindStringSubmatch(in.Server.StartupProcess().Title)
 	in.Observed.Update(func(o *Observation) {
 		if m != nil && m[1] > o.ReplayedSegment {
-			o.HealthyAt, o.ReplayedSegment = time.Now(), m[1]
+			o.HealthyAt = time.Now()
+			o.ReplayedSegment = m[1]
 		}
 	})
 }

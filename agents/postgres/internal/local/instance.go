@@ -112,7 +112,8 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 // ForgetServer forgets the role, the observations and the warnings of a server whose data is gone.
 func (in *Instance) ForgetServer() {
 	in.files.Lock()
-	in.role, in.written = nil, nil
+	in.role = nil
+	in.written = nil
 	in.Dialer.ForgetPassfile()
 	in.files.Unlock()
 	in.Observed.Update(func(o *Observation) { *o = Observation{HealthyAt: time.Now()} })

@@ -37,7 +37,8 @@ func (in *Instance) FinalPosition(ctx context.Context) (wal.End, error) {
 	if fileErr != nil {
 		return end, fmt.Errorf("%w, and its WAL cannot be read: %w", err, fileErr)
 	}
-	end.NoSession, end.CannotLoad = err, in.ParseConfigFiles(ctx) != nil
+	end.NoSession = err
+	end.CannotLoad = in.ParseConfigFiles(ctx) != nil
 	return end, nil
 }
 

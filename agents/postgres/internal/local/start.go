@@ -92,7 +92,8 @@ func (in *Instance) ConfigOption() []string {
 // Start starts the server. The caller has called PrepareStart.
 func (in *Instance) Start(ctx context.Context, options ...string) error {
 	in.Log.Info("starting the server", "options", options)
-	in.lastStart, in.killed = time.Now(), false
+	in.lastStart = time.Now()
+	in.killed = false
 	in.Observed.Update(func(o *Observation) { o.Starts++ })
 	if err := in.Server.Start(ctx, append(in.ConfigOption(), options...)); err != nil {
 		return supervisor.AsRefusal(err)

@@ -83,10 +83,12 @@ type ReplayProgress struct {
 func (in *Instance) Status() shard.Status {
 	s, o := in.State.Load(), in.Observed.Load()
 	st := o.Status
-	st.ID, st.Database = in.ID, "postgres"
+	st.ID = in.ID
+	st.Database = "postgres"
 	st.UpstreamShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
 	st.Followers = markStalled(st.Followers, o.Stalled)
-	st.Held.Whole, st.Held.Missing = s.Phase == Whole, s.Phase == Absent || s.Phase == Lost
+	st.Held.Whole = s.Phase == Whole
+	st.Held.Missing = s.Phase == Absent || s.Phase == Lost
 	diskAnswers := in.Disks.Check() == nil
 	st.Held.Missing = st.Held.Missing || diskAnswers && in.Dirs.DataIsGone()
 	if st.SetAside != "" && (!diskAnswers || !supervisor.Exists(o.SetAsideDir)) {
@@ -95,7 +97,8 @@ func (in *Instance) Status() shard.Status {
 	hungDisk := in.Disks.Warning()
 	for _, text := range []string{hungDisk, o.Logins.Warning} {
 		if text != "" {
-			st.Warnings, st.AtRisk = append(st.Warnings, text), true
+			st.Warnings = append(st.Warnings, text)
+			st.AtRisk = true
 		}
 	}
 	if o.Logins.RefusesAll {
@@ -125,10 +128,11 @@ func markStalled(followers []shard.Follower, stalled []uint64) []shard.Follower 
 	return followers
 }
 
-// IsStuck records a sample, and reports whether the replay has stayed at one LSN for StuckAfter.
-func (r *ReplayProgress) IsStuck(replayed, flushed uint64) bool {
+// Observe records a sample, and reports whether the replay has stayed at one LSN for StuckAfter.
+func (r *ReplayProgress) Observe(replayed, flushed uint64) (stuck bool) {
 	if replayed != r.lsn || replayed >= flushed || r.since.IsZero() {
-		r.lsn, r.since = replayed, time.Now()
+		r.lsn = replayed
+		r.since = time.Now()
 	}
 	return time.Since(r.since) > StuckAfter
 }

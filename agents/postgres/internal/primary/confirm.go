@@ -38,7 +38,8 @@ func (p *Task) Confirm(ctx context.Context, c shard.Copy) error {
 			return err
 		}
 	}
-	p.rule, p.commitsWait = rule, p.commitsWait && rule != ""
+	p.rule = rule
+	p.commitsWait = p.commitsWait && rule != ""
 	conn, err := p.replication.setRule(ctx, c, p.commitsWait)
 	if err != nil {
 		return err

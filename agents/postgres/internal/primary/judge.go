@@ -125,7 +125,7 @@ func (f facts) checkEnded() error {
 	return nil
 }
 
-// checkHung returns an error if the primary runs, but has to be stopped because it serves nobody.
+// checkHung returns an error if the primary runs, but has to be stopped because it serves no client.
 func (f facts) checkHung() error {
 	const stopped = "the primary was stopped because "
 	switch {

@@ -212,7 +212,8 @@ func (p *Promoter) watchPrimary(c shard.Copy) *Task {
 	t.term.Members.Store(&c)
 	p.local.Leadership.Store(t.term)
 	p.local.Observed.Update(func(o *local.Observation) {
-		o.Activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History)
+		o.Activity = "leading"
+		o.Held.Position.Epoch = shard.Epoch(c.History)
 	})
 	p.reportLostSlots()
 	p.watcher.StartTask(c, t.run)

@@ -35,7 +35,8 @@ func (r *replication) markPrimary(c shard.Copy) error {
 		s.Unverified = true
 		s.Async = c.Async
 		s.Attached = c.Epoch
-		s.Superseded, s.Upstream = false, ""
+		s.Superseded = false
+		s.Upstream = ""
 	})
 	if err != nil {
 		return err
@@ -75,8 +76,9 @@ func (r *replication) reportFollowers(
 				s.Replayed = lsn
 			}
 			if replay := r.replays[s.PID]; s.Replayed > 0 {
-				stuck := replay.IsStuck(s.Replayed, s.Flushed) && !m.Observer
-				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
+				stuck := replay.Observe(s.Replayed, s.Flushed) && !m.Observer
+				f.CaughtUp = f.CaughtUp && !stuck
+				f.BytesUnapplied = max(0, int64(s.Flushed-s.Replayed))
 				replays[s.PID] = replay
 			}
 		} else if s := session.FindSender(senders, conf.NonVoterName(m.Replica)); s.PID == 0 {

@@ -40,7 +40,8 @@ func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 		return err
 	}
 	if r.fetched.from != lsn {
-		r.fetched.from, r.fetched.at = lsn, time.Now()
+		r.fetched.from = lsn
+		r.fetched.at = time.Now()
 	} else if time.Since(r.fetched.at) > fetchedReplayTimeout {
 		return errors.New("the server does not replay its segments")
 	}
@@ -61,7 +62,8 @@ func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 		if err := r.fetchSegment(ctx, r.local.Server, b.Segment(next)); err != nil {
 			return err
 		}
-		r.fetched.to, r.fetched.at = next+b.SegmentBytes, time.Now()
+		r.fetched.to = next + b.SegmentBytes
+		r.fetched.at = time.Now()
 	}
 	return nil
 }

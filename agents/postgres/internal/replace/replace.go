@@ -57,7 +57,8 @@ func (r *Replacer) Poll(ctx context.Context, req shard.Replacement) (shard.Progr
 	case ctx.Err() != nil:
 		return shard.Progress{}, ctx.Err()
 	case req.ID > r.id:
-		r.id, r.steps = req.ID, map[shard.Step]*step{}
+		r.id = req.ID
+		r.steps = map[shard.Step]*step{}
 	case req.ID < r.id || r.steps == nil:
 		return shard.Progress{}, fmt.Errorf("%s %d has ended", req.Kind, req.ID)
 	}
@@ -89,7 +90,8 @@ func (r *Replacer) Discard(ctx context.Context, replacement uint64) error {
 	case staged == local.Staging{Replacement: replacement, Discarded: true}:
 		return nil
 	case replacement >= r.id:
-		r.id, r.steps = replacement, nil
+		r.id = replacement
+		r.steps = nil
 	case staged.Replacement == 0 || staged.Replacement > replacement || staged.Discarded:
 		return nil
 	default: // a later attempt has only run its check, which starts again when Cairn next asks for it
@@ -138,7 +140,8 @@ func (r *Replacer) stop(ctx context.Context) error {
 func (r *Replacer) Reset(ctx context.Context) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.id, r.steps = 0, nil
+	r.id = 0
+	r.steps = nil
 	return r.stop(ctx)
 }
 

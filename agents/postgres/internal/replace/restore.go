@@ -83,7 +83,8 @@ func (r *restore) run(ctx context.Context) (result shard.Progress, err error) {
 		return shard.Progress{}, err
 	}
 	plan, err := json.Marshal(r.plan)
-	result.Result, result.History = string(plan), uint64(r.plan.NewestTimeline)
+	result.Result = string(plan)
+	result.History = uint64(r.plan.NewestTimeline)
 	return result, err
 }
 

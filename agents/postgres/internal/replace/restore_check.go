@@ -86,7 +86,8 @@ func (r *restore) makePlan(ctx context.Context, flushed uint64) error {
 	inPlace := r.local.Cfg.RestoreFrom == nil && (!r.takeOver || info.SystemID == r.local.State.Load().SystemID)
 	if inPlace {
 		progress, _ := r.local.WAL.ReadProgress() // a copy without data knows no gaps
-		facts.present, facts.gaps = r.presentBranch(ctx), progress.Gaps
+		facts.present = r.presentBranch(ctx)
+		facts.gaps = progress.Gaps
 	}
 	for {
 		r.plan, err = planRestore(facts, r.target)

@@ -129,7 +129,8 @@ func planRestore(f restoreFacts, target restoreTarget) (plan local.RestorePlan, 
 		plan.MinEnd = f.flushed
 	}
 	if target.timeline != 0 && target.timeline != f.present.Timeline {
-		f.present, f.gaps = wal.Source{Timeline: target.timeline}, nil
+		f.present = wal.Source{Timeline: target.timeline}
+		f.gaps = nil
 	}
 	latest, err := f.latestBranch(plan.NewestTimeline)
 	if err != nil {

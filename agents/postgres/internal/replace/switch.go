@@ -105,7 +105,8 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 		} else if s.Phase != local.Partial || s.KeepAs == "" {
 			s.KeepAs = local.KeptSuffix()
 		}
-		s.Phase, s.Epoch = local.Partial, e
+		s.Phase = local.Partial
+		s.Epoch = e
 	})
 	if err != nil {
 		return err
@@ -131,7 +132,8 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 // installStaged moves the staged data to the place of the data directory, which must be missing or empty.
 func (r *Replacer) installStaged(staged server.Server) error {
 	err := r.local.State.Update(func(s *local.State) {
-		s.Phase, s.KeepAs = local.Absent, cmp.Or(s.KeepAs, local.KeptSuffix())
+		s.Phase = local.Absent
+		s.KeepAs = cmp.Or(s.KeepAs, local.KeptSuffix())
 	})
 	if err != nil {
 		return err
@@ -152,7 +154,8 @@ func (r *Replacer) forgetServer() {
 	dir := r.local.Server.RealPath() + suffix
 	if suffix != "" && suffix != local.OldSuffix {
 		r.local.Observed.Update(func(o *local.Observation) {
-			o.SetAside, o.SetAsideDir = "the former data is in "+dir, dir
+			o.SetAside = "the former data is in " + dir
+			o.SetAsideDir = dir
 		})
 	}
 }

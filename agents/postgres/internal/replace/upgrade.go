@@ -67,7 +67,8 @@ func (r *Replacer) upgradeStep(ctx context.Context, s *step) (result shard.Progr
 	case shard.StepCheck:
 		result.Notes, err = u.check(ctx)
 	case shard.StepPrepare:
-		result.Skipped, err = u.clonesLater(), u.prepare(ctx)
+		result.Skipped = u.clonesLater()
+		err = u.prepare(ctx)
 	case shard.StepStop:
 		result.Result, err = u.stopPrimary(ctx)
 	case shard.StepComplete:

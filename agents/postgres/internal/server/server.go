@@ -51,7 +51,8 @@ func (s Server) ReadPIDFile() (p PIDFile) {
 	lines := append(strings.Split(string(data), "\n"), make([]string, 7)...)
 	p.PID, _ = strconv.Atoi(lines[0])
 	p.Port, _ = strconv.Atoi(lines[3])
-	p.SocketDir, p.Status = lines[4], strings.TrimSpace(lines[7])
+	p.SocketDir = lines[4]
+	p.Status = strings.TrimSpace(lines[7])
 	return p
 }
 
@@ -187,8 +188,10 @@ func (s Server) Start(ctx context.Context, options []string) error {
 	}
 	defer log.Close()
 	cmd := exec.Command(s.program("postgres"), append([]string{"-D", s.Data}, options...)...)
-	cmd.Dir, cmd.Env = s.Data, environment()
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Dir = s.Data
+	cmd.Env = environment()
+	cmd.Stdout = log
+	cmd.Stderr = log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {
 		return err

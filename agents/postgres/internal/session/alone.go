@@ -37,7 +37,8 @@ func (s *SelfStandby) Update(d *Dialer, c shard.Copy) {
 	}
 	if c.All && s.cancel == nil {
 		ctx, cancel := context.WithCancel(context.Background())
-		s.cancel, s.needed = cancel, make(chan struct{})
+		s.cancel = cancel
+		s.needed = make(chan struct{})
 		go d.runSelfStandby(ctx, s.needed)
 	}
 	if alone && s.needed != nil {

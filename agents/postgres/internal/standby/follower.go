@@ -55,7 +55,8 @@ func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
 			s.Phase = local.Empty
 		}
 		if c.Upstream != "" {
-			s.Upstream, s.Superseded = c.Upstream, false
+			s.Upstream = c.Upstream
+			s.Superseded = false
 		}
 	})
 	if err != nil {

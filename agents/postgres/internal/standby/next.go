@@ -92,6 +92,7 @@ const supersededReason = "the shard was recovered from another copy"
 func next(f facts) decision {
 	switch st := f.state; {
 	case !st.HasData() && st.SystemID == 0 && st.Phase != local.Partial && f.adoptable:
+		// A copy without data gets it by adopting a running standby, or by cloning the leader.
 		return decision{action: adopt}
 	case !st.HasData():
 		return f.cloneBecause("the copy is " + string(st.Phase))

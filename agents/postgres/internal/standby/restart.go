@@ -107,7 +107,7 @@ func (s *task) upkeep(task context.Context) error {
 	if !needed {
 		*s.restarts = supervisor.Pacer{}
 	}
-	if ok, err := s.lockRestart(ctx, leader, needed && !facts.justAdopted && !paused && s.canRestart(ctx)); !ok {
+	if ok, err := s.lockRestart(ctx, leader, needed && !facts.justAdopted && !paused && s.checkRestart(ctx)); !ok {
 		return err
 	}
 	s.restarts.Extend()                  // in case the restart does not help
@@ -120,8 +120,8 @@ func (s *task) upkeep(task context.Context) error {
 	return s.installSlots(slots)
 }
 
-// canRestart reports whether a restart is worth the loss of a standby: the server must be able to start again.
-func (s *task) canRestart(ctx context.Context) bool {
+// checkRestart reports whether a restart is worth the loss of a standby: the server must be able to start again.
+func (s *task) checkRestart(ctx context.Context) bool {
 	if s.restarts.IsWaiting() {
 		return false
 	}

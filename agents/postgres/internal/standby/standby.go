@@ -173,7 +173,8 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 		receiver.Terminate()
 	}
 	if err != nil || r.Replayed != s.replayed {
-		s.replayed, s.replayedAt = r.Replayed, time.Now()
+		s.replayed = r.Replayed
+		s.replayedAt = time.Now()
 	}
 	streaming := err == nil && r.Streaming && !r.Silent && r.Timeline == s.leader.Source.Timeline
 	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. So the receiver
@@ -184,13 +185,15 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 	// after the reconnection, so that its health check does not flap.
 	isVoter := s.local.State.Load().Phase == local.Whole && !r.IsNonVoter
 	s.local.Observed.Update(func(o *local.Observation) {
-		o.Activity, o.Streaming = "connecting", streaming && accepted && isVoter && !s.local.WantsDelay()
+		o.Activity = "connecting"
+		o.Streaming = streaming && accepted && isVoter && !s.local.WantsDelay()
 		if streaming {
 			o.HealthyAt = time.Now()
 			o.Starts = 0
 			o.ReplayedSegment = ""
-			o.Lag, o.StuckAt = max(0, int64(r.Heard-r.Replayed)), 0
-			if s.replay.IsStuck(r.Replayed, r.Flushed) {
+			o.Lag = max(0, int64(r.Heard-r.Replayed))
+			o.StuckAt = 0
+			if stuck := s.replay.Observe(r.Replayed, r.Flushed); stuck {
 				o.StuckAt = r.Replayed
 			}
 			// A receiver starts at the beginning of a segment, and reports that until the leader has sent new WAL.

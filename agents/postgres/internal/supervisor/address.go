@@ -172,7 +172,8 @@ func (h *holding) renew() error {
 
 func (h *holding) announceIfDue() error {
 	if h.announcements < announcements && time.Since(h.announcedAt) >= announceInterval {
-		h.announcedAt, h.announceErr = time.Now(), h.announce()
+		h.announcedAt = time.Now()
+		h.announceErr = h.announce()
 		if h.announceErr == nil {
 			h.announcements++
 		}

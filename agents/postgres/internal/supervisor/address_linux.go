@@ -99,7 +99,8 @@ func (b *binding) entry() *netlink.Addr {
 	if b.address.Is4() {
 		a.PreferedLft = lifetimeSeconds
 	} else {
-		a.IPNet, a.Flags = netlink.NewIPNet(b.ip()), unix.IFA_F_NODAD|unix.IFA_F_NOPREFIXROUTE
+		a.IPNet = netlink.NewIPNet(b.ip())
+		a.Flags = unix.IFA_F_NODAD | unix.IFA_F_NOPREFIXROUTE
 	}
 	return a
 }
@@ -128,7 +129,8 @@ func (b *binding) announce() error {
 	// A gratuitous ARP is a request whose sender is its target. As the sender of a request, the kernel chooses the
 	// first primary address whose subnet contains the target, and it sorts addresses with the scope "link" first.
 	sender := b.entry()
-	sender.IPNet, sender.Scope = netlink.NewIPNet(b.ip()), unix.RT_SCOPE_LINK
+	sender.IPNet = netlink.NewIPNet(b.ip())
+	sender.Scope = unix.RT_SCOPE_LINK
 	if err := netlink.AddrReplace(b.link, sender); err != nil {
 		return err
 	}
