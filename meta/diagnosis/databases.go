@@ -1,0 +1,142 @@
+package diagnosis
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/meta/shards/backup"
+)
+
+// This file has the rules about shard groups, and the databases that store them.
+
+// GroupTotals has the numbers of a group's shards that are in each state. See clusterpb.AgentStatus.
+type GroupTotals struct {
+	Shards, Leaderless, Following         uint32
+	OutOfSync, Alone, Blocked, SharedZone uint32
+}
+
+// TotalsOf adds up what the nodes report about a shard group.
+func TotalsOf(g *clusterpb.ShardGroupStatus) GroupTotals {
+	t := GroupTotals{Shards: g.GetShards(), Leaderless: g.GetShards()}
+	for _, a := range g.GetAgents() {
+		// The nodes answer at different times, so two may claim to lead the same shard. Do not count below zero.
+		t.Leaderless -= min(t.Leaderless, a.Leaders+a.Following)
+		t.Following += a.Following
+		t.OutOfSync += a.OutOfSync
+		t.Alone += a.Alone
+		t.Blocked += a.Blocked
+		t.SharedZone += a.SharedZone
+	}
+	return t
+}
+
+func (c *checker) checkDatabases() {
+	isDetached := map[uint64]bool{}
+	for _, g := range c.cluster.Status.ShardGroups {
+		c.checkShards(g)
+		group := g.Record.GetName()
+		var detached []uint64
+		for _, a := range g.Agents {
+			c.checkBackups(a)
+			for _, id := range a.HotShards {
+				name := shardName(group, id)
+				c.add(shardHot, onCopy(a, id), name+" is hot, and splits cannot spread its load",
+					"cairn shard why "+name+" shows its keys. Cache or spread their requests, or raise split_load")
+			}
+			if a.Problem != "" && c.reachable[a.NodeId] {
+				detached = append(detached, a.NodeId)
+				isDetached[a.NodeId] = true
+			}
+		}
+		if len(detached) > 0 {
+			c.add(databaseDetached, &clusterpb.ProblemSubjects{Nodes: detached, Keyspace: group},
+				fmt.Sprintf("the database of %s is not attached on %s, although Cairn runs there",
+					group, c.names.List(detached)),
+				"start the database there. If it runs, check that it listens on the socket in --agent, "+
+					"and whether it refuses the node: cairn events --kind refused,agent-detached")
+		}
+	}
+	for _, n := range c.cluster.Status.Nodes {
+		if id, problem := n.Node.NodeId, n.Report.GetProblem(); problem != "" && !isDetached[id] {
+			c.add(databaseUnhealthy, onNodes(id),
+				fmt.Sprintf("the database on %s is not healthy: %s", c.names.Node(id), problem),
+				"read the warnings of its copies (cairn shard show), or the log of the database")
+		}
+	}
+}
+
+// checkShards reports the shards of a group that have no leader, or are less safe than their number of voters suggests.
+// The nodes only count these shards, so the subjects come from the index.
+func (c *checker) checkShards(g *clusterpb.ShardGroupStatus) {
+	group, t := g.Record.GetName(), TotalsOf(g)
+	add := func(kind clusterpb.ProblemKind, n uint32, cause, next string) {
+		if n > 0 {
+			_, shards := classifyShards(c.cluster, g.Record)
+			c.add(kind, &clusterpb.ProblemSubjects{Keyspace: group, Shards: shards[kind]},
+				fmt.Sprintf("%s for %d of %d shards of %s", cause, n, t.Shards, group), next)
+		}
+	}
+	inspect := "cairn shard ls " + group + " marks the copies that are out"
+	add(noLeader, t.Leaderless, "no reachable leader", c.howToFindLeaders(g))
+	add(writesBlocked, t.Blocked, "writes wait, because fewer than min_copies copies answer",
+		"start the missing copies, or accept fewer: cairn policy set --keyspace "+group+" min_copies=1")
+	add(singleCopy, t.Alone, "only one copy is in sync",
+		"do not stop that copy, because no other can take over. "+inspect)
+	add(copyOutOfSync, t.OutOfSync-min(t.OutOfSync, t.Alone), "a copy is not in sync", inspect)
+	add(witnessSharesZone, t.SharedZone, "a witness shares its zone with a copy",
+		"one failure could stop both. Start a node in a zone without a copy, and check witness_constraints")
+}
+
+func (c *checker) howToFindLeaders(g *clusterpb.ShardGroupStatus) string {
+	heardBy := c.reporters(true /* support */)
+	for _, a := range slices.Backward(g.Agents) {
+		if others := heardBy[a.NodeId]; !c.reachable[a.NodeId] && len(others) > 0 {
+			return fmt.Sprintf("%s may lead them: ask %s with --host", c.names.Node(a.NodeId), c.names.Node(others[0]))
+		}
+	}
+	return "cairn shard ls " + g.Record.GetName() + ", then cairn shard show for one of them"
+}
+
+// checkBackups reports the problems of one node's backups and archives.
+func (c *checker) checkBackups(a *clusterpb.AgentStatus) {
+	const logPilesUp = ". Until the log is archived, it cannot be restored, and fills the disk"
+	for _, p := range a.BackupProblems {
+		name, node, others := shardName(a.Group, p.Shard), c.names.Node(a.NodeId), ""
+		if p.Shards > 1 {
+			others = fmt.Sprintf(" (and %d more)", p.Shards-1)
+		}
+		cause := fmt.Sprintf("%s%s on %s: %s", name, others, node, oneLine(p.Cause))
+		check := "check the repository from " + node
+		switch subjects := onCopy(a, p.Shard); p.Kind {
+		case backup.Failed:
+			c.add(backupFailed, subjects, cause, check+", then cairn shard backup create "+name+" --wait")
+		case backup.Overdue:
+			c.add(backupOverdue, subjects, cause,
+				"cairn events --kind backup --shard "+name+" shows whether backups hang, fail or are interrupted")
+		case backup.ArchiveLagging:
+			c.add(archiveLagging, subjects, cause, check+logPilesUp)
+		default:
+			c.add(archiveFailing, subjects, cause, check+logPilesUp)
+		}
+	}
+}
+
+func oneLine(text string) string { return strings.ReplaceAll(text, "\n", "; ") }
+
+func onCopy(a *clusterpb.AgentStatus, shard uint32) *clusterpb.ProblemSubjects {
+	return &clusterpb.ProblemSubjects{Nodes: []uint64{a.NodeId}, Keyspace: a.Group, Shards: []uint32{shard}}
+}
+
+// checkCopies reports the warnings of the databases, for example that a database's own disk is full.
+func (c *checker) checkCopies() {
+	for _, g := range c.cluster.Status.ShardGroups {
+		for _, a := range g.Agents {
+			for _, w := range a.Warnings {
+				c.add(copyWarning, &clusterpb.ProblemSubjects{Nodes: []uint64{a.NodeId}, Keyspace: a.Group},
+					c.describeWarning(a.NodeId, w), w.Next)
+			}
+		}
+	}
+}
