@@ -12,12 +12,9 @@ func (n *Node) newConsole(m *member) *console.Console {
 	return console.New(console.Config{
 		Node:       n.disk.Node(),
 		Path:       filepath.Join(n.cfg.StoreDir, "console"),
-		Router:     m.router,
+		Inspector:  m.inspector,
 		Store:      m.store,
-		Members:    n.server.Cluster().Members,
 		Targets:    m.delivery.Targets,
-		AskAll:     n.server.Cluster().AskAll,
-		Explain:    m.ops.Explain,
 		UnixMicros: n.clock.UnixMicros,
 		Logger:     n.cfg.Logger,
 	})

@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
@@ -49,6 +50,7 @@ type member struct {
 	ops         *operations.Manager
 	maintenance *maintenance.Maintenance
 	space       *maintenance.SpaceMonitor
+	inspector   *inspect.Inspector
 	console     *console.Console
 }
 
@@ -214,6 +216,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Shortages: m.router.Shortages(),
 		Logger:    log,
 	})
+	m.inspector = n.newInspector(m)
 	m.console = n.newConsole(m)
 	m.maintenance, err = maintenance.New(maintenance.Config{
 		Identity:   n.disk.Identity(),
@@ -296,6 +299,7 @@ func (n *Node) startMember(m *member) error {
 		Events:      m.events,
 		Users:       m.users,
 		Delivery:    m.delivery,
+		Inspector:   m.inspector,
 		Console:     m.console,
 		RoundTrip:   m.store.RoundTrip,
 		Bundle:      n.bundleFiles(m),

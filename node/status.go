@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/etcdapi"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/server"
@@ -213,6 +214,23 @@ func (s nodeStatus) NodeStatus(
 		out.Replicas, err = s.member.store.LocalReplicas(ctx, 0 /* all ranges */)
 	}
 	return out, err
+}
+
+// newInspector connects the inspector to the parts that it reads. It may be used only after these parts were provided
+// to the server.
+func (n *Node) newInspector(m *member) *inspect.Inspector {
+	return inspect.New(inspect.Config{
+		ClusterID: n.disk.Identity().ClusterId,
+		Self:      n.server.Cluster(),
+		Members:   m.members,
+		Router:    m.router,
+		Dial:      n.dialMembers(),
+		Explain:   m.ops.Explain,
+		RoundTrip: m.store.RoundTrip,
+		Timeout:   operations.StatusTimeout,
+		Fanout:    operations.StatusFanout,
+		Logger:    n.cfg.Logger,
+	})
 }
 
 // readMetrics returns the values for a metrics scrape. It calls no other node, and waits for no loop.

@@ -64,6 +64,7 @@ var layers = []struct {
 	{layer: 6, packages: []string{"node/operations"}},
 	{layer: 6, packages: []string{"node/configsync"}},
 	{layer: 6, packages: []string{"node/maintenance"}},
+	{layer: 6, packages: []string{"node/inspect"}},
 	{layer: 6, packages: []string{"node/console"}},
 	{layer: 7, packages: []string{"node/service", "node/etcdapi", "node/admin", "node/server"}},
 	{layer: 8, packages: []string{"node"}},
@@ -81,7 +82,9 @@ var sameLayer = map[string][]string{
 	"internal/nodepb": {"api", "internal/kvpb"},
 	"internal/tidy":   {"internal/base"},
 	"node/admin":      {"node/service"},
+	"node/console":    {"node/inspect"},
 	"node/etcdapi":    {"node/service"},
+	"node/inspect":    {"node/membership"},
 	"node/server":     {"node/service", "node/etcdapi", "node/admin"},
 	"node/store":      {"internal/periodic"},
 }

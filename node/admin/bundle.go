@@ -39,7 +39,7 @@ func (s *Cluster) Bundle(
 	if err := n.Bundle(req.SinceUnixMicros, out.add); err != nil {
 		return err
 	}
-	st, err := s.nodeStatus(out.Context(), &clusterpb.NodeStatusRequest{
+	st, err := s.NodeStatus(out.Context(), &clusterpb.NodeStatusRequest{
 		Ranges: true,
 		Shards: &clusterpb.ListShardsRequest{},
 	})

@@ -3,13 +3,13 @@ package admin
 import (
 	"context"
 	"slices"
-	"sync"
 
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/service"
 )
 
@@ -47,25 +47,13 @@ func (s *Cluster) Announce(
 
 // Status requests the status of every node and merges the responses.
 func (s *Cluster) Status(ctx context.Context, req *clusterpb.StatusRequest) (*clusterpb.StatusResponse, error) {
-	var groups []*clusterpb.ShardGroupStatus
-	var groupsErr error
-	var wg sync.WaitGroup
-	if req.ShardGroups {
-		wg.Go(func() { groups, groupsErr = s.groupStatuses(ctx) })
-	}
-	resp := s.collectStatus(ctx, req.Ranges)
-	wg.Wait()
-	resp.ShardGroups = groups
-	for _, n := range resp.Nodes {
-		if groupsErr != nil && base.NodeID(n.Node.NodeId) == s.node.Identity().NodeID {
-			n.Warnings = append(n.Warnings, &clusterpb.Warning{
-				Kind:  "unchecked",
-				Cause: "it cannot read the shard groups, so the databases were not checked: " + groupsErr.Error(),
-				Next:  "ask another node with --host",
-			})
-		}
-	}
-	return resp, ctx.Err()
+	scope := inspect.Request{Ranges: req.Ranges, ShardGroups: req.ShardGroups, Problems: req.Problems}
+	return s.node.Parts().Inspector.Inspect(ctx, scope).Cluster.Status, ctx.Err()
+}
+
+// FullStatus returns the status of all nodes and ranges. Call it only after Provide.
+func (s *Cluster) FullStatus(ctx context.Context) *clusterpb.StatusResponse {
+	return s.node.Parts().Inspector.Inspect(ctx, inspect.Request{Ranges: true}).Cluster.Status
 }
 
 // Check checks the consistency of the cluster.
@@ -79,14 +67,8 @@ func (s *Cluster) Check(
 func (s *Cluster) NodeStatus(
 	ctx context.Context, req *clusterpb.NodeStatusRequest,
 ) (*clusterpb.NodeStatusResponse, error) {
-	return s.nodeStatus(ctx, req)
-}
-
-func (s *Cluster) nodeStatus(
-	ctx context.Context, req *clusterpb.NodeStatusRequest,
-) (*clusterpb.NodeStatusResponse, error) {
 	resp := &clusterpb.NodeStatusResponse{
-		Node:     s.ownRecord(),
+		Node:     s.OwnRecord(),
 		Store:    s.node.Parts().Store.Metrics(),
 		Supports: s.node.Parts().Store.SupportEntries(),
 	}
@@ -127,8 +109,8 @@ func (s *Cluster) nodeStatus(
 	return resp, nil
 }
 
-// ownRecord returns this node's cluster record, or one built from its own data until it has announced itself.
-func (s *Cluster) ownRecord() *metapb.NodeRecord {
+// OwnRecord returns this node's cluster record, or one built from its own data until it has announced itself.
+func (s *Cluster) OwnRecord() *metapb.NodeRecord {
 	id := s.node.Identity()
 	members := s.node.Parts().Members.Nodes()
 	isSelf := func(n *metapb.NodeRecord) bool { return base.NodeID(n.NodeId) == id.NodeID }

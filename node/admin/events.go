@@ -16,11 +16,11 @@ func (s *Cluster) ListEvents(
 ) (*clusterpb.ListEventsResponse, error) {
 	resp := &clusterpb.ListEventsResponse{Next: map[uint64]uint64{}}
 	maps.Copy(resp.Next, req.After)
-	for _, a := range s.askAll(ctx, &clusterpb.NodeStatusRequest{Events: req}) {
-		if a.err != nil && !liveness.IsFinal(a.record.State) {
-			resp.Unreachable = append(resp.Unreachable, a.record.NodeId)
+	for _, a := range s.node.Parts().Inspector.AskAll(ctx, &clusterpb.NodeStatusRequest{Events: req}) {
+		if a.Err != nil && !liveness.IsFinal(a.Record.State) {
+			resp.Unreachable = append(resp.Unreachable, a.Record.NodeId)
 		}
-		own := a.status.GetEvents()
+		own := a.Status.GetEvents()
 		resp.Events, resp.Omitted = append(resp.Events, own.GetEvents()...), resp.Omitted+own.GetOmitted()
 		maps.Copy(resp.Next, own.GetNext())
 	}

@@ -12,9 +12,6 @@ const (
 	// inUseRate is the number of requests per second from which a shard group counts as in use. The measured rate of a
 	// busy group falls below it about a minute after the last request.
 	inUseRate = 0.5
-	// statusRoundTrips extends the timeout of a status request on slow links, because its response may fill several
-	// flow-control windows.
-	statusRoundTrips = 8
 	// promotionGrace is how long the copies of a shard get to notice that a foreign primary has just stopped, before
 	// the promotion is refused. They are asked every promotionPoll.
 	promotionGrace = 3 * time.Second

@@ -34,11 +34,11 @@ func (s *Cluster) ListShardLoad(
 		UnixMicros: s.node.UnixMicros(),
 		StepMillis: uint32(reshard.HeatStep.Milliseconds()),
 	}
-	for _, a := range s.askAll(ctx, &clusterpb.NodeStatusRequest{Load: query}) {
-		if a.err != nil && !liveness.IsFinal(a.record.State) {
-			resp.Unreachable = append(resp.Unreachable, a.record.NodeId)
+	for _, a := range s.node.Parts().Inspector.AskAll(ctx, &clusterpb.NodeStatusRequest{Load: query}) {
+		if a.Err != nil && !liveness.IsFinal(a.Record.State) {
+			resp.Unreachable = append(resp.Unreachable, a.Record.NodeId)
 		}
-		resp.Bands = append(resp.Bands, a.status.GetLoad()...)
+		resp.Bands = append(resp.Bands, a.Status.GetLoad()...)
 	}
 	return resp, ctx.Err()
 }

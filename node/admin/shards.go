@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -15,7 +14,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -42,8 +40,8 @@ func (s *Cluster) ListShards(
 		}
 	}
 	req.Limit = min(req.Limit, total-req.First, maxListedShards)
-	answers := s.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
-	resp := &clusterpb.ListShardsResponse{Group: s.groupStatus(ctx, rec, answers)}
+	answers := s.node.Parts().Inspector.AskAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
+	resp := &clusterpb.ListShardsResponse{Group: s.node.Parts().Inspector.GroupStatus(ctx, rec, answers)}
 	if req.Limit > 1 && req.First+req.Limit < total {
 		resp.Next = req.First + req.Limit
 	}
@@ -60,7 +58,7 @@ func (s *Cluster) ListShards(
 		}
 	}
 	for _, a := range answers {
-		for _, st := range a.status.GetShards() {
+		for _, st := range a.Status.GetShards() {
 			add(st.Descriptor_, st.Copies...)
 		}
 	}
@@ -78,12 +76,12 @@ func (s *Cluster) listPartitioned(
 	ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.ListShardsRequest,
 ) (*clusterpb.ListShardsResponse, error) {
 	req.Limit = min(req.Limit, maxListedShards)
-	answers := s.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
-	resp := &clusterpb.ListShardsResponse{Group: s.groupStatus(ctx, rec, answers)}
+	answers := s.node.Parts().Inspector.AskAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
+	resp := &clusterpb.ListShardsResponse{Group: s.node.Parts().Inspector.GroupStatus(ctx, rec, answers)}
 	var known []*metapb.RangeDescriptor
 	copies := map[uint32][]*clusterpb.CopyStatus{}
 	for _, a := range answers {
-		for _, st := range a.status.GetShards() {
+		for _, st := range a.Status.GetShards() {
 			if st.Descriptor_.GetKeyspaceId() == rec.KeyspaceId {
 				known, copies[st.Shard] = append(known, st.Descriptor_), append(copies[st.Shard], st.Copies...)
 			}
@@ -165,9 +163,9 @@ func (s *Cluster) Own(ctx context.Context, req *clusterpb.OwnRequest) (*clusterp
 	return s.node.Parts().Shards.Own(ctx, req)
 }
 
-// shardGroup returns the record of one shard group, like shardGroups.
+// shardGroup returns the record of one shard group, like inspect.Inspector.ShardGroups.
 func (s *Cluster) shardGroup(ctx context.Context, name string) (*metapb.KeyspaceRecord, error) {
-	records, err := s.shardGroups(ctx)
+	records, err := s.node.Parts().Inspector.ShardGroups(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -180,19 +178,6 @@ func (s *Cluster) shardGroup(ctx context.Context, name string) (*metapb.Keyspace
 		}
 	}
 	return records[i], nil
-}
-
-// shardGroups returns the records of all shard groups. Without a quorum of `sys` they may be stale.
-func (s *Cluster) shardGroups(ctx context.Context) (records []*metapb.KeyspaceRecord, err error) {
-	for _, from := range []sysrecords.Reader{s.node.Parts().Router, sysrecords.Serializable(s.node.Parts().Router)} {
-		ctx, cancel := context.WithTimeout(ctx, s.node.StatusTimeout)
-		records, err = sysrecords.Keyspaces(ctx, from)
-		cancel()
-		if err == nil {
-			break
-		}
-	}
-	return slices.DeleteFunc(records, func(r *metapb.KeyspaceRecord) bool { return r.ShardGroup == nil }), err
 }
 
 // indexedShards returns the requested descriptors from the index, or none if it is not available.
@@ -216,66 +201,9 @@ func (s *Cluster) indexedShards(
 	return out
 }
 
-// groupStatuses returns the status of all shard groups. It sends no requests if no node has a storage agent.
-func (s *Cluster) groupStatuses(ctx context.Context) (out []*clusterpb.ShardGroupStatus, _ error) {
-	if !slices.ContainsFunc(s.node.Parts().Members.Nodes(), func(n *metapb.NodeRecord) bool { return len(n.Agents) > 0 }) {
-		return nil, nil
-	}
-	var answers []nodeAnswer
-	var wg sync.WaitGroup
-	wg.Go(func() { answers = s.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: &clusterpb.ListShardsRequest{}}) })
-	records, err := s.shardGroups(ctx)
-	wg.Wait()
-	for _, rec := range records {
-		out = append(out, s.groupStatus(ctx, rec, answers))
-	}
-	return out, err
-}
-
-func (s *Cluster) groupStatus(
-	ctx context.Context, rec *metapb.KeyspaceRecord, answers []nodeAnswer,
-) *clusterpb.ShardGroupStatus {
-	g := &clusterpb.ShardGroupStatus{Record: rec, Shards: rec.ShardGroup.Shards}
-	for _, a := range answers {
-		for _, agent := range a.status.GetAgents() {
-			if agent.Group == rec.Name {
-				g.Agents = append(g.Agents, agent)
-			}
-		}
-		for _, agent := range a.record.Agents {
-			if agent.Group == rec.Name && a.err != nil && !liveness.IsFinal(a.record.State) {
-				g.Agents = append(g.Agents, &clusterpb.AgentStatus{
-					NodeId:   a.record.NodeId,
-					Group:    rec.Name,
-					Endpoint: agent.Endpoint,
-					Problem:  "the node is unreachable",
-				})
-			}
-		}
-	}
-	if desc.PartitionedGroup(rec.ShardGroup) {
-		g.Shards = s.countShards(ctx, g)
-	}
-	return g
-}
-
-// countShards returns the number of shards of a partitioned group. If the index lags or is unavailable, the nodes'
-// counts are a lower bound.
-func (s *Cluster) countShards(ctx context.Context, g *clusterpb.ShardGroupStatus) uint32 {
-	ctx, cancel := context.WithTimeout(ctx, s.node.StatusTimeout)
-	defer cancel()
-	index := sysrecords.Serializable(s.node.Parts().Router)
-	indexed, _ := sysrecords.CountShards(ctx, index, base.KeyspaceID(g.Record.KeyspaceId))
-	leaders := uint32(0)
-	for _, a := range g.Agents {
-		leaders += a.Leaders
-	}
-	return max(indexed, leaders, 1)
-}
-
 // checkUnused returns an error if name is a shard group that has recently served clients.
 func (s *Cluster) checkUnused(ctx context.Context, name string) error {
-	groups, err := s.groupStatuses(ctx)
+	groups, err := s.node.Parts().Inspector.GroupStatuses(ctx)
 	if err != nil {
 		return err
 	}

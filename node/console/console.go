@@ -12,41 +12,23 @@ import (
 	"sync"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/router"
-	"github.com/cairndb/cairn/node/sysrecords"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
 // Config configures a Console. All fields are required.
 type Config struct {
-	Node   base.NodeID
-	Path   string // the file with the history
-	Router Router
-	Store  Store
-	// Members returns the nodes and their health from this node's memory.
-	Members func() *clusterpb.ListNodesResponse
+	Node      base.NodeID
+	Path      string // the file with the history
+	Inspector *inspect.Inspector
+	Store     Store
 	// Targets returns the rollout targets that this node last received from the leader of `sys`, or nil.
-	Targets func() *metapb.Targets
-	// AskAll sends a request to all nodes, and returns the responses and the error messages, both by node ID.
-	AskAll func(
-		context.Context, *clusterpb.NodeStatusRequest,
-	) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string)
-	// Explain asks the scheduler of a range to explain the range's placement.
-	Explain    func(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
+	Targets    func() *metapb.Targets
 	UnixMicros func() int64
 	Logger     *slog.Logger
-}
-
-// Router reads Cairn's own keyspaces. router.Router implements it.
-type Router interface {
-	sysrecords.Reader
-	Page(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (resp *pb.RangeResponse, next []byte, err error)
-	Where(ks base.KeyspaceID, key []byte) router.Location
 }
 
 // Store reports on this node's replicas. store.Store implements it.

@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -33,6 +34,7 @@ type world struct {
 	reads, surveys atomic.Int64
 	failing        atomic.Bool  // reads fail
 	draining       atomic.Bool  // the node's record says that it is draining
+	suspect        atomic.Bool  // the node's record says that it is suspect
 	events         atomic.Int64 // number of new events in each survey
 }
 
@@ -58,34 +60,36 @@ func (*world) State(base.RangeID) (raftgroup.StateChange, bool) {
 }
 func (*world) SupportEntries() []*clusterpb.SupportEntry { return nil }
 
+func (w *world) OwnRecord() *metapb.NodeRecord {
+	r := &metapb.NodeRecord{NodeId: 1, State: metapb.NodeState_NODE_STATE_ACTIVE, Draining: w.draining.Load()}
+	if w.suspect.Load() {
+		r.State = metapb.NodeState_NODE_STATE_SUSPECT
+	}
+	return r
+}
+
+func (w *world) Nodes() []*metapb.NodeRecord { return []*metapb.NodeRecord{w.OwnRecord()} }
+func (*world) WantAllHealth(time.Duration)   {}
+
+func (*world) Health() ([]*metapb.NodeHealth, base.NodeID, time.Duration) { return nil, 1, 0 }
+
+func (w *world) NodeStatus(context.Context, *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
+	w.surveys.Add(1)
+	events := &clusterpb.ListEventsResponse{}
+	for range w.events.Load() {
+		events.Events = append(events.Events, &clusterpb.Event{})
+	}
+	return &clusterpb.NodeStatusResponse{Events: events}, nil
+}
+
 func (w *world) start(dir string) *Console {
+	inspector := inspect.New(inspect.Config{
+		Self: w, Members: w, Router: w, RoundTrip: func() time.Duration { return 0 }, Timeout: time.Second, Fanout: 1,
+	})
 	c := New(Config{
-		Node: 1, Path: filepath.Join(dir, "console"), Router: w, Store: w, Logger: slog.New(slog.DiscardHandler),
+		Node: 1, Path: filepath.Join(dir, "console"), Store: w, Logger: slog.New(slog.DiscardHandler),
 		UnixMicros: func() int64 { return time.Now().UnixMicro() }, Targets: func() *metapb.Targets { return nil },
-		Members: func() *clusterpb.ListNodesResponse {
-			return &clusterpb.ListNodesResponse{
-				ToldBy: 1,
-				Nodes: []*clusterpb.NodeInfo{
-					{
-						Record: &metapb.NodeRecord{
-							NodeId:   1,
-							State:    metapb.NodeState_NODE_STATE_ACTIVE,
-							Draining: w.draining.Load(),
-						},
-					},
-				},
-			}
-		},
-		AskAll: func(
-			context.Context, *clusterpb.NodeStatusRequest,
-		) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
-			w.surveys.Add(1)
-			events := &clusterpb.ListEventsResponse{}
-			for range w.events.Load() {
-				events.Events = append(events.Events, &clusterpb.Event{})
-			}
-			return map[uint64]*clusterpb.NodeStatusResponse{1: {Events: events}}, nil
-		},
+		Inspector: inspector,
 	})
 	c.Start()
 	return c
@@ -200,6 +204,9 @@ func TestViewKeepsRecordsThatCannotBeRead(t *testing.T) {
 			entryAt(frames, time.Now(), "range/1") == "" {
 			t.Errorf("got the frames %s, want range 1 in a view that is marked as stale", encode(frames))
 		}
+		if got := entryAt(frames, time.Now(), "problem/0"); !strings.Contains(got, `"kind":"unchecked"`) {
+			t.Errorf("got the problem %q, want one of the kind unchecked", got)
+		}
 	})
 }
 
@@ -242,37 +249,38 @@ func TestHistoryIsBounded(t *testing.T) {
 	}
 }
 
-func TestSurveyAddsCauses(t *testing.T) {
+func TestHistoryHasProblemsOfTheTimeWithoutPages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{}
+		c := w.start(t.TempDir())
+		defer c.Stop()
+		w.suspect.Store(true)
+		time.Sleep(time.Minute)
+		during := time.Now().Add(-time.Second)
+		w.suspect.Store(false)
+		frames := watch(t, c, time.Minute)
+		if got := entryAt(frames, during, "problem/0"); !strings.Contains(got, `"kind":"node_unreachable"`) {
+			t.Errorf("during the fault: got the problem %q, want one of the kind node_unreachable", got)
+		}
+		if got := entryAt(frames, time.Now(), "problem/0"); got != "" {
+			t.Errorf("after the fault: got the problem %s, want none", got)
+		}
+	})
+}
+
+func TestSurveyKnowsLeaderThatIndexLacks(t *testing.T) {
 	shard := &metapb.RangeDescriptor{
 		RangeId:     100,
 		KeyspaceId:  uint64(base.KeyspaceID(9).AsManaged()),
 		Start:       make([]byte, 4),
 		ShardLeader: &metapb.ShardLeader{NodeId: 4},
 	}
-	c := &Console{
-		cfg: Config{
-			AskAll: func(
-				context.Context, *clusterpb.NodeStatusRequest,
-			) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
-				served := []*clusterpb.ShardStatus{
-					{Descriptor_: shard, Copies: []*clusterpb.CopyStatus{{NodeId: 2, Serves: true}}},
-				}
-				return map[uint64]*clusterpb.NodeStatusResponse{
-					1: {UnixMicros: 1e15},
-					2: {UnixMicros: 1e15, Shards: served},
-					3: {UnixMicros: 1e15 + 2*time.Hour.Microseconds()},
-				}, map[uint64]string{4: "refused"}
-			},
-		},
-	}
-	s := &sample{self: 1, members: &clusterpb.ListNodesResponse{}, survey: c.takeSurvey(t.Context(), surveyRequest{})}
-	if got := s.describeNode(&metapb.NodeRecord{NodeId: 3}, nil).ClockSeconds; got != 7200 {
-		t.Errorf("clock of n3: got %v s ahead, want 7200", got)
-	}
-	if got := s.describeNode(&metapb.NodeRecord{NodeId: 4}, nil).Unreachable; got != "refused" {
-		t.Errorf("n4: got the reason %q, want refused", got)
-	}
-	if got := s.describeRange(shard, keyspace{}).Leader; got != 2 {
+	served := []*clusterpb.ShardStatus{{Descriptor_: shard, Copies: []*clusterpb.CopyStatus{{NodeId: 2, Serves: true}}}}
+	result := &inspect.Result{Databases: []inspect.Answer{
+		{Record: &metapb.NodeRecord{NodeId: 2}, Status: &clusterpb.NodeStatusResponse{Shards: served}},
+	}}
+	s := &sample{self: 1, members: &clusterpb.ListNodesResponse{}, survey: newSurvey(result, nil /* after */)}
+	if got := s.describeRange(shard, "orders").Leader; got != 2 {
 		t.Errorf("leader after a failover that the index lacks: got n%d, want n2", got)
 	}
 }

@@ -34,13 +34,11 @@ const (
 )
 
 const (
-	// maxIdleRanges is the number of ranges above which their placement is read only while a page is open.
-	maxIdleRanges = 5000
 	// maxSurveyedRanges is the number of ranges above which a survey does not ask about each replica.
 	maxSurveyedRanges = 20_000
-	// maxExplained limits the ranges that one survey asks the schedulers about. The others get their turn in later
-	// surveys.
-	maxExplained = 64
+	// maxProblems limits the problems in the view, because one fault may cause a problem on every node. The others are
+	// only counted.
+	maxProblems = 100
 	// maxEvents limits the events that one survey adds to the history. The others are only counted.
 	maxEvents = 200
 	// maxPeerLists is the number of nodes above which the view lists only each node's unreachable peers, and no longer
@@ -50,11 +48,6 @@ const (
 	maxEndedOperations = 30
 	// maxKeyBytes limits the start key of a range in the view. The key only helps the user to recognize the range.
 	maxKeyBytes = 64
-	// indexPage is the number of index entries that one request reads: about 500 kB.
-	indexPage = 5000
-	// readTimeout limits a read of records or of an index page, and all explanations of a survey, so that a lost quorum
-	// does not freeze the view.
-	readTimeout = 2 * time.Second
 
 	// historySpan is how far the history reaches back, unless its frames exceed historyBytes. A view of 100,000 shards
 	// has 9 MB.

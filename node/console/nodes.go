@@ -58,7 +58,6 @@ func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEn
 		Down: r.State == metapb.NodeState_NODE_STATE_SUSPECT ||
 			r.State == metapb.NodeState_NODE_STATE_FAILED || h.GetSuspectedMicros() > 0,
 	}
-	n.Failovers, n.Remedy = liveness.FrequentFailovers(h)
 	for _, tier := range r.Locality {
 		n.Locality = append(n.Locality, tier.Key+"="+tier.Value)
 	}
@@ -66,7 +65,7 @@ func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEn
 		n.Groups = append(n.Groups, agent.Group)
 	}
 	status := s.survey.nodes[r.NodeId]
-	n.addStatus(status)
+	n.addStatus(status, s.survey.agents[r.NodeId])
 	peers := h.GetHears()
 	if s.members.ToldBy == 0 {
 		// Without a report from the leader of `sys`, a node counts as up only if this node has heard from it.
@@ -79,10 +78,6 @@ func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEn
 		}
 		n.Down = r.NodeId != s.self && !s.isReachable(r.NodeId)
 	}
-	if n.Down {
-		n.Unreachable = s.survey.failures[r.NodeId]
-	}
-	n.ClockSeconds = round(s.survey.clocks[r.NodeId].Seconds())
 	for _, p := range peers {
 		if !p.Supports {
 			n.UnsupportedPeers = append(n.UnsupportedPeers, p.NodeId)
@@ -104,11 +99,9 @@ func (s *sample) isReachable(node uint64) bool {
 	return s.survey.nodes[node] != nil
 }
 
-func (n *nodeEntry) addStatus(status *clusterpb.NodeStatusResponse) {
+func (n *nodeEntry) addStatus(status *clusterpb.NodeStatusResponse, agents []*clusterpb.AgentStatus) {
 	n.Problem = status.GetReport().GetProblem()
-	n.addWarnings(status.GetWarnings())
-	for _, agent := range status.GetAgents() {
-		n.addWarnings(agent.Warnings)
+	for _, agent := range agents {
 		if agent.Problem != "" {
 			n.Problem = fmt.Sprintf("the agent of %s does not answer: %s", agent.Group, agent.Problem)
 		}
@@ -120,15 +113,6 @@ func (n *nodeEntry) addStatus(status *clusterpb.NodeStatusResponse) {
 			Differences: d.Differences,
 			Problem:     cmp.Or(d.Refusal, d.Pending),
 		})
-	}
-}
-
-// addWarnings leaves out the symptoms, because the page derives broken links and missing leaders from the view.
-func (n *nodeEntry) addWarnings(all []*clusterpb.Warning) {
-	for _, w := range all {
-		if w.Kind != base.WarningSymptom {
-			n.Warnings = append(n.Warnings, warning{Subject: w.Subject, Cause: w.Cause, Next: w.Next})
-		}
 	}
 }
 

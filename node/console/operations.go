@@ -4,16 +4,17 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/operation"
 )
 
 // addOperations adds the documents, the active operations, and the latest ended ones.
-func (s *sample) addOperations(r *records, progress []*metapb.RolloutProgress) {
-	for _, d := range r.documents {
+func (s *sample) addOperations(r *diagnosis.Records, progress []*metapb.RolloutProgress) {
+	for _, d := range r.Documents {
 		s.view["document/"+d.Name] = documentEntry{Latest: d.Latest, Stable: d.Stable, Previous: d.Previous}
 	}
 	ended := 0
-	for _, op := range slices.Backward(r.operations) {
+	for _, op := range slices.Backward(r.Operations) {
 		if !operation.Active(op) {
 			ended++
 			if ended > maxEndedOperations {

@@ -5,13 +5,14 @@ import (
 	"encoding/json"
 	"errors"
 	"reflect"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/recorder"
 )
 
@@ -27,7 +28,7 @@ type sample struct {
 
 	view           view
 	nodes          map[uint64]nodeEntry
-	toExplain      []uint64 // misplaced ranges, in the order of the index
+	stuck          map[uint64]string // by misplaced range: why it cannot move, or ""
 	maxGroupShards uint32
 }
 
@@ -36,8 +37,8 @@ type sampler struct {
 	*Console
 	historyFile historyFile
 	last        *sample
-	records     *records // nil: not read
-	rangeCount  int      // number of ranges in the last records that were read
+	records     *diagnosis.Records // nil: not read
+	rangeCount  int                // number of ranges in the last records that were read
 	staleSince  int64
 
 	nodesMeasured, rangesMeasured time.Time
@@ -46,7 +47,6 @@ type sampler struct {
 	lastSurvey  time.Time         // start of the last survey
 	viewChanged bool              // the view has changed since then
 	cursors     map[uint64]uint64 // by node: the position of the last event that was read
-	explained   int               // number of ranges explained so far; the next survey continues from there
 }
 
 // run samples until the console stops. A survey runs in another goroutine, because it waits for nodes that are down.
@@ -77,7 +77,7 @@ func (s *sampler) run(ctx context.Context) {
 		if !surveying && s.surveyDue() {
 			q := s.nextSurveyRequest()
 			surveying = true
-			s.running.Go(func() { surveys <- s.takeSurvey(ctx, q) })
+			s.running.Go(func() { surveys <- newSurvey(s.cfg.Inspector.Inspect(ctx, q), q.Events.After) })
 		}
 	}
 }
@@ -99,11 +99,12 @@ func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 		now:      s.now(),
 		self:     uint64(s.cfg.Node),
 		previous: s.last.view,
-		members:  s.cfg.Members(),
+		members:  s.cfg.Inspector.Members(),
 		supports: s.cfg.Store.SupportEntries(),
 		survey:   s.survey,
 		view:     make(view, len(s.last.view)),
 		nodes:    map[uint64]nodeEntry{},
+		stuck:    map[uint64]string{},
 		leaderOf: func(id base.RangeID) base.NodeID {
 			st, _ := s.cfg.Store.State(id)
 			return st.LeaderNode
@@ -115,31 +116,34 @@ func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 		Reporter:   x.members.ToldBy,
 		StaleSince: s.staleSince,
 		Partial:    s.records == nil,
+		Surveyed:   s.survey.nodes != nil,
 	}
-	cluster.Surveyed, cluster.Alarms = s.survey.nodes != nil, s.survey.nodes[x.self].GetAlarms()
 	if r := s.records; r != nil {
-		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0 /* ks: the whole cluster */)).
+		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.Policies, 0 /* ks: the whole cluster */)).
 			Cluster.FailedAfterMillis
 		x.addRanges(r, markIfDue(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
 		x.addOperations(r, s.cfg.Targets().GetRollouts())
 	}
+	cluster.Problems = x.addProblems(s.records)
 	x.view["cluster"] = cluster
 	return x
 }
 
 func (s *sampler) readRecords(ctx context.Context, open bool) {
-	var r *records
-	err := errCostly
-	if open || s.rangeCount <= maxIdleRanges {
-		r, err = recordReader{Router: s.cfg.Router, idle: !open}.read(ctx)
+	var r *diagnosis.Records
+	err := inspect.ErrCostly
+	if open {
+		r, err = s.cfg.Inspector.ReadRecords(ctx)
+	} else if s.rangeCount <= inspect.MaxLocalRanges {
+		r, err = s.cfg.Inspector.ReadLocalRecords(ctx)
 	}
 	switch {
 	case err == nil:
-		s.records, s.rangeCount, s.staleSince = r, len(r.ranges), 0
-	case errors.Is(err, errCostly):
+		s.records, s.rangeCount, s.staleSince = r, len(r.Ranges), 0
+	case errors.Is(err, inspect.ErrCostly):
 		s.records, s.staleSince = nil, 0
-		if errors.Is(err, errTooMany) {
-			s.rangeCount = maxIdleRanges + 1
+		if errors.Is(err, inspect.ErrTooManyRanges) {
+			s.rangeCount = inspect.MaxLocalRanges + 1
 		}
 	case s.staleSince == 0:
 		s.staleSince = s.now().UnixMilli()
@@ -186,18 +190,20 @@ func (s *sampler) surveyDue() bool {
 }
 
 // nextSurveyRequest returns the request for the next survey.
-func (s *sampler) nextSurveyRequest() surveyRequest {
+func (s *sampler) nextSurveyRequest() inspect.Request {
 	s.lastSurvey, s.viewChanged = time.Now(), false
-	q := surveyRequest{
-		replicas: s.rangeCount <= maxSurveyedRanges,
-		shards:   s.last.maxGroupShards,
-		after:    s.cursors,
-		since:    s.now().Add(-historySpan),
+	since := &clusterpb.Filter{SinceUnixMicros: s.now().Add(-historySpan).UnixMicro()}
+	q := inspect.Request{
+		Problems: true,
+		Replicas: s.rangeCount <= maxSurveyedRanges,
+		Events:   &clusterpb.ListEventsRequest{Filter: since, After: s.cursors, Limit: maxEvents},
+		Previous: s.survey.explanations,
 	}
-	if all := s.last.toExplain; len(all) > 0 {
-		first := s.explained % len(all)
-		q.misplaced = slices.Concat(all[first:], all[:first])[:min(len(all), maxExplained)]
-		s.explained += len(q.misplaced)
+	if q.Replicas {
+		q.Shards = s.last.maxGroupShards
+	}
+	if s.staleSince == 0 { // otherwise the inspection tries to read the records, and reports if it cannot
+		q.Records = s.records
 	}
 	return q
 }

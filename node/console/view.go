@@ -15,10 +15,25 @@ type clusterEntry struct {
 	StaleSince int64 `json:"staleSince,omitempty"`
 	// Partial is set if the view has only nodes, because reading the rest costs too much while no page is open.
 	Partial bool `json:"partial,omitempty"`
-	// Surveyed is set if the nodes have been asked. Otherwise the view lacks alarms and the problems of databases.
+	// Surveyed is set if the nodes have been asked. Otherwise the view lacks the problems that only they know, such as
+	// alarms and the problems of databases.
 	Surveyed bool `json:"surveyed,omitempty"`
-	// Alarms lists the raised alarms that refuse writes: NOSPACE, CORRUPT.
-	Alarms []string `json:"alarms,omitempty"`
+	// Problems is the number of problems, including those beyond maxProblems.
+	Problems int `json:"problems"`
+}
+
+// problemEntry has the key "problem/RANK", where the worst problem has the rank 0. See clusterpb.Problem.
+type problemEntry struct {
+	Kind  string `json:"kind"`
+	Cause string `json:"cause"`
+	Next  string `json:"next"`
+
+	Nodes     []uint64 `json:"nodes,omitempty"`
+	Keyspace  string   `json:"keyspace,omitempty"`
+	Shards    []uint32 `json:"shards,omitempty"`
+	Ranges    []uint64 `json:"ranges,omitempty"`
+	Operation uint64   `json:"operation,omitempty"`
+	Document  string   `json:"document,omitempty"`
 }
 
 // nodeEntry has the key "node/ID".
@@ -38,23 +53,8 @@ type nodeEntry struct {
 	SupportedPeers   []uint64 `json:"hears,omitempty"` // peers that it supports
 	UnsupportedPeers []uint64 `json:"deaf,omitempty"`  // peers that it does not support
 
-	Unreachable string `json:"unreachable,omitempty"` // why it has not answered the survey, if it is down
-	// ClockSeconds is how far the node's clock is ahead, to two significant digits. It is 0 unless the clock is wrong.
-	ClockSeconds float64 `json:"clock,omitempty"`
-
-	Failovers string `json:"failovers,omitempty"` // describes the node's failovers, if they are frequent
-	Remedy    string `json:"remedy,omitempty"`    // what to do about the frequent failovers
-
 	Problem   string          `json:"problem,omitempty"` // what is wrong with its database
 	Documents []documentState `json:"documents,omitempty"`
-	Warnings  []warning       `json:"warnings,omitempty"`
-}
-
-// warning is a clusterpb.Warning.
-type warning struct {
-	Subject string `json:"subject,omitempty"`
-	Cause   string `json:"cause"`
-	Next    string `json:"next"`
 }
 
 // documentState is the version of a document that a node has.

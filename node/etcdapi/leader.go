@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/service"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -211,5 +212,5 @@ func (a *API) HasLeader(ks base.KeyspaceID, key []byte) bool {
 		return w.Leader != 0
 	}
 	_, reporter, age := n.Members.Health()
-	return reporter == 0 || age <= service.MaxHealthAge
+	return reporter == 0 || age <= inspect.MaxHealthAge
 }

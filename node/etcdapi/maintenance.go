@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/service"
 )
 
@@ -57,7 +58,7 @@ func (s *maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*
 		r = s.api.remoteReplica(ctx, s.api.node.Parts().Router.Where(ks, nil).Range)
 	}
 	if r != nil {
-		resp.Leader = service.NodeOf(r.Descriptor_, service.LeaderOf(r))
+		resp.Leader = inspect.NodeOf(r.Descriptor_, inspect.LeaderOf(r))
 		resp.RaftIndex, resp.RaftTerm, resp.RaftAppliedIndex = r.Commit, r.Term, r.Applied
 		resp.Header.Revision, resp.Header.RaftTerm = r.Revision, max(resp.Header.RaftTerm, r.Term)
 	}
@@ -82,7 +83,8 @@ func (a *API) remoteReplica(ctx context.Context, r *metapb.RangeDescriptor) (bes
 			continue
 		}
 		asking.Go(func() {
-			resp, err := a.node.AskNode(ctx, n, &clusterpb.NodeStatusRequest{Ranges: true, RangeId: r.RangeId})
+			req := &clusterpb.NodeStatusRequest{Ranges: true, RangeId: r.RangeId}
+			resp, err := a.node.Parts().Inspector.Ask(ctx, n, req)
 			if own := findReplica(resp.GetReplicas(), base.RangeID(r.RangeId)); err == nil && own != nil {
 				answers <- own
 			}

@@ -12,6 +12,10 @@ import (
 	"google.golang.org/grpc/status"
 )
 
+// ErrUnresponsive is the cause that ExplainUnreachable returns for a process that exists, but does not answer.
+var ErrUnresponsive = errors.New(
+	"accepts connections, but does not respond in time: the process may be overloaded or paused")
+
 // ExplainUnreachable returns a readable cause if err means that nothing answered at the address, and err itself
 // otherwise. gRPC's texts for connection failures are hard to read, so it dials the address once more.
 func ExplainUnreachable(ctx context.Context, address string, err error) error {
@@ -23,7 +27,7 @@ func ExplainUnreachable(ctx context.Context, address string, err error) error {
 		return errors.New(dialFailure(cause))
 	}
 	if code == codes.DeadlineExceeded {
-		return errors.New("accepts connections, but does not respond in time: the process may be overloaded or paused")
+		return ErrUnresponsive
 	}
 	return err
 }

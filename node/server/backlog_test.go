@@ -64,7 +64,7 @@ func serveLarge(t *testing.T) (r *largeRouter, address string, healthy pb.KVClie
 	if err != nil {
 		t.Fatal(err)
 	}
-	parts := n.parts()
+	parts := n.parts(s)
 	parts.Router = r
 	s.Provide(parts)
 	if _, err := s.EnableHTTP(func() error { return nil }, http.NotFoundHandler()); err != nil {

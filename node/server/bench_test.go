@@ -25,7 +25,7 @@ func BenchmarkPut(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	parts := n.parts()
+	parts := n.parts(s)
 	parts.Router = instantRouter{n}
 	s.Provide(parts)
 	if err := s.SetHTTPHandler(putHandler); err != nil { // as every node does

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"strings"
 	"sync"
@@ -27,6 +28,7 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/configsync"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
@@ -101,7 +103,7 @@ func newFakeNode() *fakeNode {
 	}}
 }
 
-func (n *fakeNode) parts() service.Parts {
+func (n *fakeNode) parts(s *Server) service.Parts {
 	return service.Parts{
 		Router:      n,
 		Leases:      n.leases,
@@ -114,6 +116,17 @@ func (n *fakeNode) parts() service.Parts {
 		Shards:      &nodeshards.Shards{},
 		Users:       noUsers{},
 		Delivery:    configsync.New(configsync.Config{}),
+		Inspector: inspect.New(inspect.Config{
+			ClusterID: n.id.ClusterID,
+			Self:      s.Cluster(),
+			Members:   n,
+			Router:    n,
+			Dial:      membership.Dial,
+			RoundTrip: func() time.Duration { return 0 },
+			Timeout:   operations.StatusTimeout,
+			Fanout:    operations.StatusFanout,
+			Logger:    slog.New(slog.DiscardHandler),
+		}),
 	}
 }
 
@@ -402,7 +415,7 @@ func newServer(t testing.TB, n *fakeNode, cfg Config) *Server {
 	}
 	t.Cleanup(s.Stop)
 	if n.notMember == nil {
-		s.Provide(n.parts())
+		s.Provide(n.parts(s))
 	}
 	return s
 }

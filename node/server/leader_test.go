@@ -14,8 +14,8 @@ import (
 
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/router"
-	"github.com/cairndb/cairn/node/service"
 )
 
 // requireLeader makes calls fail if the node knows no leader, as clientv3.WithRequireLeader does.
@@ -51,8 +51,8 @@ func TestHasLeader(t *testing.T) {
 	}{
 		{"local replica knows a leader", router.Location{Local: true, Leader: 2}, 1, time.Hour, true},
 		{"local replica knows none", router.Location{Local: true}, 1, 0, false},
-		{"no replica, connected to the cluster", router.Location{}, 1, service.MaxHealthAge, true},
-		{"no replica, disconnected", router.Location{}, 1, service.MaxHealthAge + 1, false},
+		{"no replica, connected to the cluster", router.Location{}, 1, inspect.MaxHealthAge, true},
+		{"no replica, disconnected", router.Location{}, 1, inspect.MaxHealthAge + 1, false},
 		{"no replica, no health report yet", router.Location{}, 0, 0, true},
 	} {
 		n := newFakeNode()

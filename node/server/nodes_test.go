@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/service"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -59,7 +59,7 @@ func TestListNodes(t *testing.T) {
 		t.Errorf("the node's own report was modified: HeardMicros is %d, want 5", got)
 	}
 
-	n.healthAge = service.MaxHealthAge + time.Millisecond
+	n.healthAge = inspect.MaxHealthAge + time.Millisecond
 	resp, err = cl.ListNodes(t.Context(), &clusterpb.ListNodesRequest{})
 	if err != nil || resp.ToldBy != 0 || len(resp.Nodes) != 1 || resp.Nodes[0].Health != nil {
 		t.Errorf("old health report: got %v, %v; want one node without health", resp, err)

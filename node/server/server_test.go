@@ -107,7 +107,7 @@ func TestCallsWhileJoining(t *testing.T) {
 	for range 3 {
 		<-waiting
 	}
-	s.Provide(n.parts())
+	s.Provide(n.parts(s))
 	for range 3 {
 		if err := <-responses; err != nil {
 			t.Errorf("request that waited for the node to join: got %v, want no error", err)
@@ -179,7 +179,7 @@ func TestReservedServices(t *testing.T) {
 	nodepb.RegisterMembershipServer(s.LateRegistrar(), lateServices{})
 	nodepb.RegisterTransportServer(s.LateRegistrar(), lateServices{})
 	check("no member yet", false)
-	s.Provide(n.parts())
+	s.Provide(n.parts(s))
 	check("member", true)
 }
 

@@ -6,9 +6,6 @@ import "time"
 const (
 	// HealthTimeout limits a health probe, whose checks run in parallel: half of a kubelet's default timeout.
 	HealthTimeout = 500 * time.Millisecond
-	// MaxHealthAge is the age after which the health report from the leader of `sys` counts as outdated. The report
-	// comes with the response to each heartbeat.
-	MaxHealthAge = 5 * time.Second
 	// SnapshotStallTimeout is how long a client may read nothing of a snapshot before the transfer is aborted. An open
 	// snapshot prevents the release of disk space.
 	SnapshotStallTimeout = time.Minute

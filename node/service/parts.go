@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
@@ -37,6 +38,7 @@ type Parts struct {
 	Shards      Shards
 	Events      *events.Log
 	Delivery    Delivery
+	Inspector   *inspect.Inspector
 	Console     *console.Console
 	// Warnings are the sources of the warnings in the node's status. They must not block.
 	Warnings []func() []*clusterpb.Warning

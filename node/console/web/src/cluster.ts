@@ -30,6 +30,7 @@ export type Range = Entries['range'] & {
 }
 
 export type Operation = Entries['operation'] & { id: number; active: boolean }
+export type Problem = Entries['problem']
 export type Document = Entries['document'] & { name: string }
 
 export interface Cluster {
@@ -44,6 +45,8 @@ export interface Cluster {
   troubled: Range[]
   operations: Operation[]
   documents: Document[]
+  /** problems has the worst first. If there are very many, info.problems counts more. */
+  problems: Problem[]
 }
 
 const collator = new Intl.Collator('en', { numeric: true })
@@ -91,7 +94,7 @@ export function pileOf(range: Range, node?: Node): Pile {
 function build(entries: Map<string, unknown>, stopped: Set<number>): Cluster {
   const c: Cluster = {
     info: entries.get('cluster') as Entries['cluster'],
-    nodes: [], node: new Map(), range: new Map(), shards: [], ranges: [], troubled: [], operations: [], documents: [],
+    nodes: [], node: new Map(), range: new Map(), shards: [], ranges: [], troubled: [], operations: [], documents: [], problems: [],
   }
   const ranges: [number, Entries['range']][] = []
   for (const [key, entry] of entries) {
@@ -100,6 +103,7 @@ function build(entries: Map<string, unknown>, stopped: Set<number>): Cluster {
     const id = key.slice(slash + 1)
     if (kind === 'range') ranges.push([Number(id), entry as Entries['range']])
     if (kind === 'node') c.node.set(Number(id), newNode(Number(id), entry as Entries['node'], stopped.has(Number(id))))
+    if (kind === 'problem') c.problems[Number(id)] = entry as Problem
     if (kind === 'document') c.documents.push({ ...(entry as Entries['document']), name: id })
     if (kind === 'operation') {
       const op = entry as Entries['operation']

@@ -1,7 +1,18 @@
 // The types of the stream. ../../view.go documents them.
 
 export interface Entries {
-  cluster: { self: number; reporter?: number; failedAfter?: number; staleSince?: number; partial?: boolean; surveyed?: boolean; alarms?: string[] }
+  cluster: { self: number; reporter?: number; failedAfter?: number; staleSince?: number; partial?: boolean; surveyed?: boolean; problems?: number }
+  problem: {
+    kind: string
+    cause: string
+    next: string
+    nodes?: number[]
+    keyspace?: string
+    shards?: number[]
+    ranges?: number[]
+    operation?: number
+    document?: string
+  }
   node: {
     name: string
     address: string
@@ -14,15 +25,10 @@ export interface Entries {
     draining?: boolean
     down?: boolean
     slow?: boolean
-    failovers?: string
-    remedy?: string
     since?: number
     hears?: number[]
     deaf?: number[]
-    unreachable?: string
-    clock?: number
     problem?: string
-    warnings?: { subject?: string; cause: string; next: string }[]
     documents?: { name: string; version: number; differences?: string[]; problem?: string }[]
   }
   load: { evidence?: string; rate: number; sync: number; late: number; trip: number; disk: number }

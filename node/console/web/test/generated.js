@@ -1,5 +1,6 @@
 // Views that no test cluster can produce, behind the real files and headers of a node.
 import { once } from 'node:events'
+import fs from 'node:fs'
 import http from 'node:http'
 
 /** serveView serves the console of a node with a stream that has only the given frames. */
@@ -22,6 +23,22 @@ export async function serveView(node, frames) {
   return Object.assign(served, { url: `http://127.0.0.1:${server.address().port}/`, close: () => server.close().closeAllConnections() })
 }
 
+/** withProblems returns the entries of a view with the given problems. */
+const withProblems = (...problems) => ({
+  cluster: { self: 1, reporter: 1, failedAfter: 300_000, problems: problems.length },
+  ...Object.fromEntries(problems.map((problem, i) => [`problem/${i}`, problem])),
+})
+
+/** goldenProblems returns one problem of each kind, from the golden file of meta/diagnosis, whose test requires all kinds. */
+export function goldenProblems() {
+  const text = fs.readFileSync(new URL('../../../../meta/diagnosis/testdata/problems.txt', import.meta.url), 'utf8')
+  const all = [...text.matchAll(/^(\w+) (\{.*)\n {2}(.*)\n {2}next: (.*)/gm)]
+  return [...new Map(all.map(([, kind, subjects, cause, next]) => [kind, { kind, cause, next, ...JSON.parse(subjects) }])).values()]
+}
+
+/** clusterWithProblems has had the given problems for ten seconds. Before that, it was clusterWithSilentNode. */
+export const clusterWithProblems = problems => [...clusterWithSilentNode(3), { time: Date.now() - 10_000, set: withProblems(...problems) }]
+
 /** clusterWithSilentNode has one shard on its first three nodes. The third is silent, and the first has a warning. */
 export function clusterWithSilentNode(nodes) {
   const now = Date.now()
@@ -30,7 +47,10 @@ export function clusterWithSilentNode(nodes) {
     set[`node/${id}`] = { name: `db${id}`, address: `db${id}:7400`, locality: [`zone=z${id}`], groups: ['orders'], version: '0.4.0', state: 'active' }
   }
   set['range/1000'] = { keyspace: 'orders', shard: 0, voters: [1, 2, 3], leader: 1, epoch: 3 }
-  set['node/1'].warnings = [{ cause: 'the certificate in --cert expired', next: 'replace it' }]
+  Object.assign(set, withProblems(
+    { kind: 'node_unreachable', nodes: [3], cause: 'cannot reach db3: connection refused', next: 'start it' },
+    { kind: 'node_warning', nodes: [1], cause: 'db1: the certificate in --cert expired', next: 'replace it' },
+  ))
   Object.assign(set['node/3'], { state: 'suspect', down: true, since: now - 40_000 })
   return [{ time: now - 40_000, whole: true, set }]
 }
@@ -59,6 +79,10 @@ export function largeCluster() {
     if (silent.has(entry.leader)) later[key] = { ...entry, leader: entry.voters[0], epoch: 4 }
   }
   later['range/1000'] = { ...set['range/1000'], leader: set['range/1000'].voters[1], stuck: 'no node can take the replica' }
+  Object.assign(later, withProblems(
+    { kind: 'node_unreachable', nodes: [...silent], cause: `cannot reach ${silent.size} nodes in zone=b,rack=b7`, next: 'check its power' },
+    { kind: 'cannot_move', ranges: [1000], cause: 'orders/0 cannot move: no node can take the replica', next: 'add a node' },
+  ))
   const events = Array.from({ length: 200 }, (_, i) => ({ id: `1/${i}`, time: now - 40_000 + i, node: 1, kind: 'health', text: 'lost a peer' }))
   return [{ time: now - 600_000, whole: true, set }, { time: now - 40_000, set: later, events, omitted: 99_800 }]
 }
@@ -72,7 +96,7 @@ export function hostileCluster() {
   return [{
     time, whole: true,
     set: {
-      cluster: { self: 1, reporter: 1 },
+      ...withProblems({ kind: MARKUP, cause: MARKUP, next: MARKUP, keyspace: MARKUP, shards: [0] }),
       'node/1': { ...node, documents: [{ name: MARKUP, version: 1, differences: [MARKUP] }] },
       [`keyspace/${MARKUP}`]: { constraints: MARKUP },
       'range/100': { keyspace: MARKUP, shard: 0, voters: [1], leader: 1, violates: MARKUP, stuck: MARKUP },

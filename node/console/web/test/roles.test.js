@@ -54,6 +54,6 @@ describe('roles of copies', () => {
     await go(page, 'shards')
     await shows(page, 'Only db1 is in sync')
     await go(page, 'overview')
-    await shows(page, 'has only one copy in sync')
+    await shows(page, 'only one copy is in sync for 1 of 1 shards of orders')
   }))
 })

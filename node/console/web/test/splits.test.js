@@ -62,7 +62,7 @@ describe('splits and merges', () => {
     await cluster.cairn('policy', 'set', '--keyspace=orders', 'split_load=1', 'max_shards=default')
     await eventually(async () => {
       await once(cluster.start('put', 'shardkv', 'put', '--group=orders', '--cairn', cluster.host, 'z', 'hot'), 'exit')
-      assert.match(await page.locator('main').innerText(), /a load that splits cannot spread\s+.*from "z" to/)
+      assert.match(await page.locator('main').innerText(), /splits cannot spread its load\s+Next: .*\s+.*from "z" to/)
     })
   }))
 })

@@ -2,8 +2,8 @@
 import assert from 'node:assert/strict'
 import path from 'node:path'
 import { after, before, describe, it } from 'node:test'
-import { clusterWithSilentNode, hostileCluster, largeCluster, MARKUP, serveView } from './generated.js'
-import { Cluster, eventually, go, headline, launch, shows, visit } from './harness.js'
+import { clusterWithProblems, clusterWithSilentNode, goldenProblems, hostileCluster, largeCluster, MARKUP, serveView } from './generated.js'
+import { accessible, Cluster, eventually, go, headline, launch, shows, visit } from './harness.js'
 
 let browser
 before(async () => void (browser = await launch()))
@@ -24,7 +24,8 @@ describe('generated views', () => {
     t.after(view.close)
     await visit(browser, view.url, async page => {
       await headline(page, 'All 100,000 shards are served. Two things need you.')
-      await shows(page, 'Rack b7 is silent')
+      await shows(page, 'nodes in zone=b,rack=b7')
+      await page.locator('a[href*="at=b7"]', { hasText: 'Show the rack' }).waitFor()
       assert.equal(await page.locator('canvas').count(), 30)
       await page.keyboard.press('2')
       await shows(page, '0.1.0 on db7')
@@ -42,6 +43,22 @@ describe('generated views', () => {
         await shows(page, 'the certificate in --cert expired')
       })
     }
+  })
+
+  it('draws each kind of problem in the words of the node, and those of an earlier moment', async t => {
+    const problems = goldenProblems()
+    const view = await serveView(cluster.host, clusterWithProblems(problems))
+    t.after(view.close)
+    await visit(browser, view.url, async page => {
+      await headline(page, `${problems.length} things need you.`)
+      await page.getByRole('link', { name: 'show them' }).click()
+      await eventually(async () => assert.deepEqual(await page.locator('.items h3').allInnerTexts(), problems.map(p => p.cause)))
+      assert.deepEqual(await page.locator('.items h3 + p').allInnerTexts(), problems.map(p => `Next: ${p.next}`))
+      await accessible(page)
+      await page.getByRole('slider').focus()
+      await page.keyboard.press('Home')
+      await headline(page, 'Two things needed you.')
+    })
   })
 
   it('shows markup as text, and uses one stream for all tabs', async t => {

@@ -4,7 +4,7 @@ import { Bar, Command, OnlyRack, Page } from '../parts/common'
 import { Mark } from '../parts/Mark'
 import { isOrAre, Linked, nodeList, verb } from '../parts/text'
 import { rowNote, shownRows, type Row } from '../picture/rows'
-import { brokenLinks } from '../problems'
+import { brokenLinks } from '../health'
 import { href } from '../state'
 
 const ids = (nodes: Node[]) => nodes.map(n => n.id)

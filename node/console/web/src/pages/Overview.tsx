@@ -4,8 +4,8 @@ import { Command, Item, Page } from '../parts/common'
 import { isOrAre, verb } from '../parts/text'
 import { Picture } from '../picture/Picture'
 import { shownRows } from '../picture/rows'
-import { problems } from '../problems'
-import { href, isPast } from '../state'
+import { ProblemItem } from '../problems'
+import { href, isPast, param } from '../state'
 import { Progress } from './Operations'
 
 const MOST_PROBLEMS = 5
@@ -22,27 +22,32 @@ export function servedText(kind: Kind) {
 
 /** Overview answers: is everything served, and does anything need me? */
 export function Overview() {
-  const { nodes, operations, shards, info } = cluster()
-  const all = problems()
+  const { nodes, operations, shards, info, problems } = cluster()
+  const total = info?.problems ?? 0
+  const shown = param('problems') ? problems : problems.slice(0, MOST_PROBLEMS)
   const active = operations.filter(op => op.active)
-  const needs = `${all.length === 0 ? 'Nothing' : `${capital(word(all.length))} thing${all.length > 1 ? 's' : ''}`} ${verb(all.length > 1 ? 'need' : 'needs')} you.`
-  const known = all.length > 0 || info?.surveyed
+  const needs = `${total === 0 ? 'Nothing' : `${capital(word(total))} thing${total > 1 ? 's' : ''}`} ${verb(total > 1 ? 'need' : 'needs')} you.`
+  const known = total > 0 || (info?.surveyed && info.problems === 0) // the history of version 0.3 has no problems
   return (
     <Page title="Overview" headline={`${servedText(mainKind())}. ${known ? needs : ''}`.trim()} command="cairn status">
-      {all.length + active.length > 0 && (
+      {total + active.length > 0 && (
         <div class="two lead">
-          {all.length > 0 && (
+          {total > 0 && (
             <section>
               <h2>Needs you</h2>
-              <ul class="items">{all.slice(0, MOST_PROBLEMS).map(problem => <Item {...problem} />)}</ul>
-              {all.length > MOST_PROBLEMS && <p class="foot">{number(all.length - MOST_PROBLEMS)} more: see the <a href={href('nodes')}>nodes</a> and <a href={href('shards')}>shards</a>.</p>}
+              <ul class="items">{shown.map(problem => <ProblemItem problem={problem} />)}</ul>
+              {total > shown.length && (
+                <p class="foot">
+                  {number(total - shown.length)} more: {shown.length < problems.length ? <a href={href('overview', { problems: 'all' })}>show them</a> : <Command text="cairn status -o json" />}
+                </p>
+              )}
             </section>
           )}
           {active.length > 0 && <section><h2>Under way</h2><ul class="items">{active.map(op => <Progress key={op.id} op={op} />)}</ul></section>}
         </div>
       )}
       <Picture rows={shownRows()} kind={mainKind()} tools />
-      {shards.length === 0 && !info?.partial && !isPast() && all.length === 0 && <NextSteps missing={3 - nodes.length} address={nodes[0]?.address} />}
+      {shards.length === 0 && !info?.partial && !isPast() && total === 0 && <NextSteps missing={3 - nodes.length} address={nodes[0]?.address} />}
     </Page>
   )
 }

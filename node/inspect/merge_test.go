@@ -1,4 +1,4 @@
-package admin
+package inspect
 
 import (
 	"errors"
@@ -10,21 +10,22 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/membership"
 )
 
 // threeAnswers returns the status of three nodes with replicas of one range: replica 11 leads at term 5, and n3 is one
 // term behind.
-func threeAnswers() []nodeAnswer {
+func threeAnswers() []Answer {
 	d := descriptor(2, 11, 12, 13)
-	status := func(node uint64, r *clusterpb.ReplicaStatus) nodeAnswer {
+	status := func(node uint64, r *clusterpb.ReplicaStatus) Answer {
 		r.ReplicaId = node + 10
 		if r.Descriptor_ == nil {
 			r.Descriptor_ = d
 		}
-		return nodeAnswer{record: &metapb.NodeRecord{NodeId: node, Address: fmt.Sprintf("h%d:1", node)},
-			status: &clusterpb.NodeStatusResponse{Replicas: []*clusterpb.ReplicaStatus{r}}}
+		return Answer{Record: &metapb.NodeRecord{NodeId: node, Address: fmt.Sprintf("h%d:1", node)},
+			Status: &clusterpb.NodeStatusResponse{Replicas: []*clusterpb.ReplicaStatus{r}}}
 	}
-	return []nodeAnswer{
+	return []Answer{
 		status(1, &clusterpb.ReplicaStatus{
 			Term:          5,
 			Leader:        true,
@@ -69,7 +70,7 @@ func TestMergeUsesNewestReports(t *testing.T) {
 
 func TestMergeWithUnreachableLeader(t *testing.T) {
 	answers := threeAnswers()
-	answers[0] = nodeAnswer{record: answers[0].record, err: errors.New("connection refused")}
+	answers[0] = Answer{Record: answers[0].Record, Err: errors.New("connection refused")}
 	resp := merge(0xc1, answers)
 	if n := resp.Nodes[0]; n.Reachable || n.Error != "connection refused" {
 		t.Errorf("n1: got %v, want it unreachable with the error", n)
@@ -85,7 +86,7 @@ func TestMergeWithUnreachableLeader(t *testing.T) {
 
 func TestMergeWithoutLeader(t *testing.T) {
 	answers := threeAnswers()[1:2]
-	answers[0].status.Replicas[0].LeaderReplica = 0
+	answers[0].Status.Replicas[0].LeaderReplica = 0
 	if r := merge(0xc1, answers).Ranges[0]; r.LeaderNode != 0 || r.Term != 5 {
 		t.Errorf("got leader n%d at term %d, want n0 at 5", r.LeaderNode, r.Term)
 	}
@@ -96,7 +97,7 @@ func TestMergeIgnoresUninitializedReplicas(t *testing.T) {
 	answers := threeAnswers()
 	want := len(merge(0xc1, answers).Ranges)
 	for i := range answers {
-		if s := answers[i].status; s != nil {
+		if s := answers[i].Status; s != nil {
 			s.Replicas = append(s.Replicas, &clusterpb.ReplicaStatus{ReplicaId: 9},
 				&clusterpb.ReplicaStatus{ReplicaId: 10})
 		}
@@ -120,4 +121,12 @@ func descriptor(generation uint64, replicas ...uint64) *metapb.RangeDescriptor {
 		})
 	}
 	return d
+}
+
+func TestMergeMarksUnresponsiveNode(t *testing.T) {
+	for err, want := range map[error]bool{membership.ErrUnresponsive: true, errors.New("refused"): false} {
+		if got := merge(0xc1, []Answer{{Err: err}}).Nodes[0].Unresponsive; got != want {
+			t.Errorf("%v: got unresponsive: %t, want %t", err, got, want)
+		}
+	}
 }

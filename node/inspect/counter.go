@@ -1,0 +1,96 @@
+package inspect
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Counter counts the problems of the cluster for the metric cairn_problems. It is safe for concurrent use.
+//
+// A scrape must not wait for other nodes, so it gets the last counts, and requests new ones for the next scrape. A node
+// that is not scraped therefore sends nothing. If every node asked all others, the cost would grow with the square of
+// the cluster's size. So only the leader of `sys` counts or, while there is none, the nodes with a replica of `sys`.
+type Counter struct {
+	inspector *Inspector
+	wanted    chan struct{} // capacity 1
+	last      atomic.Pointer[counts]
+	ctx       context.Context
+	cancel    context.CancelFunc
+	running   sync.WaitGroup
+}
+
+type counts struct {
+	byKind map[clusterpb.ProblemKind]int
+	taken  time.Time
+}
+
+// NewCounter returns a counter. It has no counts until Start.
+func NewCounter(in *Inspector) *Counter {
+	c := &Counter{inspector: in, wanted: make(chan struct{}, 1)}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	return c
+}
+
+// Start starts to serve the requests of Scrape.
+func (c *Counter) Start() { c.running.Go(c.run) }
+
+// Stop returns when the counter no longer uses the node.
+func (c *Counter) Stop() {
+	c.cancel()
+	c.running.Wait()
+}
+
+// Scrape returns the last number of problems of each kind, and requests a new count. It never blocks. The result must
+// not be modified. It is nil if this node has no recent counts, which does not mean that there are no problems.
+func (c *Counter) Scrape() map[clusterpb.ProblemKind]int {
+	select {
+	case c.wanted <- struct{}{}:
+	default:
+	}
+	if last := c.last.Load(); last != nil && time.Since(last.taken) < maxCountAge {
+		return last.byKind
+	}
+	return nil
+}
+
+func (c *Counter) run() {
+	var previous Explanations
+	for {
+		select {
+		case <-c.wanted:
+		case <-c.ctx.Done():
+			return
+		}
+		if !c.isResponsible() {
+			c.last.Store(nil)
+			continue
+		}
+		r := c.inspector.Inspect(c.ctx, Request{Problems: true, Previous: previous})
+		previous = r.Explanations
+		byKind := map[clusterpb.ProblemKind]int{}
+		for _, p := range r.Cluster.Status.Diagnosis.Problems {
+			byKind[p.Kind]++
+		}
+		c.last.Store(&counts{byKind, time.Now()})
+		pause := countInterval + time.Duration(len(r.Nodes))*countPerNode +
+			time.Duration(len(r.Cluster.Records.Ranges))*countPerRange
+		select {
+		case <-time.After(pause):
+		case <-c.ctx.Done():
+			return
+		}
+	}
+}
+
+func (c *Counter) isResponsible() bool {
+	cfg := &c.inspector.cfg
+	if _, reporter, age := cfg.Members.Health(); reporter != 0 && age <= MaxHealthAge {
+		return uint64(reporter) == cfg.Self.OwnRecord().NodeId
+	}
+	return cfg.Router.Where(base.KeyspaceSys, nil).Local
+}
