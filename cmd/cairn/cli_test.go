@@ -262,6 +262,17 @@ func sampleStatus() *clusterpb.StatusResponse {
 
 func TestStatusGolden(t *testing.T) {
 	f := &fakeNode{status: sampleStatus()}
+	f.status.Diagnosis = &clusterpb.Diagnosis{Problems: []*clusterpb.Problem{{
+		Kind:     clusterpb.ProblemKind_PROBLEM_KIND_LINK_BROKEN,
+		Subjects: &clusterpb.ProblemSubjects{Nodes: []uint64{3}},
+		Cause:    "the node at --host cannot reach n3, which is heard by n2",
+		Next:     "check the network between the two: cairn node matrix",
+	}, {
+		Kind:     clusterpb.ProblemKind_PROBLEM_KIND_NODE_NOT_ACTIVE,
+		Subjects: &clusterpb.ProblemSubjects{Nodes: []uint64{2}},
+		Cause:    "n2 answers, but its state is joining",
+		Next:     "if it has just started, ask again; otherwise see cairn node ls, and read its log",
+	}}}
 	address := serveFake(t, f, nil)
 	for _, c := range []struct{ args, file string }{
 		{"status --ranges -o json", "status.json"},
@@ -281,13 +292,25 @@ func TestStatusGolden(t *testing.T) {
 	f.status.Nodes[3].Node.State = metapb.NodeState_NODE_STATE_ACTIVE // the matrix omits only nodes that never return
 	matrix, _, _ := cairn(t, nil, "node", "matrix", "--host", address)
 	golden(t, "support-silent.txt", matrix)
-	f.status.Nodes, f.status.Ranges = nil, nil
+	f.status = &clusterpb.StatusResponse{Diagnosis: &clusterpb.Diagnosis{}}
 	const empty = "{\n  \"nodes\": [],\n  \"ranges\": []\n}\n"
 	if stdout, _, _ := cairn(t, nil, "status", "-o", "json", "--host", address); stdout != empty {
 		t.Errorf("empty status: got %q, want %q", stdout, empty)
 	}
 	if f.statusRequest.Ranges {
 		t.Error("status without --ranges requested the ranges")
+	}
+}
+
+func TestStatusClaimsNoHealthWithoutDiagnosis(t *testing.T) {
+	for want, status := range map[string]*clusterpb.StatusResponse{
+		"were not checked: the node at --host is older than version 0.4": {},
+		"PROBLEM: n2 answers, but its state is joining":                  sampleStatus(),
+	} {
+		stdout, _, code := cairn(t, nil, "status", "--host", serveFake(t, &fakeNode{status: status}, nil))
+		if code != cli.ExitOK || !strings.Contains(stdout, want) {
+			t.Errorf("got exit code %d and\n%swant 0 and %q", code, stdout, want)
+		}
 	}
 }
 

@@ -88,12 +88,13 @@ type printer struct {
 // location formats the place of a finding, such as "r104 of orders on n2". It omits the parts that are zero.
 func (p printer) location(id uint64, keyspace string, node uint64) string {
 	s := keyspace
-	if id != 0 {
+	if group, number := p.nodes.Shard(id); group != "" {
+		s = cli.ShardName(group, number)
+	} else if id != 0 {
 		s = fmt.Sprintf("r%d", id)
 		if keyspace != "" {
 			s += " of " + keyspace
 		}
-		s = p.nodes.WithShardNames(s)
 	}
 	switch {
 	case node != 0 && s == "":

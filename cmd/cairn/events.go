@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/meta/diagnosis"
 )
 
 // eventFlags are the flags that select events.
@@ -172,14 +173,12 @@ func eventTime(unixMicros int64) string {
 }
 
 func (p printer) eventView(e *clusterpb.Event) eventView {
-	message := e.Message
-	if e.Shard != nil { // after a split or merge, the directory has another shard for the event's range
-		message = cli.RangeIDs.ReplaceAllStringFunc(message, func(id string) string {
-			if id == fmt.Sprint("r", e.RangeId) {
-				return cli.ShardName(e.Group, *e.Shard)
-			}
-			return id
-		})
+	shardOf := func(rangeID uint64) (string, uint32) {
+		// After a split or merge, the directory has another shard for the event's range.
+		if e.Shard != nil && rangeID == e.RangeId {
+			return e.Group, *e.Shard
+		}
+		return p.nodes.Shard(rangeID)
 	}
 	return eventView{
 		Time:     eventTime(e.UnixMicros),
@@ -191,7 +190,7 @@ func (p printer) eventView(e *clusterpb.Event) eventView {
 		Range:    e.RangeId,
 		Epoch:    e.Epoch,
 		Peer:     e.PeerNodeId,
-		Message:  p.nodes.WithNames(message),
+		Message:  diagnosis.Names{Node: p.nodes.Name, Shard: shardOf}.Expand(e.Message),
 		Caller:   e.Caller,
 		Address:  e.CallerAddress,
 		Related:  e.RelatedShards,

@@ -3,12 +3,10 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"math"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -47,16 +45,16 @@ them now. It queries all other nodes. The last lines name each problem that it f
 	cli.DescribeExit(c, cli.ExitOK, "The status was printed, even if it names problems.")
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		d, err := collectStatus(ctx, cl, *ranges)
+		resp, err := requestDiagnosis(ctx, cl, *ranges)
 		if err != nil {
 			return err
 		}
-		v := toStatusView(d.status)
-		v.Problems = d.diagnose()
+		v := toStatusView(resp)
+		v.Problems = toProblemViews(resp.Diagnosis.Problems)
 		if out.JSON {
 			return out.Encode(v)
 		}
-		out.nodes = cli.StatusNames(d.status)
+		out.nodes = cli.StatusNames(resp)
 		if err := out.status(v, *ranges); err != nil {
 			return err
 		}
@@ -64,63 +62,6 @@ them now. It queries all other nodes. The last lines name each problem that it f
 	}
 	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
-}
-
-// collectStatus requests the status, and further data that helps to diagnose problems. It fails only if the status is
-// unavailable.
-func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool) (d diagnosis, err error) {
-	d.members, err = cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
-	if _, unreachable := errors.AsType[*cli.NoResponseError](err); unreachable {
-		return d, err
-	}
-	var wg sync.WaitGroup
-	var withRanges *clusterpb.StatusResponse
-	// The diagnosis of a lost quorum needs the ranges. Request them separately, because that may time out in a large
-	// cluster.
-	if !ranges && quorumInDoubt(d.members) {
-		wg.Go(func() {
-			withRanges, _ = cl.Status(cli.WithoutNotices(ctx), &clusterpb.StatusRequest{Ranges: true})
-		})
-	}
-	start := time.Now()
-	d.status, err = cl.Status(ctx, &clusterpb.StatusRequest{Ranges: ranges, ShardGroups: true})
-	d.statusDuration = time.Since(start)
-	wg.Wait()
-	d.ranges = cmp.Or(withRanges, d.status).GetRanges()
-	d.shards = listSmallGroups(ctx, cl, d.status)
-	return d, err
-}
-
-// listSmallGroups returns the shards of each group, but skips a group if the total would exceed maxInspectedShards. It
-// returns none while a member is unreachable, because each request would wait for that node.
-func listSmallGroups(
-	ctx context.Context, cl clusterpb.ClusterClient, status *clusterpb.StatusResponse,
-) (lists []*clusterpb.ListShardsResponse) {
-	if hasUnreachableMember(status) {
-		return nil
-	}
-	left := uint32(maxInspectedShards)
-	for _, g := range status.GetShardGroups() {
-		if n := shardCount(g); n <= left {
-			left -= n
-			req := &clusterpb.ListShardsRequest{Group: g.Record.GetName(), Limit: max(n, anyShard)}
-			if list, err := cl.ListShards(cli.WithoutNotices(ctx), req); err == nil {
-				lists = append(lists, list)
-			}
-		}
-	}
-	return lists
-}
-
-// quorumInDoubt reports whether the health of the nodes is missing, or more than one node is down.
-func quorumInDoubt(members *clusterpb.ListNodesResponse) bool {
-	down := 0
-	for _, n := range members.GetNodes() {
-		if s := n.Record.State; s == metapb.NodeState_NODE_STATE_SUSPECT || s == metapb.NodeState_NODE_STATE_FAILED {
-			down++
-		}
-	}
-	return members != nil && members.ToldBy == 0 || down > 1
 }
 
 // statusView is the output of cairn status. Scripts rely on its JSON: fields may only be added.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,7 +11,9 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
@@ -70,34 +71,12 @@ func (n *Directory) Name(id uint64) string {
 }
 
 // List returns the names of nodes, separated by commas.
-func (n *Directory) List(ids []uint64) string {
-	names := make([]string, len(ids))
-	for i, id := range ids {
-		names[i] = n.Name(id)
-	}
-	return strings.Join(names, ",")
-}
+func (n *Directory) List(ids []uint64) string { return n.names().List(ids) }
 
-// nodeIDs matches node IDs such as n3. It also matches whole paths and names with a dot, so that WithNames can leave
-// /data/n3, n3.yaml and n3.example.org unchanged.
-var nodeIDs = regexp.MustCompile(`[\w/-]+\.[a-z][\w./-]*|\bn[1-9][0-9]*\b|\B/\S+`)
+// WithNames returns a message from the cluster with the names of nodes and shards in place of their IDs.
+func (n *Directory) WithNames(text string) string { return n.names().Expand(text) }
 
-var quotedWord = regexp.MustCompile(`"[^"\s]+"`)
-
-// WithNames rewrites a message from the cluster, so that it refers to nodes and shards by name instead of by ID. It
-// leaves quoted words unchanged, because they may be keys.
-func (n *Directory) WithNames(text string) string {
-	if at := quotedWord.FindStringIndex(text); at != nil {
-		return n.WithNames(text[:at[0]]) + text[at[0]:at[1]] + n.WithNames(text[at[1]:])
-	}
-	return n.WithShardNames(nodeIDs.ReplaceAllStringFunc(text, func(s string) string {
-		id, err := strconv.ParseUint(s[1:], 10, 64)
-		if err != nil || s[0] == '/' {
-			return s
-		}
-		return n.Name(id)
-	}))
-}
+func (n *Directory) names() diagnosis.Names { return diagnosis.Names{Node: n.Name, Shard: n.Shard} }
 
 // Parse returns the ID of a node that the user has given by name (db3) or by ID (n3).
 func (n *Directory) Parse(text string) (uint64, error) {
@@ -147,26 +126,17 @@ func (n *Directory) ParseAll(texts []string) (ids []uint64, err error) {
 	return ids, JoinUsageErrors(problems...)
 }
 
-// RangeIDs matches a range ID in a text from a node. It includes the surrounding words that must change if the range is
-// a shard, as in "range why r212" or "r212 of orders".
-var RangeIDs = regexp.MustCompile(`\b(range (?:why |show )?)?r([1-9][0-9]{2,})\b( of [a-z][a-z0-9_-]*)?`)
-
-// WithShardNames rewrites a text so that it refers to shards by name (orders/112) instead of by range ID (r212).
-func (n *Directory) WithShardNames(text string) string {
-	if n == nil || n.groups == nil {
-		return text
+// Shard returns the shard that a range stands for now. The group is empty if the range is not known to be a shard.
+func (n *Directory) Shard(rangeID uint64) (group string, number uint32) {
+	if n == nil || n.groups == nil || base.RangeID(rangeID) < base.FirstFreeID {
+		return "", 0
 	}
-	return RangeIDs.ReplaceAllStringFunc(text, func(s string) string {
-		m := RangeIDs.FindStringSubmatch(s)
-		id, _ := strconv.ParseUint(m[2], 10, 64) // after an overflow it matches no group
-		for _, g := range n.groups() {
-			if number, ok := n.shardOf(g, id); ok {
-				return strings.Replace(m[1], "range", "shard", 1) + ShardName(g.Name, number) +
-					strings.TrimSuffix(m[3], " of "+g.Name)
-			}
+	for _, g := range n.groups() {
+		if number, ok := n.shardOf(g, rangeID); ok {
+			return g.Name, number
 		}
-		return s
-	})
+	}
+	return "", 0
 }
 
 // shardOf returns the shard that a range stands for now. It returns false if the range is not in the group.
