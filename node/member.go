@@ -51,6 +51,7 @@ type member struct {
 	maintenance *maintenance.Maintenance
 	space       *maintenance.SpaceMonitor
 	inspector   *inspect.Inspector
+	problems    *inspect.Counter
 	console     *console.Console
 }
 
@@ -217,6 +218,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Logger:    log,
 	})
 	m.inspector = n.newInspector(m)
+	m.problems = inspect.NewCounter(m.inspector)
 	m.console = n.newConsole(m)
 	m.maintenance, err = maintenance.New(maintenance.Config{
 		Identity:   n.disk.Identity(),
@@ -311,6 +313,7 @@ func (n *Node) startMember(m *member) error {
 		},
 	})
 	m.ops.Start() // after Provide, because it asks the server for the status of the cluster
+	m.problems.Start()
 	m.console.Start()
 	return nil
 }

@@ -316,6 +316,7 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 		out.Groups = append(out.Groups, server.Group(g))
 	}
 	out.GroupShards = m.groupShards(n.ctx)
+	out.Problems = m.problems.Scrape()
 	r.Member = out
 	return r
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/start"
@@ -213,7 +214,7 @@ func exitCodeReference(root *cobra.Command) string {
 // metricSections assigns each metric to the first section whose pattern matches its name.
 var metricSections = []struct{ title, pattern string }{
 	{"This node", `^cairn_(build|node|certificates?|clock|cpu|memory|timer|log|events)_`},
-	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases)`},
+	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases|problems)`},
 	{"Shards of your database", `^cairn_shard_`},
 	{"Requests and client leases", `^cairn_(keyspace|put|requests|responses?|client)_|^grpc_`},
 	{"Watches", `^cairn_watch`},
@@ -234,6 +235,7 @@ func metricReference(t *testing.T) string {
 			HasReport:   true,
 			Peers:       []server.Peer{{}},
 			Groups:      []server.Group{{}},
+			Problems:    map[clusterpb.ProblemKind]int{},
 			GroupShards: map[string]uint32{"orders": 1},
 		},
 	}

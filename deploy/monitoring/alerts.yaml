@@ -105,6 +105,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota. At 100% the cluster accepts no more data."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/disk.md#the-space-quota-is-reached
+      - alert: CairnProblem
+        # The other kinds have their own alerts.
+        expr: >-
+          max by (job, kind) (cairn_problems{kind=~"unchecked|no_quorum|alarm|symptom|revision_ahead|copy_warning|shard_hot|database_unhealthy|rollout_failed|settings_differ"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster has a problem of the kind {{ $labels.kind }}. cairn status names the cause and the next step."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/reference/problems.md#where-problems-appear
   - name: cairn-leaders
     rules:
       - alert: CairnNoLeader

@@ -17,6 +17,8 @@ tests:
       - {series: 'cairn_certificates_expiring{job="cairn-bad"}', values: 1x40}
       - {series: 'cairn_log_lines_dropped_total{job="cairn-ok"}', values: 7x40}
       - {series: 'cairn_log_lines_dropped_total{job="cairn-bad"}', values: 0+5x40}
+      - {series: 'cairn_problems{job="cairn-ok", kind="rollout_failed"}', values: 0x40}
+      - {series: 'cairn_problems{job="cairn-bad", kind="rollout_failed"}', values: 1x40}
       - {series: 'cairn_replicas_diverged{job="cairn-ok"}', values: 0x40}
       - {series: 'cairn_replicas_diverged{job="cairn-bad"}', values: 1x40}
       - {series: 'cairn_peer_connections_damaged_total{job="cairn-ok"}', values: 3x40}
@@ -146,6 +148,7 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnPlacementBlocked"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnMovesStuck"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnSnapshotsFailing"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnProblem"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnReplicaDiffers"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnDataDamagedInTransit"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnRequestsFailing"}', value: 1}

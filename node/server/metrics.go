@@ -80,6 +80,8 @@ type Member struct {
 	Failovers          uint64               // the failovers in which this node has voted
 	Peers              []Peer
 
+	Problems map[clusterpb.ProblemKind]int // of the whole cluster; nil: this node has not counted them
+
 	Decided, Done, GivenUp, Held uint64 // this node's placement decisions, by outcome
 	UnderWay, Withheld           int    // placement changes that are in progress, and that are blocked
 
@@ -159,6 +161,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		s.store(m)
 		s.load(m.Load)
 		s.cluster(m)
+		s.problems(m.Problems)
 		s.watches(m)
 		s.shardGroups(m)
 		s.etcd(m)

@@ -8,7 +8,9 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/shards/backup"
 	"github.com/cairndb/cairn/node/security/authn"
 )
@@ -87,6 +89,17 @@ func (s *sink) keyspaces(counts []KeyspaceCount) {
 		s.counter("cairn_keyspace_requests_failed_total",
 			"Unary calls for the keys and leases of a keyspace that failed through no fault of the client.",
 			k.Failed, "keyspace", k.Name)
+	}
+}
+
+func (s *sink) problems(counts map[clusterpb.ProblemKind]int) {
+	if counts == nil { // zeros would claim that the cluster is well
+		return
+	}
+	for _, kind := range diagnosis.Kinds() {
+		s.gauge("cairn_problems",
+			"Problems that cairn status lists. Only the leader of sys reports them, or its replicas if it has none.",
+			float64(counts[kind]), "kind", diagnosis.KindName(kind))
 	}
 }
 
