@@ -20,7 +20,8 @@ type disk struct {
 	journal []*directoryChange
 
 	stalled, full bool
-	stallEnded    event // fires when a stall ends
+	stallEnded    event  // fires when a stall ends
+	reportedFree  uint64 // see Machine.ReportFreeSpace
 }
 
 // overwrite records how to undo a write or a truncation.

@@ -89,6 +89,10 @@ func (m *Machine) StallDisk(stalled bool) {
 // FillDisk sets whether the disk is full. On a full disk, all writes that extend a file fail with ENOSPC.
 func (m *Machine) FillDisk(full bool) { m.disk.full = full }
 
+// ReportFreeSpace sets the free bytes that statfs reports for the disk, without failing any write. 0 restores the
+// default, which is half of the disk.
+func (m *Machine) ReportFreeSpace(bytes uint64) { m.disk.reportedFree = bytes }
+
 // ResetConnections breaks all TCP connections of the machine, like a firewall that has lost its state. A peer notices
 // the reset when it sends its next segment.
 func (m *Machine) ResetConnections() {

@@ -320,7 +320,7 @@ func sysGetcwd(_ *kernel, c call) (int, unix.Errno) {
 
 func sysStatfs(_ *kernel, c call) (int, unix.Errno) {
 	const pages = 64 << 30 / pageBytes
-	free := uint64(pages / 2)
+	free := cmp.Or(c.process.machine.disk.reportedFree/pageBytes, pages/2)
 	if c.process.machine.disk.full {
 		free = 0
 	}
