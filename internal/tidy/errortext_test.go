@@ -20,6 +20,10 @@ var errorTextAllowed = map[string]string{
 // These patterns apply to the source of an expression, because the rules have no types.
 var (
 	errorText = regexp.MustCompile(`\.(Error|Message)\(\)|\.ErrorDesc\(|fmt\.Sprint\(err\)`)
+	// messageText matches the fields and variables that hold a text for people, such as the cause of a problem.
+	messageText = regexp.MustCompile(`(?i)(^|\.)(get)?` +
+		`(cause|error|evidence|failure|message|outcome|problem|reason|refusal|slow|verdict|waiting|why)(\(\))?$`)
+	textPredicate = regexp.MustCompile(`^strings\.(Contains|EqualFold|Has|Cut(Prefix|Suffix))|\.MatchString$`)
 	// fixedText matches a literal, and the text of a sentinel. A comparison with a variable, as for logging an error
 	// only once, does not depend on the wording.
 	fixedText   = regexp.MustCompile(`^".+"$|\b[Ee]rr[A-Z]|\.ErrorDesc\(`)
@@ -27,8 +31,8 @@ var (
 		`|\.(Replace|MatchString|Find(All)?String)\w*$`)
 )
 
-// ruleErrorText: the product does not compare, search or rewrite the text of an error. The test harnesses may, because
-// they see the product as its users do.
+// ruleErrorText: the product does not compare, search or rewrite the text of an error, and bases no decision on the
+// words of another message. The test harnesses may, because they see the product as its users do.
 func ruleErrorText(t *tree) (found []finding) {
 	t.written(func(s *source) {
 		if errorTextAllowed[s.path] == "" && !under(s.dir, "linearizability") {
@@ -45,6 +49,7 @@ func (t *tree) errorTextMatches(s *source) (found []finding) {
 		source := types.ExprString(e)
 		return holdsText[source] || errorText.MatchString(source)
 	}
+	isMessage := func(e ast.Expr) bool { return messageText.MatchString(types.ExprString(e)) }
 	isFixed := func(e ast.Expr) bool { return fixedText.MatchString(types.ExprString(e)) }
 	ast.Inspect(s.ast, func(n ast.Node) bool {
 		matches := false
@@ -63,7 +68,8 @@ func (t *tree) errorTextMatches(s *source) (found []finding) {
 		case *ast.SwitchStmt:
 			matches = n.Tag != nil && isText(n.Tag)
 		case *ast.CallExpr:
-			matches = textMatcher.MatchString(types.ExprString(n.Fun)) && slices.ContainsFunc(n.Args, isText)
+			matches = textMatcher.MatchString(types.ExprString(n.Fun)) && slices.ContainsFunc(n.Args, isText) ||
+				textPredicate.MatchString(types.ExprString(n.Fun)) && slices.ContainsFunc(n.Args, isMessage)
 		}
 		if matches {
 			found = append(found, t.at(n.Pos(), "match on the text of an error: use errors.Is, or a field of its type"))

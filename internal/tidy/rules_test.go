@@ -99,6 +99,8 @@ func TestRules(t *testing.T) {
 		{"error text", src("node/a.go", "node", `var b = strings.HasPrefix(st.Message(), x)`), "errors.Is"},
 		{"error text", src("node/a.go", "node", `func f() { s := err.Error(); re.MatchString(s) }`), "errors.Is"},
 		{"error text", src("node/a.go", "node", `func f() { switch err.Error() {} }`), "errors.Is"},
+		{"error text", src("node/a.go", "node", `var b = strings.HasPrefix(reason, "accepts")`), "errors.Is"},
+		{"error text", src("node/a.go", "node", `var b = re.MatchString(p.GetCause())`), "errors.Is"},
 		{"error text", src("node/a.go", "node", `var b = err.Error() != logged`), ""},
 		{"init", src("node/a.go", "node", "func init() {}"), "constructor"},
 		{"init", src("node/a.go", "node", "type t int\nfunc (t) init() {}"), ""},

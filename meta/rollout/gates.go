@@ -126,18 +126,19 @@ func (s *step) controlTraffic() traffic {
 
 // judgeBatch lets the batch pass when it has stayed healthy for the bake time, or fails the rollout.
 func (s *step) judgeBatch() *Change {
+	var unknownNode uint64
 	unknown := ""
 	for _, b := range s.rollout.Batch {
 		why, known := s.healthProblem(b)
 		if why != "" && known {
 			return s.fail("%s %s", base.NodeID(b.NodeId), why)
 		} else if why != "" {
-			unknown = fmt.Sprintf("%s %s", base.NodeID(b.NodeId), why)
+			unknownNode, unknown = b.NodeId, why
 		}
 	}
 	if unknown != "" {
 		s.volatile.window = newWindow(s.now)
-		return s.wait("%s", unknown)
+		return s.waitForNode(unknownNode, unknown)
 	}
 	// Keep the window open until every node has sent a heartbeat. Otherwise a node would seem to serve no requests.
 	unheard := func(id uint64) bool { return s.heartbeats[id].receivedAt <= s.volatile.window.since }

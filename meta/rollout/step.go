@@ -75,7 +75,7 @@ func (s *step) reserve() *Change {
 	candidates := filter(left, s.isUp)
 	for _, id := range candidates {
 		if s.currentReport(s.volatile, id) == nil {
-			return s.wait("%s %s", base.NodeID(id), unreported)
+			return s.waitForNode(id, unreported)
 		}
 		if why := s.whyCannotApply(id); why != "" && !s.rollout.Reverting {
 			return s.fail("%s %s", base.NodeID(id), why)
@@ -193,7 +193,7 @@ func (s *step) startApplying() *Change {
 	}
 	// Wait for silent nodes. If a node has already crashed, the change would be blamed for it.
 	if i := slices.IndexFunc(s.record.Nodes, s.silent); i >= 0 && !s.rollout.Reverting {
-		return s.wait("%s %s", base.NodeID(s.record.Nodes[i]), unreported)
+		return s.waitForNode(s.record.Nodes[i], unreported)
 	}
 	var batch []*metapb.BatchNode
 	control, median := s.chooseControl()
@@ -253,7 +253,7 @@ func (s *step) awaitApplied() *Change {
 			return s.wait("%s %s; the rollback skips it after %s",
 				base.NodeID(b.NodeId), why, millis(s.rollout.Policy.DeadlineMillis))
 		default:
-			return s.wait("%s %s", base.NodeID(b.NodeId), why)
+			return s.waitForNode(b.NodeId, why)
 		}
 		if firstLate == "" && len(late) > 0 {
 			firstLate = fmt.Sprintf("%s %s", base.NodeID(b.NodeId), why)
@@ -438,15 +438,19 @@ func (s *step) change(what string, f func(*metapb.Operation)) *Change {
 	return &Change{Op: op, What: what}
 }
 
-// unreported is a reason for waiting that applies to every node for a moment after each step. So step.wait shows it
-// only if it persists.
+// unreported is a reason for waiting that applies to every node for a moment after each step. So waitForNode shows
+// it only if it persists.
 const unreported = "has not reported yet"
 
-func (s *step) wait(format string, args ...any) *Change {
-	if why := fmt.Sprintf(format, args...); !strings.HasSuffix(why, unreported) ||
-		s.now.Sub(s.volatile.since) > staleAfter {
-		s.volatile.waiting = why
+func (s *step) waitForNode(id uint64, why string) *Change {
+	if why == unreported && s.now.Sub(s.volatile.since) <= staleAfter {
+		return nil
 	}
+	return s.wait("%s %s", base.NodeID(id), why)
+}
+
+func (s *step) wait(format string, args ...any) *Change {
+	s.volatile.waiting = fmt.Sprintf(format, args...)
 	return nil
 }
 
