@@ -19,7 +19,8 @@ import (
 //	func f(x int) int { if plantedBug == "off-by-one" { return f_off_by_one(x) }; return x }
 //	func f_off_by_one(x int) int { return x + 1 }
 
-const switchVariable = "CAIRN_PLANTED_BUG"
+// switchVariable lacks the prefix CAIRN_, because a node does not pass such variables on to its agent.
+const switchVariable = "PLANTED_BUG"
 
 // Schemata is a variant of the source tree that contains many mutants. It behaves like the original unless a process
 // has Mutant.Env in its environment.
