@@ -30,13 +30,10 @@ func (a *Agent) Switch(ctx context.Context, id shard.ID, e shard.Epoch, l shard.
 		return err
 	}
 	return a.call(ctx, id, e, func(ctx context.Context, m *managedCopy) error {
-		if m.local.State.Load().Lineage == l.ID {
-			return nil
+		switched, err := m.replacer.SwitchLineage(ctx, e, l)
+		if switched {
+			m.follower.ForgetClones()
 		}
-		if err := m.replacer.SwitchLineage(ctx, e, l); err != nil {
-			return err
-		}
-		m.follower.ForgetClones()
-		return nil
+		return err
 	})
 }

@@ -31,12 +31,22 @@ var keptParameters = map[string]string{
 }
 
 // SwitchLineage sets the copy's data aside, and installs the staged data if that belongs to l. It runs within a call.
-func (r *Replacer) SwitchLineage(ctx context.Context, e shard.Epoch, l shard.Lineage) error {
+// If the copy has that lineage already, nothing changes, and its task keeps running.
+func (r *Replacer) SwitchLineage(ctx context.Context, e shard.Epoch, l shard.Lineage) (switched bool, _ error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if err := r.stop(ctx); err != nil {
-		return err
+	if r.local.State.Load().Lineage == l.ID {
+		return false, nil
 	}
+	if err := r.stop(ctx); err != nil {
+		return false, err
+	}
+	err := r.switchData(ctx, e, l)
+	return err == nil, err
+}
+
+// switchData does the work of SwitchLineage. r.mu is held.
+func (r *Replacer) switchData(ctx context.Context, e shard.Epoch, l shard.Lineage) error {
 	r.local.Calls.StopTask()
 	staged, st := r.stage.server(), r.local.State.Load()
 	// An earlier call may have been interrupted after its last rename.

@@ -75,7 +75,13 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 			step()
 		}
 		in = open()
-		must(New(in, archive.NewKeeper(in)).SwitchLineage(t.Context(), 5, shard.Lineage{ID: 9, Prepared: true}))
+		r := New(in, archive.NewKeeper(in))
+		for _, want := range []bool{true, false} { // a repeated call must not set the new data aside
+			switched, err := r.SwitchLineage(t.Context(), 5, shard.Lineage{ID: 9, Prepared: true})
+			if err != nil || switched != want {
+				t.Fatalf("after step %d: got switched = %t and error %v, want %t", taken, switched, err, want)
+			}
+		}
 		if st := in.State.Load(); st.Phase != local.Whole || st.Lineage != 9 || st.Epoch != 5 {
 			t.Errorf("after step %d: got %+v, want a whole copy of lineage 9 at epoch 5", taken, st)
 		}
