@@ -325,7 +325,7 @@ func (a *archiveTask) reviewHistory(ctx context.Context, archive backup.Archive)
 	return err
 }
 
-// replace.gapError describes a gap that no backup follows.
+// gapError describes a gap that no backup follows.
 func (a *archiveTask) gapError() error {
 	for _, g := range a.progress.Gaps {
 		follows := func(b backup.Backup) bool {

@@ -11,7 +11,7 @@ import (
 // This file decides whether a data directory is the one that the state describes, how the state changes if it is not,
 // and what the copy may claim in an election. It does no I/O.
 
-// directoryFacts describe what is in the place of the data directory.
+// directoryFacts describe what is in the place of the data directory. inspectDirectory reads them.
 type directoryFacts struct {
 	adopts     bool // it is listed in Config.Adopt
 	empty      bool

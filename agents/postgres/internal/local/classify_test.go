@@ -28,6 +28,7 @@ func TestClassify(t *testing.T) {
 		"deleted":                 {State{Phase: Whole}, missing, gone},
 		"deleted in a pause":      {State{Phase: Whole, Paused: true}, missing, goneInPause},
 		"mounted late":            {State{Phase: Lost, WasWhole: true}, intact, returned},
+		"partly back":             {State{Phase: Lost, WasWhole: true}, directoryFacts{systemID: 1}, asExpected},
 		"wrong volume":            {State{Phase: Lost, WasWhole: true}, other, asExpected},
 		"incomplete data is back": {State{Phase: Lost}, intact, asExpected},
 		"replaced":                {State{Phase: Whole}, other, otherCluster},

@@ -142,13 +142,7 @@ func (in *Instance) IsObserver() bool { return in.member().Observer }
 // lost.
 func (in *Instance) CheckData(ctx context.Context) error {
 	st := in.State.Load()
-	dir := directoryFacts{
-		adopts:     in.Adopts,
-		empty:      supervisor.IsEmpty(in.Server.Data),
-		systemID:   in.Server.SystemID(),
-		isStandby:  supervisor.Exists(in.Server.Path("standby.signal")),
-		hasVersion: supervisor.Exists(in.Server.Path("PG_VERSION")), // last, in case the directory is disappearing
-	}
+	dir := in.inspectDirectory(st)
 	switch found := classify(*st, dir); found {
 	case unknownData:
 		return supervisor.Refuse(
@@ -175,6 +169,21 @@ func (in *Instance) CheckData(ctx context.Context) error {
 		return errors.Join(refused, in.Server.Stop(ctx))
 	}
 	return nil
+}
+
+// inspectDirectory reads only the facts that matter in a state. A copy without data must be able to accept an epoch
+// even if the volume of its data directory hangs.
+func (in *Instance) inspectDirectory(st *State) directoryFacts {
+	dir := directoryFacts{adopts: in.Adopts}
+	switch {
+	case st.Phase == Absent && !in.Adopts:
+		dir.empty = supervisor.IsEmpty(in.Server.Data)
+	case st.HasData(), st.Phase == Lost && st.WasWhole:
+		dir.systemID = in.Server.SystemID()
+		dir.isStandby = supervisor.Exists(in.Server.Path("standby.signal"))
+		dir.hasVersion = supervisor.Exists(in.Server.Path("PG_VERSION")) // last, in case the directory is disappearing
+	}
+	return dir
 }
 
 // PromotedByHand reports whether a standby has left recovery without the agent.

@@ -4,7 +4,7 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// sessionsExitTimeout and fencedStopTimeout limit the shutdown of such a primary.
+	// sessionsExitTimeout and fencedStopTimeout limit the shutdown of a primary that has lost its role.
 	sessionsExitTimeout = 500 * time.Millisecond
 	fencedStopTimeout   = 5 * time.Second
 	// positionQueryTimeout is how long the agent tries to get a position from the server before it reads the WAL

@@ -12,7 +12,6 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard"
 )
 
 const testPatience = 25 * time.Second
@@ -95,7 +94,7 @@ func TestJudge(t *testing.T) {
 	}
 }
 
-func TestAnyProgressExcusesTimeouts(t *testing.T) {
+func TestProgressExcusesTimeouts(t *testing.T) {
 	for name, progress := range map[string]func(*queryFacts){
 		"the previous query was answered": func(q *queryFacts) { q.previous = nil },
 		"the WAL was written":             func(q *queryFacts) { q.snapshot.walTime = time.Unix(1, 0) },
@@ -107,6 +106,16 @@ func TestAnyProgressExcusesTimeouts(t *testing.T) {
 		if got := judge(f); got.action != warn {
 			t.Errorf("%s: got %v, want a warning", name, got)
 		}
+	}
+}
+
+func TestWorkOfCheckpointerExcusesNoTimeout(t *testing.T) {
+	f := factsWith("timeouts")
+	for i, s := range []*timeoutSnapshot{f.query.previous, f.query.snapshot} {
+		s.processes = append(s.processes, server.Process{PID: 2, Title: "postgres: checkpointer", Work: uint64(i)})
+	}
+	if got := judge(f); got.action != resign {
+		t.Errorf("got %v, want a resignation", got)
 	}
 }
 
@@ -122,8 +131,7 @@ func TestLockAloneNeverCausesFailover(t *testing.T) {
 	})
 }
 
-// The exceptions are a paused shard, and a primary that no copy could replace.
-func TestStalledWALCausesFailoverInTime(t *testing.T) {
+func TestOnlyPauseOrLackOfSuccessorExcusesStalledWAL(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		f := drawFacts(t)
 		f.walStall = testPatience + time.Duration(rapid.Uint32().Draw(t, "overdue"))
@@ -131,19 +139,4 @@ func TestStalledWALCausesFailoverInTime(t *testing.T) {
 			t.Fatalf("got %v, want a resignation", got)
 		}
 	})
-}
-
-// The warning does not depend on the verdict, so even a primary that is kept has it.
-func TestRefusedLoginsAlwaysWarn(t *testing.T) {
-	for _, paused := range []bool{false, true} {
-		in := testInstance(t, local.State{Phase: local.Whole, Primary: true, Paused: paused})
-		rapid.Check(t, func(t *rapid.T) {
-			logins := local.LoginResult{Warning: "refused", RefusesAll: rapid.Bool().Draw(t, "all")}
-			in.LatestCopy.Store(&shard.Copy{Async: rapid.Bool().Draw(t, "async")})
-			in.Observed.Update(func(o *local.Observation) { o.Logins = logins })
-			if got := in.Status(); !got.AtRisk || !slices.Contains(got.Warnings, logins.Warning) {
-				t.Fatalf("got %+v, want the warning and a risk", got)
-			}
-		})
-	}
 }

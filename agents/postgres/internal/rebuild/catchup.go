@@ -124,7 +124,7 @@ func (r *Rebuilder) cloneBackup(ctx context.Context, to server.Server, tablespac
 	return err == nil
 }
 
-// replace.chooseBackup returns the last backup in the leader's history, unless its recovery would take longer than a
+// chooseBackup returns the last backup in the leader's history, unless its recovery would take longer than a
 // clone.
 func (r *Rebuilder) chooseBackup(ctx context.Context) (b backup.Backup, _ error) {
 	p, err := archive.QueryProgress(ctx, r.leader.Session.Conn)

@@ -12,8 +12,8 @@ const (
 	cloneStallTimeout = 10 * time.Minute
 	// fetchAheadBytes limits the WAL from the archive that waits in a standby's pg_wal: some seconds of replay.
 	fetchAheadBytes = 256 << 20
-	// fetchedReplayTimeout is how long a standby may show no progress on such WAL before it is cloned. A server that is
-	// not consistent yet shows its progress only at each restartpoint, by default every five minutes.
+	// fetchedReplayTimeout is how long a standby may show no progress on WAL from the archive before it is cloned. A
+	// server that is not consistent yet shows its progress only at each restartpoint, by default every five minutes.
 	fetchedReplayTimeout = 10 * time.Minute
 	// A copy is cloned from a backup if the WAL since then is at most max(size of the backup, minReplayBytes).
 	minReplayBytes = 1 << 30

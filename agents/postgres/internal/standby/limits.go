@@ -12,7 +12,8 @@ const (
 	// maxSlotAdvance limits the bytes of WAL that a standby decodes for one slot in one upkeep. Decoding them takes
 	// much less than session.QueryTimeout.
 	maxSlotAdvance = 128 << 20
-	// trimTimeout limits that checkpoint and the restartpoint. It is the default of checkpoint_timeout.
+	// trimTimeout limits the checkpoint and the restartpoint with which a standby removes WAL. It is the default of
+	// checkpoint_timeout.
 	trimTimeout = 5 * time.Minute
 	// resumeReplayAfter is how long commits may wait for a standby whose replay is paused, before the agent resumes the
 	// replay. It gives another standby time to restart. After a failover, local.StuckAfter applies instead.

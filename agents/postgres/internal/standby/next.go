@@ -23,7 +23,7 @@ type facts struct {
 	epoch     shard.Epoch // at which the copy follows
 	leader    wal.Source
 	foreign   bool // the leader is a foreign primary
-	adoptable bool // the data directory is listed under adopt, and is not empty
+	adoptable bool // the copy has no data, but its directory is listed under adopt, and is not empty
 
 	restarted  bool          // this task has started the server
 	stuckFor   time.Duration // how long the attached copy has failed to stream
@@ -42,8 +42,8 @@ type facts struct {
 type ownWAL struct {
 	err           error // why it cannot be described
 	end           wal.End
-	fork          uint64 // the LSN up to which the leader has the same WAL
-	newestHistory shard.Epoch
+	fork          uint64      // the LSN up to which the leader has the same WAL; only if the standby has diverged
+	newestHistory shard.Epoch // only if it is attached, and has not diverged
 }
 
 // recoveryPoint is the position from which on the server is consistent, according to pg_control.

@@ -101,6 +101,7 @@ var traits = map[string]func(*world){
 	"no session":        func(w *world) { w.wal.end.NoSession = errTest },
 	"no position":       func(w *world) { w.wal.err = errTest },
 	"no pg_control":     func(w *world) { w.needed.readable = false },
+	"fork removed":      func(w *world) { w.leaderHasFrom = testFork + 1 },
 	"WAL removed":       func(w *world) { w.leaderHasFrom = 2 * testFork },
 	"archive":           func(w *world) { w.hasRepository = true },
 	"broken archive":    func(w *world) { w.hasRepository, w.archiveErr = true, errTest },
@@ -119,6 +120,7 @@ func TestNext(t *testing.T) {
 		"new":                            clone,
 		"new, adoptable":                 adopt,
 		"partial, adoptable":             clone,
+		"new, partial, adoptable":        clone,
 		"lost, adoptable":                clone,
 		"lost, paused":                   freeze,
 		"superseded":                     clone,
@@ -134,6 +136,7 @@ func TestNext(t *testing.T) {
 		"diverged, rewound":           rewind,
 		"diverged, rewound too often": clone,
 		"diverged, WAL removed":       clone,
+		"diverged, fork removed":      clone,
 		"diverged, paused":            wait,
 		"diverged, recovering":        stream,
 		"diverged, recovering, stuck": rewind,
@@ -146,6 +149,7 @@ func TestNext(t *testing.T) {
 		"stuck, WAL removed, archive":        fetch,
 		"stuck, WAL removed, broken archive": clone,
 
+		"stuck, no position, WAL removed":                       wait,
 		"stuck, no position, rewound elsewhere":                 clone,
 		"stuck, no position, rewound, WAL removed, archive":     clone,
 		"stuck, no position, from backup, WAL removed, archive": fetch,
@@ -159,6 +163,15 @@ func TestNext(t *testing.T) {
 	} {
 		if all, got := worldWith(strings.Split(names, ", ")).run(t); got != want {
 			t.Errorf("%s: got %q, want %q at the end", names, all, want)
+		}
+	}
+}
+
+func TestCloneOfDivergedCopySavesItsWAL(t *testing.T) {
+	for _, reason := range []string{"rewound too often", "WAL removed"} {
+		all, last := worldWith([]string{"diverged", reason}).run(t)
+		if last != clone || !slices.Contains(all, setAside) {
+			t.Errorf("%s: got %q, want %q before the clone", reason, all, setAside)
 		}
 	}
 }

@@ -32,7 +32,7 @@ func (s *task) repair(ctx context.Context) error {
 		epoch:       s.copy.Epoch,
 		leader:      s.leader.Source,
 		foreign:     s.copy.Upstream != "",
-		adoptable:   s.local.Adopts && !supervisor.IsEmpty(s.local.Server.Data),
+		adoptable:   s.local.Adopts && !s.local.State.Load().HasData() && !supervisor.IsEmpty(s.local.Server.Data),
 		restarted:   !s.local.StartedAt().Before(s.started),
 		leaderLacks: map[uint64]bool{},
 	}
@@ -52,8 +52,12 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 	switch d.action {
 	case readOwnWAL:
 		end, err := s.localPosition(ctx)
-		fork := s.leader.ForkPoint(end.Epoch).Offset
-		f.own = &ownWAL{err: err, end: end, fork: fork, newestHistory: s.local.WAL.NewestHistory()}
+		f.own = &ownWAL{err: err, end: end}
+		if err == nil && f.leader.Diverged(end.Position) {
+			f.own.fork = s.leader.ForkPoint(end.Epoch).Offset
+		} else if err == nil && f.state.Attached == f.epoch { // listing pg_wal would slow down a failover
+			f.own.newestHistory = s.local.WAL.NewestHistory()
+		}
 	case readRecoveryPoint:
 		at, err := s.local.WAL.MinRecoveryPoint(ctx)
 		f.recoveryPoint = &recoveryPoint{at: at, readable: err == nil}

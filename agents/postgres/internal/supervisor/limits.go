@@ -13,7 +13,7 @@ const (
 	otherWriterWait = time.Second
 	otherWriterAge  = 10 * time.Second
 	// pollMin is the shortest interval at which the agent polls a server for a change. The interval grows to a tenth of
-	// the time waited, and at most to tick.
+	// the time waited, and at most to Tick.
 	pollMin = 2 * time.Millisecond
 	// DiskProbeInterval is the pause between two test writes to a disk. Each costs a commit of the file system's
 	// journal, and the pause adds to a failover.

@@ -65,7 +65,7 @@ func (s *Store[T]) Update(change func(*T)) error {
 	return nil
 }
 
-// RemoveFile deletes the file. The state in memory stays until reset is called.
+// RemoveFile deletes the file. The state in memory stays until Reset is called.
 func (s *Store[T]) RemoveFile() error { return os.RemoveAll(s.path) }
 
 // Reset sets the state in memory to the zero value.
