@@ -98,7 +98,8 @@ func isHiddenFlag(commandLine string) bool {
 	if !isFlag {
 		return false
 	}
-	_, err := execute(binary, command+" --help -"+name+" value") // --help ignores an argument that is left over
+	// 0 is a valid string, number and duration. After a boolean flag it is left over, and --help ignores it.
+	_, err := execute(binary, command+" --help -"+name+" 0")
 	return err == nil
 }
 
