@@ -187,6 +187,7 @@ func (f *shardNode) ListShards(
 ) (*clusterpb.ListShardsResponse, error) {
 	return &clusterpb.ListShardsResponse{
 		Group: &clusterpb.ShardGroupStatus{Record: f.group},
+		Next:  (req.First + 1) % uint32(len(f.ranges)),
 		Shards: []*clusterpb.ShardStatus{{
 			Shard: req.First, Descriptor_: f.ranges[req.First].Descriptor_, Copies: []*clusterpb.CopyStatus{
 				{

@@ -114,11 +114,6 @@ func currentAcks(rec *metapb.KeyspaceRecord, list *clusterpb.ListShardsResponse)
 	return strings.ReplaceAll(enumString("SHARD_ACKS_", acks.String()), "_", "-")
 }
 
-// shardCount returns the present number of a group's shards. A node of version 0.2 sends only the group's record.
-func shardCount(g *clusterpb.ShardGroupStatus) uint32 {
-	return cmp.Or(g.GetShards(), g.GetRecord().GetShardGroup().GetShards())
-}
-
 func toGroupStatusView(g *clusterpb.ShardGroupStatus) groupStatusView {
 	totals := diagnosis.TotalsOf(g)
 	v := groupStatusView{

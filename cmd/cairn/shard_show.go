@@ -53,7 +53,7 @@ STATE:
 			for _, st := range resp.Shards {
 				views = append(views, toShardView(st))
 			}
-			first, more = nextPage(first, resp)
+			first, more = resp.Next, resp.Next != 0
 		}
 		if len(views) > 0 && views[0].Span != nil {
 			slices.SortFunc(views, func(a, b shardView) int {
@@ -64,15 +64,6 @@ STATE:
 	}
 	runWithClient(c, e, groupTimeout, action)
 	return c
-}
-
-// nextPage returns where a listing continues after the page that starts at first, or false after the last page.
-func nextPage(first uint32, resp *clusterpb.ListShardsResponse) (next uint32, more bool) {
-	if cli.IsPartitioned(resp.Group.GetRecord()) {
-		return resp.Next, resp.Next != 0
-	}
-	next = first + uint32(len(resp.Shards)) // a node of version 0.2 does not set resp.Next
-	return next, next < shardCount(resp.Group)
 }
 
 func newShardShow(e cli.Env) *cobra.Command {

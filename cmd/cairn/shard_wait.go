@@ -53,13 +53,12 @@ func (w *shardWait) awaitComplete(ctx context.Context, group string) error {
 		for _, st := range resp.Shards {
 			if reason := whyNotReady(st); reason != "" {
 				req.First = st.Shard
-				return fmt.Sprintf("%s (%d of %d shards are ready)", reason, ready, shardCount(resp.Group)), false
+				return fmt.Sprintf("%s (%d of %d shards are ready)", reason, ready, resp.Group.GetShards()), false
 			}
 			ready++
 		}
-		next, more := nextPage(req.First, resp)
-		req.First = next
-		return "", !more
+		req.First = resp.Next
+		return "", resp.Next == 0
 	})
 }
 

@@ -29,7 +29,7 @@ func (stuckShard) ListShards(
 		Copies: []*clusterpb.CopyStatus{{NodeId: 1, Serves: true}, {NodeId: 2, Waiting: "disk full"}},
 	}
 	return &clusterpb.ListShardsResponse{
-		Group:  &clusterpb.ShardGroupStatus{Record: group},
+		Group:  &clusterpb.ShardGroupStatus{Record: group, Shards: 1},
 		Shards: []*clusterpb.ShardStatus{shard},
 	}, nil
 }
