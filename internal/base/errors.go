@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// Errors of a request that reached a node. Each contains what the caller needs to continue. node/server maps them to
+// Errors of a request that reached a node. Each contains what the caller needs to continue. node/service maps them to
 // gRPC status codes.
 
 // NotLeader reports that this replica cannot serve the request, which had no effect. Retry on HintNode if it is known.

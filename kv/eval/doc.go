@@ -1,6 +1,6 @@
 // Package eval implements the state machine for key-value commands: (reader, command) → (writes, response, events). The
 // code is pure. Every replica runs it in log order and produces the same bytes. Clients see the behaviour of etcd 3.7,
-// although a node reports version 3.6 (EtcdVersion in node/server).
+// although a node reports version 3.6 (EtcdVersion in node/etcdapi).
 //
 // A write is evaluated when it is applied. Applier.Apply first validates the whole command: it checks that the keys are
 // in the range, evaluates the comparisons, and checks each operation of the chosen branch. Only then does it write, so
