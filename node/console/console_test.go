@@ -268,6 +268,24 @@ func TestHistoryHasProblemsOfTheTimeWithoutPages(t *testing.T) {
 	})
 }
 
+func TestOldSurveyHidesNoNewOutage(t *testing.T) {
+	warning := &clusterpb.Problem{Subjects: &clusterpb.ProblemSubjects{}}
+	nodes := []*clusterpb.NodeInfo{{Record: &metapb.NodeRecord{NodeId: 2}}}
+	s := &sample{
+		members: &clusterpb.ListNodesResponse{ToldBy: 1, Nodes: nodes},
+		nodes:   map[uint64]nodeEntry{2: {Down: true}},
+		survey:  &survey{problems: []*clusterpb.Problem{warning}},
+		view:    view{},
+	}
+	if got := s.addProblems(nil /* records */); got != 2 {
+		t.Errorf("node down since the survey: got %d problems, want 2", got)
+	}
+	s.survey.inferredBefore = s.inferred
+	if got := s.addProblems(nil /* records */); got != 1 {
+		t.Errorf("node that has answered a later survey: got %d problems, want 1", got)
+	}
+}
+
 func TestSurveyKnowsLeaderThatIndexLacks(t *testing.T) {
 	shard := &metapb.RangeDescriptor{
 		RangeId:     100,

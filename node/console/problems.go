@@ -2,23 +2,30 @@ package console
 
 import (
 	"cmp"
+	"fmt"
+	"slices"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/meta/diagnosis"
 )
 
 // addProblems adds the problems to the view, and returns their number. records may be nil.
 //
-// The problems are those of the last survey, as cairn status would have listed them. If there is no survey, or it has
-// found none, they are inferred from heartbeats and records. So the history also has problems for the time when no page
-// was open, and an old survey cannot claim that all is well after a node has failed.
+// The problems are those of the last survey, as cairn status would have listed them. Before them come the problems
+// that have appeared in heartbeats and records since that survey began, so that an old survey hides no new outage.
+// Without a survey these are all that is known, and give the history its problems for the time when no page was open.
 func (s *sample) addProblems(records *diagnosis.Records) int {
-	problems := s.survey.problems
-	if len(problems) == 0 {
-		isDown := func(node uint64) bool { return s.nodes[node].Down }
-		cluster := diagnosis.Infer(s.members, *cmp.Or(records, &diagnosis.Records{}), isDown)
-		cluster.Stuck = s.stuck
-		problems = diagnosis.Problems(cluster)
+	isDown := func(node uint64) bool { return s.nodes[node].Down }
+	cluster := diagnosis.Infer(s.members, *cmp.Or(records, &diagnosis.Records{}), isDown)
+	cluster.Stuck = s.stuck
+	s.inferred = diagnosis.Problems(cluster)
+
+	covered := map[string]bool{}
+	for _, p := range slices.Concat(s.survey.problems, s.survey.inferredBefore) {
+		covered[identityOf(p)] = true
 	}
+	isCovered := func(p *clusterpb.Problem) bool { return covered[identityOf(p)] }
+	problems := append(slices.DeleteFunc(slices.Clone(s.inferred), isCovered), s.survey.problems...)
 	for rank, p := range problems[:min(len(problems), maxProblems)] {
 		s.view[key("problem", uint64(rank))] = problemEntry{
 			Kind:      diagnosis.KindName(p.Kind),
@@ -33,4 +40,9 @@ func (s *sample) addProblems(records *diagnosis.Records) int {
 		}
 	}
 	return len(problems)
+}
+
+// identityOf returns what stays the same while a problem lasts.
+func identityOf(p *clusterpb.Problem) string {
+	return fmt.Sprintln(p.Kind, p.Subjects.Nodes, p.Subjects.Keyspace, p.Subjects.Operation)
 }

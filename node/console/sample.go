@@ -28,7 +28,8 @@ type sample struct {
 
 	view           view
 	nodes          map[uint64]nodeEntry
-	stuck          map[uint64]string // by misplaced range: why it cannot move, or ""
+	stuck          map[uint64]string    // by misplaced range: why it cannot move, or ""
+	inferred       []*clusterpb.Problem // from heartbeats and records alone
 	maxGroupShards uint32
 }
 
@@ -77,7 +78,12 @@ func (s *sampler) run(ctx context.Context) {
 		if !surveying && s.surveyDue() {
 			q := s.nextSurveyRequest()
 			surveying = true
-			s.running.Go(func() { surveys <- newSurvey(s.cfg.Inspector.Inspect(ctx, q), q.Events.After) })
+			inferred := s.last.inferred
+			s.running.Go(func() {
+				result := newSurvey(s.cfg.Inspector.Inspect(ctx, q), q.Events.After)
+				result.inferredBefore = inferred
+				surveys <- result
+			})
 		}
 	}
 }

@@ -24,8 +24,9 @@ type survey struct {
 	omitted uint64            // number of events that were left out
 	next    map[uint64]uint64 // by node: the position of the last event that was read
 
-	problems     []*clusterpb.Problem
-	explanations inspect.Explanations // for the next survey
+	problems       []*clusterpb.Problem
+	inferredBefore []*clusterpb.Problem // sample.inferred at the start of the survey, which supersedes them
+	explanations   inspect.Explanations // for the next survey
 }
 
 // newSurvey indexes the result of an inspection, which has read the events after the given positions.

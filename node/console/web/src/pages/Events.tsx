@@ -24,7 +24,7 @@ export function describe(e: Event) {
   const sameShard = e.shard === undefined || cluster().range.get(e.range ?? 0)?.shard === e.shard
   const subject = e.range && sameShard ? `r${e.range}` : e.shard === undefined ? e.group : `${e.group}/${e.shard}`
   if (e.kind === 'leader_changed') return `n${e.node} leads ${subject}${e.peer ? ` after n${e.peer}` : ''}: ${e.text}`
-  if (e.kind === 'operation' || e.text.startsWith('operation ')) return e.text
+  if (e.kind === 'operation') return e.text
   return `${e.kind === 'placement' && subject ? subject : `n${e.node}${subject ? `, ${subject}` : ''}`}: ${e.text || label(e.kind)}`
 }
 
