@@ -197,9 +197,10 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		},
 	}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
+	cluster := operations.NewCluster(m.router, nodeStatus{m.members, m, self})
 	m.ops = operations.New(operations.Config{
 		Node:       self,
-		Cluster:    operations.NewCluster(m.router, nodeStatus{m.members, m, self}),
+		Cluster:    cluster,
 		Store:      opsStore{m.store, m.shards, m.transport.Peers},
 		Status:     n.server.Cluster().FullStatus,
 		Targets:    m.delivery.Targets,
@@ -217,7 +218,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Shortages: m.router.Shortages(),
 		Logger:    log,
 	})
-	m.inspector = n.newInspector(m)
+	m.inspector = n.newInspector(m, cluster)
 	m.problems = inspect.NewCounter(m.inspector)
 	m.console = n.newConsole(m)
 	m.maintenance, err = maintenance.New(maintenance.Config{

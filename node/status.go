@@ -218,14 +218,14 @@ func (s nodeStatus) NodeStatus(
 
 // newInspector connects the inspector to the parts that it reads. It may be used only after these parts were provided
 // to the server.
-func (n *Node) newInspector(m *member) *inspect.Inspector {
+func (n *Node) newInspector(m *member, cluster operations.Cluster) *inspect.Inspector {
 	return inspect.New(inspect.Config{
 		ClusterID: n.disk.Identity().ClusterId,
 		Self:      n.server.Cluster(),
 		Members:   m.members,
 		Router:    m.router,
 		Dial:      n.dialMembers(),
-		Explain:   m.ops.Explain,
+		Explain:   cluster.Explain,
 		RoundTrip: m.store.RoundTrip,
 		Timeout:   operations.StatusTimeout,
 		Fanout:    operations.StatusFanout,

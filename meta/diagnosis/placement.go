@@ -17,21 +17,24 @@ import (
 // Placement finds the ranges that are not where they should be. It only selects the ranges about which it is worth
 // asking a scheduler, which alone knows whether they can move.
 type Placement struct {
-	nodes       map[uint64]*metapb.NodeRecord   // without former members
-	stored      map[uint64]*metapb.PolicyRecord // by keyspace
-	constraints map[uint64][]*metapb.Constraint // by keyspace
+	nodes        map[uint64]*metapb.NodeRecord   // without former members
+	leadsNothing map[uint64]bool                 // by node, according to its last heartbeat
+	stored       map[uint64]*metapb.PolicyRecord // by keyspace
+	constraints  map[uint64][]*metapb.Constraint // by keyspace
 }
 
 // NewPlacement prepares the checks for the ranges in the records.
 func NewPlacement(members *clusterpb.ListNodesResponse, records Records) *Placement {
 	p := &Placement{
-		nodes:       map[uint64]*metapb.NodeRecord{},
-		stored:      map[uint64]*metapb.PolicyRecord{},
-		constraints: map[uint64][]*metapb.Constraint{},
+		nodes:        map[uint64]*metapb.NodeRecord{},
+		leadsNothing: map[uint64]bool{},
+		stored:       map[uint64]*metapb.PolicyRecord{},
+		constraints:  map[uint64][]*metapb.Constraint{},
 	}
 	for _, n := range members.GetNodes() {
 		if !liveness.IsFinal(n.Record.State) {
 			p.nodes[n.Record.NodeId] = n.Record
+			p.leadsNothing[n.Record.NodeId] = n.Health.GetLoad() != nil && n.Health.Load.Leaders == 0
 		}
 	}
 	ofCluster := policy.Of(records.Policies, 0 /* ks: the whole cluster */)
@@ -73,7 +76,7 @@ func (p *Placement) Violated(d *metapb.RangeDescriptor) string {
 	return ""
 }
 
-// Misplaced reports whether a range has to move, but no move is under way. If leader is 0, any voter may be the leader.
+// Misplaced reports whether a range has to move, but no move is under way. leader is 0 if it is unknown.
 func (p *Placement) Misplaced(d *metapb.RangeDescriptor, leader uint64) bool {
 	mustLeave := false
 	for _, r := range d.Replicas {
@@ -83,7 +86,7 @@ func (p *Placement) Misplaced(d *metapb.RangeDescriptor, leader uint64) bool {
 		case !votes:
 			return false
 		case n == nil, n.State == metapb.NodeState_NODE_STATE_LEAVING, n.State == metapb.NodeState_NODE_STATE_FAILED,
-			n.Draining && (leader == r.NodeId || leader == 0):
+			n.Draining && (leader == r.NodeId || leader == 0 && !p.leadsNothing[r.NodeId]):
 			mustLeave = true
 		}
 	}
@@ -91,9 +94,9 @@ func (p *Placement) Misplaced(d *metapb.RangeDescriptor, leader uint64) bool {
 }
 
 // WhyStuck returns why the planner cannot move a range, or "" if the range is not stuck. If a constraint has excluded
-// the last candidate nodes, the reason names that constraint.
+// the last candidate nodes, the reason names that constraint. x may be nil.
 func WhyStuck(x *metapb.Explanation) string {
-	if !x.Stuck {
+	if !x.GetStuck() {
 		return ""
 	}
 	for _, rule := range slices.Backward(x.Sieve) {

@@ -32,7 +32,9 @@ type Config struct {
 	// Dial connects to another node.
 	Dial membership.Dialer
 	// Explain asks the scheduler of a range to explain the range's placement.
-	Explain func(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
+	Explain func(
+		ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID,
+	) (*metapb.Explanation, base.NodeID, error)
 	// RoundTrip returns the usual round trip to other nodes.
 	RoundTrip func() time.Duration
 	// Timeout limits the wait for a node's response to a status request, and Fanout the nodes that are asked at once.
@@ -108,8 +110,8 @@ func (in *Inspector) Inspect(ctx context.Context, req Request) *Result {
 		reading.Go(func() {
 			in.cfg.Members.WantAllHealth(base.HeartbeatTimeout)
 			r.Cluster.Members = in.Members()
+			r.Cluster.Records, r.Explanations, r.Cluster.Gaps = in.readPlacement(ctx, req, r.Cluster.Members)
 		})
-		reading.Go(func() { r.Cluster.Records, r.Explanations, r.Cluster.Gaps = in.readPlacement(ctx, req) })
 	}
 	in.collectStatus(ctx, req, r)
 	reading.Wait()
@@ -154,6 +156,9 @@ func (in *Inspector) collectStatus(ctx context.Context, req Request, r *Result) 
 		names = in.keyspaceNames(ctx)
 	}
 	nameKeyspaces(status, names)
+	for _, a := range r.Databases {
+		convertOldWarnings(a)
+	}
 	for _, group := range groups {
 		status.ShardGroups = append(status.ShardGroups, in.GroupStatus(ctx, group, r.Databases))
 	}

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -111,22 +113,46 @@ func TestFewNodesCountProblems(t *testing.T) {
 func TestRepeatedInspectionsExplainAllRanges(t *testing.T) {
 	in := (&lonelyNode{}).inspector()
 	var failure error
-	in.cfg.Explain = func(context.Context, base.RangeID, base.NodeID) (*metapb.Explanation, base.NodeID, error) {
+	in.cfg.Explain = func(
+		context.Context, *metapb.RangeDescriptor, base.NodeID,
+	) (*metapb.Explanation, base.NodeID, error) {
 		return &metapb.Explanation{Stuck: true, Reason: "no node"}, 1, failure
 	}
-	var misplaced []uint64
+	var misplaced []*metapb.RangeDescriptor
 	for id := range uint64(maxExplained + 10) {
-		misplaced = append(misplaced, id)
+		misplaced = append(misplaced, &metapb.RangeDescriptor{RangeId: id})
 	}
 	var x Explanations
 	for _, want := range []int{maxExplained, len(misplaced)} {
-		x, _ = in.explain(t.Context(), misplaced, x)
-		if len(x.stuck) != want {
-			t.Errorf("got %d explanations, want %d", len(x.stuck), want)
+		var err error
+		x, err = in.explain(t.Context(), misplaced, x)
+		if len(x.stuck) != want || (err == nil) != (want == len(misplaced)) {
+			t.Errorf("got %d explanations, %v; want %d, and an error if some are missing", len(x.stuck), err, want)
 		}
+	}
+	failure = status.Error(codes.NotFound, "merged")
+	if _, err := in.explain(t.Context(), misplaced[:1], Explanations{}); err != nil {
+		t.Errorf("range that is gone: got %v, want no error", err)
 	}
 	failure = errors.New("no scheduler")
 	if x, err := in.explain(t.Context(), misplaced[:1], x); len(x.stuck) != 1 || !errors.Is(err, failure) {
 		t.Errorf("got %v, %v; want only the range that is still misplaced, and %v", x.stuck, err, failure)
+	}
+}
+
+func TestCopiesOnOldNodesKeepTheirWarnings(t *testing.T) {
+	for version, want := range map[string]int{"0.3.0": 1, base.Release: 0} {
+		agent := &clusterpb.AgentStatus{Group: "orders"}
+		convertOldWarnings(Answer{Status: &clusterpb.NodeStatusResponse{
+			Node:   &metapb.NodeRecord{Version: version},
+			Agents: []*clusterpb.AgentStatus{agent},
+			Shards: []*clusterpb.ShardStatus{{
+				Descriptor_: &metapb.RangeDescriptor{Shard: &metapb.ShardSettings{Group: "orders"}},
+				Copies:      []*clusterpb.CopyStatus{{Warnings: []string{"the disk is almost full"}}},
+			}},
+		}})
+		if len(agent.Warnings) != want {
+			t.Errorf("version %s: got %v, want %d converted warnings", version, agent.Warnings, want)
+		}
 	}
 }

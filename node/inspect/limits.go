@@ -23,9 +23,12 @@ const (
 	// placementTimeout limits the reads and the explanations together, so that cairn status, which waits for 10 s, gets
 	// its answer.
 	placementTimeout = 7 * time.Second
-	// maxExplained limits the ranges that one inspection asks the schedulers about. The others get their turn in later
-	// inspections (see Request.Previous).
-	maxExplained = 64
+	// maxExplained limits the new ranges that one inspection asks the schedulers about. It covers the decommission of a
+	// node in most clusters. maxRefreshed limits those that it asks about again: the others get their turn in later
+	// inspections (see Request.Previous). explainFanout limits the requests at a time, which delay a scheduler's work.
+	maxExplained  = 1024
+	maxRefreshed  = 64
+	explainFanout = 16
 
 	// countInterval is the least time between two inspections for the metric, plus countPerNode and countPerRange, so
 	// that their share of a core and of the network stays about the same at every size.

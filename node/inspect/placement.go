@@ -2,24 +2,30 @@ package inspect
 
 import (
 	"context"
+	"fmt"
+	"maps"
+	"sync"
 
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/diagnosis"
 )
 
-// Explanations is what the schedulers have said about misplaced ranges. One inspection asks about only some of these
-// ranges, so the next one continues with the others. The zero value is empty, and a value is immutable.
+// Explanations is what the schedulers have said about misplaced ranges. They save a caller that inspects
+// repeatedly from asking about all ranges each time. The zero value is empty, and a value is immutable.
 type Explanations struct {
 	stuck map[uint64]string // see diagnosis.Cluster.Stuck
-	asked int               // number of ranges explained so far; the next inspection continues from there
+	asked int               // number of explanations refreshed so far; the next inspection continues from there
 }
 
 // readPlacement reads the records, and finds out which of their ranges cannot move.
 func (in *Inspector) readPlacement(
-	ctx context.Context, req Request,
+	ctx context.Context, req Request, members *clusterpb.ListNodesResponse,
 ) (diagnosis.Records, Explanations, []diagnosis.Gap) {
 	ctx, cancel := context.WithTimeout(ctx, placementTimeout)
 	defer cancel()
@@ -31,7 +37,6 @@ func (in *Inspector) readPlacement(
 			return diagnosis.Records{}, req.Previous, []diagnosis.Gap{gap}
 		}
 	}
-	members := in.Members()
 	if members.ToldBy == 0 { // the schedulers probably do not run either, and the diagnosis reports the missing health
 		return *records, Explanations{}, nil
 	}
@@ -44,7 +49,9 @@ func (in *Inspector) readPlacement(
 }
 
 // misplacedRanges returns the ranges that have to move, in the order of the index.
-func (in *Inspector) misplacedRanges(members *clusterpb.ListNodesResponse, records diagnosis.Records) (ids []uint64) {
+func (in *Inspector) misplacedRanges(
+	members *clusterpb.ListNodesResponse, records diagnosis.Records,
+) (misplaced []*metapb.RangeDescriptor) {
 	placement := diagnosis.NewPlacement(members, records)
 	for _, d := range records.Ranges {
 		leader := d.ShardLeader.GetNodeId()
@@ -52,37 +59,59 @@ func (in *Inspector) misplacedRanges(members *clusterpb.ListNodesResponse, recor
 			leader = uint64(in.cfg.Router.Where(base.KeyspaceID(d.KeyspaceId), d.Start).Leader)
 		}
 		if placement.Misplaced(d, leader) {
-			ids = append(ids, d.RangeId)
+			misplaced = append(misplaced, d)
 		}
 	}
-	return ids
+	return misplaced
 }
 
-// explain asks the schedulers about as many misplaced ranges as its limits allow. The other ranges keep their previous
-// explanations. It also returns an error if a scheduler has failed, or if none has answered in time.
+// explain asks the schedulers about the misplaced ranges that have no previous explanation, and about some of the
+// others. It also returns an error if a scheduler has failed, or if its limits leave a range without an explanation.
 func (in *Inspector) explain(
-	ctx context.Context, misplaced []uint64, previous Explanations,
-) (x Explanations, failure error) {
-	ctx, cancel := context.WithTimeout(ctx, in.readTimeout())
-	defer cancel()
-	x = Explanations{stuck: map[uint64]string{}, asked: previous.asked}
-	for _, id := range misplaced {
-		if reason, ok := previous.stuck[id]; ok {
-			x.stuck[id] = reason
+	ctx context.Context, misplaced []*metapb.RangeDescriptor, previous Explanations,
+) (Explanations, error) {
+	x := Explanations{stuck: map[uint64]string{}, asked: previous.asked}
+	var toAsk, known []*metapb.RangeDescriptor
+	for _, d := range misplaced {
+		if reason, ok := previous.stuck[d.RangeId]; ok {
+			x.stuck[d.RangeId] = reason
+			known = append(known, d)
+		} else if len(toAsk) < maxExplained {
+			toAsk = append(toAsk, d)
 		}
 	}
-	for i := range min(len(misplaced), maxExplained) {
-		id := misplaced[x.asked%len(misplaced)]
-		explanation, _, err := in.cfg.Explain(ctx, base.RangeID(id), 0 /* from: any node */)
-		switch {
-		case err == nil:
-			x.stuck[id] = diagnosis.WhyStuck(explanation)
-		case ctx.Err() != nil && i > 0:
-			return x, failure
-		default:
-			failure = err
-		}
+	for range min(len(known), maxRefreshed) {
+		toAsk = append(toAsk, known[x.asked%len(known)])
 		x.asked++
 	}
-	return x, failure
+	reasons, err := in.askSchedulers(ctx, toAsk)
+	maps.Copy(x.stuck, reasons)
+	if err == nil && len(x.stuck) < len(misplaced) {
+		err = fmt.Errorf("there are %d, and one request examines at most %d", len(misplaced), maxExplained)
+	}
+	return x, err
+}
+
+// askSchedulers returns why each range cannot move, or "" if it can. After an error, some ranges are missing.
+func (in *Inspector) askSchedulers(ctx context.Context, ranges []*metapb.RangeDescriptor) (map[uint64]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, in.readTimeout())
+	defer cancel()
+	var mu sync.Mutex
+	reasons := map[uint64]string{}
+	var g errgroup.Group
+	g.SetLimit(explainFanout)
+	for _, d := range ranges {
+		g.Go(func() error {
+			explanation, _, err := in.cfg.Explain(ctx, d, 0 /* from: any node */)
+			if err != nil && status.Code(err) != codes.NotFound { // a range that was merged or dropped is not stuck
+				return err
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			reasons[d.RangeId] = diagnosis.WhyStuck(explanation)
+			return nil
+		})
+	}
+	err := g.Wait()
+	return reasons, err
 }
