@@ -108,11 +108,18 @@ groups:
       - alert: CairnProblem
         # The other kinds have their own alerts.
         expr: >-
-          max by (job, kind) (cairn_problems{kind=~"unchecked|no_quorum|alarm|symptom|revision_ahead|copy_warning|shard_hot|database_unhealthy|rollout_failed|settings_differ"}) > 0
+          max by (job, kind) (cairn_problems{kind=~"unchecked|no_quorum|alarm|node_warning|node_not_active|symptom|revision_ahead|copy_warning|shard_hot|database_unhealthy|rollout_failed|settings_differ"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "The cluster has a problem of the kind {{ $labels.kind }}. cairn status names the cause and the next step."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/reference/problems.md#where-problems-appear
+      - alert: CairnProblemsUnknown
+        expr: max by (job) (cairn_node_member) == 1 unless max by (job) (cairn_problems)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No node reports the problems of the cluster. Check that all nodes are scraped, and run cairn status."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/reference/problems.md#where-problems-appear
   - name: cairn-leaders
     rules:

@@ -169,3 +169,14 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: '{job="cairn-bad", alertname="CairnLeasesLost"}', value: 1}
+  # A cluster in which no node counts the problems is not known to be well.
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_node_member{job="cairn-ok"}', values: 1x20}
+      - {series: 'cairn_problems{job="cairn-ok", kind="alarm"}', values: 0x20}
+      - {series: 'cairn_node_member{job="cairn-bad"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{job="cairn-bad", alertname="CairnProblemsUnknown"}', value: 1}
