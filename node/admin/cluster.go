@@ -72,7 +72,9 @@ func (s *Cluster) NodeStatus(
 		Store:    s.node.Parts().Store.Metrics(),
 		Supports: s.node.Parts().Store.SupportEntries(),
 	}
-	resp.Copying, resp.Report, resp.Security = s.node.Parts().Shards.Copying(), s.node.Parts().Delivery.Report(), s.node.Security()
+	resp.Copying = s.node.Parts().Shards.Copying()
+	resp.Report = s.node.Parts().Delivery.Report()
+	resp.Security = s.node.Security()
 	resp.UnixMicros = s.node.UnixMicros()
 	for _, a := range s.node.Parts().Maintenance.Raised() {
 		if name := a.Alarm.String(); !slices.Contains(resp.Alarms, name) {

@@ -52,7 +52,11 @@ type sampler struct {
 
 // run samples until the console stops. A survey runs in another goroutine, because it waits for nodes that are down.
 func (s *sampler) run(ctx context.Context) {
-	s.historyFile.file = recorder.Open(recorder.Config{Path: s.cfg.Path, MaxBytes: historyFileBytes, Logger: s.cfg.Logger})
+	s.historyFile.file = recorder.Open(recorder.Config{
+		Path:     s.cfg.Path,
+		MaxBytes: historyFileBytes,
+		Logger:   s.cfg.Logger,
+	})
 	defer s.historyFile.file.Close()
 	s.historyFile.restore(s.history, s.now())
 	timer := time.NewTimer(idleInterval)
