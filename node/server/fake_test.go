@@ -34,7 +34,6 @@ import (
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/security/authz"
 	"github.com/cairndb/cairn/node/service"
-	nodeshards "github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/watch"
 )
 
@@ -113,7 +112,7 @@ func (n *fakeNode) parts(s *Server) service.Parts {
 		Maintenance: n,
 		Operations:  n.operations,
 		Store:       n,
-		Shards:      &nodeshards.Shards{},
+		Shards:      noShards{},
 		Users:       noUsers{},
 		Delivery:    configsync.New(configsync.Config{}),
 		Inspector: inspect.New(inspect.Config{
@@ -129,6 +128,11 @@ func (n *fakeNode) parts(s *Server) service.Parts {
 		}),
 	}
 }
+
+// noShards is a node without copies of shards.
+type noShards struct{ service.Shards }
+
+func (noShards) Copying() []*clusterpb.ShardCopying { return nil }
 
 // noUsers is a cluster without users. The tests of package node have real ones.
 type noUsers struct{ service.Users }
