@@ -17,6 +17,7 @@ import (
 //	in-sync          takeOverSet (choose_insync.go): any copy that is in sync is safe
 //	dataless         takeOverDataless (dataless.go): any copy that is willing may lead
 //
+// Among equal copies, choose and outranks keep the range's leader, which saves a transfer. So does succeedUpstream.
 // To change which of the safe copies wins, change prefer.go, and for an in-sync set takeOverSet. Replicas that have the
 // same answers must choose alike, even if they run different releases. Otherwise they pass the leadership back and
 // forth. TestModel checks that takeOver loses no acknowledged write.
