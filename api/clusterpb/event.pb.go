@@ -143,6 +143,7 @@ type Event struct {
 	PeerNodeId    uint64                 `protobuf:"varint,9,opt,name=peer_node_id,json=peerNodeId,proto3" json:"peer_node_id,omitempty"`                // other node involved, such as the previous leader; 0: none
 	RangeId       uint64                 `protobuf:"varint,10,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`                          // 0: not about a single range
 	RelatedShards []uint32               `protobuf:"varint,11,rep,packed,name=related_shards,json=relatedShards,proto3" json:"related_shards,omitempty"` // the other sources and results of a split or merge; a filter by shard matches them too
+	OperationId   uint64                 `protobuf:"varint,12,opt,name=operation_id,json=operationId,proto3" json:"operation_id,omitempty"`              // 0: not about an operation
 	// Of the audit kinds:
 	Caller        string `protobuf:"bytes,20,opt,name=caller,proto3" json:"caller,omitempty"`                                    // such as "user alice"
 	CallerAddress string `protobuf:"bytes,21,opt,name=caller_address,json=callerAddress,proto3" json:"caller_address,omitempty"` // empty: on the node's machine
@@ -257,6 +258,13 @@ func (x *Event) GetRelatedShards() []uint32 {
 	return nil
 }
 
+func (x *Event) GetOperationId() uint64 {
+	if x != nil {
+		return x.OperationId
+	}
+	return 0
+}
+
 func (x *Event) GetCaller() string {
 	if x != nil {
 		return x.Caller
@@ -360,7 +368,7 @@ var File_api_clusterpb_event_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_event_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/clusterpb/event.proto\x12\x0ecairn.event.v1\"\x8b\x03\n" +
+	"\x19api/clusterpb/event.proto\x12\x0ecairn.event.v1\"\xae\x03\n" +
 	"\x05Event\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x1f\n" +
@@ -375,7 +383,8 @@ const file_api_clusterpb_event_proto_rawDesc = "" +
 	"peerNodeId\x12\x19\n" +
 	"\brange_id\x18\n" +
 	" \x01(\x04R\arangeId\x12%\n" +
-	"\x0erelated_shards\x18\v \x03(\rR\rrelatedShards\x12\x16\n" +
+	"\x0erelated_shards\x18\v \x03(\rR\rrelatedShards\x12!\n" +
+	"\foperation_id\x18\f \x01(\x04R\voperationId\x12\x16\n" +
 	"\x06caller\x18\x14 \x01(\tR\x06caller\x12%\n" +
 	"\x0ecaller_address\x18\x15 \x01(\tR\rcallerAddressB\b\n" +
 	"\x06_shard\"\xcf\x01\n" +

@@ -100,7 +100,8 @@ func (s *survey) mergeEvents(after map[uint64]uint64) {
 			Peer:  e.PeerNodeId,
 			Text:  text,
 
-			Related: e.RelatedShards,
+			Operation: e.OperationId,
+			Related:   e.RelatedShards,
 		})
 	}
 }

@@ -165,5 +165,6 @@ type event struct {
 	Peer  uint64  `json:"peer,omitempty"`
 	Text  string  `json:"text"`
 
-	Related []uint32 `json:"related,omitempty"` // the other shards of a split or merge
+	Operation uint64   `json:"operation,omitempty"`
+	Related   []uint32 `json:"related,omitempty"` // the other shards of a split or merge
 }

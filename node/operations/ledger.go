@@ -185,9 +185,10 @@ func (l *ledger) countEnded(op *metapb.Operation) {
 func (l *ledger) recordEvent(op *metapb.Operation, what string) {
 	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
 		e := &clusterpb.Event{
-			Kind:    clusterpb.Kind_KIND_OPERATION,
-			RangeId: op.RangeId,
-			Message: fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what),
+			Kind:        clusterpb.Kind_KIND_OPERATION,
+			OperationId: op.OpId,
+			RangeId:     op.RangeId,
+			Message:     fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what),
 		}
 		if r := op.Replacement; r != nil {
 			e.Group, e.Shard = r.Group, &r.Shard

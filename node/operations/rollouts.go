@@ -198,8 +198,9 @@ func (d *rolloutDriver) store(ctx context.Context, r *records, c *rollout.Change
 		d.ledger.countEnded(c.Op)
 		d.cfg.Logger.Info("rollout", "id", c.Op.OpId, "what", operation.Describe(c.Op), "step", c.What)
 		d.cfg.Events.Record(&clusterpb.Event{
-			Kind:    clusterpb.Kind_KIND_ROLLOUT,
-			Message: fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What),
+			Kind:        clusterpb.Kind_KIND_ROLLOUT,
+			OperationId: c.Op.OpId,
+			Message:     fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What),
 		})
 	}
 	return err

@@ -98,6 +98,7 @@ export interface Event {
   related?: number[]
   range?: number
   peer?: number
+  operation?: number
   text: string
 }
 

@@ -40,6 +40,8 @@ describe('a database on four nodes', () => {
     await page.getByRole('img', { name: new RegExp(`^${name}: \\d+ copies, 0 leaders`) }).waitFor()
     await page.keyboard.press('4')
     await page.getByRole('row', { name: new RegExp(`Drain ${name} .* done`) }).waitFor()
+    await page.getByRole('link', { name: `Drain ${name}` }).click()
+    await page.locator('ul.log li', { hasText: /operation \d+ \(drain/i }).first().waitFor()
 
     await go(page, `nodes/${name}`)
     await headline(page, 'is drained')

@@ -90,7 +90,7 @@ export function OperationPage({ id }: { id: string }) {
       </div>
       {op.rollout ? <Stages op={op} rollout={op.rollout} /> : <div class="two">{op.total > 0 && <BurnDown op={op} />}{op.active && <Waits op={op} />}</div>}
       <Picture rows={neighbours(op.nodes ?? [])} kind={mainKind()} />
-      <Story about={e => e.text.startsWith(`operation ${id} `)} />
+      <Story about={e => e.operation === op.id} />
     </Page>
   )
 }
