@@ -13,6 +13,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // placement counts the replicas and leaders of each node, as the ranges themselves report them.
@@ -318,5 +320,26 @@ func TestNoChangeIsLeftBehind(t *testing.T) {
 	if all, err := cl.Get(keyspaceCtx(t, "broken"), "", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil ||
 		all.Count != n {
 		t.Errorf("%v, %v", all, err)
+	}
+}
+
+// TestStatusIsNoLoadOnSys: the scheduler would answer such a load by moving leaders away from the node that is asked.
+func TestStatusIsNoLoadOnSys(t *testing.T) {
+	const perSecond = 10
+	c := startCluster(t, 1)
+	pace := time.NewTicker(time.Second / perSecond)
+	defer pace.Stop()
+	for range 10 * perSecond {
+		<-pace.C
+		c.cairn("status")
+	}
+	s, err := c.status(c.procs[0])
+	mustDo(t, err)
+	rates := map[base.RangeID]float64{}
+	for _, r := range s.Ranges {
+		rates[base.RangeID(r.ID)] = r.Rate
+	}
+	if rate, ok := rates[base.RangeSys]; !ok || rate >= perSecond {
+		t.Errorf("got the rates %v, want less than %d requests a second for sys", rates, perSecond)
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
@@ -87,8 +88,12 @@ func (s *Store) RestartLoad(id base.RangeID) {
 	t.descriptor = nil // so that measure does not restart it again
 }
 
-// countRead counts a read.
+// countRead counts a read. It ignores serializable reads of `sys`, with which nodes inspect the cluster: any replica
+// serves them, so that no move of a leader would relieve this node. Watching a cluster must not move its leaders.
 func (s *Store) countRead(id base.RangeID, r *replica, req, resp proto.Message) {
+	if read, ok := req.(*pb.RangeRequest); ok && id == base.RangeSys && read.Serializable {
+		return
+	}
 	t := s.loadStats(id, r)
 	if n, due := t.requests.Add(1), t.nextSample.Load(); n >= due && t.nextSample.CompareAndSwap(due, noSample) {
 		span, ok := load.OfRead(req, resp)
