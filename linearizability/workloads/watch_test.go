@@ -25,7 +25,7 @@ func TestWatchAndLeaseCheckersAcceptCorrectHistories(t *testing.T) {
 		}
 		t.Run(k.Name, func(t *testing.T) {
 			all := map[string]int{}
-			for seed := range seedCount(30) {
+			for seed := range uint64(30) {
 				w := k.New("p/", 0)
 				h := playWatches(w, seed, 6, 1500)
 				for _, v := range violations(w, h) {
