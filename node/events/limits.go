@@ -8,5 +8,5 @@ const (
 	maxText = 512
 	// eventOverhead is the memory of a kept event without its strings, in bytes: the struct, its place in the track,
 	// and the rounding of allocations.
-	eventOverhead = 190
+	eventOverhead = 224
 )
