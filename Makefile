@@ -22,6 +22,9 @@ NOT_TESTED  = $(if $(filter linux,$(shell go env GOOS)),node/e2e,$(LINUX_ONLY))|
 suite  = $(or $($@.$(or $(SUITE),default)),$(error unknown SUITE "$(SUITE)" (valid suites: $(suites))))
 suites = $(sort $(patsubst $@.%,%,$(filter $@.%,$(.VARIABLES))))
 
+# The programs that tests start check all assertions, like the tests themselves. See internal/assert.
+e2e test test-compat test-console test-packages test-servers sim jepsen mutants soak: export DEBUG_ASSERTIONS := 1
+
 ##@ Start here
 
 .PHONY: help
@@ -83,7 +86,7 @@ lint: ## run gofmt, vet, staticcheck and buf, and check that the generated code 
 	@unformatted=$$(gofmt -l .); if [ -n "$$unformatted" ]; then \
 		echo "not formatted; run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet -tags servers ./...
-	go vet -tags invariants ./internal/base
+	go vet -tags invariants ./internal/assert
 	$(STATICCHECK) -tags servers ./...
 	$(BUF) lint
 	tools/proto-check.sh $(BUF)

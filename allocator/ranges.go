@@ -6,12 +6,13 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
 // Put adds or updates a range, and copies its slices. It does not end the range's decision in flight; End does.
 func (s *Snapshot) Put(r Range) {
-	base.Assert(len(r.Replicas) <= base.MaxReplicas, "%s has %d replicas", r.ID, len(r.Replicas))
+	assert.That(len(r.Replicas) <= base.MaxReplicas, "%s has %d replicas", r.ID, len(r.Replicas))
 	at, ok := s.byRange[r.ID]
 	if !ok {
 		at = s.newRow()

@@ -3,6 +3,7 @@ package allocator
 import (
 	"slices"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -18,7 +19,7 @@ func (s *set) slice() []slot { return s.slots[:s.size] }
 func (s *set) add(n slot) { s.addAs(n, Copy) }
 
 func (s *set) addAs(n slot, k Kind) {
-	base.Assert(s.size < len(s.slots), "more than %d nodes of one range", len(s.slots))
+	assert.That(s.size < len(s.slots), "more than %d nodes of one range", len(s.slots))
 	s.slots[s.size], s.kinds[s.size] = n, k
 	s.size++
 }

@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -121,7 +122,7 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *StoredRepli
 		// The stored commit index may be old. Applied entries are committed.
 		hard = &raftpb.HardState{Term: new(hard.GetTerm()), Vote: new(hard.GetVote()), Commit: new(ld.Applied)}
 	}
-	base.Assert(ld.Applied >= ld.Truncated.Index, "%s: the log is truncated at %d, but only %d is applied",
+	assert.That(ld.Applied >= ld.Truncated.Index, "%s: the log is truncated at %d, but only %d is applied",
 		id, ld.Truncated.Index, ld.Applied)
 	var terms Terms
 	if ld.terms != nil {
@@ -143,7 +144,7 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *StoredRepli
 	}
 	var err error
 	g.rawNode, err = raft.NewRawNode(cfg)
-	base.Assert(err == nil, "%s: invalid raft configuration: %v", id, err)
+	assert.That(err == nil, "%s: invalid raft configuration: %v", id, err)
 	l.resetElectionTimer(g)
 	if step := int64(l.takeoverHeadStart(g)); l.cfg.Supports != nil && step > 0 && g.isVoter() {
 		// Wait only for the replicas earlier in the takeover order, and for promises that may be in force.
@@ -258,8 +259,8 @@ func (l *Loop) collectReady(g *group) {
 		}
 		more = more || g.ready || g.emitted < g.log.hardState.GetCommit()
 	}
-	if base.Invariants && !g.destroyed {
-		base.Assert(!g.rawNode.HasReady(), "%s: Raft has a Ready that no step processes", g.id)
+	if assert.Expensive && !g.destroyed {
+		assert.That(!g.rawNode.HasReady(), "%s: Raft has a Ready that no step processes", g.id)
 	}
 	if g.fortification.live && g.term > g.fortification.term && g.lead != 0 && g.role != raft.StateLeader {
 		l.defortify(g, false /* forgetLeader */) // a later leader was elected
@@ -318,7 +319,7 @@ func (l *Loop) deferResponses(g *group, ms []*raftpb.Message) {
 func (l *Loop) emitApply(g *group, m *raftpb.Message) {
 	entries := m.GetEntries()
 	first, last := entries[0], entries[len(entries)-1]
-	base.Assert(first.GetIndex() == g.emitted+1, "%s: entries from %d to apply, want them to follow %d",
+	assert.That(first.GetIndex() == g.emitted+1, "%s: entries from %d to apply, want them to follow %d",
 		g.id, first.GetIndex(), g.emitted)
 	g.emitted = last.GetIndex()
 	g.applying = append(g.applying, pendingApply{index: last.GetIndex(), resp: m.GetResponses()})

@@ -5,6 +5,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -90,7 +91,7 @@ func (l *logView) Snapshot() (*raftpb.Snapshot, error) {
 func (l *logView) append(entries []*raftpb.Entry) (oldLast uint64) {
 	oldLast = l.last
 	first := entries[0].GetIndex()
-	base.Assert(first > l.truncated.Index && first <= l.last+1,
+	assert.That(first > l.truncated.Index && first <= l.last+1,
 		"%s: append at %d to a log of %d..%d", l.id, first, l.truncated.Index+1, l.last)
 	for len(l.marks) > 0 && l.marks[len(l.marks)-1].index >= first {
 		l.bytes -= l.marks[len(l.marks)-1].bytes
@@ -118,7 +119,7 @@ const entryOverhead = 40
 // truncate drops the log up to and including index.
 func (l *logView) truncate(index uint64) TruncatedState {
 	term, err := l.Term(index)
-	base.Assert(err == nil && index <= l.applied, "%s: truncation at %d, applied %d: %v",
+	assert.That(err == nil && index <= l.applied, "%s: truncation at %d, applied %d: %v",
 		l.id, index, l.applied, err)
 	l.truncated = TruncatedState{index, term}
 	l.terms.truncate(index)

@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.etcd.io/raft/v3/tracker"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -215,7 +216,7 @@ func (l *Loop) onApplied(a *Applied) {
 	if g == nil || a.Index < g.applied {
 		return // destroyed or replaced in the meantime
 	}
-	base.Assert(a.Index <= g.emitted || a.Index == g.log.truncated.Index,
+	assert.That(a.Index <= g.emitted || a.Index == g.log.truncated.Index,
 		"%s: index %d reported as applied, but only %d emitted", g.id, a.Index, g.emitted)
 	// Skip changes that a later snapshot already contains, because Raft has the configuration of that snapshot.
 	if a.Index >= g.log.truncated.Index {
@@ -249,7 +250,7 @@ func (l *Loop) applyConfChanges(g *group, a *Applied) {
 	for _, cc := range a.Changes {
 		cs = g.rawNode.ApplyConfChange(cc)
 	}
-	base.Assert(cs == nil || a.Descriptor != nil && sameConf(cs, ConfState(a.Descriptor)),
+	assert.That(cs == nil || a.Descriptor != nil && sameConf(cs, ConfState(a.Descriptor)),
 		"%s: Raft's configuration %v does not match the descriptor", g.id, cs)
 	if a.Descriptor == nil {
 		return

@@ -7,6 +7,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.etcd.io/raft/v3/tracker"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -30,7 +31,7 @@ func (l *Loop) stepSnapshot(r *ReceivedSnapshot) {
 // do.
 func (l *Loop) emitInstall(g *group, snap *raftpb.Snapshot, hard *raftpb.HardState) (rest *raftpb.HardState) {
 	meta := snap.GetMetadata()
-	base.Assert(g.staged != nil && g.staged.Message.Raft.GetSnapshot().GetMetadata().GetIndex() == meta.GetIndex(),
+	assert.That(g.staged != nil && g.staged.Message.Raft.GetSnapshot().GetMetadata().GetIndex() == meta.GetIndex(),
 		"%s: raft installs a snapshot at %d that was not received", g.id, meta.GetIndex())
 	if hard == nil {
 		hard = g.log.hardState

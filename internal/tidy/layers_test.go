@@ -20,7 +20,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"api", "internal/kvpb", "internal/nodepb"}},
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/tidy"}},
 	{layer: 0, packages: []string{"internal/dial", "internal/previous"}},
-	{layer: 0, packages: []string{"internal/base"}},
+	{layer: 0, packages: []string{"internal/assert", "internal/base"}},
 	{layer: 0, packages: []string{"internal/memory", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/loopdisk"}},
 	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},
@@ -46,7 +46,7 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/events"}},
 	{layer: 4, packages: []string{"internal/logqueue"}, sees: []string{}},
 	{layer: 5, packages: []string{"internal/daemon"}, sees: []string{"internal/logqueue"}},
-	{layer: 4, packages: []string{"linearizability/virtual"}, sees: []string{"linearizability/mutants"}},
+	{layer: 4, packages: []string{"linearizability/virtual"}, sees: []string{"linearizability", "internal/assert"}},
 	{layer: 4, packages: []string{"node/security/pki"}},
 	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"linearizability/elastic"}},
@@ -117,7 +117,7 @@ var foreign = []struct {
 
 // closed packages import only the listed packages and the standard library.
 var closed = map[string][]string{
-	"allocator":     {modulePath + "/internal/base"},
+	"allocator":     {modulePath + "/internal/assert", modulePath + "/internal/base"},
 	"internal/base": {modulePath + "/api"},
 	"internal/tidy": {modulePath + "/internal/base"},
 }

@@ -11,6 +11,8 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // kernel answers the system calls of all machines. Its exported methods implement syscall.Sim of the overlay.
@@ -95,7 +97,7 @@ func (k *kernel) boot() {
 		}
 	}()
 	first := k.newProcess(home)
-	first.env = []string{"PATH=" + BinDir, "HOME=/tmp", "USER=operator"}
+	first.env = []string{"PATH=" + BinDir, "HOME=/tmp", "USER=operator", assert.Variable + "=1"}
 	first.applyTiming(k.timing)
 	patched.enter(&first.schedule)
 }

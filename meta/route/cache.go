@@ -9,6 +9,7 @@ import (
 	"github.com/tidwall/btree"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -26,7 +27,7 @@ type Cache struct {
 
 // NewCache returns an empty cache of at most limit descriptors.
 func NewCache(limit int) *Cache {
-	base.Assert(limit > 0, "a cache of %d descriptors", limit)
+	assert.That(limit > 0, "a cache of %d descriptors", limit)
 	return &Cache{
 		limit:   limit,
 		byID:    make(map[base.RangeID]*list.Element),
@@ -92,7 +93,7 @@ func (c *Cache) Put(d *metapb.RangeDescriptor) bool {
 	}
 	c.byStart.Set(d)
 	c.byID[base.RangeID(d.RangeId)] = c.byUse.PushFront(d)
-	if base.Invariants {
+	if assert.Expensive {
 		c.checkInvariants()
 	}
 	return true
@@ -190,7 +191,7 @@ func (c *Cache) overlapping(d *metapb.RangeDescriptor) (out []*metapb.RangeDescr
 // remove removes d, which must be cached.
 func (c *Cache) remove(d *metapb.RangeDescriptor) {
 	gone, held := c.byStart.Delete(d)
-	base.Assert(held && gone == d, "the cache does not hold %s where it belongs", desc.Format(d))
+	assert.That(held && gone == d, "the cache does not hold %s where it belongs", desc.Format(d))
 	id := base.RangeID(d.RangeId)
 	c.byUse.Remove(c.byID[id])
 	delete(c.byID, id)
@@ -200,15 +201,15 @@ func (c *Cache) remove(d *metapb.RangeDescriptor) {
 // checkInvariants panics unless the descriptors are ordered and disjoint.
 func (c *Cache) checkInvariants() {
 	all := c.All()
-	base.Assert(len(all) == len(c.byID) && len(all) == c.byUse.Len(),
+	assert.That(len(all) == len(c.byID) && len(all) == c.byUse.Len(),
 		"the cache holds %d descriptors of %d ranges", len(all), len(c.byID))
-	base.Assert(len(c.suspect) <= len(all), "%d suspect descriptors in a cache of %d", len(c.suspect), len(all))
+	assert.That(len(c.suspect) <= len(all), "%d suspect descriptors in a cache of %d", len(c.suspect), len(all))
 	for i := 1; i < len(all); i++ {
 		a, b := all[i-1], all[i]
 		ordered := a.KeyspaceId < b.KeyspaceId ||
 			a.KeyspaceId == b.KeyspaceId && len(a.End) > 0 && bytes.Compare(a.End, b.Start) <= 0
 		if !ordered { // formatting every pair would take minutes for a large cache
-			base.Assert(false, "the cache holds %s before %s", desc.Format(a), desc.Format(b))
+			assert.That(false, "the cache holds %s before %s", desc.Format(a), desc.Format(b))
 		}
 	}
 }

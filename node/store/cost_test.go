@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // putCost is what a put costs on three nodes together.
@@ -50,7 +50,7 @@ func TestCostOfAPut(t *testing.T) {
 		check("passes of the loops", after.passes-before.passes, limit.passes)
 		check("syncs", after.syncs-before.syncs, limit.syncs)
 		check("bytes on disk", after.diskBytes-before.diskBytes, limit.diskBytes)
-		if build, _ := debug.ReadBuildInfo(); !base.Invariants &&
+		if build, _ := debug.ReadBuildInfo(); !assert.Expensive &&
 			!slices.Contains(build.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
 			check("allocations", after.allocations-before.allocations, limit.allocations)
 			check("bytes of heap", after.heapBytes-before.heapBytes, limit.heapBytes)

@@ -1,6 +1,0 @@
-//go:build invariants
-
-package base
-
-// Invariants reports whether expensive checks run.
-const Invariants = true
