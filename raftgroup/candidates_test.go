@@ -84,6 +84,20 @@ func TestQueuedCandidatesWaitForLateVotes(t *testing.T) {
 	}
 }
 
+// A message can load a new replica, and its timer can fire, before the loop is told to start it.
+func TestRepeatedCampaignTakesOneSlot(t *testing.T) {
+	l := newLone(t, nil)
+	l.world.now = l.world.now.Add(3 * time.Second)
+	l.step(Events{})
+	if got := l.node.loop.candidates; got != 1 {
+		t.Fatalf("after the election timeout: got %d candidates, want 1", got)
+	}
+	l.step(Events{Admin: []Admin{{Range: testRange, Initialized: true, Campaign: true}}})
+	if got := l.node.loop.candidates; got != 1 {
+		t.Errorf("after a request to campaign: got %d candidates, want 1", got)
+	}
+}
+
 func TestStaleCopyAndWitnessCampaignLast(t *testing.T) {
 	for id := range base.RangeID(3) {
 		g := &group{id: id, fortification: fortification{replica: 1}}
