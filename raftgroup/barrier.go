@@ -3,6 +3,7 @@ package raftgroup
 import (
 	"go.etcd.io/raft/v3"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -92,6 +93,7 @@ func (s *writeBarriers) mustWait(now base.Instant, id BarrierID) bool {
 // addHolder puts a barrier in force. grantBarriers sets its index later, because the step's earlier proposals are not
 // in the log yet.
 func (l *Loop) addHolder(g *group, x *Barrier) {
+	assert.Debug(g.leading, "a replica that does not lead holds a write barrier")
 	if g.barriers == nil {
 		g.barriers = &writeBarriers{}
 	}

@@ -5,6 +5,7 @@ import (
 
 	"go.etcd.io/raft/v3"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -27,6 +28,7 @@ func (l *Loop) campaignOrQueue(g *group) {
 		return
 	}
 	if l.campaign(g) {
+		assert.Debug(!g.campaigning, "a candidate takes a second slot")
 		l.candidates++
 		g.campaigning, g.campaignedAt = true, l.now
 	}
@@ -53,6 +55,7 @@ func (l *Loop) recordVoteRoundTrip(g *group) {
 func (l *Loop) endCandidacy(g *group) (wasCandidate bool) {
 	wasCandidate = g.campaigning
 	if wasCandidate {
+		assert.Debug(l.candidates > 0, "a candidate was not counted")
 		g.campaigning = false
 		l.candidates--
 	}

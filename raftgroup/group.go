@@ -242,6 +242,7 @@ func (l *Loop) collectReady(g *group) {
 			if rd.HardState.GetCommit() != g.log.hardState.GetCommit() {
 				g.lastActivity = l.now // followers must learn the commit index before the leader quiesces
 			}
+			assert.That(rd.HardState.GetCommit() >= g.log.hardState.GetCommit(), "the commit index decreases")
 			g.log.hardState = rd.HardState
 		}
 		for _, m := range rd.Messages {
@@ -279,6 +280,9 @@ func (l *Loop) emitAppend(g *group, m *raftpb.Message) {
 	a := Append{Range: g.id}
 	if m.Term != nil && (ballot{m.GetTerm(), m.GetVote()} != g.ballot || m.GetSnapshot() != nil) {
 		a.HardState = &raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}
+		assert.That(m.GetTerm() >= g.ballot.term, "a replica stores an earlier term")
+		assert.That(m.GetTerm() > g.ballot.term || g.ballot.vote == 0 || g.ballot.vote == m.GetVote(),
+			"a replica changes its vote within a term")
 		g.ballot = ballot{m.GetTerm(), m.GetVote()}
 	}
 	installed := false
@@ -321,6 +325,7 @@ func (l *Loop) emitApply(g *group, m *raftpb.Message) {
 	first, last := entries[0], entries[len(entries)-1]
 	assert.That(first.GetIndex() == g.emitted+1, "%s: entries from %d to apply, want them to follow %d",
 		g.id, first.GetIndex(), g.emitted)
+	assert.That(last.GetIndex() <= g.log.hardState.GetCommit(), "an entry is applied before it is committed")
 	g.emitted = last.GetIndex()
 	g.applying = append(g.applying, pendingApply{index: last.GetIndex(), resp: m.GetResponses()})
 	l.effects.Applies = append(l.effects.Applies, Apply{Range: g.id, Entries: entries})
@@ -347,6 +352,8 @@ func (l *Loop) emitMessage(g *group, m *raftpb.Message) {
 	case wantsNoResponse(m):
 		return
 	}
+	assert.Debug(m.GetType() != raftpb.MsgTimeoutNow || !g.lease.visible,
+		"a leader hands over while readers still have its lease")
 	g.tagHeartbeat(m)
 	g.addCommitIndex(m)
 	l.effects.Messages = append(l.effects.Messages, out)

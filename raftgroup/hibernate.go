@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -96,6 +97,8 @@ func (l *Loop) canHibernate(g *group) bool {
 }
 
 func (l *Loop) hibernate(g *group) {
+	assert.Debug(g.applied == g.log.last && g.emitted == g.applied,
+		"a replica hibernates with entries that are not applied")
 	r := &hibernatedReplica{
 		replica:         g.replica,
 		term:            g.term,

@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/raft/v3"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
@@ -197,6 +198,8 @@ func (l *Loop) publishLeaseView(g *group) {
 		l.effects.Commits = append(l.effects.Commits, Commit{g.id, commit})
 	}
 	if !g.lease.published {
+		assert.Debug(g.lease.view != nil && g.lease.view.Term == g.term && !g.lease.stale,
+			"readers get an outdated lease")
 		g.lease.published, g.lease.visible = true, true
 		l.effects.Leases = append(l.effects.Leases, LeaseChange{g.id, g.lease.view})
 	}

@@ -7,6 +7,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -55,6 +56,8 @@ func (l *Loop) loadReplica(id base.RangeID) StoredReplica {
 }
 
 func (l *Loop) add(id base.RangeID, replica base.ReplicaID, ld *StoredReplica) *group {
+	assert.Debug(l.groups[id] == nil, "a range has two groups in one loop")
+	assert.Debug(replica >= ld.Tombstone, "a replica that was destroyed returns")
 	g := l.newGroup(id, replica, ld)
 	l.groups[id] = g
 	l.updateDeadline(g)
@@ -258,6 +261,7 @@ func (l *Loop) recordContact(g *group, m *Message) {
 
 // destroy destroys a replica: it deletes all its data and leaves a tombstone.
 func (l *Loop) destroy(g *group, tombstone base.ReplicaID, why string) {
+	assert.Debug(l.groups[g.id] == g, "a group is destroyed twice, or after it was replaced")
 	tombstone = max(tombstone, g.replica+1)
 	g.destroyed = true
 	l.endCandidacy(g)

@@ -93,6 +93,7 @@ func (l *logView) append(entries []*raftpb.Entry) (oldLast uint64) {
 	first := entries[0].GetIndex()
 	assert.That(first > l.truncated.Index && first <= l.last+1,
 		"%s: append at %d to a log of %d..%d", l.id, first, l.truncated.Index+1, l.last)
+	assert.That(first > l.applied, "an applied entry is overwritten")
 	for len(l.marks) > 0 && l.marks[len(l.marks)-1].index >= first {
 		l.bytes -= l.marks[len(l.marks)-1].bytes
 		l.marks = l.marks[:len(l.marks)-1]

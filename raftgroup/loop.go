@@ -139,6 +139,7 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 		l.inflight = append(l.inflight, l.batch)
 		l.batch = batch{}
 	}
+	assert.Debug(len(l.batch.responses) == 0, "responses wait for a batch that is never written")
 	l.effects.Wake, l.effects.Leaders, l.effects.AwakeLeaders = min(l.timers.next(),
 		l.nextLapseCheck), l.leaders, l.awake
 	if len(l.releases) > 0 {
@@ -146,6 +147,9 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 	}
 	if len(l.leaderless)+len(l.leaseRechecks) > 0 || len(l.campaignQueue) > 0 && l.candidates < candidatesPerLoop {
 		l.effects.Wake = l.now
+	}
+	if assert.Expensive {
+		l.checkInvariants()
 	}
 	return &l.effects, nil
 }
@@ -193,6 +197,8 @@ func (l *Loop) unsyncedBatch(g *group) *batch {
 	if len(l.inflight) == 0 || g.lastBatch < l.inflight[0].seq {
 		return nil
 	}
+	assert.Debug(l.inflight[g.lastBatch-l.inflight[0].seq].seq == g.lastBatch,
+		"the pending batches are not consecutive")
 	return &l.inflight[g.lastBatch-l.inflight[0].seq]
 }
 

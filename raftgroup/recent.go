@@ -3,6 +3,8 @@ package raftgroup
 import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // recentEntries caches the tail of a log: all unapplied entries, and on a leader some applied ones for followers that
@@ -50,6 +52,7 @@ func (r *recentEntries) shrink(applied uint64, keepBytes int) {
 		r.entries[n] = nil
 	}
 	r.entries = r.entries[n:]
+	assert.Debug(r.bytes >= 0 && (len(r.entries) > 0 || r.bytes == 0), "the size of the cached entries is wrong")
 }
 
 // slice returns the entries [lo, hi), limited like LogStore.Entries, or nil if some are not cached.

@@ -6,6 +6,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -32,6 +33,9 @@ func (s *stepStore) descriptor(id base.RangeID) *metapb.RangeDescriptor {
 func (s *stepStore) entries(id base.RangeID, lo, hi, maxBytes uint64, terms Terms) []*raftpb.Entry {
 	entries, err := s.store.Entries(id, lo, hi, maxBytes, terms)
 	s.check(err, id, "read raft log")
+	assert.Debug(len(entries) > 0 && entries[0].GetIndex() == lo && uint64(len(entries)) <= hi-lo,
+		"the store returns other entries than the requested ones")
+	assert.Debug(entries[0].GetTerm() == terms.At(lo), "the store returns an entry that was overwritten")
 	return entries
 }
 

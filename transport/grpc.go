@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 )
@@ -270,6 +271,8 @@ func (t *GRPC) register(
 		stop()
 		cancel()
 		t.mu.Lock()
+		assert.Debug(in.cancels[number] != nil, "an incoming stream ends twice")
+		assert.Debug(t.inbound[from] == in, "a node was forgotten while it had an incoming stream")
 		delete(in.cancels, number)
 		if len(in.cancels) == 0 && t.inbound[from] == in {
 			delete(t.inbound, from)

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -60,6 +61,7 @@ func newPeer(t *GRPC, id base.NodeID) *peer { return &peer{transport: t, id: id}
 func (p *peer) send(class Class, frame []byte) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	assert.Debug(p.up || !p.tried || p.err != nil, "a peer is down without a reason")
 	q := p.queues[class]
 	if p.tried && !p.up && (q != nil || !p.hasAddress()) {
 		p.dropped++
@@ -177,6 +179,7 @@ func (p *peer) retireIfNoAddress(q *queue) bool {
 func (p *peer) retireIfIdle(q *queue) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	assert.Debug(p.queues[q.class] == q, "a sender retires twice")
 	idle := p.sent == q.sentBefore && len(q.frames) == 0
 	q.sentBefore = p.sent
 	if idle {
@@ -271,6 +274,9 @@ func (t *GRPC) dial(address string, onError func(error)) (*grpc.ClientConn, erro
 func (p *peer) takeAll(q *queue) [][]byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	assert.Debug(p.queues[q.class] == q, "a sender continues after it has retired")
+	assert.Debug(len(q.frames) <= FrameQueueLen && q.bytes <= FrameQueueBytes, "the queued frames exceed their limit")
+	assert.Debug(len(q.frames) > 0 || q.bytes == 0, "an empty queue of frames has a size")
 	frames := q.frames
 	p.sent += uint64(len(frames))
 	p.sentBytes += uint64(q.bytes)
@@ -292,6 +298,7 @@ func (p *peer) markUp() {
 // markDown opens the breaker and drops the queue of the class whose stream broke.
 func (p *peer) markDown(q *queue, err error) {
 	p.mu.Lock()
+	assert.Debug(p.queues[q.class] == q, "a retired sender opens the breaker")
 	wasUp := p.up || !p.tried
 	p.up, p.tried, p.err = false, true, err
 	p.dropped += uint64(len(q.frames))

@@ -7,6 +7,8 @@ import (
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // pacer limits the messages of a stream that gRPC has accepted but not yet written. gRPC accepts thousands of small
@@ -71,5 +73,6 @@ func (p *pacer) send(ctx context.Context, sendMsg func(any) error, message proto
 func (p *pacer) Put(data *[]byte) {
 	p.BufferPool.Put(data)
 	p.unwritten.Add(-1)
+	assert.Debug(p.unwritten.Load() >= 0, "gRPC returns a buffer that was not counted")
 	signal(p.wake)
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -106,6 +107,7 @@ func appendKey(key []byte, headers metadata.MD) []byte {
 func (s *Sender) runStream(l *lane, conn *grpc.ClientConn, headers metadata.MD) {
 	permitNext := func() {
 		s.update(l, func() {
+			assert.Debug(l.isFresh, "a lane is permitted its next stream twice")
 			l.isFresh = false
 			s.freshLanes--
 		})
@@ -152,6 +154,8 @@ func (s *Sender) update(l *lane, change func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	change()
+	assert.Debug(l.calls >= 0, "a call leaves its lane twice")
+	assert.Debug(s.freshLanes >= 0 && s.freshLanes <= maxLanes, "the count of fresh lanes is out of bounds")
 	if l.calls == 0 && l.stream == nil && !l.isFresh && s.lanes[l.key] == l {
 		delete(s.lanes, l.key)
 	}

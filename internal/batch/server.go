@@ -23,6 +23,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/batchpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -240,7 +241,8 @@ func (s *servedStream) run(c *servedCall) {
 	if err != nil {
 		failure := status.Convert(err).Proto()
 		failure.Message = strings.ToValidUTF8(failure.Message, "\uFFFD")
-		encoded, _ := proto.Marshal(failure) // cannot fail with a valid message
+		encoded, err := proto.Marshal(failure)
+		assert.Debug(err == nil, "cannot encode the status of a failed call")
 		body, c.result.Failed = mem.BufferSlice{mem.SliceBuffer(encoded)}, true
 	}
 	c.body.Reset(body)
@@ -288,7 +290,8 @@ func (s *servedStream) take() (message *batchpb.CallsResponse, finished bool) {
 			continue
 		}
 		result, part := c.result, make([]byte, min(c.body.Remaining(), messageBytes))
-		_, _ = io.ReadFull(&c.body, part) // cannot fail for the bytes that remain
+		_, err := io.ReadFull(&c.body, part)
+		assert.Debug(err == nil, "the body of a result is shorter than it claims")
 		if c.body.Remaining() > 0 {
 			result = &batchpb.Result{Id: result.Id, More: true}
 			s.finished = append(s.finished, c)
@@ -304,7 +307,9 @@ func (s *servedStream) take() (message *batchpb.CallsResponse, finished bool) {
 }
 
 func (s *servedStream) removeLocked(c *servedCall) {
-	_ = c.body.Close() // never fails
+	err := c.body.Close()
+	assert.Debug(err == nil, "cannot free the body of a result")
+	assert.Debug(s.calls[c.result.Id] == c, "the budget of a call is released twice")
 	delete(s.calls, c.result.Id)
 	s.budget.Release(c.cost)
 }

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/batchpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -229,6 +230,7 @@ func (s *Stream) abandonLocked(c *call, err error) {
 }
 
 func (s *Stream) finishLocked(c *call, result *batchpb.Result, err error) {
+	assert.Debug((result == nil) != (err == nil), "a call ends with both a result and an error, or with neither")
 	delete(s.sent, c.id)
 	c.result, c.err = result, err
 	close(c.done)
@@ -258,12 +260,14 @@ func (s *Stream) take(canSend bool) (message *batchpb.CallsRequest, finished boo
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !canSend || len(s.queue)+len(s.canceledIDs) == 0 {
+		assert.Debug(len(s.queue)+len(s.sent) <= maxPendingCalls, "a stream has too many pending calls")
 		return nil, s.closed && len(s.sent) == 0
 	}
 	message, s.canceledIDs = &batchpb.CallsRequest{CanceledIds: s.canceledIDs}, nil
 	taken, now, calls := 0, time.Now(), s.scratch[:0]
 	for ; taken < len(s.queue) && len(calls) < messageBytes; taken++ {
 		c := s.queue[taken]
+		assert.Debug(c.id == 0 && c.err == nil, "a call is sent twice, or after it has ended")
 		s.lastID++
 		c.id, s.sent[s.lastID] = s.lastID, c
 		if !c.deadline.IsZero() {
@@ -295,6 +299,7 @@ func (s *Stream) receive() {
 	for _, c := range s.sent {
 		s.finishLocked(c, nil /* result */, s.err)
 	}
+	assert.Debug(len(s.queue)+len(s.sent) == 0, "a call waits for a stream that has ended")
 	signal(s.wake)
 }
 

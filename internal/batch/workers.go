@@ -4,6 +4,8 @@ import (
 	"sync"
 
 	"golang.org/x/sync/semaphore"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // workers runs the calls of a stream concurrently. It reuses goroutines, because growing the stack of a new one takes a
@@ -32,6 +34,8 @@ func newWorkers(run func(*servedCall), idleSlots *semaphore.Weighted) *workers {
 func (w *workers) start(c *servedCall) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	assert.Debug(!w.stopped, "a call starts after its stream has ended")
+	assert.Debug(w.isWaking || len(w.queue) == 0, "a call is queued, and no goroutine is on its way")
 	w.queue = append(w.queue, c)
 	w.wakeLocked()
 }
@@ -43,6 +47,7 @@ func (w *workers) stop() {
 	w.hasWork.Broadcast()
 	w.mu.Unlock()
 	w.running.Wait()
+	assert.Debug(len(w.queue) == 0, "a call was accepted and never executed")
 }
 
 func (w *workers) wakeLocked() {

@@ -6,6 +6,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // ErrTooLarge refuses a request whose response can never fit. The request had no effect. Clients retry no error with
@@ -74,7 +76,10 @@ func (a *Account) Charge(bytes int) error {
 func (a *Account) Used() int64 { return a.used }
 
 // Rewind undoes the charges since Used returned used. The room stays held.
-func (a *Account) Rewind(used int64) { a.used = used }
+func (a *Account) Rewind(used int64) {
+	assert.Debug(used >= 0 && used <= a.used, "an account is rewound to a sum that it never had")
+	a.used = used
+}
 
 // RetryBytes returns the room to wait for after ErrNoRoom.
 func (a *Account) RetryBytes() int64 {

@@ -5,6 +5,8 @@ import (
 	"sync/atomic"
 
 	"golang.org/x/sync/semaphore"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // pool is a part of a Budget. The parts are separate so that no kind of response can make all others wait.
@@ -87,6 +89,7 @@ func (h *Hold) TryGrow(n int64) bool {
 // Await frees all room, so that no two owners wait for each other, and then waits in line for n bytes. n must not
 // exceed MaxResponse.
 func (h *Hold) Await(ctx context.Context, n int64) error {
+	assert.Debug(n <= h.budget.MaxResponse(), "a response waits for more room than it may take")
 	h.Shrink(0)
 	if h.tryTake(h.source, n) {
 		return nil
@@ -121,6 +124,7 @@ func (h *Hold) SetAside(n int64) bool {
 
 // MoveTo passes all room to another Hold of the same Budget.
 func (h *Hold) MoveTo(other *Hold) {
+	assert.Debug(other != h, "a hold is moved to itself, which would leak its room")
 	for p, n := range h.taken {
 		other.taken[p] += n
 	}
@@ -138,4 +142,5 @@ func (h *Hold) tryTake(p pool, n int64) bool {
 func (h *Hold) record(p pool, n int64) {
 	h.taken[p] += n
 	h.budget.held.Add(n)
+	assert.Debug(h.taken[p] >= 0 && h.budget.held.Load() >= 0, "more room is freed than was taken")
 }

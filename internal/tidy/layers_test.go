@@ -79,6 +79,7 @@ var layers = []struct {
 var sameLayer = map[string][]string{
 	"internal/base":   {"api"},
 	"internal/kvpb":   {"api"},
+	"internal/memory": {"internal/assert"},
 	"internal/nodepb": {"api", "internal/kvpb"},
 	"internal/tidy":   {"internal/base"},
 	"node/admin":      {"node/service"},

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 )
@@ -189,6 +190,7 @@ func (l *Log) flush() error {
 				return err
 			}
 		}
+		assert.That(f.position.offset() == l.active.end, "a frame is not written where its references point")
 		if err := l.write(f.data); err != nil {
 			return err
 		}
@@ -227,6 +229,7 @@ func (l *Log) write(frame []byte) error {
 // beginSegment creates a segment, in a free file if there is one. The file gets its name only when the header is
 // durable.
 func (l *Log) beginSegment(n uint64) error {
+	assert.Debug(n == l.active.number+1, "the log skips a segment")
 	var from uint64 // a new file gets the temporary number 0, which no segment has
 	if len(l.free) > 0 {
 		from, l.free = l.free[0], l.free[1:]
@@ -335,6 +338,7 @@ func (l *Log) advanceFirst() (n uint64, wait func() error, err error) {
 	if l.err != nil {
 		return 0, nil, l.err
 	}
+	assert.That(l.first.Load() < l.active.number, "the newest segment is released")
 	n = l.first.Add(1) - 1
 	wait, err = l.commitBounds()
 	return n, wait, err

@@ -12,6 +12,7 @@
 package apply
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 
@@ -19,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
@@ -130,6 +132,12 @@ func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.N
 	if err != nil {
 		return err
 	}
+	assert.Debug(r.counters.Revision >= before.counters.Revision, "the revision of a range decreases")
+	assert.Debug(r.counters.Compacted >= before.counters.Compacted, "compacted revisions become readable again")
+	assert.Debug(r.desc.Generation >= before.desc.Generation, "the generation of a range decreases")
+	assert.Debug(r.desc.NextReplicaId >= before.desc.NextReplicaId, "a range may reuse the ID of a replica")
+	assert.Debug(r.desc.RangeId == before.desc.RangeId && bytes.Equal(r.desc.Start, before.desc.Start),
+		"a range changes its ID or its first key")
 	if err := r.writeChanged(p.batch, &before); err != nil {
 		return err
 	}

@@ -3,6 +3,7 @@ package lessor
 import (
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 )
@@ -77,6 +78,7 @@ func (l *Lessor) HandOver(now, validUntil base.Instant) *kvpb.LeaseCheckpoint {
 
 // CheckpointDone reports the outcome of a checkpoint. applied is false if the outcome is unknown.
 func (l *Lessor) CheckpointDone(c *kvpb.LeaseCheckpoint, applied bool) {
+	assert.Debug(l.checkpoints.pending > 0, "a checkpoint has two outcomes")
 	l.checkpoints.pending--
 	for _, item := range c.Leases {
 		switch e := l.leases[item.Id]; {

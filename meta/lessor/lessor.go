@@ -21,6 +21,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 )
@@ -174,6 +175,7 @@ func (l *Lessor) KeepAlive(id int64, now base.Instant) (ttl int64, ending bool) 
 		l.expire(e)
 		return 0, true
 	}
+	assert.Debug(!e.ending, "a lease is renewed after its revoke has started")
 	l.extend(e, now) // its queue position is updated at the next check
 	l.onRenewed(e)
 	return e.ttl, false
@@ -213,6 +215,8 @@ func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base
 	for len(l.timers) > 0 && l.timers[0].sortKey <= int64(now) {
 		l.expire(l.timers[0])
 	}
+	assert.Debug(len(l.alive)+len(l.timers) <= len(l.leases), "a lease is in two queues, or was removed from none")
+	assert.Debug(l.revoking <= len(l.timers), "a pending revoke has no timeout")
 	wake = now.Add(LessorInterval)
 	for checked := 0; l.revoking < LeaseRevokesAtOnce; {
 		e := l.nextDue()
@@ -273,6 +277,7 @@ func (l *Lessor) extend(e *lease, now base.Instant) {
 
 // expireOrRequeue handles a lease whose time to be checked has come: it has expired, or was renewed in the meantime.
 func (l *Lessor) expireOrRequeue(e *lease) {
+	assert.Debug(e.state == alive, "a lease that is not alive is in the queue of live leases")
 	if e.deadline > l.elapsed {
 		e.sortKey = int64(e.deadline)
 		l.alive.fix(e)
@@ -309,6 +314,7 @@ func (l *Lessor) nextDue() *lease {
 }
 
 func (l *Lessor) remove(e *lease) {
+	assert.Debug(l.leases[e.id] == e, "a lease is removed twice")
 	l.dequeue(e)
 	e.state = removed
 	delete(l.leases, e.id)
@@ -320,6 +326,7 @@ func (l *Lessor) dequeue(e *lease) {
 	case alive:
 		l.alive.remove(e)
 	case revoking:
+		assert.Debug(l.revoking > 0, "a revoke ends that was not counted")
 		l.revoking--
 		l.timers.remove(e)
 	case waiting:

@@ -3,6 +3,7 @@ package watchhub
 import (
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -59,6 +60,7 @@ func (h *Hub) stopWaiting(c *cursor) {
 	if s == nil {
 		return
 	}
+	assert.Debug(s.waiters[c.waiterIndex] == c, "a cursor is not among the waiters of the source that blocks it")
 	c.blockedBy = nil
 	last := s.waiters[len(s.waiters)-1]
 	s.waiters[c.waiterIndex], last.waiterIndex = last, c.waiterIndex

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -121,6 +122,7 @@ func (c *cursor) add(watches ...*watch) {
 }
 
 func (c *cursor) remove(w *watch) {
+	assert.Debug(c.watches[w.cursorIndex] == w, "a watch is removed from a cursor that does not have it")
 	last := c.watches[len(c.watches)-1]
 	c.watches[w.cursorIndex], last.cursorIndex = last, w.cursorIndex
 	c.watches[len(c.watches)-1] = nil
@@ -182,6 +184,8 @@ func (c *cursor) takeDeliverable() []*Event {
 		c.heldBytes -= e.size()
 	}
 	c.heldEvents -= len(events)
+	assert.Debug(c.heldEvents >= 0 && (c.heldEvents == 0) == (c.heldBytes == 0),
+		"the number and the size of a cursor's held events disagree")
 	slices.SortStableFunc(events, func(a, b *Event) int { return cmp.Compare(a.Revision, b.Revision) })
 	return events
 }
@@ -287,6 +291,7 @@ func (h *Hub) liveCursor(s *source, watched span) *cursor {
 
 // drop removes a cursor without watches.
 func (h *Hub) drop(c *cursor) {
+	assert.Debug(len(c.watches) == 0, "a cursor is dropped with its watches, which would get no more events")
 	c.dropped = true
 	h.removeFromCatchingUp(c)
 	h.stopWaiting(c)

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -311,6 +312,9 @@ func (h *Hub) Step(now base.Instant) Effects {
 	h.sendProgress()
 	h.closeIdleSources()
 	h.timers.start(now)
+	if assert.Expensive {
+		assert.Debug(h.unsent == h.sumUnsent(), "the hub and its streams disagree about the queued bytes")
+	}
 	eff := h.effects
 	h.effects, h.outBuf = Effects{Out: base.Emptied(h.outBuf)}, eff.Out
 	eff.Wake = h.timers.next()
@@ -321,4 +325,12 @@ func (h *Hub) Step(now base.Instant) Effects {
 		eff.Wake = now
 	}
 	return eff
+}
+
+// sumUnsent adds up the bytes that are queued in the streams.
+func (h *Hub) sumUnsent() (bytes int) {
+	for _, st := range h.streams {
+		bytes += st.unsent
+	}
+	return bytes
 }

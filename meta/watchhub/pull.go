@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -37,6 +38,7 @@ func (h *Hub) sendRequest(a Request, q pendingRequest) uint64 {
 	q.usesSlot = a.Kind == Pull && !a.Wait && q.purpose != forLookup
 	if q.usesSlot {
 		h.pulls++
+		assert.Debug(h.pulls <= maxPulls, "too many pulls are in flight")
 	}
 	h.requests[a.ID] = q
 	h.effects.Requests = append(h.effects.Requests, a)
@@ -51,6 +53,7 @@ func (h *Hub) forget(id uint64) (pendingRequest, bool) {
 	}
 	delete(h.requests, id)
 	if q.usesSlot {
+		assert.Debug(h.pulls > 0, "the slot of a pull is freed twice")
 		h.pulls--
 	}
 	if q.purpose == forLookup {
@@ -91,6 +94,7 @@ func (h *Hub) issuePulls() {
 		next := h.queued[0]
 		h.queued = base.DropFirst(h.queued, 1)
 		if p := next.part; p != nil && p.queued {
+			assert.Debug(p.requestID == 0 && !p.attached, "a part pulls events that it also gets in another way")
 			p.queued = false
 			a := Request{
 				Kind:         Pull,

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -316,6 +317,7 @@ func (h *Hub) attach(p *part) bool {
 
 // addAttached adds a part that is in no list to those that get the events of a source.
 func (h *Hub) addAttached(p *part, s *source) {
+	assert.Debug(!p.attached && p.cursor.detached > 0, "a part is attached twice")
 	p.source, p.attached, p.listIndex = s, true, int32(len(s.parts))
 	s.parts = append(s.parts, p)
 	s.index.add(p)
@@ -324,6 +326,7 @@ func (h *Hub) addAttached(p *part, s *source) {
 
 // detach reverses addAttached. The part keeps its position and is in no list.
 func (h *Hub) detach(p *part) {
+	assert.Debug(p.attached, "a part is detached twice")
 	s := p.source
 	p.next = p.pos()
 	s.index.remove(p)
@@ -331,6 +334,7 @@ func (h *Hub) detach(p *part) {
 	if p.cursor.prev {
 		s.partsWantingPrev--
 	}
+	assert.Debug(s.partsWantingPrev >= 0, "a part that wants previous versions was not counted")
 	p.attached, p.source = false, nil
 	p.cursor.detached++
 	p.cursor.live = p.cursor.live && p != &p.cursor.part

@@ -3,6 +3,7 @@ package watchhub
 import (
 	"slices"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -72,6 +73,7 @@ func (st *stream) add(w *watch) {
 }
 
 func (st *stream) remove(w *watch) {
+	assert.Debug(st.watches[w.streamIndex] == w, "a watch is removed from a stream that does not have it")
 	last := st.watches[len(st.watches)-1]
 	st.watches[w.streamIndex], last.streamIndex = last, w.streamIndex
 	st.watches[len(st.watches)-1] = nil
@@ -110,6 +112,7 @@ func (h *Hub) Sent(id StreamID, bytes int) {
 		return
 	}
 	st.unsent -= bytes
+	assert.Debug(st.unsent >= 0, "a stream has sent more bytes than the hub has queued")
 	h.reopen(st)
 	h.freeQueueBytes(bytes)
 }
@@ -266,6 +269,8 @@ func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revisi
 			h.park(w, b.first)
 			return false
 		}
+		assert.Debug(b.first >= w.next, "a watch gets an event twice, or from before its start")
+		assert.Debug(w.flags&(created|ended) == created, "a watch gets events before it is created, or after its end")
 		o := Out{Kind: Events, Watch: w.id, Revision: b.last, Events: b.events, Prev: prev, Bytes: b.bytes}
 		w.next = b.last + 1
 		if i == len(batches)-1 {
@@ -332,6 +337,7 @@ func batches(events []*Event, filter flags, prev bool, maxBytes int) []batch {
 				b.bytes += wireSize(events[n], prev)
 			}
 		}
+		assert.Debug(n == len(events) || events[n].Revision > b.last, "events are delivered out of order")
 		b.events = events[from:n:n]
 		out = append(out, b)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/service"
@@ -192,6 +193,7 @@ func (x *leaderGuards) run(stop <-chan struct{}) {
 func (x *leaderGuards) list() []*leaderGuard {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	assert.Debug(x.running, "the leader guards are checked by a goroutine that should have ended")
 	all := make([]*leaderGuard, 0, len(x.all))
 	for g := range x.all {
 		all = append(all, g)

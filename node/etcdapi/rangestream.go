@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/service"
@@ -90,6 +91,7 @@ func (r *rangeStream) next() (bool, error) {
 		next = nil
 	}
 	r.sent += int64(len(kvs))
+	assert.Debug(r.limit <= 0 || r.sent <= r.limit, "a stream returns more keys than its limit")
 	if next == nil {
 		return false, sendChunks(r.out, kvs, r.last)
 	}

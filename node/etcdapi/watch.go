@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/security/authz"
@@ -224,6 +225,7 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 		return
 	}
 	if !w.sending {
+		assert.Debug(len(w.queue) == 0, "responses wait in a stream that has no sender")
 		w.sending = true
 		plan := w.api.plans.Get().(*responsePlan)
 		w.queue, plan.spare = plan.spare, nil
@@ -241,6 +243,7 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 
 // End implements watch.Sink.
 func (w *watchStream) End(err error) {
+	assert.Debug(err != nil, "a watch stream ends without a reason")
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.err == nil {
@@ -308,8 +311,11 @@ func (w *watchStream) send(plan *responsePlan) {
 func (w *watchStream) next(plan *responsePlan, sent []watchhub.Out) []watchhub.Out {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	assert.Debug(w.sending, "two goroutines may send on one watch stream")
 	outs := w.queue
 	if len(outs) == 0 {
+		assert.Debug(w.closed || w.queued == 0,
+			"a watch stream has sent bytes without reporting them, and will seem full")
 		w.queue, w.sending = nil, false
 		plan.spare = base.Emptied(sent)
 		return nil
@@ -325,6 +331,7 @@ func (w *watchStream) onSent(bytes int) {
 	w.nodeStream.Sent(bytes)
 	w.mu.Lock()
 	w.queued -= bytes
+	assert.Debug(w.queued >= 0, "a watch stream has sent more bytes than it has queued")
 	w.mu.Unlock()
 	w.wake()
 }

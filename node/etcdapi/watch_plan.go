@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
@@ -58,6 +59,8 @@ func (p *responsePlan) arrange(outs []watchhub.Out) {
 			h, ok := p.lastStart[o.Watch]
 			if ok && h >= barrier && !outs[h].Fragment && !o.Fragment &&
 				p.bytes[h]+o.Bytes <= watchhub.WatchResponseBytes {
+				assert.Debug(outs[h].Kind == watchhub.Events && outs[h].Watch == o.Watch,
+					"events are merged into the response of another watch")
 				p.next[p.tail[h]], p.tail[h] = at, at
 				p.bytes[h] += o.Bytes
 				continue

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
@@ -58,6 +59,7 @@ func (t *watchTable) add(info watchInfo) {
 	t.unanswered = append(t.unanswered, info)
 	if info.key != nil {
 		t.keys++
+		assert.Debug(t.keys <= watchLeaderKeys, "a stream keeps the start keys of too many watches")
 	}
 }
 
@@ -84,6 +86,7 @@ func (t *watchTable) onResponse(o *watchhub.Out) (weight int64) {
 		delete(t.created, o.Watch)
 	}
 	if ended.key != nil {
+		assert.Debug(t.keys > 0, "the start key of a watch is released twice")
 		t.keys--
 	}
 	return ended.weight

@@ -15,6 +15,7 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -101,6 +102,8 @@ func (l *Log) Record(e *clusterpb.Event) {
 	l.seq++
 	e.NodeId, e.Seq, e.UnixMicros = uint64(l.cfg.Node), l.seq, l.cfg.UnixMicros()
 	track := &l.events[trackOf(e.Kind)]
+	assert.Debug(len(*track) == 0 || (*track)[len(*track)-1].Seq < e.Seq,
+		"events are not sorted by their sequence numbers")
 	*track = append((*track)[max(0, len(*track)+1-MaxEvents):], e)
 	l.mu.Unlock()
 	select {

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
@@ -63,6 +64,8 @@ func (h *leadership) idle() bool {
 func (h *leadership) onChanges(changes []apply.LeaseChange, moved bool, now base.Instant) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	assert.Debug(h.core == nil || h.reading || len(h.pendingChanges) == 0,
+		"buffered changes of leases were not applied after the load")
 	h.needsReload = h.needsReload || moved
 	if moved {
 		h.notifyEnd()
@@ -141,6 +144,8 @@ func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 		}
 		if h.state.CompareAndSwap(elected, leading) {
 			l.numAwaitingEntry.Add(-1)
+			assert.Debug(l.numAwaitingEntry.Load() >= 0,
+				"a leadership was not counted while it waited for its first entry")
 		}
 	}
 	if h.state.Load() != leading {
@@ -188,6 +193,8 @@ func (l *Lessor) loadLeases(h *leadership) error {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	assert.Debug(h.reading, "changes of leases were not buffered during the load")
+	assert.Debug(h.core == nil || h.core == core, "a reload discards the deadlines of the leases")
 	h.core, h.loadedAt = core, l.cfg.Store.Now()
 	h.applyChanges(h.pendingChanges, l.cfg.Store.Now())
 	h.pendingChanges, h.reading = nil, false
@@ -204,6 +211,8 @@ func (l *Lessor) revokeExpired(h *leadership) base.Instant {
 	now := l.cfg.Store.Now()
 	revokes, next := h.core.Step(now, until)
 	checkpoint := h.core.Checkpoint(l.cfg.Store.AllowsLeaseCheckpoints())
+	assert.Debug(held || len(revokes) == 0 && checkpoint == nil,
+		"a node without the leader lease expires or shortens client leases")
 	if !held && now.Sub(h.loadedAt) < lessor.LessorInterval {
 		next = min(next, now.Add(lessor.MinStepInterval)) // a new leader is about to get its lease, and time to count
 	}

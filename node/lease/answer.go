@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
@@ -166,6 +167,7 @@ func (a *request) keepAlive() error {
 	var unknown []int64
 	var pending error
 	a.leadership.mu.Lock()
+	assert.Debug(a.leadership.core != nil, "keep-alives are answered before the leases are loaded")
 	for i, id := range a.query.KeepAlive {
 		ttl, ending := a.leadership.core.KeepAlive(id, now)
 		a.resp.KeptTtl[i] = ttl

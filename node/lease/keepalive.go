@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
@@ -67,6 +68,7 @@ func newKeepAliveCall(ctx context.Context, leases int) *keepAliveCall {
 }
 
 func (a *renewal) answer(k KeepAliveResult, err error) {
+	assert.Debug(len(a.call.answers) < cap(a.call.answers), "a keep-alive is answered twice")
 	a.call.answers <- keepAliveAnswer{a.index, k, err}
 }
 
@@ -223,6 +225,8 @@ func (k *keepAlives) next(key queueKey, retries []renewal) []renewal {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	q := k.queues[key]
+	assert.Debug(q != nil, "two goroutines send the keep-alives of one range")
+	assert.Debug(key.ending || len(retries) == 0, "a keep-alive waits for the end of its lease without asking to")
 	batch := *q
 	if len(batch)+len(retries) == 0 {
 		delete(k.queues, key)
@@ -265,6 +269,8 @@ func (l *Leases) sendKeepAlives(key queueKey, batch []renewal) (ending []renewal
 				inRange[i].answer(KeepAliveResult{}, err)
 			}
 		}
+		assert.Debug(len(inRange) > 0 && len(inRange)+len(rest) == len(batch),
+			"a request for keep-alives makes no progress, or loses some")
 		batch = rest
 	}
 	return ending

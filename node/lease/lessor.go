@@ -24,6 +24,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/store"
@@ -157,6 +158,8 @@ func (l *Lessor) markBusy(h *leadership) {
 func (l *Lessor) markIdle(h *leadership) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	assert.Debug(l.busy[h.id] == nil || l.busy[h.id] == l.leaderships[h.id],
+		"a leadership that has ended is still stepped")
 	if l.busy[h.id] == h && h.idle() {
 		delete(l.busy, h.id)
 	}
@@ -178,6 +181,7 @@ func (l *Lessor) OnReplicaChanged(c raftgroup.StateChange) {
 		return
 	}
 	if h != nil {
+		assert.Debug(c.Destroyed || c.Term >= h.term, "a leadership is ended by a report from an earlier term")
 		if h.finish() == elected {
 			l.numAwaitingEntry.Add(-1)
 		}

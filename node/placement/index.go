@@ -8,6 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
@@ -107,6 +108,7 @@ func (x *index) applyEntry(sink descriptorSink, key string, d *metapb.RangeDescr
 	if before == 0 {
 		return
 	}
+	assert.Debug(x.entriesOf[before] > 0, "an entry of the index was not counted for its range")
 	x.entriesOf[before]--
 	if x.entriesOf[before] == 0 {
 		delete(x.entriesOf, before)
@@ -155,5 +157,6 @@ func (x *index) read(s replicaReader, sink descriptorSink) error {
 			x.applyEntry(sink, key, nil)
 		}
 	}
+	assert.Debug(len(x.keys) == len(seen), "the scheduler keeps entries that the index does not have")
 	return nil
 }

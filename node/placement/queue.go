@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
@@ -35,6 +36,7 @@ func (q *actionQueue) push(actions []scheduler.Action) {
 		}
 		q.actions[s] = a
 	}
+	assert.Debug(len(q.order) == len(q.actions), "an action is queued without a place in the order")
 }
 
 // pop removes the first action. The queue must not be empty.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -45,6 +46,8 @@ type runner struct {
 }
 
 func newRunner(p *Placement, descriptor *metapb.RangeDescriptor, cfg scheduler.Config) *runner {
+	assert.Debug(cfg.Index == base.KeyspaceRoot || cfg.Index == base.KeyspaceMeta,
+		"a scheduler starts for a range that is not part of the index")
 	ctx, cancel := context.WithCancel(p.ctx)
 	r := &runner{
 		placement: p, scheduler: scheduler.New(cfg), descriptor: descriptor, nodesChanged: true, sysStateChanged: true,
@@ -166,6 +169,7 @@ func (r *runner) refresh() error {
 
 // send starts queued actions, up to the limit of concurrent ones.
 func (r *runner) send() {
+	assert.Debug(r.inFlight <= change.MaxSchedulerRequests, "a scheduler has too many requests in flight")
 	for r.queue.len() > 0 && r.inFlight < change.MaxSchedulerRequests {
 		r.inFlight++
 		go r.carryOut(r.queue.pop())
@@ -206,8 +210,10 @@ func (r *runner) carryOut(a scheduler.Action) {
 		resp, err := r.report(ctx, a.Node, a.Report)
 		respond = func(s *scheduler.Scheduler) { s.OnReport(a.Node, resp, err, now()) }
 	}
+	assert.Debug(respond != nil, "an action of the scheduler has no request")
 	r.update(func(r *runner) {
 		r.calls = append(r.calls, func(s *scheduler.Scheduler) {
+			assert.Debug(r.inFlight > 0, "a request of the scheduler ends twice")
 			r.inFlight--
 			respond(s)
 		})

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
@@ -232,6 +233,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	if err != nil {
 		return nil, err
 	}
+	assert.Debug(l.copies > 0 && l.copies <= len(l.copyNodes), "a new keyspace has too few nodes for its copies")
 	number, err := m.allocateIDs(ctx, sysrecords.KeyspaceCounterKey(), 1)
 	if err != nil {
 		return nil, err

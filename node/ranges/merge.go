@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/change"
@@ -105,6 +106,8 @@ func (c *Controller) merge(ctx context.Context, id base.RangeID) {
 	default:
 		return
 	}
+	assert.Debug(desc.Adjacent(left, right) && !right.Sticky,
+		"an automatic merge joins ranges that are not neighbors, or that an operator has split")
 	whole, err := c.keyspaces.MergeNow(ctx, left, right)
 	if err != nil {
 		c.cfg.Logger.Info("cannot merge small ranges; trying again",

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -69,6 +70,7 @@ func (q *queue) add(id base.RangeID, urgent bool) {
 		it.urgent = true
 		if it.queued { // move it to the other list
 			i := slices.Index(q.others, id)
+			assert.Debug(i >= 0, "a queued range is in no list")
 			q.others, it.queued = slices.Delete(q.others, i, i+1), false
 		}
 	}
@@ -83,6 +85,7 @@ func (q *queue) add(id base.RangeID, urgent bool) {
 
 // push appends a range to its list. q.mu is held.
 func (q *queue) push(id base.RangeID, it *item) {
+	assert.Debug(!it.queued && !it.visiting, "a range is queued twice, or during its visit")
 	if it.pause != nil {
 		it.pause.Stop()
 		it.pause = nil
@@ -114,6 +117,9 @@ func (q *queue) take(onlyUrgent bool) (id base.RangeID, ok bool) {
 			continue
 		}
 		it := q.items[id]
+		assert.Debug(it.queued && !it.visiting, "two workers visit one range")
+		assert.Debug(it.pause == nil && !it.revisit, "a queued range has another visit scheduled")
+		assert.Debug(it.urgent || !onlyUrgent, "a worker for urgent ranges visits another range")
 		it.queued, it.visiting = false, true
 		return id, true
 	}
@@ -127,6 +133,7 @@ func (q *queue) done(id base.RangeID, pause time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	it := q.items[id]
+	assert.Debug(it.visiting && !it.queued, "a visit ends that has not begun")
 	it.visiting = false
 	switch {
 	case q.closed:

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/route"
@@ -158,6 +159,7 @@ func (r *Reports) SetRates(rates map[base.RangeID]float64) {
 	for id, rate := range rates {
 		r.setRate(id, rate)
 	}
+	assert.Debug(len(r.withRate) <= len(r.led), "a range that is not led here keeps its rate")
 }
 
 func (r *Reports) setRate(id base.RangeID, rate float64) {
@@ -197,6 +199,7 @@ func (r *Reports) record(id base.RangeID, l ledRange) {
 // end records that this node no longer leads a range. The journal remembers up to maxEndedRanges such ranges. Beyond
 // that it forgets them all, and the schedulers that have not heard of them yet get a full report.
 func (r *Reports) end(id base.RangeID, l ledRange) {
+	assert.Debug(r.ended[id].version == 0, "a range is both led and ended")
 	delete(r.led, id)
 	delete(r.withRate, id)
 	r.version++
@@ -218,6 +221,8 @@ func (r *Reports) end(id base.RangeID, l ledRange) {
 
 // appendLog appends an entry for the latest version, and removes dead entries once they are the majority.
 func (r *Reports) appendLog(id base.RangeID) {
+	assert.Debug(len(r.log) == 0 || r.log[len(r.log)-1].version < r.version,
+		"the journal of reports is not sorted by version")
 	r.log = append(r.log, logEntry{r.version, id})
 	if len(r.log) > 2*(len(r.led)+len(r.ended))+reportPage {
 		r.log = slices.DeleteFunc(r.log, func(e logEntry) bool { return !r.isLatest(e) })
@@ -238,6 +243,7 @@ func (r *Reports) Report(req *kvpb.ReportRequest) *kvpb.ReportResponse {
 		after, all = 0, true
 	}
 	page, upTo, more := r.page(after, base.KeyspaceID(req.KeyspaceId))
+	assert.Debug(upTo > after || upTo == after && !more, "a page of a report makes no progress")
 	r.mu.Unlock()
 	fresh := r.measureAll(page)
 	r.mu.Lock()

@@ -8,6 +8,7 @@ import (
 	"strconv"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/desc"
@@ -79,6 +80,8 @@ func (c *Controller) checkSize(ctx context.Context, id base.RangeID) error {
 	if err != nil || key == nil {
 		return err // a range with a single key is not split, however large it is
 	}
+	assert.Debug(desc.Contains(view.Descriptor, base.KeyspaceID(view.Descriptor.KeyspaceId), key),
+		"the split key lies outside the range")
 	done, err := c.split(ctx, view.Descriptor, key)
 	if err != nil {
 		return err

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
@@ -240,6 +241,8 @@ func (c *Controller) step(
 	ctx context.Context, s *state, st *raftgroup.Status, seen change.Observed,
 ) (done bool, busy string, err error) {
 	step, done, busy := c.nextStep(st, seen, c.store.Now())
+	assert.Debug(step.Transfer == 0 || desc.Replica(st.Descriptor, step.Transfer) != nil,
+		"the leadership is transferred to a replica that the range does not have")
 	switch {
 	case done:
 	case step.Transfer != 0 && c.shards.HandOver(st.Range, step.Transfer):
@@ -257,6 +260,7 @@ func (c *Controller) step(
 
 // propose proposes the membership change of a step.
 func (c *Controller) propose(ctx context.Context, s *state, st *raftgroup.Status, step *change.Step) error {
+	assert.Debug(step.Propose.Generation > st.Descriptor.Generation, "a change of replicas keeps the generation")
 	cmd, cc, err := apply.Change(st.Descriptor, step.Propose)
 	if err != nil {
 		return err

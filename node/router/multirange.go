@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/meta/desc"
@@ -112,6 +113,8 @@ func (r *Router) runMultiRange(
 				r.unblockWrites(&a)
 				continue
 			}
+			assert.Debug(a.Kind != txn.BumpBlocked || a.Grant != nil,
+				"a read raises a range without holding its barrier")
 			wg.Go(func() {
 				x := r.execute(requestCtx, ks, &a)
 				select {

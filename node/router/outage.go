@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 )
@@ -31,6 +32,7 @@ type outage struct {
 func (o *outages) record(id base.RangeID, now base.Instant, continuous bool) base.Instant {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+	assert.Debug(o.count.Load() == int64(len(o.ranges)), "the count of outages is outdated")
 	p := o.ranges[id]
 	if p == nil {
 		if len(o.ranges) >= base.MaxCachedDescriptors {

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/tracing"
@@ -205,6 +206,7 @@ func (s *requestStream) await(ctx context.Context, c *call) answer {
 func (s *requestStream) abandon(c *call, cause error) answer {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	assert.Debug(cause != nil, "a request is abandoned without a cause")
 	s.remove(c)
 	if c.sent {
 		cause = &base.Ambiguous{Cause: cause}
@@ -235,12 +237,14 @@ func (s *requestStream) remove(c *call) {
 		}
 		return q.Id == c.id
 	})
+	assert.Debug(s.bytes >= 0 && (len(s.queue) > 0 || s.bytes == 0), "the size of the queued requests is wrong")
 }
 
 // send queues a request. If it returns an error, the request will not be sent.
 func (s *requestStream) send(c *call, req *kvpb.Request) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	assert.Debug(s.running || len(s.pending)+len(s.queue) == 0, "requests wait for a stream that has ended")
 	if s.bytes > transport.FrameQueueBytes {
 		return &base.Throttled{What: "requests to " + s.node.String(), RetryAfter: base.ThrottleRetry}
 	}
@@ -250,6 +254,7 @@ func (s *requestStream) send(c *call, req *kvpb.Request) error {
 		}
 		s.running = true
 	}
+	assert.Debug(c.id == 0, "a request is queued twice")
 	s.lastID++
 	c.id, req.Id = s.lastID, s.lastID
 	s.pending[c.id] = c
@@ -327,10 +332,13 @@ func (s *requestStream) take() []*kvpb.Request {
 	batch := s.queue[:n:n]
 	for _, req := range batch {
 		s.bytes -= len(req.Body)
+		assert.Debug(s.pending[req.Id] != nil, "a request is sent after it was withdrawn")
+		assert.Debug(!s.pending[req.Id].sent, "a request is sent twice")
 		s.pending[req.Id].sent = true
 	}
 	s.queue = s.queue[n:]
 	if len(s.queue) == 0 {
+		assert.Debug(s.bytes == 0, "an empty queue of requests has a size")
 		s.queue = nil
 	}
 	return batch
@@ -387,6 +395,7 @@ func (s *requestStream) takePending(id uint64) *call {
 // end ends all pending requests.
 func (s *requestStream) end(how streamEnd) {
 	s.mu.Lock()
+	assert.Debug(s.running, "a stream of requests ends twice")
 	calls := s.pending
 	s.pending, s.queue, s.bytes, s.running = make(map[uint64]*call), nil, 0, false
 	s.mu.Unlock()

@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/node/tracing"
@@ -48,6 +50,7 @@ func (r *Router) next(ctx context.Context, q *request) (target, error) {
 		if err != nil {
 			continue
 		}
+		assert.Debug(desc.Contains(d, q.Keyspace, q.Key), "a request is routed to a range that does not hold its key")
 		to, err := r.choose(q, d)
 		q.err = err
 		if err == nil {
@@ -78,6 +81,7 @@ func (r *Router) afterFailure(ctx context.Context, q *request) error {
 	if next.Err != nil {
 		return next.Err
 	}
+	assert.Debug(!errors.As(err, new(*base.Ambiguous)), "a request is repeated although its outcome is unknown")
 	if next.Refresh != nil {
 		r.refreshRoute(next.Refresh, q.Key)
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
@@ -253,6 +254,7 @@ func (s *servedStream) respond(q *kvpb.Request, m proto.Message, err error) {
 	s.mu.Lock()
 	s.responses = append(s.responses, resp)
 	if !repeatable(q.Kind) {
+		assert.Debug(s.writes > 0, "a forwarded write is answered twice, or was not accepted")
 		s.writes--
 	}
 	s.mu.Unlock()

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
@@ -37,7 +38,8 @@ func (r *Router) Shortages() *Shortages { return &r.shortages }
 func (s *Shortages) Update(short bool) {
 	r := s.router
 	wasShort := s.record(r.cfg.Node, short)
-	body, _ := proto.Marshal(wrapperspb.Bool(short)) // cannot fail
+	body, err := proto.Marshal(wrapperspb.Bool(short))
+	assert.Debug(err == nil, "cannot encode the report of a shortage")
 	peers, now := r.store.Supports(), r.store.Now()
 	for _, peer := range peers {
 		if short || wasShort {

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
@@ -129,6 +130,7 @@ func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 
 // ProposeAll implements txn.Executor.
 func (x *txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
+	assert.Debug(len(all) > 0, "a round of a transaction has no proposals")
 	var queue target
 	if p := all[0]; p.Command.GetTxnPrepare().GetInOrder() {
 		// Find the node at which the prepare may queue. If that fails, txnActive does not count it as queued.

@@ -7,6 +7,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
@@ -31,6 +32,7 @@ type termVote struct{ term, vote uint64 }
 func (a *appender) write(b engine.Writer, appends []raftgroup.Append) (mustSync bool, err error) {
 	for i := range appends {
 		ap := &appends[i]
+		assert.Debug(ap.Snapshot == nil, "a snapshot is written like an ordinary append")
 		if ap.HardState != nil {
 			// The HardState becomes durable before the entries, so its commit index could refer to entries that a crash
 			// loses. So omit the commit index, which the replica can learn again from the leader.
@@ -61,6 +63,7 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 		}
 		tv := termVote{ap.HardState.GetTerm(), ap.HardState.GetVote()}
 		old, known := a.hardStates[ap.Range]
+		assert.Debug(tv.term >= old.term, "the stored term of a replica decreases")
 		if !known || old != tv {
 			a.hardStates[ap.Range], mustSync = tv, true
 		}
@@ -88,6 +91,7 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 // written.
 func (a *appender) prepareTail(b engine.Writer, ap *raftgroup.Append) (mustSync bool, err error) {
 	first := ap.Entries[0].GetIndex()
+	assert.Debug(first <= ap.OldLast+1, "an append leaves a gap in the log")
 	if t := a.tails.get(ap.Range); first > ap.OldLast || t != nil && first >= t.first {
 		return first == apply.InitialIndex+1, nil // the split that created the range may not be durable yet
 	}
@@ -107,6 +111,8 @@ func (a *appender) appendTails(
 		if len(entries) == 0 {
 			continue
 		}
+		assert.That(entries[len(entries)-1].GetIndex()-entries[0].GetIndex() == uint64(len(entries)-1),
+			"the entries of an append are not consecutive, but a record stores only the first index")
 		a.buf = appendRecord(a.buf[:0], id, entries)
 		ref := a.tails.log.Append(a.buf, awaitEngineSync)
 		if err := a.tails.add(id, entries[0].GetIndex(), entries[len(entries)-1].GetIndex(), ref); err != nil {

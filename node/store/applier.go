@@ -1,11 +1,13 @@
 package store
 
 import (
+	"slices"
 	"sync"
 	"sync/atomic"
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -134,6 +136,7 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 		if err := r.machine.Apply(data, queue[i].Entries, a.store.node, &a.results[i]); err != nil {
 			return err
 		}
+		assert.Debug(a.results[i].Applied.Range == queue[i].Range, "entries were applied to another range")
 		splitsOrMerges = splitsOrMerges || len(a.results[i].Splits)+len(a.results[i].Merges) > 0
 	}
 	if err := data.Close(); err != nil {
@@ -202,6 +205,7 @@ func (a *applier) syncIfFewVoters(results []apply.Result) error {
 // is released (parked.go).
 func (a *applier) answer(id base.RangeID, outcomes []apply.Outcome) {
 	for _, o := range outcomes {
+		assert.Debug(o.ID.Node == a.store.node, "the outcome of another node's proposal answers a local request")
 		if locked, ok := o.Err.(*apply.Locked); !ok {
 			a.store.waiters.resolve(o.ID.Seq, o.Response, o.Err)
 		} else if w, ok := a.store.waiters.take(o.ID.Seq); ok {
@@ -260,6 +264,7 @@ func (a *applier) refuseSubsumed(ap *raftgroup.Apply) (outcomes []apply.Outcome)
 // hides the replicas that merges have subsumed.
 func (a *applier) commit(b engine.Batch, results []apply.Result, splitsOrMerges bool) error {
 	if !splitsOrMerges {
+		assert.Debug(!slices.ContainsFunc(results, changesRanges), "a split or a merge is committed like a write")
 		return b.CommitNoSync()
 	}
 	a.store.lifecycleMu.Lock()

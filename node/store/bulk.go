@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/raftgroup"
@@ -46,6 +47,7 @@ func (b *bulkDeletes) track(id base.RangeID, v *apply.View) {
 		return
 	}
 	b.mu.Lock()
+	assert.Debug(b.count.Load() == int64(len(b.byRange)), "the count of bulk deletions is outdated")
 	next := b.byRange[id]
 	if !unfinished {
 		delete(b.byRange, id)
@@ -101,6 +103,7 @@ func (b *bulkDeletes) propose(id base.RangeID, next *bulkDeleteStep) {
 	deadline := now.Add(base.RequestTimeout)
 	b.store.Enqueue(raftgroup.Proposal{Range: id, Data: data}, deadline, func(proto.Message, error) {
 		b.mu.Lock()
+		assert.Debug(next.proposed, "a step of a bulk deletion has two outcomes")
 		next.proposed = false
 		b.mu.Unlock()
 	})

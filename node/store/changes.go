@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
@@ -64,6 +65,10 @@ func (s *Store) changesOf(r *replica, view *apply.View, req *kvpb.ChangesRequest
 	case err != nil:
 		return nil, convertEvalError(view, nil /* blocker */, err)
 	}
+	assert.Debug(int64(page.Next) <= max(req.From, resp.Revision+1),
+		"a page of changes claims revisions that the replica has not applied")
+	assert.Debug(len(page.Events) == 0 || int64(page.Events[0].Record.Mod) >= req.From,
+		"a page of changes starts before the requested revision")
 	resp.Next, resp.NextSub, resp.NextKey = int64(page.Next), page.NextSub, page.NextKey
 	resp.Events = make([][]byte, len(page.Events))
 	for i := range page.Events {
@@ -117,6 +122,7 @@ func (p *polls) add(id base.RangeID, seq uint64, req *kvpb.ChangesRequest) {
 	if p.byRange[id] == nil {
 		p.byRange[id] = map[uint64]*kvpb.ChangesRequest{}
 	}
+	assert.Debug(p.byRange[id][seq] == nil, "two polls have the same ID")
 	p.byRange[id][seq] = req
 	p.count.Add(1)
 }
@@ -132,6 +138,7 @@ func (p *polls) drop(id base.RangeID, seq uint64) {
 		delete(p.byRange, id)
 	}
 	p.count.Add(-1)
+	assert.Debug(p.count.Load() >= int64(len(p.byRange)), "the count of polls is too low, so appliers may skip a poll")
 }
 
 // resolveReady ends the requests for a range that can be answered now.

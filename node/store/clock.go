@@ -3,6 +3,7 @@ package store
 import (
 	"sync"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 )
@@ -33,6 +34,7 @@ func (c *steadyClock) now() base.Instant {
 			c.shift = c.last - raw
 		}
 	}
+	assert.Debug(raw+c.shift >= c.last, "the store's clock goes back")
 	c.last = raw + c.shift
 	return c.last
 }

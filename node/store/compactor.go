@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
@@ -143,6 +144,7 @@ func (c *compactor) stepOne(
 		return p, true, nil
 	}
 	span, mark := apply.Spans(startView.Descriptor)[1], startView.Counters.Compacted
+	assert.That(mark <= current.Counters.Compacted, "the compactor removes versions that are still readable")
 	b := c.store.eng.NewBatch()
 	defer b.Close()
 	p, err = eval.CompactStep(c.store.eng, b, span, mark, cursor, compactionStep)

@@ -3,6 +3,7 @@ package store
 import (
 	"slices"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -129,6 +130,7 @@ func (a *applier) publishEvents(queue []raftgroup.Apply, results []apply.Result)
 	}
 	for i := range queue {
 		if sub := a.publisher.byRange[queue[i].Range]; sub != nil {
+			assert.Debug(sub.applied || len(sub.events) == 0, "the events of an earlier pass were not published")
 			sub.applied = true
 			sub.events = append(sub.events, results[i].Events...)
 			sub.split = sub.split || len(results[i].Splits) > 0
@@ -157,6 +159,11 @@ func (a *applier) publishRange(id base.RangeID, sub *subscription) {
 		return
 	}
 	next := v.Counters.Revision + 1
+	assert.Debug(next >= sub.next, "the position of a watched range goes back")
+	assert.Debug(gap || len(events) == 0 || events[0].Revision >= sub.next,
+		"an event lies before the position that watches already have")
+	assert.Debug(gap || len(events) == 0 || events[len(events)-1].Revision < next,
+		"an event is published before readers can see its revision")
 	ap := watchhub.Applied{
 		Range:      id,
 		Descriptor: v.Descriptor,

@@ -3,6 +3,7 @@ package store
 import (
 	"slices"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -33,6 +34,10 @@ func (w *worker) expireSegment() error {
 		return err
 	}
 	x.running = len(x.ranges) > 0
+	if assert.Expensive {
+		assert.Debug(x.running || !w.tails.usesSegment(x.segment),
+			"a segment is released while a log has entries in it")
+	}
 	if x.running {
 		w.mailbox.wake()
 	} else if w.store.segmentsEmptied.Add(1)%int64(len(w.store.workers)) == 0 {
@@ -44,6 +49,7 @@ func (w *worker) expireSegment() error {
 // truncateSegment asks the loop to truncate the entries in segment n, and returns the ranges that have entries there.
 func (w *worker) truncateSegment(n uint64) (ids []base.RangeID) {
 	for id, t := range w.tails.byRange {
+		assert.Debug(t.records[0].ref.At.Segment() >= n, "a log has entries in a released segment")
 		if t.records[0].ref.At.Segment() == n {
 			ids = append(ids, id)
 		}
@@ -84,6 +90,8 @@ func (w *worker) moveEntries(x *expiry) error {
 		if err != nil {
 			return err
 		}
+		assert.That(entries[len(entries)-1].GetIndex() >= t.records[0].lastIndex,
+			"entries are dropped from a segment without a copy in the engine")
 		w.tails.dropUpTo(id, t.records[0].lastIndex)
 	}
 	if b.Empty() {

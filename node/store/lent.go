@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/raftgroup"
@@ -114,6 +115,7 @@ func (p *supports) publishLeases(changes ...raftgroup.LeaseChange) {
 	}
 	for _, c := range changes {
 		if r := p.store.replica(c.Range); r != nil {
+			assert.Debug(c.Lease == nil || c.Lease.Term >= r.leaseTerm(), "a lease replaces that of a later term")
 			r.lease.Store(c.Lease)
 		}
 		for _, l := range p.lenders.byGroup {

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/raftgroup"
@@ -44,6 +45,9 @@ func countEntries(applies []raftgroup.Apply) (n uint64) {
 // withMetrics wraps done to count ambiguous outcomes, and to record the latency of successful and ambiguous proposals.
 // For an ambiguous proposal, the recorded time is a lower bound.
 func (s *Store) withMetrics(done Done) Done {
+	if assert.Expensive {
+		done = checkCalledOnce(done)
+	}
 	began := s.Now()
 	return func(m proto.Message, err error) {
 		var unknown *base.Ambiguous

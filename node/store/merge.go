@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
@@ -43,6 +44,7 @@ func (s *Store) subsume(b engine.Batch, results []apply.Result) error {
 // from the engine, because the published view may lag behind.
 func (s *Store) subsumeOne(b engine.Batch, left base.RangeID, right *kvpb.FrozenRange) error {
 	id := base.RangeID(right.Descriptor_.RangeId)
+	assert.Debug(desc.IsFrozen(right.Descriptor_), "a merge subsumes a range that still accepts writes")
 	stored, err := apply.ReadView(s.eng, id)
 	var moved *base.RangeMoved
 	switch {

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
@@ -128,6 +129,7 @@ func (w *parkedWaiter) appendClaim(list eval.Intents) eval.Intents {
 
 // park adds a waiter. The caller must then call unpark, because the lock may be gone already.
 func (s *Store) park(w waiter, locked *apply.Locked) {
+	assert.Debug(!w.write || w.proposal.Range == locked.Range, "a write waits for a lock in another range")
 	w.parkedAt = cmp.Or(w.parkedAt, s.Now())
 	w.conflicts++
 	p := &s.parked
@@ -174,9 +176,14 @@ func (s *Store) takeParked(id base.RangeID) (ready, expired []parkedWaiter) {
 	p := &s.parked
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	assert.Debug(p.count.Load() == int64(len(p.byRange)), "the count of lock queues is outdated")
 	q := p.byRange[id]
 	if q == nil {
 		return nil, nil
+	}
+	assert.Debug(len(q.waiters) > 0 || q.closed, "an unused lock queue was not removed")
+	if assert.Expensive {
+		assert.Debug(slices.IsSortedFunc(q.waiters, compareParkedAt), "a lock queue is out of order")
 	}
 	v, now, stopped := s.View(id), s.Now(), s.stopping()
 	st, _ := s.State(id)

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
@@ -50,12 +51,15 @@ func (b *bounds) overlaps(d *metapb.RangeDescriptor) bool {
 // compaction mark has moved or a bulk deletion has finished.
 func (r *replica) publish() (compactable bool) {
 	v := r.machine.View()
+	assert.Debug(r.view.Load() == nil || int64(v.Counters.Revision) >= r.revision.Load(),
+		"readers see the revision go back")
 	r.revision.Store(int64(v.Counters.Revision))
 	r.compactionMark.Store(int64(v.Counters.Compacted))
 	if old, d := r.view.Load(), v.Descriptor; old == nil || old.Descriptor != d {
 		r.bounds.Store(&bounds{d.GetKeyspaceId(), d.GetStart(), d.GetEnd()})
 	}
 	old := r.view.Swap(&v)
+	assert.Debug(old == nil || old.AppliedIndex <= v.AppliedIndex, "readers see the applied index go back")
 	return old != nil && (old.Counters.Compacted != v.Counters.Compacted || old.Bulk.Len() > v.Bulk.Len())
 }
 
@@ -212,6 +216,8 @@ func (s *Store) reload(id base.RangeID, r *replica) error {
 	if sm == nil {
 		return &base.Corruption{Where: id.String(), Cause: errNoReplica}
 	}
+	assert.Debug(int64(sm.Counters().Revision) == r.revision.Load(),
+		"the revision of a replica has changed during its hibernation")
 	sm.UseCache(r.versions)
 	r.machine = sm
 	r.publish()
@@ -275,6 +281,8 @@ func (s *Store) State(id base.RangeID) (raftgroup.StateChange, bool) {
 func (s *Store) onStateChange(c *raftgroup.StateChange) {
 	s.mu.Lock()
 	before, after := s.statuses[c.Range].Descriptor, c.Descriptor
+	assert.Debug(follows(c, s.statuses[c.Range]),
+		"a replica goes back to an earlier term or descriptor, or replaces one that was not destroyed")
 	if c.Destroyed {
 		after = nil
 		delete(s.statuses, c.Range)

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
@@ -182,6 +183,9 @@ func (sn *snapshots) stage(o *kvpb.SnapshotOffer) (*staged, error) {
 	for i := range o.Files {
 		st.paths = append(st.paths, filepath.Join(st.dir, fmt.Sprintf("%06d.sst", i)))
 	}
+	if assert.Expensive {
+		assert.Debug(!sn.overlapsStaged(st), "two staged snapshots of different ranges overlap")
+	}
 	sn.staged[token] = st
 	return st, nil
 }
@@ -194,6 +198,7 @@ func (sn *snapshots) stage(o *kvpb.SnapshotOffer) (*staged, error) {
 func (sn *snapshots) reserveSpans(ds []*metapb.RangeDescriptor) []*metapb.RangeDescriptor {
 	sn.mu.Lock()
 	defer sn.mu.Unlock()
+	assert.Debug(sn.creating == nil, "the spans of earlier new replicas are still reserved")
 	var present []*metapb.RangeDescriptor
 	for _, st := range sn.staged {
 		present = append(present, st.desc)
@@ -338,6 +343,7 @@ func (sn *snapshots) verify(st *staged) error {
 // release allows another stream to resume the snapshot.
 func (sn *snapshots) release(st *staged) {
 	sn.mu.Lock()
+	assert.Debug(st.busy, "a staged snapshot is released twice")
 	st.busy, st.brokenAt = false, sn.store.Now()
 	sn.mu.Unlock()
 }

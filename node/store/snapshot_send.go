@@ -13,6 +13,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
@@ -36,6 +37,7 @@ func (sn *snapshots) send(m raftgroup.Message) {
 	sn.store.exec.run(func() {
 		err := sn.sendOne(sn.ctx, m, p)
 		sn.mu.Lock()
+		assert.Debug(sn.sending[key] == p, "two snapshots are being sent to one replica")
 		delete(sn.sending, key)
 		sn.mu.Unlock()
 		if err != nil {
@@ -394,6 +396,7 @@ func (c *chunker) run(ctx context.Context) error {
 		c.snapshots.updateStats(func(s *SnapshotStats) { s.BytesSent += n })
 		c.progress.sent.Add(n)
 		c.offset += n
+		assert.Debug(c.credits >= n, "a snapshot chunk was sent without credit")
 		c.credits -= n
 	}
 	return nil

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
@@ -142,6 +143,9 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 	if st == nil {
 		return fmt.Errorf("%s: cannot install snapshot %x: it is not staged", ap.Range, ap.Token)
 	}
+	assert.Debug(ap.HardState != nil && ap.ReplicaID != 0, "a snapshot erases the Raft state without replacing it")
+	assert.Debug(len(ap.Entries) == 0, "the entries that come with a snapshot would be lost")
+	assert.Debug(ap.HardState.GetCommit() <= ap.Snapshot.GetIndex(), "a snapshot stores a commit index beyond the log")
 	subsumedReplicas, view, err := sn.replaceState(ap, st)
 	if err != nil {
 		return err
@@ -188,6 +192,9 @@ func (sn *snapshots) replaceState(
 		// A staged snapshot reserves its span, so no other replica can be created there.
 		return nil, nil, fmt.Errorf("%s: cannot install the staged snapshot: %w", ap.Range, err)
 	}
+	if assert.Expensive {
+		assert.Debug(sn.store.appliedIndex(ap.Range) <= ap.Snapshot.GetIndex(), "a snapshot replaces a newer state")
+	}
 	excise, err := sn.store.exciseSpan(st.desc, subsumedReplicas)
 	if err != nil {
 		return nil, nil, err
@@ -217,6 +224,7 @@ func (sn *snapshots) ingest(id base.RangeID, paths []string, excise engine.Span)
 	sn.store.compactor.stepMu.Lock()
 	defer sn.store.compactor.stepMu.Unlock()
 	if old := sn.store.replica(id); old != nil {
+		assert.Debug(old.replacing.Load() == nil, "a replica is replaced twice")
 		replaced := make(chan struct{})
 		defer close(replaced)
 		old.replacing.Store(&replaced)

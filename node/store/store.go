@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/internal/memory"
@@ -354,6 +355,7 @@ func (s *Store) Stop() {
 		s.exec.wait()
 		s.waiters.stop()
 		s.unparkAll()
+		assert.Debug(s.waiters.len() == 0, "a request still waits after the store has stopped")
 		s.close()
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/internal/kvpb"
@@ -343,6 +344,7 @@ func (p *supports) onDescriptorChange(before, after *metapb.RangeDescriptor) {
 		if n == p.store.node {
 			continue
 		}
+		assert.Debug(p.sharedReplicas[n] > 0, "a peer leaves a range for which it was not counted")
 		p.sharedReplicas[n]--
 		if p.sharedReplicas[n] == 0 {
 			delete(p.sharedReplicas, n)
@@ -387,6 +389,7 @@ func (p *supports) onSynced(began base.Instant, probe bool) {
 	}
 	if probe {
 		p.mu.Lock()
+		assert.Debug(p.probing, "two probes of the disk ran at once")
 		p.probing = false
 		p.mu.Unlock()
 		p.signal()

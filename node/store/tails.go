@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
@@ -75,6 +76,8 @@ func (ts *Tails) add(id base.RangeID, first, last uint64, ref segments.Ref) erro
 		t.records = t.records[:t.find(first-1)+1]
 		t.records[len(t.records)-1].lastIndex = first - 1
 	}
+	assert.Debug(len(t.records) == 0 || t.lastRecord().ref.End() <= ref.At,
+		"the records of a log are not in the order of their positions")
 	t.records = append(t.records, record{last, ref})
 	return nil
 }
@@ -87,6 +90,7 @@ func (ts *Tails) dropUpTo(id base.RangeID, index uint64) {
 		delete(ts.byRange, id)
 	default:
 		t.first, t.records = index+1, t.records[t.find(index+1):]
+		assert.Debug(t.first <= t.records[0].lastIndex, "a tail starts with a record that has no entries")
 	}
 }
 
@@ -113,6 +117,7 @@ func (ts *Tails) discard(w engine.Writer, id base.RangeID) error {
 // read returns consecutive entries of a tail that begin with index: at least one, and at most the rest of a record.
 func (ts *Tails) read(id base.RangeID, index uint64) ([]*raftpb.Entry, error) {
 	t := ts.byRange[id]
+	assert.Debug(index >= t.first, "a truncated or moved entry is read from a segment")
 	at := t.find(index)
 	if at == len(t.records) {
 		return nil, missingEntry(id, index)

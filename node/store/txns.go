@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/eval"
@@ -62,6 +63,7 @@ func (s *Store) RecoverTxns(start func(u txn.Unfinished, done func())) bool {
 		start(u.Unfinished, func() {
 			t.mu.Lock()
 			defer t.mu.Unlock()
+			assert.Debug(u.recovering, "the recovery of a transaction ends twice")
 			u.recovering = false
 		})
 	}
@@ -92,6 +94,7 @@ func (s *Store) trackTxns(id base.RangeID, v *apply.View) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	assert.Debug(t.count.Load() == int64(len(t.byRange)), "the count of ranges with transactions is outdated")
 	var list []*unfinishedTxn
 	add := func(u txn.Unfinished, timeout time.Duration) {
 		at := slices.IndexFunc(t.byRange[id], func(o *unfinishedTxn) bool { return sameTxn(o.Unfinished, u) })

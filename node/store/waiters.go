@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -42,6 +43,7 @@ func (w *waiters) add(id uint64, x waiter) bool {
 	if w.stopped {
 		return false
 	}
+	assert.Debug(w.waiting[id].done == nil, "two pending requests have the same ID")
 	w.waiting[id] = x
 	return true
 }

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/periodic"
 )
 
@@ -14,8 +15,12 @@ type progress struct {
 	transitions atomic.Uint64 // the number of starts and ends of passes: odd during a pass
 }
 
-func (p *progress) begin() { p.transitions.Add(1) }
-func (p *progress) end()   { p.transitions.Add(1) }
+func (p *progress) begin() {
+	transitions := p.transitions.Add(1)
+	assert.Debug(transitions%2 == 1, "a pass begins before the previous one has ended")
+}
+
+func (p *progress) end() { p.transitions.Add(1) }
 
 // watchdog detects a loop that does not finish its pass.
 //

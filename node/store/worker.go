@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -81,6 +82,7 @@ func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err 
 	if inspect != nil {
 		inspect(eff)
 	}
+	assert.Debug((eff.Seq != 0) == (len(eff.Appends) > 0), "appends lack a batch, or a batch lacks appends")
 	w.leaders.Store(int64(eff.Leaders))
 	if idle := w.awakeLeaders.Swap(int64(eff.AwakeLeaders)) == 0; idle && eff.AwakeLeaders > 0 {
 		w.store.supports.signal()
@@ -99,6 +101,7 @@ func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err 
 func (w *worker) carryOut(eff *raftgroup.Effects) error {
 	for _, c := range eff.Commits {
 		if r := w.store.replica(c.Range); r != nil {
+			assert.Debug(c.Index >= r.committed.Load(), "readers see the commit index go back")
 			r.committed.Store(c.Index)
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -74,6 +75,7 @@ func Alarms(raw [][]byte) (out []*pb.AlarmMember, err error) {
 
 // span returns the span of keys with prefix, which must end with a slash.
 func span(prefix string) (start, end []byte) {
+	assert.Debug(prefix[len(prefix)-1] == '/', "a prefix of records does not end with a slash")
 	end = []byte(prefix)
 	end[len(end)-1]++
 	return []byte(prefix), end

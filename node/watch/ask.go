@@ -3,12 +3,14 @@ package watch
 import (
 	"context"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
 // startRequest executes a request of the hub in a new goroutine. The hub limits the number of pending requests.
 func (w *Watches) startRequest(a *watchhub.Request) {
+	assert.Debug(w.pending[a.ID] == nil, "two pending requests of the hub have the same ID")
 	ctx, cancel := context.WithCancel(w.ctx)
 	w.pending[a.ID] = cancel
 	w.wg.Go(func() {

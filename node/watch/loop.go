@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
@@ -96,6 +97,7 @@ func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 			s.watches++
 			w.counts.watches.Add(1)
 		case o.Kind == watchhub.Canceled && o.Watch != noWatch:
+			assert.Debug(s.watches > 0, "a watch is canceled twice, or before it was created")
 			s.watches--
 			w.counts.watches.Add(-1)
 		}
@@ -120,6 +122,7 @@ func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 	w.counts.events.Add(uint64(events)) // count the events before any client can receive them
 	w.counts.responses.Add(uint64(len(outs)))
 	for _, s := range w.touched {
+		assert.Debug(len(s.batch) > 0, "a stream is listed twice in one step")
 		s.sink.Outs(s.batch)
 		w.spare = append(w.spare, base.Emptied(s.batch))
 		unbatched += min(s.maxEvents, watchPauseEvents)
@@ -141,6 +144,7 @@ func (w *Watches) onSent(id watchhub.StreamID, bytes int, now base.Instant) {
 	}
 	s.lastProgress = now
 	s.unsent -= bytes
+	assert.Debug(s.unsent >= 0, "a stream has sent more bytes than it was given")
 	if s.behind && s.unsent <= watchhub.WatchStreamBytes/2 {
 		s.behind = false
 		w.counts.behind.Add(-1)

@@ -3,6 +3,7 @@ package watch
 import (
 	"sync"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/watchhub"
@@ -55,12 +56,15 @@ func (m *mailbox) addApplied(a *watchhub.Applied) {
 	if m.closed {
 		return
 	}
+	assert.Debug(a.From <= a.Next, "a report of a replica ends before it starts")
 	size := 0
 	for _, e := range a.Events {
 		size += watchhub.WatchEventBytes + len(e.Key) + len(e.Wire) + len(e.WithPrev)
 	}
 	m.wakeUnlessHeld()
 	i, hasPrevious := m.mail.last[a.Range]
+	assert.Debug(!hasPrevious || m.mail.items[i].applied.Range == a.Range,
+		"the previous report of a range belongs to another range")
 	if m.bytes+size > watchMailboxBytes && size > 0 {
 		a.From, a.Events, size = a.Next, nil, 0
 		if hasPrevious {
@@ -70,6 +74,7 @@ func (m *mailbox) addApplied(a *watchhub.Applied) {
 		}
 	}
 	m.bytes += size
+	assert.Debug(m.bytes <= watchMailboxBytes, "the queued events exceed their limit")
 	if hasPrevious && canMerge(m.mail.items[i].applied, a) {
 		old := m.mail.items[i].applied
 		old.Events, old.Next, old.Compacted = append(old.Events, a.Events...), a.Next, a.Compacted
@@ -157,6 +162,7 @@ func (m *mailbox) take() mail {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	taken := m.mail
+	assert.Debug(len(taken.last) <= len(taken.items), "the mailbox refers to reports that were taken before")
 	select {
 	case <-m.signal: // consume the signal for the mail that is taken now
 	default:
