@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // This file has the gRPC resolver and balancer behind Router.DialOption. The Router chooses a copy for each attempt,
@@ -119,6 +121,7 @@ func endpointOf(ctx context.Context) (string, error) {
 
 // connect starts to connect to an endpoint. b.mu is held.
 func (b *shardBalancer) connect(endpoint string) (err error) {
+	assert.Debug(b.conns[endpoint] == nil, "an endpoint gets a second connection")
 	c := &copyConn{}
 	forget := func() {
 		if b.conns[endpoint] == c {

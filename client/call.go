@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/meta/route"
@@ -70,6 +71,8 @@ func (c *Client) retry(ctx context.Context, try func(*retryState) error) error {
 		if next.GiveUp {
 			return c.countAmbiguous(err)
 		}
+		_, isAmbiguous := errors.AsType[*Ambiguous](err)
+		assert.Debug(!isAmbiguous, "a write is sent again although it may have taken effect")
 		pause(ctx, next.Wait)
 		if ctx.Err() != nil {
 			return timeoutError(ctx, err)
@@ -132,6 +135,8 @@ func (c *Client) attempt(ctx context.Context, r *call, t *retryState) error {
 		return nil
 	}
 	err = outcome(err, from.Addr != nil, r.effect)
+	_, isAmbiguous := errors.AsType[*Ambiguous](err)
+	assert.Debug(!isAmbiguous || r.effect == writes, "a read is ambiguous")
 	c.invalidate(r.keyspace, loc, n, err)
 	return err
 }
@@ -187,6 +192,7 @@ func (c *Client) pickConn(ctx context.Context, loc location, lastAddr string) (*
 		c.routes.forgetLeader(loc)
 	}
 	addrs := c.candidates(loc, lastAddr)
+	assert.Debug(len(addrs) > 0, "the client has no node to try")
 	// The first pass takes only a connection that is ready. The second pass waits for each connection in turn.
 	for _, mayWait := range []bool{false, true} {
 		for _, a := range addrs {

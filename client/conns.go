@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/batch"
 	"github.com/cairndb/cairn/internal/dial"
@@ -66,6 +67,7 @@ func (c *conns) acquire(addr string) (*conn, error) {
 
 func (c *conns) release(n *conn) {
 	c.mu.Lock()
+	assert.Debug(n.inFlight > 0, "a connection is released twice")
 	n.inFlight--
 	c.mu.Unlock()
 }
@@ -79,6 +81,7 @@ func (c *conns) evict() {
 		}
 	}
 	if oldest != nil {
+		assert.Debug(oldest.inFlight == 0, "a connection with pending requests is closed")
 		delete(c.byAddr, oldest.addr)
 		_ = oldest.grpcConn.Close() // no requests are pending on it
 	}

@@ -14,6 +14,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -83,6 +84,7 @@ func (k *keeper) run() {
 		if !hasSessions && k.stopIfUnused() {
 			return
 		}
+		assert.Debug(!hasSessions || nextExpiry > 0, "a session has outlived its lease")
 		// Sessions must expire on time even if no node is reachable.
 		ctx, cancel := context.WithTimeout(sessionsUnchanged, nextExpiry)
 		addr, err := k.stream(ctx, lastAddr)
@@ -141,6 +143,7 @@ func (k *keeper) stopIfUnused() bool {
 	if len(k.sessions) > 0 {
 		return false
 	}
+	assert.Debug(k.kv.client.keepers[k.kv.keyspace] == k, "a keyspace has two keepers")
 	delete(k.kv.client.keepers, k.kv.keyspace)
 	return true
 }
@@ -253,6 +256,7 @@ func (k *keeper) receive(in pb.Lease_LeaseKeepAliveClient) error {
 		s := k.sessions[r.ID]
 		if s != nil && s.pendingSince != nil {
 			if r.TTL > 0 {
+				assert.Debug(!s.pendingSince.time.Before(s.renewedAt.time), "an older keep-alive counts as the latest")
 				s.renewedAt, s.pendingSince = *s.pendingSince, nil
 				k.answered.Store(true)
 			} else {

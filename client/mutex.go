@@ -7,6 +7,8 @@ import (
 	"fmt"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // Mutex is a distributed lock. It interoperates with the mutexes of etcd's concurrency package and with `etcdctl lock`.
@@ -78,6 +80,7 @@ func (c *contender) Held() *pb.Compare {
 func (c *contender) acquire(
 	ctx context.Context, value []byte, wait bool, update func(context.Context, []byte) error,
 ) (int64, error) {
+	assert.Debug(!c.sweeper, "a sweeper enters the queue")
 	sessionCtx, done := c.session.withSession(ctx)
 	defer done()
 	qk, wasOwner := c.session.claim(c)
@@ -128,6 +131,7 @@ func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (firs
 			return false, err
 		}
 	}
+	assert.Debug(!qk.deleting.Load(), "a session uses a key whose deletion may still take effect")
 	var r *TxnResult
 	err = c.session.kv.client.retryAmbiguous(ctx, func(ctx context.Context) (err error) {
 		r, err = c.session.kv.Txn(ctx, Txn{
@@ -237,6 +241,7 @@ func (c *contender) leave(ctx context.Context) (err error) {
 
 // remove deletes the session's key, and records whether that failed. The caller has locked qk.
 func (c *contender) remove(ctx context.Context, qk *queueKey) error {
+	assert.Debug(len(qk.busy) == 1, "a session's key is deleted while another contender may create it")
 	err := c.session.kv.client.retryAmbiguous(ctx, c.deleteKey)
 	qk.deleting.Store(err != nil)
 	return err

@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync/atomic"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -28,7 +29,10 @@ func (qk *queueKey) lock(ctx context.Context) error {
 	}
 }
 
-func (qk *queueKey) unlock() { <-qk.busy }
+func (qk *queueKey) unlock() {
+	assert.Debug(len(qk.busy) == 1, "a session's key is unlocked twice")
+	<-qk.busy
+}
 
 // claim registers a contender, and reports whether it was registered already.
 func (s *Session) claim(c *contender) (qk *queueKey, claimedBefore bool) {
@@ -67,6 +71,8 @@ func (s *Session) release(c *contender, gaveUp bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	qk := s.queued[c.prefix]
+	_, isClaimed := qk.claims[c]
+	assert.Debug(isClaimed, "a contender gives up a claim that it does not have")
 	if gaveUp && !c.sweeper && !qk.neededByOthersLocked(c) {
 		qk.deleting.Store(true)
 	}

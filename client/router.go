@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -115,6 +116,7 @@ func (r *Router) Do(ctx context.Context, req Request, send func(context.Context,
 		case !ok:
 			continue
 		}
+		assert.Debug(!search.ambiguous || req.Idempotent, "a request is sent again although it may have taken effect")
 		err = r.attempt(ctx, req, to, send)
 		if retry := search.recordAttempt(to, err); !retry {
 			return err
@@ -157,6 +159,7 @@ type routedTarget struct {
 // attempt calls send once. It cancels an idempotent request when another copy has taken over, because the former leader
 // may never answer. Other requests keep waiting, since only an answer can reveal their outcome.
 func (r *Router) attempt(ctx context.Context, req Request, to Target, send func(context.Context, Target) error) error {
+	assert.Debug(to.Endpoint != "", "a request is sent to no endpoint")
 	ctx = context.WithValue(ctx, targetKey{}, routedTarget{to, r})
 	if !req.Idempotent {
 		return send(ctx, to)

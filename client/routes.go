@@ -6,6 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 )
@@ -113,6 +114,7 @@ func (r *routes) learn(keyspace string, assumed location, reported *clusterpb.Ro
 	} else {
 		delete(r.leaders, id)
 	}
+	assert.Debug(len(r.leaders) <= r.limit && len(r.nodes) <= maxNodes, "the cache of routes exceeds its limits")
 }
 
 // put caches descriptors that a node has attached to an error.

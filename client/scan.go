@@ -14,6 +14,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -112,6 +113,7 @@ func (s *scan) streamEnd(ctx context.Context) ([]byte, error) {
 	if d == nil || len(d.End) == 0 || !isKeyspaceEnd(s.end) && bytes.Compare(s.end, d.End) <= 0 {
 		return s.end, nil
 	}
+	assert.Debug(bytes.Compare(d.End, s.next) > 0, "a scan does not advance")
 	return d.End, nil
 }
 

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -91,6 +92,9 @@ func (t *spanTable) set(id shard.ID, span shard.Span, entry shardEntry) {
 		}
 	}
 	t.join(max(first-1, 0), min(end+1, len(t.segments)))
+	if assert.Expensive {
+		t.checkInvariants()
+	}
 }
 
 // divide makes a segment start at a routing key, and returns its index.
@@ -128,9 +132,25 @@ func (t *spanTable) count(s *spanShard, change int) {
 		t.byID = map[shard.ID]*spanShard{}
 	}
 	s.segments += change
+	assert.Debug(s.segments >= 0, "a shard routes a negative number of segments")
 	if s.segments > 0 {
 		t.byID[s.id] = s
 	} else if t.byID[s.id] == s {
 		delete(t.byID, s.id)
+	}
+}
+
+// checkInvariants asserts that the segments are ordered and maximal, and that each shard counts its segments.
+func (t *spanTable) checkInvariants() {
+	counts := map[*spanShard]int{}
+	for i, seg := range t.segments {
+		counts[seg.shard]++
+		if i > 0 {
+			assert.Debug(t.segments[i-1].start < seg.start, "the segments of a map are out of order")
+			assert.Debug(t.segments[i-1].shard != seg.shard, "neighbouring segments have the same route")
+		}
+	}
+	for _, s := range t.byID {
+		assert.Debug(s.segments == counts[s], "a shard has another number of segments than it counts")
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/shard"
 )
@@ -91,6 +92,7 @@ func (t *shardTable) set(r ShardRoute) {
 	if e := (shardEntry{r.Epoch, r.Generation, l}); t.partitioned() {
 		t.spans.set(r.ID, r.Span, e)
 	} else if int(r.ID) < len(t.entries) {
+		assert.Debug(r.Epoch >= t.entries[r.ID].epoch, "the route of a shard returns to an earlier epoch")
 		t.entries[r.ID] = e
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/shard"
@@ -98,6 +99,7 @@ func (m *ShardMap) replace(t *shardTable) {
 	for id := range m.waiters {
 		m.wake(id)
 	}
+	assert.Debug(len(m.waiters) == 0, "a caller of Await misses the new table")
 	m.table = t
 	m.markUnsaved()
 }

@@ -7,6 +7,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // errSlow detaches a watch from a shared stream because its caller is too slow.
@@ -37,6 +39,7 @@ type watcher struct {
 func (w *watcher) reset() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	assert.Debug(len(w.queue) == 0, "a watch changes streams before its caller has taken all updates")
 	w.partial, w.created, w.endErr = nil, false, nil
 }
 
@@ -60,6 +63,7 @@ func (w *watcher) take(ctx context.Context) (Update, error) {
 			w.queue[0] = Update{}
 			w.queue = w.queue[1:]
 			w.bytes -= size(u)
+			assert.Debug(w.bytes >= 0 && (w.bytes == 0) == (len(w.queue) == 0), "the size of a watch's queue is wrong")
 			w.mu.Unlock()
 			wake(w.room)
 			return u, nil

@@ -14,6 +14,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -115,6 +116,7 @@ func (ws *watches) open(k streamKey, n *conn, dedicated bool) (*watchStream, err
 		return nil, outcome(err, false /* sent */, reads)
 	}
 	if !dedicated {
+		assert.Debug(ws.shared[k] == nil, "a node gets a second shared stream for a keyspace")
 		ws.shared[k] = s
 	}
 	go s.send()
@@ -125,6 +127,9 @@ func (ws *watches) open(k streamKey, n *conn, dedicated bool) (*watchStream, err
 // add sends the create request of a watch. The client assigns the IDs and never reuses one on the same stream, so late
 // responses to detached watches are recognized and dropped.
 func (s *watchStream) add(w *watcher) {
+	assert.Debug(!s.ended, "a watch joins a stream that has ended")
+	assert.Debug(!s.dedicated || len(s.watches) == 0, "a slow watch delays another one")
+	assert.Debug(s.dedicated == w.dedicated, "a watch joins the wrong kind of stream")
 	s.lastID++
 	w.id = s.lastID
 	s.watches[s.lastID] = w

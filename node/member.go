@@ -5,6 +5,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/kv/segments"
@@ -57,6 +58,7 @@ type member struct {
 
 // newMember creates the parts, from the lowest layer to the highest. Nothing runs yet.
 func (n *Node) newMember() (*member, error) {
+	assert.Debug(n.disk.Node() != 0 && n.disk.Identity().ClusterId != 0, "the node has not joined a cluster")
 	m := &member{}
 	if err := n.addReplicationParts(m); err != nil {
 		return nil, err
@@ -236,6 +238,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 
 // startMember connects the parts, starts them, and lets the server use them.
 func (n *Node) startMember(m *member) error {
+	assert.Debug(n.member.Load() == nil, "the parts of the node start twice")
 	// Publish m last, so that Stop does not stop parts that are still being started.
 	defer n.member.Store(m)
 	observer, symptoms := newEventObserver(m.events), newSymptoms(n, m)

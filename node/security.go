@@ -17,6 +17,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/membership"
@@ -56,7 +57,8 @@ func (n *Node) openCredentials() (err error) {
 	if err := cfg.checkJoinToken(); err != nil && n.disk.Node() == 0 {
 		return err
 	}
-	host, _, _ := net.SplitHostPort(cfg.Advertise) // validated
+	host, _, err := net.SplitHostPort(cfg.Advertise)
+	assert.Debug(err == nil, "Validate has accepted an invalid address")
 	n.creds, err = authn.Open(authn.Config{
 		Options:   cfg.Security,
 		StoreDir:  cfg.StoreDir,

@@ -27,6 +27,7 @@
 package liveness
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 	"strings"
@@ -34,6 +35,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -121,6 +123,17 @@ func IsFinal(s metapb.NodeState) bool {
 	return s == metapb.NodeState_NODE_STATE_LEFT || s == metapb.NodeState_NODE_STATE_REPLACED
 }
 
+// IsSuccessor reports whether next may replace old in `sys`. A record belongs to one node and one store, and does not
+// change once it is final. Each change raises the generation, and a change that fences the node also raises the epoch.
+func IsSuccessor(old, next *metapb.NodeRecord) bool {
+	sameNode := next.NodeId == old.NodeId && bytes.Equal(next.StoreUuid, old.StoreUuid)
+	minEpoch := old.Epoch
+	if next.State != old.State && fences(next.State) {
+		minEpoch++
+	}
+	return sameNode && !IsFinal(old.State) && next.Generation > old.Generation && next.Epoch >= minEpoch
+}
+
 // IllegalTransition is returned for an event that is impossible in the node's state.
 type IllegalTransition struct {
 	Node  base.NodeID
@@ -194,6 +207,7 @@ func Apply(r *metapb.NodeRecord, e Event, reason string, unixMicros int64) (*met
 	if proto.Equal(out, r) {
 		return r, nil
 	}
+	assert.Debug(!IsFinal(r.State), "the record of a node changes after the node has left")
 	out.Generation++
 	return out, nil
 }

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -190,6 +191,8 @@ func nextRelocate(op *metapb.Operation, cluster *ClusterState, pace *Pace) Chang
 
 // end returns the operation's final record.
 func end(op *metapb.Operation, cluster *ClusterState, state metapb.OperationState, outcome string) Change {
+	assert.Debug(Active(op) && state != running && state != paused,
+		"an operation ends twice, or stays active after its end")
 	return Change{Op: Changed(op, cluster.NowMicros, func(op *metapb.Operation) {
 		op.State, op.Outcome, op.Waiting, op.EstimateMicros = state, outcome, "", 0
 		if state == done {

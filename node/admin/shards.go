@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
@@ -40,6 +41,7 @@ func (s *Cluster) ListShards(
 		}
 	}
 	req.Limit = min(req.Limit, total-req.First, maxListedShards)
+	assert.Debug(req.First+req.Limit <= total, "a page of shards reaches beyond the group")
 	answers := s.node.Parts().Inspector.AskAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
 	resp := &clusterpb.ListShardsResponse{Group: s.node.Parts().Inspector.GroupStatus(ctx, rec, answers)}
 	if req.Limit > 1 && req.First+req.Limit < total {
@@ -104,6 +106,7 @@ func (s *Cluster) listPartitioned(
 			resp.Next = id
 		}
 	}
+	assert.Debug(len(resp.Shards) <= int(req.Limit), "a page has more shards than its limit")
 	switch n := len(resp.Shards); {
 	case req.Limit == 1 && n == 0 && indexErr != nil:
 		return nil, status.Errorf(codes.Unavailable, "no node reports a copy of %s/%d", rec.Name, req.First)

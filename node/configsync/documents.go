@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -54,10 +55,12 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	v, err := d.fetch(t)
 	fetched := err == nil
 	if fetched {
+		assert.Debug(v.Number == t.Version, "the receivers get another version than the target")
 		err = d.configure(t.Name, v, t.OpId != 0)
 	}
 	if err == nil {
 		d.withLock(func() {
+			assert.Debug(fetched, "a version counts as applied that could not be read")
 			d.core.OnApplied(t)
 			d.documents[t.Name] = v
 			close(d.changed)
@@ -126,6 +129,7 @@ func (busyError) Is(target error) bool { return target == shard.ErrBusy }
 // version may reach all nodes at once. So configure then skips the receivers whose settings stay the same, to avoid
 // reloading every server together. If one receiver is busy and another one refuses, it returns the refusal.
 func (d *Delivery) configure(name string, v *version, trial bool) (result error) {
+	assert.Debug(v.parsed != nil, "the receivers get a version that was not parsed")
 	if v.Number > 0 && !exists(d.path(name, deliveredFile)) {
 		if err := writeState(d.path(name, deliveredFile), nil); err != nil {
 			return busyError{err}

@@ -17,6 +17,7 @@ import (
 	"unicode"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/shard"
 )
@@ -46,6 +47,7 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 		}
 	}
 	checks.Wait()
+	assert.Debug(!slices.Contains(report.Checks, nil), "a report lacks the result of a check")
 	report.Problem = clip(d.secrets.Hide(report.Problem))
 	for _, c := range report.Checks {
 		c.Failure = clip(d.secrets.Hide(c.Failure))
@@ -107,6 +109,7 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 		report.ErrorRate = max(report.ErrorRate,
 			min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))
 	}
+	assert.Debug(0 <= report.ErrorRate && report.ErrorRate <= 1, "an error rate is not a fraction")
 	d.lastVerification[i] = got
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/membership"
@@ -67,6 +68,8 @@ func (in *Inspector) askAll(ctx context.Context, questions ...question) {
 	for i, n := range nodes {
 		g.Go(func() error {
 			for j, answer := range in.askNode(ctx, n, n == own, questions) {
+				assert.Debug(answer.Record == n && (answer.Status != nil || answer.Err != nil),
+					"a node has neither an answer nor an error")
 				(*questions[j].answers)[i] = answer
 			}
 			return nil

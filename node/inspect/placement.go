@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/diagnosis"
 )
@@ -86,6 +87,7 @@ func (in *Inspector) explain(
 	}
 	reasons, err := in.askSchedulers(ctx, toAsk)
 	maps.Copy(x.stuck, reasons)
+	assert.Debug(len(x.stuck) <= len(misplaced), "a range that is not misplaced keeps its explanation")
 	if err == nil && len(x.stuck) < len(misplaced) {
 		err = fmt.Errorf("there are %d, and one request examines at most %d", len(misplaced), maxExplained)
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -160,6 +161,7 @@ func (c *checker) reportUnchecked(u *clusterpb.CheckUnseen) {
 }
 
 func (c *checker) progress(activity string, done, total int) {
+	assert.Debug(0 < done && done <= total, "a check has done more than all of its work")
 	c.emit(&clusterpb.CheckResponse{Body: &clusterpb.CheckResponse_Progress{
 		Progress: &clusterpb.CheckProgress{Doing: activity, Done: uint64(done), Of: uint64(total)}}})
 }

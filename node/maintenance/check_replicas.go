@@ -17,6 +17,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -263,6 +264,7 @@ func isCorrupt(err error) bool {
 func (r *comparison) hashPage(
 	ctx context.Context, after *kvpb.VersionPosition, limit uint64,
 ) (*kvpb.ChecksumResponse, error) {
+	assert.Debug(len(r.nodes) > 0 && limit > 0, "a page is compared without replicas, or without a limit")
 	clear(r.sums)
 	req := &kvpb.ChecksumRequest{
 		Revision:   r.revision,
@@ -388,6 +390,7 @@ func (r *comparison) ask(
 
 // sumsEqual reports whether all checksums of the page are equal.
 func (r *comparison) sumsEqual() bool {
+	assert.Debug(len(r.sums) == len(r.nodes), "the checksums of a page are not those of the compared replicas")
 	first := r.sums[r.nodes[0]]
 	for _, n := range r.nodes {
 		if r.sums[n].Sum != first.Sum {
@@ -447,6 +450,7 @@ func (r *comparison) reportDifference(after *kvpb.VersionPosition, first *kvpb.C
 			r.differing++
 		}
 	}
+	assert.Debug(len(majority) < len(r.nodes), "a difference is reported although all replicas agree")
 	r.nodes = majority
 }
 
@@ -483,6 +487,7 @@ func (r *comparison) reportFinding(node base.NodeID, what, here, there, next str
 
 // finish counts the compared and the missed replicas. It reports whether none was missed.
 func (r *comparison) finish() (complete bool) {
+	assert.Debug(len(r.diverged) == 0, "a comparison ends before the nodes were told of its findings")
 	complete = true
 	for node, why := range r.missed {
 		if why != "" {

@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/node/router"
@@ -57,6 +58,8 @@ type keyspaceHash struct {
 
 // answer returns the response once the hash is complete.
 func (h *keyspaceHash) answer() *pb.HashKVResponse {
+	assert.Debug(h.done && (h.requested == 0 || h.revision == h.requested),
+		"a hash is incomplete, or has another revision than the requested one")
 	return &pb.HashKVResponse{
 		Header: &pb.ResponseHeader{Revision: h.latest}, Hash: uint32(h.sum>>32) ^ uint32(h.sum),
 		CompactRevision: h.compacted, HashRevision: h.revision,

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/platform"
@@ -355,6 +356,7 @@ func (r *restorer) endKeyspace(e *kvpb.KeyspaceEnd) error {
 
 // finish writes the keyspace records, and then the identity.
 func (r *restorer) finish() error {
+	assert.Debug(r.batch == nil, "a restored store becomes valid before all its data is written")
 	sys, err := r.writeKeyspaceRecords()
 	if err != nil {
 		return err

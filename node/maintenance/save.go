@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/snapfile"
@@ -146,6 +147,7 @@ func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, o
 	if err := x.saveVersions(ctx); err != nil {
 		return err
 	}
+	assert.Debug(x.compacted <= k.revision, "a snapshot contains a page that was compacted above its revision")
 	return out.EndKeyspace(base.Revision(x.compacted))
 }
 

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/internal/periodic"
@@ -147,6 +148,7 @@ func (m *Members) compareClocks(ctx context.Context, untilKnown bool) {
 			round.Agreed = append(round.Agreed, liveness.OffsetOf(a.resp.AgreedUnixMicros, a.arrival))
 		}
 		round.Silent--
+		assert.Debug(round.Silent+len(round.Others) == len(peers), "a clock is counted twice, or not at all")
 		clock.observe(round)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 )
@@ -221,6 +222,7 @@ func (f *Fence) Reannounce() {
 
 // close stops serving. mu must be held.
 func (f *Fence) close(b *barrier) {
+	assert.Debug(b.lifted != nil || f.ended, "a node that may return is fenced permanently")
 	f.swapBarrier(b)
 	f.cfg.Host.OnServing(false)
 	f.cfg.Logger.Warn("node stopped serving", "node", f.cfg.Node, "reason", b.err.Reason)
@@ -228,7 +230,10 @@ func (f *Fence) close(b *barrier) {
 
 // swapBarrier installs a barrier, which may be nil, and reports whether there was one before. mu must be held.
 func (f *Fence) swapBarrier(b *barrier) bool {
+	assert.Debug(b != nil || !f.ended, "a node serves again after it has left the cluster")
+	assert.Debug(b != nil || f.epoch >= f.highestEpoch, "a node serves under an epoch in which it was declared failed")
 	before := f.closed.Swap(b)
+	assert.Debug(before == nil || before.lifted != nil, "a permanent barrier is replaced")
 	if before != nil && before.lifted != nil {
 		close(before.lifted)
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/internal/platform"
@@ -64,6 +65,7 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	leaders, _ := g.cfg.Store.Leaders()
 	sn := g.cfg.Store.SnapshotStats()
 	moved := sn.BytesSent + sn.BytesReceived
+	assert.Debug(moved >= g.snapshots, "the count of the bytes of snapshots has decreased")
 	l := &metapb.NodeLoad{
 		Replicas:               uint64(g.cfg.Store.Replicas()[g.cfg.Node]),
 		Leaders:                uint64(leaders),

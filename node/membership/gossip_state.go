@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 )
@@ -55,6 +56,10 @@ func (s *state) updateOwn(change func(*kvpb.GossipEntry)) {
 func (s *state) put(e *kvpb.GossipEntry) {
 	id := base.NodeID(e.Version.NodeId)
 	old := s.entries[id]
+	assert.Debug(old == nil || compareVersions(e.Version, old.Version) > 0,
+		"an entry of gossip is replaced by an older one")
+	assert.Debug(!s.gone[id] && (id != s.self || e == s.own),
+		"gossip revives a node, or overwrites this node's own entry")
 	if old != nil {
 		s.sum ^= hashVersion(old.Version)
 	}
@@ -84,6 +89,9 @@ func (s *state) forget(id base.NodeID) {
 // firstFrame returns the first frame of an exchange; call markSent if it was sent. If urgent is set, the frame has the
 // changed entries but no checksum, because the checksums of all nodes differ while a change spreads.
 func (s *state) firstFrame(urgent bool) *kvpb.Gossip {
+	if assert.Expensive {
+		s.checkSummaries()
+	}
 	g := &kvpb.Gossip{}
 	if !urgent {
 		g.Sum = s.sum
@@ -188,6 +196,8 @@ func (s *state) addDigest(answer *kvpb.Gossip) {
 	if to < len(ids) {
 		answer.DigestTo, s.page = uint64(ids[to])-1, ids[to]
 	}
+	assert.Debug(answer.DigestFrom <= answer.DigestTo && to-from <= gossipDigest,
+		"a digest is one that its receiver rejects")
 	for _, id := range ids[from:to] {
 		answer.Digest = append(answer.Digest, s.entries[id].Version)
 	}
@@ -217,4 +227,16 @@ func hashVersion(v *kvpb.GossipVersion) uint64 {
 	r = base.NewRand(r.Uint64() ^ v.Incarnation)
 	r = base.NewRand(r.Uint64() ^ v.Seq)
 	return r.Uint64()
+}
+
+// checkSummaries asserts that the checksum and the list of news agree with the entries.
+func (s *state) checkSummaries() {
+	var sum uint64
+	for _, e := range s.entries {
+		sum ^= hashVersion(e.Version)
+	}
+	assert.Debug(sum == s.sum, "the checksum of gossip is not that of the entries")
+	for id, pushes := range s.news {
+		assert.Debug(s.entries[id] != nil && pushes > 0, "gossip spreads news that has ended")
+	}
 }

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 var errLostCandidacy = errors.New("this node consented to another candidate in the meantime")
@@ -71,6 +72,8 @@ func (j *Joiner) decide(
 	default:
 		return "", held, nil
 	}
+	assert.Debug(held == nil || sameCandidate(held, req) || precedes(req, held), "a consent moves to a worse candidate")
+	assert.Debug(!j.isMember(), "a member consents to the creation of a cluster")
 	if err := j.cfg.Store.SetConsent(req); err != nil {
 		return "", nil, fmt.Errorf("join: write the consent: %w", err)
 	}

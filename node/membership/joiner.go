@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/security/pki"
 	"github.com/cairndb/cairn/node/store"
@@ -254,6 +255,9 @@ func (j *Joiner) createCluster(consentWrites uint64, unixMicros int64) error {
 
 // becomeMember publishes the outcome and unblocks Run. The caller holds mu.
 func (j *Joiner) becomeMember(o *Outcome) {
+	assert.Debug(j.outcome == nil, "a node joins twice")
+	assert.Debug(len(j.turn) == 1, "a node joins outside its turn")
+	assert.Debug(o.Identity.ClusterId != 0 && o.Identity.NodeId != 0, "a node joins without an identity")
 	j.outcome = o
 	close(j.joined)
 }
@@ -281,7 +285,10 @@ func (j *Joiner) acquireTurn(ctx context.Context) error {
 	}
 }
 
-func (j *Joiner) releaseTurn() { <-j.turn }
+func (j *Joiner) releaseTurn() {
+	assert.Debug(len(j.turn) == 1, "the turn to join is released twice")
+	<-j.turn
+}
 
 // self returns this node's record without an id.
 func (j *Joiner) self() *metapb.NodeRecord {

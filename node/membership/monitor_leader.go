@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -56,6 +57,8 @@ func (m *Monitor) ensureLeaderState() (*leaderState, error) {
 		return nil, &base.NotLeader{Range: base.RangeSys}
 	}
 	if m.leaderState == nil || m.leaderState.term != term {
+		assert.Debug(m.leaderState == nil || term > m.leaderState.term,
+			"the failure detector returns to an earlier term")
 		table, err := liveness.New(m.cfg.Table)
 		if err != nil {
 			return nil, err
@@ -156,6 +159,7 @@ func (m *Monitor) step() (leads bool, err error) {
 		return true, err
 	}
 	now := m.cfg.Now()
+	assert.Debug(l.recordsRead, "the failure detector judges nodes before it has read their records")
 	transitions := l.table.Step(now, m.cfg.UnixMicros(), l.policy)
 	l.health = m.recordSlow(l.health, l.table.Health(now))
 	if len(transitions) > 0 && !l.writing {
@@ -165,6 +169,7 @@ func (m *Monitor) step() (leads bool, err error) {
 				m.write(&transitions[i])
 			}
 			m.mu.Lock()
+			assert.Debug(l.writing, "two goroutines write the states of nodes")
 			l.writing = false
 			m.mu.Unlock()
 			m.OnSysChanged()
@@ -177,6 +182,8 @@ var errRecordChanged = errors.New("the record has changed")
 
 // write writes one transition, if the record has not changed since it was decided.
 func (m *Monitor) write(t *liveness.Transition) {
+	assert.Debug(liveness.IsSuccessor(t.Before, t.After),
+		"a node's record is replaced by one that does not follow from it")
 	id := base.NodeID(t.After.NodeId)
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()

@@ -5,7 +5,9 @@ import (
 	"context"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -120,6 +122,8 @@ func (t *nodeTable) recordsAfter(c *change) []*metapb.NodeRecord {
 
 // commit writes the change in one transaction, if none of the records it depends on has changed.
 func (t *nodeTable) commit(ctx context.Context, cl sysrecords.KV, c *change) (done bool, err error) {
+	assert.Debug(c.needsWrite && (c.former == nil || c.assignsIdentity),
+		"a change of node records is empty, or frees an address without a total order")
 	var txn sysrecords.Txn
 	for _, rec := range []*metapb.NodeRecord{c.record, c.former} {
 		if rec == nil {
@@ -128,7 +132,13 @@ func (t *nodeTable) commit(ctx context.Context, cl sysrecords.KV, c *change) (do
 		var rev int64 // 0: the record must not exist
 		if old := t.byID(rec.NodeId); old != nil {
 			rev = old.modRevision
+			// A new id may have been taken since the counter was read. The comparison of the counter then fails.
+			assert.Debug(rec.NodeId > t.last || liveness.IsSuccessor(old.record, rec),
+				"a node's record is replaced by one that does not follow from it")
+			assert.Debug(c.assignsIdentity || rec.Address == old.record.Address && rec.Name == old.record.Name,
+				"a node's address or name changes without a total order")
 		}
+		assert.Debug(rev != 0 || c.assignsIdentity, "a node gets its id without a total order")
 		txn.IfModRevision(sysrecords.NodeKey(rec.NodeId), rev)
 		txn.PutMessage(sysrecords.NodeKey(rec.NodeId), rec)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -100,6 +101,7 @@ func (r *Registrar) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clus
 	if err != nil {
 		return nil, err
 	}
+	assert.Debug(id != 0, "a node is admitted without an id")
 	root, err := r.cfg.Cluster.Root(ctx)
 	if err != nil {
 		return nil, err
@@ -184,7 +186,8 @@ func (r *Registrar) update(
 			return nil, err
 		}
 		if t.isNew() {
-			t.version, _ = base.ParseRelease(r.cfg.Version) // Validate has checked it
+			t.version, err = base.ParseRelease(r.cfg.Version)
+			assert.Debug(err == nil, "Validate has accepted an invalid version")
 		}
 		if err := t.version.CheckRelease(requester.Version); err != nil {
 			return nil, Refusef("%v", err)

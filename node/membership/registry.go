@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -114,6 +115,10 @@ func (reg *Registry) update(add func() (fresh bool)) {
 
 // put replaces what is known of a node, and reports whether its merged record changed.
 func (reg *Registry) put(id base.NodeID, k nodeInfo) (changed bool) {
+	old := reg.nodes[id]
+	assert.Debug(old.record == nil || k.record != nil && !newer(old.record, k.record),
+		"the registry returns to an older record of a node")
+	assert.Debug(k.incarnation >= old.incarnation, "the registry returns to an older address of a node")
 	merged := k.merged(id)
 	changed = !proto.Equal(merged, reg.merged[id])
 	reg.nodes[id], reg.merged[id] = k, merged

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -70,6 +71,8 @@ func (m *Manager) SetConfig(
 			return false, nil
 		}
 		doc.Latest++
+		assert.Debug(v.Version == doc.Latest && v.Version > doc.Stable,
+			"a new version of a document is not its latest one")
 		r.requireUnchanged(t)
 		t.PutMessage(sysrecords.DocumentKey(doc.Name), doc)
 		t.PutMessage(sysrecords.DocumentVersionKey(doc.Name, v.Version), v)
@@ -140,6 +143,7 @@ func (m *Manager) pruneVersions(ctx context.Context, s *rollout.State, doc *meta
 		rollsOut := func(op *metapb.Operation) bool { return op.Rollout.Document == doc.Name && op.Rollout.To == v }
 		if v+rollout.VersionsKept <= doc.Latest && v != doc.Stable && v != doc.Previous &&
 			!slices.ContainsFunc(s.Rollouts(), rollsOut) {
+			assert.Debug(v < doc.Latest, "the latest version of a document is pruned")
 			t.Delete(sysrecords.DocumentVersionKey(doc.Name, v))
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -76,6 +77,7 @@ func (m *Manager) loop(name string, step func(context.Context) (schedule, error)
 		if next == finished {
 			return
 		}
+		assert.Debug(next.after >= 0, "the next step of an operation is due in the past")
 		if !next.onChange {
 			changed = nil
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -32,6 +33,7 @@ func (m *Manager) SafeToStop(
 	if err != nil || first.HoldOpId == 0 {
 		return first, err
 	}
+	assert.Debug(first.Safe, "nodes are reserved that are not safe to stop")
 	select {
 	case <-time.After(m.cfg.Settle):
 	case <-ctx.Done():
@@ -97,6 +99,7 @@ func (m *Manager) checkStopOnce(
 
 // safeToStop checks whether nodes can stop together. nodes consists of the requested nodes and those already on hold.
 func (c *cluster) safeToStop(nodes, requested []uint64) *clusterpb.SafeToStopResponse {
+	assert.Debug(len(requested) > 0 && len(nodes) >= len(requested), "the check of a stop leaves out requested nodes")
 	findings := c.stopFindings(nodes)
 	resp := &clusterpb.SafeToStopResponse{Safe: len(findings) == 0, Ranges: uint64(len(c.ranges))}
 	keyspace := make(map[uint64]string, len(c.ranges))

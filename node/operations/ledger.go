@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/policy"
@@ -109,6 +110,7 @@ func (l *ledger) begin(ctx context.Context, d driver, req *request) (*metapb.Ope
 	case err != nil:
 		return nil, nil, err
 	case p.alreadyActive:
+		assert.Debug(operation.Active(op), "an operation that has ended counts as in progress")
 		p.steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
 	case req.dryRun:
 		op.OpId = 0 // no operation was created
@@ -151,6 +153,9 @@ func (l *ledger) transact(ctx context.Context, decide func(*records, *sysrecords
 func (l *ledger) commit(ctx context.Context, r *records, t *sysrecords.Txn) (written bool, err error) {
 	changed := r.changed
 	r.changed = nil // the caller may build another transaction from r
+	for _, op := range changed {
+		r.checkSuccessor(op)
+	}
 	written, err = t.Commit(ctx, l.cfg.Cluster)
 	if !written {
 		return false, err

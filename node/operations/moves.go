@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/route"
@@ -123,6 +124,7 @@ func (d *moveDriver) nextStep(op *metapb.Operation) time.Duration {
 // advance determines the progress of an operation and records it. It writes nothing if the record of the operation or
 // of a node has changed meanwhile; that change triggers another pass.
 func (d *moveDriver) advance(ctx context.Context, op *metapb.Operation, r *records) error {
+	assert.Debug(op.State == metapb.OperationState_OPERATION_STATE_RUNNING, "an operation advances that is not running")
 	pace := d.pace[op.OpId]
 	if pace == nil {
 		pace = &operation.Pace{}
@@ -134,6 +136,11 @@ func (d *moveDriver) advance(ctx context.Context, op *metapb.Operation, r *recor
 	c, err := operation.Next(op, state, pace)
 	if err != nil || c.IsEmpty() {
 		return err
+	}
+	for _, n := range c.Nodes {
+		assert.Debug(slices.Contains(op.Nodes, n.NodeId), "an operation changes a node that it does not concern")
+		assert.Debug(state.Replicas != nil && state.Replicas.Of(n.NodeId).Replicas == 0,
+			"a node leaves the cluster although it may have replicas")
 	}
 	var t sysrecords.Txn
 	if c.Op == nil { // the changes to the nodes require that the operation is still active
@@ -217,6 +224,7 @@ func (d *moveDriver) locate(ctx context.Context, op *metapb.Operation, state *op
 		last = found
 		d.sizes[op.OpId] = d.rangeSize(ctx, found)
 	}
+	assert.Debug(last.RangeId == op.RangeId, "a relocation follows another range")
 	current, err := d.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(last.KeyspaceId), last.Start)
 	switch {
 	case err != nil:

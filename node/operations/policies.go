@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
@@ -168,6 +169,8 @@ func (m *Manager) SetPolicy(
 			}
 		}
 		updated.Generation = old.Generation + 1
+		assert.Debug(updated.KeyspaceId == uint64(s.keyspace) && updated.ShardGroup == old.ShardGroup,
+			"a policy is stored for another keyspace")
 		t.IfModRevision(key, kv.ModRevision)
 		t.PutMessage(key, updated)
 		return !req.DryRun, nil

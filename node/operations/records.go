@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -54,6 +56,7 @@ func (r *records) requireUnchanged(t *sysrecords.Txn) {
 
 // addNewOperation adds a new operation to a transaction.
 func (r *records) addNewOperation(t *sysrecords.Txn, c operation.Change) {
+	assert.Debug(c.Op.OpId == r.lastOpID+1, "a new operation does not get the next id")
 	t.IfModRevision(sysrecords.OperationCounterKey(), r.counterRevision)
 	t.PutCounter(sysrecords.OperationCounterKey(), c.Op.OpId)
 	r.addChange(t, c)
@@ -69,6 +72,9 @@ func (r *records) addChange(t *sysrecords.Txn, c operation.Change) {
 		r.changed = append(r.changed, c.Op)
 	}
 	for _, n := range c.Nodes {
+		old, err := r.node(n.NodeId)
+		assert.Debug(err == nil && liveness.IsSuccessor(old, n),
+			"a node's record is replaced by one that does not follow from it")
 		key := r.nodeKeys[n.NodeId]
 		t.IfModRevision(key, r.revision[string(key)])
 		t.PutMessage(key, n)
@@ -78,6 +84,7 @@ func (r *records) addChange(t *sysrecords.Txn, c operation.Change) {
 // addFinalization adds the version that all nodes run to a transaction as the cluster version, and returns it.
 func (r *records) addFinalization(t *sysrecords.Txn) (base.Version, error) {
 	version, err := rollout.Finalize(r.rolloutState())
+	assert.Debug(err != nil || !version.Less(r.version), "the cluster version decreases")
 	r.requireUnchanged(t)
 	t.Put(sysrecords.ClusterVersionKey(), []byte(version.String()))
 	return version, err
@@ -123,6 +130,19 @@ func (r *records) prune(t *sysrecords.Txn) {
 	for i := 0; i < len(ended)-operationsKept && i < 2; i++ {
 		key := sysrecords.OperationKey(ended[i].OpId)
 		t.IfModRevision(key, r.revision[string(key)])
+		assert.Debug(!operation.Active(ended[i]) && r.revision[string(key)] != 0,
+			"an active or unknown operation is pruned")
 		t.Delete(key)
 	}
+}
+
+// checkSuccessor asserts that an operation which is about to be written follows from its stored record.
+func (r *records) checkSuccessor(op *metapb.Operation) {
+	if op.OpId > r.lastOpID { // a new operation
+		return
+	}
+	old, err := r.operation(op.OpId)
+	assert.Debug(err == nil && operation.Active(old), "an operation changes after it has ended")
+	assert.Debug(op.Generation > old.GetGeneration(), "an operation is replaced by a record that is not newer")
+	assert.Debug(op.Kind == old.GetKind(), "an operation changes its kind")
 }

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -203,6 +204,8 @@ func (d *replacementDriver) askCopies(
 
 // store replaces the record op by next. It does nothing if an operator or another driver has changed op.
 func (d *replacementDriver) store(ctx context.Context, op, next *metapb.Operation) error {
+	assert.Debug(next.OpId == op.OpId && next.Generation == op.Generation+1,
+		"a step of a restore or an upgrade does not follow from its record")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	unchanged := false

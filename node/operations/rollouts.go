@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
@@ -160,6 +161,7 @@ func (d *rolloutDriver) withCore(f func(*rollout.Driver, base.Instant)) *rollout
 		return nil
 	}
 	if d.core == nil || d.term != st.Term {
+		assert.Debug(d.core == nil || st.Term > d.term, "the driver of rollouts returns to an earlier term")
 		d.core, d.term = rollout.NewDriver(d.cfg.Store.Now()), st.Term
 	}
 	f(d.core, d.cfg.Store.Now())
@@ -189,6 +191,7 @@ func (d *rolloutDriver) store(ctx context.Context, r *records, c *rollout.Change
 	r.requireUnchanged(&t)
 	r.addChange(&t, operation.Change{Op: c.Op})
 	if c.Document != nil {
+		assert.Debug(c.Document.Stable <= c.Document.Latest, "a version becomes stable that does not exist")
 		t.PutMessage(sysrecords.DocumentKey(c.Document.Name), c.Document)
 	}
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)

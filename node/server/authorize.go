@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/rest"
 	"github.com/cairndb/cairn/node/security/authz"
@@ -45,7 +46,8 @@ func (s *Server) checkBeforeRead(ctx context.Context, info *tap.Info) (context.C
 	if conn.caller.Kind == caller.Node || isGateway(ctx) {
 		return ctx, nil
 	}
-	methods, _ := s.methods() // Serve has checked the error
+	methods, err := s.methods()
+	assert.Debug(err == nil, "the server serves a method that declares no permission")
 	method := methods[info.FullMethodName]
 	if method == nil {
 		return ctx, nil // gRPC refuses it without reading
@@ -186,7 +188,8 @@ const (
 // forwardingCaller returns the options that make the HTTP handler's connection send the caller of each call's context.
 func forwardingCaller() []grpc.DialOption {
 	withCaller := func(ctx context.Context) context.Context {
-		raw, _ := json.Marshal(caller.FromContext(ctx)) // cannot fail for this struct
+		raw, err := json.Marshal(caller.FromContext(ctx))
+		assert.Debug(err == nil, "a caller cannot be encoded")
 		md, _ := metadata.FromOutgoingContext(ctx)
 		md = metadata.Join(md)
 		md.Set(gatewayCallerHeader, string(raw))

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/batch"
 	"github.com/cairndb/cairn/internal/memory"
@@ -99,6 +100,7 @@ func (r *connBudget) claimFor(size int) claim {
 // tryAdd adds a response to the unread ones if that needs no wait, and reports whether it did. The caller has taken
 // c.weight from the connection's room. The node's room comes from hold, which grows if necessary.
 func (r *connBudget) tryAdd(c claim, hold *memory.Hold) bool {
+	assert.Debug(c.bytes > 0 && c.weight > 0, "a response takes no room")
 	r.backlog.mu.Lock()
 	defer r.backlog.mu.Unlock()
 	switch {
@@ -120,12 +122,15 @@ func (r *connBudget) tryAdd(c claim, hold *memory.Hold) bool {
 	if r.closed {
 		r.releaseLocked(c)
 	}
+	r.checkInvariants()
 	return true
 }
 
 // acquire waits for c.weight of the connection's room, and then until hold, which must be empty, has c.bytes. It
 // returns base.ErrStopped when the server stops.
 func (r *connBudget) acquire(ctx context.Context, c claim, hold *memory.Hold) error {
+	assert.Debug(hold.Bytes() == 0, "a call holds memory while it waits for more, which can deadlock")
+	assert.Debug(c.weight <= responseWeightMax, "one response waits for more than its share of a connection's room")
 	b := r.backlog
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -155,6 +160,16 @@ func (r *connBudget) releaseLocked(c claim) {
 	if r.unread.bytes == 0 {
 		delete(r.backlog.holders, r)
 	}
+	r.checkInvariants()
+}
+
+// checkInvariants asserts that the room of a connection agrees with its unread responses. backlog.mu is held.
+func (r *connBudget) checkInvariants() {
+	_, isHolder := r.backlog.holders[r]
+	assert.Debug(isHolder == (r.unread.bytes > 0), "the holders of room are not the connections with unread responses")
+	assert.Debug(r.charged.Bytes() <= r.unread.bytes, "a connection holds more memory than its unread responses")
+	assert.Debug(r.unread.weight <= connBacklogBytes, "the unread responses of a connection exceed its room")
+	assert.Debug(!r.closed || r.unread.bytes == 0, "a closed connection holds room")
 }
 
 // take subtracts as much of want as c has, and returns that part.
@@ -185,6 +200,7 @@ func (b *backlog) addWaiting(n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.waiting += n
+	assert.Debug(b.waiting >= 0, "the number of responses that wait for room is negative")
 	if b.waiting > 0 && !b.checking {
 		b.checking = true
 		time.AfterFunc(stallCheckInterval, b.makeRoom)

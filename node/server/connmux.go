@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 )
@@ -165,6 +166,7 @@ func (s *connMux) track(c net.Conn) bool {
 	}
 	s.undecided[c] = host
 	s.hosts[host]++
+	assert.Debug(len(s.hosts) <= len(s.undecided), "a host without undecided connections is still counted")
 	return true
 }
 
@@ -172,6 +174,7 @@ func (s *connMux) untrack(c net.Conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	host := s.undecided[c]
+	assert.Debug(s.hosts[host] > 0, "a connection is decided twice")
 	delete(s.undecided, c)
 	s.hosts[host]--
 	if s.hosts[host] == 0 {

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/node/security/authz"
@@ -67,6 +68,7 @@ func (k *keyspaceCounts) add(name string) any {
 	if !existed {
 		k.named.Add(1)
 	}
+	assert.Debug(k.named.Load() <= MaxMetricsKeyspaces+1, "too many keyspaces have their own series")
 	return c
 }
 

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -30,6 +31,7 @@ func (c *callTracker) begin() bool {
 }
 
 func (c *callTracker) end() {
+	assert.Debug(c.active.Load() > 0, "a call ends twice")
 	if c.active.Add(-1) == 0 && c.draining.Load() {
 		c.signalIdle()
 	}

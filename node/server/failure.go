@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/etcdapi"
@@ -54,6 +55,9 @@ func failureStatus(ctx context.Context, method string, err error, afterSteps boo
 	if f.Kind == clusterpb.FailureKind_FAILURE_KIND_NOT_DONE && afterSteps {
 		f.Kind = clusterpb.FailureKind_FAILURE_KIND_AMBIGUOUS
 	}
+	_, isAmbiguous := errors.AsType[*base.Ambiguous](err)
+	assert.Debug(!isAmbiguous || f.Kind == clusterpb.FailureKind_FAILURE_KIND_AMBIGUOUS,
+		"a client is told the outcome of a request although it is unknown")
 	if s, derr := status.Convert(st).WithDetails(f); derr == nil {
 		return s.Err()
 	}

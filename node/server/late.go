@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -87,6 +88,7 @@ type lateRegistrar map[string]*lateService
 // RegisterService implements grpc.ServiceRegistrar.
 func (r lateRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	l := r[desc.ServiceName]
+	assert.Debug(l != nil && l.methods.Load() == nil, "a late service was not reserved, or is registered twice")
 	l.impl = impl
 	methods, streams := make(map[string]grpc.MethodDesc), make(map[string]grpc.StreamDesc)
 	for _, m := range desc.Methods {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/internal/memory"
@@ -179,6 +180,7 @@ func (s *sink) send(kind prometheus.ValueType, name, help string, value float64,
 
 // split separates pairs of name and value.
 func split(labels []string) (names, values []string) {
+	assert.Debug(len(labels)%2 == 0, "a label has no value")
 	for i := 0; i < len(labels); i += 2 {
 		names, values = append(names, labels[i]), append(values, labels[i+1])
 	}

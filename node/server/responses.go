@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/kv/eval"
@@ -208,6 +209,7 @@ func (r *reservation) tryHold(size int) bool {
 	if !r.budget.tryAdd(r.next, &r.account.Hold) {
 		return false
 	}
+	assert.Debug(r.weight == r.next.weight, "a response would free other room than its call has taken")
 	r.held, r.weight = r.next, 0
 	return true
 }
@@ -292,6 +294,7 @@ func (t *trackedMessage) Put(chunk *[]byte) {
 	if chunk != nil {
 		t.budget.recordProgress()
 	}
+	assert.Debug(t.chunks.Load() > 0, "the room of a message is freed twice")
 	if t.chunks.Add(-1) == 0 {
 		t.budget.release(t.held)
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -26,6 +27,7 @@ func (a *attempt) plan(ctx context.Context) (err error) {
 		return err
 	}
 	r, home := &a.request, a.homeIndex()
+	assert.Debug(home >= 0, "the copy that runs a split or merge is not one of its sources")
 	if err := a.ranges.CheckPlacement(ctx, r.Sources[home], r.Sources[len(r.Sources)-1-home]); err != nil {
 		return err
 	}
@@ -119,6 +121,7 @@ func (a *attempt) pendingMove() string {
 
 // gather waits until both sources of a merge are on the same nodes, and this node leads them.
 func (a *attempt) gather(ctx context.Context) error {
+	assert.Debug(len(a.request.Sources) == 2, "only the two sources of a merge are gathered")
 	sources, home := a.request.Sources, a.homeIndex()
 	started := time.Now()
 	pauses := base.Backoff{Min: reshardPoll, Max: base.RetryMax}
@@ -185,6 +188,7 @@ func (a *attempt) prepareAll(ctx context.Context) (prepared reshard.Prepared, _ 
 		a.setWaiting(fmt.Sprintf("the storage on %s is preparing the cut", pending[0]))
 		select {
 		case result := <-results:
+			assert.Debug(slices.Contains(pending, result.Node), "a node has answered PrepareCut twice")
 			pending = slices.DeleteFunc(pending, func(n base.NodeID) bool { return n == result.Node })
 			if err := cmp.Or(ctx.Err(), prepared.Add(d, result)); err != nil {
 				return nil, err

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -20,6 +21,7 @@ var errOutcomeUnknown = errors.New("the outcome is unknown")
 
 // carryOut takes the steps after the plan.
 func (a *attempt) carryOut(ctx context.Context) error {
+	assert.Debug(!a.dryRun && a.cut != nil, "a dry run, or an attempt without a plan, is carried out")
 	if a.request.IsMerge() {
 		if err := a.gather(ctx); err != nil {
 			return err
@@ -49,6 +51,7 @@ func (a *attempt) stopAndCommit(ctx context.Context, prepared reshard.Prepared) 
 	if err != nil {
 		return false, err
 	}
+	assert.Debug(len(orders) == len(a.request.Sources), "a source of a cut gets no order to stop")
 	a.setWaiting("the leader is stopping")
 	released, stopped, isProposed := make(chan struct{}), make(chan error, len(orders)), new(atomic.Bool)
 	defer close(released)
@@ -129,6 +132,8 @@ func (a *attempt) commit(ctx context.Context, orders []*stopOrder) error {
 	a.setWaiting("the cut is being committed")
 	var stops []*kvpb.ShardStop
 	for _, o := range orders {
+		assert.Debug(o.term != 0, "a cut is proposed before its source has stopped")
+		assert.Debug(o.proposed.Load(), "a cut is proposed, but its source would serve again")
 		stops = append(stops, &kvpb.ShardStop{Epoch: o.source.ShardLeader.Epoch, Position: o.position.Proto()})
 	}
 	left := orders[0]
@@ -136,10 +141,12 @@ func (a *attempt) commit(ctx context.Context, orders []*stopOrder) error {
 	for _, p := range a.cut.To {
 		stops[0].NewShards = append(stops[0].NewShards, p.Id)
 	}
+	assert.Debug(len(stops)+len(stops[0].NewShards) == 3, "a cut is neither a split nor a merge")
 	if a.request.IsMerge() {
 		_, err := a.ranges.MergeShards(ctx, left.source, orders[1].source, stops[0], stops[1])
 		return err
 	}
+	assert.Debug(a.rightRange != 0 && len(a.request.Key) > 0, "a split lacks its new range or its key")
 	return left.copy.proposeInTerm(ctx, left.term, &kvpb.Command{Body: &kvpb.Command_Split{Split: &kvpb.Split{
 		ExpectedGeneration: left.source.Generation,
 		Key:                a.request.Key,

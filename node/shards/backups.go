@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/backup"
@@ -78,6 +79,7 @@ func (bk *backups) update() {
 		bk.runner.Store(r)
 		c.host.wg.Go(func() { bk.run(ctx, r) })
 	}
+	assert.Debug(r.epoch == right.epoch, "the runner of backups has outlived its epoch")
 	r.plan(func(p *backup.Planner, now time.Time) {
 		if p.SetPolicy(now, bk.policy) {
 			signal(r.woken)

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -40,6 +41,7 @@ type claim struct {
 
 // load adopts a claim from the node's store, before the copy takes any step.
 func (cl *claim) load(r *metapb.ShardCopy) {
+	assert.Debug(cl.record == nil, "a copy has two claims")
 	cl.record = r
 	cl.registration.restore(r)
 }
@@ -95,6 +97,7 @@ func (cl *claim) ensure(replica uint64) error {
 		err = c.host.store.SetShardCopies(record)
 	}
 	if err == nil {
+		assert.Debug(record.RangeId == uint64(c.id) && record.ReplicaId == replica, "a claim names another replica")
 		cl.record = record
 	}
 	return err
@@ -139,8 +142,11 @@ func (cl *claim) update(change func(*metapb.ShardCopy)) error {
 
 // rewrite durably changes an existing claim, but not its generation or slot. The claim is locked.
 func (cl *claim) rewrite(change func(*metapb.ShardCopy)) error {
+	assert.Debug(cl.record != nil, "a claim is changed that does not exist")
 	next := proto.CloneOf(cl.record)
 	change(next)
+	assert.Debug(next.Generation == cl.record.Generation && next.Slot == cl.record.Slot,
+		"a change of a claim has bypassed the registry")
 	if proto.Equal(next, cl.record) {
 		return nil
 	}
@@ -200,6 +206,7 @@ func (cl *claim) hasSwitched(ctx context.Context, l *metapb.ShardLineage) bool {
 
 // release deletes a claim, and wakes the copies that it has held up. The claim is locked.
 func (cl *claim) release(sync bool) error {
+	assert.Debug(cl.record != nil, "a claim is released twice")
 	if err := cl.copy.host.store.DeleteShardCopy(cl.record, sync); err != nil {
 		return err
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
@@ -48,6 +49,7 @@ func (cl *claim) conflictsWith(st *shard.Status) bool {
 
 // dropAncestor deletes an unclaimed copy that conflicts with this one, or returns why that copy has to be kept.
 func (cl *claim) dropAncestor(ctx context.Context, st *shard.Status) error {
+	assert.Debug(cl.conflictsWith(st) && !st.Held.Missing, "an unclaimed copy is deleted that is not in the way")
 	c := cl.copy
 	found := &metapb.ShardCopy{KeyspaceId: c.part.KeyspaceId, Shard: uint32(st.ID)}
 	found.Start, found.End = []byte(st.Span.Start), []byte(st.Span.End)

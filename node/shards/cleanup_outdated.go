@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
@@ -41,6 +42,7 @@ func (cu *cleanup) refresh() (isOutdated bool) {
 // cutOrDrop takes the next step of an outdated copy. It reads the index only if the local replicas do not suffice, so a
 // split depends on no other range.
 func (cu *cleanup) cutOrDrop(ctx context.Context) error {
+	assert.Debug(cu.copy.isPartitioned(), "a copy of a modulo group is outdated")
 	c := cu.copy
 	lookup, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -187,6 +189,7 @@ func (cu *cleanup) readSources(ctx context.Context, sources []*cleanup, f *resha
 // cut replaces the sources of a cut by its results. Clients are waiting, so it syncs the node's store only once. The
 // claim of each source is locked.
 func (cu *cleanup) cut(ctx context.Context, sources []*cleanup, origin *metapb.ShardCut) error {
+	assert.Debug(slices.Contains(sources, cu), "a copy runs the cut of other shards")
 	c := cu.copy
 	var results []*cleanup
 	for _, p := range origin.To {
@@ -198,6 +201,7 @@ func (cu *cleanup) cut(ctx context.Context, sources []*cleanup, origin *metapb.S
 	}
 	// A result inherits the writes that its sources have acknowledged, and the replica ID of the left one.
 	replica := sources[0].claim.stored().ReplicaId
+	assert.Debug(len(sources) == len(origin.From), "a copy is cut although the node lacks a source")
 	pending := claimsOf(results)
 	err := withClaims(ctx, pending, func() error {
 		return claimResults(c.host.store, pending, replica, origin.Generation)
@@ -209,6 +213,7 @@ func (cu *cleanup) cut(ctx context.Context, sources []*cleanup, origin *metapb.S
 		return err
 	}
 	for _, source := range sources {
+		assert.Debug(!slices.Contains(results, source), "a result of a cut loses its claim")
 		// After a crash, the node finds that the storage lacks the source, and releases it again.
 		if err := source.claim.release(false /* sync */); err != nil {
 			return err
@@ -262,6 +267,7 @@ func (cu *cleanup) dropResults(ctx context.Context, results []*metapb.ShardCopy)
 		if result == nil {
 			continue
 		}
+		assert.Debug(&result.cleanup != cu, "the source of a failed cut counts as its own result")
 		err := result.claim.withLock(ctx, func() error {
 			if err := cu.copy.group.Storage.Drop(ctx, result.shard); err != nil || result.claim.stored() == nil {
 				return err

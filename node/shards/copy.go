@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
@@ -126,6 +127,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 // onStatus acts on the differences between the status of a copy and its previous status. requestedAt is when the
 // storage was asked; an answer that was overtaken by a later one is ignored.
 func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
+	assert.Debug(st.ID == c.shard, "a copy gets the status of another shard")
 	st.Bytes = max(st.Bytes, 0)
 	c.mu.Lock()
 	if c.retired || requestedAt.Before(c.statusAt) {
@@ -139,6 +141,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	c.started = c.started && !failed
 	mustLeave := c.inSync.onStatus()
 	c.host.bytes.Add(st.Bytes - old.Bytes)
+	assert.Debug(c.host.bytes.Load() >= st.Bytes, "the total size of all copies is below that of one copy")
 	c.backups.update()
 	c.mu.Unlock()
 	if failed {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
@@ -21,6 +22,7 @@ func (c *localCopy) run() {
 		}
 		done, err := c.step()
 		c.mu.Lock()
+		assert.Debug(c.running, "a copy takes steps while wake would start a second goroutine")
 		c.waitReason = ""
 		if err != nil {
 			c.waitReason = reasonOf(err)
@@ -86,6 +88,9 @@ func (c *localCopy) step() (done bool, err error) {
 	if !c.core.Serves(f) {
 		c.setServing(nil)
 	}
+	right := c.serving.Load()
+	assert.Debug(right == nil || f.Leads && right.epoch == view.Descriptor.ShardLeader.GetEpoch(),
+		"a copy may serve at an epoch that it does not lead")
 	c.backups.onStep(f)
 	c.mu.Unlock()
 	// Transfer and Fence lead away from a storage that has failed, so they must not depend on its answer.
@@ -102,6 +107,10 @@ func (c *localCopy) step() (done bool, err error) {
 
 // carryOut takes a step that the state machine has chosen. It returns true if the copy has nothing to do or wait for.
 func (c *localCopy) carryOut(ctx context.Context, f leadership.Facts, next leadership.Step) (done bool, err error) {
+	assert.Debug(f.Leads || !needsRaftLeader(next.Action), "a follower takes a step of the range's leader")
+	assert.Debug(c.isShardOf(f.Descriptor), "a copy takes a step of another shard")
+	assert.Debug(!desc.IsStopped(f.Descriptor) || next.Action != leadership.Lead && next.Action != leadership.Follow,
+		"a copy of a stopped shard is started")
 	switch next.Action {
 	case leadership.Fence:
 		return false, c.fencer.fenceAll(ctx, f, next)
@@ -137,9 +146,19 @@ func (c *localCopy) carryOut(ctx context.Context, f leadership.Facts, next leade
 		c.transfer(ctx, next)
 		return false, nil
 	}
+	assert.Debug(next.Action == leadership.Idle, "the state machine has chosen a step that nothing carries out")
 	err = c.replacement.discardWhileIdle(ctx, f.Descriptor)
 	if next.Reason != "" {
 		return false, errors.New(next.Reason)
 	}
 	return true, err
+}
+
+// needsRaftLeader reports whether only the leader of the shard's range may take a step.
+func needsRaftLeader(a leadership.Action) bool {
+	switch a {
+	case leadership.Idle, leadership.Fence, leadership.Propose, leadership.Follow, leadership.Leave:
+		return false
+	}
+	return true
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
@@ -22,6 +23,12 @@ import (
 // propose writes the leader of an epoch to the descriptor.
 func (c *localCopy) propose(ctx context.Context, f leadership.Facts, step leadership.Step) error {
 	l := step.Leader
+	last := f.Descriptor.ShardLeader
+	assert.Debug(l.Epoch > last.GetEpoch() || l.Closed && l.Epoch == last.GetEpoch(),
+		"a proposal neither opens a later epoch nor closes the present one")
+	assert.Debug(c.serving.Load() == nil, "an epoch is opened or closed while the copy serves")
+	assert.Debug(desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting || f.Leads && l.ReplicaId == uint64(f.Replica),
+		"a replica proposes a leader other than itself, or without leading the range")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	l.Endpoint = c.host.endpoint(c.group, l.NodeId)
@@ -58,6 +65,7 @@ func (c *localCopy) propose(ctx context.Context, f leadership.Facts, step leader
 
 // follow makes the copy follow the leader that the descriptor names.
 func (c *localCopy) follow(ctx context.Context, f leadership.Facts) error {
+	assert.Debug(c.serving.Load() == nil, "a copy follows while it may serve")
 	defer c.handOver.releaseSlot()
 	if err := c.backoffError(); err != nil {
 		return err
@@ -100,6 +108,8 @@ func (c *localCopy) callFollow(ctx context.Context, f leadership.Facts) error {
 	if err != nil {
 		return err
 	}
+	assert.Debug(desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting || goal.Leader.Replica != goal.Replica,
+		"a copy is told to follow itself")
 	if hadCopy {
 		all, err := c.group.Storage.Status(ctx, c.shard)
 		if err != nil {
@@ -135,6 +145,9 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 		return err
 	}
 	epoch := uint64(goal.Epoch)
+	assert.Debug(epoch == leadership.Epoch(f.Descriptor, f.Term), "a copy is told to lead at the epoch of another term")
+	assert.Debug(goal.Leader.Replica == goal.Replica, "a copy is told to lead in place of another one")
+	assert.Debug(!f.Descriptor.ShardLeader.GetClosed(), "a copy is told to lead at an epoch that has ended")
 	call, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.host.wg.Go(func() {
@@ -194,6 +207,9 @@ func (c *localCopy) confirm(ctx context.Context, f leadership.Facts, step leader
 	if err != nil {
 		return err
 	}
+	assert.Debug(desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting || goal.Leader.Replica == goal.Replica,
+		"a copy that does not lead confirms the members")
+	assert.Debug(goal.Generation == f.Descriptor.Generation, "a copy confirms the members of another generation")
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	if err := c.group.Storage.Confirm(ctx, goal); err != nil {
@@ -219,6 +235,7 @@ func (c *localCopy) confirmConversion(ctx context.Context, f leadership.Facts, s
 
 // promote commits one step of making a learner or an observer a voter, after an accepted loss.
 func (c *localCopy) promote(ctx context.Context, f leadership.Facts, step leadership.Step) error {
+	assert.Debug(f.Descriptor.Shard.AcceptLoss, "a copy is promoted although no loss was accepted")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	cmd, change, err := apply.Change(f.Descriptor, step.Descriptor)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -82,6 +83,8 @@ func (ct *cutter) prepare(req *nodepb.PrepareCutRequest) *preparation {
 
 // orderStop asks the copy to stop in its next step.
 func (ct *cutter) orderStop(o *stopOrder) {
+	assert.Debug(!ct.hasOrder(), "two attempts order a copy to stop")
+	assert.Debug(o.cutter == ct && ct.copy.isShardOf(o.source), "a copy gets the order of another shard")
 	ct.order.Store(o)
 	ct.copy.wake()
 }
@@ -108,6 +111,7 @@ func (ct *cutter) stop(ctx context.Context, f leadership.Facts) {
 	if err == nil {
 		o.term, o.position = f.Term, *at
 	}
+	assert.Debug(len(o.stopped) < cap(o.stopped), "an order to stop has two results")
 	o.stopped <- err
 	mayBeProposed := err == nil
 	if mayBeProposed {
@@ -124,6 +128,7 @@ func (ct *cutter) stop(ctx context.Context, f leadership.Facts) {
 // a copy has to leave the in-sync set, because Yield may be waiting for that copy, and clients are waiting for Yield.
 func (ct *cutter) yieldToAll(ctx context.Context, o *stopOrder) (*leadership.Position, error) {
 	c := ct.copy
+	assert.Debug(c.serving.Load() == nil, "a copy yields for a cut while it may serve")
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	ct.inSync.cancelOnFault(cancel)
@@ -168,6 +173,8 @@ func (ct *cutter) yieldToAll(ctx context.Context, o *stopOrder) (*leadership.Pos
 
 // settle records that enough copies of a new shard have its data.
 func (ct *cutter) settle(ctx context.Context, f leadership.Facts, step leadership.Step) error {
+	assert.Debug(f.Descriptor.Shard.Unsettled && step.Epoch == f.Descriptor.ShardLeader.GetEpoch(),
+		"a shard settles twice, or at an epoch that is not the present one")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	body := &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{SettleEpoch: step.Epoch}}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/node/shards/agentclient"
 )
 
@@ -16,6 +17,7 @@ type failures struct {
 }
 
 func (f *failures) add(cause error) {
+	assert.Debug(cause != nil, "a success counts as a failure")
 	now := time.Now()
 	if now.Sub(f.last) > failureTTL {
 		*f = failures{first: now}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -51,6 +52,9 @@ func (a fenceAnswer) problem(d *metapb.RangeDescriptor) string {
 // writes, so fenceAll waits for all replicas.
 func (fe *fencer) fenceAll(ctx context.Context, f leadership.Facts, step leadership.Step) error {
 	c := fe.copy
+	assert.Debug(step.Epoch == leadership.Epoch(f.Descriptor, f.Term),
+		"the answers to Fence would count for another epoch")
+	assert.Debug(c.serving.Load() == nil, "a copy looks for a leader while it may serve")
 	answers := make(chan fenceAnswer, len(step.Replicas))
 	for _, id := range step.Replicas {
 		c.host.wg.Go(func() { answers <- fe.fenceReplica(f, desc.Replica(f.Descriptor, id)) })
@@ -67,6 +71,7 @@ func (fe *fencer) fenceAll(ctx context.Context, f leadership.Facts, step leaders
 		select {
 		case a := <-answers:
 			id := base.ReplicaID(a.replica.ReplicaId)
+			assert.Debug(slices.Contains(pending, id), "a replica has answered Fence twice")
 			pending = slices.DeleteFunc(pending, func(other base.ReplicaID) bool { return other == id })
 			if problem := a.problem(f.Descriptor); problem != "" {
 				problems = append(problems, fmt.Sprintf("%s: %s", base.NodeID(a.replica.NodeId), problem))
@@ -203,6 +208,7 @@ func (fe *fencer) fenceStorage(ctx context.Context, replica base.ReplicaID, epoc
 	if err := errors.Join(c.backoffError(), fe.claim.ensure(fe.claim.stored().GetReplicaId())); err != nil {
 		return shard.Held{}, err
 	}
+	assert.Debug(fe.claim.stored() != nil, "the storage is called for a shard that is not claimed")
 	held, err := c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch))
 	switch {
 	case err != nil || !held.Missing:

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
@@ -113,6 +114,11 @@ func (h *handOver) start(
 func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadership.Step) error {
 	c := h.copy
 	d := f.Descriptor
+	assert.Debug(step.To != f.Replica, "a copy hands over to itself")
+	if desc.ModeOf(d) != desc.ModeSelfElecting {
+		assert.Debug(d.ShardLeader.GetReplicaId() == uint64(f.Replica), "a copy hands over that does not lead")
+		assert.Debug(!d.Shard.Paused, "the leader of a paused shard hands over")
+	}
 	epoch, to := shard.Epoch(d.ShardLeader.Epoch), c.member(d, desc.Replica(d, step.To))
 	// An obstacle may also appear during the preparation, which can take a minute.
 	if h.cancelIfUnfit(f, step.To) || !h.prepareYield(ctx, f, to) || h.cancelIfUnfit(f, step.To) {
@@ -128,6 +134,7 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 	if c.group.IsDataless() {
 		defer time.AfterFunc(ownerSlotTimeout, h.releaseSlot).Stop()
 	}
+	assert.Debug(c.serving.Load() == nil, "a copy yields while it may serve")
 	at, err := c.group.Storage.Yield(ctx, c.shard, epoch, to)
 	if err != nil {
 		c.host.logger.Info("hand-over failed; the leader continues", "shard", c.shardName, "reason", reasonOf(err))
@@ -261,6 +268,7 @@ func (h *handOver) acquireSlot(ctx context.Context) bool {
 	} else if c.host.store.Rate(c.id) > 0 {
 		weight = idleHandOvers // a shard in use takes as much room as this many idle ones
 	}
+	assert.Debug(0 < weight && weight <= idleHandOvers, "a hand-over takes no room, or more than may exist")
 	c.mu.Lock()
 	ctx, cancel := context.WithDeadline(ctx, h.until)
 	c.mu.Unlock()

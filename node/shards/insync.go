@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -102,6 +103,8 @@ func (set *inSyncSet) addFacts(f *leadership.Facts) {
 
 // change commits a change of the in-sync set. The storage learns of it from the next Lead or Confirm.
 func (set *inSyncSet) change(ctx context.Context, f leadership.Facts, step leadership.Step) error {
+	assert.Debug(step.Change.GetExpectedGeneration() == f.Descriptor.Generation,
+		"a change of the in-sync set is not bound to the descriptor that it was decided from")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeCopies{ChangeCopies: step.Change}}
@@ -137,6 +140,8 @@ func (set *inSyncSet) leaveReason() string {
 // requestLeave asks the leader to remove the local copy from the in-sync set. It returns an error even if
 // the request was delivered, so that it is repeated until the descriptor shows the result.
 func (set *inSyncSet) requestLeave(ctx context.Context, f leadership.Facts, step leadership.Step) error {
+	assert.Debug(!f.Leads && step.Leader.GetReplicaId() != uint64(f.Replica),
+		"the leader asks to leave its own in-sync set")
 	c := set.copy
 	ctx, cancel := context.WithTimeout(ctx, leaveTimeout)
 	defer cancel()
@@ -191,6 +196,7 @@ func (set *inSyncSet) cache(f leadership.Facts) {
 	set.led = nil
 	if desc.HasInSyncSet(d) && set.copy.core.Opened(f) {
 		set.led = d
+		assert.Debug(d.ShardLeader.GetReplicaId() == uint64(f.Replica), "a copy reviews the set of another leader")
 	}
 	set.mayLeave = set.led == nil && desc.Replica(d, f.Replica).GetSync() != desc.Out && desc.SpareCopies(d) > 0
 }

@@ -2,6 +2,7 @@ package shards
 
 import (
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
@@ -43,6 +44,7 @@ func (e *registration) reserve(old *metapb.ShardCopy, replica, generation uint64
 		return nil, errOutdated
 	}
 	e.registry.owners[c.shardName] = c
+	assert.Debug(old == nil || owner == c || c.group == nil, "a copy has a claim, but does not own its shard")
 	r := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
 	r.Lineage, r.Replacement = old.GetLineage(), old.GetReplacement()
 	r.Recovery = old.GetRecovery()
@@ -96,7 +98,10 @@ func (e *registration) retire() {
 	defer c.host.mu.Unlock()
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	assert.Debug(c.claim.record == nil || c.group == nil, "a copy is forgotten while the storage has its data")
+	assert.Debug(e.registry.owners[c.shardName] != c, "a copy is forgotten while it owns its shard")
 	c.host.bytes.Add(-c.status.Bytes)
+	assert.Debug(c.host.bytes.Load() >= 0, "the total size of all copies is negative")
 	c.removed, c.started = false, false
 	c.core = leadership.Copy{}
 	c.status = shard.Status{}

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/reshard"
@@ -144,6 +145,8 @@ func (reg *registry) addCurrent(r *metapb.ShardCopy) (current, former *localCopy
 		return nil, nil
 	}
 	current = reg.addLocked(r)
+	assert.Debug(current.isPartitioned() && current.shard == shard.ID(r.Shard),
+		"a range gets the copy of another shard")
 	reg.copies[current.id] = current
 	return current, former
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -128,6 +129,8 @@ func (rp *replacer) enterEpoch(ctx context.Context, d *metapb.RangeDescriptor, e
 	if err := rp.switchLineage(ctx, d, epoch); err != nil {
 		return err
 	}
+	assert.Debug(d.Shard.Lineage == nil || rp.claim.stored().GetLineage() == d.Shard.Lineage.Id,
+		"a copy enters an epoch with the data of another lineage")
 	// The claim counts too, because a node that has restarted may not have applied the mark again yet.
 	if desc.IsStopped(d) || rp.claim.stored().GetReplacement().GetState() == desc.Stopped {
 		return cmp.Or(discardErr, errors.New(desc.ShardStopped))

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/node/store"
@@ -201,6 +202,8 @@ func (v *service) respond(session *serviceSession, arrived base.Instant) (*clust
 	if session.ctx.Err() != nil {
 		return nil, errSessionEnded
 	}
+	assert.Debug(session == v.session, "a service gets the response of a session that was replaced")
+	assert.Debug(session.cursor == 0, "a request of a service gets two responses")
 	resp := &clusterpb.OwnResponse{Owned: map[uint32]uint64{}, Spans: map[uint32]*clusterpb.OwnedSpan{}}
 	handedOver := session.handedOver.Load()
 	for id, t := range session.tasks {
@@ -236,6 +239,7 @@ func (v *service) respond(session *serviceSession, arrived base.Instant) (*clust
 
 // release ends a task that the process does not run. v.mu is held.
 func (v *service) release(t *task, failure string) {
+	assert.Debug(v.session.tasks[uint32(t.ID)] == t && len(t.released) == 0, "a task is released twice")
 	v.lender.Revoke(t.rangeID)
 	delete(v.session.tasks, uint32(t.ID))
 	t.released <- fmt.Errorf("%.*s", maxServiceFailure, cmp.Or(failure, "the service has released the shard"))
@@ -243,6 +247,7 @@ func (v *service) release(t *task, failure string) {
 
 // attach starts a session. v.mu is held.
 func (v *service) attach() {
+	assert.Debug(v.session == nil, "a service has two sessions")
 	session := &serviceSession{tasks: map[uint32]*task{}, leased: map[uint32]uint64{}}
 	session.ctx, session.end = context.WithCancelCause(v.host.ctx)
 	session.silence = time.AfterFunc(leadership.LoanTimeout, func() { session.end(errServiceSilent) })
@@ -259,9 +264,11 @@ func (v *service) detach() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	cause := context.Cause(v.session.ctx)
+	assert.Debug(cause != nil, "a session is detached before it has ended")
 	v.session.silence.Stop()
 	v.lender.OnDetached()
 	for _, t := range v.session.tasks {
+		assert.Debug(len(t.released) == 0, "a released task remains in its session")
 		t.released <- cause
 	}
 	v.session = nil

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
@@ -95,6 +96,7 @@ func (s *Shards) TransferProgress(d *metapb.RangeDescriptor) (sent, total uint64
 			sent, total = sent+uint64(st.Bytes-left), total+uint64(st.Bytes)
 		}
 	}
+	assert.Debug(sent <= total, "more than all data of a shard was sent")
 	return sent, total
 }
 

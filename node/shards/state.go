@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/apply"
@@ -157,6 +158,7 @@ func (c *copyState) backoffError() error {
 
 // proposeInTerm commits a command, provided that the local replica still leads the range in the given term.
 func (c *copyState) proposeInTerm(ctx context.Context, term uint64, cmd *kvpb.Command) error {
+	assert.Debug(term != 0, "a proposal of a shard is bound to no term")
 	data, err := proto.Marshal(cmd)
 	if err != nil {
 		return err
@@ -195,6 +197,9 @@ func (c *copyState) lease(epoch uint64) *store.Lease {
 // setServing sets the right of a copy to serve clients, or revokes the right if v is nil. If the storage is an agent,
 // it also grants or revokes the agent's loan of the range's lease.
 func (c *copyState) setServing(v *servingRight) {
+	assert.Debug(v == nil || v.epoch != 0 && v.term != 0, "a copy gets the right to serve without an epoch or a term")
+	assert.Debug(v == nil || c.serving.Load() == nil,
+		"a copy gets the right to serve before the previous one has ended")
 	if c.serving.Swap(v) == v {
 		return
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -155,6 +156,8 @@ func (z *resizer) start(l *ledShard, a reshard.TriggerAction, running *bool) {
 	if l == nil || *running {
 		return
 	}
+	assert.Debug(a != reshard.NoAction && (a == reshard.MergeCold) == (running == &z.merging),
+		"a split or merge counts against the limit of the other kind")
 	*running = true
 	req := reshard.Request{Automatic: true, ByLoad: a == reshard.SplitByLoad, Reason: l.core.Begin(a)}
 	attempt := z.split
@@ -172,6 +175,7 @@ func (z *resizer) start(l *ledShard, a reshard.TriggerAction, running *bool) {
 		}
 		z.mu.Lock()
 		defer z.mu.Unlock()
+		assert.Debug(*running, "an automatic split or merge has ended twice")
 		*running = false
 		l.core.End(z.host.store.Now(), outcome, reasonOf(err))
 		if outcome == reshard.TriggerDone {

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/platform"
 )
 
@@ -51,6 +52,7 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 	all := unsafe.Slice((*atomic.Uint64)(unsafe.Pointer(&mem[0])), words)
 	all[0].Store(agentwire.Version)
 	f := &leaseFile{file: file, node: &all[1], rights: all[2 : words-1], wait: &all[words-1]}
+	assert.Debug(len(f.rights) == 1+maxShards, "the lease file lacks a slot")
 	// Unmap only when f is unreachable, because the database may call Copy.Leads after Serve has returned.
 	runtime.AddCleanup(f, func(mem []byte) { _ = unix.Munmap(mem) }, mem)
 	return f, nil

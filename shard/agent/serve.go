@@ -22,6 +22,7 @@ import (
 
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
@@ -156,6 +157,7 @@ func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.L
 		return nil, errShardNumber
 	}
 	s.lastLend++
+	assert.Debug(s == a.session && req.Number == s.lastLend, "the rights to serve are changed out of order")
 	a.file.rights.Apply(req)
 	a.publishFailoverAfter(req)
 	if req.HandedOver {
@@ -251,6 +253,8 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 	default:
 		old.end()
 	}
+	assert.Debug(a.session == nil || a.session.ctx.Err() != nil && req.Session > a.session.id,
+		"a session starts before the previous one has ended, or is older than that one")
 	a.file.rights.Clear()
 	a.file.node.Store(req.NodeId)
 	a.session = &session{id: req.Session, group: req.Group, notify: make(chan struct{}, 1)}

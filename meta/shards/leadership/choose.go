@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -168,6 +169,8 @@ func (c *Copy) voterHasAnswered(f Facts, id base.ReplicaID) bool {
 
 // openEpoch proposes the local copy as the leader.
 func (c *Copy) openEpoch(f Facts, own Held) Step {
+	assert.Debug(f.Leads && c.epoch > f.Descriptor.GetShardLeader().GetEpoch(),
+		"an epoch is opened twice, or by a follower")
 	l := &metapb.ShardLeader{Position: own.Position.Proto(), History: f.Descriptor.GetShardLeader().GetHistory()}
 	heard := own.Position
 	for _, h := range c.answers {

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -115,6 +116,7 @@ func (c *Copy) whileLeading(f Facts, last *metapb.ShardLeader) Step {
 // whileServing returns the step of a leader that serves clients. It completes the changes that the descriptor has
 // already, before it stops for a successor or a cut. The policy of the group comes last.
 func (c *Copy) whileServing(f Facts) Step {
+	assert.Debug(c.leading && c.yieldedAt == nil && c.epoch > c.endedEpoch, "a copy serves that has stopped leading")
 	switch {
 	case f.Descriptor.Shard.GetUnsettled(): // only now has Lead shown that enough copies hold the data
 		return Step{Action: Settle, Epoch: c.epoch}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/security/pki"
@@ -98,6 +99,7 @@ func (a *Authority) update(ctx context.Context, change func(*clusterpb.TrustReco
 		if err != nil {
 			return err
 		}
+		number := signingCA(r).GetNumber()
 		var txn sysrecords.Txn
 		txn.IfModRevision(sysrecords.TrustKey(), revision)
 		if err := change(r, &txn); err == errUnchanged {
@@ -105,6 +107,8 @@ func (a *Authority) update(ctx context.Context, change func(*clusterpb.TrustReco
 		} else if err != nil {
 			return err
 		}
+		assert.Debug(signingCA(r).GetNumber() >= number, "an earlier CA signs again")
+		assert.Debug(signingCA(r) == nil || len(r.SealedKeys) > 0, "no node holds the key of the CA")
 		txn.PutMessage(sysrecords.TrustKey(), r)
 		if done, err := txn.Commit(ctx, a.cluster); done || err != nil {
 			return err

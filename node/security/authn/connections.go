@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/platform"
@@ -91,6 +92,8 @@ func (c *Credentials) track(raw net.Conn, id identity) error {
 	for _, a := range accounts {
 		s.count[a.name]++
 	}
+	_, isTracked := s.open[raw]
+	assert.Debug(!isTracked, "a connection is counted twice")
 	id.connectedAt = c.cfg.Now()
 	c.clients.onOpened(id, id.connectedAt)
 	s.open[raw] = id
@@ -178,6 +181,7 @@ func (c *Credentials) forget(raw net.Conn) {
 	delete(s.open, raw)
 	c.clients.onClosed(id, c.cfg.Now())
 	for _, a := range id.accounts(raw, s.maxFiles) {
+		assert.Debug(s.count[a.name] > 0, "a connection leaves an account that has not counted it")
 		s.count[a.name]--
 		if s.count[a.name] == 0 {
 			delete(s.count, a.name)

@@ -1,6 +1,7 @@
 package authn
 
 import (
+	"bytes"
 	"context"
 	"crypto/ecdh"
 	"crypto/ecdsa"
@@ -19,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/internal/platform"
@@ -197,6 +199,8 @@ func (c *Credentials) updateView(modify func(*view) error) error {
 	if err := modify(v); err != nil {
 		return err
 	}
+	assert.Debug(old.key == nil || bytes.Equal(v.state.Key, old.state.Key), "the key of a node changes")
+	assert.Debug(old.key == nil || !old.state.Secure || v.state.Secure, "a secure node becomes insecure")
 	if v.state.Key != nil {
 		if err := c.derive(v); err != nil {
 			return &base.Corruption{Where: c.statePath(), Cause: err}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 
@@ -177,6 +178,7 @@ func (s *clientCertificates) onClosed(id identity, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	used := s.bySignature[string(id.chains[0][0].Signature)]
+	assert.Debug(used != nil && used.connections > 0, "the certificate of an open connection was forgotten")
 	used.connections--
 	used.lastUsed = now
 }

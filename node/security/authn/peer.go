@@ -17,6 +17,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -91,7 +92,9 @@ func (c *Credentials) tokens(includeEnded bool) (valid []pki.Token) {
 	v := c.view.Load()
 	var removed uint32
 	if !includeEnded {
-		removed = removedNodes(c.cfg.Registry.Nodes()) - v.lostRemovals // the registry never forgets a removal
+		known := removedNodes(c.cfg.Registry.Nodes())
+		assert.Debug(known >= v.lostRemovals, "the registry has forgotten the removal of a node")
+		removed = known - v.lostRemovals
 	}
 	for _, t := range v.tokens {
 		if isOpen(t, removed, c.cfg.Now()) {
@@ -133,6 +136,8 @@ func (c *Credentials) answerGreeting(conn *tls.Conn) (identity, error) {
 		err = pki.ErrToken
 	}
 	verdict.Accepted = err == nil
+	assert.Debug(!verdict.Accepted || id.Kind == caller.Node || id.Kind == caller.Joiner && verdict.Proof != nil,
+		"a peer is accepted that is no member, and has proved no token")
 	return id, errors.Join(err, writeMessage(conn, verdict))
 }
 

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"sync"
 	"time"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 var errBusy = errors.New("too many TLS handshakes at once")
@@ -52,6 +54,7 @@ func (s handshakeSlots) acquire(
 		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
+		assert.Debug(h.users > 0 && s.hosts[host] == h, "the slot of a handshake is released twice")
 		h.users--
 		if h.users == 0 {
 			delete(s.hosts, host)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/platform"
@@ -119,6 +120,7 @@ func (a *Authority) Admit(ctx context.Context, node *metapb.NodeRecord) error {
 			return refuse(fmt.Sprintf("join token %s has no uses left", who.Name))
 		}
 		open[i].UsedBy = append(open[i].UsedBy, node.PublicKey)
+		assert.Debug(len(open[i].UsedBy) <= int(open[i].Uses), "a join token admits more nodes than it may")
 		txn.PutMessage(sysrecords.TokenKey(who.Name), open[i])
 		return nil
 	})

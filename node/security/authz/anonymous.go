@@ -10,6 +10,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -77,6 +78,7 @@ func (s *callsByHost) add(host netip.Addr, n int) int {
 		s.calls = make(map[netip.Addr]int)
 	}
 	s.calls[host] += n
+	assert.Debug(s.calls[host] >= 0, "a call of a public method ends twice")
 	if s.calls[host] == 0 {
 		delete(s.calls, host)
 	}

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -152,6 +153,11 @@ func (g *Guard) Admit(ctx context.Context, c Call) (*Pass, error) {
 		p.release()
 		return nil, err
 	}
+	assert.Debug(p.needs == Public || p.Has(p.needs), "a call is admitted without a permission that it needs")
+	assert.Debug(!p.Has(Node) || p.Caller.Kind == caller.Node || p.Caller.Kind == caller.Insecure,
+		"a client has the permissions of a node")
+	assert.Debug(p.Caller.Kind != caller.Anonymous || !p.Has(Operator|Admin),
+		"a caller without a certificate has a cluster role")
 	if p.needs != Keys {
 		p.releaseRules() // this call may itself change the rules, and must not wait for its own end
 	}
@@ -269,6 +275,7 @@ func (p *Pass) Has(set Permissions) bool { return p.latestDecision.Load().permis
 // for it. Instead they cancel the returned context with ErrPermissionLost if the caller has lost any permission. The
 // expiry of a token does not end the call.
 func (p *Pass) MarkLongLived(ctx context.Context) context.Context {
+	assert.Debug(p.cancel == nil, "a call is marked as long-lived twice")
 	ctx, p.cancel = context.WithCancelCause(ctx)
 	g := p.guard
 	g.mu.Lock()
@@ -276,6 +283,7 @@ func (p *Pass) MarkLongLived(ctx context.Context) context.Context {
 	g.longLived[p] = struct{}{}
 	p.decideAgain(g.rules.Load())
 	p.releaseRules()
+	assert.Debug(p.heldRules == nil, "a change of the rules would wait for a long-lived call")
 	return ctx
 }
 

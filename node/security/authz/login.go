@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -79,6 +80,7 @@ func (p *Pass) Login(ctx context.Context, ks base.KeyspaceID, keyspaceName, name
 		}
 		return "", p.refuse(err)
 	}
+	assert.Debug(u != nil && u.Password == stored, "a login has succeeded without the password of a user")
 	return newToken(u, p.guard.now()), nil
 }
 
@@ -114,6 +116,7 @@ func (l *logins) verify(ctx context.Context, from netip.Addr, name, password str
 	a.err = l.compare(ctx, password, stored)
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	assert.Debug(l.pending[id] == a && h.waiting > 0, "a login leaves a queue that has not counted it")
 	delete(l.pending, id)
 	close(a.done)
 	h.waiting--

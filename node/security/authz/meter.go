@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -132,9 +133,11 @@ func (p *Pass) startMeter(index int, name string) error {
 
 func (p *Pass) stopMeters() {
 	watches := p.watches.Swap(passEnded)
+	assert.Debug(watches >= 0, "a call ends twice, or has dropped more watches than it has added")
 	for _, m := range p.meters {
 		if m != nil {
 			m.mu.Lock()
+			assert.Debug(m.streams > 0, "a call leaves a meter that has not counted it")
 			m.streams, m.watches = m.streams-1, m.watches-watches
 			m.mu.Unlock()
 		}

@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
@@ -111,6 +112,7 @@ func newUser(realmRecord *clusterpb.Realm, record *clusterpb.User) *user {
 
 // release ends a request.
 func (r *rules) release() {
+	assert.Debug(r.requests.Load() > 0, "the rules are released twice")
 	if r.requests.Add(-1) == 0 {
 		r.once.Do(func() { close(r.drained) })
 	}

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"slices"
 	"sort"
+
+	"github.com/cairndb/cairn/internal/assert"
 )
 
 // span is the keys in [start, end). A nil end is the end of the keyspace.
@@ -48,6 +50,9 @@ func union(all []span) (out spans) {
 		case !out[last].reaches(s.end):
 			out[last].end = s.end
 		}
+	}
+	for i := 1; assert.Expensive && i < len(out); i++ {
+		assert.Debug(!out[i-1].reaches(out[i].start), "the spans of a set overlap or touch")
 	}
 	return out
 }

@@ -22,6 +22,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/periodic"
@@ -231,6 +232,8 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 		if err := checkGrowth(before, r.Realm); err != nil {
 			return err
 		}
+		assert.Debug(r.KeyspaceId == uint64(ks) && r.Changes == before.Changes,
+			"an edit has changed the identity of a realm")
 		r.Changes++
 		var t sysrecords.Txn
 		t.IfModRevision(sysrecords.RealmKey(ks), revision)

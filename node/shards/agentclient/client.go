@@ -23,6 +23,7 @@ import (
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/meta/shards/leadership"
@@ -181,6 +182,7 @@ func (a *Client) attach(ctx context.Context) (*session, error) {
 // serve runs a session, and returns the reason for its end. When the session ends, the agent's copies stop leading and
 // need a new epoch, because the database may have restarted.
 func (a *Client) serve(ctx context.Context, copies Copies, current *session) error {
+	assert.Debug(!a.Attached(), "an agent has two sessions")
 	ctx, end := context.WithCancelCause(ctx)
 	current.ctx = ctx
 	a.supervises.Store(slices.Contains(current.features, agentwire.FeatureSupervise))
@@ -238,6 +240,7 @@ func (a *Client) renew(ctx context.Context, copies Copies) error {
 		if err != nil {
 			return err
 		}
+		assert.Debug(flushed == nil, "AwaitLend still waits although Lend has returned")
 		if stopping {
 			handOver()
 		}
@@ -262,6 +265,7 @@ func (a *Client) lend(ctx context.Context, copies Copies, req *agentpb.LendReque
 	// readings only shortens the loan.
 	sinceBoot := store.Now()
 	remaining := base.Instant(req.Until) - a.cfg.Store.Now()
+	assert.Debug(time.Duration(remaining) <= leadership.MaxLoan, "a loan is longer than a restarted node waits for")
 	req.Until = uint64(max(0, sinceBoot+remaining))
 	resp, err := a.client.Lend(ctx, req)
 	if deadline, _ := ctx.Deadline(); err != nil && time.Until(deadline) <= 0 {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -22,7 +23,7 @@ func (a *Client) Configure(ctx context.Context, c shard.Config) error {
 	// failed.
 	waited := !a.configuring.TryAcquire(1)
 	if waited {
-		_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
+		a.lockConfiguring()
 	}
 	defer a.configuring.Release(1)
 	a.config = agentwire.EncodeConfig(c)
@@ -60,7 +61,7 @@ func (a *Client) Verify(ctx context.Context, c shard.Config) (shard.Verification
 // activateSession makes a new session the current one, and gives the agent its settings again, because it may have
 // restarted. Copies do not lead meanwhile.
 func (a *Client) activateSession(current *session) {
-	_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
+	a.lockConfiguring()
 	defer a.configuring.Release(1)
 	if config := a.config; config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
 		retry, err := a.reconfigure(current)
@@ -77,6 +78,7 @@ func (a *Client) activateSession(current *session) {
 
 // reconfigure repeats the last call of Configure in a session. The caller holds a.configuring.
 func (a *Client) reconfigure(current *session) (retry bool, err error) {
+	assert.Debug(a.config != nil, "an agent is configured again without settings")
 	ctx, cancel := context.WithTimeout(current.outgoing(current.ctx), reconfigureTimeout)
 	defer cancel()
 	_, err = a.client.Configure(ctx, &agentpb.ConfigureRequest{Config: a.config}, beforeSession{})
@@ -93,7 +95,7 @@ func (a *Client) retryConfigure(current *session, config *agentpb.Config) {
 		case <-current.ctx.Done():
 			return
 		}
-		_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
+		a.lockConfiguring()
 		retry, err = false, nil
 		if a.config == config {
 			retry, err = a.reconfigure(current)
@@ -104,6 +106,12 @@ func (a *Client) retryConfigure(current *session, config *agentpb.Config) {
 		a.cfg.Logger.Warn("cannot configure the storage agent again",
 			"group", a.cfg.Group, "version", config.Version, "retry", false)
 	}
+}
+
+// lockConfiguring waits for a.configuring without a time limit.
+func (a *Client) lockConfiguring() {
+	err := a.configuring.Acquire(context.Background(), 1)
+	assert.Debug(err == nil, "a wait without a time limit has failed")
 }
 
 // beforeSession marks a call whose context already has the session header, so that inSession passes it through. Such a
