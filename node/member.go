@@ -102,7 +102,7 @@ func (n *Node) addReplicationParts(m *member) error {
 		Loops:           n.cfg.Loops,
 		Memory:          n.cfg.Memory,
 		Clock:           n.faults.clock,
-		SegmentBytes:    int(space.LogFileBytes(segments.SegmentBytes)),
+		SegmentBytes:    int(space.LogFileBytes(int64(segments.SegmentBytes))),
 		LogKeepBytes:    uint64(space.LogFileBytes(raftgroup.LogKeepBytes)),
 		LockedAt:        n.lockedAt,
 		SupportInterval: n.cfg.supportInterval(),

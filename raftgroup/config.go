@@ -43,13 +43,13 @@ type Config struct {
 func (c *Config) EnsureDefaults() {
 	c.TickInterval = cmp.Or(c.TickInterval, TickInterval)
 	c.ElectionTicks = cmp.Or(c.ElectionTicks, ElectionTicks)
-	c.MaxMessageBytes = cmp.Or(c.MaxMessageBytes, maxMessageBytes)
-	c.MaxBatchBytes = min(cmp.Or(c.MaxBatchBytes, maxBatchBytes), c.MaxMessageBytes)
-	c.MaxApplyBytes = cmp.Or(c.MaxApplyBytes, maxApplyBytes)
+	c.MaxMessageBytes = cmp.Or(c.MaxMessageBytes, uint64(maxMessageBytes))
+	c.MaxBatchBytes = min(cmp.Or(c.MaxBatchBytes, uint64(maxBatchBytes)), c.MaxMessageBytes)
+	c.MaxApplyBytes = cmp.Or(c.MaxApplyBytes, uint64(maxApplyBytes))
 	c.MaxUncommittedBytes = cmp.Or(c.MaxUncommittedBytes, maxUncommittedBytes)
 	c.MaxInflightBytes = cmp.Or(c.MaxInflightBytes, maxInflightBytes)
 	c.MaxInflightMessages = cmp.Or(c.MaxInflightMessages, maxInflightMessages)
-	c.LogKeepEntries = cmp.Or(c.LogKeepEntries, logKeepEntries)
+	c.LogKeepEntries = cmp.Or(c.LogKeepEntries, uint64(logKeepEntries))
 	c.LogKeepBytes = cmp.Or(c.LogKeepBytes, LogKeepBytes)
 }
 

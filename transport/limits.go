@@ -15,8 +15,8 @@ const (
 	// FrameQueueBytes limits the queue for one peer and class. Above the limit, Send rejects frames.
 	FrameQueueBytes = 32 << 20
 	// FrameQueueLen limits the number of frames in that queue.
-	FrameQueueLen = 4096
+	FrameQueueLen = 4096 // varies in [64, 4096]
 	// idleAfter is the time without frames after which the connections to a node are closed. Otherwise connections to
 	// former peers and gossip partners would accumulate, until each node is connected to all others.
-	idleAfter = 30 * time.Second
+	idleAfter = 30 * time.Second // varies in [10 * time.Second, 30 * time.Second]
 )

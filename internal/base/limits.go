@@ -9,7 +9,7 @@ const (
 	RequestTimeout = 7 * time.Second
 
 	// MaxCachedKeyspaceNames limits the cached keyspace names of a node.
-	MaxCachedKeyspaceNames = 10_000
+	MaxCachedKeyspaceNames = 10_000 // varies in [1, 10_000]
 
 	// SplitBytes is the size on disk above which a range splits: small enough to be sent to another node within
 	// seconds, large enough that a node has thousands of ranges and not millions.
@@ -58,7 +58,7 @@ const (
 	SnapshotBytesPerSecond = 64 << 20
 
 	// IndexPageSize limits the index entries read at once, some hundred bytes each.
-	IndexPageSize = 1000
+	IndexPageSize = 1000 // varies in [8, 1000]
 
 	// MaxReplicas limits the replicas of a range: five voters, and room for learners that replace them.
 	MaxReplicas = 9

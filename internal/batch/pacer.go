@@ -59,7 +59,7 @@ func newPacer() *pacer {
 // gRPC does not return the buffers of a closed connection.
 func (p *pacer) send(ctx context.Context, sendMsg func(any) error, message proto.Message) error {
 	err := sendMsg(pacedMessage{message, p})
-	for err == nil && p.unwritten.Load() >= maxUnwrittenMessages {
+	for err == nil && int(p.unwritten.Load()) >= maxUnwrittenMessages {
 		select {
 		case <-p.wake:
 		case <-ctx.Done():

@@ -81,7 +81,7 @@ var errNoHeaders = status.Error(codes.Internal, "a call in a batch has no respon
 // freed as they are sent, so the codec can limit the memory of large responses as it does for unary calls.
 func NewServer(kv pb.KVServer, interceptor grpc.UnaryServerInterceptor, codec encoding.CodecV2) *Server {
 	s := &Server{kv: kv, interceptor: interceptor, codec: codec, methods: make(map[batchpb.Method]servedMethod)}
-	s.idleWorkers = semaphore.NewWeighted(maxIdleWorkers)
+	s.idleWorkers = semaphore.NewWeighted(int64(maxIdleWorkers))
 	for _, m := range pb.KV_ServiceDesc.Methods {
 		name := "/" + pb.KV_ServiceDesc.ServiceName + "/" + m.MethodName
 		if method, ok := methods[name]; ok {

@@ -65,7 +65,8 @@ func (a *Account) Charge(bytes int) error {
 		return ErrTooLarge
 	}
 	// Take room in steps, so that most keys take no lock.
-	if used > freeBytes && used*a.copies > a.Bytes() && !a.TryGrow(min(used+freeBytes, a.limit)*a.copies) {
+	step := int64(freeBytes)
+	if used > step && used*a.copies > a.Bytes() && !a.TryGrow(min(used+step, a.limit)*a.copies) {
 		return ErrNoRoom
 	}
 	a.used = used
@@ -83,13 +84,13 @@ func (a *Account) Rewind(used int64) {
 
 // RetryBytes returns the room to wait for after ErrNoRoom.
 func (a *Account) RetryBytes() int64 {
-	return min(max(retryFactor*a.wanted, retryBytes), a.limit) * a.copies
+	return min(max(retryFactor*a.wanted, int64(retryBytes)), a.limit) * a.copies
 }
 
 // Allowance returns how many bytes another node may add to the response. They arrive before they can be charged, so a
 // large allowance needs room that is held already.
 func (a *Account) Allowance() int64 {
-	return max(1, min(max(a.Bytes()/a.copies, a.used+retryBytes), a.limit)-a.used)
+	return max(1, min(max(a.Bytes()/a.copies, a.used+int64(retryBytes)), a.limit)-a.used)
 }
 
 // ExceedAllowance returns the error for a read whose part on another node is larger than Allowance.

@@ -18,9 +18,9 @@ const (
 	// a response exists twice while it is encoded. So responses take at most about half of the memory.
 	responsesFraction = 8
 	// freeBytes is how much an Account may use without asking its Budget, so that small reads take no lock.
-	freeBytes = 64 << 10
+	freeBytes = 64 << 10 // varies in [1, 64 << 10]
 	// A read that has found no room waits for retryFactor times what it had collected, and at least for retryBytes.
 	// So the attempts that are abandoned cost little more than the last one, and the usual page needs one retry.
 	retryFactor = 4
-	retryBytes  = 2 << 20
+	retryBytes  = 2 << 20 // varies in [4 << 10, 2 << 20]
 )

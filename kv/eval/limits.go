@@ -13,7 +13,7 @@ const (
 	// thousands of times. The limit affects only the response, so replicas need not agree on it.
 	MaxTxnReadBytes = 64 << 20
 	// maxCachedLeases limits the number of leaseScopes that a range caches. They take about a megabyte.
-	maxCachedLeases = 16 << 10
+	maxCachedLeases = 16 << 10 // varies in [1, 16 << 10]
 	// CeilingAhead is how far the ceiling of an intent lies ahead of the clock. Revisions count microseconds, so this
 	// leaves room for hundreds of other writes, and the clock has usually caught up when the client gets its response.
 	//

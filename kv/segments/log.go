@@ -306,7 +306,7 @@ func (l *Log) Read(ref Ref) ([]byte, error) {
 
 // ExpiredSegment returns the number of the oldest segment if the log has too many, and otherwise 0.
 func (l *Log) ExpiredSegment() uint64 {
-	if first := l.first.Load(); l.Durable().Segment() > first+keepSegments {
+	if first := l.first.Load(); l.Durable().Segment() > first+uint64(keepSegments) {
 		return first
 	}
 	return 0

@@ -74,5 +74,5 @@ func (r *Replica) settleIntents(b engine.Batch) error {
 			r.intents = r.intents.Without(in)
 		}
 	}
-	return errors.Join(p.executeCommitted(&kvpb.Command{DeleteBytes: DeleteBytes}), p.data.Close())
+	return errors.Join(p.executeCommitted(&kvpb.Command{DeleteBytes: uint64(DeleteBytes)}), p.data.Close())
 }

@@ -5,7 +5,7 @@ import "time"
 // Limits, sizes and intervals, each with its reason.
 const (
 	// MaxSchedulerRequests limits the number of concurrent requests that a scheduler sends to other nodes.
-	MaxSchedulerRequests = 64
+	MaxSchedulerRequests = 64 // varies in [8, 64]
 	// SchedulerRequestTimeout is the timeout of each such request. It is longer than an election.
 	SchedulerRequestTimeout = 2 * time.Second
 	// CaughtUpEntries is the number of log entries by which a learner may lag when it is promoted. That is a fraction

@@ -13,10 +13,10 @@ const (
 	// with a million leases, thousands are due each second.
 	MinStepInterval = 20 * time.Millisecond
 	// maxChecksPerStep limits the leases that one Step examines, to some milliseconds of work.
-	maxChecksPerStep = 10_000
+	maxChecksPerStep = 10_000 // varies in [1, 10_000]
 	// LeaseRevokesAtOnce limits the pending revokes of a range's expired leases. It is enough to fill a few log
 	// batches.
-	LeaseRevokesAtOnce = 1024
+	LeaseRevokesAtOnce = 1024 // varies in [16, 1024]
 	// LeaseRevokeRetry is the pause after a failed revoke.
 	LeaseRevokeRetry = 500 * time.Millisecond
 	// RevokeTimeout is how long the outcome of a revoke may remain unknown before the revoke is repeated.
@@ -36,7 +36,7 @@ const (
 	checkpointsPerTenure = 8
 	// maxCheckpointLeases limits the expiries that one checkpoint stores, and those that it removes. They take some
 	// 100 KB, and occupy the applier for tens of milliseconds.
-	maxCheckpointLeases = 5000
+	maxCheckpointLeases = 5000 // varies in [16, 5000]
 	// maxLeasesPerScan limits the search for deadlines to store, to some milliseconds of work.
-	maxLeasesPerScan = 100_000
+	maxLeasesPerScan = 100_000 // varies in [16, 100_000]
 )

@@ -12,7 +12,7 @@ const (
 	retentionRevisionInterval = 5 * time.Minute
 	// RetentionAtOnce limits the ranges that are compacted in parallel. Each compaction takes a log entry, and none is
 	// urgent.
-	RetentionAtOnce = 4
+	RetentionAtOnce = 4 // varies in [1, 4]
 	// aheadSlack is how far the revisions of a healthy range may be ahead of a node's clock. The clocks of two nodes
 	// may each differ by 5 s from the majority, in opposite directions.
 	aheadSlack = 10 * time.Second

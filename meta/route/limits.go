@@ -5,7 +5,7 @@ import "time"
 // Limits, sizes and intervals, each with its reason.
 const (
 	// MaxImmediateRetries limits how many leader hints in a row a request follows without a pause.
-	MaxImmediateRetries = 5
+	MaxImmediateRetries = 5 // varies in [2, 5]
 	// MaxLookupQuestions limits the requests of one lookup: three hops, and three more for stale descriptors.
 	MaxLookupQuestions = 6
 	// RefreshAfter is how long the nodes in a cached descriptor may report no leader before the index is asked for a

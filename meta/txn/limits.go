@@ -39,7 +39,7 @@ const (
 	// failedRaisesBeforeLock is the number of attempts that may fail in the raise phase before a read chooses its
 	// revision with a transaction instead (Lock). A single failure is usually caused by a leader change. Repeated
 	// failures suggest a link so slow that the barriers always expire.
-	failedRaisesBeforeLock = 2
+	failedRaisesBeforeLock = 2 // varies in [1, 2]
 	// maxReadRanges limits the number of ranges in one read, which sends a request to each of them in parallel.
 	maxReadRanges = 8192
 )

@@ -361,9 +361,9 @@ func (s *streams) slowReader() {
 		s.Errorf("%v streams are behind, and one does not read", m["cairn_watch_streams_behind"])
 	}
 	// For the slow reader, the node may hold a full queue and the responses in transit.
-	const most = (watchhub.WatchStreamBytes + 2*watchhub.WatchResponseBytes) / size
+	most := float64((watchhub.WatchStreamBytes + 2*watchhub.WatchResponseBytes) / size)
 	if has := m["cairn_watch_events_total"] - before["cairn_watch_events_total"] - n; has < 1 || has > most {
-		s.Errorf("the node holds %v events of %d bytes for who does not read, at most %d should be", has, size, most)
+		s.Errorf("the node holds %v events of %d bytes for who does not read, at most %v should be", has, size, most)
 	}
 	for got = 0; got < n; {
 		read(slow)

@@ -14,7 +14,7 @@ const (
 	// watchLeaderKeyBytes limits how much of each of these keys a stream keeps to find its range.
 	watchLeaderKeyBytes = 512
 	// leaseStreamQueue limits the unprocessed keep-alives of one stream. Above that, flow control stops the client.
-	leaseStreamQueue = 1_000
+	leaseStreamQueue = 1_000 // varies in [32, 1000]
 	// keepAliveBatchWait is how long the keep-alives of one stream wait for the stream's previous batch. An answer
 	// takes milliseconds, and clients repeat what is not answered every 500 ms.
 	keepAliveBatchWait = 500 * time.Millisecond

@@ -15,9 +15,6 @@ import (
 	"github.com/cairndb/cairn/node/store"
 )
 
-// streamChunkBytes limits a message of the stream. A page fits in one message, unless its last key-value pair is large.
-const streamChunkBytes = store.PageBytes
-
 // RangeStream returns the result of Range in pieces. The first page fixes the revision for all further ones. Each key
 // is read once: the count is the sum of all pages, and only keys beyond the limit are counted separately. Sort orders
 // other than ascending keys need the whole result at once.
@@ -131,13 +128,13 @@ func isKeyOrder(req *pb.RangeRequest) bool {
 	return req.SortTarget == pb.RangeRequest_KEY && req.SortOrder != pb.RangeRequest_DESCEND
 }
 
-// sendChunks sends pairs in messages of limited size. last, if not nil, is merged into the last message.
+// sendChunks sends pairs in messages of about one page each. last, if not nil, is merged into the last message.
 func sendChunks(
 	out grpc.ServerStreamingServer[pb.RangeStreamResponse], kvs []*mvccpb.KeyValue, last *pb.RangeResponse,
 ) error {
 	for len(kvs) > 0 {
 		n, size := 0, 0
-		for n < len(kvs) && (n == 0 || size < streamChunkBytes) {
+		for n < len(kvs) && (n == 0 || size < store.PageBytes) {
 			size += eval.PairBytes(kvs[n])
 			n++
 		}

@@ -255,7 +255,7 @@ func (l *Lessor) renewableUntil(h *leadership) (until base.Instant, held bool) {
 // leader may have renewed the lease.
 func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 	cmd := &kvpb.Command{
-		NowMicros: l.cfg.Cluster.SinceCreation(), DeleteBytes: apply.DeleteBytes,
+		NowMicros: l.cfg.Cluster.SinceCreation(), DeleteBytes: uint64(apply.DeleteBytes),
 		Body: &kvpb.Command_LeaseRevoke{LeaseRevoke: &kvpb.LeaseRevoke{Id: r.ID, GrantedRevision: r.Granted}},
 	}
 	data, err := proto.Marshal(cmd)

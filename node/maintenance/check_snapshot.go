@@ -89,7 +89,7 @@ func (c *checker) readKeyspaces(ctx context.Context, snap *snapshot) error {
 
 // readIndex reads the index entries stored in a keyspace.
 func (c *checker) readIndex(ctx context.Context, snap *snapshot, index base.KeyspaceID) error {
-	req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.IndexPageSize}
+	req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: int64(base.IndexPageSize)}
 	for {
 		resp, err := c.cfg.Cluster.Range(ctx, index, req)
 		if err != nil {

@@ -28,7 +28,7 @@ func (s surveyor) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor)
 		return nil
 	}
 	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
-		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.IndexPageSize}
+		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: int64(base.IndexPageSize)}
 		for {
 			resp, err := s.readIndexPage(ctx, index, req)
 			if err != nil {

@@ -136,7 +136,8 @@ func (x *index) read(s replicaReader, sink descriptorSink) error {
 			return err
 		}
 		page := &pb.RangeResponse{}
-		if err := s.Read(x.id, &kvpb.PageRequest{Range: raw, MostBytes: store.PageBytes}, page); err != nil {
+		req := &kvpb.PageRequest{Range: raw, MostBytes: uint64(store.PageBytes)}
+		if err := s.Read(x.id, req, page); err != nil {
 			return err
 		}
 		for _, kv := range page.Kvs {

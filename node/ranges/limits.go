@@ -33,10 +33,10 @@ const (
 	// does not split again soon. Neither may have had writes during mergeIdleChecks consecutive size checks, and the
 	// one led by this node must serve fewer than mergeMaxRate requests per second, because a merge briefly blocks both.
 	mergeFraction   = 3
-	mergeIdleChecks = 2
+	mergeIdleChecks = 2 // varies in [1, 2]
 	mergeMaxRate    = 10
 	// sizeInterval is the interval at which a node measures the ranges that had writes.
-	sizeInterval = 5 * time.Second
+	sizeInterval = 5 * time.Second // varies in [time.Second, 5 * time.Second]
 	// reportShare is the relative change of a range's size or rate above which the leader's node reports it to the
 	// scheduler. reportRate is the minimum absolute change of a rate, because smaller ones are irrelevant for balance.
 	reportShare = 0.1
@@ -47,8 +47,8 @@ const (
 	// reportPage limits the ranges of one report. Each range takes some 40 bytes and one size lookup, so a full page
 	// takes tens of milliseconds. maxEndedRanges limits how many ranges a node remembers after it has stopped leading
 	// them. When the node forgets them, it must send a full report.
-	reportPage     = 2000
-	maxEndedRanges = 10_000
+	reportPage     = 2000   // varies in [2, 2000]
+	maxEndedRanges = 10_000 // varies in [1, 10_000]
 	// stepInterval is the time between visits of a range whose replicas have changed within the last recentStepWindow.
 	// A small replica catches up within milliseconds, so a new cluster is fully replicated within a second.
 	stepInterval     = 25 * time.Millisecond
@@ -57,12 +57,12 @@ const (
 	// checked at once. The scheduler learns within seconds that a replica has caught up, and 10,000 ranges with an
 	// unavailable replica cost 100 checks per second.
 	laggingInterval = 2 * time.Second
-	laggingBatch    = 200
+	laggingBatch    = 200 // varies in [8, 200]
 	// maxShards limits the shards of a group. Some commands read all descriptors of a group at once, which is 20 MB at
 	// this limit.
 	maxShards = 100_000
 	// publishBatch limits the descriptors in one write to the index: about 100 KB.
-	publishBatch = 1000
+	publishBatch = 1000 // varies in [2, 1000]
 	// After a write to the index, a node collects changes for publishPause per written shard, up to maxPublishPause. So
 	// single changes are published at once, and the many changes of a failover in large batches. The pause does not
 	// delay clients, because a shard's copies redirect them to the new leader.
@@ -73,7 +73,7 @@ const (
 	closedPublishDelay = time.Second
 	// createBatch is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each
 	// call far below base.RequestTimeout, and limits the concurrent elections.
-	createBatch = 1000
+	createBatch = 1000 // varies in [8, 1000]
 	// majorityGrace is how long the creation or drop of ranges waits for the remaining nodes after a majority has
 	// answered. A healthy node answers after one sync, and a node with a stalled disk must not use up the client's
 	// time.
@@ -82,9 +82,9 @@ const (
 	// nodes that have just started.
 	majorityWait = 5 * time.Second
 	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. Concurrent drops share disk syncs.
-	dropsAtOnce = 64
+	dropsAtOnce = 64 // varies in [4, 64]
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was
 	// removed. It is ten election timeouts, so that an ordinary election causes no reads. It is also the interval at
 	// which the leader of `sys` retries the purge of dropped keyspaces.
-	OrphanAfter = 10 * time.Second
+	OrphanAfter = 10 * time.Second // varies in [2 * time.Second, 10 * time.Second]
 )

@@ -14,9 +14,9 @@ const (
 	// sharded keyspace may also propose a command that contains its keys.
 	maxCommandBytes = base.MaxFrameBytes - 1<<20
 	// indexPageSize limits the descriptors in one read of the index: about 100 KB.
-	indexPageSize = 1000
+	indexPageSize = 1000 // varies in [2, 1000]
 	// maxSubsumedRanges limits the subsumed ranges that a node remembers, to redirect requests for them.
-	maxSubsumedRanges = 10_000
+	maxSubsumedRanges = 10_000 // varies in [1, 10_000]
 	// noLeaderTimeout is how long a node tries to reach a leader of a range before it rejects requests to that range.
 	// It is long enough to discover that the range and both levels of the index have moved, which takes RefreshAfter
 	// each.
@@ -40,10 +40,10 @@ const (
 	// keys.
 	watchRevisionBytes = 16 << 20
 	// watchPullsAtOnce limits the pages that a node reads in parallel. Each uses a core, and the memory of two scans.
-	watchPullsAtOnce = 2
+	watchPullsAtOnce = 2 // varies in [1, 2]
 	// watchClosesAtOnce limits the pending log entries by which a node closes ranges (meta/watchhub/closing.go),
 	// because many nodes may write to the same ranges.
-	watchClosesAtOnce = 64
+	watchClosesAtOnce = 64 // varies in [4, 64]
 	// fewKeys is the most keys that a transaction may return without being measured in advance. Locks, elections and
 	// the updates of Kubernetes read one or two keys.
 	fewKeys = 4

@@ -63,7 +63,7 @@ func (r *Router) learnAll(ctx context.Context, ks base.KeyspaceID) (ranges int, 
 		return 1, nil
 	}
 	for start, end := route.IndexSpan(ks, nil); ; {
-		page, err := r.Range(ctx, index, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: indexPageSize})
+		page, err := r.Range(ctx, index, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: int64(indexPageSize)})
 		if err != nil {
 			return 0, err
 		}

@@ -119,7 +119,7 @@ func (p *onePage) requestFor(desc *metapb.RangeDescriptor) (*kvpb.PageRequest, e
 		}
 		part.RangeEnd, p.nextRangeStart = desc.End, desc.End
 	}
-	return pageRequest(part, store.PageBytes)
+	return pageRequest(part, uint64(store.PageBytes))
 }
 
 // endsWithin reports whether a range ends before the end of a request that starts in it.

@@ -227,7 +227,7 @@ func (r *Router) encode(cmd *kvpb.Command) ([]byte, error) {
 	if cmd.NowMicros == 0 {
 		cmd.NowMicros = r.SinceCreation()
 	}
-	cmd.DeleteBytes = apply.DeleteBytes
+	cmd.DeleteBytes = uint64(apply.DeleteBytes)
 	data, err := proto.Marshal(cmd)
 	if len(data) > maxCommandBytes {
 		return nil, rpctypes.ErrGRPCRequestTooLarge

@@ -89,7 +89,7 @@ func (s *logStore) load(id base.RangeID) (raftgroup.StoredReplica, error) {
 func (s *logStore) commitConfChanges(id base.RangeID, l *raftgroup.StoredReplica) error {
 	var previous uint64
 	for next := max(l.Applied, l.Truncated.Index) + 1; next <= l.LastIndex; {
-		entries, err := s.readEntries(id, next, l.LastIndex+1, PageBytes, 0 /* usedBytes */, nil)
+		entries, err := s.readEntries(id, next, l.LastIndex+1, uint64(PageBytes), 0 /* usedBytes */, nil)
 		if err != nil {
 			return err
 		}

@@ -117,7 +117,7 @@ func (s *Store) evaluate(view *apply.View, req, out proto.Message, meter eval.Me
 		if req.RevisionOnly {
 			resp, err = eval.RevisionOf(env, page)
 		} else {
-			maxBytes := int(min(req.MostBytes, PageBytes))
+			maxBytes := int(min(req.MostBytes, uint64(PageBytes)))
 			resp, err = eval.Page(s.eng, env, page, maxBytes)
 		}
 		if err != nil {

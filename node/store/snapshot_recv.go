@@ -224,7 +224,7 @@ func (sn *snapshots) releaseSpans() {
 
 // receive writes chunks to the staged files until the sender is done.
 func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *staged) error {
-	resume := &kvpb.SnapshotResume{File: st.file, Offset: st.offset, Credits: snapshotCreditBytes}
+	resume := &kvpb.SnapshotResume{File: st.file, Offset: st.offset, Credits: uint64(snapshotCreditBytes)}
 	if err := sendMsg(bs, sn.store.resumeMsg(resume)); err != nil {
 		return err
 	}
@@ -261,7 +261,7 @@ func (sn *snapshots) receive(ctx context.Context, bs transport.Stream, st *stage
 		sn.updateStats(func(s *SnapshotStats) { s.BytesReceived += n })
 		st.file, st.offset = c.File, c.Offset+n
 		unacked += n
-		if unacked >= snapshotCreditBytes/2 {
+		if unacked >= uint64(snapshotCreditBytes)/2 {
 			ack := &kvpb.SnapshotMessage{
 				Body: &kvpb.SnapshotMessage_Ack{Ack: &kvpb.SnapshotAck{Credits: unacked}},
 			}

@@ -336,7 +336,7 @@ func (e *exporter) writeSpan(r engine.Reader, span engine.Span, clear bool) erro
 		}
 	}
 	for ok := it.First(); ok; ok = it.Next() {
-		if e.table == nil || (!clear && e.table.Size() >= snapshotTableBytes) {
+		if e.table == nil || (!clear && e.table.Size() >= uint64(snapshotTableBytes)) {
 			if err := e.nextTable(); err != nil {
 				return err
 			}

@@ -72,7 +72,7 @@ func (c *Config) EnsureDefaults() {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	if c.DeleteBytes == 0 {
-		c.DeleteBytes = apply.DeleteBytes
+		c.DeleteBytes = uint64(apply.DeleteBytes)
 	}
 	if c.HibernateAfter == 0 {
 		c.HibernateAfter = HibernateAfter
@@ -174,7 +174,7 @@ func New(cfg Config) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("store: %w", err)
 	}
-	cache, err := newEntryCache(entryCacheBytes)
+	cache, err := newEntryCache(int64(entryCacheBytes))
 	if err != nil {
 		return nil, err
 	}

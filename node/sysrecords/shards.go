@@ -66,7 +66,7 @@ func FindShard(ctx context.Context, r Reader, group string, id uint32) (*metapb.
 func IndexedShards(ctx context.Context, r Reader, ks base.KeyspaceID) ([]*metapb.RangeDescriptor, error) {
 	var all []*metapb.RangeDescriptor
 	for start, end := route.IndexSpan(ks, nil); ; {
-		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: base.IndexPageSize}
+		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: int64(base.IndexPageSize)}
 		resp, err := r.Range(ctx, base.KeyspaceMeta, req)
 		if err != nil {
 			return nil, err
