@@ -15,7 +15,7 @@ const (
 	readDoublings    = 12
 	// watchQueueBytes limits the updates that the client queues for one watch; the last response may exceed it. It
 	// allows a few thousand events, so that a briefly slow caller does not move to a dedicated stream.
-	watchQueueBytes = 1 << 20
+	watchQueueBytes = 1 << 20 // varies in [1, 1 << 20]
 	// updateOverheadBytes is the estimated memory overhead of an update or an event.
 	updateOverheadBytes = 128
 	// defaultSessionTTL is the default TTL of a session, as in etcd.
@@ -25,13 +25,13 @@ const (
 	leaseMarginDivisor = 10
 	// maxLayouts limits the member lists that a ShardMap remembers in order to share them between shards. It is enough
 	// for all combinations of members in a cluster of ten nodes.
-	maxLayouts = 4096
+	maxLayouts = 4096 // varies in [1, 4096]
 	// shardCacheInterval is the minimum time between two writes of a ShardMap's cache file. An older file only means
 	// more changes to fetch.
-	shardCacheInterval = 30 * time.Second
+	shardCacheInterval = 30 * time.Second // varies in [time.Second, 30 * time.Second]
 	// immediateAttempts is the number of attempts that a Router makes without a pause. A planned change of leader takes
 	// fewer. Later attempts wait one millisecond longer each, up to maxRoutingPause, which is short beside a failover.
-	immediateAttempts = 4
+	immediateAttempts = 4 // varies in [1, 4]
 	maxRoutingPause   = 100 * time.Millisecond
 	// routingTimeout limits the search for a shard's leader if the caller has set no deadline. It allows for several
 	// failovers of a database that has to start a server.
@@ -44,7 +44,7 @@ const (
 	redialPause = 50 * time.Millisecond
 	// minBatchedRequests is the number of pending requests to a node from which they are sent in batches. A lone
 	// request stays a unary call.
-	minBatchedRequests = 2
+	minBatchedRequests = 2 // varies in [1, 4]
 	// maxResponseBytes limits a response. Use Scan for larger results.
 	maxResponseBytes = 256 << 20
 )

@@ -24,14 +24,14 @@ const (
 	quotaMin = 64 << 20
 	// checkFilesInterval is the time between two checks that the store's files exist. A check costs one system call per
 	// SSTable.
-	checkFilesInterval = 5 * time.Second
+	checkFilesInterval = 5 * time.Second // varies in [time.Second, 5 * time.Second]
 	// foundersTimeout is how long the creation of a dataless group waits for the other first nodes of the cluster. They
 	// were all running a moment ago, and usually join within two seconds.
 	foundersTimeout = 15 * time.Second
 	// prepareOwnersTimeout limits one attempt to create the node's dataless groups. The next attempt resumes the work.
 	prepareOwnersTimeout = time.Minute
 	// indexPage is the number of descriptors that one read of an index returns, which is about 50 KB.
-	indexPage = 256
+	indexPage int64 = 256 // varies in [4, 256]
 	// blockCacheFraction is the divisor for the largest share of a node's memory that the block cache and the memtables
 	// take. They have their full size from 512 MiB on.
 	blockCacheFraction = 8

@@ -4,20 +4,20 @@ import "time"
 
 const (
 	// logKeep is the number of committed records that a log keeps. A follower that is further behind gets a snapshot.
-	logKeep = 1000
+	logKeep uint64 = 1000 // varies in [16, 1000]
 	// logMax replaces logKeep while a follower is catching up. It bounds the log that a slow observer holds back.
 	logMax = 1_000_000
 	// batchBytes is the size at which a message is sent. It is small, so that copying a shard does not delay writes.
-	batchBytes = 256 << 10
+	batchBytes = 256 << 10 // varies in [256, 256 << 10]
 	// logBatchBytes is the same size for the records of one shard. It is larger, so that a follower that has fallen
 	// behind receives more in each round trip than the others.
-	logBatchBytes = 2 << 20
+	logBatchBytes = 2 << 20 // varies in [16 << 10, 2 << 20]
 	// maxTxnBytes limits a transaction, so that messages stay below gRPC's size limit.
 	maxTxnBytes = 1 << 20
 	// windowBytes is gRPC's flow control window. A fixed size saves the pings with which gRPC would estimate it.
 	windowBytes = 4 << 20
 	// streamWorkers is the number of goroutines that gRPC reuses, which saves growing a new stack for each request.
-	streamWorkers = 64
+	streamWorkers uint32 = 64 // varies in [1, 64]
 	// memtableBytes is the size to which Pebble's memtables grow. With the default, a shard of gigabytes spends most of
 	// its time on compactions.
 	memtableBytes = 32 << 20
@@ -29,7 +29,7 @@ const (
 	chunkBytes = 2 * batchBytes
 	// maxLoadSamples is the number of requests whose keys a leader remembers. Their median is within about 5% of the
 	// middle of the load.
-	maxLoadSamples = 512
+	maxLoadSamples = 512 // varies in [64, 512]
 	// minLoadSamples is the number of requests below which a leader proposes no split by load.
 	minLoadSamples = 16
 	// loadWindow is the age above which a request does not count for a split by load, because a hot spot may move.
@@ -37,7 +37,7 @@ const (
 	// minFreeBytes is the free disk space below which the node refuses new copies.
 	minFreeBytes = 64 << 20
 	// maxSamples limits the request durations that are kept between two calls of Latency.
-	maxSamples = 4096
+	maxSamples = 4096 // varies in [16, 4096]
 	// maxLeaderWait is how long a request waits for a leader. It is longer than a hand-over takes on a fast network.
 	maxLeaderWait = 100 * time.Millisecond
 	// maxPause is how long a leader holds requests from the start of Yield or Lead. These calls wait for followers,

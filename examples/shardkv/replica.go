@@ -179,7 +179,7 @@ func (r *replica) positionAt(offset uint64) *kvpb.Position {
 
 // trimLog deletes old records from the log. It keeps more of them while a follower is catching up.
 func (r *replica) trimLog(b *pebble.Batch) {
-	keep := uint64(logKeep)
+	keep := logKeep
 	for _, f := range r.followers {
 		if !f.caughtUp || f.synced+logKeep < r.meta.Last.Offset {
 			keep = logMax

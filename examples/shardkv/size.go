@@ -52,7 +52,7 @@ func (r *replica) resize(b *pebble.Batch, k []byte, delta int64) {
 	r.chunks[i].bytes += delta
 	c := r.chunks[i]
 	storeChunk(b, e, c)
-	if c.bytes > chunkBytes {
+	if c.bytes > int64(chunkBytes) {
 		r.divideChunk(b, r.keyAfterBytes(b, c.start, c.bytes/2))
 	} else if c.bytes == 0 && c.start != string(e.Start) {
 		must(b.Delete(append(sizeKey(e.Prefix), c.start...), nil))

@@ -9,17 +9,17 @@ const (
 	minBytesForEstimate = 1 << 20
 	// StalledAfter is the time without progress after which an operation shows why it waits. It is longer than one step
 	// in the move of a small range.
-	StalledAfter = 3 * time.Second
+	StalledAfter = 3 * time.Second // varies in [time.Second, 3 * time.Second]
 	// estimateInterval is the minimum interval between updates of an operation's record that change only its estimate.
 	// Each update is a write to `sys`.
-	estimateInterval = 5 * time.Second
+	estimateInterval = 5 * time.Second // varies in [time.Second, 5 * time.Second]
 	// SettleTime is how long a scheduler's earlier decisions may still move replicas or leaders to a node after it was
 	// cordoned, drained or marked as leaving. Assignments expire after a few seconds without renewal, and the index
 	// lags slightly.
 	SettleTime = 10 * time.Second
 	// MaxExamples is the number of remaining ranges that an operation lists as examples. It asks the schedulers why
 	// these ranges have not moved.
-	MaxExamples = 3
+	MaxExamples = 3 // varies in [1, 3]
 	// maxNodes limits the nodes of an operation. One transaction updates their records together with the operation, so
 	// this is below MaxTxnOps.
 	maxNodes = 100

@@ -50,7 +50,7 @@ const (
 	maxAnswerAge = 2 * time.Second
 	// unsafeRetryDelay is the pause after a batch was released as unsafe, in which repairs and other rollouts can
 	// proceed.
-	unsafeRetryDelay = 10 * time.Second
+	unsafeRetryDelay = 10 * time.Second // varies in [time.Second, 10 * time.Second]
 )
 
 // Limits, sizes and intervals, each with its reason.

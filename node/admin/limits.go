@@ -5,7 +5,7 @@ import "time"
 // Limits, sizes and intervals, each with its reason.
 const (
 	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
-	bundlePartBytes = 256 << 10
+	bundlePartBytes = 256 << 10 // varies in [1 << 10, 256 << 10]
 	// maxListedShards and maxListedEvents keep a response at a few MB, even with long error texts.
 	maxListedShards = 2000
 	maxListedEvents = 5000
@@ -15,5 +15,5 @@ const (
 	// promotionGrace is how long the copies of a shard get to notice that a foreign primary has just stopped, before
 	// the promotion is refused. They are asked every promotionPoll.
 	promotionGrace = 3 * time.Second
-	promotionPoll  = 100 * time.Millisecond
+	promotionPoll  = 100 * time.Millisecond // varies in [20 * time.Millisecond, time.Second]
 )

@@ -6,10 +6,10 @@ import "time"
 const (
 	// firstTargetsTimeout is how long a starting node waits for fresh targets from `sys` before it uses the versions on
 	// its disk. It is longer than an election of `sys`.
-	firstTargetsTimeout = 2 * time.Second
+	firstTargetsTimeout = 2 * time.Second // varies in [200 * time.Millisecond, 2 * time.Second]
 	// inspectInterval is the interval at which settings are read back outside a rollout. A setting that was changed by
 	// hand can stay unnoticed for this long.
-	inspectInterval = 10 * time.Second
+	inspectInterval = 10 * time.Second // varies in [2 * time.Second, 10 * time.Second]
 	// configureTimeout limits a call of Configure, which may reload a server.
 	configureTimeout = 30 * time.Second
 	// inspectTimeout is the timeout of each Verify call, and of each health check of a rollout.

@@ -15,7 +15,7 @@ const (
 	// MaxLocalRanges is the number of ranges above which ReadLocalRecords gives up.
 	MaxLocalRanges = 5000
 	// indexPage is the number of index entries that one request reads: about 500 kB.
-	indexPage = 5000
+	indexPage int64 = 5000 // varies in [8, 5000]
 	// readTimeout limits a read of records or of an index page, and all explanations of an inspection, so that a lost
 	// quorum does not delay the result. readRoundTrips extends it for a node that is far from the replicas.
 	readTimeout    = 2 * time.Second
@@ -32,7 +32,7 @@ const (
 
 	// countInterval is the least time between two inspections for the metric, plus countPerNode and countPerRange, so
 	// that their share of a core and of the network stays about the same at every size.
-	countInterval = 10 * time.Second
+	countInterval = 10 * time.Second // varies in [time.Second, 10 * time.Second]
 	countPerNode  = 50 * time.Millisecond
 	countPerRange = 500 * time.Microsecond
 	// maxCountAge is the age at which counts are no longer exported. Prometheus considers a sample stale at this age.

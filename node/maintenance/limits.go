@@ -14,9 +14,9 @@ const (
 	OwnHistory = time.Hour
 	// checkParallelRanges is the number of ranges that a consistency check compares in parallel. A node may have to
 	// serve as many pages at once.
-	checkParallelRanges = 4
+	checkParallelRanges = 4 // varies in [1, 4]
 	// checkParallelRequests limits the parallel requests of a check while it reads the descriptors of ranges.
-	checkParallelRequests = 16
+	checkParallelRequests = 16 // varies in [4, 16]
 	// checkSnapshots is the number of times a difference must be seen before it is reported, and checkSnapshotPause the
 	// pause in between. The index lags by moments, or by seconds if the leader of a range fails.
 	checkSnapshots     = 6
@@ -27,19 +27,19 @@ const (
 	// split or moved during the comparison.
 	checkTries = 8
 	// scrubDelay is the time from a node's start to its first background comparison. It has usually caught up by then.
-	scrubDelay = time.Minute
+	scrubDelay = time.Minute // varies in [5 * time.Second, time.Minute]
 	// scrubInterval is the pause between two rounds over the replicas that have changed.
-	scrubInterval = 10 * time.Minute
+	scrubInterval = 10 * time.Minute // varies in [20 * time.Second, 10 * time.Minute]
 	// scrubIdleInterval is how often a replica without changes is compared, which wakes its range.
 	scrubIdleInterval = 24 * time.Hour
 	// scrubPause is the pause after each range. A node then keeps about ten idle ranges awake at a time, and can
 	// compare 40,000 in a day.
-	scrubPause = 2 * time.Second
+	scrubPause = 2 * time.Second // varies in [100 * time.Millisecond, 2 * time.Second]
 	// scrubPagePause limits a background comparison to 1 MiB per second and replica.
 	scrubPagePause = time.Second * store.ChecksumPageBytes / (1 << 20)
 	// recheckInterval is the pause between the comparisons of a replica that differs. An operator who has repaired the
 	// replica waits this long for the warning to end.
-	recheckInterval = 30 * time.Second
+	recheckInterval = 30 * time.Second // varies in [5 * time.Second, 30 * time.Second]
 	// saveAttempts limits the attempts of one step of a snapshot. That is enough to ride out an election, while an
 	// outage still fails the snapshot.
 	saveAttempts = 3
@@ -59,4 +59,11 @@ const (
 	// reports the range. A restore with the recommended --bump-revision puts them up to 17 minutes ahead, and the clock
 	// catches up with them before an operator could act.
 	maxUnreportedAhead = 20 * time.Minute
+
+	// restoreBatchBytes limits the size of a write batch, so that a restore needs little memory.
+	restoreBatchBytes = 1 << 20 // varies in [1, 1 << 20]
+
+	// partLen is the number of descriptors in one part of a survey: far below a message's limit, unless keys are very
+	// long.
+	partLen = 500 // varies in [1, 500]
 )

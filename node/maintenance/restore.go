@@ -308,9 +308,6 @@ func (r *restorer) attachKey(id int64, key []byte) error {
 	return r.commit()
 }
 
-// restoreBatchBytes limits the size of a write batch, so that a restore needs little memory.
-const restoreBatchBytes = 1 << 20
-
 func (r *restorer) set(key, value []byte) error {
 	if r.batch == nil {
 		r.batch = r.eng.NewBatch()

@@ -98,9 +98,6 @@ func SplitSurvey(s *clusterpb.Survey) []*clusterpb.Survey {
 	return parts
 }
 
-// partLen is the number of descriptors in one part of a survey: far below a message's limit, unless keys are very long.
-const partLen = 500
-
 // OpenStopped opens the store of a stopped node. The caller closes it.
 func OpenStopped(dir string, readOnly bool, log *slog.Logger) (engine.Engine, *metapb.StoreIdentity, error) {
 	eng, err := engine.OpenPebble(engine.PebbleConfig{

@@ -25,11 +25,11 @@ const (
 	joinRetryMax = 2 * time.Second
 	// announceTries limits the other nodes contacted in one round of announcing, before the node falls back to its own
 	// Registrar. The nodes are chosen at random each time, so that many dead addresses do not delay the start.
-	announceTries = 8
+	announceTries = 8 // varies in [2, 8]
 	// foundingTimeout is how long a founder waits for second voters, which usually takes less than a second, before it
 	// reports the wait and announces itself again. It checks every foundingPoll.
 	foundingTimeout = 3 * time.Second
-	foundingPoll    = 20 * time.Millisecond
+	foundingPoll    = 20 * time.Millisecond // varies in [5 * time.Millisecond, 200 * time.Millisecond]
 	// diagnosisTimeout limits a connection attempt that only determines why a node does not respond. On a working
 	// network it takes a few round trips.
 	diagnosisTimeout = time.Second
@@ -43,9 +43,9 @@ const (
 	// gossipInterval is the interval at which a node compares its state with gossipFanout peers. An idle cluster of
 	// three sends two small frames per second for that, in addition to some thirty for support. gossipUrgentInterval is
 	// the interval after a node has joined or moved.
-	gossipInterval       = 3 * time.Second
-	gossipUrgentInterval = 100 * time.Millisecond
-	gossipFanout         = 2
+	gossipInterval       = 3 * time.Second        // varies in [time.Second, 3 * time.Second]
+	gossipUrgentInterval = 100 * time.Millisecond // varies in [20 * time.Millisecond, 500 * time.Millisecond]
+	gossipFanout         = 2                      // varies in [1, 4]
 	// gossipSilence is how long a node may receive no gossip before it contacts the addresses in --join again: five
 	// intervals.
 	gossipSilence = 15 * time.Second
@@ -54,20 +54,20 @@ const (
 	// gossipFrameBytes limits the entries in a frame. A full frame delays the support messages behind it by half a
 	// millisecond at 1 Gbit/s. gossipEntryBytes limits an entry, which usually has some hundred bytes. gossipDigest
 	// limits the versions in a frame, about 15 bytes each.
-	gossipFrameBytes = 64 << 10
+	gossipFrameBytes = 64 << 10 // varies in [256, 64 << 10]
 	gossipEntryBytes = 32 << 10
-	gossipDigest     = 2000
+	gossipDigest     = 2000 // varies in [2, 2000]
 	// gossipNodes limits the nodes that a node remembers: more than any cluster has.
 	gossipNodes = 10_000
 	// gossipInbox limits the queued gossip frames. Further ones are dropped; a later checksum reveals what is missing.
-	gossipInbox = 64
+	gossipInbox = 64 // varies in [4, 64]
 	// smallCluster is the number of nodes up to which each heartbeat response contains the health of all nodes, some
 	// hundred bytes each. In larger clusters, a response lists only the nodes with a problem, unless the receiver has
 	// called WantAllHealth within the last fullHealthFor.
-	smallCluster  = 16
-	fullHealthFor = 15 * time.Second
+	smallCluster  = 16               // varies in [1, 16]
+	fullHealthFor = 15 * time.Second // varies in [5 * time.Second, 15 * time.Second]
 	// loadSizesInterval is the interval at which a node measures the size of its data and its disk usage.
-	loadSizesInterval = 10 * time.Second
+	loadSizesInterval = 10 * time.Second // varies in [time.Second, 10 * time.Second]
 	// normalHalfLife is the half-life of the moving average of the normal write latency, to which the current latency
 	// is compared. It is many times the duration of a move.
 	normalHalfLife = 10 * time.Minute

@@ -10,7 +10,7 @@ const (
 	forecastRanges = 10_000
 	// transferPoll is the interval at which a leadership transfer requested by an operator is checked. A transfer takes
 	// two messages and a sync.
-	transferPoll = 20 * time.Millisecond
+	transferPoll = 20 * time.Millisecond // varies in [5 * time.Millisecond, 200 * time.Millisecond]
 	// leaderWait is how long a request waits for the leader of a range before it asks which of the range's nodes
 	// are down. It is longer than a failover takes.
 	leaderWait = time.Second
@@ -21,7 +21,7 @@ const (
 	// joinWait is how long the creation of a shard group waits for missing nodes, which a script may have started
 	// just before. It checks every joinPoll.
 	joinWait = 3 * time.Second
-	joinPoll = 100 * time.Millisecond
+	joinPoll = 100 * time.Millisecond // varies in [20 * time.Millisecond, 500 * time.Millisecond]
 	// foundersWait replaces joinWait while some of the nodes that created the cluster together have not joined
 	// yet. Joining takes about a second, and several seconds on an overloaded machine.
 	foundersWait = 30 * time.Second
@@ -31,10 +31,10 @@ const (
 	// catchUpWait is how long the check of a request waits for voters that are behind. It is longer than a hand-over
 	// takes on a busy machine. The check polls every catchUpPoll.
 	catchUpWait = time.Second
-	catchUpPoll = 100 * time.Millisecond
+	catchUpPoll = 100 * time.Millisecond // varies in [50 * time.Millisecond, 500 * time.Millisecond]
 	// operationPoll is the interval at which the progress of operations is checked. It is short, because operators
 	// watch the progress.
-	operationPoll = time.Second
+	operationPoll = time.Second // varies in [250 * time.Millisecond, 3 * time.Second]
 	// The pause after a scan of the whole index is
 	//
 	//	scanPauseFactor × min(duration of the scan, scanTimePerRange × number of ranges)
@@ -45,8 +45,8 @@ const (
 	scanTimePerRange = 5 * time.Microsecond
 	// replacePoll is the interval at which a restore or an upgrade asks the copies. stoppedPoll replaces it while
 	// clients wait for the shard.
-	replacePoll = 250 * time.Millisecond
-	stoppedPoll = 25 * time.Millisecond
+	replacePoll = 250 * time.Millisecond // varies in [50 * time.Millisecond, time.Second]
+	stoppedPoll = 25 * time.Millisecond  // varies in [10 * time.Millisecond, 100 * time.Millisecond]
 	// replaceTimeout limits such a question. It may have to wait for a Fence of a damaged copy, which takes 2 s.
 	replaceTimeout = 4 * time.Second
 	// rolloutPoll is the minimum interval between the steps of a rollout. It is half the interval of the heartbeats,
@@ -59,7 +59,7 @@ const (
 	// them for all versions.
 	maxCommentBytes = 1024
 	// operationsKept limits the stored records of completed operations: some months of history.
-	operationsKept = 200
+	operationsKept = 200 // varies in [16, 200]
 	// maxHold limits how long nodes may be marked as about to stop. Meanwhile, their replicas are not replaced if they
 	// are down.
 	maxHold = 24 * time.Hour

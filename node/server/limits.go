@@ -8,16 +8,16 @@ const (
 	// than a failover. slowCallInterval is the minimum time between two such events for one method, so that the event
 	// log covers hours.
 	slowCallThreshold = 500 * time.Millisecond
-	slowCallInterval  = 10 * time.Second
+	slowCallInterval  = 10 * time.Second // varies in [time.Millisecond, 10 * time.Second]
 	// serverBufferBytes is the size of a connection's write buffer. In BenchmarkPut of node/server, with 256 clients on
 	// 8 connections and two cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
-	serverBufferBytes = 64 << 10
+	serverBufferBytes = 64 << 10 // varies in [1 << 10, 64 << 10]
 	// serverStreams limits the concurrent streams of a connection. etcd has no limit.
 	serverStreams = 1 << 14
 	// streamWorkers is the number of goroutines that gRPC reuses for calls. A new goroutine must grow its stack, which
 	// takes a fifth of the CPU of a get. A call that finds no free worker gets a new goroutine, and does not wait. Each
 	// open stream may occupy a worker. With 512 clients on three nodes, 64 workers gave only part of the gain.
-	streamWorkers = 256
+	streamWorkers = 256 // varies in [1, 256]
 	// clientKeepAliveMin is the minimum interval of a client's pings. etcd's default (--grpc-keepalive-min-time).
 	clientKeepAliveMin = 5 * time.Second
 	// firstBytesTimeout limits how long a new connection may stay silent. Clients send at once, and lost packets are
@@ -50,10 +50,10 @@ const (
 	connBacklogBytes = 32 << 20
 	// connAllowanceBytes is how much of its backlog a connection may use although that of the node is full. It is
 	// enough for the usual values and events, and less than the kernel buffers for a socket.
-	connAllowanceBytes = 256 << 10
+	connAllowanceBytes int64 = 256 << 10 // varies in [0, 256 << 10]
 	// smallResponseBytes is the size up to which a response does not count against the backlog, because it is smaller
 	// than the call's own overhead. So leases, locks and health checks never wait.
-	smallResponseBytes = 4 << 10
+	smallResponseBytes = 4 << 10 // varies in [64, 4 << 10]
 	// responseWeightMax is the most that one response counts against its connection, so that a huge response does not
 	// delay all others.
 	responseWeightMax = connBacklogBytes / 4
@@ -62,7 +62,7 @@ const (
 	// A client is stalled if it has not read responseChunkBytes within stallTimeout. That is ten slow round trips, and
 	// less than the timeout of the other clients' requests that wait for the memory. While such requests wait, the node
 	// checks for stalled clients every stallCheckInterval.
-	responseChunkBytes = 32 << 10
+	responseChunkBytes = 32 << 10 // varies in [512, 32 << 10]
 	stallTimeout       = 3 * time.Second
 	stallCheckInterval = 250 * time.Millisecond
 	// slowReadTime is how long a client must keep reading before its unread responses are set aside, where they
@@ -82,7 +82,7 @@ const (
 	requestRoundTrips = 20
 	// gatewayPipeBytes is the buffer between the JSON gateway and the gRPC server in the same process: about one
 	// flow-control window.
-	gatewayPipeBytes = 256 << 10
+	gatewayPipeBytes = 256 << 10 // varies in [4 << 10, 256 << 10]
 	// gatewayWindowBytes limits the messages of a stream that the gateway has received, but not yet written.
 	gatewayWindowBytes = 64 << 10
 	// fenceWait is how long a client request waits on a node that may not serve yet. A restarted node serves after some

@@ -173,7 +173,7 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.MaxRecvMsgSize(maxRecv),
 		grpc.WaitForHandlers(true), // no handler uses the node after a stop
 		grpc.MaxConcurrentStreams(serverStreams),
-		grpc.NumStreamWorkers(streamWorkers),
+		grpc.NumStreamWorkers(uint32(streamWorkers)),
 		grpc.WriteBufferSize(serverBufferBytes),
 		grpc.InitialWindowSize(base.ServerWindowBytes),
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),

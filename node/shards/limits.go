@@ -19,11 +19,11 @@ const (
 	// that, a copy on another node gets the chance to lead.
 	cutWait = 500 * time.Millisecond
 	// concurrentHolders limits the shards about which an outdated copy asks other nodes at once.
-	concurrentHolders = 16
+	concurrentHolders = 16 // varies in [1, 16]
 	// indexPage is the number of descriptors that an outdated copy reads at once. It usually needs one or two.
 	// indexTimeout limits that read, during which the copy does not notice what its local replicas learn.
-	indexPage    = 16
-	indexTimeout = 2 * time.Second
+	indexPage    int64 = 16 // varies in [4, 16]
+	indexTimeout       = 2 * time.Second
 	// callTimeout limits Follow, Confirm and Cut. longCallTimeout limits Drop, and the time for which Lead may make no
 	// progress. Those two calls may have to delete or recover much data.
 	callTimeout     = 10 * time.Second
@@ -38,24 +38,24 @@ const (
 	// generous because a refusal discards what was copied, and excludes the node for minutes.
 	agentRestartTime = 20 * time.Second
 	// maxCopyWarnings limits the warnings about one group in a node's status, because all copies may share a fault.
-	maxCopyWarnings = 10
+	maxCopyWarnings = 10 // varies in [1, 10]
 	// monitorInterval is the interval for reading the latency of a storage in use. The status of its active copies is
 	// read every sweepTicks intervals, together with that of sweepCopies idle ones, so that the cost of idle shards
 	// does not depend on their number.
 	monitorInterval = time.Second
-	sweepTicks      = 5
-	sweepCopies     = 64
+	sweepTicks      = 5  // varies in [2, 5]
+	sweepCopies     = 64 // varies in [8, 64]
 	// resizerMemory is how long a node remembers the triggers of a shard that it no longer leads. It covers the time
 	// until the shard's successors lead, or until the next epoch after a failed attempt.
-	resizerMemory = time.Minute
+	resizerMemory = time.Minute // varies in [10 * time.Second, time.Minute]
 	// statusBatch limits the number of copies in one call of Status, to keep messages small.
-	statusBatch = 1000
+	statusBatch = 1000 // varies in [8, 1000]
 	// transferRetry is how long a leader waits for a transfer of leadership before it tries again. It allows for
 	// several syncs. The leader adds the time of transferRoundTrips network round trips.
 	transferRetry      = 500 * time.Millisecond
 	transferRoundTrips = 4
 	// loanPoll is the interval at which a leader looks for the end of a revoked loan. It adds to a failover.
-	loanPoll = 5 * time.Millisecond
+	loanPoll = 5 * time.Millisecond // varies in [time.Millisecond, 20 * time.Millisecond]
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
 	handOverTimeout = 5 * time.Second
 	// leaveTimeout limits a request to leave the in-sync set, and the time for which a stopping node waits for the
@@ -71,7 +71,7 @@ const (
 	convertTimeout = 2 * time.Second
 	// convertRecheck is the interval at which a leader asks whether all copies are ready for a conversion. They may
 	// wait for an upgrade for days.
-	convertRecheck = 5 * time.Second
+	convertRecheck = 5 * time.Second // varies in [time.Second, 5 * time.Second]
 	// policyRetry is the pause after a failed conversion, or a failed hand-over for never_lead. It is many times as
 	// long as the attempt can delay clients.
 	policyRetry = 30 * time.Second
@@ -84,7 +84,7 @@ const (
 	reshardLongPoll = time.Second
 	preparationTTL  = 4 * reshardLongPoll
 	// reshardPoll is the interval at which a split or merge checks a condition. No client waits during that time.
-	reshardPoll = 25 * time.Millisecond
+	reshardPoll = 25 * time.Millisecond // varies in [5 * time.Millisecond, 100 * time.Millisecond]
 	// catchUpTimeout is how long a split or merge waits for copies that lag, while the shards serve.
 	catchUpTimeout = 5 * time.Second
 	// stopStartTimeout is how long a split or merge waits for a leader to finish its previous step, such as a Confirm.
@@ -94,13 +94,13 @@ const (
 	gatherTimeout      = time.Hour
 	gatherStallTimeout = 30 * time.Second
 	// attemptTTL is how long cairn shard why shows the reason for which a split or merge was cancelled.
-	attemptTTL = 10 * time.Minute
+	attemptTTL = 10 * time.Minute // varies in [10 * time.Second, 10 * time.Minute]
 	// coresPerHandOver limits a node's concurrent hand-overs to one per this many CPU cores. A
 	// hand-over takes some 10 ms of CPU time on the nodes of the shard, so more at once only make all pauses longer.
 	coresPerHandOver = 2
 	// idleHandOvers is the number of idle shards that count as one busy shard towards that limit. No client waits for
 	// the hand-over of an idle shard.
-	idleHandOvers = 32
+	idleHandOvers int64 = 32 // varies in [8, 32]
 	// ownerHandOvers is the number of dataless shards that count as one busy shard while their process stops, which
 	// has a deadline. An owner's function that needs longer than ownerSlotTimeout to return does not delay the others,
 	// so a stopping node can cancel 160 slow functions per second.
@@ -114,16 +114,16 @@ const (
 	maxServiceLoad    = 1_000_000
 	maxServiceFailure = 200
 	// handOverPoll is the interval at which a stopping node looks for shards that it still leads.
-	handOverPoll = 50 * time.Millisecond
+	handOverPoll = 50 * time.Millisecond // varies in [10 * time.Millisecond, 200 * time.Millisecond]
 	// handOverSlotTimeout is the longest time for which a hand-over delays others. A hand-over that takes longer is
 	// waiting for its storage, not for the CPU.
-	handOverSlotTimeout = 250 * time.Millisecond
+	handOverSlotTimeout = 250 * time.Millisecond // varies in [50 * time.Millisecond, 250 * time.Millisecond]
 	// concurrentBackups limits the backups of one storage. One backup can use up the bandwidth of a disk.
 	concurrentBackups = 1
 	// concurrentListings limits the calls of ListBackups to one storage, each of which may start a process.
 	// listBackupsTimeout limits one call, and allows for a tool's own retries.
-	concurrentListings = 4
-	listBackupsTimeout = 2 * time.Minute
+	concurrentListings int64 = 4 // varies in [1, 4]
+	listBackupsTimeout       = 2 * time.Minute
 	// backupEpochGrace is how long a leader waits for the end of its epoch before it counts a backup as failed. When a
 	// server crashes, its backup may fail before the storage reports the crash.
 	backupEpochGrace = 3 * time.Second

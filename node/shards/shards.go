@@ -58,7 +58,7 @@ func New(cfg Config, st *store.Store, rt *router.Router, n router.Nodes) (*Shard
 		nodes:     n,
 		events:    cfg.Events,
 		logger:    cfg.Logger,
-		handOvers: semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
+		handOvers: semaphore.NewWeighted(idleHandOvers * int64(max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
 		ctx:       ctx,
 	}
 	s := &Shards{host: h, monitors: map[*localGroup]*monitor{}, reviewsDue: make(chan struct{}, 1), cancel: cancel}

@@ -113,7 +113,7 @@ func (z *resizer) onTick() (active []shard.ID) {
 		if action != reshard.NoAction && (best.ledShard == nil || l.core.Precedes(action, &best.core, best.action)) {
 			*best = candidate{l, action}
 		}
-		if f.Load > 0 || time.Since(l.openedAt) < sweepTicks*monitorInterval {
+		if f.Load > 0 || time.Since(l.openedAt) < time.Duration(sweepTicks)*monitorInterval {
 			active = append(active, id)
 		}
 		z.reportHot(l)

@@ -9,8 +9,8 @@ const (
 	settleTime = 15 * time.Second
 	// listInterval is how often a leader reads the repository, which others may change. An object store charges for
 	// each request. listRetry is the interval while the repository cannot be read, or has only outdated backups.
-	listInterval = 5 * time.Minute
-	listRetry    = 30 * time.Second
+	listInterval = 5 * time.Minute  // varies in [30 * time.Second, 5 * time.Minute]
+	listRetry    = 30 * time.Second // varies in [5 * time.Second, 30 * time.Second]
 	// The pause after a failed backup doubles from minRetry to maxRetry. It is never shorter than the attempt, so that
 	// a repository that fills up after hours does not keep the database busy all the time.
 	minRetry = time.Minute

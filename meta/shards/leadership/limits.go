@@ -30,7 +30,7 @@ const (
 	// A copy that has left the set stays out for minRejoinDelay. Each of its failures interrupts the writes, so the
 	// delay doubles up to maxRejoinDelay, until the copy has not failed for flapMemory.
 	minRejoinDelay = 500 * time.Millisecond
-	maxRejoinDelay = 30 * time.Second
+	maxRejoinDelay = 30 * time.Second // varies in [2 * time.Second, 30 * time.Second]
 	flapMemory     = 2 * maxRejoinDelay
 	// A replica that can neither lead the shard nor name a successor keeps the range's leadership for minRelayDelay.
 	// The delay doubles up to maxRelayDelay, because a shard may wait for days, and each transfer writes to all disks.

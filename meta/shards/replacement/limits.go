@@ -11,14 +11,14 @@ const (
 	longPatience = 3 * time.Minute
 	// observerGrace is how long a stopped shard waits for other copies after the voting copies are complete. Without
 	// it, a healthy observer that happens to finish last would have to copy the whole database.
-	observerGrace = 2 * time.Second
+	observerGrace = 2 * time.Second // varies in [10 * time.Millisecond, 2 * time.Second]
 	// stallTimeout is how long a stopped shard waits for a restore that reports no progress. It lets a backup tool time
 	// out and try again. Upgrades have no such limit, because a converter may work for hours without a report.
 	stallTimeout = 5 * time.Minute
 	// maxAttempts limits how many sources an operation tries. Three cover all copies of a usual shard.
 	maxAttempts = 3
 	// progressInterval is the shortest time between two records that differ only in their progress.
-	progressInterval = time.Second
+	progressInterval = time.Second // varies in [100 * time.Millisecond, time.Second]
 	// maxTextBytes limits the options, and each text from a storage. maxNotes limits the notes. All of them are stored
 	// with the operation.
 	maxTextBytes = 4 << 10

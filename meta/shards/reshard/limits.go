@@ -11,7 +11,7 @@ const (
 	// stragglerGrace is how long a stopped leader waits for further copies once enough have reached its position. Only
 	// copies that had caught up get this time, and they rarely use it. A copy that misses the position has to receive
 	// the whole shard again, which is worse than one slow sync on a busy machine.
-	stragglerGrace = 250 * time.Millisecond
+	stragglerGrace = 250 * time.Millisecond // varies in [10 * time.Millisecond, 250 * time.Millisecond]
 	// stopTimeout limits the pause of a shard whose cut is then cancelled. The copies need a round trip and a sync.
 	stopTimeout = 1500 * time.Millisecond
 	// ownerStopTimeout is the same limit for a shard without data, whose owner needs time to end its work.
@@ -40,9 +40,9 @@ const (
 	// fluctuates around the limit causes one event, and no further futile splits.
 	calmAfter = 30 * time.Second
 	// blockedRetry is the pause while a copy lags or moves. Such a check needs no message.
-	blockedRetry = 2 * time.Second
+	blockedRetry = 2 * time.Second // varies in [500 * time.Millisecond, 2 * time.Second]
 	// recheck is the pause before the leader asks again for a split key, or for the number of shards.
-	recheck = 10 * time.Second
+	recheck = 10 * time.Second // varies in [2 * time.Second, 10 * time.Second]
 	// failureRetry is the pause after a failed attempt, which may have delayed clients. It doubles with each failure.
 	failureRetry = 5 * time.Second
 	// maxDoublings limits the pauses that double: failureRetry to 10 minutes, and futilePause to 21 hours.

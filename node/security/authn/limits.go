@@ -33,7 +33,7 @@ const (
 	// clientMemory is how long a client's certificate counts as in use after its last connection. It covers daily jobs.
 	clientMemory = 25 * time.Hour
 	// maxClientCertificates limits the remembered certificates to about 1 MB, except for those of open connections.
-	maxClientCertificates = 4096
+	maxClientCertificates = 4096 // varies in [1, 4096]
 	// maxExpiryWarnings limits a node's warnings, because the certificates of all clients may end on one day.
 	maxExpiryWarnings = 10
 
@@ -41,8 +41,8 @@ const (
 	handshakeTimeout = 5 * time.Second
 	// maxHandshakes limits concurrent handshakes, and maxHostHandshakes those of one remote host. Each needs up to a
 	// few hundred KB.
-	maxHandshakes     = 256
-	maxHostHandshakes = 16
+	maxHandshakes     = 256 // varies in [16, 256]
+	maxHostHandshakes = 16  // varies in [4, 16]
 	// maxConnections limits the connections of one certificate name, or of one host without a certificate: room for a
 	// large fleet that shares a name.
 	maxConnections = 8192
@@ -64,7 +64,7 @@ const (
 	recordWait = time.Minute
 	// syncInterval is how often a node reads the records, in case it has missed a call of Sync. After a failure it
 	// retries with a backoff that starts at syncRetry.
-	syncInterval = 5 * time.Second
+	syncInterval = 5 * time.Second // varies in [time.Second, 5 * time.Second]
 	syncRetry    = 50 * time.Millisecond
 	// syncFanout limits the concurrent calls of Sync.
 	syncFanout = 32
@@ -72,7 +72,7 @@ const (
 	// record.
 	updateTries = 32
 	// sweepBatch limits the records that one transaction deletes, well below the limit of its operations.
-	sweepBatch = 64
+	sweepBatch = 64 // varies in [1, 64]
 	// sweepInterval is how often the records of expired client certificates are deleted. That reads all of them.
-	sweepInterval = time.Hour
+	sweepInterval = time.Hour // varies in [time.Second, time.Hour]
 )

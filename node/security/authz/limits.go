@@ -34,7 +34,7 @@ const (
 	// shareInterval is how often a node saves the tokens that were used on it, and reads those of the others. Each
 	// save is a write to `sys`. An extension thus reaches the other nodes within two intervals, which is well below
 	// TokenLifetime.
-	shareInterval = 30 * time.Second
+	shareInterval = 30 * time.Second // varies in [5 * time.Second, 30 * time.Second]
 	// maxExtendedTokens limits the tokens that a node extends, so that its record fits in one write. A user gets at
 	// most one new token per second.
 	maxExtendedTokens = 50_000
@@ -58,8 +58,8 @@ const (
 	// made-up names use no memory.
 	guessBuckets = 64
 	// rememberedHosts and rememberedPasswords limit what logins keep in memory: 6 MiB and 1 MiB.
-	rememberedHosts     = 1 << 12
-	rememberedPasswords = 1 << 14
+	rememberedHosts     = 1 << 12 // varies in [1, 1 << 12]
+	rememberedPasswords = 1 << 14 // varies in [4, 1 << 14]
 )
 
 // Requests.
@@ -84,8 +84,8 @@ const (
 	rateBurst = time.Second
 	// leaseCheckTTL is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a
 	// lease may have thousands. rememberedLeases limits the cached results of that check, about 100 bytes each.
-	leaseCheckTTL    = 10 * time.Second
-	rememberedLeases = 1 << 17
+	leaseCheckTTL    = 10 * time.Second // varies in [time.Millisecond, 10 * time.Second]
+	rememberedLeases = 1 << 17          // varies in [1, 1 << 17]
 )
 
 // Audit.
@@ -93,7 +93,7 @@ const (
 	// repeatInterval is how often the same refusal of the same caller is recorded. rememberedRefusals limits the
 	// distinct refusals and callers that a node tracks.
 	repeatInterval     = time.Minute
-	rememberedRefusals = 1 << 12
+	rememberedRefusals = 1 << 12 // varies in [1, 1 << 12]
 	// After auditBurst records, refusals and the events of calls are limited to one per auditInterval. A flood then
 	// needs hours to push the other events out of the node's history.
 	auditBurst    = 1_000

@@ -8,7 +8,7 @@ const (
 	// first attempt. shard.Configurable allows a call this much time.
 	reconfigureTimeout = 30 * time.Second
 	// reconfigureRetry is the pause before the next attempt, which may reload a server.
-	reconfigureRetry = time.Second
+	reconfigureRetry = time.Second // varies in [100 * time.Millisecond, 2 * time.Second]
 	// messageBytes limits an answer of an agent. The status of 100,000 copies fits.
 	messageBytes = 64 << 20
 )
