@@ -8,6 +8,7 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -90,6 +91,60 @@ func TestFailedWALRotationStopsStore(t *testing.T) {
 			}
 			wantEnded(t, p)
 		})
+	}
+}
+
+// failingOps returns a file system on which the chosen operations fail with EIO while the toggle is on.
+func failingOps(fs vfs.FS, chosen func(errorfs.Op) bool) (vfs.FS, *errorfs.Toggle) {
+	toggle := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if chosen(op) {
+			return syscall.EIO
+		}
+		return nil
+	})}
+	return errorfs.Wrap(fs, toggle), toggle
+}
+
+// Pebble panics if it cannot sync its directory after it has moved the marker of the manifest.
+func TestFailedSyncOfMarkerStopsStore(t *testing.T) {
+	var markerMoved atomic.Bool
+	fs, failing := failingOps(vfs.NewMem(), func(op errorfs.Op) bool {
+		if op.Kind == errorfs.OpCreate && strings.Contains(op.Path, "marker.manifest") {
+			markerMoved.Store(true)
+		}
+		return op.Kind == errorfs.OpFileSync && markerMoved.Load() && !strings.Contains(op.Path, "marker")
+	})
+	failing.On()
+	if _, _, err := openOn(fs); !errors.Is(err, syscall.EIO) {
+		t.Errorf("got error %v, want EIO", err)
+	}
+}
+
+// Pebble starts background work when it has flushed the WAL of the previous run. If Open then returned an error, it
+// would free the caches that this work uses, and the work would panic.
+func TestErrorAfterFlushInOpenDoesNotPanic(t *testing.T) {
+	kinds := []errorfs.OpKind{errorfs.OpCreate, errorfs.OpFileWrite, errorfs.OpFileSync, errorfs.OpRename}
+	for _, kind := range kinds {
+		fs, failing := failingOps(vfs.NewMem(), func(op errorfs.Op) bool {
+			return op.Kind == kind && strings.HasSuffix(op.Path, ".dbtmp")
+		})
+		p, _, err := openOn(fs)
+		if err != nil {
+			t.Fatal(err)
+		}
+		set(t, p, "a")
+		if err := p.Close(); err != nil {
+			t.Fatal(err)
+		}
+		failing.On()
+		if _, _, err := openOn(fs); !errors.Is(err, syscall.EIO) {
+			t.Errorf("operation %d: got error %v, want EIO", kind, err)
+		}
+		// The panic would come at any time, so check that Pebble has released nothing.
+		failing.Off()
+		if _, _, err := openOn(fs); err == nil {
+			t.Errorf("operation %d: the store was unlocked although its background work may continue", kind)
+		}
 	}
 }
 

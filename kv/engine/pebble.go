@@ -87,6 +87,9 @@ type Pebble struct {
 	synced     syncedFile
 	walFailure atomic.Pointer[error] // the first error of any WAL file
 
+	opening    atomic.Bool // pebble.Open has not returned yet
+	hasFlushed atomic.Bool // see stopIfOpening
+
 	syncs, segmentBytes atomic.Uint64
 
 	// excising blocks new snapshots during an ingestion. Pebble lists the affected snapshots when an excision starts,
@@ -236,7 +239,9 @@ func (p *Pebble) openDB() error {
 	go func() {
 		opts := p.options()
 		opts.Lock, opts.ReadOnly, opts.ErrorIfNotExists = p.lock, p.cfg.ReadOnly, p.cfg.MustExist
+		p.opening.Store(true)
 		db, err := pebble.Open(p.cfg.Dir, opts)
+		p.opening.Store(false)
 		p.db = db
 		opened <- markCorruption(p.cfg.Dir, err)
 	}()

@@ -75,6 +75,7 @@ func translate(where string, err error) error {
 func (p *Pebble) listener() *pebble.EventListener {
 	return &pebble.EventListener{
 		BackgroundError: p.onBackgroundError,
+		FlushEnd:        func(pebble.FlushInfo) { p.hasFlushed.Store(true) },
 		DataCorruption: func(info pebble.DataCorruptionInfo) {
 			p.fail(&base.Corruption{Where: info.Path, Cause: info.Details})
 		},
@@ -101,6 +102,16 @@ func (p *Pebble) fail(err error) {
 func (p *Pebble) failAndBlock(err error) {
 	p.fail(err)
 	select {}
+}
+
+// stopIfOpening calls failAndBlock for an error of the file system late in pebble.Open, and returns any other error.
+// Open starts background work once it has flushed the WAL of the previous run. If it then fails, it frees the caches
+// that this work uses, and the work panics.
+func (p *Pebble) stopIfOpening(err error) error {
+	if err != nil && p.opening.Load() && p.hasFlushed.Load() {
+		p.failAndBlock(err)
+	}
+	return err
 }
 
 // pebbleLogger writes Pebble's messages to the node's log. Pebble requires that Fatalf does not return.

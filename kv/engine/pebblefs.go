@@ -8,12 +8,13 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// logFS wraps the files of Pebble's write-ahead log (WAL), for three purposes:
+// logFS wraps the files of Pebble, mainly those of its write-ahead log (WAL), for three purposes:
 //
 //   - It counts their syncs for the metrics.
 //   - It records the syncs of the WAL and of the manifest (synced.go).
-//   - Pebble panics if it cannot create the next WAL file or close the previous file, for instance on a full disk.
-//     logFS instead stops the engine, as for any other disk error, and blocks the goroutine that hit the error.
+//   - Pebble panics after some errors: if it cannot create the next WAL file or close the previous file, if it cannot
+//     sync its directory, and at the end of Open. logFS instead stops the engine, as for any other disk error, and
+//     blocks the goroutine that hit the error.
 type logFS struct {
 	vfs.FS
 	engine *Pebble
@@ -25,13 +26,34 @@ func (l *logFS) Create(name string, cat vfs.DiskWriteCategory) (vfs.File, error)
 	if n := fileNumber(name, manifestName); n > 0 && err == nil {
 		return &manifestFile{File: f, synced: &l.engine.synced, number: n}, nil
 	}
-	return l.wrapLog(name, f, err)
+	if strings.HasSuffix(name, ".dbtmp") && err == nil {
+		return &optionsFile{File: f, engine: l.engine}, nil
+	}
+	return l.wrapLog(name, f, l.engine.stopIfOpening(err))
 }
 
 // ReuseForWrite implements vfs.FS.
 func (l *logFS) ReuseForWrite(old, name string, cat vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := l.FS.ReuseForWrite(old, name, cat)
-	return l.wrapLog(name, f, err)
+	return l.wrapLog(name, f, l.engine.stopIfOpening(err))
+}
+
+// Rename implements vfs.FS.
+func (l *logFS) Rename(old, name string) error { return l.engine.stopIfOpening(l.FS.Rename(old, name)) }
+
+// List implements vfs.FS.
+func (l *logFS) List(dir string) ([]string, error) {
+	names, err := l.FS.List(dir)
+	return names, l.engine.stopIfOpening(err)
+}
+
+// OpenDir implements vfs.FS.
+func (l *logFS) OpenDir(name string) (vfs.File, error) {
+	f, err := l.FS.OpenDir(name)
+	if err != nil {
+		return nil, err
+	}
+	return &directory{File: f, engine: l.engine}, nil
 }
 
 // Unwrap implements vfs.FS.
@@ -54,6 +76,38 @@ func (l *logFS) wrapLog(name string, f vfs.File, err error) (vfs.File, error) {
 	}
 	return f, err
 }
+
+// directory is a directory that Pebble has opened to sync it.
+type directory struct {
+	vfs.File
+	engine *Pebble
+}
+
+// Sync implements vfs.File.
+func (d *directory) Sync() error {
+	if err := d.File.Sync(); err != nil {
+		d.engine.failAndBlock(fmt.Errorf("cannot sync the directory of the store: %w", err))
+	}
+	return nil
+}
+
+// optionsFile is the temporary file to which pebble.Open writes its options, as its last step.
+type optionsFile struct {
+	vfs.File
+	engine *Pebble
+}
+
+// Write implements vfs.File.
+func (f *optionsFile) Write(p []byte) (int, error) {
+	n, err := f.File.Write(p)
+	return n, f.engine.stopIfOpening(err)
+}
+
+// Sync implements vfs.File.
+func (f *optionsFile) Sync() error { return f.engine.stopIfOpening(f.File.Sync()) }
+
+// Close implements vfs.File.
+func (f *optionsFile) Close() error { return f.engine.stopIfOpening(f.File.Close()) }
 
 type logFile struct {
 	vfs.File
