@@ -62,8 +62,8 @@ func TestSchemaStaysAttached(t *testing.T) {
 func TestAmbiguousSetStoresOneVersion(t *testing.T) {
 	w, m := finalizedWorld(t)
 	w.ambiguousWrites = 1
-	if resp := setConfig(t, m, "x: 1", nil); resp.Document.Latest != 1 {
-		t.Errorf("got %v, want v1", resp)
+	if resp := setConfig(t, m, "x: 1", nil); resp.Document.Latest != 1 || resp.Unchanged {
+		t.Errorf("got %v, want v1 as a new version", resp)
 	}
 }
 

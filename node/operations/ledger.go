@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -22,6 +23,13 @@ import (
 type ledger struct {
 	cfg    *Config
 	counts struct{ running, paused, done, failed atomic.Int64 }
+}
+
+// ambiguousCommit is a transaction that may have been applied, or may still be.
+type ambiguousCommit struct {
+	txn     *sysrecords.Txn
+	created *metapb.Operation // the operation that txn starts, or nil
+	err     error
 }
 
 func (l *ledger) readRecords(ctx context.Context) (*records, error) {
@@ -121,30 +129,55 @@ func (l *ledger) begin(ctx context.Context, d driver, req *request) (*metapb.Ope
 	return op, p.steps, nil
 }
 
-// transact reads the records, calls decide to build a transaction, and commits it. It retries if a record has changed
-// meanwhile, and after an ambiguous result: decide then sees whether the earlier attempt took effect. It commits
-// nothing if decide returns false.
+// transact reads the records, calls decide to build a transaction, and commits it. It commits nothing if decide returns
+// false. It retries if a record has changed meanwhile, and after an ambiguous result unless it finds that the commit
+// took effect. If it fails while that is unknown, it returns the ambiguous result.
 func (l *ledger) transact(ctx context.Context, decide func(*records, *sysrecords.Txn) (write bool, err error)) error {
+	var unconfirmed []ambiguousCommit
+	fail := func(err error) error {
+		if err != nil && len(unconfirmed) > 0 {
+			return unconfirmed[0].err
+		}
+		return err
+	}
 	for range operationTries {
 		r, err := l.readRecords(ctx)
 		if err != nil {
-			return err
+			return fail(err)
 		}
-		var t sysrecords.Txn
-		write, err := decide(r, &t)
+		// This check follows the read, so that it notices every commit that decide would see.
+		for _, c := range unconfirmed {
+			if found, err := l.tookEffect(ctx, r, c); found || err != nil {
+				return fail(err)
+			}
+		}
+		t := &sysrecords.Txn{}
+		write, err := decide(r, t)
 		if err != nil || !write {
-			return err
+			return fail(err)
 		}
-		done, err := l.commit(ctx, r, &t)
+		done, err := l.commit(ctx, r, t)
 		var ambiguous *base.Ambiguous
 		switch {
-		case err == nil && done:
-			return nil
-		case err != nil && (!errors.As(err, &ambiguous) || ctx.Err() != nil):
-			return err
+		case errors.As(err, &ambiguous) && ctx.Err() == nil:
+			unconfirmed = append(unconfirmed, ambiguousCommit{txn: t, created: r.created, err: err})
+		case err != nil || done:
+			return fail(err)
 		}
 	}
-	return &base.Throttled{What: "changes of operations", RetryAfter: operationPoll}
+	return fail(&base.Throttled{What: "changes of operations", RetryAfter: operationPoll})
+}
+
+// tookEffect reports whether `sys` shows the effect of an ambiguous commit. A new operation is recognized even if it
+// has progressed or ended since. Any other change is recognized only until its records change again.
+func (l *ledger) tookEffect(ctx context.Context, r *records, c ambiguousCommit) (bool, error) {
+	if c.created == nil {
+		return c.txn.IsStored(ctx, l.cfg.Cluster)
+	}
+	return slices.ContainsFunc(r.ops, func(op *metapb.Operation) bool {
+		return op.OpId == c.created.OpId && op.CreatedUnixMicros == c.created.CreatedUnixMicros &&
+			op.UntilUnixMicros == c.created.UntilUnixMicros && operation.Describe(op) == operation.Describe(c.created)
+	}), nil
 }
 
 // commit makes one attempt to commit a transaction that was built from r, and reports whether its conditions held.

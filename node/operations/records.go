@@ -24,6 +24,7 @@ type records struct {
 	revision        map[string]int64 // the mod revisions of the operations and nodes, by key
 	nodeKeys        map[uint64][]byte
 	changed         []*metapb.Operation // the operations that addChange has put into a transaction
+	created         *metapb.Operation   // the operation that addNewOperation has put into a transaction, or nil
 
 	readRevision int64 // the revision of `sys` at which all records were read
 	documents    []*metapb.Document
@@ -59,6 +60,7 @@ func (r *records) addNewOperation(t *sysrecords.Txn, c operation.Change) {
 	assert.Debug(c.Op.OpId == r.lastOpID+1, "a new operation does not get the next id")
 	t.IfModRevision(sysrecords.OperationCounterKey(), r.counterRevision)
 	t.PutCounter(sysrecords.OperationCounterKey(), c.Op.OpId)
+	r.created = c.Op
 	r.addChange(t, c)
 	r.prune(t)
 }

@@ -4,6 +4,7 @@
 package sysrecords
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -183,6 +184,25 @@ func (t *Txn) Commit(ctx context.Context, c KV) (bool, error) {
 		return false, fmt.Errorf("transaction on sys: unexpected response %T", msg)
 	}
 	return resp.Succeeded, nil
+}
+
+// IsStored reports whether all records are as the transaction would leave them.
+func (t *Txn) IsStored(ctx context.Context, r Reader) (bool, error) {
+	for _, op := range t.txn.Success {
+		put := op.GetRequestPut()
+		key := put.GetKey()
+		if put == nil {
+			key = op.GetRequestDeleteRange().Key
+		}
+		kv, err := Get(ctx, r, key)
+		if err != nil {
+			return false, err
+		}
+		if exists := kv.ModRevision != 0; exists != (put != nil) || !bytes.Equal(kv.Value, put.GetValue()) {
+			return false, nil
+		}
+	}
+	return true, nil
 }
 
 // Counter returns the last number that a counter has allocated. If the record does not exist yet, it returns first-1.
