@@ -564,6 +564,31 @@ func TestOldOperationsAreDeleted(t *testing.T) {
 	}
 }
 
+func TestLongOperationIsKeptAfterItEnds(t *testing.T) {
+	m, ctx := newWorld(t, 5, three...).manager(false), t.Context()
+	begin := func(node uint64) uint64 {
+		op, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{node}}, false)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return op.OpId
+	}
+	cancel := func(id uint64) {
+		if _, err := m.Change(ctx, id, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); err != nil {
+			t.Fatal(err)
+		}
+	}
+	long := begin(4)
+	for range operationsKept {
+		cancel(begin(5))
+	}
+	cancel(long)
+	begin(5)
+	if _, err := m.Operation(ctx, long); err != nil {
+		t.Errorf("got error %v, want the operation that ended last", err)
+	}
+}
+
 // A dry run returns the same steps and writes nothing.
 func TestDryRunWritesNothing(t *testing.T) {
 	w := newWorld(t, 5, three...)

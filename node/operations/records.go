@@ -124,10 +124,12 @@ func (r *records) node(id uint64) (*metapb.NodeRecord, error) {
 	}
 }
 
-// prune deletes the oldest ended operations in excess of operationsKept.
+// prune deletes the ended operations in excess of operationsKept, starting with those that ended first. A record does
+// not change after its operation has ended, so the revisions give that order without any clock.
 func (r *records) prune(t *sysrecords.Txn) {
 	ended := slices.DeleteFunc(slices.Clone(r.ops), operation.Active)
-	slices.SortFunc(ended, func(a, b *metapb.Operation) int { return cmp.Compare(a.OpId, b.OpId) })
+	endedAt := func(op *metapb.Operation) int64 { return r.revision[string(sysrecords.OperationKey(op.OpId))] }
+	slices.SortStableFunc(ended, func(a, b *metapb.Operation) int { return cmp.Compare(endedAt(a), endedAt(b)) })
 	// This runs once for each new operation, so deleting up to two eventually removes any excess.
 	for i := 0; i < len(ended)-operationsKept && i < 2; i++ {
 		key := sysrecords.OperationKey(ended[i].OpId)
