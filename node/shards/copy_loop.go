@@ -56,6 +56,7 @@ func (c *localCopy) step() (done bool, err error) {
 	defer cancel()
 	isOutdated := c.cleanup.refresh()
 	if isOutdated {
+		c.revokeLateRight()
 		return false, c.cleanup.cutOrDrop(ctx)
 	}
 	view := c.view()
@@ -69,6 +70,7 @@ func (c *localCopy) step() (done bool, err error) {
 	if removed := c.removed; removed || c.retired || !ok || view == nil {
 		c.mu.Unlock()
 		if removed && !c.isPartitioned() { // a partitioned copy has been woken, and is outdated in its next step
+			c.revokeLateRight()
 			return false, c.cleanup.drop(ctx, replicaRemoved)
 		}
 		return true, nil
@@ -103,6 +105,14 @@ func (c *localCopy) step() (done bool, err error) {
 		}
 	}
 	return c.carryOut(ctx, f, next)
+}
+
+// revokeLateRight ends the serving of a copy that has no replica any more. onReplicaChanged has done so already, but a
+// Lead that was about to end may have granted the right again.
+func (c *localCopy) revokeLateRight() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.setServing(nil)
 }
 
 // carryOut takes a step that the state machine has chosen. It returns true if the copy has nothing to do or wait for.

@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -28,5 +29,17 @@ func TestLeadWaitsWhileCopyProgresses(t *testing.T) {
 				t.Errorf("%s: gave up after %s, want %s", name, got, c.want)
 			}
 		})
+	}
+}
+
+// The step Lead grants the right to serve when it ends, which may be after the replica was destroyed.
+func TestOutdatedCopyStopsServing(t *testing.T) {
+	h := &host{ctx: t.Context()}
+	c := newLocalCopy(h, newRegistry(h, nil /* newCopy */), nil /* reporter */, &metapb.ShardCopy{KeyspaceId: 100})
+	c.group = &localGroup{}
+	c.removed = true
+	c.setServing(&servingRight{epoch: 1, term: 1})
+	if _, err := c.step(); err != nil || c.serving.Load() != nil {
+		t.Errorf("got the right %v, error %v; want neither", c.serving.Load(), err)
 	}
 }
