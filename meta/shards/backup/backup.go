@@ -37,12 +37,18 @@ type Planner struct {
 	allOutdated bool                  // the repository has backups, but all are outdated
 	listedAt    time.Time             // zero until the repository has been read
 	listFailure *failure              // of the latest attempt to read it
+	// postdated has the backups that were listed before the time at which they claim to have started. The clock of
+	// their leader was ahead, so they satisfy no job, even after that time has come.
+	postdated map[period]bool
 
 	running *Job
 	failure *failure // of the latest backup, until another backup makes up for it
 	pause   time.Duration
 	retryAt time.Time
 }
+
+// period is the start and the end of a backup in Unix microseconds. It identifies the backup across listings.
+type period struct{ started, finished int64 }
 
 // failure is an attempt that has failed. Since is its start.
 type failure struct {
@@ -132,6 +138,13 @@ func (p *Planner) OnListed(now time.Time, backups []*metapb.ShardBackup, cause s
 		return
 	}
 	p.listedAt, p.listFailure = now, nil
+	postdated := map[period]bool{}
+	for _, b := range backups {
+		if b.StartedUnixMicros > now.UnixMicro() || p.postdated[periodOf(b)] {
+			postdated[periodOf(b)] = true
+		}
+	}
+	p.postdated = postdated
 	p.allOutdated = len(backups) > 0 &&
 		!slices.ContainsFunc(backups, func(b *metapb.ShardBackup) bool { return !b.Outdated })
 	p.backups = slices.DeleteFunc(backups, func(b *metapb.ShardBackup) bool {
@@ -179,7 +192,7 @@ func (p *Planner) find(now time.Time, job Job) *metapb.ShardBackup {
 	for _, b := range p.backups {
 		started := time.UnixMicro(b.StartedUnixMicros)
 		if (job.Incremental || !b.Incremental) && !started.Before(job.Since.Truncate(time.Second)) &&
-			!started.After(now) {
+			!started.After(now) && !p.postdated[periodOf(b)] {
 			return b
 		}
 	}
@@ -260,6 +273,8 @@ func (p *Planner) newest(anyKind bool) *metapb.ShardBackup {
 	}
 	return nil
 }
+
+func periodOf(b *metapb.ShardBackup) period { return period{b.StartedUnixMicros, b.FinishedUnixMicros} }
 
 func finished(b *metapb.ShardBackup) time.Time { return time.UnixMicro(b.FinishedUnixMicros) }
 

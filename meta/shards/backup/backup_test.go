@@ -123,6 +123,18 @@ func TestNewLeaderWaitsForBackupOfItsPredecessor(t *testing.T) {
 	}
 }
 
+// The former leader's clock was ahead, so its backup seems to start while the requested backup runs.
+func TestPostdatedBackupDoesNotSatisfyRequest(t *testing.T) {
+	l := newLeader(nil /* policy */)
+	l.store(sunday.Add(5*time.Minute), false /* incremental */)
+	l.storesNothing, l.backupError = true, "disk full"
+	job := l.Request(l.now, Job{})
+	l.run(time.Hour)
+	if b, cause := l.Result(l.now, job); b != nil || !strings.Contains(cause, l.backupError) {
+		t.Errorf("got the backup %v and the failure %q, want only %q", b, cause, l.backupError)
+	}
+}
+
 func TestOneBackupMakesUpForAllMissingOnes(t *testing.T) {
 	for name, prepare := range map[string]func(*leader){
 		"empty repository": func(*leader) {},
