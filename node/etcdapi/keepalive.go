@@ -116,8 +116,13 @@ func (k *keepAliveStream) renew(ctx context.Context, ids []int64) {
 			return service.MapServerTimeout(renewCtx, err)
 		}
 		for _, id := range ending {
-			// Go blocks when the group is at its limit, which applies backpressure to the stream.
-			k.work.Go(func() error { return k.answerEnded(ctx, id) })
+			if k.work.TryGo(func() error { return k.answerEnded(ctx, id) }) {
+				continue
+			}
+			// The group is at its limit. Waiting for a slot would deadlock if all slots belonged to renewals that wait.
+			if err := k.answerEnded(ctx, id); err != nil {
+				return err
+			}
 		}
 		return nil
 	})
