@@ -291,7 +291,7 @@ func (n *Node) startMember(m *member) error {
 	}
 	// Serve other nodes only after the store has started. Until then the store would report its replicas as absent.
 	m.transport.Serve(n.server.LateRegistrar())
-	clusterpb.RegisterTrustServer(n.server.LateRegistrar(), trustService{m.authority, m.users})
+	clusterpb.RegisterTrustServer(n.server.LateRegistrar(), trustService{m.authority, m.users, n.ctx})
 	n.server.Provide(service.Parts{
 		Router:      m.router,
 		Leases:      m.leases,

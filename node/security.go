@@ -202,7 +202,8 @@ func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cl
 // that sign them are on the same disks as the CA's key, and may have been stolen with it.
 type trustService struct {
 	*authn.Authority
-	users *authz.Store
+	users   *authz.Store
+	nodeCtx context.Context // ends when the node stops
 }
 
 // RotateAuthority implements clusterpb.TrustServer.
@@ -213,8 +214,8 @@ func (s trustService) RotateAuthority(
 	if !req.Now {
 		return resp, err
 	}
-	// The rotation may have closed the caller's connection.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), revokeTokensTimeout)
+	// The rotation may have closed the caller's connection. But the node cannot stop until this call has returned.
+	ctx, cancel := context.WithTimeout(s.nodeCtx, revokeTokensTimeout)
 	defer cancel()
 	return resp, cmp.Or(err, s.users.RevokeAllTokens(ctx))
 }

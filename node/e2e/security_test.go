@@ -87,6 +87,50 @@ func TestSecureCluster(t *testing.T) {
 	}
 }
 
+// The revocation of login tokens waits for all nodes, even after its caller has gone. It must not outlast its node.
+func TestEmergencyRotationDoesNotDelayStop(t *testing.T) {
+	t.Parallel()
+	addrs := freeAddrs(t, 3)
+	db1 := newProc(t, "db1", addrs[0], "--secure", "--bootstrap-expect", "1")
+	db1.start()
+	admin := t.TempDir()
+	succeed := func(args ...string) {
+		eventually(t, time.Minute, func() error {
+			_, err := run(time.Minute, append(args, "--host", db1.store)...)
+			return err
+		})
+	}
+	succeed("user", "add", "admin", "--role", "admin", "--out", admin)
+	token, err := os.ReadFile(filepath.Join(db1.store, "join-token"))
+	mustDo(t, err)
+	var others []*proc
+	for i, address := range addrs[1:] {
+		p := newProc(t, fmt.Sprint("db", i+2), address, "--join", addrs[0])
+		p.env = []string{"CAIRN_TOKEN=" + string(token)}
+		p.start()
+		others = append(others, p)
+	}
+	succeed("node", "safe-to-stop", "n3")
+	cfg, err := client.LoadTLS(admin)
+	mustDo(t, err)
+	etcd, err := clientv3.New(clientv3.Config{Endpoints: addrs[:1], TLS: cfg, Logger: zap.NewNop()})
+	mustDo(t, err)
+	defer etcd.Close()
+	_, err = etcd.UserAdd(t.Context(), "app", "secret")
+	mustDo(t, err)
+
+	others[1].kill()
+	if out, err := run(2*time.Second, "ca", "rotate", "--now", "--host", db1.store); err == nil {
+		t.Fatalf("the rotation has not waited for the node that is down:\n%s", out)
+	}
+	others[0].kill() // without a quorum, no node is ever declared down
+	start := time.Now()
+	db1.term()
+	if took := time.Since(start); took > 20*time.Second {
+		t.Errorf("the stop took %s, want at most 20s", took)
+	}
+}
+
 // useCertificate writes the key k with Cairn's client, and reads it with etcd's and over HTTP.
 func useCertificate(t *testing.T, dir string, addrs []string) {
 	creds, err := client.LoadCredentials(dir)
