@@ -17,7 +17,7 @@ import (
 // campaignOrQueue campaigns, or queues the replica if too many others campaign. The system ranges never queue, because
 // all other ranges depend on them.
 func (l *Loop) campaignOrQueue(g *group) {
-	l.endCandidacy(g) // a new range may have begun to campaign before the loop learns of its creation
+	l.endCandidacy(g) // a new range may have started to campaign before the loop learns of its creation
 	if l.candidates >= candidatesPerLoop && g.id > base.RangeSys {
 		g.electionAt = base.Never
 		if !g.queued {

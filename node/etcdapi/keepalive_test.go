@@ -41,6 +41,7 @@ func (endingLeases) AwaitEnd(context.Context, base.KeyspaceID, int64) (lease.Kee
 type slowKeepAlives struct {
 	pb.Lease_LeaseKeepAliveServer
 	ctx       context.Context
+	pause     func()
 	left      int
 	sent      chan struct{}
 	responses int
@@ -49,7 +50,7 @@ type slowKeepAlives struct {
 func (s *slowKeepAlives) Context() context.Context { return s.ctx }
 
 func (s *slowKeepAlives) Recv() (*pb.LeaseKeepAliveRequest, error) {
-	time.Sleep(2 * keepAliveBatchWait) // on the simulated clock of synctest
+	s.pause()
 	if s.left == 0 {
 		close(s.sent)
 		return nil, io.EOF
@@ -69,7 +70,8 @@ func TestEndingLeasesAreAnsweredWhenRenewalsFillStream(t *testing.T) {
 		api := n.api(n)
 		requests := leaseStreamQueue + 1 // the last batch keeps the stream's loop from freeing its slot
 		ctx := service.WithPass(t.Context(), &authz.Pass{Keyspace: base.KeyspaceDefault})
-		stream := &slowKeepAlives{ctx: ctx, left: requests, sent: make(chan struct{})}
+		pause := func() { time.Sleep(2 * keepAliveBatchWait) }
+		stream := &slowKeepAlives{ctx: ctx, pause: pause, left: requests, sent: make(chan struct{})}
 		api.node.Parts().Leases = endingLeases{available: stream.sent}
 		err := (&leaseService{api: api}).LeaseKeepAlive(stream)
 		if err != nil || stream.responses != requests {

@@ -133,7 +133,7 @@ func (q *queue) done(id base.RangeID, pause time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	it := q.items[id]
-	assert.Debug(it.visiting && !it.queued, "a visit ends that has not begun")
+	assert.Debug(it.visiting && !it.queued, "a visit ends that has not started")
 	it.visiting = false
 	switch {
 	case q.closed:

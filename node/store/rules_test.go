@@ -42,6 +42,24 @@ func (c *simCluster) others(l *simNode) (out []*simNode) {
 	return out
 }
 
+// A lease ends by the clock alone, even if the process was paused and its loop has not noticed anything yet.
+func TestLeaseEndsWithoutStepOfLoop(t *testing.T) {
+	c, id := newSteppedCluster(t, 1 /* ranges */), base.RangeID(singleKeyDescriptor(0).RangeId)
+	s := c.stores[c.leaders[id]]
+	lease, held := s.Lease(id)
+	if !held {
+		t.Fatal("the leader has no lease")
+	}
+	end := lease.Until()
+	for _, now := range []base.Instant{end - 1, end} {
+		c.now = now
+		_, held := s.Lease(id)
+		if want := now < end; held != want || lease.Valid() != want {
+			t.Errorf("%s before the end: got held %t and valid %t, want %t", end.Sub(now), held, lease.Valid(), want)
+		}
+	}
+}
+
 // Followers do not acknowledge entries before they are durable.
 func TestFollowerAcknowledgesDurableEntries(t *testing.T) {
 	c, cl := newHealthyCluster(t, mem)
