@@ -21,13 +21,21 @@ type watchWorkload struct {
 	noSetup
 	prefix string
 	values
-	newestRevision int64 // highest revision seen
-	compacted      int64 // highest revision of a compaction request
-	compactEvery   int64 // one write in compactEvery is a compaction
-	resume         map[int]*historypb.WatchRequest
+	newestRevision int64              // highest revision seen
+	compacted      int64              // highest revision of a compaction request
+	compactEvery   int64              // one write in compactEvery is a compaction
+	resume         map[int]resumption // by client
 	writes         int
 	manyRanges     bool // the keyspace has many ranges, whose revisions are independent
 	splitGroups    bool // the keys of a group may lie in several ranges
+}
+
+// resumption is the request that continues a client's last watch.
+type resumption struct {
+	req *historypb.WatchRequest
+	// awaitsEvent is set if the watch has received nothing, although it covers the puts of several keys. The client
+	// keeps such a watch. So watches outlast outages, and a watch that is stuck prevents the recovery of its client.
+	awaitsEvent bool
 }
 
 // The workload uses few keys, so that each key changes often, and most events have a previous version to check.
@@ -37,16 +45,11 @@ const (
 )
 
 func newWatch(prefix string, _ int) linearizability.Workload {
-	return &watchWorkload{prefix: prefix + "w/", compactEvery: 50, resume: map[int]*historypb.WatchRequest{}}
+	return &watchWorkload{prefix: prefix + "w/", compactEvery: 50, resume: map[int]resumption{}}
 }
 
 func newSpreadWatch(prefix string, _ int) linearizability.Workload {
-	return &watchWorkload{
-		prefix:       prefix + "w/",
-		compactEvery: 80,
-		resume:       map[int]*historypb.WatchRequest{},
-		manyRanges:   true,
-	}
+	return &watchWorkload{prefix: prefix + "w/", compactEvery: 80, resume: map[int]resumption{}, manyRanges: true}
 }
 
 func newCrossWatch(prefix string, size int) linearizability.Workload {
@@ -110,9 +113,9 @@ func (w *watchWorkload) write(client int, r *base.Rand) proto.Message {
 
 // watch resumes the client's last watch or, sometimes, starts a new one.
 func (w *watchWorkload) watch(client int, r *base.Rand) proto.Message {
-	req := w.resume[client]
+	req, awaitsEvent := w.resume[client].req, w.resume[client].awaitsEvent
 	delete(w.resume, client)
-	if req == nil || r.Int63n(4) == 0 {
+	if req == nil || !awaitsEvent && r.Int63n(4) == 0 {
 		req = w.randomWatch(r)
 	}
 	req = proto.CloneOf(req)
@@ -187,7 +190,7 @@ func (w *watchWorkload) Ended(op *linearizability.Op) {
 	}
 	again := proto.CloneOf(op.Request.(*historypb.WatchRequest))
 	again.StartRevision = max(resp.Next, resp.Compacted)
-	w.resume[op.Client] = again
+	w.resume[op.Client] = resumption{again, resp.Events == 0 && len(again.RangeEnd) > 0 && !again.NoPut}
 }
 
 // finalWatchTimeout limits the time in which the final watch must reach the newest write.

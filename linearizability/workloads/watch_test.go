@@ -198,6 +198,15 @@ func falsify(req *historypb.WatchRequest, msgs *[]linearizability.WatchMessage, 
 	return true
 }
 
+// mayLackPrev reports whether a compaction may have removed the previous version of an event that a watch has received.
+func mayLackPrev(h *linearizability.History, op *linearizability.Op) bool {
+	req, isWatch := op.Request.(*historypb.WatchRequest)
+	return isWatch && slices.ContainsFunc(h.Ops, func(other *linearizability.Op) bool {
+		c, isCompaction := other.Request.(*pb.CompactionRequest)
+		return isCompaction && other.Invoked < op.Returned && c.Revision >= req.StartRevision
+	})
+}
+
 // The checkers find each kind of falsified message.
 func TestWatchCheckerFindsFalsifiedMessages(t *testing.T) {
 	ways := map[string][]string{ // by kind: prefixes of expected violations
@@ -227,6 +236,9 @@ func TestWatchCheckerFindsFalsifiedMessages(t *testing.T) {
 				var resp *historypb.WatchResponse
 				for range 400 {
 					op := h.Ops[r.Int63n(int64(len(h.Ops)))]
+					if way == "prev" && mayLackPrev(h, op) {
+						continue
+					}
 					was := op.Request
 					op.Request = proto.Clone(was)
 					resp = falsifyWatch(op, way, r)
