@@ -1,15 +1,16 @@
 package jepsen
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/historypb"
@@ -43,7 +44,8 @@ func (w *stageWorkload) ended(op *linearizability.Op) {
 // clientPool contains the clients of a stage and their shared state.
 type clientPool struct {
 	cluster.Dialer
-	endpoints func() []string // addresses of the nodes, read again for each new connection
+	cluster   *cluster.Cluster // nil with fake nodes, which only raw clients call
+	endpoints func() []string  // addresses of the nodes, read again for each new connection
 	recorder  *recorder
 	meter     *meter        // counts all operations of the run
 	calls     *meter        // counts this stage's operations, except watches, which would distort the latencies
@@ -70,9 +72,23 @@ const (
 )
 
 // run runs clients until stop is closed, and waits for their current requests. If ctx ends, it cancels these requests.
+//
+// Half of the clients of a workload share a Go client: either the even or the odd ones among each four, as the seed
+// decides. The others are raw clients, which make unary calls to one node at a time.
 func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients int, r *base.Rand) {
 	var wg sync.WaitGroup
-	var groups []*batchGroup
+	var shared *goclient.Client
+	if pool.cluster != nil {
+		var err error
+		shared, err = pool.newGoClient(ctx, r)
+		if err != nil {
+			pool.cluster.RecordViolation("harness", "%v", err)
+			return
+		}
+		defer shared.Close()
+		defer func() { pool.batched.Add(shared.Stats().Batched) }()
+	}
+	parities := r.Uint64() // one bit for each workload
 	for stageIndex := range clients {
 		w := pool.workloads[stageIndex%len(pool.workloads)]
 		c := &client{
@@ -84,11 +100,13 @@ func (pool *clientPool) run(ctx context.Context, stop <-chan struct{}, clients i
 		}
 		c.caller.workloadIndex = stageIndex / len(pool.workloads)
 		c.caller.newNumber()
-		if i := c.caller.workloadIndex; i%2 == 1 && w.keyspace.Group == nil { // the others make unary calls
-			if i/2/batchGroupSize == len(groups) {
-				groups = append(groups, newBatchGroup(c.caller.node))
-			}
-			c.caller.batchGroup = groups[len(groups)-1]
+		parity := int(parities >> (stageIndex % len(pool.workloads)) & 1)
+		isChosen := (c.caller.workloadIndex+c.caller.workloadIndex/4)%2 == parity
+		if isChosen && shared != nil && !w.observer && w.keyspace.Group == nil { // a database has its own client
+			kv := shared.Keyspace(cmp.Or(w.keyspace.Name, shared.Name()))
+			c.caller.shipped = &shippedCaller{pool: pool, kv: kv, rand: c.rand}
+			c.caller.onlyShipped = !w.usesLeases
+			defer c.caller.shipped.closeWatch()
 		}
 		wg.Go(func() { c.run(ctx, stop) })
 	}
@@ -163,7 +181,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 		}
 		c.workload.ended(op)
 		switch {
-		case op.Outcome == linearizability.OK && streamBroke(op.Response):
+		case op.Outcome == linearizability.OK && c.caller.watchInterrupted(op.Response):
 			c.caller.nextNode()
 		case op.Outcome == linearizability.OK:
 			c.pool.recordSuccess(c.stageIndex, start)
@@ -175,7 +193,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			cluster.SleepUnlessStopped(ctx, stop, cluster.PauseRefused)
 		}
 		if pause := c.pool.pause; pause > 0 {
-			if c.caller.batchGroup != nil {
+			if c.caller.shipped != nil {
 				pause = time.Until(time.Now().Add(pause).Round(pause)) // clients that wake together share a batch
 			}
 			cluster.SleepUnlessStopped(ctx, stop, pause)
@@ -191,7 +209,8 @@ type caller struct {
 	workloadIndex int // constant index among the clients of the workload
 	node          int
 	conn          *cluster.NodeConn // nil if not connected
-	batchGroup    *batchGroup       // nil if the caller has its own connection
+	shipped       *shippedCaller    // nil for a raw client
+	onlyShipped   bool              // canShip holds for all requests, so the caller needs no connection
 }
 
 // newCaller returns a caller for a keyspace. It first connects to the node with the given index.
@@ -203,32 +222,29 @@ func (pool *clientPool) newCaller(node int, ks cluster.Keyspace) *caller {
 
 // connect opens the connection unless it is open.
 func (c *caller) connect(ctx context.Context) (err error) {
-	if c.batchGroup != nil {
-		return c.batchGroup.connect(ctx, c)
-	}
-	if c.conn == nil && c.keyspace.Group == nil {
-		c.conn, err = c.dial(ctx)
+	if c.conn == nil && c.keyspace.Group == nil && !c.onlyShipped {
+		all := c.pool.endpoints()
+		c.conn, err = c.pool.Dial(ctx, all[c.node%len(all)], c.keyspace)
 	}
 	return err
-}
-
-func (c *caller) dial(ctx context.Context, options ...grpc.DialOption) (*cluster.NodeConn, error) {
-	all := c.pool.endpoints()
-	return c.pool.Dial(ctx, all[c.node%len(all)], c.keyspace, options...)
 }
 
 // do executes a request over the open connection, and records it. final marks the requests that follow the last fault.
 func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linearizability.Op, error) {
 	op := c.pool.recorder.invoke(c.id, c.keyspace.ID, req, final)
-	resp, err := c.execute(ctx, req)
+	execute, classify := c.execute, outcomeOf
+	if c.shipped != nil && canShip(req) {
+		execute, classify = c.shipped.execute, claimedOutcome
+	}
+	resp, err := execute(ctx, req)
 	if answer, ok := resp.(*historypb.AskResponse); ok && final && !answer.Served {
-		resp, err = nil, fmt.Errorf("%w: node %d: %s", cluster.ErrNotServed, answer.NodeId, answer.Refusal)
+		err = fmt.Errorf("%w: node %d: %s", cluster.ErrNotServed, answer.NodeId, answer.Refusal)
 	}
 	text := ""
 	if err != nil {
-		text = err.Error()
+		resp, text = nil, err.Error()
 	}
-	c.pool.recorder.recordReturn(op, outcomeOf(req, err), resp, text)
+	c.pool.recorder.recordReturn(op, classify(req, err), resp, text)
 	return op, err
 }
 
@@ -242,17 +258,15 @@ func (c *caller) execute(ctx context.Context, req proto.Message) (proto.Message,
 	return c.conn.Call(ctx, req)
 }
 
-// streamBroke reports whether a response is that of a watch with a broken stream.
-func streamBroke(resp proto.Message) bool {
+// watchInterrupted reports whether a response is that of a watch whose stream may have broken. The Go client hides its
+// streams, so only an event proves that its watch works.
+func (c *caller) watchInterrupted(resp proto.Message) bool {
 	f, ok := resp.(*historypb.WatchResponse)
-	return ok && f.Broken
+	return ok && (f.Broken || c.shipped != nil && f.Events == 0)
 }
 
 // nextNode closes the connection, which may be half open, and switches to the next node.
 func (c *caller) nextNode() {
-	if c.batchGroup != nil {
-		c.batchGroup.leave(c.node)
-	}
 	c.close()
 	c.node++
 }
@@ -265,11 +279,7 @@ func (c *caller) newNumber() { c.id = int(c.pool.lastID.Add(1))*clientSlots + c.
 const clientSlots = 1 << 10
 
 func (c *caller) close() {
-	switch {
-	case c.conn == nil:
-	case c.batchGroup != nil:
-		c.batchGroup.release(c.node)
-	default:
+	if c.conn != nil {
 		c.conn.Close()
 	}
 	c.conn = nil

@@ -42,6 +42,7 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 	}
 	pool := &clientPool{
 		Dialer:    r.Dialer,
+		cluster:   r.cluster,
 		endpoints: r.endpoints,
 		recorder:  record,
 		meter:     r.meter,

@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
-// Watches use etcd's protocol directly, without a client library that resumes, sorts or filters. So the checkers see
-// exactly what the server has sent.
+// These watches use etcd's protocol directly, without a client library that resumes, sorts or filters. So the checkers
+// see exactly what the server has sent.
 
 // errNeverCreated means that the node has not created a requested watch.
 var errNeverCreated = errors.New("watch not created in time")
@@ -270,7 +270,7 @@ func (c *caller) runWatch(ctx context.Context, req *historypb.WatchRequest) (*hi
 	}
 	defer s.stopWatch(f)
 	log := linearizability.NewWatchRecorder(req.StartRevision)
-	if err := c.pool.recordWatch(ctx, s, f, req, log); err != nil {
+	if err := c.pool.recordWatch(ctx, f.responses, s.requestProgress, req, log); err != nil {
 		return nil, err
 	}
 	return log.Response(), nil
@@ -280,8 +280,8 @@ func (c *caller) runWatch(ctx context.Context, req *historypb.WatchRequest) (*hi
 // watch was not created.
 func (pool *clientPool) recordWatch(
 	ctx context.Context,
-	s *watchStream,
-	f *activeWatch,
+	responses <-chan *pb.WatchResponse,
+	requestProgress func(),
 	req *historypb.WatchRequest,
 	log *linearizability.WatchRecorder,
 ) error {
@@ -296,10 +296,10 @@ func (pool *clientPool) recordWatch(
 		defer t.Stop()
 		progressTicks = t.C
 	}
-	created := false
+	created := log.Next() > 0
 	for {
 		select {
-		case r, ok := <-f.responses:
+		case r, ok := <-responses:
 			if !ok && !created {
 				return fmt.Errorf("%w: its stream broke", errNeverCreated)
 			}
@@ -318,7 +318,7 @@ func (pool *clientPool) recordWatch(
 				cluster.Sleep(ctx, micros(req.PauseMicros))
 			}
 		case <-progressTicks:
-			s.requestProgress()
+			requestProgress()
 		case <-limit.C:
 			if !created {
 				return errNeverCreated

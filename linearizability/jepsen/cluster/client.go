@@ -21,12 +21,14 @@ const (
 type gatewayKey struct{}
 
 // NewClient returns a Go client of the cluster.
-func (c *Cluster) NewClient(ctx context.Context, keyspace string, dialTimeout time.Duration) (*goclient.Client, error) {
+func (c *Cluster) NewClient(
+	ctx context.Context, keyspace string, dialTimeout time.Duration, extra ...grpc.DialOption,
+) (*goclient.Client, error) {
 	addresses, options := c.ClientEndpoints(ctx)
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
 	return goclient.New(goclient.Config{
 		Endpoints:      addresses,
-		DialOptions:    options,
+		DialOptions:    append(options, extra...),
 		Batching:       goclient.BatchingOn,
 		Keyspace:       keyspace,
 		DialTimeout:    dialTimeout,

@@ -66,15 +66,15 @@ type NodeConn struct {
 
 // Dial opens a connection and waits until it is ready. A stopped node is thus detected before a request is sent, which
 // avoids an unknown outcome.
-func (d Dialer) Dial(ctx context.Context, address string, ks Keyspace, options ...grpc.DialOption) (*NodeConn, error) {
-	conn, err := grpc.NewClient("passthrough:///"+address, append(options,
+func (d Dialer) Dial(ctx context.Context, address string, ks Keyspace) (*NodeConn, error) {
+	conn, err := grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(d.transport()),
 		grpc.WithNoProxy(),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: DialTimeout}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
-	)...)
+	)
 	if err != nil {
 		return nil, fmt.Errorf("%w to %s: %w", errNoConnection, address, err)
 	}
