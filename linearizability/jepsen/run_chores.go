@@ -56,11 +56,15 @@ func (r *run) finishChores(ctx context.Context) {
 			r.report.fail(wholeRun, name, "%v", err)
 		}
 	}
+	c.RecordRecovery() // from the formation, if the run has no rounds
 	if c.Machines != nil && !r.skipIdle {
 		check("the cluster becomes idle", func() error { return c.AwaitQuiet(ctx) })
 	}
 	c.FaultFreeSince.Store(0) // a finale may inject faults
 	for _, task := range slices.Concat(r.Chores, r.Finale) {
+		if task.Percent > 0 {
+			c.RecordFault() // the chore is one of chore.Finales
+		}
 		check("chore "+task.Name+" succeeds without faults", func() error { return task.Run(ctx, c, rand) })
 	}
 	if c.Machines != nil {

@@ -252,6 +252,7 @@ func (r *run) runRound(
 	var failed error
 	if r.cluster != nil {
 		r.cluster.FaultFreeSince.Store(0)
+		r.cluster.RecordFault()
 		r.cluster.FaultsOverlap.Store(len(rd.Nemeses) > 1 || r.unrecovered)
 		if admin := r.cluster.Admin; admin != nil {
 			admin.Paused.Store(true)
@@ -300,6 +301,9 @@ func (r *run) runRound(
 	r.unrecovered = rd.SkipRecovery
 	if failed == nil && !rd.SkipRecovery {
 		failed = r.awaitRecovery(ctx, pool)
+		if failed == nil && r.cluster != nil {
+			r.cluster.RecordRecovery()
+		}
 	}
 	out.Recovered = r.now()
 	out.Rate = r.meter.rateBetween(from, seconds(out.Healed))

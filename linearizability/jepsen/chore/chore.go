@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
@@ -38,7 +39,7 @@ func All() []Chore {
 		{Name: "services", About: "competes through etcd's Lock and Election services", Do: useServices},
 		{Name: "http", About: "uses the health checks, the metrics, the REST API and etcd's gateway", Do: useHTTP},
 		{Name: "config", About: "starts, cancels and reverts rollouts of settings", Do: rollOut},
-		{Name: "users", About: "grants and revokes roles, certificates and passwords", Needs: secure, Do: manageUsers},
+		{Name: "users", About: "judges random requests by a model of the permissions", Needs: secure, Do: manageUsers},
 		{Name: "ca", About: "rotates the CA, and manages tokens", Needs: secure, Do: rotateCA},
 	}
 }
@@ -57,7 +58,7 @@ func (chore Chore) Run(ctx context.Context, c *cluster.Cluster, rand *base.Rand)
 	addresses, _ := c.ClientEndpoints(ctx)
 	c.Logger.Info("chore started", "chore", chore.Name, "endpoints", addresses)
 	c.ChoresStarted.Add(1)
-	err := chore.Do(ctx, c, rand)
+	err := chore.Do(context.WithValue(ctx, startKey{}, time.Now()), c, rand)
 	c.ChoresEnded.Add(1)
 	c.Logger.Info("chore ended", "chore", chore.Name, "error", err)
 	if _, wrong := errors.AsType[*wrongResult](err); wrong {
@@ -65,6 +66,22 @@ func (chore Chore) Run(ctx context.Context, c *cluster.Cluster, rand *base.Rand)
 		return nil
 	}
 	return err
+}
+
+// promptly limits a step that needs only a few round trips and syncs.
+const promptly = 4 * time.Second
+
+// startKey is the key of the context value that holds the time at which the chore has started.
+type startKey struct{}
+
+// expectWithin records a violation unless stop is called within the limit. A fault since the start of the chore excuses
+// any delay, because the chore's connections may still be backing off.
+func expectWithin(ctx context.Context, c *cluster.Cluster, limit time.Duration, promise string) (stop func() bool) {
+	return time.AfterFunc(limit, func() {
+		if c.HadNoFaultSince(ctx.Value(startKey{}).(time.Time)) {
+			c.RecordViolation(promise, "not within %s, although no fault is active", limit)
+		}
+	}).Stop
 }
 
 // inspect runs some of the read-only commands.

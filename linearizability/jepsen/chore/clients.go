@@ -124,7 +124,8 @@ func newEtcdClient(
 	ctx context.Context, c *cluster.Cluster, keyspace string, cfg clientv3.Config,
 ) (*clientv3.Client, error) {
 	inKeyspace := func(ctx context.Context) context.Context {
-		return metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, keyspace)
+		own, _ := metadata.FromOutgoingContext(ctx) // a call may name another keyspace, because the last header counts
+		return metadata.NewOutgoingContext(ctx, metadata.Join(metadata.Pairs(base.KeyspaceHeader, keyspace), own))
 	}
 	cfg.Endpoints, _ = c.ClientEndpoints(ctx) // etcd's client dials only these addresses, so it needs no firewall
 	cfg.Logger, cfg.DialTimeout = zap.NewNop(), c.ScaleTimeout(cluster.StatusTimeout)
@@ -164,30 +165,42 @@ func useEtcdClient(ctx context.Context, c *cluster.Cluster, r *base.Rand) error 
 		if created := <-updates; !created.Created {
 			return errors.Join(errors.New("watch not created in time"), created.Err())
 		}
-		session, err := concurrency.NewSession(client, concurrency.WithContext(ctx), concurrency.WithTTL(10))
+		const ttl = 10 // seconds
+		session, err := concurrency.NewSession(client, concurrency.WithContext(ctx), concurrency.WithTTL(ttl))
 		if err != nil {
 			return err
 		}
-		err = errors.Join(concurrency.NewMutex(session, "lock").Lock(ctx), m.reshape(ctx),
-			client.RequestProgress(watching))
-		session.Orphan()
-		if err != nil {
+		if err := concurrency.NewMutex(session, "lock").Lock(ctx); err != nil {
 			return err
 		}
-		var kinds string
-		for update := range updates {
-			for _, e := range update.Events {
-				kinds += e.Type.String() + " "
-			}
-			if kinds == "PUT DELETE " { // the lease has expired
-				// The request may fail: only the leader of a single-range keyspace accepts it.
-				_, _ = client.MoveLeader(ctx, uint64(1+r.Int63n(cluster.Zones)))
-				return sendMaintenanceRequests(ctx, client, cluster.OneOf(r, c.Nodes...).ClientAddr)
-			}
-			err = update.Err()
+		if err := awaitNext(ctx, c, updates, c.ScaleTimeout(promptly), "PUT"); err != nil {
+			return err
 		}
-		return errors.Join(fmt.Errorf("the watch of a lock has ended after the events %q", kinds), err)
+		if err := errors.Join(m.reshape(ctx), client.RequestProgress(watching)); err != nil {
+			return err
+		}
+		session.Orphan() // before the wait, because a fault may drop the request for progress
+		if err := awaitNext(ctx, c, updates, c.ScaleTimeout(promptly), "progress"); err != nil {
+			return err
+		}
+		if err := awaitNext(ctx, c, updates, leaseLifetime(c, ttl*time.Second), "DELETE"); err != nil {
+			return err
+		}
+		// The request may fail: only the leader of a single-range keyspace accepts it.
+		_, _ = client.MoveLeader(ctx, uint64(1+r.Int63n(cluster.Zones)))
+		return sendMaintenanceRequests(ctx, client, cluster.OneOf(r, c.Nodes...).ClientAddr)
 	})
+}
+
+// awaitNext checks the next update of a watch. want is "progress", or the type of an event.
+func awaitNext(ctx context.Context, c *cluster.Cluster, w clientv3.WatchChan, limit time.Duration, want string) error {
+	defer expectWithin(ctx, c, limit, "a watch reports "+want)()
+	update := <-w
+	if update.IsProgressNotify() && want == "progress" ||
+		len(update.Events) == 1 && update.Events[0].Type.String() == want {
+		return nil
+	}
+	return errors.Join(fmt.Errorf("the watch of a lock returns %v, want %s", update.Events, want), update.Err())
 }
 
 // sendMaintenanceRequests sends each of etcd's maintenance and listing requests once.

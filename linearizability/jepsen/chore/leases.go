@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
@@ -107,14 +108,46 @@ func useServices(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
 		defer client.Close()
 		l := &serviceLock{cluster: c, client: client, name: []byte("lock")}
 		turn := cluster.OneOf(r, l.lock, l.lead)
-		return concurrently(r, 3, func(r *base.Rand) error {
+		handedOver, own := make(chan error, 1), base.NewRand(r.Uint64())
+		go func() { handedOver <- handOver(ctx, c, own, client) }()
+		err = concurrently(r, 3, func(r *base.Rand) error {
 			lease, err := client.Grant(ctx, int64(mirrorTTL.Seconds()))
 			for i := 0; i < 3 && err == nil; i++ {
 				err = turn(ctx, r, int64(lease.ID))
 			}
 			return err
 		})
+		return errors.Join(err, <-handedOver)
 	})
+}
+
+// handOver checks that a waiter gets a lock or a leadership soon after the owner's lease expires or is revoked.
+func handOver(ctx context.Context, c *cluster.Cluster, r *base.Rand, client *clientv3.Client) error {
+	method := cluster.OneOf(r, lockpb.Lock_Lock_FullMethodName, electionpb.Election_Campaign_FullMethodName)
+	ttl := cluster.OneOf(r, c.ScaleTimeout(4*time.Second), mirrorTTL)
+	owner, errOwner := client.Grant(ctx, int64(ttl.Seconds()))
+	waiter, errWaiter := client.Grant(ctx, int64(mirrorTTL.Seconds()))
+	acquire := func(lease clientv3.LeaseID) error { // the requests of both methods have the same fields
+		req := &lockpb.LockRequest{Name: []byte("handed-over"), Lease: int64(lease)}
+		return client.ActiveConnection().Invoke(ctx, method, req, &emptypb.Empty{})
+	}
+	if errOwner != nil || errWaiter != nil {
+		return errors.Join(errOwner, errWaiter)
+	}
+	err, limit := acquire(owner.ID), leaseLifetime(c, ttl)
+	if ttl == mirrorTTL { // if the revocation never succeeds, the waiter fails
+		revoke := func(ctx context.Context) error { return cluster.OnlyError(client.Revoke(ctx, owner.ID)) }
+		defer time.AfterFunc(time.Second, func() { _ = cluster.Eventually(ctx, revoke) }).Stop()
+		limit = time.Second + c.ScaleTimeout(promptly)
+	}
+	defer expectWithin(ctx, c, limit, "the next waiter gets a lock")()
+	return errors.Join(err, acquire(waiter.ID))
+}
+
+// leaseLifetime limits the life of a lease after its last renewal. It includes the time that the lease gains if one
+// split or merge moves it (docs/rfc/0006-client-leases.md).
+func leaseLifetime(c *cluster.Cluster, ttl time.Duration) time.Duration {
+	return ttl + min(ttl/2, 30*time.Second) + 1500*time.Millisecond + c.ScaleTimeout(promptly)
 }
 
 // retry repeats a call until it succeeds. Each attempt has a random timeout, which is often too short on purpose.

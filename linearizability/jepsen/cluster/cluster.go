@@ -88,6 +88,7 @@ type Cluster struct {
 	AppKeyspace    atomic.Uint64 // keyspace of application clients; 0 if not created yet
 
 	ChoresStarted, ChoresEnded atomic.Int64
+	recoveredAt                atomic.Pointer[time.Time] // nil while a fault is active: see HadNoFaultSince
 
 	ClocksWereWrong atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
 
