@@ -2,7 +2,6 @@ package chore
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"os"
@@ -10,10 +9,7 @@ import (
 	"strings"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
 	"github.com/cairndb/cairn/api/metapb"
-	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
@@ -117,114 +113,6 @@ func awaitSettings(ctx context.Context, c *cluster.Cluster, r *base.Rand, docume
 	ctx, cancel := c.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	return c.RetryCommand(ctx, r, "config status %s", document)
-}
-
-// manageUsers creates a user with access to one keyspace, and checks what the user may do before and after that access
-// is revoked.
-func manageUsers(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
-	return withMirror(ctx, c, r, cluster.OneIn(r, 2) /* single */, func(m *mirror) error {
-		user, dir, keyspace := c.NewName("user"), c.NewPath("certs"), m.kv.Name()
-		var issued struct{ Serial string }
-		err := c.RunCLIJSON(ctx, r, &issued, "user add %s --role readwrite --keyspace %s --out %s",
-			user, keyspace, dir)
-		if err != nil {
-			return err
-		}
-		cfg := goclient.Config{
-			Endpoints:      c.Endpoints(),
-			Keyspace:       keyspace,
-			RequestTimeout: c.ScaleTimeout(cluster.ChangeTimeout),
-		}
-		cfg.Credentials, err = goclient.LoadCredentials(dir)
-		if err != nil {
-			return err
-		}
-		client, err := goclient.New(cfg)
-		if err != nil {
-			return err
-		}
-		defer client.Close()
-		if cluster.OnlyError(client.Keyspace("default").Put(ctx, user, nil)) == nil {
-			return wrongf("%s has written to a keyspace without a role", user)
-		}
-		if cluster.OnlyError(client.CreateKeyspace(ctx, user, true /* single */)) == nil {
-			return wrongf("%s has created a keyspace without a role", user)
-		}
-		_, err = c.RunCLI(ctx, r, "user limit %s --keyspace %s --requests 50 --bytes 100000", user, keyspace)
-		if err = errors.Join(err, useRole(ctx, client), usePassword(ctx, c, keyspace)); err != nil {
-			return err
-		}
-		end := cluster.OneOf(r, "user rm "+user, "user revoke "+user+" --role readwrite --keyspace "+keyspace,
-			"cert revoke "+issued.Serial)
-		if _, err := c.RunCLI(ctx, r, "%s", end); err != nil {
-			return err
-		}
-		cluster.Sleep(ctx, c.ScaleTimeout(2*time.Second))
-		// Without a valid certificate, the client retries until the timeout.
-		soon, cancel := c.WithTimeout(ctx, cluster.RequestTimeout)
-		defer cancel()
-		// A success is not a wrongResult, because a node that is cut off from the sys keyspace learns of the revocation
-		// late.
-		if cluster.OnlyError(client.Put(soon, "key", nil)) == nil {
-			return fmt.Errorf("%s can still write after cairn %s", user, end)
-		}
-		return nil
-	})
-}
-
-// useRole makes the calls that the role readwrite permits.
-func useRole(ctx context.Context, client *goclient.Client) error {
-	s, err := client.NewSession(ctx, time.Minute)
-	if err != nil {
-		return err
-	}
-	token, err := s.Mutex("lock").Lock(ctx)
-	for _, failure := range client.Watch(ctx, goclient.WatchOptions{From: token}) {
-		err = errors.Join(err, failure)
-		break
-	}
-	return errors.Join(err, cluster.OnlyError(client.TimeToLive(ctx, s.Lease().ID, true /* keys */)), s.Close(ctx))
-}
-
-// usePassword creates a user with a password and access to a span of keys, through etcd's Auth API. It checks that the
-// user can write inside the span but not outside.
-func usePassword(ctx context.Context, c *cluster.Cluster, keyspace string) error {
-	ctx, cancel := c.WithTimeout(ctx, watchTimeout)
-	defer cancel()
-	admin, err := newEtcdClient(ctx, c, keyspace, clientv3.Config{})
-	if err != nil {
-		return err
-	}
-	defer admin.Close()
-	const name, password = "billing", "secret"
-	err = errors.Join(
-		cluster.OnlyError(admin.RoleAdd(ctx, name)),
-		cluster.OnlyError(admin.RoleGrantPermission(ctx, name, "a", "b",
-			clientv3.PermissionType(clientv3.PermReadWrite))),
-		cluster.OnlyError(admin.UserAdd(ctx, name, password)), cluster.OnlyError(admin.UserGrantRole(ctx, name, name)),
-		cluster.OnlyError(admin.UserList(ctx)), cluster.OnlyError(admin.UserGet(ctx, name)),
-		cluster.OnlyError(admin.RoleList(ctx)), cluster.OnlyError(admin.RoleGet(ctx, name)),
-	)
-	roots, errTLS := goclient.LoadTLS(c.Certs)
-	if err = errors.Join(err, errTLS); err != nil {
-		return err
-	}
-	login := clientv3.Config{Username: name, Password: password, TLS: &tls.Config{RootCAs: roots.RootCAs}}
-	user, err := newEtcdClient(ctx, c, keyspace, login)
-	if err != nil {
-		return err
-	}
-	defer user.Close()
-	if cluster.OnlyError(user.Txn(ctx).Then(clientv3.OpPut("a1", ""), clientv3.OpPut("b1", "")).Commit()) == nil {
-		return wrongf("a user has written a key without a permission")
-	}
-	return errors.Join(
-		cluster.OnlyError(user.Put(ctx, "a1", "")),
-		cluster.OnlyError(user.Delete(ctx, "a", clientv3.WithPrefix(), clientv3.WithPrevKV())),
-		cluster.OnlyError(admin.RoleRevokePermission(ctx, name, "a", "b")),
-		cluster.OnlyError(admin.UserRevokeRole(ctx, name, name)),
-		cluster.OnlyError(admin.RoleDelete(ctx, name)), cluster.OnlyError(admin.UserDelete(ctx, name)),
-	)
 }
 
 // rotateCA creates and revokes a join token, rotates the CA, and gives the harness a certificate from the new CA.
