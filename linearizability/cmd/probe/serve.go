@@ -26,6 +26,8 @@ type options struct {
 	node                        cairn.Config
 	dir, listen, socket, group  string
 	owners, faultFile, loadFile string
+	repository                  string
+	archivedShard               uint
 }
 
 // probedDB adds the optional interfaces of shardkv to its probe.
@@ -53,6 +55,8 @@ func parseFlags(args []string) *options {
 	f.StringVar(&o.owners, "owners", "", "name of a group without data; its socket is --socket followed by this name")
 	f.StringVar(&o.faultFile, "fault", "", "file with the fault of the storage")
 	f.StringVar(&o.loadFile, "load", "", "file with a key or a hash, whose owner reports load")
+	f.StringVar(&o.repository, "repository", "", "directory for the backups of --archived-shard")
+	f.UintVar(&o.archivedShard, "archived-shard", 0, "the only shard that can be backed up")
 	_ = f.Parse(args) // exits after an error
 	o.node.Store, o.node.Join = filepath.Join(o.dir, "cairn"), strings.Split(*join, ",")
 	o.node.Token = os.Getenv("CAIRN_TOKEN")
@@ -75,7 +79,11 @@ func runServe(ctx context.Context, log *slog.Logger, args []string) error {
 	o.node.Logger, o.node.Shards = log, []cairn.ShardGroup{{Name: o.group, Endpoint: o.listen, Storage: db}}
 	if o.owners == "" {
 		probe = splitprobe.New(db, os.Stdout, o.faultFile)
-		o.node.Shards[0].Storage = probedDB{probe, db, db, db}
+		probed := probedDB{probe, db, db, db}
+		o.node.Shards[0].Storage = probed
+		if o.repository != "" {
+			o.node.Shards[0].Storage = archivedDB{probed, db, shard.ID(o.archivedShard), o.repository}
+		}
 	} else {
 		probe = splitprobe.New(shard.Owner(o.own).(splitprobe.Storage), os.Stdout, o.faultFile)
 		o.node.Shards = append(o.node.Shards, cairn.ShardGroup{Name: o.owners, Endpoint: o.listen, Storage: probe})
