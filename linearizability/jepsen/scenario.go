@@ -88,6 +88,9 @@ func Draw(seed uint64, nodes int) Scenario {
 	}
 	s.drawSettings(r)
 	s.Chores = s.drawChores(r, chore.All(), 1+r.Int63n(3))
+	if s.Database != "" && !slices.Contains(s.Chores, chore.ShardCommands) && cluster.OneIn(r, 2) {
+		s.Chores[0] = chore.ShardCommands // favor this chore, because few scenarios can run it
+	}
 	s.Finale = s.drawChores(r, chore.All(), 3)
 	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
 	finales := slices.DeleteFunc(chore.Finales(), func(c chore.Chore) bool { return r.Int63n(100) >= c.Percent })

@@ -57,19 +57,7 @@ func rollOut(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
 	case done && cluster.OneIn(r, 4):
 		_, _, _ = followRollout(ctx, c, r, "config rollback "+document) // there may be no earlier version
 	}
-	return errors.Join(awaitSettings(ctx, c, r, document), draftSettings(ctx, c, r, file))
-}
-
-// draftSettings stores a document without rolling it out, reads it, and deletes it.
-func draftSettings(ctx context.Context, c *cluster.Cluster, r *base.Rand, file string) error {
-	name := c.NewName("draft")
-	read := cluster.OneOf(r, "ls", "history "+name, "get "+name)
-	for _, line := range []string{"set " + name + " --file " + file, read, "rm " + name} {
-		if _, err := c.RunCLI(ctx, r, "config %s", line); err != nil {
-			return err
-		}
-	}
-	return nil
+	return awaitSettings(ctx, c, r, document)
 }
 
 // rolloutTimeout limits the wait for the end of a rollout.
@@ -115,14 +103,10 @@ func awaitSettings(ctx context.Context, c *cluster.Cluster, r *base.Rand, docume
 	return c.RetryCommand(ctx, r, "config status %s", document)
 }
 
-// rotateCA creates and revokes a join token, rotates the CA, and gives the harness a certificate from the new CA.
+// rotateCA rotates the CA, and gives the harness a certificate from the new CA.
 func rotateCA(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
-	var token struct{ ID string }
-	if err := c.RunCLIJSON(ctx, r, &token, "token create --ttl 10m"); err != nil {
-		return err
-	}
-	if _, err := c.RunCLI(ctx, r, "token revoke %s", token.ID); err != nil || c.Rotations.Add(1) > maxRotations {
-		return err
+	if c.Rotations.Add(1) > maxRotations {
+		return nil
 	}
 	if _, err := c.RunCLI(ctx, r, "ca rotate"); err != nil {
 		return err

@@ -102,6 +102,8 @@ func Finales() []Chore {
 			Needs: []cluster.Capability{cluster.Virtual}, Percent: 12},
 		{Name: "recover", About: "loses most machines, and follows the docs to recover", Do: recoverCluster,
 			Needs: []cluster.Capability{cluster.Virtual, cluster.NoDatabase}, Percent: 45},
+		{Name: "recover-shard", About: "loses most copies of a shard, and runs cairn shard recover", Do: recoverShard,
+			Needs: needsSpareShard(), Percent: 45},
 		{Name: "replace-ca", About: "invalidates all certificates with cairn ca rotate --now", Do: replaceCA,
 			Needs: []cluster.Capability{cluster.Secure}, Percent: 30},
 	}

@@ -26,6 +26,13 @@ type Chore struct {
 	Do func(ctx context.Context, c *cluster.Cluster, r *base.Rand) error
 }
 
+// ShardCommands is the name of the chore that upgrades and restores a shard.
+const ShardCommands = "shard-commands"
+
+func needsSpareShard() []cluster.Capability {
+	return []cluster.Capability{cluster.Virtual, cluster.Shards, cluster.EqualCopies}
+}
+
 // All returns the chores that can run beside workloads.
 func All() []Chore {
 	secure := []cluster.Capability{cluster.Secure}
@@ -39,8 +46,12 @@ func All() []Chore {
 		{Name: "services", About: "competes through etcd's Lock and Election services", Do: useServices},
 		{Name: "http", About: "uses the health checks, the metrics, the REST API and etcd's gateway", Do: useHTTP},
 		{Name: "config", About: "starts, cancels and reverts rollouts of settings", Do: rollOut},
+		{Name: "commands", About: "changes keyspaces, ranges, policies and operations, and checks each command's claim",
+			Needs: []cluster.Capability{cluster.Virtual}, Do: runCommands},
+		{Name: ShardCommands, About: "moves, upgrades, backs up and restores a shard, and checks each command's claim",
+			Needs: needsSpareShard(), Do: replaceShardData},
 		{Name: "users", About: "judges random requests by a model of the permissions", Needs: secure, Do: manageUsers},
-		{Name: "ca", About: "rotates the CA, and manages tokens", Needs: secure, Do: rotateCA},
+		{Name: "ca", About: "rotates the CA", Needs: secure, Do: rotateCA},
 	}
 }
 

@@ -90,7 +90,8 @@ type Cluster struct {
 	ChoresStarted, ChoresEnded atomic.Int64
 	recoveredAt                atomic.Pointer[time.Time] // nil while a fault is active: see HadNoFaultSince
 
-	ClocksWereWrong atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
+	ClocksWereWrong   atomic.Bool // machine clocks were set wrong; revisions may stay ahead after the correction
+	OperationsMeddled atomic.Bool // a nemesis has paused, resumed or cancelled operations that it did not start
 
 	binary      string
 	network     *network       // nil on the loopback interface, and in virtual time

@@ -36,6 +36,7 @@ const adminSocket = "admin.sock"
 const (
 	ExitUsage        = 2
 	ExitInconsistent = 3 // cairn debug check has found an inconsistency
+	ExitUnsuccessful = 4 // the operation has failed, or was cancelled
 )
 
 // commandError is the failure of a command.

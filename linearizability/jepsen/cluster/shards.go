@@ -44,6 +44,10 @@ const (
 	groupShards = 12 // few enough that each shard is busy, and enough that each node leads some shards
 	// DatabasePort is the port of shardkv, unless the nodes run on the loopback interface.
 	DatabasePort = 7500
+	// SpareShard is a shard that no workload uses, so that chores may replace its data. See Config.hasSpareShard.
+	SpareShard shard.ID = groupShards
+	// RepositoryDir is the directory with the backups of SpareShard, relative to Config.Dir.
+	RepositoryDir = "repository"
 )
 
 // ShardGroup is the shard group of a cluster, with a client.
@@ -54,6 +58,7 @@ type ShardGroup struct {
 	Routes *goclient.ShardMap
 	splits Splits
 	Shards []shard.ID // or buckets, if the shards split
+	Spare  []shard.ID // SpareShard, if the group has it
 	KV     DatabaseClient
 
 	Workloads []string // names of the workloads that can run on the group
@@ -61,6 +66,13 @@ type ShardGroup struct {
 
 // hasProbes reports whether shardkv runs inside a probe, which prints when its process may serve a shard.
 func (c Config) hasProbes() bool { return c.Splits.Enabled() || c.World != nil && c.Database != "" }
+
+func (c Config) hasSpareShard() bool {
+	return c.World != nil && !c.Splits.Enabled() && !c.Topology.HasWitness()
+}
+
+// Repository returns the path of RepositoryDir.
+func (c *Cluster) Repository() string { return filepath.Join(c.Config.Dir, RepositoryDir) }
 
 // addDatabases builds the database, and makes all nodes run it.
 func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
@@ -100,6 +112,9 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	n.Endpoint = endpoint
 	serve := []string{"serve", "--dir", n.Dir, "--group", GroupName, "--listen", endpoint}
+	if c.Config.hasSpareShard() {
+		serve = append(serve, "--repository", c.Repository(), "--archived-shard", fmt.Sprint(SpareShard))
+	}
 	n.Store = filepath.Join(n.Dir, "cairn")
 	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
 		n.binary = binary
@@ -206,7 +221,11 @@ func (c *Cluster) createShards(ctx context.Context, g *ShardGroup) (base.Keyspac
 			return 0, err
 		}
 	}
-	record, err := g.cairn.CreateShardGroup(ctx, GroupName, goclient.ShardGroupOptions{Shards: uint32(len(g.Shards))})
+	if c.Config.hasSpareShard() {
+		g.Spare = []shard.ID{SpareShard}
+	}
+	options := goclient.ShardGroupOptions{Shards: uint32(len(g.Shards) + len(g.Spare))}
+	record, err := g.cairn.CreateShardGroup(ctx, GroupName, options)
 	return base.KeyspaceID(record.ID), err
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/jepsen/chore"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
@@ -57,16 +58,17 @@ func meddle(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, Heal
 	m.victim.SetMayLeave(true)
 	work, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var operators sync.WaitGroup
-	for range 2 {
-		r := base.NewRand(r.Uint64())
-		operators.Go(func() {
-			for cluster.Sleep(work, time.Duration(r.Int63n(int64(time.Second)))) {
-				commandCtx, interrupt := context.WithTimeout(work, 10*time.Millisecond<<r.Int63n(12))
-				_, _ = c.RunCLI(commandCtx, r, "%s", m.drawCommand(work, r)) // many commands are refused
-				interrupt()
-			}
-		})
-	}
+	own := base.NewRand(r.Uint64())
+	operators.Go(func() {
+		if cluster.OneIn(own, 2) { // the claims of commands can be checked only while a single operator works
+			_ = chore.ChangeNode(m.victim).Run(work, c, own) // a chore may fail during a fault
+		}
+		c.OperationsMeddled.Store(true)
+		for range 2 {
+			r := base.NewRand(own.Uint64())
+			operators.Go(func() { m.runCommands(work, r) })
+		}
+	})
 	// Wait a moment, so that the next fault hits operations that are in progress.
 	cluster.Sleep(ctx, time.Duration(r.Int63n(int64(4*time.Second))))
 	finish := cluster.OneIn(r, 2)
@@ -75,6 +77,14 @@ func meddle(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, Heal
 		operators.Wait()
 		return m.undo(ctx, finish)
 	}, nil
+}
+
+func (m *meddler) runCommands(ctx context.Context, r *base.Rand) {
+	for cluster.Sleep(ctx, time.Duration(r.Int63n(int64(time.Second)))) {
+		commandCtx, interrupt := context.WithTimeout(ctx, 10*time.Millisecond<<r.Int63n(12))
+		_, _ = m.cluster.RunCLI(commandCtx, r, "%s", m.drawCommand(ctx, r)) // many commands are refused
+		interrupt()
+	}
 }
 
 // meddledShards is the number of shards that meddle moves and pauses.
@@ -175,6 +185,7 @@ const (
 // endOperations resumes or cancels each active operation. It returns nil only if no operation was active, so that
 // callers can retry until all have ended.
 func endOperations(ctx context.Context, c *cluster.Cluster, change clusterpb.OperationChange) error {
+	c.OperationsMeddled.Store(true)
 	ops, err := c.RunningOperations(ctx)
 	for _, op := range slices.DeleteFunc(ops, cluster.OperationEnded) {
 		refusal := c.CallAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {

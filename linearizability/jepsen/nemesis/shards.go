@@ -188,7 +188,7 @@ func restoreDatabase(ctx context.Context, c *cluster.Cluster, r *base.Rand) (str
 		c.Group.WaitServing(ctx, c.Group.Shards), c.WaitReplicated(ctx))
 	if err == nil {
 		err = errors.Join(db.End(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir),
-			c.Group.WaitServing(ctx, c.Group.Shards), n.Start())
+			c.Group.WaitServing(ctx, slices.Concat(c.Group.Shards, c.Group.Spare)), n.Start())
 	}
 	return "restored a backup of the data of " + db.Name, nil, err
 }
