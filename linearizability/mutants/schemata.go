@@ -3,13 +3,14 @@ package mutants
 import (
 	"fmt"
 	"go/ast"
-	"go/parser"
 	"go/token"
 	"maps"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/cairndb/cairn/linearizability/instrument"
 )
 
 // A build for each mutant would take hours, so one build contains nearly all of them (Untch, Offutt and Harrold,
@@ -32,29 +33,20 @@ type Schemata struct {
 	included map[*Mutant]bool
 }
 
-// insertion adds text to a file, at an offset of its original text. Equal insertions of several mutants count as one.
-type insertion struct {
-	offset int
-	text   string
-}
-
 // goFile is a parsed source file.
-type goFile struct {
-	syntax *ast.File
-	text   string
-}
+type goFile struct{ instrument.File }
 
 // NewSchemata combines the mutants that change only the bodies of functions, or add functions and imports. It leaves
 // out all others, including those whose patches do not apply. root is the directory of the module.
 func NewSchemata(root string, all []*Mutant) (*Schemata, error) {
 	s := &Schemata{Sources: map[string]string{}, root: root, included: map[*Mutant]bool{}}
-	insertions := map[string][]insertion{}
+	insertions := map[string][]instrument.Edit{}
 	for _, m := range all {
 		byPath, ok := m.insertions(root)
 		s.included[m] = ok
 		for path, more := range byPath {
 			for _, in := range more {
-				if !slices.Contains(insertions[path], in) {
+				if !slices.Contains(insertions[path], in) { // several mutants may make the same edit
 					insertions[path] = append(insertions[path], in)
 				}
 			}
@@ -65,9 +57,9 @@ func NewSchemata(root string, all []*Mutant) (*Schemata, error) {
 		if err != nil {
 			return nil, err
 		}
-		s.Sources[path] = f.with(list)
+		s.Sources[path] = f.With(list)
 		s.Sources[filepath.Join(filepath.Dir(path), "plantedbug.go")] = fmt.Sprintf(
-			"package %s\nimport \"os\"\nvar plantedBug = os.Getenv(%q)\n", f.syntax.Name, switchVariable)
+			"package %s\nimport \"os\"\nvar plantedBug = os.Getenv(%q)\n", f.Syntax.Name, switchVariable)
 	}
 	return s, nil
 }
@@ -94,12 +86,12 @@ func (s *Schemata) SourcesWith(m *Mutant) (map[string]string, error) {
 func (m *Mutant) Env() string { return switchVariable + "=" + m.Name }
 
 // insertions returns the mutant's part of the schemata, by absolute path. ok is false if twins cannot express it.
-func (m *Mutant) insertions(root string) (byPath map[string][]insertion, ok bool) {
+func (m *Mutant) insertions(root string) (byPath map[string][]instrument.Edit, ok bool) {
 	changed, err := m.plant(root)
 	if err != nil {
 		return nil, false // SourcesWith reports the error
 	}
-	byPath = map[string][]insertion{}
+	byPath = map[string][]instrument.Edit{}
 	for path, text := range changed {
 		original, errOriginal := readGoFile(path)
 		mutated, errMutated := parseGoFile(text)
@@ -123,13 +115,13 @@ func readGoFile(path string) (goFile, error) {
 }
 
 func parseGoFile(text string) (goFile, error) {
-	syntax, err := parser.ParseFile(token.NewFileSet(), "", text, parser.SkipObjectResolution)
-	return goFile{syntax, text}, err
+	f, err := instrument.Parse(text)
+	return goFile{f}, err
 }
 
 // twins returns the insertions that make f behave like mutated while the named bug is switched on. They keep the
 // numbers of all lines.
-func (f goFile) twins(mutated goFile, bug string) (out []insertion, ok bool) {
+func (f goFile) twins(mutated goFile, bug string) (out []instrument.Edit, ok bool) {
 	functions, others := f.declarations()
 	mutatedFunctions, mutatedOthers := mutated.declarations()
 	if !slices.Equal(others, mutatedOthers) {
@@ -140,24 +132,24 @@ func (f goFile) twins(mutated goFile, bug string) (out []insertion, ok bool) {
 			return nil, false
 		}
 	}
-	for _, spec := range mutated.syntax.Imports {
-		isSame := func(old *ast.ImportSpec) bool { return f.source(old) == mutated.source(spec) }
-		if !slices.ContainsFunc(f.syntax.Imports, isSame) {
-			out = append(out, insertion{f.offset(f.syntax.Name.End()), "; import " + mutated.source(spec)})
+	for _, spec := range mutated.Syntax.Imports {
+		isSame := func(old *ast.ImportSpec) bool { return f.Source(old) == mutated.Source(spec) }
+		if !slices.ContainsFunc(f.Syntax.Imports, isSame) {
+			out = append(out, f.Insert(f.Syntax.Name.End(), "; import "+mutated.Source(spec)))
 		}
 	}
 	for _, signature := range slices.Sorted(maps.Keys(mutatedFunctions)) {
 		original, twin := functions[signature], mutatedFunctions[signature]
-		text := mutated.source(twin) + "\n"
+		text := mutated.Source(twin) + "\n"
 		if original != nil {
-			if f.source(original) == mutated.source(twin) {
+			if f.Source(original) == mutated.Source(twin) {
 				continue
 			}
 			suffix, nameEnd := "_"+strings.ReplaceAll(bug, "-", "_"), twin.Name.End()-twin.Pos()
 			text = text[:nameEnd] + suffix + text[nameEnd:]
 			out = append(out, f.dispatch(original, twin.Name.Name+suffix, bug)...)
 		}
-		out = append(out, insertion{len(f.text), text})
+		out = append(out, f.Append(text))
 	}
 	return out, true
 }
@@ -165,13 +157,13 @@ func (f goFile) twins(mutated goFile, bug string) (out []insertion, ok bool) {
 // declarations returns the functions by their signatures, and the text of all types, constants and variables.
 func (f goFile) declarations() (functions map[string]*ast.FuncDecl, others []string) {
 	functions = map[string]*ast.FuncDecl{}
-	for _, d := range f.syntax.Decls {
+	for _, d := range f.Syntax.Decls {
 		switch d := d.(type) {
 		case *ast.FuncDecl:
 			functions[f.signature(d)] = d
 		case *ast.GenDecl:
 			if d.Tok != token.IMPORT {
-				others = append(others, f.source(d))
+				others = append(others, f.Source(d))
 			}
 		}
 	}
@@ -183,35 +175,18 @@ func (f goFile) signature(d *ast.FuncDecl) string {
 	text := d.Name.Name
 	for _, list := range []*ast.FieldList{d.Recv, d.Type.TypeParams, d.Type.Params, d.Type.Results} {
 		text += ";"
-		for _, field := range fields(list) {
-			text += strings.Repeat(f.source(field.Type)+",", max(1, len(field.Names)))
+		for _, field := range instrument.Fields(list) {
+			text += strings.Repeat(f.Source(field.Type)+",", max(1, len(field.Names)))
 		}
 	}
 	return text
 }
 
 // dispatch returns the insertions that make a function call its twin.
-func (f goFile) dispatch(d *ast.FuncDecl, twin, bug string) (out []insertion) {
-	// arguments passes on the given parameters. It names those that are unnamed or blank after their positions.
+func (f goFile) dispatch(d *ast.FuncDecl, twin, bug string) (out []instrument.Edit) {
 	arguments := func(list *ast.FieldList) string {
-		var names []string
-		for _, field := range fields(list) {
-			if len(field.Names) == 0 {
-				names = append(names, fmt.Sprint("_", field.Pos()))
-				out = append(out, insertion{f.offset(field.Pos()), fmt.Sprint("_", field.Pos(), " ")})
-			}
-			for _, id := range field.Names {
-				name := id.Name
-				if name == "_" {
-					name += fmt.Sprint(id.Pos())
-					out = append(out, insertion{f.offset(id.End()), fmt.Sprint(id.Pos())})
-				}
-				names = append(names, name)
-			}
-			if _, variadic := field.Type.(*ast.Ellipsis); variadic {
-				names[len(names)-1] += "..."
-			}
-		}
+		names, edits := f.Arguments(list)
+		out = append(out, edits...)
 		return strings.Join(names, ", ")
 	}
 	call := twin
@@ -226,24 +201,5 @@ func (f goFile) dispatch(d *ast.FuncDecl, twin, bug string) (out []insertion) {
 	if d.Type.Results == nil {
 		body = call + "; return"
 	}
-	return append(out, insertion{f.offset(d.Body.Lbrace) + 1, fmt.Sprintf(" if plantedBug == %q { %s };", bug, body)})
+	return append(out, f.Insert(d.Body.Lbrace+1, fmt.Sprintf(" if plantedBug == %q { %s };", bug, body)))
 }
-
-func fields(list *ast.FieldList) []*ast.Field {
-	if list == nil {
-		return nil
-	}
-	return list.List
-}
-
-// with returns the text of the file after the insertions.
-func (f goFile) with(insertions []insertion) string {
-	text, lastFirst := f.text, func(a, b insertion) int { return b.offset - a.offset }
-	for _, in := range slices.SortedStableFunc(slices.Values(insertions), lastFirst) {
-		text = text[:in.offset] + in.text + text[in.offset:]
-	}
-	return text
-}
-
-func (f goFile) offset(p token.Pos) int   { return int(p - f.syntax.FileStart) }
-func (f goFile) source(n ast.Node) string { return f.text[f.offset(n.Pos()):f.offset(n.End())] }

@@ -88,7 +88,7 @@ func (p *Probe) Run(ctx context.Context) {
 
 func (p *Probe) listCopies(ctx context.Context) {
 	for printed := ""; ctx.Err() == nil; sleep(ctx, listInterval) {
-		all, err := p.Status(ctx)
+		all, err := p.Storage.Status(ctx)
 		var ids []shard.ID
 		for i := range all {
 			if !all[i].Held.Missing {
@@ -103,6 +103,11 @@ func (p *Probe) listCopies(ctx context.Context) {
 }
 
 func listText(ids []shard.ID) string { return fmt.Sprint(slices.Sorted(slices.Values(ids))) }
+
+// Status only forwards the call. It is a seam of package instrument, which must not disturb the probe's own calls.
+func (p *Probe) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	return p.Storage.Status(ctx, ids...)
+}
 
 // Fence implements shard.Storage.
 func (p *Probe) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
@@ -139,7 +144,7 @@ func (p *Probe) Lead(ctx context.Context, c shard.Copy) error {
 func (p *Probe) lead(ctx context.Context, c shard.Copy) error {
 	p.endLease(c.ID, c.Epoch)
 	opening := leaderRecord(Opening, &c, now())
-	if all, _ := p.Status(ctx, c.ID); len(all) > 0 { // the first leader of a group has no copy yet
+	if all, _ := p.Storage.Status(ctx, c.ID); len(all) > 0 { // the first leader of a group has no copy yet
 		opening.Position = all[0].Held.Position
 	}
 	p.print(opening)
