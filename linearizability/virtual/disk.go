@@ -4,6 +4,8 @@ import (
 	"math/rand/v2"
 	"slices"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // A change of a file is visible at once. Until the change is durable, the disk keeps a record of how to undo it. A loss
@@ -20,8 +22,9 @@ type disk struct {
 	journal []*directoryChange
 
 	stalled, full bool
-	stallEnded    event  // fires when a stall ends
-	reportedFree  uint64 // see Machine.ReportFreeSpace
+	stallEnded    event       // fires when a stall ends
+	reportedFree  uint64      // see Machine.ReportFreeSpace
+	fails         func() bool // see Machine.FailDisk
 }
 
 // overwrite records how to undo a write or a truncation.
@@ -36,6 +39,33 @@ type overwrite struct {
 type directoryChange struct{ previous []dirEntry }
 
 const sectorBytes, pageBytes = 512, 4096
+
+// usesDisk reports whether a system call reads or changes a file or a directory.
+func (k *kernel) usesDisk(trap uintptr, c call) bool {
+	switch trap {
+	case unix.SYS_OPENAT, unix.SYS_MKDIRAT, unix.SYS_UNLINKAT, unix.SYS_RENAMEAT, unix.SYS_LINKAT:
+		return true
+	case unix.SYS_READ, unix.SYS_PREAD64, unix.SYS_GETDENTS64, unix.SYS_WRITE, unix.SYS_PWRITE64, unix.SYS_FTRUNCATE,
+		unix.SYS_FALLOCATE, unix.SYS_FSYNC, unix.SYS_FDATASYNC:
+		if d, err := k.descriptor(c.process, c.int(0)); err == 0 {
+			f, isFile := d.stream.(*file)
+			return isFile && f.disk != nil // a log belongs to the caller of Run
+		}
+	}
+	return false
+}
+
+// failOnDisk executes a system call that an unreliable disk disturbs.
+func (k *kernel) failOnDisk(trap uintptr, c call) (int, unix.Errno) {
+	if trap != unix.SYS_READ && trap != unix.SYS_PREAD64 || rand.IntN(2) == 0 {
+		return 0, unix.EIO
+	}
+	n, err := k.calls[trap].do(k, c)
+	if n > 0 {
+		c.buffer()[rand.IntN(n)] ^= 1 << rand.IntN(8)
+	}
+	return n, err
+}
 
 // record notes that the bytes in [from, to) of a file are about to be overwritten or truncated. The caller of Run has a
 // nil disk, on which all changes are durable at once.

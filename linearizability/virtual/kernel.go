@@ -128,7 +128,12 @@ func (k *kernel) Syscall(trap uintptr, args [6]uintptr, p, q unsafe.Pointer) (ui
 	if k.calls[trap].do == nil {
 		panic(fmt.Sprintf("system call %d is not simulated: add it to package virtual", trap))
 	}
-	result, err := k.calls[trap].do(k, call{k.current(), args, p, q})
+	c := call{k.current(), args, p, q}
+	if fails := c.process.machine.disk.fails; fails != nil && k.usesDisk(trap, c) && fails() {
+		result, err := k.failOnDisk(trap, c)
+		return uintptr(result), err, true
+	}
+	result, err := k.calls[trap].do(k, c)
 	return uintptr(result), err, err != realKernel
 }
 

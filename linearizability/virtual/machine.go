@@ -31,6 +31,7 @@ type Machine struct {
 	lastPort   uint16    // last ephemeral port
 
 	maxStarveSleep, clockError time.Duration // see Starve and SetClock
+	hold                       uint32        // see HoldGoroutines
 	unixRefused                bool
 }
 
@@ -63,6 +64,21 @@ func (m *Machine) LosePower() {
 // Starve(0) ends the overload.
 func (m *Machine) Starve(maxSleep time.Duration) {
 	m.maxStarveSleep = maxSleep
+	m.applyTiming()
+}
+
+// LongestHold is the longest time for which HoldGoroutines stops a goroutine.
+const LongestHold = 6 * time.Second
+
+// HoldGoroutines stops single goroutines of the machine before a lock, a send or a select, while all others continue.
+// It chooses one place in the code out of oneIn, however often the place is visited, and chooses again every four
+// seconds. HoldGoroutines(0) ends that, but the stopped goroutines stay so for up to LongestHold.
+func (m *Machine) HoldGoroutines(oneIn uint32) {
+	m.hold = oneIn
+	m.applyTiming()
+}
+
+func (m *Machine) applyTiming() {
 	for _, p := range m.kernel.processes {
 		if p.machine == m {
 			p.applyTiming(m.kernel.timing)
@@ -88,6 +104,10 @@ func (m *Machine) StallDisk(stalled bool) {
 
 // FillDisk sets whether the disk is full. On a full disk, all writes that extend a file fail with ENOSPC.
 func (m *Machine) FillDisk(full bool) { m.disk.full = full }
+
+// FailDisk makes the disk unreliable. fails is called for each system call that uses the disk, and must neither block
+// nor take a lock. If it returns true, the call fails with EIO, or a read returns one wrong bit. nil repairs the disk.
+func (m *Machine) FailDisk(fails func() bool) { m.disk.fails = fails }
 
 // ReportFreeSpace sets the free bytes that statfs reports for the disk, without failing any write. 0 restores the
 // default, which is half of the disk.

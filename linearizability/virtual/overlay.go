@@ -5,13 +5,13 @@ import (
 	"embed"
 	"errors"
 	"fmt"
-	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 
+	"github.com/cairndb/cairn/linearizability/instrument"
 	"github.com/cairndb/cairn/linearizability/mutants"
 )
 
@@ -99,9 +99,10 @@ var insertions = []insertion{
 	{"time/time.go", "\tmono -= startNano", "if runtimeIsBubbled() { mono += startNano }"},
 
 	// A goroutine belongs to the process of its creator, or of the creator of its timer.
-	{"runtime/runtime2.go", "bubble  *synctestBubble", "sim *SimProcess; simLocks int"},
+	{"runtime/runtime2.go", "bubble  *synctestBubble", "sim *SimProcess; simLocks int; simMark string"},
 	{"runtime/proc.go", "newg.bubble = callergp.bubble", "if newg.bubble != nil { newg.sim = callergp.sim }"},
-	{"runtime/proc.go", "gp.bubble = nil", "gp.sim, gp.simLocks = nil, 0"},
+	{"runtime/proc.go", "newg.bubble = callergp.bubble", "newg.simMark = callergp.simMark"},
+	{"runtime/proc.go", "gp.bubble = nil", `gp.sim, gp.simLocks, gp.simMark = nil, 0, ""`},
 	{"runtime/time.go", "type timer struct {", "sim *SimProcess; simOrder uint64"},
 	{"runtime/time.go", "t.timer.init(nil, nil)", "t.sim = getg().sim"},
 	{"runtime/time.go", "bubble.changegstatus(gp, _Gdead, _Grunning)", "gp.sim = t.sim"},
@@ -158,8 +159,8 @@ type sources map[string]string
 
 // Build builds a program that can call Run. args are those of the Go command, such as "build", "-o", "x", "./cmd/x".
 // root is the directory of the module, and dir gets the files of the overlay. planted contains the text of files that
-// differ from those in root, by absolute path; it may be nil. Build fails unless the installed release of Go is
-// supportedGo.
+// differ from those in root, by absolute path; it may be nil. The product is rewritten by package instrument. Build
+// fails unless the installed release of Go is supportedGo.
 func Build(ctx context.Context, root, dir string, planted map[string]string, args ...string) error {
 	goCommand := func(args ...string) (string, error) {
 		var stderr strings.Builder
@@ -176,8 +177,11 @@ func Build(ctx context.Context, root, dir string, planted map[string]string, arg
 		return err
 	}
 	version, goroot, _ := strings.Cut(out, "\n")
-	files := sources{}
-	maps.Copy(files, planted)
+	program, err := instrument.Rewrite(root, planted)
+	if err != nil {
+		return err
+	}
+	files := sources(program.Sources)
 	if err := errors.Join(files.patchGo(version, filepath.Join(goroot, "src")), files.patchPrograms(root)); err != nil {
 		return err
 	}
@@ -212,7 +216,7 @@ func (s sources) patchGo(version, src string) error {
 	return nil
 }
 
-// patchPrograms makes the commands importable, and gives each process its own arguments.
+// patchPrograms makes the commands importable, gives each process its own arguments, and turns all assertions on.
 func (s sources) patchPrograms(root string) error {
 	s[filepath.Join(root, "linearizability", "virtual", "patched.go")] = templateText("virtual")
 	var errs []error
@@ -228,6 +232,9 @@ func processArgs([]string) []string { return syscall.Sim.Args() }
 	// The files of cairn start that use os.Args already import syscall.
 	start := filepath.Join(root, "cmd", "cairn", "internal", "start", "*.go")
 	errs = append(errs, s.substitute(start, "os.Args", "syscall.Sim.Args()"))
+	// The build tag would also turn on the checks of Pebble, which depend on the garbage collector.
+	expensive := filepath.Join(root, "internal", "assert", "expensive_off.go")
+	errs = append(errs, s.substitute(expensive, "Expensive = false", "Expensive = true"))
 	return errors.Join(errs...)
 }
 

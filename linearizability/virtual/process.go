@@ -22,7 +22,9 @@ type schedule struct {
 	Yield, Stall uint32
 	// Stall mostly delays code that runs often. Linger adds delays to code that runs rarely: at a place that was passed
 	// n times before, a goroutine sleeps with probability 1/(Linger+n).
-	Linger     uint32
+	Linger uint32
+	// Hold stops a goroutine for up to LongestHold. Every four seconds, each place has one chance in Hold.
+	Hold       uint32
 	StallNanos int64
 	ClockNanos int64 // offset of the process's wall clock from the true time
 }
@@ -54,6 +56,18 @@ type process struct {
 	status unix.WaitStatus
 }
 
+// Process is a simulated process. Its methods neither block nor take a lock.
+type Process struct{ process *process }
+
+// Machine returns the machine on which the process runs.
+func (p Process) Machine() *Machine { return p.process.machine }
+
+// Args returns the command line.
+func (p Process) Args() []string { return p.process.args }
+
+// Ended reports whether the process has ended.
+func (p Process) Ended() bool { return p.process.hasEnded() }
+
 // handler is a channel of signal.Notify.
 type handler struct {
 	channel chan<- os.Signal
@@ -83,6 +97,7 @@ func (k *kernel) newProcess(m *Machine) *process {
 func (p *process) applyTiming(t timing) {
 	const starvedStall = 20
 	p.Yield, p.Stall, p.Linger, p.StallNanos = t.yield, t.stall, t.linger, int64(t.stallFor)
+	p.Hold = p.machine.hold
 	if p.machine == p.machine.kernel.machines[0] {
 		p.Linger = 0 // delaying the harness and its commands is not worth the cost
 	}
@@ -175,7 +190,7 @@ func (k *kernel) start(parent *process, path string, args, env []string, stdio [
 }
 
 // leakTimeout is the time that goroutines have to end after a graceful stop.
-const leakTimeout = 2 * time.Second
+const leakTimeout = LongestHold + 2*time.Second
 
 // Exit ends the calling process. It does not return.
 func (k *kernel) Exit(code int) {
@@ -184,7 +199,7 @@ func (k *kernel) Exit(code int) {
 		panic("the caller of Run must return instead of calling os.Exit")
 	}
 	if code == 0 && p.terminated {
-		for end := time.Now().Add(leakTimeout); patched.goroutines(&p.schedule) > 1; time.Sleep(leakTimeout / 100) {
+		for end := time.Now().Add(leakTimeout); patched.goroutines(&p.schedule) > 1; time.Sleep(leakTimeout / 400) {
 			if time.Now().After(end) {
 				k.leaks = append(k.leaks, p.machine.Name+" "+p.name+":\n"+strings.Join(p.stacks()[1:], "\n\n"))
 				break

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"runtime/debug"
+	"strings"
 	"syscall"
 	"time"
 )
@@ -23,6 +24,11 @@ type patchedGo struct {
 	run  func(k *kernel, seed uint64, now int64, f func())
 	wait func() // waits until all other goroutines are blocked
 	thaw func() // continues the goroutines of processes that are no longer frozen
+	// place returns a hash of the last depth calls that have led to it.
+	place func(depth int) uint64
+	// mark marks the goroutine that waits for a channel, if there is one. marked returns the caller's mark.
+	mark   func(chan<- struct{}, string) bool
+	marked func() string
 	// enter makes the calling goroutine part of a process.
 	enter      func(*schedule)
 	current    func() *schedule
@@ -134,6 +140,49 @@ func (w *World) String() string {
 	t := w.kernel.timing
 	return fmt.Sprintf("yield 1/%d, stall 1/%d and linger 1/%d for %s, sync %s, jitter %s",
 		t.yield, t.stall, t.linger, t.stallFor, t.sync, t.jitter)
+}
+
+// Current returns the process of the calling goroutine.
+func (w *World) Current() Process { return Process{w.kernel.current()} }
+
+// Place identifies the chain of calls that has led to the caller. A place that is rarely visited is rarely tested.
+func (w *World) Place() uint64 {
+	const depth = 14 // reaches from a system call through Go's library and Pebble into Cairn
+	return patched.place(depth)
+}
+
+// Wake sends a value to the goroutine that waits for a channel, if there is one. From then on, WokenBy returns the
+// reason in that goroutine, and in those that it starts.
+func (w *World) Wake(c chan<- struct{}, reason string) {
+	if patched.mark(c, reason) {
+		select {
+		case c <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// WokenBy returns the reason that Wake was given for the calling goroutine, or "".
+func (w *World) WokenBy() string { return patched.marked() }
+
+// Note adds a line to the merged log, in the name of the calling process. It takes no lock.
+func (w *World) Note(line string) { w.kernel.logLine(w.kernel.current(), line) }
+
+// Deadlocked returns the stacks of the goroutines, on all machines except Home, that wait for a lock.
+func (w *World) Deadlocked() (stacks []string) {
+	w.kernel.whenIdle(func() {
+		for _, p := range w.kernel.processes {
+			if p.Frozen || p.machine == w.Home() {
+				continue
+			}
+			for _, stack := range p.stacks() {
+				if strings.Contains(stack, " [sync.Mutex.") || strings.Contains(stack, " [sync.RWMutex.") {
+					stacks = append(stacks, p.machine.Name+" "+p.name+": "+stack)
+				}
+			}
+		}
+	})
+	return stacks
 }
 
 // Observe calls f for each Event from now on, until f returns false. f must neither block nor take a lock.
