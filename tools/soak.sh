@@ -64,6 +64,6 @@ while read -r name arguments; do
 		summary+="$name: NOT RUN, for lack of time"$'\n'
 	fi
 done < <({ printf %s "$first"; shuf <<<"$checks"; } | awk '!seen[$1]++')
-check search search FIRST="$seed" N=0 SEARCH_FLAGS="--keep-going --for $((length > SECONDS ? length - SECONDS : 1))s"
+check search search FIRST="$seed" N=0 SEARCH_FLAGS="--guided --keep-going --for $((length > SECONDS ? length - SECONDS : 1))s"
 printf '\n%s' "$summary"
 exit $status

@@ -25,8 +25,10 @@ type stageWorkload struct {
 	keyspace     cluster.Keyspace
 	splitKey     func(key []byte) []byte // as in linearizability.Kind
 
-	mu       sync.Mutex
-	workload linearizability.Workload
+	mu            sync.Mutex
+	workload      linearizability.Workload
+	outcomes      Counts
+	brokenWatches int
 }
 
 func (w *stageWorkload) next(client int, r *base.Rand) proto.Message {
@@ -39,6 +41,10 @@ func (w *stageWorkload) ended(op *linearizability.Op) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.workload.Ended(op)
+	w.outcomes.count(op.Outcome)
+	if watch, ok := op.Response.(*historypb.WatchResponse); ok && watch.Broken {
+		w.brokenWatches++
+	}
 }
 
 // clientPool contains the clients of a stage and their shared state.

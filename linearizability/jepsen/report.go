@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/linearizability"
@@ -38,6 +39,8 @@ type Report struct {
 
 	Changes cluster.Changes `json:"changes"` // range changes by nemeses
 	Ranges  int             `json:"ranges"`  // number of ranges at the end
+
+	Situations linearizability.Reach `json:"situations,omitempty"`
 
 	NemesisOperations map[string]*cluster.OperationCounts `json:"acts,omitempty"` // by nemesis
 	Stages            []StageReport                       `json:"stages"`
@@ -129,6 +132,11 @@ func (r *Report) fail(stage int, checker, format string, args ...any) {
 	if len(r.Failures) < maxFailures {
 		r.Failures = append(r.Failures, Failure{stage, checker, fmt.Sprintf(format, args...)})
 	}
+}
+
+// failFirst records a failure that is the likely cause of all others, such as the crash of a node.
+func (r *Report) failFirst(stage int, checker, what string) {
+	r.Failures = slices.Insert(r.Failures[:min(len(r.Failures), maxFailures-1)], 0, Failure{stage, checker, what})
 }
 
 // failed reports whether a stage has a failure.

@@ -108,7 +108,7 @@ func newRun(c *cluster.Cluster, o Options) *run {
 	r.meter, r.leaders = newMeter(r.start), newLeaderLog(r.start)
 	r.report = &Report{
 		Version: ReportVersion, Name: o.Name, Seed: o.Seed, Started: r.start.Round(time.Second), Nodes: c.Len(),
-		Clients: o.Clients, Limits: o.Limits, Skipped: o.Skipped,
+		Clients: o.Clients, Limits: o.Limits, Skipped: o.Skipped, Situations: linearizability.Reach{},
 	}
 	for _, w := range o.Workloads {
 		r.report.Workloads = append(r.report.Workloads, w.Name)
@@ -235,8 +235,8 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 		r.report.Admin = work
 		r.report.addViolations(wholeRun, violations)
 	}
-	for _, err := range r.cluster.Findings() {
-		r.report.fail(wholeRun, "processes", "%v", err)
+	for _, err := range slices.Backward(r.cluster.Findings()) {
+		r.report.failFirst(wholeRun, "processes", err.Error())
 	}
 	for _, n := range r.cluster.Processes() {
 		name := n.Name + ".log"
@@ -293,6 +293,11 @@ var errInterrupted = errors.New("run interrupted")
 func (r *run) saveDiagnostics(ctx context.Context, number int) {
 	if r.cluster == nil || ctx.Err() != nil {
 		return // the run was interrupted, so this is not a failure of the cluster
+	}
+	if world := r.cluster.Config.World; world != nil {
+		if stacks := world.Deadlocked(); len(stacks) > 0 {
+			r.report.failFirst(number, "no goroutine is stuck at a lock", strings.Join(stacks, "\n\n"))
+		}
 	}
 	name := fmt.Sprintf("status-%03d.txt", number)
 	if err := r.cluster.SaveDiagnostics(ctx, filepath.Join(r.Dir, name)); err != nil {

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/historypb"
+	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
 // check runs the checkers on the history of a stage. h.Ops[:carried] are operations carried over from earlier stages.
@@ -33,6 +34,25 @@ func (r *run) check(number int, works []*stageWorkload, h *linearizability.Histo
 	rep.Checked = len(own)
 	rep.Operations = countOutcomes(own)
 	rep.Events = countWatchEvents(own)
+}
+
+// countSituations records which of their situations the workloads of a stage have reached.
+func (r *run) countSituations(works []*stageWorkload, changes cluster.Changes) {
+	for i, w := range works {
+		if w.keyspace.Group != nil { // the database has its own totals: see cluster.CutTotals and cluster.Roles
+			continue
+		}
+		counts := map[linearizability.Situation]int{
+			linearizability.Splitting:     changes.Splits,
+			linearizability.Merging:       changes.Merges,
+			linearizability.Moving:        changes.Moves,
+			linearizability.Transferring:  changes.Transfers,
+			linearizability.UnknownWrite:  int(w.outcomes.Unknown),
+			linearizability.FailedRequest: int(w.outcomes.Failed),
+			linearizability.BrokenWatch:   w.brokenWatches,
+		}
+		r.report.Situations.Count(r.Workloads[i], func(s linearizability.Situation) bool { return counts[s] > 0 })
+	}
 }
 
 // countWatchEvents returns the number of events of watches.

@@ -59,6 +59,7 @@ func (r *run) finishChores(ctx context.Context) {
 	c.RecordRecovery() // from the formation, if the run has no rounds
 	if c.Machines != nil && !r.skipIdle {
 		check("the cluster becomes idle", func() error { return c.AwaitQuiet(ctx) })
+		check("no sleeping loop has work", func() error { return c.CheckNoMissedSignal(ctx) })
 	}
 	c.FaultFreeSince.Store(0) // a finale may inject faults
 	for _, task := range slices.Concat(r.Chores, r.Finale) {

@@ -69,6 +69,18 @@ func (r *recorder) recordReturn(op *linearizability.Op, o linearizability.Outcom
 	r.keepError(r.writer.Return(op))
 }
 
+// lastFailure describes the latest request that has returned without success.
+func (r *recorder) lastFailure() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, op := range slices.Backward(r.history.Ops) {
+		if op.Err != "" {
+			return fmt.Sprintf("%s, for %T %.200v", op.Err, op.Request, fmt.Sprint(op.Request))
+		}
+	}
+	return "none"
+}
+
 func (r *recorder) keepError(err error) {
 	if r.err == nil {
 		r.err = err

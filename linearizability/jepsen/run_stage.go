@@ -73,6 +73,7 @@ func (r *run) runStage(ctx context.Context, s stage) bool {
 		r.cluster.Cutter.ReviewHistory(record.history.Ops)
 	}
 	r.check(s.Number, pool.workloads, &record.history, carried, &rep)
+	r.countSituations(pool.workloads, rep.Changes)
 	r.report.Stages = append(r.report.Stages, rep)
 	r.Logger.Info("stage ended",
 		"number", s.Number, "name", s.Name, "ok", rep.Operations.OK, "failed", rep.Operations.Failed,
@@ -337,8 +338,8 @@ func (r *run) awaitRecovery(ctx context.Context, pool *clientPool) error {
 		if ctx.Err() != nil {
 			return errInterrupted
 		}
-		return fmt.Errorf("%s after the heal, %d of %d clients have not succeeded",
-			r.Limits.Recovery, pool.notRecovered(), r.Clients)
+		return fmt.Errorf("%s after the heal, %d of %d clients have not succeeded; the last error: %s",
+			r.Limits.Recovery, pool.notRecovered(), r.Clients, pool.recorder.lastFailure())
 	}
 	for i := range pool.endpoints() {
 		if err := pool.waitServes(limit, i, cluster.DefaultKeyspace(), []byte(cluster.ProbeKey)); err != nil {

@@ -37,7 +37,7 @@ func newFakeRun(t *testing.T, fakes []*fakeNode) (*run, *counting) {
 		waitReplicated:    func(context.Context) error { return nil },
 		waitIndexComplete: func(context.Context) ([]*clusterpb.IndexedRange, error) { return nil, nil },
 		start:             time.Now(),
-		report:            &Report{},
+		report:            &Report{Situations: linearizability.Reach{}},
 	}
 	r.meter, r.leaders = newMeter(r.start), newLeaderLog(r.start)
 	return r, w

@@ -43,6 +43,10 @@ type Scenario struct {
 	Chores          []string         `json:"chores,omitempty"`
 	Rounds          []Round          `json:"rounds"`
 	Finale          []string         `json:"finale,omitempty"` // chores that run only after the last fault
+	// Limits gives other values to limits of the product: see instrument.Limit. The seed also varies VariedPercent of
+	// the remaining limits.
+	Limits        map[string]int64 `json:"limits,omitempty"`
+	VariedPercent int64            `json:"varied_percent,omitempty"`
 	// SkipIdle omits the check that the cluster becomes idle, which takes longer than the rest of a short scenario.
 	SkipIdle bool `json:"skip_idle,omitempty"`
 }
@@ -76,14 +80,20 @@ func Draw(seed uint64, nodes int) Scenario {
 	if nodes > 0 {
 		s.Nodes = nodes
 	}
-	for _, k := range cluster.Sample(r, workloads.Kinds(), 1+r.Int63n(2)) {
+	kinds := workloads.Kinds()
+	if cluster.OneIn(r, 6) { // only these permit automatic splits and compactions
+		kinds = slices.DeleteFunc(kinds, func(k linearizability.Kind) bool {
+			return !slices.Contains(tolerantWorkloads, k.Name)
+		})
+	}
+	for _, k := range cluster.Sample(r, kinds, 2+r.Int63n(2)) {
 		s.Workloads = append(s.Workloads, k.Name)
 	}
 	if onShards := cluster.OneOf(r, s.Database.Workloads()...); s.Database != "" &&
 		!slices.Contains(s.Workloads, onShards) {
 		s.Workloads[0] = onShards
 	}
-	if s.Database == "" && seed%2 == 0 {
+	if s.Database == "" && seed%4 == 0 {
 		s.Clients = 4 * len(s.Workloads) // two clients of each workload share batches
 	}
 	s.drawSettings(r)
@@ -91,13 +101,15 @@ func Draw(seed uint64, nodes int) Scenario {
 	if s.Database != "" && !slices.Contains(s.Chores, chore.ShardCommands) && cluster.OneIn(r, 2) {
 		s.Chores[0] = chore.ShardCommands // favor this chore, because few scenarios can run it
 	}
-	s.Finale = s.drawChores(r, chore.All(), 3)
+	s.Finale = s.drawChores(r, chore.All(), 1)
 	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
 	finales := slices.DeleteFunc(chore.Finales(), func(c chore.Chore) bool { return r.Int63n(100) >= c.Percent })
 	s.Finale = append(s.Finale, s.drawChores(r, finales, 1)...)
 	s.drawRounds(r)
 	s.drawFormation(r)
 	s.FailoverMillis = cluster.OneOf(r, nil, nil, new(uint64(0)), new(uint64(r.Int63n(6000))))
+	s.addBackground()
+	s.addInsideFaults()
 	return s
 }
 
@@ -122,7 +134,7 @@ func drawSize(r *base.Rand) int {
 	if cluster.OneIn(r, 25) {
 		return 6 + int(r.Int63n(4))
 	}
-	return cluster.OneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 5)
+	return cluster.OneOf(r, 3, 3, 3, 3, 4, 4, 4, 4, 5) // replicas can move only if there are more than three
 }
 
 func (s *Scenario) drawSettings(r *base.Rand) {
@@ -159,7 +171,7 @@ func (s *Scenario) drawChores(r *base.Rand, all []chore.Chore, n int64) (names [
 }
 
 func (s *Scenario) drawRounds(r *base.Rand) {
-	all, _ := runnable(nemesis.All(), s.missingCapabilities())
+	all, _ := runnable(nemesis.Outside(), s.missingCapabilities())
 	faults := cluster.Sample(r, slices.DeleteFunc(slices.Clone(all), nemesis.NeedsHealth), 2+r.Int63n(4))
 	changes := slices.DeleteFunc(slices.Clone(all), func(n nemesis.Nemesis) bool { return !nemesis.NeedsHealth(n) })
 	changes = cluster.Sample(r, changes, 1+r.Int63n(2))
@@ -171,7 +183,7 @@ func (s *Scenario) drawRounds(r *base.Rand) {
 		return !slices.Contains(n.Needs, cluster.Agents)
 	})
 	faults = append(faults, cluster.Sample(r, ofAgents, 2)...) // favor these too, because few scenarios can run them
-	rounds := 4 + int(r.Int63n(3))
+	rounds := 3 + int(r.Int63n(3))
 	for i, recovered := 0, true; i < rounds; i++ {
 		round := Round{HoldMillis: 100 << r.Int63n(7), SkipRecovery: i < rounds-1 && cluster.OneIn(r, 4)}
 		round.HoldMillis += r.Int63n(round.HoldMillis)
@@ -405,6 +417,9 @@ func (s Scenario) String() string {
 	}
 	if s.Splits.Enabled() {
 		fmt.Fprintf(&b, "splits %+v\n", s.Splits)
+	}
+	if len(s.Limits) > 0 {
+		fmt.Fprintf(&b, "limits %v\n", s.Limits)
 	}
 	fmt.Fprintf(&b, "formation %v, first chores %v\n", s.Formation.Nemeses, s.FirstChores)
 	fmt.Fprintf(&b, "workloads %v, chores %v, finale %v\nrounds:", s.Workloads, s.Chores, s.Finale)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"iter"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -16,6 +17,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 )
 
@@ -26,6 +28,9 @@ type Search struct {
 	Workers int
 	// Twice plays each scenario a second time with a different GOGC, and fails the scenario if the two hashes differ.
 	Twice bool
+	// Guided replaces every second scenario by a variation of an earlier one that has reached something rare. What a
+	// seed does then depends on the earlier seeds, so only its scenario file can replay it.
+	Guided bool
 	// OnResult is called after each scenario, by one goroutine at a time. If it returns false, no further
 	// scenario starts.
 	OnResult func(s Scenario, out *Outcome, sum *Summary) bool
@@ -36,16 +41,18 @@ type Summary struct {
 	Played       int
 	Failed       []uint64 // seeds
 	Virtual, CPU time.Duration
+	Faulty       time.Duration // see Outcome
+	Situations   linearizability.Reach
 	Roles        cluster.Roles     // of the scenarios with a witness
 	Cuts         cluster.CutTotals // of the scenarios with splits
 	Batched      uint64            // see StageReport
 	Combined     uint64            // see StageReport
-	reached      map[string]bool   // log messages
+	corpus       corpus
 }
 
 // Run plays scenarios until there are no more, or OnResult ends the search. After an error, the summary is incomplete.
 func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summary, error) {
-	sum, more := &Summary{Cuts: cluster.CutTotals{}, reached: make(map[string]bool)}, true
+	sum, more := &Summary{Cuts: cluster.CutTotals{}, Situations: linearizability.Reach{}, corpus: corpus{}}, true
 	var mu sync.Mutex
 	next, stop := iter.Pull(scenarios)
 	defer stop()
@@ -53,6 +60,9 @@ func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summar
 		mu.Lock()
 		defer mu.Unlock()
 		scenario, ok := next()
+		if ok && s.Guided && scenario.Seed%2 == 1 {
+			scenario = sum.corpus.vary(scenario)
+		}
 		return scenario, ok && more
 	}
 	workers, ctx := errgroup.WithContext(ctx)
@@ -82,7 +92,8 @@ func (s *Search) play(ctx context.Context, scenario Scenario) (*Outcome, error) 
 	out, err := s.Player.Play(ctx, scenario, dir)
 	if err == nil && s.Twice {
 		var second *Outcome
-		other := &Player{Binary: s.Player.Binary, Env: append(slices.Clone(s.Player.Env), "GOGC=130")}
+		other := *s.Player
+		other.Env = append(slices.Clone(other.Env), "GOGC=130")
 		second, err = other.Play(ctx, scenario, filepath.Join(dir, "second"))
 		if err == nil && second.Hash != out.Hash {
 			what := fmt.Sprintf("hashes %s and %s: compare %s with second/%[3]s", out.Hash, second.Hash, logFile)
@@ -106,9 +117,14 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 	if out.Roles != nil {
 		sum.Roles.Add(out.Roles)
 	}
-	for _, message := range out.Reached {
-		sum.reached[message] = true
-	}
+	sum.Faulty += out.Faulty
+	sum.Situations.Add(out.Situations)
+	sum.corpus.add(&out.Scenario, out.Reached)
+}
+
+// NotEntered returns those of the given error branches that no scenario has entered.
+func (sum *Summary) NotEntered(branches []string) []string {
+	return slices.DeleteFunc(slices.Clone(branches), func(position string) bool { return sum.corpus[position] != nil })
 }
 
 // logCall matches a call of a logger with a constant message.
@@ -126,7 +142,7 @@ func (sum *Summary) Unreached(root string) (unreached []string, all int, err err
 		text, err := fs.ReadFile(tree, path)
 		for _, at := range logCall.FindAllSubmatchIndex(text, -1) {
 			all++
-			if message := string(text[at[2]:at[3]]); !sum.reached[message] {
+			if message := string(text[at[2]:at[3]]); sum.corpus[message] == nil {
 				line := 1 + bytes.Count(text[:at[0]], []byte("\n"))
 				unreached = append(unreached, fmt.Sprintf("%s:%d: %s", path, line, message))
 			}
@@ -175,6 +191,13 @@ func (s Scenario) reductions() (all []Scenario) {
 	half := len(s.Rounds) / 2
 	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[:half] })
 	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[half:] })
+	limits := slices.Sorted(maps.Keys(s.Limits))
+	for _, dropped := range [][]string{limits, limits[:len(limits)/2], limits[len(limits)/2:]} {
+		add(len(dropped) > 0, func(s *Scenario) {
+			s.Limits = maps.Clone(s.Limits)
+			maps.DeleteFunc(s.Limits, func(name string, _ int64) bool { return slices.Contains(dropped, name) })
+		})
+	}
 	add(s.Nodes > cluster.Zones, func(s *Scenario) { s.Nodes = cluster.Zones })
 	add(s.Database != "", func(s *Scenario) { s.Database = "" })
 	add(s.Topology.Observers > 0, func(s *Scenario) { s.Nodes, s.Topology.Observers = s.Nodes-s.Topology.Observers, 0 })

@@ -26,12 +26,13 @@ func DrawWithSplits(seed uint64) Scenario {
 		s.Workloads = []string{cluster.AsyncWorkload}
 	}
 	s.drawCutRounds(r)
+	s.addInsideFaults()
 	s.SkipIdle = !cluster.OneIn(r, 5)
 	return s
 }
 
 func (s *Scenario) drawCutRounds(r *base.Rand) {
-	all, _ := runnable(nemesis.All(), s.missingCapabilities())
+	all, _ := runnable(nemesis.Outside(), s.missingCapabilities())
 	aimed, _ := runnable(nemesis.AtCuts(), s.missingCapabilities())
 	faults := slices.DeleteFunc(slices.Clone(all), nemesis.NeedsHealth)
 	changes := slices.DeleteFunc(all, func(n nemesis.Nemesis) bool { return !nemesis.NeedsHealth(n) })

@@ -40,6 +40,7 @@ func DrawWithWitness(seed uint64) Scenario {
 		s.Chores = []string{cluster.OneOf(r, "inspect", "config")}
 	}
 	s.drawWitnessRounds(r)
+	s.addInsideFaults()
 	return s
 }
 
@@ -48,7 +49,7 @@ func (s *Scenario) drawWitnessRounds(r *base.Rand) {
 		possible, _ := runnable(from, s.missingCapabilities())
 		return cluster.OneOf(r, possible...).Name
 	}
-	anyFaults := slices.DeleteFunc(nemesis.All(), nemesis.NeedsHealth)
+	anyFaults := slices.DeleteFunc(nemesis.Outside(), nemesis.NeedsHealth)
 	add := func(skipRecovery bool, nemeses ...string) {
 		hold := 100 + r.Int63n(100<<r.Int63n(7))
 		if cluster.OneIn(r, 16) {

@@ -2,11 +2,11 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
 	"math"
-	"os"
 	"path/filepath"
 	"runtime"
 	"slices"
@@ -24,15 +24,12 @@ import (
 type buildFlags struct {
 	dir   string
 	plant string // name of a bug from linearizability/mutants to build into the nodes
-	cover bool
 }
 
 func (f *buildFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.dir, "report", filepath.Join("out", "virtual"), "`DIR` for the reports, and for the binary")
 	c.Flags().StringVar(&f.plant, "plant", "",
 		"build the nodes with a planted bug; `NAME` is a patch in "+mutants.Dir)
-	c.Flags().BoolVar(&f.cover, "cover", false,
-		"write coverage of node/... to DIR/cover, where DIR is --report; a search also lists unreached log messages")
 }
 
 // replayCommand returns the command that replays a report. It repeats the flags that change the code, because they
@@ -41,9 +38,6 @@ func (f *buildFlags) replayCommand(report string) string {
 	command := "jepsen replay " + filepath.Join(report, "scenario.json")
 	if f.plant != "" {
 		command += " --plant " + f.plant
-	}
-	if f.cover {
-		command += " --cover"
 	}
 	return command
 }
@@ -57,17 +51,12 @@ func (f *buildFlags) build(ctx context.Context) (*jepsen.Player, error) {
 	if err != nil {
 		return nil, err
 	}
-	player, err := jepsen.Build(ctx, root, f.dir, planted, f.cover)
+	player, err := jepsen.Build(ctx, root, f.dir, planted)
 	if err != nil {
 		return nil, err
 	}
 	player.Env = env
-	if f.cover {
-		dir := filepath.Join(filepath.Dir(player.Binary), "cover")
-		player.Env = append(player.Env, "GOCOVERDIR="+dir)
-		err = os.MkdirAll(dir, 0o755)
-	}
-	return player, err
+	return player, nil
 }
 
 // plantedBug returns the changed files and the environment for --plant. They are those of the command mutants, so that
@@ -100,7 +89,8 @@ type searchFlags struct {
 	length, cpu      time.Duration
 	twice, keepGoing bool
 	verbose, witness bool
-	splits           bool
+	splits, guided   bool
+	cover            bool
 }
 
 func newSearch(out io.Writer) *cobra.Command {
@@ -116,7 +106,7 @@ Run it in the source tree. The first run compiles every package again, which tak
 		Example: `  jepsen search --seeds 100
   jepsen search --seeds 1000 --witness
   jepsen search --seeds 1000 --splits --keep-going
-  jepsen search --first 5000 --for 1h --keep-going
+  jepsen search --first 5000 --for 1h --keep-going --guided
   jepsen search --seeds 20 linearizability/jepsen/testdata/scenarios/*.json
   jepsen search --plant reading-late-unlock --cpu 5m`,
 		RunE: func(c *cobra.Command, files []string) error { return f.run(c.Context(), out, files) },
@@ -131,6 +121,8 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs.BoolVar(&f.witness, "witness", false,
 		"draw only clusters whose shard group has a witness, such as 2+1 and 2+2+1")
 	fs.BoolVar(&f.splits, "splits", false, "draw only clusters whose shards split and merge")
+	fs.BoolVar(&f.guided, "guided", false, "replace every second seed by a variation of one that reached rare code")
+	fs.BoolVar(&f.cover, "cover", false, "list the log messages and the error branches that no seed has reached")
 	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
 	fs.BoolVar(&f.twice, "twice", false, "run each seed twice, and fail if the runs differ")
 	fs.BoolVar(&f.keepGoing, "keep-going", false, "continue after a failure")
@@ -155,7 +147,8 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	if err != nil {
 		return err
 	}
-	start, search := time.Now(), &jepsen.Search{Player: player, Dir: f.dir, Workers: f.workers, Twice: f.twice}
+	start := time.Now()
+	search := &jepsen.Search{Player: player, Dir: f.dir, Workers: f.workers, Twice: f.twice, Guided: f.guided}
 	search.OnResult = func(s jepsen.Scenario, o *jepsen.Outcome, sum *jepsen.Summary) bool {
 		if len(o.Failures) > 0 {
 			printOutcome(out, s, o, 1 /* maxFailures */)
@@ -169,6 +162,9 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	sum, err := search.Run(ctx, scenarios)
 	fmt.Fprintf(out, "%d of %d seeds failed %v; %.1f virtual hours in %.1f CPU minutes\n",
 		len(sum.Failed), sum.Played, sum.Failed, sum.Virtual.Hours(), sum.CPU.Minutes())
+	notEntered, branches := sum.NotEntered(player.Program.Branches), len(player.Program.Branches)
+	fmt.Fprintf(out, "nemeses were active for %.1f hours; %d of %d error branches in node/... were entered\n",
+		sum.Faulty.Hours(), branches-len(notEntered), branches)
 	if sum.Batched > 0 {
 		fmt.Fprintf(out, "%d operations were sent on streams of batches; %d shared a batch during a fault\n",
 			sum.Batched, sum.Combined)
@@ -179,12 +175,17 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	if len(sum.Cuts) > 0 {
 		fmt.Fprintln(out, sum.Cuts)
 	}
-	if idle := sum.Cuts.Check(len(files) == 0); err == nil && idle != nil {
+	idle := sum.Cuts.Check(len(files) == 0)
+	if len(files) == 0 && !f.witness && !f.splits {
+		idle = errors.Join(idle, sum.Situations.Check())
+	}
+	if err == nil && idle != nil {
 		fmt.Fprintln(out, "FAILED:", idle)
 		err = errNotPassed
 	}
-	if err == nil && f.cover {
-		err = printUnreached(out, sum)
+	if f.cover {
+		fmt.Fprintf(out, "these error branches were never entered:\n%s\n", strings.Join(notEntered, "\n"))
+		err = errors.Join(err, printUnreached(out, sum))
 	}
 	if err == nil && len(sum.Failed) > 0 {
 		err = errNotPassed
@@ -290,9 +291,9 @@ func replay(
 	ctx context.Context, out io.Writer, p *jepsen.Player, s jepsen.Scenario, dir string, shrinkFor time.Duration,
 ) error {
 	show := func(s jepsen.Scenario, dir string) (*jepsen.Outcome, error) {
-		fmt.Fprintln(out, s)
 		o, err := p.Play(ctx, s, dir)
 		if err == nil {
+			fmt.Fprintln(out, o.Scenario)
 			printOutcome(out, s, o, len(o.Failures))
 			fmt.Fprintf(out, "%s: scenario.json, merged.log, index.html\n", dir)
 		}
@@ -305,7 +306,7 @@ func replay(
 	limit, cancel := context.WithTimeout(ctx, shrinkFor)
 	defer cancel()
 	steps, dir := 0, filepath.Join(dir, "shrunk")
-	s = p.Shrink(limit, s, o.Failures[0].Checker, dir, func(s jepsen.Scenario) {
+	s = p.Shrink(limit, o.Scenario, o.Failures[0].Checker, dir, func(s jepsen.Scenario) {
 		steps++
 		fmt.Fprintf(out, "shrunk to %d nodes, %d rounds, %d workloads and %d chores\n",
 			s.Nodes, len(s.Rounds), len(s.Workloads), len(s.Chores))

@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/linearizability/instrument"
 	"github.com/cairndb/cairn/linearizability/mutants"
 )
 
@@ -71,6 +72,10 @@ func run(ctx context.Context, o options) error {
 		return err
 	}
 	defer b.close()
-	r := &replay{options: o, root: root, builder: b}
+	product, err := instrument.Rewrite(root, nil /* changed */)
+	if err != nil {
+		return err
+	}
+	r := &replay{options: o, root: root, product: product, builder: b}
 	return r.run(ctx, os.Stdout, chosen)
 }

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/cairndb/cairn/linearizability/instrument"
 	"github.com/cairndb/cairn/linearizability/mutants"
 )
 
@@ -35,6 +36,7 @@ const missedShare = 10
 type replay struct {
 	options
 	root     string
+	product  *instrument.Program
 	builder  *builder
 	controls memo[controlKey, outcome] // the outcomes without a bug
 }
@@ -134,7 +136,7 @@ func (r *replay) search(ctx context.Context, m *mutants.Mutant) (res result, _ e
 		}
 		t := simTrial(seed)
 		if m.Virtual {
-			t = virtualTrial(r.root, m.Scenario, seed)
+			t = virtualTrial(r.root, r.product, m.Scenario, seed)
 		}
 		err := r.try(ctx, t, m, &res)
 		if err == nil && res.failure != "" && r.record {

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/linearizability/instrument"
 	"github.com/cairndb/cairn/linearizability/jepsen"
 	"github.com/cairndb/cairn/linearizability/mutants"
 	"github.com/cairndb/cairn/linearizability/virtual"
@@ -101,7 +102,7 @@ func simTrial(seed uint64) trial {
 }
 
 // virtualTrial returns the trial for a seed of a virtual cluster. Without a scenario file, the seed draws the scenario.
-func virtualTrial(root, file string, seed uint64) trial {
+func virtualTrial(root string, product *instrument.Program, file string, seed uint64) trial {
 	run := func(ctx context.Context, binary string, env []string) (outcome, error) {
 		dir, err := os.MkdirTemp(filepath.Dir(binary), "report")
 		if err != nil {
@@ -115,7 +116,7 @@ func virtualTrial(root, file string, seed uint64) trial {
 			}
 			s.Seed = seed
 		}
-		played, err := (&jepsen.Player{Binary: binary, Env: env}).Play(ctx, s, dir)
+		played, err := (&jepsen.Player{Binary: binary, Program: product, Env: env}).Play(ctx, s, dir)
 		if err != nil {
 			return outcome{}, err
 		}

@@ -98,12 +98,16 @@ func (m *mirror) saveLocally(ctx context.Context, file string) error {
 func Finales() []Chore {
 	return []Chore{
 		{Name: "extremes", About: "uses the longest keys and values, and backs them up", Do: useExtremes, Percent: 12},
+		{Name: "expiries", About: "waits for rollouts, holds, tokens and history to expire", Do: awaitExpiries,
+			Percent: 15},
 		{Name: "outage", About: "uses some ranges while others have no quorum", Do: surviveOutage,
 			Needs: []cluster.Capability{cluster.Virtual}, Percent: 12},
 		{Name: "recover", About: "loses most machines, and follows the docs to recover", Do: recoverCluster,
 			Needs: []cluster.Capability{cluster.Virtual, cluster.NoDatabase}, Percent: 45},
 		{Name: "recover-shard", About: "loses most copies of a shard, and runs cairn shard recover", Do: recoverShard,
 			Needs: needsSpareShard(), Percent: 45},
+		{Name: "random-requests", About: "calls every method of the API with random arguments", Do: sendRandomRequests,
+			Needs: []cluster.Capability{cluster.Virtual}, Percent: 25},
 		{Name: "replace-ca", About: "invalidates all certificates with cairn ca rotate --now", Do: replaceCA,
 			Needs: []cluster.Capability{cluster.Secure}, Percent: 30},
 	}

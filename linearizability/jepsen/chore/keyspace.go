@@ -471,7 +471,7 @@ func (m *mirror) compactAndDrop(ctx context.Context, first int64, ended <-chan e
 	if err := m.retry(ctx, "read after a compaction", func() error { return m.compare(ctx, m.kv) }); err != nil {
 		return err
 	}
-	if err := m.drop(ctx); err != nil {
+	if err := m.dropAndAwaitRanges(ctx); err != nil {
 		return err
 	}
 	select {

@@ -220,7 +220,7 @@ func (o *operator) holds(row row, state string) bool {
 
 // read returns the state of a view. It retries, because some nodes may be down.
 func (o *operator) read(ctx context.Context, v view) (string, error) {
-	ctx, cancel := o.cluster.WithTimeout(ctx, confirmTimeout)
+	ctx, cancel := o.cluster.WithTimeout(cluster.RequireCurrent(ctx), confirmTimeout)
 	defer cancel()
 	if v.line == "" {
 		return o.readSpareShard(ctx)

@@ -94,11 +94,12 @@ type Cluster struct {
 	OperationsMeddled atomic.Bool // a nemesis has paused, resumed or cancelled operations that it did not start
 
 	binary      string
-	network     *network       // nil on the loopback interface, and in virtual time
-	links       links          // nil on the loopback interface
-	steps       map[string]int // occurrences of each log message and file change, by StepName
-	sockets     string         // directory with short links to the nodes' directories
-	clockFaults atomic.Bool    // a nemesis has changed a clock, which then stays wrong
+	network     *network                   // nil on the loopback interface, and in virtual time
+	links       links                      // nil on the loopback interface
+	steps       map[string]int             // occurrences of each log message and file change, by StepName
+	signals     map[chan<- struct{}]signal // the channels that have woken loops
+	sockets     string                     // directory with short links to the nodes' directories
+	clockFaults atomic.Bool                // a nemesis has changed a clock, which then stays wrong
 
 	mu         sync.Mutex
 	operations operationCounts

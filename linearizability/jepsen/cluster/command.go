@@ -64,6 +64,16 @@ func ExitCode(err error) int {
 	return 0
 }
 
+// staleWarning is part of what cairn prints if it has fallen back to a stale read.
+const staleWarning = "this output may be out of date"
+
+type currentKey struct{}
+
+// RequireCurrent returns a context in which a command fails if it warns that its output may be out of date.
+func RequireCurrent(ctx context.Context) context.Context {
+	return context.WithValue(ctx, currentKey{}, true)
+}
+
 // Command runs cairn, and returns its standard output. The end of ctx interrupts it.
 func (c *Cluster) Command(ctx context.Context, args ...string) (string, error) {
 	var out, errOut bytes.Buffer
@@ -82,6 +92,7 @@ func (c *Cluster) Command(ctx context.Context, args ...string) (string, error) {
 	// An unknown node is no mistake in the arguments, because the node may have left the cluster.
 	case failure.code == ExitUsage && !strings.Contains(failure.output, "unknown node"):
 		c.RecordViolation("commands accept valid arguments", "%v", failure)
+	case failure.code == 0 && ctx.Value(currentKey{}) != nil && strings.Contains(failure.output, staleWarning):
 	case failure.code == 0:
 		return out.String(), nil
 	}

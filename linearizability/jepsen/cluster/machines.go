@@ -35,6 +35,8 @@ func (c *Cluster) addMachines(nodes int) (addresses []string) {
 	c.links = virtualLinks{c}
 	c.countSteps()
 	c.detectFalseFailures()
+	c.auditLeases()
+	c.recordSignals()
 	for from := range nodes {
 		for to := range nodes {
 			_ = c.Unshape(from, to) // sets the latency, and never fails

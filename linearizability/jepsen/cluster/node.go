@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -36,7 +37,7 @@ type Node struct {
 	Agent      *Node            // the database's process; nil unless shardkv runs as a separate process
 	Postgres   *PostgresMachine // nil without PostgreSQL
 
-	DiskFull atomic.Bool // the disk is full, so a newly started process may exit too
+	DiskFails atomic.Bool // the disk is full or fails, so a newly started process may exit too
 
 	mu            sync.Mutex
 	cmd           *exec.Cmd
@@ -98,7 +99,7 @@ func (n *Node) Start() error {
 		return fmt.Errorf("%s: %w", n.Name, err)
 	}
 	done := make(chan struct{})
-	n.cmd, n.done, n.exitRequested, n.exitExpected, n.paused = cmd, done, false, n.DiskFull.Load(), false
+	n.cmd, n.done, n.exitRequested, n.exitExpected, n.paused = cmd, done, false, n.DiskFails.Load(), false
 	go n.wait(cmd, done)
 	return nil
 }
@@ -122,6 +123,43 @@ func (n *Node) expectExitIf(expected bool) {
 	n.mu.Lock()
 	n.exitExpected = n.exitExpected || expected
 	n.mu.Unlock()
+}
+
+// RestartAfterExits permits the process to exit by itself, and looks at each interval whether it must be started again.
+// stop ends both.
+func (n *Node) RestartAfterExits(ctx context.Context, interval time.Duration) (stop func() error) {
+	n.mu.Lock()
+	mayExit := n.exitExpected // because of another fault
+	n.exitExpected = true
+	n.mu.Unlock()
+	failedBefore := n.DiskFails.Swap(true)
+	restart := func() error {
+		n.mu.Lock()
+		exited := n.cmd != nil && !n.running() && !n.exitRequested
+		n.mu.Unlock()
+		if exited {
+			return n.Start()
+		}
+		return nil
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	ended := make(chan error, 1)
+	go func() {
+		var err error
+		for err == nil && Sleep(ctx, interval) {
+			err = restart()
+		}
+		ended <- err
+	}()
+	return func() error {
+		cancel()
+		err := errors.Join(<-ended, restart())
+		n.DiskFails.Store(failedBefore)
+		if !mayExit {
+			n.RevokeExpectedExit()
+		}
+		return err
+	}
 }
 
 // End sends a signal to the node, then to its agent, and waits until each has ended. PostgreSQL is killed.
@@ -159,7 +197,11 @@ func (n *Node) EndProcess(s syscall.Signal) error {
 	case <-done:
 		return nil
 	case <-late.C:
-		return fmt.Errorf("%s did not exit within %s after %s", n.Name, endTimeout, s)
+		if s == syscall.SIGTERM {
+			err = n.EndProcess(syscall.SIGQUIT)
+		}
+		return errors.Join(err, fmt.Errorf("%s did not exit within %s after %s; its stacks are in %[1]s.log",
+			n.Name, endTimeout, s))
 	}
 }
 

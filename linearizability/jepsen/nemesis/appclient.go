@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -118,7 +119,9 @@ func appRequest(ctx context.Context, client *goclient.Client, key string, n int)
 // runScripts imitates short-lived scripts: whenever a node logs something, it creates a client and sends one request.
 // Unlike the workers' client, a new client has not learned which nodes to avoid.
 func (app *appClient) runScripts(ctx context.Context, c *cluster.Cluster) {
-	for n := 0; c.AwaitStep(ctx, func(e virtual.Event) bool { return e.Output != "" }) != nil; n++ {
+	// The debug log has a line for each request, including those of the scripts.
+	logs := func(e virtual.Event) bool { return e.Output != "" && !strings.Contains(e.Output, " level=DEBUG ") }
+	for n := 0; c.AwaitStep(ctx, logs) != nil; n++ {
 		start := time.Now()
 		client, err := c.NewClient(ctx, cluster.AppKeyspaceName, cluster.DialTimeout)
 		what := "a new client"
@@ -190,9 +193,12 @@ func stopAppClient(c *cluster.Cluster, app *appClient, nemesis string) {
 }
 
 // withoutClientErrors wraps a nemesis that applications must not notice. An application client runs from before the
-// fault until after the heal, and none of its calls may fail.
+// fault until after the heal, and none of its calls may fail. Beside other nemeses, they may.
 func withoutClientErrors(name string, begin BeginFunc) BeginFunc {
 	return func(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, HealFunc, error) {
+		if !c.IsOnlyNemesis() {
+			return begin(ctx, c, r)
+		}
 		app, err := newAppClient(ctx, c)
 		if err != nil {
 			return "", nil, fmt.Errorf("start the application client: %w", err)

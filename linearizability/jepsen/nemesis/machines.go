@@ -221,11 +221,11 @@ func breakLate(fromNodes bool) BeginFunc {
 func fillMachineDisk(_ context.Context, c *cluster.Cluster, r *base.Rand) (string, HealFunc, error) {
 	i := c.RandomNode(r)
 	c.Nodes[i].ExpectExit()
-	c.Nodes[i].DiskFull.Store(true)
+	c.Nodes[i].DiskFails.Store(true)
 	c.Machines[i].FillDisk(true)
 	return "filled the disk of " + c.Nodes[i].Name, func(ctx context.Context) error {
 		c.Machines[i].FillDisk(false)
-		c.Nodes[i].DiskFull.Store(false)
+		c.Nodes[i].DiskFails.Store(false)
 		return errors.Join(c.Kill(i), c.Restart(ctx, i))
 	}, nil
 }

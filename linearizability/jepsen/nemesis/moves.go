@@ -38,7 +38,7 @@ func moveRanges(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, 
 	for range moveWorkers {
 		r := base.NewRand(r.Uint64())
 		wg.Go(func() {
-			for cluster.SleepUnlessStopped(work, stop, changePause) {
+			for cluster.SleepUnlessStopped(work, stop, changePause(c)) {
 				if r.Int63n(3) == 0 {
 					transferOnce(work, c, r)
 				} else {
@@ -69,14 +69,17 @@ func cancelMoves(ctx context.Context, c *cluster.Cluster) error {
 	return err
 }
 
-// drawRange returns a random range from the index, excluding Cairn's own ranges. It returns nil if there is none.
+// drawRange returns a random range from the index, or nil if there is none. In virtual time, that is sometimes one of
+// Cairn's own ranges, whose leaders run the schedulers and the operations.
 func drawRange(ctx context.Context, c *cluster.Cluster, r *base.Rand) (*metapb.RangeDescriptor, error) {
 	var all []*clusterpb.IndexedRange
+	own := c.Machines != nil && cluster.OneIn(r, 4)
 	err := c.CallNode(ctx, c.RandomNode(r), cluster.ChangeTimeout,
 		func(ctx context.Context, cl clusterpb.ClusterClient) error {
 			resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{})
 			all = slices.DeleteFunc(resp.GetRanges(), func(x *clusterpb.IndexedRange) bool {
-				return base.KeyspaceID(x.Descriptor_.GetKeyspaceId()) < base.KeyspaceDefault
+				isOwn := base.KeyspaceID(x.Descriptor_.GetKeyspaceId()) < base.KeyspaceDefault
+				return isOwn != own
 			})
 			return err
 		})

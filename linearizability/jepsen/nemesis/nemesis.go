@@ -25,6 +25,7 @@ const (
 	membershipClass = "F11" // also includes other faults that must begin in a healthy cluster
 	rangeClass      = "F12" // splits, merges, moves and leadership transfers
 	storageClass    = "F17"
+	insideClass     = "F18" // single calls fail, and single goroutines stop
 )
 
 // Nemesis injects one kind of fault into a running cluster.
@@ -48,11 +49,14 @@ type HealFunc = func(context.Context) error
 // DuringFormation are the nemeses that need no working cluster.
 var DuringFormation = []string{
 	"power-at-step", "kill-at-step", "pause-at-step", "starve-at-step", "isolate-at-step", "machine-disk-stall-at-step",
-	"starve-all", "late-peers", "flap",
+	"starve-all", "late-peers", "flap", FailCalls, HoldGoroutines, EngineErrors,
 }
 
 // All returns all nemeses.
-func All() []Nemesis {
+func All() []Nemesis { return slices.Concat(Outside(), Inside()) }
+
+// Outside returns all nemeses except those of Inside.
+func Outside() []Nemesis {
 	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(),
 		diskNemeses(), machineNemeses(), membershipNemeses(), OfOperators(), storeCopyNemeses(), OfRanges(),
 		shardNemeses(), SingleFaults(), Drills(), AtCuts(), postgresNemeses(), smallDiskNemeses())

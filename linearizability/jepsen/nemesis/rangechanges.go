@@ -45,9 +45,16 @@ const (
 	// changeWorkers is the number of goroutines that change ranges. With only one, an unresponsive node would block all
 	// changes.
 	changeWorkers = 3
-	// changePause is a worker's pause between changes, in which clients use the result.
-	changePause = 100 * time.Millisecond
 )
+
+// changePause returns a worker's pause between changes, in which clients use the result. The clients of a virtual
+// cluster send fewer requests.
+func changePause(c *cluster.Cluster) time.Duration {
+	if c.Machines != nil {
+		return 400 * time.Millisecond
+	}
+	return 100 * time.Millisecond
+}
 
 // change splits or merges the range that contains a key.
 type change func(ctx context.Context, cl clusterpb.ClusterClient, key []byte) (cluster.Changes, error)
@@ -72,7 +79,7 @@ func changeRanges(kinds ...change) BeginFunc {
 		for range changeWorkers {
 			r := base.NewRand(r.Uint64())
 			wg.Go(func() {
-				for cluster.SleepUnlessStopped(work, stop, changePause) {
+				for cluster.SleepUnlessStopped(work, stop, changePause(c)) {
 					changeOnce(work, c, kinds[r.Int63n(int64(len(kinds)))], r)
 				}
 			})
