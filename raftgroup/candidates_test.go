@@ -84,7 +84,7 @@ func TestQueuedCandidatesWaitForLateVotes(t *testing.T) {
 	}
 }
 
-// A message can load a new replica, and its timer can fire, before the loop is told to start it.
+// A message can load a new replica, and its timer can fire, before the loop receives its Admin event.
 func TestRepeatedCampaignTakesOneSlot(t *testing.T) {
 	l := newLone(t, nil)
 	l.world.now = l.world.now.Add(3 * time.Second)

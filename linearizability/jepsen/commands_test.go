@@ -25,7 +25,7 @@ var readOnlyCommands = []string{
 // exemptCommands change something, but the harness does not run them. The values are the reasons.
 var exemptCommands = map[string]string{
 	"ca init":          "a run is secure or insecure from its start to its end",
-	"demo kill":        "it belongs to cairn demo, which runs a cluster of its own",
+	"demo kill":        "it belongs to cairn demo, which runs a separate cluster",
 	"init":             "the nodes of a run create their cluster with --bootstrap-expect",
 	"shard merge":      "the operators of jepsen search --splits send its request through the API",
 	"shard split":      "the operators of jepsen search --splits send its request through the API",

@@ -57,7 +57,7 @@ func failureStatus(ctx context.Context, method string, err error, afterSteps boo
 	}
 	_, isAmbiguous := errors.AsType[*base.Ambiguous](err)
 	assert.Debug(!isAmbiguous || f.Kind == clusterpb.FailureKind_FAILURE_KIND_AMBIGUOUS,
-		"a client is told the outcome of a request although it is unknown")
+		"an ambiguous request is reported as a definite failure")
 	if s, derr := status.Convert(st).WithDetails(f); derr == nil {
 		return s.Err()
 	}

@@ -109,7 +109,7 @@ func (c *localCopy) callFollow(ctx context.Context, f leadership.Facts) error {
 		return err
 	}
 	assert.Debug(desc.ModeOf(f.Descriptor) == desc.ModeSelfElecting || goal.Leader.Replica != goal.Replica,
-		"a copy is told to follow itself")
+		"Follow names the copy itself as the leader")
 	if hadCopy {
 		all, err := c.group.Storage.Status(ctx, c.shard)
 		if err != nil {
@@ -145,9 +145,9 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 		return err
 	}
 	epoch := uint64(goal.Epoch)
-	assert.Debug(epoch == leadership.Epoch(f.Descriptor, f.Term), "a copy is told to lead at the epoch of another term")
-	assert.Debug(goal.Leader.Replica == goal.Replica, "a copy is told to lead in place of another one")
-	assert.Debug(!f.Descriptor.ShardLeader.GetClosed(), "a copy is told to lead at an epoch that has ended")
+	assert.Debug(epoch == leadership.Epoch(f.Descriptor, f.Term), "Lead names the epoch of another term")
+	assert.Debug(goal.Leader.Replica == goal.Replica, "Lead names another copy as the leader")
+	assert.Debug(!f.Descriptor.ShardLeader.GetClosed(), "Lead names an epoch that has ended")
 	call, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.host.wg.Go(func() {
