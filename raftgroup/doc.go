@@ -22,5 +22,6 @@
 //
 // Replica lifecycle. A ReplicaID is never reused. Messages to a replica ID below that of the local replica, or below
 // the tombstone, are dropped. Peers that have applied the removal of a replica notify it (StaleReplica). The removed
-// replica then destroys itself and leaves a tombstone.
+// replica then destroys itself and leaves a tombstone. Its node tells candidates that still ask for its vote what is
+// committed (commit.go).
 package raftgroup

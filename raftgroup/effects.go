@@ -232,6 +232,8 @@ type Append struct {
 	// Destroy, if not 0, deletes all data of the replica and stores this tombstone: this node never again accepts a
 	// replica of the range with a lower ID.
 	Destroy base.ReplicaID
+	// LastCommit, if not nil, is stored with the tombstone, and replaces an earlier one (see commit.go).
+	LastCommit *KnownCommit
 }
 
 // TruncatedState is the index and term of the last truncated entry. The log begins at Index + 1.
@@ -348,6 +350,7 @@ type LogStore interface {
 type StoredReplica struct {
 	ReplicaID  base.ReplicaID // 0 if this node has no replica
 	Tombstone  base.ReplicaID // lower IDs are dead; 0 if there is no tombstone
+	LastCommit KnownCommit    // see Append.LastCommit; only needed if this node has no replica
 	HardState  *raftpb.HardState
 	Truncated  TruncatedState
 	LastIndex  uint64 // equals Truncated.Index if the log is empty

@@ -35,6 +35,7 @@ type world struct {
 type disk struct {
 	synced, written map[base.RangeID]*diskReplica
 	tombstones      map[base.RangeID]base.ReplicaID
+	lastCommits     map[base.RangeID]KnownCommit
 }
 
 type diskReplica struct {
@@ -94,7 +95,7 @@ func descriptor(id base.RangeID, nodes ...base.NodeID) *metapb.RangeDescriptor {
 func (w *world) addNode(id base.NodeID) *testNode {
 	n := &testNode{id: id, disk: &disk{
 		synced: map[base.RangeID]*diskReplica{}, written: map[base.RangeID]*diskReplica{},
-		tombstones: map[base.RangeID]base.ReplicaID{},
+		tombstones: map[base.RangeID]base.ReplicaID{}, lastCommits: map[base.RangeID]KnownCommit{},
 	}}
 	w.nodes[id] = n
 	return n
@@ -159,12 +160,29 @@ func (w *world) crash(n *testNode) {
 
 // Load implements LogStore.
 func (d *disk) Load(id base.RangeID) (StoredReplica, error) {
-	l := StoredReplica{Tombstone: d.tombstones[id]}
+	l := StoredReplica{Tombstone: d.tombstones[id], LastCommit: d.lastCommits[id]}
 	if r := d.written[id]; r != nil {
-		l.ReplicaID, l.HardState, l.Truncated, l.Applied, l.Descriptor = r.id, r.hard, r.truncated, r.applied, r.desc
+		l.ReplicaID, l.Truncated, l.Applied, l.Descriptor = r.id, r.truncated, r.applied, r.desc
 		l.LastIndex = r.truncated.Index + uint64(len(r.entries))
+		l.HardState = r.hardStateAtStart()
 	}
 	return l, nil
+}
+
+// hardStateAtStart commits all but the last membership change in the log, like the log store of node/store.
+func (d *diskReplica) hardStateAtStart() *raftpb.HardState {
+	hard := proto.CloneOf(d.hard)
+	var previous uint64
+	for _, e := range d.entries {
+		if e.GetType() == raftpb.EntryNormal {
+			continue
+		}
+		if previous > hard.GetCommit() {
+			hard.Commit = new(previous)
+		}
+		previous = e.GetIndex()
+	}
+	return hard
 }
 
 // Descriptor implements LogStore.
@@ -281,6 +299,9 @@ func (w *world) write(n *testNode, a *Append) {
 		delete(n.disk.written, id)
 		delete(n.disk.synced, id)
 		n.disk.tombstones[id] = a.Destroy
+		if a.LastCommit != nil {
+			n.disk.lastCommits[id] = *a.LastCommit
+		}
 		// Pending results for the old replica are not reported to the new one.
 		n.applies = slices.DeleteFunc(n.applies, func(x Apply) bool { return x.Range == id })
 		n.events.Applied = slices.DeleteFunc(n.events.Applied, func(x Applied) bool { return x.Range == id })
@@ -361,6 +382,9 @@ func (w *world) apply(n *testNode) {
 			out.Removed = !slices.ContainsFunc(r.desc.Replicas, func(x *metapb.Replica) bool {
 				return base.ReplicaID(x.ReplicaId) == r.id
 			})
+			if len(ConfState(r.desc).Voters) < 3 { // like the applier of node/store
+				n.disk.synced[a.Range] = r.clone()
+			}
 		}
 		n.events.Applied = append(n.events.Applied, out)
 	}

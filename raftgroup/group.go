@@ -40,6 +40,7 @@ type group struct {
 	deferredVoteAt  base.Instant // when deferredVote, a vote request, arrived
 	noPriorPromises bool         // created by this process, so no earlier process made promises for the replica
 	failedElections int          // consecutive campaigns after which no leader was known
+	peerCommit      KnownCommit  // the latest entry that the answer to a pre-vote has named
 	campaigning     bool         // counted in Loop.candidates
 	queued          bool         // in Loop.campaignQueue
 	leading         bool         // role == StateLeader as of the last onRoleChanged
@@ -356,6 +357,9 @@ func (l *Loop) emitMessage(g *group, m *raftpb.Message) {
 		"a leader hands over while readers still have its lease")
 	g.tagHeartbeat(m)
 	g.addCommitIndex(m)
+	if m.GetType() == raftpb.MsgPreVoteResp {
+		attachCommit(m, g.knownCommit())
+	}
 	l.effects.Messages = append(l.effects.Messages, out)
 }
 

@@ -103,6 +103,7 @@ func (l *Loop) receive(m *Message) {
 		}
 	case raftpb.MsgPreVoteResp:
 		l.recordVoteRoundTrip(g)
+		g.recordPeerCommit(m)
 	case raftpb.MsgTimeoutNow:
 		if m.Raft.GetTerm() == g.term && m.FromReplica == g.fortification.replica {
 			l.defortify(g, false /* forgetLeader */) // the leader relinquished its lease before it sent this
@@ -213,6 +214,9 @@ func tombstoneFor(d *metapb.RangeDescriptor, node base.NodeID) base.ReplicaID {
 // (deferEarlyVote), unless a tombstone prevents it.
 func (l *Loop) create(m *Message) *group {
 	ld := l.loadReplica(m.Range)
+	if ld.Tombstone != MergedTombstone && l.refuseAsRemoved(m, ld.LastCommit) {
+		return nil
+	}
 	if !fromLeader(m.Raft) && ld.Tombstone != MergedTombstone {
 		if splitOverdue := l.deferEarlyVote(m); !splitOverdue {
 			return nil
@@ -274,7 +278,11 @@ func (l *Loop) destroy(g *group, tombstone base.ReplicaID, why string) {
 	l.dropStaged(g)
 	l.endLease(g, g.term)
 	l.failBarriers(g, &base.RangeMoved{Range: g.id})
-	l.effects.Appends = append(l.effects.Appends, Append{Range: g.id, Destroy: tombstone})
+	write := Append{Range: g.id, Destroy: tombstone}
+	if c := g.knownCommit(); c.Index != 0 && tombstone != MergedTombstone {
+		write.LastCommit = &c
+	}
+	l.effects.Appends = append(l.effects.Appends, write)
 	l.effects.Changes = append(l.effects.Changes, StateChange{
 		Range: g.id, Replica: g.replica, Destroyed: true, Descriptor: g.log.desc, Reason: why,
 	})

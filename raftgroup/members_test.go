@@ -75,7 +75,7 @@ func leaveJoint(d *metapb.RangeDescriptor) *change {
 }
 
 // someChange draws a legal step from d, or returns nil if there is none of the drawn kind.
-func someChange(d *metapb.RangeDescriptor, r *base.Rand, nodes int) *change {
+func someChange(d *metapb.RangeDescriptor, r *base.Rand, nodes, minVoters int) *change {
 	const learner, voter = metapb.ReplicaRole_REPLICA_ROLE_LEARNER, metapb.ReplicaRole_REPLICA_ROLE_VOTER
 	by := map[metapb.ReplicaRole][]uint64{}
 	free := []uint64{}
@@ -108,7 +108,7 @@ func someChange(d *metapb.RangeDescriptor, r *base.Rand, nodes int) *change {
 			metapb.ReplicaRole_REPLICA_ROLE_OUTGOING)
 		c.confChange.Transition = raftpb.ConfChangeTransitionJointExplicit.Enum()
 		return c.add(raftpb.ConfChangeAddNode, in).add(raftpb.ConfChangeRemoveNode, out)
-	case x < 8 && len(learners) > 0 && len(voters) < 4:
+	case x < 8 && len(learners) > 0 && len(voters) <= minVoters:
 		in := pick(learners)
 		return newChange(d).role(in, voter).add(raftpb.ConfChangeAddNode, in)
 	case x < 9 && len(learners) > 0:
@@ -116,7 +116,7 @@ func someChange(d *metapb.RangeDescriptor, r *base.Rand, nodes int) *change {
 		return newChange(d).drop(func(x *metapb.Replica) bool {
 			return x.ReplicaId == out
 		}).add(raftpb.ConfChangeRemoveNode, out)
-	case x < 10 && len(voters) > 3:
+	case x < 10 && len(voters) > minVoters:
 		out := pick(voters)
 		return newChange(d).drop(func(x *metapb.Replica) bool {
 			return x.ReplicaId == out
@@ -126,7 +126,7 @@ func someChange(d *metapb.RangeDescriptor, r *base.Rand, nodes int) *change {
 }
 
 // move runs five nodes with lost, delayed and reordered messages and crashes, while the range's replicas move between
-// them.
+// them. The range has at least one, two or three voters, depending on the seed.
 func move(t *testing.T, seed uint64) string {
 	t.Helper()
 	w, r := newWorld(seed), base.NewRand(seed)
@@ -134,7 +134,8 @@ func move(t *testing.T, seed uint64) string {
 	for id := range base.NodeID(5) {
 		w.addNode(id + 1)
 	}
-	w.place(descriptor(testRange, 1, 2, 3))
+	voters := []base.NodeID{1, 2, 3}[:1+seed%3]
+	w.place(descriptor(testRange, voters...))
 	for _, n := range w.sorted() {
 		w.start(n)
 	}
@@ -154,7 +155,7 @@ func move(t *testing.T, seed uint64) string {
 		case x < 640:
 			sent[w.propose(n, testRange, fmt.Sprint(w.seq+1), nil)] = fmt.Sprint(w.seq)
 		case x < 700:
-			w.proposeChange(n, r)
+			w.proposeChange(n, r, len(voters))
 		case x < 705:
 			n.events.Admin = append(n.events.Admin, Admin{Range: testRange, Transfer: base.ReplicaID(1 + r.Int63n(8))})
 		case x < 750:
@@ -180,12 +181,12 @@ func move(t *testing.T, seed uint64) string {
 }
 
 // proposeChange proposes a step from the leader's applied descriptor.
-func (w *world) proposeChange(n *testNode, r *base.Rand) {
+func (w *world) proposeChange(n *testNode, r *base.Rand, minVoters int) {
 	st, ok := n.loop.Status(testRange)
 	if !ok || st.Role != Leader {
 		return
 	}
-	c := someChange(n.disk.written[testRange].desc, r, len(w.nodes))
+	c := someChange(n.disk.written[testRange].desc, r, len(w.nodes), minVoters)
 	if c == nil {
 		return
 	}
@@ -298,7 +299,7 @@ func (w *world) states() string {
 }
 
 func TestMembershipChangesUnderFaults(t *testing.T) {
-	seeds := uint64(150)
+	seeds := uint64(300)
 	if testing.Short() {
 		seeds = 30
 	}

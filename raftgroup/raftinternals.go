@@ -94,6 +94,24 @@ func repeatVote(rn *raft.RawNode, self, voter base.ReplicaID, term uint64) {
 	})
 }
 
+// commitIfLogMatches makes a replica that does not lead commit its log up to an entry, if it has that entry. The
+// replica is then a follower without a leader, and keeps its term and its vote.
+//
+// Assumption: a MsgApp without entries, sent from the append thread in the present term, does that, apart from naming
+// the thread as the leader. Its response is addressed to the thread, and so to no node. The fields Commit and LogTerm
+// of a MsgPreVoteResp, which carry the entry (commit.go), mean nothing to Raft.
+func commitIfLogMatches(rn *raft.RawNode, index, logTerm uint64) {
+	_ = rn.Step(&raftpb.Message{
+		Type:    raftpb.MsgApp.Enum(),
+		From:    new(raft.LocalAppendThread),
+		Term:    new(rn.BasicStatus().GetTerm()),
+		Index:   &index,
+		LogTerm: &logTerm,
+		Commit:  &index,
+	})
+	_ = rn.ForgetLeader()
+}
+
 // noResponse is the context of heartbeats whose response is dropped. Contexts of Raft's own heartbeats are longer.
 var noResponse = []byte{0}
 

@@ -400,3 +400,18 @@ func TestRaftIgnoresCommitIndexOfHeartbeatResponse(t *testing.T) {
 	assume(t, st.GetCommit() == 3 && st.Progress[2].Match == 0, "the commit index of a heartbeat response is ignored",
 		"the status %v", st)
 }
+
+func TestMsgAppFromAppendThreadCommitsOnlyMatchingEntry(t *testing.T) {
+	const assumption = "a MsgApp from the append thread commits a matching entry, and keeps the term and the vote"
+	for logTerm, want := range map[uint64]uint64{5: 4, 4: 3} {
+		r := newRawReplica(t, 1, 2, 3)
+		entry := msgApp(5, 5, 3, 4, 3)
+		entry.From = new(uint64(2))
+		r.step(entry)
+		r.run()
+		commitIfLogMatches(r.RawNode, 4, logTerm)
+		st := r.BasicStatus()
+		assume(t, st.GetCommit() == want && st.GetTerm() == 5 && st.GetVote() == 2 && st.Lead == 0,
+			assumption, "the status %v", st)
+	}
+}

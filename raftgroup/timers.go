@@ -202,6 +202,7 @@ func (l *Loop) campaign(g *group) (started bool) {
 		l.mayHavePriorPromise(g) || !l.requestsSupport(g) || l.leaseIsLent(g.id) {
 		return false
 	}
+	g.adoptPeerCommit()
 	_ = g.rawNode.ForgetLeader() // no-op without a leader
 	_ = g.rawNode.Campaign()     // fails while conf changes are unapplied; the timer retries
 	l.markReady(g)

@@ -26,11 +26,12 @@ const (
 	storeDivergences = 'd'
 	storeRetention   = 'r'
 
-	raftDiscarded = 'd'
-	raftLocal     = 'l'
-	raftReplicaID = 'r'
-	raftShardCopy = 's'
-	raftTombstone = 't'
+	raftLastCommit = 'c'
+	raftDiscarded  = 'd'
+	raftLocal      = 'l'
+	raftReplicaID  = 'r'
+	raftShardCopy  = 's'
+	raftTombstone  = 't'
 
 	localCompacted = 'c'
 	localHardState = 'h'
@@ -138,6 +139,10 @@ func UnreplicatedSpan(r base.RangeID) Span {
 // RaftDiscarded is the key of the position in the log segments before which all entries of a range are obsolete. Like
 // the tombstone, it outlives the replica.
 func RaftDiscarded(r base.RangeID) []byte { return raftKey(raftDiscarded, r, 0) }
+
+// RaftLastCommit is the key of the last entry that a removed replica of the range knew to be committed. Like the
+// tombstone, it outlives the replica.
+func RaftLastCommit(r base.RangeID) []byte { return raftKey(raftLastCommit, r, 0) }
 
 // RaftReplicaID is the key that stores the ID of the range's local replica.
 func RaftReplicaID(r base.RangeID) []byte { return raftKey(raftReplicaID, r, 0) }

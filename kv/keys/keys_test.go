@@ -93,6 +93,7 @@ func named() map[string][]byte {
 		"log":              keys.RaftLogSpan(4).Start,
 		"replica":          keys.RaftReplicaID(4),
 		"tombstone":        keys.RaftTombstone(4),
+		"last-commit":      keys.RaftLastCommit(4),
 		"shard-part":       keys.RaftShardPart(4, 17),
 		"shard-copy":       keys.RaftShardCopy(4),
 		"raft":             keys.UnreplicatedSpan(4).Start,

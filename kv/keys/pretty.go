@@ -76,6 +76,8 @@ func prettyRaft(k []byte) string {
 		return fmt.Sprintf("/raft/%d/replica", r)
 	case k[1] == raftDiscarded && len(k) == 10:
 		return fmt.Sprintf("/raft/%d/discarded", r)
+	case k[1] == raftLastCommit && len(k) == 10:
+		return fmt.Sprintf("/raft/%d/lastcommit", r)
 	case k[1] == raftShardCopy && len(k) == 10:
 		return fmt.Sprintf("/raft/%d/shardcopy", r)
 	case k[1] == raftShardCopy && len(k) == 14:

@@ -259,6 +259,11 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 	if m.Raft == nil || !ok {
 		return
 	}
+	wasRemoved := m.FromReplica < r.tombstones[nodeRange{p.node.id, m.Range}]
+	if wasRemoved && m.Raft.GetType() == raftpb.MsgPreVoteResp && m.Raft.GetReject() {
+		r.world.count("pre-votes refused for a removed replica")
+		return // the refusal promises nothing, and only names a committed entry
+	}
 	if raw, err := d.eng.GetSynced(keys.RaftReplicaID(m.Range)); (err != nil ||
 		decodeUint64(raw) != uint64(m.FromReplica)) &&
 		!r.createdBySplit(d.eng, m) {

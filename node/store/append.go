@@ -171,6 +171,11 @@ func (a *appender) destroy(b engine.Writer, ap *raftgroup.Append) error {
 			return err
 		}
 	}
+	if c := ap.LastCommit; c != nil {
+		if err := b.Set(keys.RaftLastCommit(ap.Range), encodeKnownCommit(c)); err != nil {
+			return err
+		}
+	}
 	return b.Set(keys.RaftTombstone(ap.Range), appendUint64(nil, uint64(ap.Destroy)))
 }
 
@@ -193,6 +198,13 @@ func writeReplica(b engine.Writer, id base.RangeID, replica base.ReplicaID, inde
 	// Write the key directly, because Append.Truncate would add a range tombstone. Each new range tombstone makes
 	// Pebble's next read sort all range tombstones of the memtable again.
 	return b.Set(keys.RaftTruncated(id), appendUint64(appendUint64(nil, index), term))
+}
+
+func encodeKnownCommit(c *raftgroup.KnownCommit) (b []byte) {
+	for _, v := range []uint64{uint64(c.Replica), c.Term, c.Index, c.LogTerm} {
+		b = appendUint64(b, v)
+	}
+	return b
 }
 
 // appendUint64 appends v as eight bytes, big-endian.

@@ -184,8 +184,9 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 }
 
 // syncIfFewVoters makes a pass durable if it has changed the replicas of a range that now has fewer than three voters.
-// Otherwise a crash could undo the change on this node. The range would then need the vote of the removed replica,
-// which may have destroyed itself in the meantime. If three voters remain, they form a majority without that replica.
+// Otherwise a crash could undo the change on this node, after it has told the removed replica to destroy itself. The
+// range would then need the vote of that replica, which never learned that the change is committed (see
+// raftgroup.KnownCommit). If three voters remain, they form a majority without that replica.
 func (a *applier) syncIfFewVoters(results []apply.Result) error {
 	for i := range results {
 		applied := &results[i].Applied

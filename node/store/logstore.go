@@ -47,6 +47,9 @@ func (s *logStore) load(id base.RangeID) (raftgroup.StoredReplica, error) {
 		l.Tombstone = base.ReplicaID(tomb)
 	}
 	replica, err := readUint(s.eng, keys.RaftReplicaID(id))
+	if err == nil && replica == 0 && l.Tombstone != 0 {
+		l.LastCommit, err = readLastCommit(s.eng, id)
+	}
 	if err != nil || replica == 0 {
 		return l, err
 	}
@@ -267,6 +270,25 @@ func readTruncated(r engine.Reader, id base.RangeID) (raftgroup.TruncatedState, 
 		}
 	}
 	return raftgroup.TruncatedState{Index: index, Term: term}, nil
+}
+
+// readLastCommit is the inverse of encodeKnownCommit. It returns the zero value if nothing is stored.
+func readLastCommit(r engine.Reader, id base.RangeID) (raftgroup.KnownCommit, error) {
+	key := keys.RaftLastCommit(id)
+	v, err := r.Get(key)
+	switch {
+	case errors.Is(err, engine.ErrNotFound):
+		return raftgroup.KnownCommit{}, nil
+	case err != nil:
+		return raftgroup.KnownCommit{}, err
+	case len(v) != 4*8:
+		return raftgroup.KnownCommit{}, &base.Corruption{Where: keys.Pretty(key), Cause: errors.New("not four numbers")}
+	}
+	replica, v, _ := cutUint(v)
+	term, v, _ := cutUint(v)
+	index, v, _ := cutUint(v)
+	logTerm, _, _ := cutUint(v)
+	return raftgroup.KnownCommit{Replica: base.ReplicaID(replica), Term: term, Index: index, LogTerm: logTerm}, nil
 }
 
 // getProto reads a message into m. It returns false if there is none.

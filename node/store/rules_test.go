@@ -324,6 +324,9 @@ func TestTombstonePreventsOldReplica(t *testing.T) {
 	if ld := load(n.eng); ld.ReplicaID != 0 || ld.Tombstone <= old {
 		t.Fatalf("removed replica: got %+v, want only a tombstone above %d", ld, old)
 	}
+	if got := load(n.eng).LastCommit; got.Replica != old || got.Index <= apply.InitialIndex || got.LogTerm != got.Term {
+		t.Errorf("removed replica %d: got the last commit %+v, want its own, of the present term", old, got)
+	}
 	for _, s := range append(apply.Spans(to), keys.UnreplicatedSpan(id)) {
 		it, err := n.eng.NewIter(engine.IterOptions{Lower: s.Start, Upper: s.End})
 		must(t, err)
