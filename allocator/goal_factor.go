@@ -4,7 +4,8 @@ import "fmt"
 
 // GoalFactor adds or removes voters until a range has the replication factor that its placement asks for. If there are
 // too few nodes for the wanted number of voters, the planner stops at an odd number: a fourth voter would tolerate no
-// further failure and slow down writes. It does not remove a voter to reach an odd number.
+// further failure and slow down writes. Two of four voters also share one of three zones, whose loss then stops the
+// range. So a range that is left with an even number gives up a voter, if Placement.AtLeast allows that.
 
 // targetVoters returns how many voters the range should have, given the available nodes.
 func (s *Snapshot) targetVoters(v *view) int {
@@ -37,8 +38,16 @@ func hasWrongVoterCount(s *Snapshot, v *view) bool {
 	case v.involvesWitnesses():
 		return v.missing(Copy) != 0 || v.missing(Witness) != 0
 	default:
-		return v.voters.size > want || v.voters.size < want && v.voters.size < s.targetVoters(v)
+		return v.voters.size > want || v.voters.size < want && v.voters.size < s.targetVoters(v) ||
+			v.mayShrinkToOdd()
 	}
+}
+
+// mayShrinkToOdd reports whether the range should give up a voter if it cannot get another one. While a voter is down
+// or behind, the range needs all the others.
+func (v *view) mayShrinkToOdd() bool {
+	n := v.voters.size
+	return n < v.wantedVoters() && n > 2 && n%2 == 0 && v.mayShrink() && v.caughtUp.size == n
 }
 
 func planVoterCount(p *pass, v *view) (*proposal, reason) {
@@ -50,12 +59,19 @@ func planVoterCount(p *pass, v *view) (*proposal, reason) {
 	case v.voters.size > v.wantedVoters():
 		return p.removeExtraVoter(v)
 	}
-	return p.addMissingVoters(v)
+	change, why := p.addMissingVoters(v)
+	if change == nil && (why == reasonNoNode || why == reasonConstraints) && v.mayShrinkToOdd() {
+		return p.removeExtraVoter(v)
+	}
+	return change, why
 }
 
 // addMissingVoters adds voters up to the target.
 func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 	want := p.snap.targetVoters(v)
+	if want == v.voters.size {
+		return nil, reasonNoNode
+	}
 	change := &proposal{goal: GoalFactor, voters: v.voters, leader: none}
 	q := p.newSearch(v, GoalFactor, none)
 	maxAdds := min(p.movesLeft(normalPace), len(v.voters.slots)-int(v.entry.numReplicas))
@@ -72,9 +88,15 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 		change.adds.add(found.node)
 		change.scores = found.scores
 	}
+	n := change.voters.size
+	endsEven := n < want && n > 2 && n%2 == 0
+	if endsEven && blockedBy == reasonNone { // the limit on moves has ended the search, so look one node further
+		q.keep = change.voters
+		q.chosen = change.adds
+		_, blockedBy = p.findTarget(&q)
+	}
 	// If the nodes ran out at an even number of voters, take back the last addition.
-	if n := change.voters.size; n < want && n > 2 && n%2 == 0 &&
-		(blockedBy == reasonNoNode || blockedBy == reasonConstraints) {
+	if endsEven && (blockedBy == reasonNoNode || blockedBy == reasonConstraints) {
 		if change.adds.size == 0 {
 			return nil, blockedBy
 		}
@@ -98,7 +120,7 @@ func (p *pass) addMissingVoters(v *view) (*proposal, reason) {
 func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	best, bestCost, bestDelta, blockedBy := none, worstCost(), 0.0, reasonUnsafe
 	for _, n := range v.voters.slice() {
-		if !v.isSurplus(n) {
+		if !v.isSurplus(n) && !v.mayShrinkToOdd() {
 			continue
 		}
 		if change, why := p.removeVoter(v, GoalFactor, n, "" /* cause */); change == nil && why != reasonSourceBusy {
@@ -117,7 +139,11 @@ func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 	if best == none {
 		return nil, blockedBy
 	}
-	return p.removeVoter(v, GoalFactor, best,
-		fmt.Sprintf("%d voters instead of %d: removing %s, which adds the least diversity or has the most loaded node",
-			v.voters.size, v.wantedVoters(), p.snap.idOf(best)))
+	cause := fmt.Sprintf("%d voters instead of %d", v.voters.size, v.wantedVoters())
+	if v.mayShrinkToOdd() {
+		cause = fmt.Sprintf("%d voters survive no more failures than %d, and no node can take another one",
+			v.voters.size, v.voters.size-1)
+	}
+	return p.removeVoter(v, GoalFactor, best, fmt.Sprintf(
+		"%s: removing %s, which adds the least diversity or has the most loaded node", cause, p.snap.idOf(best)))
 }
