@@ -114,6 +114,9 @@ func (s *state) unlessBlocked(step Step) Step {
 	if s.observed.Blocked != "" {
 		return wait("%s", s.observed.Blocked)
 	}
+	if step.Propose != nil && desc.HasInSyncSet(s.desc) && s.desc.ShardLeader == nil && !s.keepsData(step.Propose) {
+		return wait("%s, but none of the next voters has a copy that has caught up", step.Reason)
+	}
 	if desc.HasInSyncSet(s.desc) {
 		return step // writes need no majority of the copies, and package desc protects the set
 	}
@@ -183,10 +186,10 @@ func (s *state) removeLearner(r *metapb.Replica) Step {
 // if the range already has enough voters.
 func (s *state) promote() (Step, bool) {
 	for _, r := range s.desc.Replicas {
-		if !s.awaitsPromotion(r) || !s.caughtUp(r) {
+		out := s.nextVoterToRemove(r.Kind)
+		if !s.awaitsPromotion(r) || !s.caughtUp(r) && !s.mayReplaceWhileJoining(r, out) {
 			continue
 		}
-		out := s.nextVoterToRemove(r.Kind)
 		if out != nil && (!s.alive(out) || s.voterCount() >= len(s.goal.Voters)) {
 			if why := s.whyDataMustStay(out); why != "" && r.Kind == desc.Witness {
 				return wait("%s", why), true
@@ -356,9 +359,13 @@ func (s *state) alive(r *metapb.Replica) bool {
 
 // caughtUp reports whether the replica could vote or lead without delaying the range.
 func (s *state) caughtUp(r *metapb.Replica) bool {
+	return s.hasRaftLog(r) && !slices.Contains(s.observed.Lagging, id(r)) && !s.isOutOfSync(r)
+}
+
+// hasRaftLog is like caughtUp, but ignores the data of a shard.
+func (s *state) hasRaftLog(r *metapb.Replica) bool {
 	p := s.progress(r)
-	return s.alive(r) && p.State == "replicate" && p.Match+CaughtUpEntries >= s.observed.Last &&
-		!slices.Contains(s.observed.Lagging, id(r)) && !s.isOutOfSync(r)
+	return s.alive(r) && p.State == "replicate" && p.Match+CaughtUpEntries >= s.observed.Last
 }
 
 func id(r *metapb.Replica) base.ReplicaID { return base.ReplicaID(r.ReplicaId) }

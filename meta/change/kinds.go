@@ -60,6 +60,28 @@ func (s *state) isOutOfSync(r *metapb.Replica) bool {
 	return desc.HasInSyncSet(s.desc) && s.desc.ShardLeader != nil && r.Kind == desc.Copy && r.Sync != desc.InSync
 }
 
+// mayReplaceWhileJoining reports whether a learner may replace the voter out before it is in sync. If min_copies keeps
+// several dead copies in the set, no learner gets in sync until each of them has a successor. So a learner that has
+// caught up and is joining takes the place of one dead copy, and the scheduler can turn to the next. The learner cannot
+// lead yet, and writes wait for as many copies as before.
+func (s *state) mayReplaceWhileJoining(r, out *metapb.Replica) bool {
+	holdsUpWrites := func(other *metapb.Replica) bool { return other.GetSync() != desc.Out && !s.alive(other) }
+	return r.Sync == desc.Joining && s.hasRaftLog(r) && holdsUpWrites(out) &&
+		slices.ContainsFunc(s.desc.Replicas, func(other *metapb.Replica) bool {
+			return other != out && holdsUpWrites(other)
+		})
+}
+
+// keepsData reports whether one of the voters that stay in next is a copy that has caught up. A shard that follows a
+// foreign primary has no leader and no copy in sync that would guarantee that.
+func (s *state) keepsData(next *metapb.RangeDescriptor) bool {
+	return slices.ContainsFunc(next.Replicas, func(r *metapb.Replica) bool {
+		stays, _ := desc.Votes(r.Role)
+		hadData := desc.Replica(s.desc, id(r)).GetKind() == desc.Copy
+		return stays && hadData && !slices.Contains(s.observed.Lagging, id(r))
+	})
+}
+
 // whyDataMustStay returns why a voter cannot go unless a new copy takes its place, or "". A working copy of a shard
 // with an in-sync set stays until all the wanted copies work too, so that its removal never leaves the leader alone.
 func (s *state) whyDataMustStay(out *metapb.Replica) string {

@@ -13,7 +13,7 @@ import (
 )
 
 // inSyncShard returns a shard that n1 leads. Each letter describes the replica on one node: a copy in sync (c), a copy
-// that is out (x), a witness (w), an observer (o), or a learner in sync (l).
+// that is out (x), a witness (w), an observer (o), a learner in sync (l), or a learner that is joining (j).
 func inSyncShard(replicas string, minCopies uint32) *metapb.RangeDescriptor {
 	d := &metapb.RangeDescriptor{
 		Generation:    1,
@@ -29,6 +29,7 @@ func inSyncShard(replicas string, minCopies uint32) *metapb.RangeDescriptor {
 			'w': {Role: voter, Kind: desc.Witness},
 			'o': {Role: learner, Kind: desc.Observer},
 			'l': {Role: learner, Sync: desc.InSync},
+			'j': {Role: learner, Sync: desc.Joining},
 		}[letter]
 		r.ReplicaId, r.NodeId = uint64(i+1), uint64(i+1)
 		d.Replicas = append(d.Replicas, r)
@@ -137,10 +138,39 @@ func TestStepsRespectKinds(t *testing.T) {
 			"add a learner on n5", "n5 has not caught up", "sync", "remove the replica on n4",
 			"replace the voter on n2 with the one on n5", leave,
 		}},
+		{
+			name:      "a joining copy replaces one of two dead copies",
+			from:      "ccccwj",
+			to:        "cc-cwc",
+			minCopies: 4,
+			down:      []base.NodeID{3, 4},
+			want:      []string{"replace the voter on n3 with the one on n6", leave},
+		},
+		{
+			name:      "a joining copy does not replace the only dead copy",
+			from:      "ccccwj",
+			to:        "cc-cwc",
+			minCopies: 4,
+			down:      []base.NodeID{3},
+			want:      []string{"sync", "replace the voter on n3 with the one on n6", leave},
+		},
 	} {
 		got := newWorld(inSyncShard(c.from, c.minCopies), c.down...).follow(t, assignmentFor(c.to))
 		if !slices.Equal(got, c.want) {
 			t.Errorf("%s: got\n%s\nwant\n%s", c.name, strings.Join(got, "\n"), strings.Join(c.want, "\n"))
+		}
+	}
+}
+
+func TestShardWithoutLeaderKeepsCopyThatHasCaughtUp(t *testing.T) {
+	d := inSyncShard("wxxw", 1)
+	d.ShardLeader = nil
+	goal := change.Goal{Voters: []base.NodeID{1, 3, 4}, Witnesses: []base.NodeID{1, 4}}
+	for want, lagging := range map[bool][]base.ReplicaID{true: nil, false: {3}} {
+		seen := newWorld(d).observe()
+		seen.Lagging = lagging
+		if step, _ := change.Next(d, seen, goal); (step.Propose != nil) != want {
+			t.Errorf("lagging %v: got %q, want a proposal: %t", lagging, step.Reason, want)
 		}
 	}
 }
