@@ -32,6 +32,11 @@ var (
 	VersionRangeLimits = Version{0, 4}
 	// VersionEntryChecksums adds a checksum to new log entries. An older replica could not decode them.
 	VersionEntryChecksums = Version{0, 4}
+	// VersionRepairs enables three rules for shards without a leader. An election in a joint configuration needs only
+	// the old voters: an older node would choose differently, and pass the leadership back. A learner that is in sync
+	// is promoted, and the copies of a foreign primary move: an older replica would ignore the fields that make these
+	// steps safe.
+	VersionRepairs = Version{0, 4}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

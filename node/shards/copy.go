@@ -85,6 +85,7 @@ func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r r
 		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads, Successor: c.handOver.successor(),
 		Elected: leadership.Elected{Replica: base.ReplicaID(c.status.Leader), Term: uint64(c.status.Term)},
 
+		Version:    c.host.store.ClusterVersion(),
 		StopForCut: c.cutter.hasOrder(),
 		Policy:     c.host.policyOf(d),
 		NeverLeads: c.host.neverLeads(d),

@@ -144,6 +144,7 @@ type Store struct {
 
 	failovers     failoverLog
 	failoverAfter atomic.Pointer[map[base.KeyspaceID]time.Duration]
+	version       atomic.Pointer[base.Version] // see ClusterVersion
 
 	allowsCheckpoints atomic.Bool   // the cluster version has reached base.VersionLeaseCheckpoints
 	allowsChecksums   atomic.Bool   // the cluster version has reached base.VersionEntryChecksums
@@ -224,6 +225,17 @@ func (s *Store) SetClusterVersion(v base.Version) {
 	if !v.Less(base.VersionEntryChecksums) {
 		s.allowsChecksums.Store(true)
 	}
+	if s.ClusterVersion().Less(v) {
+		s.version.Store(&v)
+	}
+}
+
+// ClusterVersion returns the latest finalized version that this node knows.
+func (s *Store) ClusterVersion() base.Version {
+	if v := s.version.Load(); v != nil {
+		return *v
+	}
+	return base.VersionOldest
 }
 
 // SyncLatency returns the latency from the commit of a batch until it is durable.

@@ -99,7 +99,9 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 // copy wins a tie. An outgoing voter may lead too, because it may be the only copy with some writes. If no copy
 // qualifies, best is 0 and wait has the reason.
 //
-// In a joint configuration, both the new voters and the old voters must have such a majority.
+// In a joint configuration, a majority of the old voters is enough. A storage does without that majority only after
+// the range has left the joint configuration, and a leader of the range knows whether it has. The new voters alone are
+// not enough, because the former leader's storage may never have learned of them. Lead still waits for both majorities.
 func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	var highest Position
 	for _, r := range f.Descriptor.Replicas { // in the order of their ids
@@ -110,7 +112,11 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 			best, highest = id, h.Position
 		}
 	}
-	for _, inNew := range []bool{true, false} {
+	halves := []bool{false}
+	if f.Version.Less(base.VersionRepairs) {
+		halves = []bool{true, false}
+	}
+	for _, inNew := range halves {
 		voters, answers, covered := 0, 0, 0
 		for _, r := range f.Descriptor.Replicas {
 			n, o := desc.Votes(r.Role)

@@ -6,6 +6,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
@@ -90,6 +91,9 @@ func TestChoice(t *testing.T) {
 		"only a majority of the new voters answers": {[]answer{
 			{voter, 5, true}, {incoming, 5, true}, {role: voter}, {role: outgoing},
 		}, leadership.Fence},
+		"only a majority of the old voters answers": {[]answer{
+			{voter, 5, true}, {role: incoming}, {role: voter}, {outgoing, 5, true},
+		}, leadership.Propose},
 		"an outgoing voter holds most": {[]answer{{incoming, 5, true}, {outgoing, 9, true}},
 			leadership.Transfer},
 	} {
@@ -98,6 +102,7 @@ func TestChoice(t *testing.T) {
 			Replica:    1,
 			Term:       7,
 			Leads:      true,
+			Version:    base.VersionRepairs,
 		}
 		var core leadership.Copy
 		for i, a := range c.answers {
@@ -163,4 +168,18 @@ func TestAdoptionNeedsAllAnswersAndOneDatabase(t *testing.T) {
 			t.Errorf("%s: got %+v, want action %d", name, got, c.want)
 		}
 	}
+}
+
+// A node of version 0.3 would choose by both majorities, and might pass the leadership back.
+func TestChoiceNeedsNewVotersInMixedCluster(t *testing.T) {
+	d := desctest.InSyncShard("out incoming out outgoing", 6)
+	d.Shard = nil
+	f := leadership.Facts{Descriptor: d, Replica: 1, Term: 7, Leads: true, Version: base.VersionOldest}
+	c := new(leadership.Copy)
+	epoch := wantAction(t, c, f, leadership.Fence).Epoch
+	c.OnHeld(epoch, 1, wholeAt(5))
+	c.OnHeld(epoch, 4, wholeAt(5))
+	wantAction(t, c, f, leadership.Fence)
+	f.Version = base.VersionRepairs
+	wantAction(t, c, f, leadership.Propose)
 }

@@ -21,8 +21,8 @@ var (
 )
 
 // TestModel runs the copies of one shard with a simple database, in random order: elections, crashes, lost answers,
-// moves, and hand-overs. It checks that each leader has every write that was acknowledged before it served. Leases are
-// left to virtual clusters.
+// partitions, moves, and hand-overs. It checks that each leader has every write that was acknowledged before it served,
+// and that the shard gets a leader when the faults end. Leases are left to virtual clusters.
 func TestModel(t *testing.T) {
 	count := *runs
 	if testing.Short() {
@@ -31,11 +31,14 @@ func TestModel(t *testing.T) {
 	seen := map[string]int{}
 	for seed := *firstRun; seed < *firstRun+uint64(count); seed++ {
 		w := newModel(seed, seen)
-		for range 2000 {
+		for steps := 0; steps < 2000 && w.failure == "" && !w.endsFaults; steps++ {
 			w.step()
-			if w.failure != "" {
-				t.Fatalf("seed %d: %s\nlast steps:\n%s", seed, w.failure, w.trace())
-			}
+		}
+		if w.failure == "" {
+			w.awaitLeader()
+		}
+		if w.failure != "" {
+			t.Fatalf("seed %d: %s\nlast steps:\n%s", seed, w.failure, w.trace())
 		}
 	}
 	t.Logf("seen: %v", seen)
@@ -43,6 +46,7 @@ func TestModel(t *testing.T) {
 		"served after take-over", "served after hand-over", "leadership moved to a copy that holds more",
 		"voters changed", "copy lost", "yield failed", "leader's storage restarted",
 		"candidate fenced", "candidate forgot its term", "opened before the term's first commit",
+		"partition during a swap", "served after most new voters lost their copies",
 	} {
 		if seen[what] < count/300 {
 			t.Errorf("%s: got %d in %d runs, want more", what, seen[what], count)
@@ -69,6 +73,10 @@ type model struct {
 	goal      change.Goal
 	log       []string
 	failure   string
+
+	side       [nodes + 1]bool // the copies reach each other only on the same side of a partition
+	onlySwaps  bool            // the shard keeps three voters, and completes each move
+	endsFaults bool            // the run has reached a rare state, and now only has to get a leader
 }
 
 // modelNode is a node: what its replica knows, its Copy, and its storage.
@@ -105,7 +113,7 @@ type modelCopy struct {
 type modelRecord struct{ epoch, write uint64 }
 
 func newModel(seed uint64, seen map[string]int) *model {
-	w := &model{rand: rand.New(rand.NewPCG(seed, 0)), seen: seen, term: 1}
+	w := &model{rand: rand.New(rand.NewPCG(seed, 0)), seen: seen, term: 1, onlySwaps: seed%2 == 0}
 	w.committed = &metapb.RangeDescriptor{
 		RangeId:       100,
 		KeyspaceId:    uint64(base.KeyspaceID(100).AsManaged()),
@@ -152,6 +160,7 @@ func (w *model) step() {
 		n = w.nodes[w.leader]
 	}
 	switch at := w.rand.IntN(500); {
+	case at < 13 && w.onlySwaps && w.rand.IntN(4) > 0: // frequent faults would let few moves reach their swap
 	case at < 2:
 		w.elect(0)
 	case at < 4:
@@ -166,6 +175,8 @@ func (w *model) step() {
 		}
 	case at < 13:
 		w.campaign(n)
+	case at < 16:
+		w.side = [nodes + 1]bool{}
 	case at < 100:
 		w.learn(n)
 	case at < 200:
@@ -180,6 +191,10 @@ func (w *model) step() {
 		w.deliver()
 		w.deliver()
 	}
+	w.checkWaits()
+}
+
+func (w *model) checkWaits() {
 	waits := w.waits
 	w.waits = nil
 	for _, f := range waits {
@@ -269,31 +284,11 @@ func (w *model) restartStorage(n *modelNode) {
 	w.note("the storage of n%d restarts", n.id)
 }
 
-// lose deletes the storage of a node, if all other voters still have theirs.
-func (w *model) lose(n *modelNode) {
-	r := desc.ReplicaOn(w.committed, n.id)
-	c := n.copies[base.ReplicaID(r.GetReplicaId())]
-	if c == nil || !c.exists {
-		return
-	}
-	for _, o := range w.committed.Replicas {
-		if isVoter(o) && o != r {
-			if c := w.nodes[o.NodeId].copies[base.ReplicaID(o.ReplicaId)]; c == nil || !c.exists || c.lost {
-				return
-			}
-		}
-	}
-	w.restart(n)
-	delete(n.copies, base.ReplicaID(r.ReplicaId))
-	w.seen["copy lost"]++
-	w.note("n%d loses its copy", n.id)
-}
-
 func (n *modelNode) facts() Facts {
 	leads, campaigns := n.standing()
 	return Facts{
 		Descriptor: n.applied, Replica: base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()),
-		Term: n.term, Leads: leads, Campaigns: campaigns, Successor: n.successor,
+		Term: n.term, Leads: leads, Campaigns: campaigns, Successor: n.successor, Version: base.VersionRepairs,
 	}
 }
 
@@ -348,7 +343,14 @@ func (w *model) take(n *modelNode) {
 		for _, id := range next.Replicas {
 			to := w.nodes[desc.Replica(f.Descriptor, id).GetNodeId()]
 			w.later(func() {
-				if h, ok := to.fence(id, f.Term, next.Epoch); ok && !w.lost() {
+				if w.side[to.id] != w.side[n.id] {
+					return
+				}
+				h, ok := to.fence(id, f.Term, next.Epoch)
+				if !ok && id == f.Replica && n.restarts == life {
+					n.core.OnOwnFenceFailed(next.Epoch)
+				}
+				if ok && !w.lost() {
 					w.later(func() {
 						if n.restarts == life {
 							n.core.OnHeld(next.Epoch, id, h)
@@ -578,7 +580,7 @@ func (w *model) replicate(n *modelNode) {
 	}
 	from := w.nodes[c.follows]
 	l := from.copies[base.ReplicaID(desc.ReplicaOn(from.applied, from.id).GetReplicaId())]
-	if l == nil || !l.leads || l.epoch != c.epoch {
+	if l == nil || !l.leads || l.epoch != c.epoch || w.side[from.id] != w.side[n.id] {
 		return
 	}
 	if c.lost && c.floor == nil {
@@ -605,7 +607,9 @@ func (w *model) replicate(n *modelNode) {
 
 // move takes a step towards other nodes for the replicas, as node/ranges does.
 func (w *model) move() {
-	if len(w.goal.Voters) == 0 || w.rand.IntN(20) == 0 {
+	if w.onlySwaps {
+		w.chooseSwap()
+	} else if len(w.goal.Voters) == 0 || w.rand.IntN(20) == 0 {
 		var to []base.NodeID
 		for _, n := range w.rand.Perm(nodes)[:2+w.rand.IntN(3)] {
 			to = append(to, base.NodeID(n+1))
@@ -646,6 +650,9 @@ func (w *model) move() {
 				w.committed = step.Propose
 				w.seen["voters changed"]++
 				w.note("n%d: %s: %s", n.id, step.Reason, desc.Format(w.committed))
+				if desc.Joint(w.committed) {
+					w.disturbSwap(n)
+				}
 			}
 		})
 	}
