@@ -868,7 +868,8 @@ func (x *ContinueDelete) GetStart() []byte {
 type ChangeReplicas struct {
 	state              protoimpl.MessageState  `protogen:"open.v1"`
 	ExpectedGeneration uint64                  `protobuf:"varint,1,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
-	Descriptor_        *metapb.RangeDescriptor `protobuf:"bytes,2,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // the new one, with generation expected_generation + 1
+	Descriptor_        *metapb.RangeDescriptor `protobuf:"bytes,2,opt,name=descriptor,proto3" json:"descriptor,omitempty"`                                  // the new one, with generation expected_generation + 1
+	PromotesInSync     bool                    `protobuf:"varint,3,opt,name=promotes_in_sync,json=promotesInSync,proto3" json:"promotes_in_sync,omitempty"` // the step may make a learner that is in sync a voter, although its shard has no leader
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -915,6 +916,13 @@ func (x *ChangeReplicas) GetDescriptor_() *metapb.RangeDescriptor {
 		return x.Descriptor_
 	}
 	return nil
+}
+
+func (x *ChangeReplicas) GetPromotesInSync() bool {
+	if x != nil {
+		return x.PromotesInSync
+	}
+	return false
 }
 
 // Split splits a range at `key`. The left part keeps the range id. The right part gets a new id, which must never have been used, and starts
@@ -3392,16 +3400,17 @@ func (x *ChangeCopies) GetAcks() metapb.ShardAcks {
 
 // ChangeShard changes the given fields of a shard's settings.
 type ChangeShard struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Paused        *bool                  `protobuf:"varint,1,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
-	AcceptLoss    *bool                  `protobuf:"varint,2,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
-	PromotedAt    *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"`     // also clears `upstream`; ignored if the shard follows no foreign primary
-	SettleEpoch   uint64                 `protobuf:"varint,4,opt,name=settle_epoch,json=settleEpoch,proto3" json:"settle_epoch,omitempty"` // marks a new shard as settled, if this epoch is open
-	Shard         *uint32                `protobuf:"varint,5,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                          // if set, the command has no effect on a shard with another id
-	Fork          bool                   `protobuf:"varint,6,opt,name=fork,proto3" json:"fork,omitempty"`                                  // with accept_loss: count a recovery, so that the storages keep what it supersedes
-	Replacement   *MarkReplacement       `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`                    // excludes the other fields
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Paused          *bool                  `protobuf:"varint,1,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	AcceptLoss      *bool                  `protobuf:"varint,2,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
+	PromotedAt      *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"`                 // also clears `upstream`; ignored if the shard follows no foreign primary
+	SettleEpoch     uint64                 `protobuf:"varint,4,opt,name=settle_epoch,json=settleEpoch,proto3" json:"settle_epoch,omitempty"`             // marks a new shard as settled, if this epoch is open
+	Shard           *uint32                `protobuf:"varint,5,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                                      // if set, the command has no effect on a shard with another id
+	Fork            bool                   `protobuf:"varint,6,opt,name=fork,proto3" json:"fork,omitempty"`                                              // with accept_loss: count a recovery, so that the storages keep what it supersedes
+	PromotedReplica uint64                 `protobuf:"varint,9,opt,name=promoted_replica,json=promotedReplica,proto3" json:"promoted_replica,omitempty"` // with promoted_at: if set, the command is refused unless this replica is a voter
+	Replacement     *MarkReplacement       `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`                                // excludes the other fields
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ChangeShard) Reset() {
@@ -3474,6 +3483,13 @@ func (x *ChangeShard) GetFork() bool {
 		return x.Fork
 	}
 	return false
+}
+
+func (x *ChangeShard) GetPromotedReplica() uint64 {
+	if x != nil {
+		return x.PromotedReplica
+	}
+	return 0
 }
 
 func (x *ChangeShard) GetReplacement() *MarkReplacement {
@@ -4539,12 +4555,13 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"\adeletes\x18\x01 \x03(\v2\x17.cairn.kv.v1.BulkDeleteR\adeletes\"B\n" +
 	"\x0eContinueDelete\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x14\n" +
-	"\x05start\x18\x02 \x01(\fR\x05start\"\x81\x01\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\"\xab\x01\n" +
 	"\x0eChangeReplicas\x12/\n" +
 	"\x13expected_generation\x18\x01 \x01(\x04R\x12expectedGeneration\x12>\n" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
-	"descriptor\"\xb4\x01\n" +
+	"descriptor\x12(\n" +
+	"\x10promotes_in_sync\x18\x03 \x01(\bR\x0epromotesInSync\"\xb4\x01\n" +
 	"\x05Split\x12/\n" +
 	"\x13expected_generation\x18\x01 \x01(\x04R\x12expectedGeneration\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12$\n" +
@@ -4718,7 +4735,7 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"min_copies\x18\x04 \x01(\rH\x00R\tminCopies\x88\x01\x01\x121\n" +
 	"\x04acks\x18\x05 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksH\x01R\x04acks\x88\x01\x01B\r\n" +
 	"\v_min_copiesB\a\n" +
-	"\x05_acks\"\xc6\x02\n" +
+	"\x05_acks\"\xf1\x02\n" +
 	"\vChangeShard\x12\x1b\n" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
 	"\vaccept_loss\x18\x02 \x01(\bH\x01R\n" +
@@ -4727,7 +4744,8 @@ const file_internal_kvpb_command_proto_rawDesc = "" +
 	"promotedAt\x12!\n" +
 	"\fsettle_epoch\x18\x04 \x01(\x04R\vsettleEpoch\x12\x19\n" +
 	"\x05shard\x18\x05 \x01(\rH\x02R\x05shard\x88\x01\x01\x12\x12\n" +
-	"\x04fork\x18\x06 \x01(\bR\x04fork\x12>\n" +
+	"\x04fork\x18\x06 \x01(\bR\x04fork\x12)\n" +
+	"\x10promoted_replica\x18\t \x01(\x04R\x0fpromotedReplica\x12>\n" +
 	"\vreplacement\x18\n" +
 	" \x01(\v2\x1c.cairn.kv.v1.MarkReplacementR\vreplacementB\t\n" +
 	"\a_pausedB\x0e\n" +

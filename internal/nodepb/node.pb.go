@@ -1830,10 +1830,11 @@ func (x *ReadPositionRequest) GetShard() uint32 {
 }
 
 type ReadPositionResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Position      *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Position        *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
+	UpstreamRunning bool                   `protobuf:"varint,2,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"` // the copy follows a foreign primary, and that primary answers
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ReadPositionResponse) Reset() {
@@ -1871,6 +1872,13 @@ func (x *ReadPositionResponse) GetPosition() *metapb.ShardPosition {
 		return x.Position
 	}
 	return nil
+}
+
+func (x *ReadPositionResponse) GetUpstreamRunning() bool {
+	if x != nil {
+		return x.UpstreamRunning
+	}
+	return false
 }
 
 type Obstacle struct {
@@ -2311,9 +2319,10 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x19RequireCapabilityResponse\"F\n" +
 	"\x13ReadPositionRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
-	"\x05shard\x18\x02 \x01(\rR\x05shard\"P\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\"{\n" +
 	"\x14ReadPositionResponse\x128\n" +
-	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\"\\\n" +
+	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12)\n" +
+	"\x10upstream_running\x18\x02 \x01(\bR\x0fupstreamRunning\"\\\n" +
 	"\bObstacle\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +

@@ -1003,8 +1003,8 @@ type ShardsClient interface {
 	PrepareCut(ctx context.Context, in *PrepareCutRequest, opts ...grpc.CallOption) (*PrepareCutResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(ctx context.Context, in *RequireCapabilityRequest, opts ...grpc.CallOption) (*RequireCapabilityResponse, error)
-	// ReadPosition returns the position of the node's copy of a partitioned shard. It fails unless that copy is whole. A
-	// node calls it before it deletes an outdated copy of the same keys.
+	// ReadPosition returns the position of the node's copy of a shard. It fails unless that copy is whole. A node calls it
+	// before it deletes an outdated copy of the same keys, and before it moves a copy of a foreign primary.
 	ReadPosition(ctx context.Context, in *ReadPositionRequest, opts ...grpc.CallOption) (*ReadPositionResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error)
@@ -1168,8 +1168,8 @@ type ShardsServer interface {
 	PrepareCut(context.Context, *PrepareCutRequest) (*PrepareCutResponse, error)
 	// RequireCapability fails unless the storage of a copy has a capability (shard.Capability).
 	RequireCapability(context.Context, *RequireCapabilityRequest) (*RequireCapabilityResponse, error)
-	// ReadPosition returns the position of the node's copy of a partitioned shard. It fails unless that copy is whole. A
-	// node calls it before it deletes an outdated copy of the same keys.
+	// ReadPosition returns the position of the node's copy of a shard. It fails unless that copy is whole. A node calls it
+	// before it deletes an outdated copy of the same keys, and before it moves a copy of a foreign primary.
 	ReadPosition(context.Context, *ReadPositionRequest) (*ReadPositionResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error)

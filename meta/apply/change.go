@@ -21,7 +21,7 @@ func (p *pass) changeReplicas(c *kvpb.ChangeReplicas, change *raftpb.ConfChangeV
 	if err != nil {
 		return refused(err)
 	}
-	if err := p.checkChangeOfSet(c.GetDescriptor_()); err != nil {
+	if err := p.checkChangeOfSet(c); err != nil {
 		return refused(err)
 	}
 	if !sameChange(want, change) {

@@ -42,6 +42,18 @@ func TestApplyGuardsInSyncSet(t *testing.T) {
 		must(t, err)
 		return outcomeInShard(t, d, cmd, cc)
 	}
+	moving := desctest.InSyncShard("in-sync in-sync witness learner,in-sync learner,joining", term-1)
+	promote := func(take step, id base.ReplicaID) string {
+		next, err := take(moving, id)
+		must(t, err)
+		cmd, cc, err := apply.Change(moving, next)
+		must(t, err)
+		cmd.GetChangeReplicas().PromotesInSync = true
+		return outcomeInShard(t, moving, cmd, cc)
+	}
+	swap := func(d *metapb.RangeDescriptor, id base.ReplicaID) (*metapb.RangeDescriptor, error) {
+		return desc.BeginSwap(d, id, 2)
+	}
 	forked := desc.Fork(lossy)
 	fork := func(d *metapb.RangeDescriptor) string {
 		c := &kvpb.ChangeShard{AcceptLoss: new(true), Fork: true}
@@ -66,6 +78,11 @@ func TestApplyGuardsInSyncSet(t *testing.T) {
 		"a witness becomes a copy":       {change(led, desc.MakeCopy, 5), "5@n5(out)"},
 		"remove a voter in a later term": {change(leaderless, desc.RemoveVoter, 2), "has no leader"},
 		"remove the leader":              {change(led, desc.RemoveVoter, 1), "cannot remove itself"},
+		"promote a learner in sync":      {promote(desc.Promote, 4), "4@n4(in-sync)"},
+		"promote a joining learner":      {promote(desc.Promote, 5), "has no leader"},
+		"promote by a swap":              {promote(swap, 4), "has no leader"},
+		"remove as a promotion":          {promote(desc.RemoveVoter, 2), "has no leader"},
+		"promote as in version 0.3":      {change(moving, desc.Promote, 4), "has no leader"},
 		"fork":                           {fork(leaderless), "next 1000006 "},
 		"fork again":                     {fork(forked), "next 1000006 "},
 		"fork under a leader":            {fork(led), "next 6 "},

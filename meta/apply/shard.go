@@ -2,6 +2,7 @@ package apply
 
 import (
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -80,17 +81,27 @@ func (p *pass) changeCopies(c *kvpb.ChangeCopies) (cmdResult, error) {
 
 // checkChangeOfSet returns an error unless the shard's leader proposed a change of the replicas, and remains one of
 // them. Any other Raft leader cannot know which in-sync copies still have their data, and might remove the last one.
-func (p *pass) checkChangeOfSet(next *metapb.RangeDescriptor) error {
+func (p *pass) checkChangeOfSet(c *kvpb.ChangeReplicas) error {
+	next := c.GetDescriptor_()
 	switch leader := p.desc.ShardLeader; {
 	case !desc.HasInSyncSet(p.desc) || leader == nil:
 	case p.desc.Shard.Forked && len(next.Replicas) == len(p.desc.Replicas) && !desc.Joint(next):
 		// A recovery promotes the copy that holds most, and removes no replica.
+	case c.PromotesInSync && promotesInSync(p.desc, next):
+		// The step removes no replica, and leaves the in-sync set as it is.
 	case !p.proposedInOpenEpoch():
 		return fmt.Errorf("%s: the replicas cannot change while the shard has no leader", p.id)
 	case desc.Replica(next, base.ReplicaID(leader.ReplicaId)) == nil:
 		return fmt.Errorf("%s: the shard's leader cannot remove itself", p.id)
 	}
 	return nil
+}
+
+// promotesInSync reports whether a legal step makes a learner that is in sync a voter, without removing another voter.
+func promotesInSync(from, to *metapb.RangeDescriptor) bool {
+	return !desc.Joint(to) && slices.ContainsFunc(to.Replicas, func(r *metapb.Replica) bool {
+		return desc.CanLead(to, r) && !desc.CanLead(from, desc.Replica(from, base.ReplicaID(r.ReplicaId)))
+	})
 }
 
 // checkCut returns an error unless the current command may end the shard. The leader of a later term may already be
@@ -130,6 +141,12 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 		next.Paused = *c.Paused
 	}
 	if c.PromotedAt != nil && next.Upstream != "" {
+		// A move may have removed the only copy at that position since the operator's check. No copy moves before
+		// base.VersionRepairs, so a replica that ignores the field reaches the same result.
+		if c.PromotedReplica != 0 && !desc.IsVotingCopy(p.desc, c.PromotedReplica) {
+			return refused(fmt.Errorf("%s: replica %d has been removed meanwhile: repeat the promotion",
+				p.id, c.PromotedReplica))
+		}
 		next.Upstream, next.PromotedAt = "", c.PromotedAt
 	}
 	// Data loss can be accepted only while the current epoch has no leader. Otherwise the setting would apply to some

@@ -1,6 +1,7 @@
 package apply_test
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -50,6 +51,19 @@ func acceptsLeader(t *testing.T, now, next *metapb.ShardLeader) bool {
 	before := r.machine.Descriptor().Generation
 	set(next)
 	return r.machine.Descriptor().Generation > before
+}
+
+// The replica 3 had the last writes of a foreign primary, but a move has removed it since the operator's check.
+func TestPromotionNeedsItsCopy(t *testing.T) {
+	d := desctest.InSyncShard("out out", 0)
+	d.Shard.Upstream = "old:5432"
+	for replica, wantRefusal := range map[uint64]bool{0: false, 2: false, 3: true} {
+		c := &kvpb.ChangeShard{PromotedAt: &metapb.ShardPosition{Offset: 9}, PromotedReplica: replica}
+		got := outcomeInShard(t, d, &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: c}}, nil)
+		if strings.Contains(got, "has been removed") != wantRefusal {
+			t.Errorf("replica %d: got %q, want a refusal: %t", replica, got, wantRefusal)
+		}
+	}
 }
 
 func TestManagedRangeHoldsNoKeys(t *testing.T) {
