@@ -363,6 +363,46 @@ func TestWitnessedShardReplacesCopyThatMinCopiesNeeds(t *testing.T) {
 	c.wantNoLoss()
 }
 
+// Neither new copy can get in sync before the other one has caught up too.
+func TestWitnessedShardReplacesTwoCopiesThatMinCopiesNeeds(t *testing.T) {
+	c := startWitnessed(t, 4, "min_copies=4")
+	c.wantWrites("four copies", true)
+	c.addNode("db5", "d")
+	c.addNode("db6", "e")
+	c.awaitOutput(`(?s)(active.*){7}`, "node ls")
+	<-time.After(time.Minute) // until Cairn's own ranges have spread over the new zones
+	c.copies[2].kill()
+	c.copies[3].kill()
+	c.wantWrites("two copies", false)
+	<-time.After(5 * time.Minute) // until the nodes count as dead
+	c.wantWrites("after the repair", true)
+	c.awaitInSync(4)
+	c.wantNoLoss()
+}
+
+// The pause holds a move at the point at which the new copy is in sync, but does not vote yet.
+func TestWitnessedLearnerInSyncTakesOver(t *testing.T) {
+	c := startWitnessed(t, 2, "")
+	leader, standby, learner := c.copies[0], c.copies[1], c.addNode("db3", "b")
+	c.awaitOutput(`(?s)(active.*){4}`, "node ls")
+	cutReplication := func(to *proc, cut bool) {
+		c.machines[leader].LinkTo(c.machines[to]).Port = virtual.PortRule{Number: databasePort, Cut: cut}
+	}
+	cutReplication(learner, true)
+	c.awaitOutput("exit 0", "shard move orders/0 --to db1,db3,w1")
+	c.awaitOutput(`db3 +learner`, "shard show orders/0")
+	c.wantOutput("exit 0", "shard pause orders/0")
+	cutReplication(learner, false)
+	c.awaitInSync(3)
+	cutReplication(standby, true)
+	c.wantWrites("without the standby", true)
+	c.awaitInSync(2)
+	leader.kill()
+	c.awaitOutput("exit 0", "shard resume orders/0")
+	c.wantWrites("only the learner is in sync", true)
+	c.wantNoLoss()
+}
+
 func TestWitnessedShardShrinksWhileHibernatedOrPaused(t *testing.T) {
 	c := startWitnessed(t, 2, "")
 	c.wantOutput("exit 0", "shard pause orders/0")

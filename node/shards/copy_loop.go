@@ -95,10 +95,11 @@ func (c *localCopy) step() (done bool, err error) {
 		"a copy may serve at an epoch that it does not lead")
 	c.backups.onStep(f)
 	c.mu.Unlock()
-	// Transfer and Fence lead away from a storage that has failed, so they must not depend on its answer.
+	// Transfer, Fence and Promote lead away from a storage that has failed, so they must not depend on its answer.
 	if !isWitness && len(c.registration.overlapping()) == 0 && next.Action != leadership.Transfer {
 		err := c.setPaused(ctx, view.Descriptor.Shard.Paused)
-		findsSuccessor := next.Action == leadership.Fence && !view.Descriptor.Shard.Paused
+		findsSuccessor := (next.Action == leadership.Fence || next.Action == leadership.Promote) &&
+			!view.Descriptor.Shard.Paused
 		// A detached agent needs no retry, because it wakes its copies when it attaches.
 		if err != nil && !errors.Is(err, agentclient.ErrDetached) && !findsSuccessor {
 			return false, err

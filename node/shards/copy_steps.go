@@ -233,20 +233,23 @@ func (c *localCopy) confirmConversion(ctx context.Context, f leadership.Facts, s
 	return nil
 }
 
-// promote commits one step of making a learner or an observer a voter, after an accepted loss.
+// promote commits one step of making a learner or an observer a voter, while the shard has no leader. Either an
+// operator has accepted a loss, or the learner is in sync.
 func (c *localCopy) promote(ctx context.Context, f leadership.Facts, step leadership.Step) error {
-	assert.Debug(f.Descriptor.Shard.AcceptLoss, "a copy is promoted although no loss was accepted")
+	assert.Debug(f.Descriptor.Shard.AcceptLoss || desc.HasInSyncSet(f.Descriptor),
+		"a copy is promoted although no loss was accepted, and no copy is in sync")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	cmd, change, err := apply.Change(f.Descriptor, step.Descriptor)
 	if err != nil {
 		return err
 	}
+	cmd.GetChangeReplicas().PromotesInSync = !f.Descriptor.Shard.AcceptLoss
 	data, err := proto.Marshal(cmd)
 	if err != nil {
 		return err
 	}
-	c.host.logger.Info("promoting a copy for a recovery", "shard", c.shardName, "reason", step.Reason)
+	c.host.logger.Info("promoting a copy, so that it can lead", "shard", c.shardName, "reason", step.Reason)
 	_, err = c.host.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Change: change, Term: f.Term})
 	return err
 }

@@ -142,6 +142,22 @@ func (w *world) swap(i, j int) bool {
 	})
 }
 
+// promote makes a learner that is in sync a voter. Any Raft leader may do that, if it reaches no voter that can lead.
+func (w *world) promote(i, j int) bool {
+	l := &w.r[i]
+	d := l.view()
+	canLead := d.inSync & w.reachable(i) & w.those(func(_ int, r *replica) bool { return !r.lost })
+	if !l.ready() || l.log != l.applied || d.old != 0 || !(d.learners & canLead).has(j) ||
+		!w.wild && canLead&d.voters != 0 || without("learner-promoted") {
+		return false
+	}
+	if !w.propose(i, func(d *descriptor) { d.voters, d.learners = d.voters|only(j), d.learners&^only(j) }) {
+		return false
+	}
+	w.reshape = true // no step of the model removes the surplus voter
+	return true
+}
+
 func (w *world) leaveJoint(i, _ int) bool {
 	return w.r[i].view().old != 0 && w.change(i, func(d *descriptor) { d.old = 0 })
 }

@@ -119,14 +119,17 @@ func (r *run) acknowledged() func() bool {
 	}
 }
 
-// needsRecovery reports whether too many voters have lost their disks: all that are in sync, or a majority.
+// needsRecovery reports whether too many copies have lost their disks: all that are in sync, or a majority.
 func (r *run) needsRecovery() bool {
 	d := r.committed.last()
 	if d.majority {
 		return !d.quorum(r.those(func(_ int, x *replica) bool { return !x.lost }))
 	}
-	return r.those(func(j int, x *replica) bool { return (d.inSync & (d.voters | d.old)).has(j) && !x.lost }) == 0 &&
-		r.losses > 0
+	mayLead := d.inSync
+	if d.old != 0 { // no learner is promoted in a joint configuration
+		mayLead &^= d.learners
+	}
+	return r.those(func(j int, x *replica) bool { return mayLead.has(j) && !x.lost }) == 0 && r.losses > 0
 }
 
 // singleFault starts moves and hand-overs in a healthy shard, and then injects one lasting fault.

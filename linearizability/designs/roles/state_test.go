@@ -19,6 +19,7 @@ var rules = []struct {
 	{"confirm-reloads", "5: Confirm returns before its members are in force", false},
 	{"generation", "6: a proposal applies to any generation", false},
 	{"opened-changes", "6: any Raft leader changes the replicas", false},
+	{"learner-promoted", "6: only the shard's leader promotes a learner that is in sync", true},
 	{"late-call", "7: a late call replaces newer members", false},
 	{"ended-call", "7: a cancelled Lead arrives after the copy has gone", false},
 	{"lead-reloads", "7: Lead serves with the stored members", false},

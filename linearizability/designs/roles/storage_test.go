@@ -212,6 +212,7 @@ var steps = []step{
 	{"admit", (*world).admit, aReplica, 40},
 	{"add learner", (*world).addLearner, aReplica, 6},
 	{"swap", (*world).swap, aReplica, 20},
+	{"promote", (*world).promote, aReplica, 20},
 	{"leave joint", (*world).leaveJoint, noArg, 10},
 	{"resize", (*world).resize, aReplica, 3},
 	{"change role", (*world).changeRole, aReplica, 10},

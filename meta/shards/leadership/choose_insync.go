@@ -40,7 +40,7 @@ func (c *Copy) takeOverSet(f Facts) Step {
 	case ChoosesByPosition(d):
 		return c.takeOverByPosition(f)
 	case !f.canLead(f.Replica):
-		return c.passOn(f, Step{Reason: waitForSet(d)})
+		return c.passOnOrPromote(f, Step{Reason: waitForSet(d)})
 	case own.Whole:
 		if step, ok := c.avoidBanned(f, f.Replica); ok {
 			return step
@@ -65,6 +65,32 @@ func (c *Copy) findWorkingCopy(f Facts, meanwhile Step) Step {
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy is in sync, and answers"}
 	case len(missing) > 0:
 		meanwhile.Action, meanwhile.Epoch, meanwhile.Replicas = Fence, c.epoch, append(meanwhile.Replicas, missing...)
+	}
+	return c.passOnOrPromote(f, meanwhile)
+}
+
+// passOnOrPromote is passOn, except that it makes a learner that is in sync a voter if no other voter is ready to take
+// over. During a move, that learner may be the only running copy with every acknowledged write. It must first answer
+// Fence. That shows that it still has its data, and that its node is up, so the range keeps its quorum.
+func (c *Copy) passOnOrPromote(f Facts, meanwhile Step) Step {
+	if f.Version.Less(base.VersionRepairs) || pinnedLeader(f.Descriptor) != 0 {
+		return c.passOn(f, meanwhile)
+	}
+	var ready *metapb.Replica
+	for _, r := range f.otherCopies() {
+		switch h, answered := c.answers[idOf(r)]; {
+		case isVoter(r) || r.Sync != desc.InSync || !f.reaches(idOf(r)):
+		case !answered:
+			meanwhile.Action, meanwhile.Epoch, meanwhile.Replicas = Fence, c.epoch, append(meanwhile.Replicas, idOf(r))
+		case h.Whole:
+			ready = r
+		}
+	}
+	if ready != nil {
+		if next, err := desc.Promote(f.Descriptor, idOf(ready)); err == nil { // fails in a joint configuration
+			reason := fmt.Sprintf("the learner on %s is in sync, and no voter can lead", base.NodeID(ready.NodeId))
+			return Step{Action: Promote, Epoch: c.epoch, Descriptor: next, Reason: reason}
+		}
 	}
 	return c.passOn(f, meanwhile)
 }

@@ -18,7 +18,7 @@ import (
 // TestStories takes one replica of a shard with an in-sync set through the dialogues in testdata. After each command,
 // the replica takes steps until it has to wait. Its proposals commit at once, and failover_after is 1.5 s.
 //
-//	start id=N [new] [follower] [paused] [accept-loss] [min=N] [restarted]
+//	start id=N [new] [follower] [paused] [accept-loss] [min=N] [restarted] [mixed-versions]
 //	                                               replica N is elected; the input lists all replicas
 //	elect [after=N]                                it is elected again, perhaps after an epoch of replica N
 //	held id=N [offset=N] [partial] [error]         a copy answers Fence
@@ -68,6 +68,9 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) {
 			FailoverAfter: 1500 * time.Millisecond,
 			Peers:         map[base.ReplicaID]leadership.Peer{},
 		}}
+		if !cmd.HasArg("mixed-versions") {
+			f.Version = base.VersionRepairs
+		}
 		if !cmd.HasArg("restarted") { // the copy has joined the set since its storage started
 			before := desc.Clone(d)
 			desc.Replica(before, id).Sync = desc.Joining
@@ -157,6 +160,8 @@ func (s *story) run(t *testing.T) {
 				settings.MinCopies = *step.Change.MinCopies
 			}
 			f.Descriptor, err = desc.ChangeCopies(f.Descriptor, settings, step.Change.Replicas...)
+		case leadership.Promote:
+			f.Descriptor = step.Descriptor
 		default:
 			s.waiting = step
 			s.print(step)
@@ -177,6 +182,7 @@ func (s *story) print(step leadership.Step) {
 		leadership.Fence:    fmt.Sprintf("fence %d", step.Replicas),
 		leadership.Propose:  "open " + replicas,
 		leadership.Change:   "commit " + replicas,
+		leadership.Promote:  "commit " + replicas,
 		leadership.Lead:     "lead",
 		leadership.Confirm:  "confirm",
 		leadership.Transfer: fmt.Sprintf("transfer to %d", step.To),
