@@ -6,14 +6,15 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 )
 
-// startForeignPrimary starts three machines without a group, and a plain server whose table t has one row.
-func startForeignPrimary(t *testing.T, settings string) (c *cluster, old *machine) {
+// startForeignPrimary starts some machines without a group, and a plain server whose table t has one row.
+func startForeignPrimary(t *testing.T, machines int, settings string) (c *cluster, old *machine) {
 	t.Parallel()
-	c = newCluster(t, 3)
+	c = newCluster(t, machines)
 	old = c.add()
 	c.machines = c.others(old)
 	t.Cleanup(old.kill)
@@ -26,7 +27,9 @@ func startForeignPrimary(t *testing.T, settings string) (c *cluster, old *machin
 	old.write("old/main/pg_hba.conf", "host all,replication cairn all scram-sha-256\nhost all all all trust\n")
 	old.pgCtl("start")
 	old.exec("create table t (v text)", "insert into t values ('1')")
-	c.awaitOutput("node ls", "db1", "db2", "db3")
+	for _, m := range c.machines {
+		c.awaitOutput("node ls", m.name)
+	}
 	return c, old
 }
 
@@ -37,7 +40,7 @@ func (m *machine) pgCtl(args ...string) {
 
 // The primary archives, so its shutdown record is the first record of a segment.
 func TestMigrationPageLosesNoCommit(t *testing.T) {
-	c, old := startForeignPrimary(t, "archive_mode = on\narchive_command = true\n")
+	c, old := startForeignPrimary(t, 3, "archive_mode = on\narchive_command = true\n")
 	c.must(os.Symlink(old.path("password"), filepath.Join(c.dir, "password")))
 	p := c.openPage("how-to/postgres/migrate.md", c.machines[0], "old-db", old.ip, "5432", "6432")
 	p.next(nil, "CREATE ROLE")
@@ -57,7 +60,7 @@ func TestMigrationPageLosesNoCommit(t *testing.T) {
 }
 
 func TestPromotionAfterCrashNeedsConsent(t *testing.T) {
-	c, old := startForeignPrimary(t, "")
+	c, old := startForeignPrimary(t, 3, "")
 	follow := []string{"--follow", old.ip + ":6432", "replicas=2", "witnesses=1"}
 	c.create(follow...)
 	c.awaitOutput("shard show pg/0", "rejects the password of role cairn")
@@ -84,4 +87,26 @@ func TestPromotionAfterCrashNeedsConsent(t *testing.T) {
 	c.must(contains(c.cairn("shard", "promote", "pg/0", "--accept-data-loss", "--wait"), "any later write"))
 	c.primary().exec("insert into t values ('3')")
 	c.primary().awaitValue("select string_agg(v, ',' order by v) from t", "1,2,3")
+}
+
+func TestCopyOfForeignPrimaryIsReplaced(t *testing.T) {
+	c, old := startForeignPrimary(t, 4, "")
+	old.exec("create role cairn login superuser password $$" + password + "$$")
+	c.cairn("policy", "set", "balance=off", "replace_after=5s")
+	c.create("--follow", old.ip+":6432", "--wait")
+	hasCopy := func(m *machine) bool { return m.read("pg/0/data/PG_VERSION") != "" }
+	failed := c.machines[slices.IndexFunc(c.machines, hasCopy)]
+	failed.kill()
+	c.machines = c.others(failed)
+	old.exec("insert into t values ('2')")
+	c.await("the replacement", func() error {
+		out, err := c.try("shard", "ls", "pg")
+		if err != nil || strings.Contains(out, failed.name) {
+			return fmt.Errorf("got %q and the error %v, want no copy on %s", out, err, failed.name)
+		}
+		return nil
+	})
+	old.pgCtl("stop")
+	c.must(contains(c.cairn("shard", "promote", "pg/0", "--wait"), "it has all writes"))
+	c.awaitRows("1,2")
 }

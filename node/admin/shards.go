@@ -132,7 +132,7 @@ func (s *Cluster) promoteShard(
 		resp, err = s.checkPromotion(ctx, req)
 	}
 	if err == nil && resp.Promoted != nil && !req.DryRun {
-		resp.Descriptor_, err = s.node.Parts().Keyspaces.PromoteShard(ctx, resp.Descriptor_, resp.Promoted.Position)
+		resp.Descriptor_, err = s.node.Parts().Keyspaces.PromoteShard(ctx, resp.Descriptor_, resp.Promoted)
 	}
 	return resp, err
 }

@@ -56,12 +56,15 @@ func (m *Keyspaces) ChangeShard(
 	return d, nil
 }
 
-// PromoteShard lets a shard that follows a foreign primary elect a leader among the copies that have reached a
-// position. It returns the descriptor afterwards, and is idempotent.
+// PromoteShard lets a shard that follows a foreign primary elect a leader among the copies that have reached the
+// position of best, which must be a voter in d. It returns the descriptor afterwards, and is idempotent.
 func (m *Keyspaces) PromoteShard(
-	ctx context.Context, d *metapb.RangeDescriptor, at *metapb.ShardPosition,
+	ctx context.Context, d *metapb.RangeDescriptor, best *clusterpb.CopyStatus,
 ) (*metapb.RangeDescriptor, error) {
-	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{PromotedAt: at}}}
+	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{
+		PromotedAt:      best.Position,
+		PromotedReplica: desc.ReplicaOn(d, base.NodeID(best.NodeId)).GetReplicaId(),
+	}}}
 	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(d.KeyspaceId), d.Start, cmd)
 	if err != nil {
 		return nil, err

@@ -272,7 +272,7 @@ func (n *fakeNode) Split(context.Context, string, []byte, bool) (left, right *me
 	return nil, nil, n.err
 }
 func (n *fakeNode) PromoteShard(
-	_ context.Context, d *metapb.RangeDescriptor, _ *metapb.ShardPosition,
+	_ context.Context, d *metapb.RangeDescriptor, _ *clusterpb.CopyStatus,
 ) (*metapb.RangeDescriptor, error) {
 	return d, nil
 }

@@ -90,7 +90,7 @@ type Keyspaces interface {
 	Conversions(ctx context.Context, created []*metapb.KeyspaceRecord) (map[string]metapb.Conversion, error)
 	Ranges(ctx context.Context, name string) ([]*clusterpb.IndexedRange, error)
 	Split(ctx context.Context, name string, key []byte, dryRun bool) (left, right *metapb.RangeDescriptor, err error)
-	PromoteShard(context.Context, *metapb.RangeDescriptor, *metapb.ShardPosition) (*metapb.RangeDescriptor, error)
+	PromoteShard(context.Context, *metapb.RangeDescriptor, *clusterpb.CopyStatus) (*metapb.RangeDescriptor, error)
 	ChangeShard(ctx context.Context, req *clusterpb.ChangeShardRequest) (*metapb.RangeDescriptor, error)
 	Merge(ctx context.Context, name string, key []byte, dryRun bool) (*metapb.RangeDescriptor, error)
 }

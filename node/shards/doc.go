@@ -16,6 +16,7 @@
 //	shards_handover.go requests for another leader
 //	shards_inspect.go  answers for operators; shards_backups.go and shards_reshard.go have their requests
 //	shards_status.go   answers for node/ranges, node/placement, node/configsync and cairn recover
+//	upstream.go        when the copies of a foreign primary may move
 //	agent.go           a storage in another process (package agentclient)
 //	service.go         an owner in another process, for a group whose shards have no data
 //	drain.go           moves the leaders away before a node or a storage stops

@@ -73,7 +73,10 @@ func (s *Shards) ReadPosition(
 	if len(all) == 0 || all[0].Held.Missing || !all[0].Held.Whole || !c.registration.isOwner() {
 		return nil, fmt.Errorf("the copy of %s is not whole", c.shardName)
 	}
-	return &nodepb.ReadPositionResponse{Position: positionOf(all[0].Held.Position).Proto()}, nil
+	return &nodepb.ReadPositionResponse{
+		Position:        positionOf(all[0].Held.Position).Proto(),
+		UpstreamRunning: all[0].UpstreamRunning,
+	}, nil
 }
 
 // Replace implements nodepb.ShardsServer.

@@ -28,7 +28,7 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 		return nil, notReady
 	}
 	if leadership.FollowsUpstream(st.Descriptor) {
-		return nil, "copies do not move while the shard follows a foreign primary (see cairn shard promote)"
+		return s.changeBlockersOfFollower(ctx, st.Descriptor)
 	}
 	c.mu.Lock()
 	f := c.facts(st.Descriptor, st.Replica, role{term: st.Term, leads: true})

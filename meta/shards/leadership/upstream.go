@@ -14,6 +14,10 @@ import (
 // While a shard has an upstream, it has no leader, and all its copies follow that primary. The promotion records the
 // position of the most advanced copy. Perhaps no other copy has that data, so no majority vouches for it. Instead, no
 // copy below that position may lead, in the first election or in a later one.
+//
+// Copies move only while the foreign primary runs (node/shards/upstream.go). Once it has stopped, one copy may be alone
+// with its last writes. A removal that was decided earlier may still commit, so the promotion names its copy, and is
+// refused if that copy is gone.
 
 // upstreamTerm is below the term of any elected leader, so the first Fence ends the replication from the upstream.
 const upstreamTerm = 1
