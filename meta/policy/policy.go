@@ -53,8 +53,7 @@ func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.
 		p.Placement.SplitBytes = cmp.Or(p.Placement.SplitBytes, cluster.GetPlacement().GetSplitBytes())
 		p.Placement.SplitLoad = cmp.Or(p.Placement.SplitLoad, cluster.GetPlacement().GetSplitLoad())
 	}
-	// Leave the value unset if a shard group uses the default. That default depends on the group's kind of storage,
-	// which only its nodes know.
+	// Leave the value unset if it depends on a shard group's kind of storage, which only the group's nodes know.
 	limit := FailoverAfter(stored, cluster, false /* runsServers */)
 	if !ks.Managed() || limit == FailoverAfter(stored, cluster, true /* runsServers */) {
 		p.Placement.FailoverAfterMillis = new(millis(limit))
@@ -63,16 +62,18 @@ func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.
 }
 
 // FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. Both records may be nil.
-// runsServers reports that the keyspace is a shard group whose storage is a shard.Supervisor.
+// runsServers reports that the keyspace is a shard group whose storage is a shard.Supervisor. Only the record of such a
+// group can lower its wait below serverFailoverAfter, because the cluster's value is chosen for cheaper failovers.
 func FailoverAfter(stored, cluster *metapb.PolicyRecord, runsServers bool) time.Duration {
-	switch set := cmp.Or(nonNilView(stored).Placement.FailoverAfterMillis,
-		nonNilView(cluster).Placement.FailoverAfterMillis); {
-	case set != nil:
-		return time.Duration(min(*set, millis(maxFailoverAfter))) * time.Millisecond
-	case runsServers:
-		return serverFailoverAfter
+	own := nonNilView(stored).Placement.FailoverAfterMillis
+	limit := defaultFailoverAfter
+	if set := cmp.Or(own, nonNilView(cluster).Placement.FailoverAfterMillis); set != nil {
+		limit = time.Duration(min(*set, millis(maxFailoverAfter))) * time.Millisecond
 	}
-	return defaultFailoverAfter
+	if runsServers && own == nil {
+		return max(limit, serverFailoverAfter)
+	}
+	return limit
 }
 
 // cloneNonNil returns a copy of a record in which Placement is not nil, and neither is Cluster if ks is wholeCluster.

@@ -173,6 +173,28 @@ func TestPoliciesAreInherited(t *testing.T) {
 	}
 }
 
+func TestClusterCannotShortenFailoverOfServers(t *testing.T) {
+	for _, tc := range []struct {
+		cluster, group          string
+		wantServers, wantOthers time.Duration
+	}{
+		{unset, unset, 5 * time.Second, 1500 * time.Millisecond},
+		{"0", unset, 5 * time.Second, 0},
+		{"2s", unset, 5 * time.Second, 2 * time.Second},
+		{"20s", unset, 20 * time.Second, 20 * time.Second},
+		{"20s", "1s", time.Second, time.Second},
+		{unset, "0", 0, 0},
+	} {
+		cluster, group := record(t, "failover_after="+tc.cluster), record(t, "failover_after="+tc.group)
+		servers := FailoverAfter(group, cluster, true /* runsServers */)
+		others := FailoverAfter(group, cluster, false /* runsServers */)
+		if servers != tc.wantServers || others != tc.wantOthers {
+			t.Errorf("cluster %s, group %s: got %s for servers and %s for others, want %s and %s",
+				tc.cluster, tc.group, servers, others, tc.wantServers, tc.wantOthers)
+		}
+	}
+}
+
 // TestDisplayedValuesCanBeSet: the displayed value of each key can be set again, for any record.
 func TestDisplayedValuesCanBeSet(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {

@@ -187,6 +187,10 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 		return err
 	}
 	id, err := c.createShards(ctx, g)
+	if err == nil && cfg.Database == Postgres && cfg.FailoverMillis != nil {
+		// PostgreSQL does not inherit a value below its default.
+		err = c.SetGroupPolicy(ctx, base.NewRand(1), fmt.Sprintf("failover_after=%dms", *cfg.FailoverMillis))
+	}
 	if err == nil {
 		g.Routes, err = g.cairn.ShardMap(ctx, GroupName, "" /* cache */)
 	}
