@@ -34,6 +34,7 @@
 #include "replication/syncrep.h"
 #include "replication/walsender.h"
 #include "replication/walsender_private.h"
+#include "storage/fd.h"
 #include "storage/pmsignal.h"
 #include "tcop/tcopprot.h"
 #include "tcop/utility.h"
@@ -58,6 +59,10 @@ void _PG_init(void);
 
 /* Longer than the agent takes to check a tablespace on all standbys. */
 #define AGENT_WAIT_SECONDS 20
+
+/* ALTER SYSTEM and the agent lock this file while they rewrite the parameters (agents/postgres/internal/conf/lock.go). */
+#define PARAMETERS_LOCK_FILE "pg_replslot/postgresql.auto.conf.lock"
+#define PARAMETERS_LOCK_POLL_US 5000
 
 static char *lease_file; /* empty: the server is not managed */
 static int shard;
@@ -347,6 +352,23 @@ check_alter_system(VariableSetStmt *set)
 				errhint("Change the agent's configuration file, and run \"cairn-postgres reload\"."));
 }
 
+/* lock_parameters returns a transient file that holds the lock. It polls, so that the statement can be cancelled. */
+static int
+lock_parameters(void)
+{
+	struct flock lock = {.l_type = F_WRLCK};
+	int fd = OpenTransientFile(PARAMETERS_LOCK_FILE, O_RDWR | O_CREAT);
+
+	while (fd < 0 || fcntl(fd, F_SETLK, &lock) < 0)
+	{
+		if (fd < 0 || (errno != EAGAIN && errno != EACCES))
+			ereport(ERROR, errcode_for_file_access(), errmsg("could not lock file \"%s\": %m", PARAMETERS_LOCK_FILE));
+		pg_usleep(PARAMETERS_LOCK_POLL_US);
+		CHECK_FOR_INTERRUPTS();
+	}
+	return fd;
+}
+
 /* ask_agent sends a request to a Unix socket, and reads the answer to its end. It sets errno if it returns false. */
 static bool
 ask_agent(const char *path, const char *request, char *answer, size_t size)
@@ -402,6 +424,7 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 {
 	Node *statement = plan->utilityStmt;
 	bool commits = IsA(statement, TransactionStmt) && castNode(TransactionStmt, statement)->kind == TRANS_STMT_COMMIT;
+	int lock = -1;
 
 	if (!IsA(statement, TransactionStmt))
 		check();
@@ -414,7 +437,11 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 		check_alter_system(castNode(AlterSystemStmt, statement)->setstmt);
 	if (IsA(statement, CreateTableSpaceStmt))
 		check_tablespace(castNode(CreateTableSpaceStmt, statement)->location);
+	if (lease_file[0] != '\0' && IsA(statement, AlterSystemStmt))
+		lock = lock_parameters(); /* after an error, the abort closes the file */
 	(next_utility ? next_utility : standard_ProcessUtility)(plan, text, read_only, context, params, env, dest, completion);
+	if (lock >= 0)
+		CloseTransientFile(lock);
 	/* The commit itself follows. postgres_fdw commits on the foreign server before on_transaction is called. */
 	if (commits && IsTransactionState())
 		check();

@@ -12,6 +12,9 @@ const (
 	defaultHookTimeout = 30 * time.Second
 	// MinKeepWALBytes is the least wal_keep_size of a server with an archive. It covers a second of a busy primary.
 	MinKeepWALBytes = 128 << 20
+	// alterSystemWait is how long an urgent change of the parameters waits for an ALTER SYSTEM before it ends the
+	// session. The statement usually takes a few syncs of the disk, and the wait can add to a failover.
+	alterSystemWait = time.Second
 	// maxSocketPath is the limit of Linux for the path of a Unix socket.
 	maxSocketPath = 107
 )

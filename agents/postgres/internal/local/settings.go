@@ -183,18 +183,30 @@ func (in *Instance) writeParameters(p map[string]string) (changed bool, err erro
 			tampered = append(tampered, name)
 		}
 	}
-	if changed, err = supervisor.WriteFile(in.Server.Path(conf.PrivateFile), conf.FormatParameters(p)); err != nil {
-		return false, err
-	}
 	ours := conf.FormatParameters(in.Machine.portableParameters(p)) + conf.IncludePrivate
 	if in.State.Load().Released { // the operator expects one ordinary file
 		ours = conf.FormatParameters(p)
 	}
-	urgent := changed || len(tampered) > 0 || !maps.Equal(p, in.written) // otherwise it only separates the files
-	autoChanged, err := supervisor.EditFile(in.Server.Path(conf.AutoFile), urgent, func(auto string) string {
+	withOurs := func(auto string) string {
 		others, _ := conf.StripParameters(conf.ExpandInclude(auto, private), p)
 		return others + ours
-	})
+	}
+	// A change that is not urgent only separates the files.
+	urgent := private != conf.FormatParameters(p) || len(tampered) > 0 || !maps.Equal(p, in.written)
+	if !urgent && withOurs(auto) == auto {
+		return false, nil
+	}
+	unlock, err := conf.AutoConfOf(in.Server).Lock(urgent, in.Log)
+	if errors.Is(err, conf.ErrLocked) { // the next upkeep tries again
+		return false, nil
+	} else if err != nil {
+		return false, err
+	}
+	defer unlock()
+	if changed, err = supervisor.WriteFile(in.Server.Path(conf.PrivateFile), conf.FormatParameters(p)); err != nil {
+		return false, err
+	}
+	autoChanged, err := supervisor.EditFile(in.Server.Path(conf.AutoFile), urgent, withOurs)
 	if err != nil {
 		return changed, err
 	}

@@ -46,10 +46,10 @@ func CopyFile(from, to string) error {
 	return err
 }
 
-// EditFile replaces a file that others write too with the result of edit. A missing file counts as empty. ALTER SYSTEM
-// and an operator's editor share no lock with the agent, and the later writer would undo the change of the earlier one.
-// So if another writer is at work, an urgent edit waits for up to otherWriterWait, and any other edit is left to the
-// next upkeep.
+// EditFile replaces a file that others write too with the result of edit. A missing file counts as empty. An
+// operator's editor shares no lock with the agent, and neither does ALTER SYSTEM on a server without the module. The
+// later writer would undo the change of the earlier one. So if another writer is at work, an urgent edit waits for up
+// to otherWriterWait, and any other edit is left to the next upkeep.
 func EditFile(path string, urgent bool, edit func(old string) string) (changed bool, err error) {
 	start := time.Now()
 	err = Poll(context.Background(), func() (done bool, _ error) {
