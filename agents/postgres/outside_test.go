@@ -117,6 +117,33 @@ func TestLogicalConsumerGetsNoDiscardedCommit(t *testing.T) {
 	consumer.awaitValue(sqlAllRows, "a,b")
 }
 
+func TestPollOfLogicalSlotWaitsForStandbys(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
+	p := c.primary()
+	const poll = "select string_agg(substring(data from '''(.*)'''), ',') " +
+		"from pg_logical_slot_get_changes('consumer', null, null)"
+	p.exec("select pg_create_logical_replication_slot('consumer', 'test_decoding')")
+	for _, m := range c.others(p) { // a standby restarts to get the slot
+		m.awaitValue("select string_agg(slot_name, ',') from pg_replication_slots", "consumer")
+	}
+	c.healthy().exec("insert into t values ('a')")
+	consumer := p.session()
+	if got, err := query(consumer, poll); err != nil || got != "a" {
+		t.Fatalf("first poll: got %q and error %v, want a", got, err)
+	}
+	p.exec("insert into t values ('b')")
+	p.diverge()
+	got, err := query(consumer, "set statement_timeout = '1s'", poll)
+	if err := contains(fmt.Sprint(err), "statement timeout"); err != nil {
+		t.Fatalf("the poll returned %q, although no standby has the last commit: %v", got, err)
+	}
+	p.signal("walsender cairn", syscall.SIGCONT)
+	p.awaitValue("select active from pg_replication_slots where slot_name = 'consumer'", "f")
+	if got := p.exec(poll); got != "b,tail" {
+		t.Errorf("poll after the standbys have answered: got %q, want b,tail", got)
+	}
+}
+
 func TestSubscriptionWithoutModuleIsReported(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.config["module"] = "none" })
 	p := c.primary()

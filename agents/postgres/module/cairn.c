@@ -3,7 +3,7 @@
  *
  * The agent keeps the lease in a mapped file (docs/how-to/agents.md). This module checks it at login, around each statement and before each commit, so
  * a primary that was paused or cut off stops even if its agent cannot act.
- * The same holds for background workers. Subscriptions and logical WAL senders tell other systems only of commits that the standbys have.
+ * The same holds for background workers. Subscriptions and logical slots tell other systems only of commits that the standbys have.
  * It also keeps a commit invisible until the standbys have it, and refuses a tablespace that would stop a standby.
  */
 #include "postgres.h"
@@ -39,7 +39,10 @@
 #include "tcop/tcopprot.h"
 #include "tcop/utility.h"
 #include "utils/guc.h"
+#include "utils/inval.h"
 #include "utils/pidfile.h"
+#include "utils/snapmgr.h"
+#include "utils/syscache.h"
 
 PG_MODULE_MAGIC;
 
@@ -53,7 +56,7 @@ void _PG_init(void);
 /* A lease that is renewed late on a busy machine should delay clients, not fail them. The word WAIT adds to this. */
 #define LEASE_WAIT_MS 250
 
-/* A logical WAL sender polls for the standbys' answer: first at the latency of a LAN, and rarely if they are gone. */
+/* Logical decoding polls for the standbys' answer: first at the latency of a LAN, and rarely if they are gone. */
 #define MIN_QUORUM_POLL_US 100
 #define MAX_QUORUM_POLL_US 20000
 
@@ -74,6 +77,7 @@ static bool guards_workers; /* only read by agents, which warn of subscriptions 
 static const _Atomic uint64_t *words;
 static bool is_client;  /* this process serves a session other than an agent's or a standby's */
 static bool committing; /* cancellation and termination are postponed */
+static bool poll_is_replicated; /* the standbys have all WAL that the present poll of a logical slot will read */
 
 static ClientAuthentication_hook_type next_login;
 static ExecutorRun_hook_type next_run;
@@ -284,7 +288,8 @@ await_quorum(XLogRecPtr lsn)
 		{
 			ConfigReloadPending = false;
 			ProcessConfigFile(PGC_SIGHUP);
-			SyncRepInitConfig();
+			if (am_walsender)
+				SyncRepInitConfig();
 		}
 	}
 }
@@ -305,6 +310,34 @@ on_stream_message(char type, const char *message, size_t length)
 		await_quorum(pg_ntoh64(lsn));
 	}
 	next_methods->putmessage_noblock(type, message, length);
+}
+
+/*
+ * A consumer can also poll its slot, with functions such as pg_logical_slot_get_changes. They have no hook, but they
+ * decode each transaction in a subtransaction with a historic snapshot, and advance the slot only at their end. A call
+ * reads the records that start in the WAL that was flushed before it. So one wait covers the whole call, unless the
+ * flushed WAL ends at the end of a page, and thus possibly within a record.
+ */
+static void
+on_subtransaction(SubXactEvent event, SubTransactionId id, SubTransactionId parent, void *arg)
+{
+	bool exits = ExitOnAnyError;
+	XLogRecPtr flushed;
+
+	if (event != SUBXACT_EVENT_START_SUB || !HistoricSnapshotActive() || poll_is_replicated || RecoveryInProgress())
+		return;
+	flushed = GetFlushRecPtr(NULL);
+	ExitOnAnyError = true; /* the caller could not roll back a subtransaction that has not finished starting */
+	await_quorum(flushed);
+	ExitOnAnyError = exits;
+	poll_is_replicated = flushed % XLOG_BLCKSZ != 0;
+}
+
+/* Each poll ends with a reset of all caches, which have entries of the past. Any other reset only costs another wait. */
+static void
+on_cache_reset(Datum arg, int cache, uint32 hash)
+{
+	poll_is_replicated = false;
 }
 
 /* The error precedes the confirmation of the login. Otherwise libpq would not try its next host. */
@@ -467,4 +500,6 @@ _PG_init(void)
 	next_utility = ProcessUtility_hook;
 	ProcessUtility_hook = on_utility;
 	RegisterXactCallback(on_transaction, NULL);
+	RegisterSubXactCallback(on_subtransaction, NULL);
+	CacheRegisterSyscacheCallback(AMOID, on_cache_reset, (Datum) 0); /* any cache would do that rarely changes */
 }
