@@ -190,47 +190,6 @@ func (r *restore) copyLocalFiles() error {
 	return conf.WriteFiles(r.staged, files)
 }
 
-// watch runs f, which writes to the staged data, and reports its progress. It cancels f before a disk is full, because
-// the running server needs the same disks.
-func (r *restore) watch(ctx context.Context, f func(context.Context) error) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	done := make(chan error, 1)
-	go func() { done <- f(ctx) }()
-	for reported := (time.Time{}); ; {
-		dirs := []string{r.staged.Data}
-		for _, l := range r.staged.TablespaceLinks() {
-			dirs = append(dirs, l.Location)
-		}
-		if i := slices.IndexFunc(dirs, func(dir string) bool { return supervisor.CheckDisk(dir) != "" }); i >= 0 {
-			cancel()
-			<-done
-			return noRoomError(dirs[i])
-		}
-		if time.Since(reported) >= supervisor.UpkeepInterval {
-			r.reportProgress(ctx, dirs)
-			reported = time.Now()
-		}
-		select {
-		case err := <-done:
-			return err
-		case <-time.After(diskWatchInterval):
-		}
-	}
-}
-
-func noRoomError(dir string) error {
-	return fmt.Errorf("the restore would fill the disk of %s: make room, and repeat the restore", dir)
-}
-
-func (r *restore) reportProgress(ctx context.Context, dirs []string) {
-	if r.local.State.Load().Staged.Restore.Backup != "" {
-		r.step.report("replaying WAL"+segmentInTitle.FindString(r.staged.StartupProcess().Title), 0, 0)
-		return
-	}
-	r.step.report("restoring backup "+r.plan.Backup, min(server.TotalSize(ctx, dirs), r.plan.Bytes), r.plan.Bytes)
-}
-
 // connectPrimary opens a session on the shard's latest leader.
 func (r *restore) connectPrimary(ctx context.Context) (*pgx.Conn, error) {
 	c := r.local.LatestCopy.Load()
