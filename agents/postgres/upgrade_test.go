@@ -372,6 +372,29 @@ func TestUpgradeGoesBackFromEachStep(t *testing.T) {
 	clients.verify(c.machines...)
 }
 
+// Both faults occur while pg_upgrade runs a server, and last longer than the agent tolerates a hang.
+func TestUpgradeGoesBackIfPgUpgradeHangsButNotIfItIsSlow(t *testing.T) {
+	needLaterVersion(t)
+	c, m := startAlone(t, func(m *machine) {
+		withOldVersion(m)
+		m.config["unresponsive_after"] = "1s"
+	})
+	m.exec("create table kept as select 'a' v")
+	v := c.newFaultyVersion()
+	const dump = "pg_dumpall*--globals-only*"
+
+	v.inject(dump, "kill -STOP $$")
+	c.cairn(strings.Fields(v.command())...)
+	c.awaitOutput("op show 1", "pg_upgrade has done no work for 12s", "keeps its data")
+	wantVersion(*upgradeFrom, m)
+	m.exec("insert into kept values ('b')")
+
+	v.inject(dump, "for i in $(seq 16); do sleep 1; done")
+	c.cairn(strings.Fields(v.command() + " --wait")...)
+	wantVersion(v.bin, m)
+	m.awaitValue("select string_agg(v, ',' order by v) from kept", "a,b")
+}
+
 // driveFrom makes a node the leader of the range that stores the operations.
 func (c *cluster) driveFrom(m *machine) {
 	c.Helper()

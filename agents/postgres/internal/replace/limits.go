@@ -23,6 +23,9 @@ const (
 	// upgradeReplayIdle is how long an upgrade waits for a standby whose replay stands still. Writes may be waiting
 	// too.
 	upgradeReplayIdle = 10 * time.Second
+	// upgradeIdleFactor multiplies unresponsive_after for a pg_upgrade that does no work. The default of a minute
+	// outlasts the sync of a large file. A wrong verdict only makes the upgrade go back.
+	upgradeIdleFactor = 12
 	// trialTimeout limits the start of a new version, which has no WAL to replay.
 	trialTimeout = time.Minute
 	// remoteReadBytes is how much of a file one query fetches. At 1 Mbit/s, that takes less than server.InspectTimeout.

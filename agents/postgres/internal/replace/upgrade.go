@@ -8,7 +8,6 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"time"
 
@@ -207,7 +206,7 @@ func (u *upgrade) convertPrimary(ctx context.Context) error {
 	u.step.report("running pg_upgrade", 0, 0)
 	err := os.Remove(u.local.Server.Path("standby.signal"))
 	if err == nil {
-		err = u.pgUpgrade(ctx, staged, fmt.Sprint("--jobs=", runtime.NumCPU()))
+		err = u.pgUpgradeUnlessHung(ctx, staged)
 	}
 	if err := errors.Join(err, u.stage.reclaimData(ctx)); err != nil {
 		return err

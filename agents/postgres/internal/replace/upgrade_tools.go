@@ -144,7 +144,7 @@ func (u *upgrade) startNewVersion(ctx context.Context, s server.Server, options 
 // pgUpgrade runs pg_upgrade from the present data to target. Its servers listen only on a socket in a private
 // directory. They outlive a cancelled call.
 func (u *upgrade) pgUpgrade(ctx context.Context, target server.Server, args ...string) error {
-	dir := filepath.Join(u.local.Dir, "upgrade")
+	dir := u.workDir()
 	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700)); err != nil {
 		return err
 	}
@@ -167,6 +167,9 @@ func (u *upgrade) pgUpgrade(ctx context.Context, target server.Server, args ...s
 	}
 	return err
 }
+
+// workDir returns the working directory of pg_upgrade, and of the programs that it runs.
+func (u *upgrade) workDir() string { return filepath.Join(u.local.Dir, "upgrade") }
 
 // quoteForUpgrade quotes the options of a server for two shells: that of pg_ctl, and before it that of pg_upgrade,
 // which puts them between double quotes.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -28,6 +29,8 @@ var (
 	startupTitle = regexp.MustCompile(`^postgres: (.*: )?startup( recovering .*| waiting.*)?$`)
 	SenderTitle  = regexp.MustCompile(`^postgres: (.*: )?walsender `)
 	sessionTitle = regexp.MustCompile(`^postgres: .* (\S+\(\d+\)|\[local\])( |$)`)
+
+	checkpointerTitle = regexp.MustCompile(`^postgres: (.*: )?checkpointer\b`)
 	// agentWaitsTitle matches a session that is blocked on a lock, during or after its login, and that may belong to an
 	// agent.
 	agentWaitsTitle = regexp.MustCompile(`( \[local\]| ` + AgentRole + ` .*\(\d+\)) .*waiting$`)
@@ -56,6 +59,26 @@ func ReadProcess(pid int) Process {
 func (s Server) ReadProcesses() (all []Process) {
 	for _, pid := range s.processes() {
 		all = append(all, ReadProcess(pid))
+	}
+	return all
+}
+
+// ProcessesIn returns the processes of any program whose working directory is dir.
+func ProcessesIn(dir string) (all []Process) {
+	wanted, err := os.Stat(dir)
+	if err != nil {
+		return nil
+	}
+	links, _ := filepath.Glob("/proc/[0-9]*") // the pattern is valid
+	for _, link := range links {
+		// The name comes first, because the directory of another process may be on a file system that hangs.
+		if name, _ := os.Readlink(link + "/cwd"); filepath.Base(name) != wanted.Name() {
+			continue
+		}
+		if found, err := os.Stat(link + "/cwd"); err == nil && os.SameFile(found, wanted) {
+			pid, _ := strconv.Atoi(filepath.Base(link))
+			all = append(all, ReadProcess(pid))
+		}
 	}
 	return all
 }
@@ -106,6 +129,9 @@ func (s Server) EndClientSessions() {
 func (p Process) IsSession() bool {
 	return sessionTitle.MatchString(p.Title) && !SenderTitle.MatchString(p.Title)
 }
+
+// IsCheckpointer reports whether the process writes the server's checkpoints.
+func (p Process) IsCheckpointer() bool { return checkpointerTitle.MatchString(p.Title) }
 
 // IsSuspended reports whether a signal or a debugger has suspended the process.
 func (p Process) IsSuspended() bool { return p.State == "T" || p.State == "t" }
