@@ -72,6 +72,61 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	follow(fresh, 2)
 }
 
+// The same server is adopted twice, so the standby of the first group can stream from the leader of the second.
+func TestStandbyOfDroppedGroupDoesNotAcknowledgeAfterAdoption(t *testing.T) {
+	runScript(t, 3, func(s *script) {
+		ctx, primary, fresh, stale := s.Context(), s.machines[0], s.machines[1], s.machines[2]
+		data := primary.ownDir("old") + "/main"
+		primary.config["adopt"] = map[int]string{0: data}
+		for _, m := range s.machines {
+			withoutModule(m)
+			s.agents[m] = m.openAgent()
+		}
+		primary.byHand("initdb", "-D", data, "--auth=trust", "--no-sync")
+		primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.path("old/log"),
+			"-o", fmt.Sprintf("-p %d -h %s -k %s", primary.port, primary.ip, primary.path("old")))
+		primary.exec("create table t (v text)")
+		s.beginEpoch(primary, fresh, stale)
+		adopt := func(group uint64, standby *machine) {
+			copyFor := func(m *machine) shard.Copy {
+				c := s.copyFor(m)
+				c.GroupID, c.All = group, false
+				return c
+			}
+			led := s.start(func(ctx context.Context) error { return s.agents[primary].Lead(ctx, copyFor(primary)) })
+			defer led.cancel()
+			s.await("the adoption", func() error {
+				if err := s.agents[standby].Follow(ctx, copyFor(standby)); err != nil || len(led.result) == 0 {
+					return errors.Join(err, errors.New("Lead has not returned"))
+				}
+				return nil
+			})
+			s.must(<-led.result)
+		}
+		adopt(1, stale)
+		s.must(s.agents[primary].SetPaused(ctx, 0, true))
+		s.must(s.agents[primary].Release(ctx))
+		s.must(s.agents[primary].Drop(ctx, 0))
+		adopt(2, fresh)
+
+		s.fence(fresh)
+		commit := s.startCommit("insert into t values ('a')")
+		s.await("the old standby to have the commit", func() error {
+			got, err := primary.query(`
+				select exists (select from pg_stat_activity where wait_event = 'SyncRep')
+				       and exists (select from pg_stat_replication where flush_lsn >= pg_current_wal_flush_lsn())`)
+			if len(commit.result) > 0 {
+				t.Fatalf("the commit returned %v, although only a standby of the dropped group runs", <-commit.result)
+			}
+			return errors.Join(err, contains(got, "t"))
+		})
+		if got := primary.exec("select count(*) from pg_stat_activity where wait_event = 'SyncRep'"); got != "1" {
+			t.Errorf("got %s commits that wait for standbys, want 1", got)
+		}
+		s.await("the log", func() error { return contains(primary.read("pg/agent.log"), "standby of a dropped group") })
+	})
+}
+
 // rerunUnprivileged runs the test as the user of the servers, because PostgreSQL refuses to run as root.
 func rerunUnprivileged(t *testing.T) {
 	self, err := os.Executable()

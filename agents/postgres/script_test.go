@@ -203,6 +203,6 @@ func (s *script) suspendSender(m *machine) {
 func (s *script) awaitReceipt(m *machine) {
 	s.Helper()
 	s.leader.awaitValue(fmt.Sprintf(
-		"select flush_lsn >= '%s' from pg_stat_replication where application_name = 'cairn_r%d_e%d'",
+		"select flush_lsn >= '%s' from pg_stat_replication where application_name = 'cairn_r%d_e%d_g0'",
 		s.leader.exec("select pg_current_wal_flush_lsn()"), s.member(m).Replica, s.epoch), "t")
 }

@@ -2,6 +2,7 @@ package conf
 
 import (
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -17,6 +18,27 @@ func VoterName(replica uint64, e shard.Epoch) string {
 	return fmt.Sprintf("%s_e%d", SlotName(replica), e)
 }
 
+// GroupVoterName extends VoterName with the group. A standby that has missed the drop of its group may connect to the
+// primary of another group, with the replica and the epoch of a real member. Under this name, it cannot acknowledge.
+// A copy uses the name only if its leader sets GroupNamesParameter, because agents before version 0.4 do not list it.
+func GroupVoterName(replica uint64, e shard.Epoch, group uint64) string {
+	return fmt.Sprintf("%s_g%d", VoterName(replica, e), group)
+}
+
+// VoterNames returns the names under which a member of c may acknowledge commits. They never count a copy twice,
+// because it uses both with the same slot.
+func VoterNames(c shard.Copy, replica uint64) []string {
+	return []string{VoterName(replica, c.Epoch), GroupVoterName(replica, c.Epoch, c.GroupID)}
+}
+
+var groupInName = regexp.MustCompile(`^cairn_r\d+_e\d+_g(\d+)$`)
+
+// IsOfOtherGroup reports whether a name is the GroupVoterName of a copy that does not belong to the group.
+func IsOfOtherGroup(name string, group uint64) bool {
+	m := groupInName.FindStringSubmatch(name)
+	return m != nil && m[1] != fmt.Sprint(group)
+}
+
 // NonVoterName is the application_name of a copy that is not whole. synchronous_standby_names never lists this name, so
 // such a copy cannot acknowledge commits.
 func NonVoterName(replica uint64) string { return SlotName(replica) + NonVoterSuffix }
@@ -28,9 +50,9 @@ const NonVoterSuffix = "_copy"
 // members, the rule asks for so many standbys that any choice of them includes a majority of the old voters and a
 // majority of the new voters. With an in-sync set, the rule asks for all voters, and is never empty.
 func QuorumRule(c shard.Copy) string {
-	var names []string
+	var names []string // one entry for each standby
 	for _, m := range OtherVoters(c) {
-		names = append(names, VoterName(m.Replica, c.Epoch))
+		names = append(names, strings.Join(VoterNames(c, m.Replica), ", "))
 	}
 	if c.All && len(names) == 0 {
 		return SelfName

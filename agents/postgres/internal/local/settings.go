@@ -139,7 +139,7 @@ func (in *Instance) Parameters(r Role, st *State) map[string]string {
 	if version := in.Server.Programs(); version.Module != "" {
 		p["shared_preload_libraries"] = version.WithModule(p["shared_preload_libraries"])
 	}
-	p[conf.ObserversParameter] = r.Observers
+	p[conf.ObserversParameter], p[conf.GroupNamesParameter] = r.Observers, "on"
 	p["cairn.lease_file"] = in.Cfg.Socket() + ".lease"
 	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.ID), fmt.Sprint(st.Unverified)
 	p[conf.TablespaceParameter] = in.ModuleSocket()

@@ -28,6 +28,8 @@ type State struct {
 	// Attached is the epoch at which the copy became the primary, or was allowed to stream from the primary (see
 	// standby/next.go).
 	Attached shard.Epoch
+	// GroupNameAt is the latest epoch whose leader is known to list this copy's conf.GroupVoterName.
+	GroupNameAt shard.Epoch `json:",omitempty"`
 	// Floor is an upper bound of what the copy has acknowledged. Fence reports it while the copy is partial or
 	// recovering. After a rewind, it may be on the discarded timeline.
 	Floor    shard.Position

@@ -184,7 +184,7 @@ func commitBarrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 			if m.Replica == c.Replica {
 				return lsn
 			}
-			return session.FindSender(senders, conf.VoterName(m.Replica, c.Epoch)).Flushed
+			return session.FindVoter(senders, c, m.Replica).Flushed
 		}), err
 	})
 	if err != nil {
@@ -244,9 +244,10 @@ func (p *Promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	err = supervisor.Poll(ctx, func() (bool, error) {
 		senders, err := session.QuerySenders(ctx, conn)
 		if err == nil {
+			p.replication.evictOtherGroups(c, senders)
 			err = p.replication.reportFollowers(ctx, conn, c, senders)
 		}
-		return session.MajorityStreams(c, senders, conf.NonVoterName), err
+		return session.MajorityStreams(c, senders, session.FindNonVoter), err
 	})
 	if err != nil {
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)

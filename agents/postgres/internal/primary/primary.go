@@ -219,8 +219,8 @@ func (p *Task) sample(ctx context.Context, conn *pgx.Conn) error {
 	}
 	p.senders.Update(func(s *[]session.Sender) { *s = senders })
 	c := p.term.Members.Load()
-	name := func(replica uint64) string { return conf.VoterName(replica, c.Epoch) }
-	quorate := c.Async || session.MajorityStreams(*c, senders, name)
+	p.replication.evictOtherGroups(*c, senders)
+	quorate := c.Async || session.MajorityStreams(*c, senders, session.FindVoter)
 	if conf.QuorumRule(*c) == conf.SelfName {
 		quorate = session.FindSender(senders, conf.SelfName).Flushed > 0
 	}

@@ -13,7 +13,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -26,6 +28,8 @@ type replication struct {
 	// replays has the progress of the standbys, by the pid of their WAL sender. It is used by the task, and by calls
 	// that have stopped it.
 	replays map[int]local.ReplayProgress
+	// evictionLogs limits the messages about a standby that keeps connecting. It has the same users as replays.
+	evictionLogs supervisor.Pacer
 }
 
 // markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see conf.QuorumRule).
@@ -54,6 +58,22 @@ func primaryRole(c shard.Copy, rule string) local.Role {
 	return local.Role{Group: c.GroupID, Epoch: c.Epoch, Rule: rule, Observers: strings.Join(observers, ",")}
 }
 
+// evictOtherGroups disconnects the standbys of dropped groups. They cannot acknowledge commits, but each of them keeps
+// a member from using its slot.
+func (r *replication) evictOtherGroups(c shard.Copy, senders []session.Sender) {
+	for _, s := range senders {
+		if !conf.IsOfOtherGroup(s.Name, c.GroupID) {
+			continue
+		}
+		if !r.evictionLogs.IsWaiting() {
+			r.evictionLogs.Extend()
+			r.local.Log.Warn("disconnecting a standby of a dropped group: stop it",
+				"standby", s.Name, "process", server.ReadProcess(s.PID).Title)
+		}
+		server.ReadProcess(s.PID).Terminate()
+	}
+}
+
 // reportFollowers updates the status of a primary. A standby has caught up if it has flushed all WAL that the primary
 // had at the previous call, and its replay is not stuck. An observer's replay may stand still on purpose.
 func (r *replication) reportFollowers(
@@ -69,7 +89,7 @@ func (r *replication) reportFollowers(
 	replays := map[int]local.ReplayProgress{}
 	for _, m := range c.Members {
 		f := shard.Follower{Replica: m.Replica}
-		if s := session.FindSender(senders, conf.VoterName(m.Replica, c.Epoch)); s.PID != 0 {
+		if s := session.FindVoter(senders, c, m.Replica); s.PID != 0 {
 			f.CaughtUp = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset)
 			f.BytesLeft = max(0, int64(at.Offset-s.Flushed))
 			if lsn, ok := r.watcher.ObserverReplay(m); ok && m.Observer && s.Replayed == 0 {
@@ -81,7 +101,7 @@ func (r *replication) reportFollowers(
 				f.BytesUnapplied = max(0, int64(s.Flushed-s.Replayed))
 				replays[s.PID] = replay
 			}
-		} else if s := session.FindSender(senders, conf.NonVoterName(m.Replica)); s.PID == 0 {
+		} else if s := session.FindNonVoter(senders, c, m.Replica); s.PID == 0 {
 			continue
 		} else if s.Replayed > 0 { // a clone or a rewind has ended, and the server catches up
 			f.BytesLeft = max(0, int64(at.Offset-s.Replayed))

@@ -32,7 +32,7 @@ type stallSample struct {
 func (d *stallDetector) observe(c shard.Copy, s stallSample) (stalled []uint64) {
 	next := stallDetector{}
 	for _, m := range c.Members {
-		flushed := session.FindSender(s.senders, conf.VoterName(m.Replica, c.Epoch)).Flushed
+		flushed := session.FindVoter(s.senders, c, m.Replica).Flushed
 		if !s.waiting || !m.Voter || m.Replica == c.Replica || flushed >= s.flushed {
 			continue
 		}

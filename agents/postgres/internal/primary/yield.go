@@ -40,7 +40,7 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 	senders, err := session.QuerySenders(ctx, conn)
 	if err != nil {
 		return err
-	} else if !session.FindSender(senders, conf.VoterName(to.Replica, p.term.Epoch)).Streaming {
+	} else if !session.FindVoter(senders, *p.term.Members.Load(), to.Replica).Streaming {
 		return fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 	}
 	p.local.Server.SignalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
@@ -61,7 +61,7 @@ func (p *Task) prepareWithoutSession(ctx context.Context, to shard.Member, login
 		return supervisor.HungDiskError{Dir: stall.Dir}
 	}
 	p.local.Log.Warn("skipping the checkpoint before a hand-over", "reason", loginErr)
-	p.successorPID = session.FindSender(p.senders.Load(), conf.VoterName(to.Replica, p.term.Epoch)).PID
+	p.successorPID = session.FindVoter(p.senders.Load(), *p.term.Members.Load(), to.Replica).PID
 	// The monitor may have lost its session too.
 	if !server.SenderTitle.MatchString(server.ReadProcess(p.successorPID).Title) {
 		p.successorPID = 0
@@ -80,7 +80,7 @@ func (p *Task) replicateCheckpoint(ctx context.Context, conn *pgx.Conn, to shard
 	}
 	return supervisor.Poll(ctx, func() (bool, error) {
 		senders, err := session.QuerySenders(ctx, conn)
-		s := session.FindSender(senders, conf.VoterName(to.Replica, p.term.Epoch))
+		s := session.FindVoter(senders, *p.term.Members.Load(), to.Replica)
 		p.successorPID = s.PID
 		if err == nil && !s.Streaming {
 			err = fmt.Errorf("the standby at %s does not stream", to.Endpoint)

@@ -12,7 +12,6 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -102,9 +101,7 @@ func (r *Rebuilder) MayUseRepository(ctx context.Context) bool {
 	c.Replica = c.Leader.Replica
 	senders, err := session.QuerySenders(ctx, r.leader.Session.Conn)
 	return r.local.State.Load().FromBackup || r.fetched.to != 0 || c.All ||
-		err == nil && session.MajorityStreams(c, senders, func(replica uint64) string {
-			return conf.VoterName(replica, c.Epoch)
-		})
+		err == nil && session.MajorityStreams(c, senders, session.FindVoter)
 }
 
 // cloneBackup fills a new data directory from the last backup, and reports whether it has done so. It tries only once

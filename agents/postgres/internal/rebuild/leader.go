@@ -184,7 +184,8 @@ func (l *Leader) Inspect(ctx context.Context) error {
 		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history',
 		                             0, 1 << 24, true), ''),
 		       epoch <> '' or $3,
-		       coalesce(current_setting('`+conf.GroupParameter+`', true), '')
+		       coalesce(current_setting('`+conf.GroupParameter+`', true), ''),
+		       coalesce(current_setting('`+conf.GroupNamesParameter+`', true) = 'on', false) and epoch <> '' and not $3
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+session.SQLTimeline+` timeline, `+session.SQLFlushed+` flushed
 		      where not pg_is_in_recovery() offset 0) position
@@ -197,6 +198,11 @@ func (l *Leader) Inspect(ctx context.Context) error {
 		l.Source = wal.Source{}
 		return errors.New("the group of this copy was dropped, and that server belongs to a new one: " +
 			"start this machine's Cairn node, which deletes the copy")
+	}
+	// A copy becomes whole only after the adoption of its leader. So a whole copy that finds an adoption in progress
+	// may belong to a dropped group, and the server does not show its group yet.
+	if err == nil && !l.Source.Managed && l.local.State.Load().Phase == local.Whole {
+		return InProgress("the leader is not ready")
 	}
 	return err
 }

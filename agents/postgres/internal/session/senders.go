@@ -45,10 +45,26 @@ func FindSender(senders []Sender, name string) Sender {
 	return Sender{}
 }
 
-// MajorityStreams reports whether the leader c and the standbys that stream under the given names are a quorum.
-func MajorityStreams(c shard.Copy, senders []Sender, name func(replica uint64) string) bool {
+// FindVoter returns the sender of a member of c that streams as a whole copy, or the zero sender.
+func FindVoter(senders []Sender, c shard.Copy, replica uint64) Sender {
+	for _, name := range conf.VoterNames(c, replica) {
+		if s := FindSender(senders, name); s.Name == name {
+			return s
+		}
+	}
+	return Sender{}
+}
+
+// FindNonVoter returns the sender of a member that is not whole, or the zero sender.
+func FindNonVoter(senders []Sender, _ shard.Copy, replica uint64) Sender {
+	return FindSender(senders, conf.NonVoterName(replica))
+}
+
+// MajorityStreams reports whether the leader c and the standbys that stream are a quorum. find is FindVoter or
+// FindNonVoter.
+func MajorityStreams(c shard.Copy, senders []Sender, find func([]Sender, shard.Copy, uint64) Sender) bool {
 	return c.Committed(func(m shard.Member) uint64 {
-		if s := FindSender(senders, name(m.Replica)); m.Replica == c.Replica || s.Streaming && s.Replayed > 0 {
+		if s := find(senders, c, m.Replica); m.Replica == c.Replica || s.Streaming && s.Replayed > 0 {
 			return 1
 		}
 		return 0

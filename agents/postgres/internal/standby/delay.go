@@ -9,7 +9,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -125,7 +124,7 @@ func (s *task) streamDelayed(ctx context.Context, at shard.Position) error {
 }
 
 func (s *task) runReceiver(ctx context.Context, args ...string) error {
-	conninfo := s.local.Dialer.Conninfo(s.copy.Leader.Endpoint, conf.VoterName(s.copy.Replica, s.copy.Epoch),
+	conninfo := s.local.Dialer.Conninfo(s.copy.Leader.Endpoint, s.voterName(s.leader.Source.ListsGroupNames),
 		s.local.Dialer.ToolPassfile())
 	args = append(args, "--directory", s.local.Server.Path("pg_wal", wal.IncomingDir), "--slot", s.leader.Slot(),
 		"--dbname", conninfo+rebuild.ToolTimeouts, "--no-password", "--synchronous", "--no-loop")
@@ -164,7 +163,7 @@ func (s *task) observeDelayed(ctx context.Context) error {
 	if err := errors.Join(err, replayErr); err != nil {
 		return err
 	}
-	sender := session.FindSender(senders, conf.VoterName(s.copy.Replica, s.copy.Epoch))
+	sender := session.FindVoter(senders, s.copy, s.copy.Replica)
 	if !sender.Streaming || sender.Flushed == 0 {
 		return rebuild.InProgress("catching up")
 	}

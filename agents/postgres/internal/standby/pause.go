@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 )
@@ -50,12 +49,11 @@ func (s *task) awaitResume(ctx context.Context) error {
 	}
 	leader := *s.local.LatestCopy.Load()
 	leader.Replica = leader.Leader.Replica
-	name := func(replica uint64) string { return conf.VoterName(replica, leader.Epoch) }
 	maxWait := resumeReplayAfter
 	if s.afterFailover {
 		maxWait = local.StuckAfter
 	}
-	if s.local.IsObserver() || session.MajorityStreams(leader, senders, name) || s.neededSince.IsZero() {
+	if s.local.IsObserver() || session.MajorityStreams(leader, senders, session.FindVoter) || s.neededSince.IsZero() {
 		s.neededSince = time.Now()
 	}
 	if time.Since(s.neededSince) < maxWait {

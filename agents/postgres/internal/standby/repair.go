@@ -71,7 +71,10 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 		}
 		f.isSetAside = true
 	case stream:
-		err := s.local.State.Update(func(st *local.State) { st.Attached = s.copy.Epoch })
+		err := s.local.State.Update(func(st *local.State) {
+			st.Attached = s.copy.Epoch
+			s.recordName(st)
+		})
 		return errors.Join(rebuild.InProgress("connecting"), err)
 	case wait:
 		return d.err

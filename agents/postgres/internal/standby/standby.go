@@ -121,7 +121,7 @@ func (s *task) runServer(ctx context.Context, st *local.State) error {
 	if st.Attached == s.copy.Epoch {
 		r = local.Role{Primary: s.copy.Leader.Endpoint, Name: conf.NonVoterName(s.copy.Replica), Slot: s.leader.Slot()}
 		if st.Phase == local.Whole {
-			r.Name = conf.VoterName(s.copy.Replica, s.copy.Epoch)
+			r.Name = s.voterName(st.GroupNameAt == s.copy.Epoch)
 		}
 	}
 	if !s.local.HasRole(r) {
@@ -136,6 +136,21 @@ func (s *task) runServer(ctx context.Context, st *local.State) error {
 		return errors.Join(rebuild.InProgress("cloning"), err)
 	}
 	return s.local.EnsureRunning(ctx)
+}
+
+// voterName returns the application_name of the whole copy.
+func (s *task) voterName(withGroup bool) string {
+	if withGroup {
+		return conf.GroupVoterName(s.copy.Replica, s.copy.Epoch, s.copy.GroupID)
+	}
+	return conf.VoterName(s.copy.Replica, s.copy.Epoch)
+}
+
+// recordName stores which name the leader lists. After a restart, the copy streams before it has asked the leader.
+func (s *task) recordName(st *local.State) {
+	if s.leader.Source.ListsGroupNames {
+		st.GroupNameAt = s.copy.Epoch
+	}
 }
 
 // observeStreaming records the state of the server, and reports whether it streams the leader's timeline.
@@ -226,11 +241,12 @@ func (s *task) onStreaming(ctx context.Context) error {
 		s.rebuilder.ForgetAttempts()
 		s.rebuilder.FollowArchive(ctx)
 		defer s.copy.Notify()
-		err = s.local.State.Update(func(s *local.State) {
-			s.Phase = local.Whole
-			s.Floor = shard.Position{}
-			s.Rewinds = 0
-			s.FromBackup = false
+		err = s.local.State.Update(func(st *local.State) {
+			st.Phase = local.Whole
+			st.Floor = shard.Position{}
+			st.Rewinds = 0
+			st.FromBackup = false
+			s.recordName(st)
 		})
 		return errors.Join(rebuild.InProgress("connecting"), err, s.local.Dirs.RemoveOldData())
 	}
