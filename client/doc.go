@@ -62,6 +62,8 @@
 //
 //	conn, err := grpc.NewClient("cairn:///orders", client.NewRouter(routes).DialOption(), credentials)
 //
+// With any other protocol, set [Router.Probe], so that a copy that hangs gets no request while the leader is in doubt.
+//
 // The map and the router follow a key through splits and merges of shards, and [ScanShards] reads a span of keys from
 // several shards.
 //

@@ -138,7 +138,7 @@ func ExampleMutex() {
 }
 
 // This example sends a write over HTTP to the leader of its key's shard, also during a failover. The database answers
-// with the status 421 if it does not lead.
+// with the status 421 if it does not lead. A request with the method HEAD has no effect, so it serves as the probe.
 func ExampleRouter_Do() {
 	creds, err := client.LoadCredentials("app") // from cairn user add app --role viewer --out app
 	if err != nil {
@@ -157,8 +157,8 @@ func ExampleRouter_Do() {
 	}
 	defer routes.Close()
 
-	put := func(ctx context.Context, to client.Target) error {
-		req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+to.Endpoint+"/customer/17", nil)
+	call := func(ctx context.Context, method, key string, to client.Target) error {
+		req, err := http.NewRequestWithContext(ctx, method, "http://"+to.Endpoint+"/"+key, nil)
 		if err != nil {
 			return err
 		}
@@ -178,7 +178,12 @@ func ExampleRouter_Do() {
 		return errors.New(resp.Status)
 	}
 	router := client.NewRouter(routes)
-	if err := router.Do(ctx, client.Request{Key: "customer/17"}, put); err != nil {
+	router.Probe = func(ctx context.Context, req client.Request, to client.Target) error {
+		return call(ctx, http.MethodHead, req.Key, to)
+	}
+	const key = "customer/17"
+	put := func(ctx context.Context, to client.Target) error { return call(ctx, http.MethodPost, key, to) }
+	if err := router.Do(ctx, client.Request{Key: key}, put); err != nil {
 		log.Fatal(err)
 	}
 }

@@ -33,6 +33,9 @@ const (
 	// fewer. Later attempts wait one millisecond longer each, up to maxRoutingPause, which is short beside a failover.
 	immediateAttempts = 4 // varies in [1, 4]
 	maxRoutingPause   = 100 * time.Millisecond
+	// maxNewProbes limits the probes that a search starts between two pauses. It covers the copies of a shard, but
+	// spreads a search among all nodes of a large group over time.
+	maxNewProbes = 8
 	// routingTimeout limits the search for a shard's leader if the caller has set no deadline. It allows for several
 	// failovers of a database that has to start a server.
 	routingTimeout = 30 * time.Second

@@ -9,12 +9,17 @@ import (
 	"testing"
 
 	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 )
 
-// serveFrames speaks HTTP/2 until the connection is closed. It calls answer for each complete request.
+// serveFrames speaks HTTP/2 until the connection is closed. It calls answer for each complete request, except for
+// the health checks of a Router, which it rejects.
 func serveFrames(conn net.Conn, answer func(f *http2.Framer, stream uint32) error) {
 	defer conn.Close()
 	f := http2.NewFramer(conn, conn)
+	f.ReadMetaHeaders = hpack.NewDecoder(4096 /* maxDynamicTableSize */, nil /* emitFunc */)
+	isProbe := map[uint32]bool{}
 	_, err := io.CopyN(io.Discard, conn, int64(len(http2.ClientPreface)))
 	if err == nil {
 		err = f.WriteSettings()
@@ -22,8 +27,15 @@ func serveFrames(conn net.Conn, answer func(f *http2.Framer, stream uint32) erro
 	for err == nil {
 		var frame http2.Frame
 		frame, err = f.ReadFrame()
-		if data, ok := frame.(*http2.DataFrame); ok && data.StreamEnded() {
-			err = answer(f, data.StreamID)
+		switch frame := frame.(type) {
+		case *http2.MetaHeadersFrame:
+			isProbe[frame.StreamID] = frame.PseudoValue("path") == healthpb.Health_Check_FullMethodName
+		case *http2.DataFrame:
+			if frame.StreamEnded() && isProbe[frame.StreamID] {
+				err = f.WriteRSTStream(frame.StreamID, http2.ErrCodeInternal)
+			} else if frame.StreamEnded() {
+				err = answer(f, frame.StreamID)
+			}
 		}
 	}
 }

@@ -19,6 +19,17 @@ import (
 // [Router.Do] works with any protocol. If the database speaks gRPC, [Router.DialOption] is all that you need. A Router
 // is safe for concurrent use.
 type Router struct {
+	// Probe asks a copy whether it would serve a request, with a call that has no effect, such as a read. It returns
+	// nil if so, and otherwise the same errors as send in [Router.Do]. It is enough to check that the copy answers.
+	// Probes run concurrently, and must return when their context ends. Set Probe before the first request.
+	//
+	// If the leader in the map has refused a request, or has not answered its latest one, the router probes the copies
+	// in parallel, and sends the request only to a copy whose probe has succeeded. Without a probe, it has to try one
+	// copy after another with the request itself. A copy that hangs then holds the request until its deadline.
+	//
+	// The calls that [Router.DialOption] routes need no Probe, because they default to gRPC's health check.
+	Probe func(context.Context, Request, Target) error
+
 	routes Routes
 
 	mu       sync.Mutex
@@ -96,18 +107,30 @@ func NewRouter(routes Routes) *Router {
 //
 // Do gives up with [*Unavailable] when ctx ends, or after 30 seconds if ctx has no deadline. It returns [*Ambiguous]
 // instead if some attempt was ambiguous. send must not use its context after it has returned.
+//
+// Set [Router.Probe], so that Do sends no request to a copy that hangs.
 func (r *Router) Do(ctx context.Context, req Request, send func(context.Context, Target) error) error {
-	search := leaderSearch{router: r, req: req, lastFailure: "the map has no copy of the shard"}
+	return r.do(ctx, req, send, nil /* defaultProbe */)
+}
+
+// do implements Do. It uses defaultProbe, which may be nil, unless r.Probe is set.
+func (r *Router) do(ctx context.Context, req Request, send, defaultProbe func(context.Context, Target) error) error {
+	search := leaderSearch{router: r, req: req, probe: defaultProbe, lastFailure: noCopyInMap}
+	if r.Probe != nil {
+		search.probe = func(ctx context.Context, to Target) error { return r.Probe(ctx, req, to) }
+	}
+	defer search.stopProbes()
 	_, hasDeadline := ctx.Deadline()
 	for start := now(); ; search.attempts++ {
 		search.backOff(ctx)
+		search.recordProbes()
 		route, err := r.routeOf(req)
 		if err != nil && search.ambiguous {
 			return search.giveUp(err)
 		} else if err != nil {
 			return err
 		}
-		to, ok := search.next(route)
+		to, ok := search.choose(ctx, route)
 		switch {
 		case ctx.Err() != nil:
 			return search.giveUp(ctx.Err())
@@ -156,11 +179,16 @@ type routedTarget struct {
 	router *Router // an attempt may call another database, whose router must ignore the target
 }
 
+// withTarget returns a context whose gRPC calls go to a target.
+func (r *Router) withTarget(ctx context.Context, to Target) context.Context {
+	return context.WithValue(ctx, targetKey{}, routedTarget{to, r})
+}
+
 // attempt calls send once. It cancels an idempotent request when another copy has taken over, because the former leader
 // may never answer. Other requests keep waiting, since only an answer can reveal their outcome.
 func (r *Router) attempt(ctx context.Context, req Request, to Target, send func(context.Context, Target) error) error {
 	assert.Debug(to.Endpoint != "", "a request is sent to no endpoint")
-	ctx = context.WithValue(ctx, targetKey{}, routedTarget{to, r})
+	ctx = r.withTarget(ctx, to)
 	if !req.Idempotent {
 		return send(ctx, to)
 	}
@@ -215,14 +243,22 @@ func (r *Router) candidates(route ShardRoute) []string {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if last, ok := r.silent[route.Leader.Endpoint]; ok && last.Shard == route.ID && last.Epoch < route.Epoch {
-		delete(r.silent, last.Endpoint) // it has won an election since
-	}
+	r.forgetEarlierSilence(route)
 	bySilence := func(a, b string) int { return cmp.Compare(r.silent[a].number, r.silent[b].number) }
 	slices.SortStableFunc(endpoints, bySilence)
 	slices.SortStableFunc(nonVoters, bySilence)
 	return slices.DeleteFunc(append(endpoints, nonVoters...), func(endpoint string) bool { return endpoint == "" })
 }
+
+// forgetEarlierSilence forgets that the leader of a route was silent, if it has won an election since. r.mu is held.
+func (r *Router) forgetEarlierSilence(route ShardRoute) {
+	if last, ok := r.silent[route.Leader.Endpoint]; ok && last.Shard == route.ID && last.Epoch < route.Epoch {
+		delete(r.silent, last.Endpoint)
+	}
+}
+
+// noCopyInMap is leaderSearch.lastFailure until the search has tried a copy.
+const noCopyInMap = "the map has no copy of the shard"
 
 // leaderSearch is the state of one call of Router.Do.
 type leaderSearch struct {
@@ -241,6 +277,13 @@ type leaderSearch struct {
 	// sawCopy and sawNoCopy report whether a node with, or without, a copy has refused the request in this round.
 	sawCopy, sawNoCopy bool
 
+	// These fields are unused if probe is nil. See router_probe.go.
+	probe          func(context.Context, Target) error
+	prober         *prober  // nil until the first probe
+	presumedLeader Target   // the latest target that has got the request without a probe
+	responsive     []string // the endpoints whose probes have succeeded, and that have not got the request since
+	awaitsProbes   bool     // the previous attempt has only started probes
+
 	ambiguous   bool // some attempt may have been executed
 	lastFailure string
 }
@@ -251,9 +294,11 @@ type awaiter interface {
 }
 
 // backOff pauses before an attempt. In a partitioned group, the pause ends when the map has a newer leader for the key,
-// so that it adds nothing to the pause of a split.
+// so that it adds nothing to the pause of a split. A pause that waits for probes also ends when one of them succeeds.
 func (s *leaderSearch) backOff(ctx context.Context) {
-	if s.attempts < immediateAttempts {
+	if s.awaitsProbes {
+		ctx = s.prober.succeeded
+	} else if s.attempts < immediateAttempts {
 		return
 	}
 	d := min(time.Duration(s.attempts)*time.Millisecond, maxRoutingPause)
@@ -286,8 +331,17 @@ func (s *leaderSearch) startRound(route ShardRoute) {
 	s.sawCopy, s.sawNoCopy = false, false
 }
 
-// next returns the target of the next attempt, or false if no endpoint of the shard is known.
-func (s *leaderSearch) next(route ShardRoute) (Target, bool) {
+// choose returns the target of the next attempt, or false if there is none yet.
+func (s *leaderSearch) choose(ctx context.Context, route ShardRoute) (Target, bool) {
+	s.trackRoute(route)
+	if s.probe != nil {
+		return s.nextProbed(ctx, route)
+	}
+	return s.next(route)
+}
+
+// trackRoute ends the round if the map has a newer route.
+func (s *leaderSearch) trackRoute(route ShardRoute) {
 	if route.ID != s.id { // a cut is progress, and the new shard is about to serve
 		s.attempts = 0
 	}
@@ -295,6 +349,10 @@ func (s *leaderSearch) next(route ShardRoute) (Target, bool) {
 		s.queue, s.redirect, s.sawNoCopy = nil, "", false
 	}
 	s.id, s.epoch = route.ID, route.Epoch
+}
+
+// next returns the next target of the round, or false if no endpoint of the shard is known.
+func (s *leaderSearch) next(route ShardRoute) (Target, bool) {
 	if len(s.queue) == 0 {
 		s.startRound(route)
 	}

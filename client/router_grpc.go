@@ -11,6 +11,7 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -36,6 +37,9 @@ const (
 // idempotent if its method has the Protobuf option idempotency_level. [Router.WithRequest] overrides the key. A copy
 // that does not lead must return [*NotLeader]. If a call was sent and ends with the code Unavailable, DeadlineExceeded
 // or Canceled, its error is [*Ambiguous].
+//
+// Unless [Router.Probe] is set, the router probes a copy with grpc.health.v1.Health/Check. The server need not
+// implement that method, because any answer will do, even an error.
 //
 // A stream needs [Router.WithRequest]. It goes to the leader in the map, and is not retried. A call or stream that uses
 // the context of an attempt of [Router.Do] goes to the target of that attempt, once. Behind an HTTP/2 proxy, open a
@@ -128,11 +132,25 @@ func (r *Router) invoke(
 		return errNoKey
 	}
 	req.Idempotent = req.Idempotent || isIdempotent(method)
-	err := r.Do(ctx, req, send)
+	probe := func(ctx context.Context, _ Target) error { return checkHealth(ctx, conn, invoker) }
+	err := r.do(ctx, req, send, probe)
 	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
 		return contextError{err}
 	}
 	return err
+}
+
+// checkHealth is the default probe. It fails only if it cannot be sent, because a server or a proxy may reject it with
+// any code. If its connection has broken instead, the request that follows needs a new one, for which a silent copy
+// does not complete the handshake.
+func checkHealth(ctx context.Context, conn *grpc.ClientConn, invoker grpc.UnaryInvoker) error {
+	var to peer.Peer
+	err := invoker(ctx, healthpb.Health_Check_FullMethodName,
+		&healthpb.HealthCheckRequest{}, &healthpb.HealthCheckResponse{}, conn, grpc.Peer(&to))
+	if to.Addr != nil {
+		return nil
+	}
+	return attemptError(ctx, err, false /* sent */)
 }
 
 var errNoKey = status.Error(codes.Internal, "the call has no key: pass a context from client.Router.WithRequest")

@@ -132,15 +132,51 @@ func TestGeneratedClientFollowsSplit(t *testing.T) {
 func TestLostCallIsRepeatedOnlyIfIdempotent(t *testing.T) {
 	first := startCopy(t, freeport.Address(t), crashBeforeAnswer)
 	second := startCopy(t, freeport.Address(t), crashBeforeAnswer)
-	router, conn := dialCopies(t, first.endpoint, second.endpoint)
+	_, conn := dialCopies(t, first.endpoint, second.endpoint)
 	err := putKey(t.Context(), conn)
 	if !errors.As(err, new(*Ambiguous)) || second.puts.Load() != 0 {
 		t.Fatalf("got %v and %d repetitions, want Ambiguous and none", err, second.puts.Load())
 	}
 	restarted := startCopy(t, first.endpoint, answerWith(nil))
+	router, conn := dialCopies(t, second.endpoint, restarted.endpoint)
 	err = putKey(router.WithRequest(t.Context(), Request{Key: "k", Idempotent: true}), conn)
 	if err != nil || second.puts.Load() != 1 || restarted.puts.Load() != 1 {
 		t.Errorf("got %v, and %d and %d puts; want one on each copy", err, second.puts.Load(), restarted.puts.Load())
+	}
+}
+
+// The servers know nothing of probes, like those that were built with release 0.3. The standby accepts calls, and
+// answers none.
+func TestGeneratedClientAvoidsSilentStandby(t *testing.T) {
+	serve := func(handler grpc.StreamHandler) string {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		s := grpc.NewServer(grpc.UnknownServiceHandler(handler))
+		go func() { _ = s.Serve(l) }()
+		t.Cleanup(s.Stop)
+		return l.Addr().String()
+	}
+	var puts atomic.Int64
+	leader := serve(func(_ any, call grpc.ServerStream) error {
+		if method, _ := grpc.MethodFromServerStream(call); method == grpc_health_v1.Health_Check_FullMethodName {
+			return status.Error(codes.Unavailable, "any error is an answer")
+		}
+		if puts.Add(1) <= 3 {
+			return &NotLeader{}
+		}
+		return call.SendMsg(&pb.PutResponse{})
+	})
+	standby := serve(func(_ any, call grpc.ServerStream) error {
+		<-call.Context().Done()
+		return call.Context().Err()
+	})
+	_, conn := dialCopies(t, leader, standby)
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	if err := putKey(ctx, conn); err != nil {
+		t.Errorf("got %v, want success after the leader's pause", err)
 	}
 }
 

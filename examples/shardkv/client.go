@@ -38,7 +38,9 @@ func NewClient(routes client.Routes) *Client {
 	router := client.NewRouter(routes)
 	conn, err := dial("cairn:///shardkv", router.DialOption())
 	must(err) // only invalid options fail
-	return &Client{routes, router, conn}
+	c := &Client{routes, router, conn}
+	router.Probe = c.probe
+	return c
 }
 
 // Close closes the connections.
@@ -81,7 +83,7 @@ func (c *Client) Scan(ctx context.Context, from, to string) iter.Seq2[*kvpb.Item
 	}
 	read := func(ctx context.Context, to client.Target, rest shard.Span) ([]*kvpb.Item, string, error) {
 		req := c.request(rest.Start, &kvpb.Txn{ReadFrom: []byte(rest.Start), ReadTo: []byte(rest.End)})
-		req.Page, req.Epoch = true, uint64(to.Epoch)
+		req.Page = true
 		result, err := c.send(ctx, to, req)
 		if err != nil {
 			return nil, "", err
@@ -126,18 +128,12 @@ func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Resu
 }
 
 func (c *Client) do(ctx context.Context, route client.Request, txn *kvpb.Txn) (result *kvpb.Result, _ error) {
-	// A copy that answers without naming a leader may be about to lead. So the next copy must not delay its answer.
-	mayDelay := true
 	var id shard.ID
 	route.Idempotent = !isWrite(txn)
 	err := c.router.Do(ctx, route, func(ctx context.Context, to client.Target) (err error) {
 		req := c.request(route.Key, txn)
-		if mayDelay { // until the copy knows a newer leader (see awaitServing)
-			req.Epoch = uint64(to.Epoch)
-		}
+		id = to.Shard
 		result, err = c.send(ctx, to, req)
-		refusal, refused := errors.AsType[*client.NotLeader](err)
-		id, mayDelay = to.Shard, !refused || refusal.Endpoint != "" && refusal.Epoch >= to.Epoch
 		return err
 	})
 	_, unsent := errors.AsType[*client.Unavailable](err)
@@ -150,6 +146,12 @@ func (c *Client) do(ctx context.Context, route client.Request, txn *kvpb.Txn) (r
 	return result, err
 }
 
+// probe implements client.Router.Probe. An empty transaction has no effect, and only the leader serves it.
+func (c *Client) probe(ctx context.Context, req client.Request, to client.Target) error {
+	_, err := c.send(ctx, to, c.request(req.Key, &kvpb.Txn{}))
+	return err
+}
+
 func (c *Client) request(routingKey string, txn *kvpb.Txn) *kvpb.DoRequest {
 	if c.routes.Partition() == shard.Modulo {
 		return &kvpb.DoRequest{Txn: txn}
@@ -159,7 +161,7 @@ func (c *Client) request(routingKey string, txn *kvpb.Txn) *kvpb.DoRequest {
 
 // send makes one attempt for the router.
 func (c *Client) send(ctx context.Context, to client.Target, req *kvpb.DoRequest) (*kvpb.Result, error) {
-	req.Shard = uint32(to.Shard)
+	req.Shard, req.Epoch = uint32(to.Shard), uint64(to.Epoch)
 	resp, err := kvpb.NewShardKVClient(c.conn).Do(ctx, req)
 	if err != nil {
 		return nil, err

@@ -42,8 +42,8 @@ func (d *DB) lockServing(ctx context.Context, req *kvpb.DoRequest) (_ *replica, 
 // awaitServing reports whether the copy may serve requests, and waits for that until maxLeaderWait after start. epoch
 // is the latest epoch that the client knows. The wait ends early if the copy can redirect the client to a newer leader.
 //
-// A leader that pauses for a hand-over or a cut waits longer, until holdUntil. No other copy serves meanwhile, and a
-// refused client would try them all. If one of them hangs, a write would wait there until its deadline.
+// A leader that pauses for a hand-over or a cut waits longer, until holdUntil. No other copy serves meanwhile, so a
+// refused client could only poll.
 func (r *replica) awaitServing(ctx context.Context, epoch uint64, start time.Time) bool {
 	for poll := leasePoll; ; {
 		route, remaining := r.redirect(), maxLeaderWait-time.Since(start)

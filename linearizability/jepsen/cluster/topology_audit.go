@@ -25,8 +25,8 @@ import (
 // index, and keeps a ledger of the writes that nemeses make at critical moments. It is safe for concurrent use.
 type Audit struct {
 	cluster *Cluster
-	// kv is not the client of the workloads. That client has short timeouts, after which it tries other copies than the
-	// leader first, so its writes may hang at a silent standby.
+	// kv is not the client of the workloads. That client has short timeouts, after which it doubts the leader, and
+	// probes the copies before it writes.
 	kv      DatabaseClient
 	timeout time.Duration // of a write; with shardkv, it outlasts the wait for a silent standby
 	stop    func()
