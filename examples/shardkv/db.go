@@ -3,15 +3,25 @@
 //
 // Each copy of a shard has a log and a map of items, both in Pebble. The leader appends a write to its log, and the
 // followers fetch it. Once enough copies have synced the write, the leader applies and acknowledges it. Start reading
-// at storage.go, which has the methods that Cairn calls; then txn.go for clients, and leader.go and follower.go for
-// replication. The other files implement optional interfaces: for example, split.go splits and merges shards.
+// at storage.go, which carries out Cairn's calls; then txn.go for clients, and leader.go and follower.go for
+// replication. disk.go and calls.go deal with a disk that fails. The other files implement optional interfaces: for
+// example, split.go splits and merges shards.
+//
+// # Disk space and disk errors
+//
+// The database reports the size of a shard's keys and values, as shard.Status.Bytes asks. It needs more space than
+// that. The log of each copy holds at least the latest 1,000 writes, whatever their size, and deleted data stays on the
+// disk until Pebble compacts it.
+//
+// If its disk is full, the database refuses all requests and reports a failure, so Cairn lets other copies lead. It
+// continues once 64 MiB are free. It cannot free that space itself, because even a deletion is a write. After any other
+// error of the disk, and after a failed sync, the database keeps reporting the failure until you restart it.
 package shardkv
 
 import (
 	"context"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"iter"
 	"maps"
 	"math"
@@ -22,6 +32,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/bloom"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
@@ -37,6 +48,7 @@ type DB struct {
 	throttle
 	settings
 	dir    string
+	disk   *disk
 	pebble *pebble.DB
 	server *grpc.Server
 	ctx    context.Context // ends with Close
@@ -49,19 +61,17 @@ type DB struct {
 	fetchQueues map[string]*queue // by a leader's endpoint: the local copies that have a fetch to send there
 }
 
-// Open opens a database, and creates it if necessary.
-func Open(dir string) (*DB, error) {
-	p, err := pebble.Open(dir, pebbleOptions())
-	if err != nil {
-		return nil, err
-	}
+// Open opens a database, and creates it if necessary. It fails on a full disk.
+func Open(dir string) (*DB, error) { return open(dir, vfs.Default) }
+
+func open(dir string, fs vfs.FS) (*DB, error) {
 	d := &DB{
 		dir:         dir,
-		pebble:      p,
 		copies:      map[shard.ID]*replica{},
 		fetchQueues: map[string]*queue{},
 		throttle:    throttle{rate: math.MaxInt64},
 	}
+	d.disk = newDisk(fs, dir, d.notifyAll)
 	d.ctx, d.cancel = context.WithCancel(context.Background())
 	d.server = grpc.NewServer(
 		grpc.WaitForHandlers(true),
@@ -71,19 +81,34 @@ func Open(dir string) (*DB, error) {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingInterval / 2}),
 	)
 	kvpb.RegisterShardKVServer(d.server, d)
-	for k, v := range scan(p, []byte{kindMeta}, []byte{kindMeta + 1}) {
-		r := d.lockCopy(shard.ID(binary.BigEndian.Uint32(k[1:])), true /* create */)
-		must(proto.Unmarshal(v, r.meta))
-		r.loadChunks()
-		r.mu.Unlock()
+	if err := guard(d.ctx, d, func(context.Context) error { return d.load() }); err != nil {
+		go d.shutDown() // load may still succeed, and must then release the directory
+		return nil, err
 	}
 	return d, nil
 }
 
-func pebbleOptions() *pebble.Options {
+// load opens Pebble, and reads the metadata of all copies.
+func (d *DB) load() (err error) {
+	d.pebble, err = pebble.Open(d.dir, pebbleOptions(d.disk))
+	if err != nil {
+		return err
+	}
+	for k, v := range d.scan(d.pebble, []byte{kindMeta}, []byte{kindMeta + 1}) {
+		r := d.lockCopy(shard.ID(binary.BigEndian.Uint32(k[1:])), true /* create */)
+		must(proto.Unmarshal(v, r.meta))
+		r.loadChunks()
+		r.publish()
+		r.mu.Unlock()
+	}
+	return nil
+}
+
+func pebbleOptions(d *disk) *pebble.Options {
 	o := &pebble.Options{
+		FS:                          d,
 		FormatMajorVersion:          pebble.FormatNewest,
-		Logger:                      quietLogger{pebble.DefaultLogger},
+		Logger:                      pebbleLogger{d},
 		CacheSize:                   cacheBytes,
 		MemTableSize:                memtableBytes,
 		MemTableStopWritesThreshold: maxMemtables,
@@ -106,12 +131,28 @@ func pebbleOptions() *pebble.Options {
 // Serve serves clients and other nodes until Close.
 func (d *DB) Serve(l net.Listener) error { return d.server.Serve(l) }
 
-// Close completes the running requests and closes the database. Stop the Cairn node first.
+// Close completes the running requests and closes the database. Stop the Cairn node first. If the disk has failed,
+// Close returns that failure, and the database closes as soon as the disk works again.
 func (d *DB) Close() error {
+	healthy, closed := d.disk.healthy(), make(chan error, 1)
+	go func() { closed <- d.shutDown() }()
+	select {
+	case err := <-closed:
+		return err
+	case <-healthy.Done():
+		return context.Cause(healthy)
+	}
+}
+
+func (d *DB) shutDown() error {
 	d.cancel()
 	defer time.AfterFunc(closeTimeout, d.server.Stop).Stop()
 	d.server.GracefulStop()
 	d.wg.Wait()
+	d.disk.awaitRecovery() // until then, a call of Cairn may be using Pebble
+	if d.pebble == nil {
+		return nil
+	}
 	return d.pebble.Close()
 }
 
@@ -167,25 +208,29 @@ func key(kind uint32, id shard.ID, rest ...byte) []byte {
 }
 
 // get decodes the value of a key into m, and reports whether the key exists.
-func get(from pebble.Reader, key []byte, m proto.Message) bool {
+func (d *DB) get(from pebble.Reader, key []byte, m proto.Message) bool {
 	v, closer, err := from.Get(key)
 	if errors.Is(err, pebble.ErrNotFound) {
 		return false
 	}
-	must(err)
+	d.disk.check(err)
 	must(errors.Join(proto.Unmarshal(v, m), closer.Close()))
 	return true
 }
 
 // scan yields the keys in [low, high) with their values. Both are valid until the next iteration.
-func scan(from pebble.Reader, low, high []byte) iter.Seq2[[]byte, []byte] {
+func (d *DB) scan(from pebble.Reader, low, high []byte) iter.Seq2[[]byte, []byte] {
 	return func(yield func(k, v []byte) bool) {
 		it, err := from.NewIter(&pebble.IterOptions{LowerBound: low, UpperBound: high})
-		must(err)
-		for ok := it.First(); ok && yield(it.Key(), it.Value()); {
-			ok = it.Next()
+		d.disk.check(err)
+		for ok := it.First(); ok; ok = it.Next() {
+			value, err := it.ValueAndErr()
+			d.disk.check(err)
+			if !yield(it.Key(), value) {
+				break
+			}
 		}
-		must(it.Close())
+		d.disk.check(it.Close())
 	}
 }
 
@@ -201,19 +246,12 @@ func decodeItem(raw []byte) *kvpb.Item {
 	return item
 }
 
-// must ends the process after an error of the local disk, as Pebble does. Other nodes take over its shards.
+// must panics after an error that only a bug can cause. Writes to Pebble cannot fail, because its disk blocks instead.
 func must(err error) {
 	if err != nil {
-		panic("shardkv: local storage failed: " + err.Error())
+		panic("shardkv: " + err.Error())
 	}
 }
-
-type quietLogger struct{ pebble.Logger }
-
-func (quietLogger) Infof(string, ...any) {}
-
-// Fatalf panics. Pebble's default would log and exit, and an asynchronous logger would lose the message.
-func (quietLogger) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 
 // queue is a set of shards that have something to send on a stream.
 type queue struct {

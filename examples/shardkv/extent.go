@@ -52,7 +52,7 @@ func (r *replica) itemKey(k []byte) []byte { return slices.Concat(r.extentAt(k).
 // items yields the items in a span, as far as the shard owns it, in key order.
 func (r *replica) items(from pebble.Reader, s shard.Span) iter.Seq[*kvpb.Item] {
 	return func(yield func(*kvpb.Item) bool) {
-		for v := range encodedItems(from, clip(r.extents(), s)) {
+		for v := range r.db.encodedItems(from, clip(r.extents(), s)) {
 			if !yield(decodeItem(v)) {
 				return
 			}
@@ -61,11 +61,11 @@ func (r *replica) items(from pebble.Reader, s shard.Span) iter.Seq[*kvpb.Item] {
 }
 
 // encodedItems yields the items of extents. Each is valid until the next iteration.
-func encodedItems(from pebble.Reader, extents []*kvpb.Extent) iter.Seq[[]byte] {
+func (d *DB) encodedItems(from pebble.Reader, extents []*kvpb.Extent) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		for _, e := range extents {
 			low, high := bounds(e)
-			for _, v := range scan(from, low, high) {
+			for _, v := range d.scan(from, low, high) {
 				if !yield(v) {
 					return
 				}

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
-	"os"
 	"path/filepath"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -165,7 +165,8 @@ func (r *replica) setTailAside(offset uint64) {
 		return
 	}
 	name := fmt.Sprintf("set-aside-%d-%d-%d.json", r.id, r.meta.Last.Epoch, r.meta.Last.Offset)
-	f, err := os.Create(filepath.Join(r.db.dir, name))
+	path := filepath.Join(r.db.dir, name)
+	f, err := r.db.disk.Create(path, vfs.WriteCategoryUnspecified)
 	must(err)
 	for at, txn := offset+1, (&kvpb.Txn{}); at <= r.meta.Last.Offset; at++ {
 		must(proto.Unmarshal(r.record(at).Txn, txn))
@@ -173,6 +174,6 @@ func (r *replica) setTailAside(offset uint64) {
 		must(err)
 	}
 	must(errors.Join(f.Sync(), f.Close()))
-	r.setAside = fmt.Sprintf("records %d to %d are in %s", offset+1, r.meta.Last.Offset, f.Name())
+	r.setAside = fmt.Sprintf("records %d to %d are in %s", offset+1, r.meta.Last.Offset, path)
 	r.notifyCairn()
 }

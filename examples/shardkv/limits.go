@@ -34,7 +34,8 @@ const (
 	minLoadSamples = 16
 	// loadWindow is the age above which a request does not count for a split by load, because a hot spot may move.
 	loadWindow = 10 * time.Second
-	// minFreeBytes is the free disk space below which the node refuses new copies.
+	// minFreeBytes is the free disk space below which the node refuses new copies, and does not continue after it has
+	// found the disk full. It is enough to flush a memtable.
 	minFreeBytes = 64 << 20
 	// maxSamples limits the request durations that are kept between two calls of Latency.
 	maxSamples = 4096 // varies in [16, 4096]

@@ -23,8 +23,8 @@ import (
 // database's directory, and a copy that lacks the file gets the data from the leader. The database has only one format
 // so far, so an upgrade just dumps the items and loads them again.
 
-// Replace implements shard.Replacer.
-func (d *DB) Replace(ctx context.Context, step shard.Replacement) (shard.Progress, error) {
+// replace takes one step of a restore or an upgrade.
+func (d *DB) replace(ctx context.Context, step shard.Replacement) (shard.Progress, error) {
 	r := d.lockCopy(step.Shard, true /* create */)
 	defer r.mu.Unlock()
 	if ctx.Err() != nil || step.Step == shard.StepFinish {
@@ -48,13 +48,13 @@ func (d *DB) Replace(ctx context.Context, step shard.Replacement) (shard.Progres
 	return p, nil
 }
 
-// Discard implements shard.Replacer.
-func (d *DB) Discard(_ context.Context, id shard.ID, replacement uint64) error {
+// discard deletes the data that a restore or an upgrade has prepared.
+func (d *DB) discard(id shard.ID, replacement uint64) error {
 	return d.pebble.Delete(dumpKey(kindPrepared, id, replacement), pebble.Sync)
 }
 
-// Switch implements shard.Replacer. One batch makes it atomic.
-func (d *DB) Switch(_ context.Context, id shard.ID, e shard.Epoch, l shard.Lineage) error {
+// switchLineage replaces a copy's items by the prepared ones. One batch makes it atomic.
+func (d *DB) switchLineage(id shard.ID, e shard.Epoch, l shard.Lineage) error {
 	r := d.lockCopy(id, true /* create */)
 	defer r.mu.Unlock()
 	if r.meta.Lineage == l.ID {
@@ -71,7 +71,7 @@ func (d *DB) Switch(_ context.Context, id shard.ID, e shard.Epoch, l shard.Linea
 	r.erase(b, kindItems, kindItems+1, kindLog, kindPrepared)
 	r.meta, r.leaderEnd = emptyMeta(), nil
 	r.meta.Epoch, r.meta.Lineage = uint64(e), l.ID
-	if l.Prepared && get(d.pebble, dumpKey(kindPrepared, id, l.ID), prepared) {
+	if l.Prepared && d.get(d.pebble, dumpKey(kindPrepared, id, l.ID), prepared) {
 		r.load(b, prepared)
 		r.meta.Exists = true
 	}
@@ -133,7 +133,7 @@ func (r *replica) dump() *kvpb.SnapshotResponse {
 		r.execute(b, txn)
 	}
 	dump := &kvpb.SnapshotResponse{Meta: &kvpb.Meta{Last: r.meta.Last, Committed: r.meta.Applied, Bytes: r.meta.Bytes}}
-	for v := range encodedItems(b, r.extents()) {
+	for v := range r.db.encodedItems(b, r.extents()) {
 		dump.Items = append(dump.Items, slices.Clone(v))
 	}
 	return dump

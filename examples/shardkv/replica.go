@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -17,8 +18,9 @@ import (
 // replica is the copy of a shard on this node. An idle one has no goroutine and no timer. Its methods require mu,
 // unless they say otherwise.
 type replica struct {
-	db *DB
-	id shard.ID
+	db     *DB
+	id     shard.ID
+	report atomic.Pointer[report] // nil if the copy does not exist; see publish
 
 	mu         sync.Mutex
 	changed    chan struct{} // closed and replaced when the role or an acknowledgement changes
@@ -130,12 +132,14 @@ func (r *replica) write(b *pebble.Batch) {
 	must(b.Commit(pebble.NoSync))
 	must(b.Close())
 	r.unsynced = true
+	r.publish()
 }
 
 // persist makes the metadata and the log durable.
 func (r *replica) persist() {
 	must(r.db.pebble.Set(key(kindMeta, r.id), encode(r.meta), pebble.Sync))
 	r.unsynced = false
+	r.publish()
 }
 
 // erase deletes all keys of the given kinds.
@@ -160,7 +164,7 @@ func (r *replica) append(records ...*kvpb.Record) {
 
 func (r *replica) record(offset uint64) *kvpb.Record {
 	rec := &kvpb.Record{}
-	if !get(r.db.pebble, r.logKey(offset), rec) {
+	if !r.db.get(r.db.pebble, r.logKey(offset), rec) {
 		must(fmt.Errorf("shard %d: record %d is missing", r.id, offset))
 	}
 	return rec

@@ -10,9 +10,13 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -31,13 +35,20 @@ import (
 type process struct {
 	dir, cairn, endpoint string
 	join                 []string
-	cairnOnly            bool // the node gets no copies
+	cairnOnly            bool        // the node gets no copies
+	diskFull             atomic.Bool // concerns only the database
 	db                   *shardkv.DB
 	node                 *cairn.Node
 }
 
 func (p *process) start(ctx context.Context) (err error) {
-	p.db, err = shardkv.Open(filepath.Join(p.dir, "data"))
+	inject := func(op errorfs.Op) error {
+		if p.diskFull.Load() && (op.Kind == errorfs.OpCreate || op.Kind == errorfs.OpFileWrite) {
+			return syscall.ENOSPC
+		}
+		return nil
+	}
+	p.db, err = shardkv.OpenOn(filepath.Join(p.dir, "data"), errorfs.Wrap(vfs.Default, errorfs.InjectorFunc(inject)))
 	if err != nil {
 		return err
 	}
@@ -238,6 +249,26 @@ func TestDatabaseSurvivesStop(t *testing.T) {
 		}
 	}
 	read(t, ctx, kv, len(ps))
+}
+
+func TestDatabaseSurvivesFullDisk(t *testing.T) {
+	ps, kv, m := startDatabase(t, 3, 1)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	write(t, ctx, kv, 0)
+	i := slices.IndexFunc(ps, func(p *process) bool { return p.endpoint == m.Route(0).Leader.Endpoint })
+	full := ps[i]
+	full.diskFull.Store(true)
+	defer full.diskFull.Store(false)
+	short, cancelShort := context.WithTimeout(ctx, time.Second)
+	defer cancelShort()
+	_ = kv.Put(short, "first", nil) // this write finds the disk full, so its outcome may be unknown
+	write(t, ctx, kv, 1)
+	full.diskFull.Store(false)
+	ps[(i+1)%len(ps)].stop(t) // the copy on the disk that was full is needed now
+	read(t, ctx, kv, 1)
+	write(t, ctx, kv, 2)
+	read(t, ctx, kv, 2)
 }
 
 // TestDatabaseReplacesLostCopies deletes the data of one process while it is down, but not its Cairn store. Without the

@@ -31,7 +31,7 @@ func (r *replica) loadChunks() {
 	r.chunks = nil
 	for _, e := range r.meta.Extents {
 		low, high := bounds(e)
-		for k, v := range scan(r.db.pebble, sizeKey(low), sizeKey(high)) {
+		for k, v := range r.db.scan(r.db.pebble, sizeKey(low), sizeKey(high)) {
 			r.chunks = append(r.chunks, chunk{string(k[1+len(e.Prefix):]), int64(binary.BigEndian.Uint64(v))})
 		}
 	}

@@ -29,7 +29,7 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 	})
 	r.mu.Unlock()
 	part, size := &kvpb.SnapshotResponse{Throttled: !isVoter}, 0
-	for v := range encodedItems(snap, extents) {
+	for v := range d.encodedItems(snap, extents) {
 		part.Items, part.Checksum = append(part.Items, slices.Clone(v)), crc32.Update(part.Checksum, crc32.IEEETable, v)
 		size += len(v)
 		if size > batchBytes {

@@ -2,8 +2,8 @@ package shardkv
 
 import (
 	"cmp"
-	"context"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// PrepareCut implements shard.Splitter. It counts the bytes on each side of a split, so that Cut reads no items.
-func (d *DB) PrepareCut(_ context.Context, c shard.Cut) error {
+// prepareCut counts the bytes on each side of a split, so that cut reads no items.
+func (d *DB) prepareCut(c shard.Cut) error {
 	for _, from := range c.From {
 		r := d.lockCopy(from.ID, false /* create */)
 		err := r.checkSource(from.Span)
@@ -28,8 +28,8 @@ func (d *DB) PrepareCut(_ context.Context, c shard.Cut) error {
 	return nil
 }
 
-// Cut implements shard.Splitter. It rewrites only metadata, and one batch makes it atomic.
-func (d *DB) Cut(_ context.Context, c shard.Cut) error {
+// cut replaces the sources by the results. It rewrites only metadata, and one batch makes it atomic.
+func (d *DB) cut(c shard.Cut) error {
 	// No other method locks several copies. Locking them in the order of their IDs prevents a deadlock of two cuts.
 	parts, copies := slices.Concat(c.From, c.To), map[shard.ID]*replica{}
 	slices.SortFunc(parts, func(a, b shard.Part) int { return cmp.Compare(a.ID, b.ID) })
@@ -70,6 +70,7 @@ func (d *DB) Cut(_ context.Context, c shard.Cut) error {
 		copies[to.ID].extendHold()
 	}
 	must(b.Commit(pebble.Sync))
+	d.publish(slices.Collect(maps.Values(copies))...)
 	d.index.replace(c.To...)
 	return nil
 }

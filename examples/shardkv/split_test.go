@@ -174,7 +174,7 @@ func TestItemsAndSizesStayExact(t *testing.T) {
 	for _, p := range s.shards {
 		must(s.db.Drop(t.Context(), p.ID))
 	}
-	for k := range scan(s.db.pebble, nil, nil) {
+	for k := range s.db.scan(s.db.pebble, nil, nil) {
 		t.Errorf("the key %q remains after all shards were dropped", k)
 	}
 }

@@ -1,7 +1,6 @@
 package shardkv
 
 import (
-	"context"
 	"slices"
 	"time"
 
@@ -17,8 +16,8 @@ type request struct {
 	at    time.Time
 }
 
-// SplitKey implements shard.Splitter.
-func (d *DB) SplitKey(_ context.Context, id shard.ID, byLoad bool) ([]byte, error) {
+// splitKey returns a key that halves the bytes or the load of a shard, or nil.
+func (d *DB) splitKey(id shard.ID, byLoad bool) ([]byte, error) {
 	r := d.lockCopy(id, false /* create */)
 	defer r.mu.Unlock()
 	switch {

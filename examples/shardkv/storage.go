@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
@@ -19,8 +18,8 @@ var errNotLeader = errors.New("the copy does not lead at this epoch")
 // Supports implements shard.Capable.
 func (d *DB) Supports(c shard.Capability) bool { return c == shard.InSync || c == shard.Recovery }
 
-// Fence implements shard.Storage.
-func (d *DB) Fence(_ context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
+// fence makes a copy refuse all epochs below e.
+func (d *DB) fence(id shard.ID, e shard.Epoch) (shard.Held, error) {
 	r := d.lockCopy(id, true /* create */)
 	defer r.mu.Unlock()
 	if err := r.acceptEpoch(e); err != nil {
@@ -33,16 +32,16 @@ func (d *DB) Fence(_ context.Context, id shard.ID, e shard.Epoch) (shard.Held, e
 	return r.held(), nil
 }
 
-// Follow implements shard.Storage.
-func (d *DB) Follow(ctx context.Context, c shard.Copy) error {
+// follow makes a copy fetch the log of a leader.
+func (d *DB) follow(ctx context.Context, c shard.Copy) error {
 	r := d.lockCopy(c.ID, true /* create */)
 	defer r.mu.Unlock()
 	if !r.meta.Exists {
 		if ctx.Err() != nil { // a cancelled call may arrive after Cut
 			return ctx.Err()
 		}
-		if disk, err := vfs.Default.GetDiskUsage(d.dir); err == nil && disk.AvailBytes < minFreeBytes {
-			return fmt.Errorf("disk full: %d bytes are free", disk.AvailBytes)
+		if err := d.disk.checkSpace(); err != nil {
+			return err
 		}
 	}
 	if err := r.acceptEpoch(c.Epoch); err != nil {
@@ -52,14 +51,15 @@ func (d *DB) Follow(ctx context.Context, c shard.Copy) error {
 	r.open(c)
 	r.persist()
 	r.assignment, r.fetchQueue = c, d.queueFor(c.Leader.Endpoint)
+	r.publish()
 	r.route = &kvpb.Route{Epoch: uint64(c.Epoch), Endpoint: c.Leader.Endpoint}
 	r.fetchQueue.add(r.id)
 	r.wake()
 	return nil
 }
 
-// Lead implements shard.Storage.
-func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
+// lead lets a copy serve once the first record of its epoch has committed.
+func (d *DB) lead(ctx context.Context, c shard.Copy) error {
 	r := d.lockCopy(c.ID, true /* create */)
 	defer r.mu.Unlock()
 	if err := r.checkCurrent(ctx, c); err != nil {
@@ -91,8 +91,8 @@ func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
 	return nil
 }
 
-// Confirm implements shard.Storage.
-func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
+// confirm puts new members in force.
+func (d *DB) confirm(ctx context.Context, c shard.Copy) error {
 	r := d.lockCopy(c.ID, false /* create */)
 	defer r.mu.Unlock()
 	if !r.leadsAt(uint64(c.Epoch)) {
@@ -107,8 +107,8 @@ func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
 	return r.await(ctx, func() bool { return r.quorumOffset() >= acknowledged })
 }
 
-// Yield implements shard.Storage. It completes the writes that are in the log.
-func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
+// yield stops serving, and completes the writes that are in the log.
+func (d *DB) yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
 	r := d.lockCopy(id, false /* create */)
 	defer r.mu.Unlock()
 	if !r.leadsAt(uint64(e)) || ctx.Err() != nil { // a cancelled call may arrive after the next Lead
@@ -126,8 +126,8 @@ func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Mem
 	return position(r.meta.Last), nil
 }
 
-// Drop implements shard.Storage.
-func (d *DB) Drop(_ context.Context, id shard.ID) error {
+// drop deletes a copy.
+func (d *DB) drop(id shard.ID) error {
 	r := d.lockCopy(id, true /* create */)
 	defer r.mu.Unlock()
 	if r.meta.Exists && r.predatesRecovery() {
@@ -136,11 +136,13 @@ func (d *DB) Drop(_ context.Context, id shard.ID) error {
 	b := d.pebble.NewBatch()
 	eraseExtents(b, r.extents()...)
 	r.retire(b)
-	return b.Commit(pebble.Sync)
+	must(b.Commit(pebble.Sync))
+	r.publish()
+	return nil
 }
 
-// Status implements shard.Storage.
-func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ error) {
+// status returns the state of the given copies, or of all copies if ids is empty.
+func (d *DB) status(ids []shard.ID) (out []shard.Status) {
 	for r := range d.eachLocked(ids...) {
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
 		s.Span = r.span()
@@ -159,7 +161,7 @@ func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ e
 			out = append(out, s)
 		}
 	}
-	return out, nil
+	return out
 }
 
 // held describes how much of the shard's log this copy has. Cairn uses it to choose a leader.

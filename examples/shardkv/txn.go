@@ -22,6 +22,9 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 	if req.Txn == nil || proto.Size(req.Txn) > maxTxnBytes {
 		return nil, status.Errorf(codes.InvalidArgument, "want a transaction of at most %d bytes", maxTxnBytes)
 	}
+	if d.disk.failure() != nil { // the copy may be locked until the disk works again
+		return &kvpb.DoResponse{}, nil
+	}
 	var delay time.Duration
 	if isWrite(req.Txn) && d.commitDelay.Load() > 0 {
 		every := time.Duration(d.commitDelay.Load())
@@ -106,7 +109,7 @@ func (r *replica) execute(b *pebble.Batch, txn *kvpb.Txn) *kvpb.Result {
 	}
 	for _, put := range txn.Puts {
 		item, growth := &kvpb.Item{Key: put.Key, Created: result.Offset}, itemSize(put)
-		if get(b, r.itemKey(put.Key), item) {
+		if r.db.get(b, r.itemKey(put.Key), item) {
 			growth -= itemSize(item)
 		}
 		item.Value, item.Modified, item.Version = put.Value, result.Offset, item.Version+1
@@ -114,7 +117,7 @@ func (r *replica) execute(b *pebble.Batch, txn *kvpb.Txn) *kvpb.Result {
 		r.resize(b, put.Key, growth)
 	}
 	for _, k := range txn.Deletes {
-		if item := (&kvpb.Item{}); get(b, r.itemKey(k), item) {
+		if item := (&kvpb.Item{}); r.db.get(b, r.itemKey(k), item) {
 			result.Deleted++
 			must(b.Delete(r.itemKey(k), nil))
 			r.resize(b, k, -itemSize(item))
@@ -127,7 +130,7 @@ func (r *replica) execute(b *pebble.Batch, txn *kvpb.Txn) *kvpb.Result {
 func (r *replica) conditionsHold(from pebble.Reader, txn *kvpb.Txn) bool {
 	return !slices.ContainsFunc(txn.Conditions, func(want *kvpb.Item) bool {
 		item := &kvpb.Item{}
-		get(from, r.itemKey(want.Key), item)
+		r.db.get(from, r.itemKey(want.Key), item)
 		if len(want.Value) > 0 {
 			return !bytes.Equal(item.Value, want.Value)
 		}

@@ -38,7 +38,7 @@ func Inside() []Nemesis {
 			About: "single goroutines stop for seconds at random places"},
 		{Name: EngineErrors, Class: insideClass, Needs: needs, Begin: breakNode("engine", failEngine),
 			About: "single calls of a node's storage engine fail; the node is restarted whenever it exits"},
-		// After an error of its disk, shardkv ends with a panic, which would end all simulated processes.
+		// This nemesis restarts only a process that has exited, and shardkv keeps running after an error of its disk.
 		{Name: "disk-errors", Class: insideClass, Needs: append(needs, cluster.NoDatabase),
 			Begin: breakNode("disk", failDisk),
 			About: "single system calls of a node fail, or read a wrong bit; the node is restarted whenever it exits"},

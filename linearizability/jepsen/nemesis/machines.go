@@ -82,7 +82,7 @@ func machineNemeses() []Nemesis {
 			Needs: []cluster.Capability{cluster.Virtual, cluster.Secure},
 			Begin: exclusive(deleteCredentials),
 		},
-		// On a full disk, shardkv ends with a panic, which would end all simulated processes.
+		// This nemesis does not cover shardkv, whose own tests fill its disk.
 		{Name: "machine-disk-full", Class: diskClass, About: "no file of a machine can grow",
 			Needs: []cluster.Capability{cluster.Virtual, cluster.NoDatabase}, Begin: fillMachineDisk},
 	}
