@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -10,6 +11,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -95,10 +98,28 @@ constraints (cairn policy set).`,
 		if err := cli.JoinUsageErrors(rangeErr, nodesErr, leaderErr); err != nil {
 			return err
 		}
-		return w.start(ctx, e, cl, op, out)
+		if err := w.start(ctx, e, cl, op, out); err != nil || s == rangeSubject || *w.dryRun {
+			return err
+		}
+		return checkMovedShard(ctx, cl, args[0])
 	}
 	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
+}
+
+// checkMovedShard returns an error if a shard has ended since a move has looked it up. An operation names a range,
+// which passes to the left half in a split. No split starts while the operation is active, but an earlier one may
+// commit.
+func checkMovedShard(ctx context.Context, cl clusterpb.ClusterClient, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
+	defer cancel()
+	_, err := resolveShard(ctx, cl, name)
+	_, hasSeveralShards := errors.AsType[*cli.UsageError](err) // name is that of a group, which had one shard
+	if status.Code(err) != codes.NotFound && !hasSeveralShards {
+		return nil // any other error says nothing about the move
+	}
+	return fmt.Errorf("%s has split or merged during the command, so the move may apply to other keys than intended: "+
+		"check cairn shard ls, and move the new shards", name)
 }
 
 func newTransfer(e cli.Env, s subject) *cobra.Command {
