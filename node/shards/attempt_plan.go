@@ -96,7 +96,8 @@ func (a *attempt) askForKey(ctx context.Context) ([]byte, error) {
 		return nil, err
 	}
 	key, err := splitter.SplitKey(ctx, a.home.shard, a.request.ByLoad)
-	if ctx.Err() != nil {
+	// An agent has the same deadline, and may end the call just before the timer of ctx fires.
+	if deadline, ok := ctx.Deadline(); ctx.Err() != nil || ok && !time.Now().Before(deadline) {
 		err = noAnswer(planTimeout)
 	}
 	if err != nil {
