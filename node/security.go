@@ -211,7 +211,9 @@ func (s trustService) RotateAuthority(
 	ctx context.Context, req *clusterpb.RotateAuthorityRequest,
 ) (*clusterpb.RotateAuthorityResponse, error) {
 	resp, err := s.Authority.RotateAuthority(ctx, req)
-	if !req.Now {
+	// A response comes with an error if the CA was replaced, but the nodes could not be told.
+	_, isAmbiguous := errors.AsType[*base.Ambiguous](err)
+	if mayHaveRotated := resp != nil || isAmbiguous; !req.Now || !mayHaveRotated {
 		return resp, err
 	}
 	// The rotation may have closed the caller's connection. But the node cannot stop until this call has returned.

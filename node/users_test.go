@@ -399,6 +399,23 @@ func TestResponseToStolenCredentials(t *testing.T) {
 	wantError(t, errorOf(ctx, c, a.UserGet, &pb.AuthUserGetRequest{Name: "root"}), "user name not found")
 }
 
+func TestRefusedRotationKeepsLoginTokens(t *testing.T) {
+	t.Parallel()
+	c := newTestCluster(t, 1, Config{})
+	c.startAll()
+	plain, ctx := c.dial(0, insecure.NewCredentials()), t.Context()
+	c.addPassword(ctx, plain, "root", "root")
+	a := pb.NewAuthClient(plain)
+	// ErrUserEmpty means that an earlier attempt has enabled authentication, although it timed out.
+	if err := errorOf(ctx, c, a.AuthEnable, &pb.AuthEnableRequest{}); err != rpctypes.ErrUserEmpty {
+		check(t, err)
+	}
+	withToken := metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, c.login(ctx, plain, "root"))
+	rotate := clusterpb.NewTrustClient(plain).RotateAuthority
+	wantError(t, errorOf(withToken, c, rotate, &clusterpb.RotateAuthorityRequest{Now: true}), "has no CA")
+	check(t, errorOf(withToken, c, pb.NewKVClient(plain).Range, &pb.RangeRequest{Key: []byte("a")}))
+}
+
 // TestRolesInACluster: tokens count on every node, and a node without a quorum still knows who may look at it.
 func TestRolesInACluster(t *testing.T) {
 	t.Parallel()
