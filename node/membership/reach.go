@@ -43,6 +43,16 @@ func dialOnce(ctx context.Context, address string) error {
 	return err
 }
 
+// provesWrongAddress reports whether the error of a dial is a definite answer: no process listens at the address, or
+// its name does not exist. Other errors may pass, such as a lookup that times out, or a router's report that it cannot
+// reach the host.
+func provesWrongAddress(err error) bool {
+	if lookup, ok := errors.AsType[*net.DNSError](err); ok {
+		return lookup.IsNotFound
+	}
+	return errors.Is(err, syscall.ECONNREFUSED)
+}
+
 func timedOut(err error) bool {
 	return errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, context.DeadlineExceeded)
 }

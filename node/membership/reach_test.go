@@ -59,3 +59,23 @@ func TestDialFailure(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyDefiniteAnswersProveAddressWrong(t *testing.T) {
+	for _, c := range []struct {
+		err  error
+		want bool
+	}{
+		{os.NewSyscallError("connect", syscall.ECONNREFUSED), true},
+		{&net.DNSError{Err: "no such host", IsNotFound: true}, true},
+		{&net.DNSError{Err: "i/o timeout", IsTimeout: true}, false},
+		{&net.DNSError{Err: "server misbehaving", IsTemporary: true}, false},
+		{os.NewSyscallError("connect", syscall.EHOSTUNREACH), false},
+		{os.NewSyscallError("connect", syscall.ENETUNREACH), false},
+		{os.NewSyscallError("connect", syscall.ETIMEDOUT), false},
+		{os.ErrDeadlineExceeded, false},
+	} {
+		if got := provesWrongAddress(&net.OpError{Op: "dial", Err: c.err}); got != c.want {
+			t.Errorf("provesWrongAddress(%v): got %t, want %t", c.err, got, c.want)
+		}
+	}
+}

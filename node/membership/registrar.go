@@ -164,14 +164,14 @@ func (r *Registrar) probe(ctx context.Context, address string) (*clusterpb.Ident
 	if err == nil || isRefused(err) {
 		return id, err
 	}
-	if cause := dialOnce(ctx, address); cause != nil && !timedOut(cause) {
+	if cause := dialOnce(ctx, address); provesWrongAddress(cause) {
 		return nil, errors.New(dialFailure(cause))
 	}
 	return nil, fmt.Errorf("%w (%v)", errSilent, err)
 }
 
-// errSilent marks a probe that got no answer. The address may still be right, because a paused process or a network
-// partition has the same effect.
+// errSilent marks a probe that got no answer. The address may still be right, because a paused process, a network
+// partition or an outage of DNS has the same effect.
 var errSilent = errors.New("no answer")
 
 // update reads the node table, calls decide, and commits the change that it returns, until a commit succeeds. It
