@@ -40,7 +40,8 @@ type Config struct {
 	// them run. A node that is added later lists some existing members, but not itself.
 	Join []string
 	// BootstrapExpect is the number of nodes that create the cluster. Default: the length of Join if it contains this
-	// node's advertised address. Otherwise the node only joins.
+	// node's advertised address. Otherwise the node only joins. A node that creates a cluster alone first listens for
+	// 5 s for members of an existing cluster, unless its address is a loopback address.
 	BootstrapExpect int
 	// Token lets the node join or create a secure cluster. The first nodes share a token from cairn token create
 	// --bootstrap; later nodes get theirs from cairn token create. A new node that other machines can reach is secure,

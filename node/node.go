@@ -213,6 +213,7 @@ func (n *Node) open() (err error) {
 		UnixMicros:      n.faults.unixMicros,
 		Leaving:         n.isLeaving,
 		Preparing:       n.isPreparing,
+		OnMemberCall:    n.joiner.OnMemberCall,
 	})
 	if err != nil {
 		return err

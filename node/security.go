@@ -68,9 +68,11 @@ func (n *Node) openCredentials() (err error) {
 		Identity:  n.disk.Identity,
 		Registry:  n.registry,
 		OnRemoved: n.onRemoved,
-		Now:       func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
-		Earliest:  func() time.Time { return time.UnixMicro(n.clock.EarliestMicros()) },
-		Logger:    cfg.Logger,
+		// The joiner is created later, but before the node accepts connections.
+		OnMemberCall: func(host string) { n.joiner.OnMemberCall(host) },
+		Now:          func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
+		Earliest:     func() time.Time { return time.UnixMicro(n.clock.EarliestMicros()) },
+		Logger:       cfg.Logger,
 	})
 	if err != nil {
 		return err

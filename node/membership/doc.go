@@ -31,6 +31,9 @@
 // report the problem with its remedy. Two operators who each init a node that cannot reach the other create two
 // clusters. Nothing can prevent that; the first node that sees both refuses to choose.
 //
+// A node with --bootstrap-expect 1 needs no consent, so it could found a second cluster after the loss of its store. It
+// does not if a member of the first cluster tries to connect to it (join_alone.go).
+//
 // # Names in DNS
 //
 // Names in --join are resolved again in every round, and different nodes may get different answers: stale ones, some of

@@ -40,6 +40,9 @@ type JoinConfig struct {
 	// Expect is the number of nodes, including this one, that bootstrap a cluster without an operator; 0 waits for
 	// Init.
 	Expect int
+	// ListenTime is how long a node with Expect 1 listens for members of an existing cluster before it creates a new
+	// one. Default: SoleFounderListenTime, or 0 for a loopback address, which no other machine can call.
+	ListenTime time.Duration
 	// ReplaceLost confirms that the store that had this node's address is permanently lost. Its record is retired.
 	ReplaceLost bool
 	// OnMemberFound is called for each other node of this cluster that answers at an address. It may be nil.
@@ -69,6 +72,9 @@ func (c *JoinConfig) EnsureDefaults() {
 	if c.Resolver == nil {
 		// The pure Go resolver stops when its context expires; the one of libc would block a thread.
 		c.Resolver = &net.Resolver{PreferGo: true}
+	}
+	if c.Expect == 1 && !IsLoopback(c.Self.GetAddress()) {
+		c.ListenTime = cmp.Or(c.ListenTime, SoleFounderListenTime)
 	}
 	c.LookupTimeout = cmp.Or(c.LookupTimeout, lookupTimeout)
 	c.RetryMin = cmp.Or(c.RetryMin, joinRetryMin)

@@ -117,6 +117,9 @@ func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting *
 	if n := len(seen.waiting) + 1; n < j.cfg.Expect {
 		return seen.describe(fmt.Errorf("found %d of %d expected nodes", n, j.cfg.Expect)), nil
 	}
+	if why := j.whyNotFoundAlone(); why != nil {
+		return seen.describe(why), nil
+	}
 	held, _, err := j.currentConsent()
 	if err != nil {
 		return nil, err

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -31,6 +32,36 @@ func TestExpectOneNode(t *testing.T) {
 	m.cfg = JoinConfig{Addresses: []string{m.address}, Expect: 1}
 	m.start()
 	oneCluster(t, []*machine{m})
+}
+
+func TestSoleFounderListensBeforeItFounds(t *testing.T) {
+	m := newWorld(t).machines(1)[0]
+	m.cfg = JoinConfig{Expect: 1, ListenTime: 100 * time.Millisecond}
+	began := time.Now()
+	m.start()
+	oneCluster(t, []*machine{m})
+	if took := time.Since(began); took < m.cfg.ListenTime {
+		t.Errorf("the cluster was founded after %s, want at least %s", took, m.cfg.ListenTime)
+	}
+}
+
+func TestCallOfMemberStopsSoleFounderButNotInit(t *testing.T) {
+	j, err := NewJoiner(JoinConfig{
+		Store:  newMemStore(),
+		Expect: 1,
+		Self:   &metapb.NodeRecord{Address: "db1:7400", Version: "0.1.0"},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	j.OnMemberCall("10.0.0.2")
+	waiting, err := j.round(t.Context()) // without Run, the time to listen is over
+	if err != nil || waiting == nil || !contains(waiting, "a node on 10.0.0.2 expects a member") {
+		t.Fatalf("round: got %v and error %v, want the node to wait because of the call", waiting, err)
+	}
+	if _, err := j.Init(t.Context()); err != nil {
+		t.Errorf("Init: got error %v, want a new cluster", err)
+	}
 }
 
 // A process ends at each of its writes, before or after it is durable. The node then restarts on the same store.

@@ -47,6 +47,10 @@ type Joiner struct {
 	announced    atomic.Bool             // the cluster has recorded this start
 	hasConsents  atomic.Bool             // since this start, other nodes have consented to this one as their founder
 	warnRejected sync.Once
+
+	// These two fields are for whyNotFoundAlone.
+	memberCall  atomic.Pointer[string] // the host of the first member that has called this node as its peer
+	listenUntil time.Time              // used only by Run
 }
 
 // Outcome describes the membership of a node.
@@ -85,6 +89,7 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 	idle := j.waitsForInit()
 	pause := newBackoff(j.cfg.RetryMin, j.cfg.RetryMax)
 	logged := ""
+	j.listenUntil = time.Now().Add(j.cfg.ListenTime)
 	switch {
 	case j.wasMember && j.cfg.ReplaceLost:
 		id := j.outcome.Identity
@@ -112,7 +117,11 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 				j.cfg.Logger.Log(ctx, level, "waiting to join a cluster", "reason", waiting.Reason)
 				logged = waiting.Reason
 			}
-			again = time.After(pause.next())
+			delay := pause.next()
+			if left := time.Until(j.listenUntil); left > 0 {
+				delay = min(delay, left)
+			}
+			again = time.After(delay)
 		}
 		select {
 		case <-j.joined:

@@ -23,6 +23,9 @@ const (
 	// cluster start quickly. The long pause keeps a node cheap while it waits for an operator.
 	joinRetryMin = 100 * time.Millisecond
 	joinRetryMax = 2 * time.Second
+	// SoleFounderListenTime is how long a node listens for members of an existing cluster before it creates a cluster
+	// alone. It is the longest time between two attempts of a member to connect to a peer.
+	SoleFounderListenTime = base.ConnectTimeout + base.ReconnectMax
 	// announceTries limits the other nodes contacted in one round of announcing, before the node falls back to its own
 	// Registrar. The nodes are chosen at random each time, so that many dead addresses do not delay the start.
 	announceTries = 8 // varies in [2, 8]

@@ -2,17 +2,20 @@ package server
 
 import (
 	"context"
+	"net"
 	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
 
 	"github.com/cairndb/cairn/api/batchpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/node/etcdapi"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/router"
@@ -74,6 +77,10 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 		return nil
 	}
 	if s.node.Parts() == nil {
+		if p, ok := peer.FromContext(ctx); ok && method == nodepb.Transport_Frames_FullMethodName {
+			host, _, _ := net.SplitHostPort(p.Addr.String()) // empty if it is no TCP connection
+			s.cfg.OnMemberCall(host)
+		}
 		if err := s.awaitMember(ctx, method); err != nil {
 			return err
 		}

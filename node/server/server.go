@@ -61,6 +61,9 @@ type Config struct {
 	// Preparing reports whether the node serves, but a deployment must not continue yet. It may be nil. Call
 	// Server.UpdateHealth when its result changes.
 	Preparing func() bool
+	// OnMemberCall is called with the caller's host if another node opens a stream of frames before this node is a
+	// member. It may be nil.
+	OnMemberCall func(host string)
 
 	MaxRequestBytes int           // the maximum size of a write
 	MaxTxnOps       int           // the maximum number of operations in a transaction
@@ -82,6 +85,9 @@ func (c *Config) EnsureDefaults() {
 	}
 	if c.Leaving == nil {
 		c.Leaving = func() bool { return false }
+	}
+	if c.OnMemberCall == nil {
+		c.OnMemberCall = func(string) {}
 	}
 	if c.Responses == nil {
 		c.Responses = memory.NewBudget(memory.DefaultLimit)

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability/jepsen/chore"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/node/membership"
 )
 
 // OfOperators imitate operators who change the cluster.
@@ -297,7 +298,11 @@ func foreignNode(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string,
 	foreign := c.NewSoloNode(n.Index, n.ClientAddr, c.NewPath("foreign"))
 	foreign.Args = append(foreign.Args, "--bootstrap-expect", "1")
 	hidden := linksBetween([]int{cluster.Clients}, order[:1])
-	err := errors.Join(n.Stop(), hidden.each(c.Cut), foreign.Start())
+	// The foreign node creates no cluster if the other nodes reach it while it listens for them.
+	peers := linksBetween(order[1:], order[:1])
+	err := errors.Join(n.Stop(), hidden.each(c.Cut), peers.each(c.Cut), foreign.Start())
+	cluster.Sleep(ctx, membership.SoleFounderListenTime+time.Second)
+	err = errors.Join(err, peers.each(c.Mend))
 	for _, i := range paused {
 		err = errors.Join(err, c.Pause(i))
 	}

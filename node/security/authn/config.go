@@ -77,7 +77,7 @@ type Registry interface {
 	Record(base.NodeID) *metapb.NodeRecord
 }
 
-// Config configures Credentials. All fields but Earliest are required.
+// Config configures Credentials. All fields but Earliest and OnMemberCall are required.
 type Config struct {
 	Options
 	StoreDir string
@@ -90,7 +90,10 @@ type Config struct {
 	Registry Registry
 	// OnRemoved is called with this node's record if a member refuses the node because it was removed.
 	OnRemoved func(*metapb.NodeRecord)
-	Now       func() time.Time
+	// OnMemberCall is called with the caller's host if a node that seems to be a member of a cluster connects before
+	// this node is a member. The caller is not authenticated.
+	OnMemberCall func(host string)
+	Now          func() time.Time
 	// Earliest returns a lower bound of the true time, so that a clock that is ahead deletes no record before its
 	// expiry. Default: Now.
 	Earliest func() time.Time

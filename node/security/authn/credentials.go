@@ -73,6 +73,9 @@ func Open(cfg Config) (*Credentials, error) {
 	if cfg.Earliest == nil {
 		cfg.Earliest = cfg.Now
 	}
+	if cfg.OnMemberCall == nil {
+		cfg.OnMemberCall = func(string) {}
+	}
 	c := &Credentials{
 		cfg:       cfg,
 		token:     pki.NewToken(),

@@ -58,7 +58,7 @@ func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 	id.Node, err = pki.VerifyNode(chain, c.view.Load().authorities,
 		c.cfg.Identity().ClusterId, c.cfg.Now())
 	if err != nil {
-		if bytes.Equal(chain[0].RawIssuer, chain[0].RawSubject) { // see pki.SelfSigned
+		if isSelfSigned(chain[0]) {
 			err = errors.New("its certificate is self-signed, which is normal for a moment while a node joins")
 		}
 		return identity{}, fmt.Errorf("%w: %w", pki.ErrUnknownPeer, err)
@@ -69,6 +69,9 @@ func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 	}
 	return id, nil
 }
+
+// isSelfSigned reports whether a certificate is that of a node whose cluster has not signed one (pki.SelfSigned).
+func isSelfSigned(c *x509.Certificate) bool { return bytes.Equal(c.RawIssuer, c.RawSubject) }
 
 // nodeWithKey returns the record of the node that has this public key, or nil.
 func (c *Credentials) nodeWithKey(key []byte) *metapb.NodeRecord {
@@ -110,6 +113,10 @@ func (c *Credentials) answerGreeting(conn *tls.Conn) (identity, error) {
 	session, err := state.ExportKeyingMaterial(peerProtocol, nil, 32)
 	if err != nil {
 		return identity{}, err
+	}
+	// A member sends no greeting to a node that it does not know, so its certificate is the only evidence of its call.
+	if c.self() == 0 && !isSelfSigned(state.PeerCertificates[0]) {
+		c.cfg.OnMemberCall(hostOf(conn))
 	}
 	greeting, verdict := &clusterpb.Greeting{}, &clusterpb.Verdict{}
 	if err := readMessage(conn, greeting); err != nil {

@@ -1,0 +1,67 @@
+package e2e
+
+import (
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// The first node has founded its cluster alone, loses its store, and restarts with its original flags.
+func TestSoleFounderWithoutItsStoreFoundsNoSecondCluster(t *testing.T) {
+	for subnet, security := range []string{"--insecure", "--secure"} {
+		t.Run(security[2:], func(t *testing.T) {
+			needMachines(t)
+			c := &cluster{t: t}
+			newToken := func(args ...string) (env []string) {
+				if security == "--secure" {
+					token, err := run(time.Minute, append([]string{"token", "create"}, args...)...)
+					mustDo(t, err)
+					env = append(env, "CAIRN_TOKEN="+strings.TrimSpace(token))
+				}
+				return env
+			}
+			token := newToken("--bootstrap")
+			join := fmt.Sprintf("--join=10.0.%d.1:7400", subnet)
+			for i, role := range []string{"--bootstrap-expect=1", join, join} {
+				ip := netip.AddrFrom4([4]byte{10, 0, byte(subnet), byte(i + 1)})
+				m := world.AddMachine(fmt.Sprint("db", i+1), ip)
+				p := newProc(t, m.Name, m.IP.String()+":7400", "--name", m.Name, security, role)
+				p.env = slices.Concat([]string{m.Env()}, token)
+				p.start()
+				c.procs = append(c.procs, p)
+			}
+			founder, host := c.procs[0], c.procs[1].addr
+			if security == "--secure" {
+				host = c.procs[1].store
+			}
+			c.eventually(time.Minute, func() error {
+				out, err := run(time.Minute, "status", "--ranges", "--host", host)
+				if err != nil || strings.Count(out, "db3") < 5 || strings.Contains(out, "(") {
+					return fmt.Errorf("got %q and error %v, want all ranges on three nodes", out, err)
+				}
+				return nil
+			})
+
+			founder.kill()
+			mustDo(t, os.RemoveAll(founder.store))
+			<-time.After(6 * time.Minute) // the others declare it failed, and try to connect at their lowest rate
+			logged := len(founder.log.String())
+			founder.start()
+			c.eventually(time.Minute, func() error { return founder.printed(logged, "expects a member") })
+			<-time.After(time.Minute)
+			if founder.printed(logged, "created a new cluster") == nil {
+				t.Fatal("the node has created a second cluster")
+			}
+
+			founder.term() // follow the advice of its message
+			founder.args = append(founder.args, "--replace-lost", "--join", c.procs[1].addr)
+			founder.env = append(founder.env[:1], newToken("--host", host)...)
+			founder.start()
+			c.eventually(time.Minute, func() error { return founder.printed(logged, "joined a cluster") })
+		})
+	}
+}
