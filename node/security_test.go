@@ -463,3 +463,31 @@ func TestIssuedFilesVerifyOwnCertificate(t *testing.T) {
 	check(t, err)
 	_ = conn.Close()
 }
+
+// A local admin has no certificate, so cairn recover plan reaches the other survivors through the local node.
+func TestSurveyPassesThroughSecondMember(t *testing.T) {
+	t.Parallel()
+	c := newTestCluster(t, 3, Config{Security: authn.Options{Token: pki.NewToken().Text()}})
+	c.startAll()
+	recovery := clusterpb.NewRecoveryClient(c.admin(0))
+	survey := func() (*clusterpb.SurveyResponse, error) {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		stream, err := recovery.Survey(ctx, &clusterpb.SurveyRequest{Address: c.cfgs[2].Listen, Via: c.cfgs[1].Listen})
+		if err != nil {
+			return nil, err
+		}
+		return stream.Recv()
+	}
+	c.eventually("the survey of the third node", func() error {
+		resp, err := survey()
+		if got, want := base.NodeID(resp.GetPart().GetNodeId()), c.nodes[2].disk.Node(); got != want {
+			return fmt.Errorf("got %s and error %v, want %s", got, err, want)
+		}
+		return nil
+	})
+	c.stop(1)
+	if resp, err := survey(); err == nil {
+		t.Errorf("survey through a stopped node: got %v, want an error", resp)
+	}
+}

@@ -28,7 +28,9 @@ const (
 type SurveyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If set, the node relays the survey of the member at this HOST:PORT. A local admin has no certificate, and cannot get one without a quorum.
-	Address       string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	// If set, the node passes the request to the member at this HOST:PORT, which relays the survey. That member may reach nodes that this one cannot.
+	Via           string `protobuf:"bytes,2,opt,name=via,proto3" json:"via,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -66,6 +68,13 @@ func (*SurveyRequest) Descriptor() ([]byte, []int) {
 func (x *SurveyRequest) GetAddress() string {
 	if x != nil {
 		return x.Address
+	}
+	return ""
+}
+
+func (x *SurveyRequest) GetVia() string {
+	if x != nil {
+		return x.Via
 	}
 	return ""
 }
@@ -713,9 +722,10 @@ var File_api_clusterpb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/clusterpb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\")\n" +
+	"\x1capi/clusterpb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x15api/metapb/meta.proto\";\n" +
 	"\rSurveyRequest\x12\x18\n" +
-	"\aaddress\x18\x01 \x01(\tR\aaddress\"?\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x10\n" +
+	"\x03via\x18\x02 \x01(\tR\x03via\"?\n" +
 	"\x0eSurveyResponse\x12-\n" +
 	"\x04part\x18\x01 \x01(\v2\x19.cairn.recovery.v1.SurveyR\x04part\"\xbf\x02\n" +
 	"\x06Survey\x12\x1d\n" +

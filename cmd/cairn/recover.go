@@ -7,11 +7,9 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"maps"
 	"os"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -51,10 +49,6 @@ If a lost node can still start with its store, start it instead: then nothing is
 // surveyTimeout is how long a node may take to list its replicas. To do so, it reads every descriptor in the store.
 const surveyTimeout = time.Minute
 
-// lostProbeTimeout is how long the nodes that are declared lost get to answer. It allows for a connection over a long
-// link that loses a packet.
-const lostProbeTimeout = 5 * time.Second
-
 func newRecoverPlan(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "plan FILE",
@@ -72,8 +66,9 @@ of the last write in that replica. Later writes may be lost.
 For a shard, the plan lists all surviving copies, and chooses the most advanced one. Only a running node can report the
 position of its copy, so keep the survivors and their databases running.
 
-The plan is refused if a lost node answers. A node behind a broken link cannot answer, so make sure yourself that the
-lost nodes are down, and that they stay down.`,
+The plan is refused if a lost node answers this command or a survivor. A node behind a broken link cannot answer, so
+make sure yourself that the lost nodes are down, and that they stay down. Otherwise there will be two leaders. A plan
+that promotes an observer, as in a failover to a second site, is written only with --yes-they-are-down.`,
 		Example: `  cairn recover plan plan.json --lost n2,n3 --host /var/lib/cairn    # the node is running
   cairn recover plan plan.json --lost n2,n3 --store /var/lib/cairn   # the node is stopped`,
 		Args: cobra.ExactArgs(1),
@@ -83,6 +78,9 @@ lost nodes are down, and that they stay down.`,
 	lost := c.Flags().StringSlice("lost", nil, "`NODES` whose stores are permanently lost, such as n2,n3 (required)")
 	_ = c.MarkFlagRequired("lost") // the flag was just defined
 	cli.CompleteFlag(c, "lost", cli.Completer(e, listNodes))
+	down := c.Flags().StringSlice("yes-they-are-down", nil,
+		"repeat the lost `NODES` to confirm that they are turned off, or cut off from all clients")
+	cli.CompleteFlag(c, "yes-they-are-down", cli.Completer(e, listNodes))
 	dry := dryRunFlag(c)
 	output := addOutputFlag(c)
 	c.RunE = func(c *cobra.Command, args []string) error {
@@ -119,6 +117,9 @@ lost nodes are down, and that they stay down.`,
 			return fmt.Errorf("recover plan: %w", err)
 		}
 		if err := out.plan(plan); err != nil || *dry || len(plan.Steps) == 0 {
+			return err
+		}
+		if err := checkConfirmed(plan, *down, out.nodes); err != nil {
 			return err
 		}
 		return writePlan(e.Err, args[0], plan, out.nodes)
@@ -192,27 +193,6 @@ func (s *surveyor) surveyKnown(ctx context.Context, host *cli.Host) {
 			}
 		}
 	}
-}
-
-// probeLost returns the lost nodes that answer. A new node at the address of a lost one does not count.
-func (s *surveyor) probeLost(ctx context.Context, host *cli.Host) []uint64 {
-	ctx, cancel := context.WithTimeout(ctx, lostProbeTimeout)
-	defer cancel()
-	probes := map[uint64]*surveyor{}
-	var wg sync.WaitGroup
-	for _, survey := range s.surveys {
-		for _, n := range survey.Nodes {
-			if slices.Contains(s.lost, n.NodeId) && probes[n.NodeId] == nil {
-				probe := &surveyor{relayed: s.relayed}
-				probes[n.NodeId] = probe
-				wg.Go(func() { _ = probe.surveyOther(ctx, host, n.Address) }) // an error is the expected result
-			}
-		}
-	}
-	wg.Wait()
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(probes)), func(id uint64) bool {
-		return !probes[id].hasSurveyed(id) || probes[id].surveys[0].ClusterId != s.surveys[0].ClusterId
-	})
 }
 
 // surveyOther adds the survey of a node other than the one at --host.

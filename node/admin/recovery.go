@@ -24,8 +24,17 @@ type recoveryService struct {
 func (s *recoveryService) Survey(
 	req *clusterpb.SurveyRequest, out grpc.ServerStreamingServer[clusterpb.SurveyResponse],
 ) error {
+	if req.Via != "" {
+		return s.relaySurvey(req.Via, &clusterpb.SurveyRequest{Address: req.Address}, out)
+	}
 	if req.Address != "" {
-		return s.relaySurvey(req.Address, out)
+		return s.relaySurvey(req.Address, &clusterpb.SurveyRequest{}, out)
+	}
+	// The survey may take long. Show at once that this node runs, so that no operator takes it for lost.
+	id := s.node.Identity()
+	first := &clusterpb.Survey{ClusterId: id.ClusterID, NodeId: uint64(id.NodeID)}
+	if err := out.Send(&clusterpb.SurveyResponse{Part: first}); err != nil {
+		return err
 	}
 	survey, err := s.node.Parts().Maintenance.Survey(out.Context())
 	if err != nil {
@@ -40,8 +49,10 @@ func (s *recoveryService) Survey(
 	return nil
 }
 
-// relaySurvey sends the survey of the member at an address.
-func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingServer[clusterpb.SurveyResponse]) error {
+// relaySurvey sends a request to the member at an address, and passes its response on.
+func (s *recoveryService) relaySurvey(
+	address string, req *clusterpb.SurveyRequest, out grpc.ServerStreamingServer[clusterpb.SurveyResponse],
+) error {
 	if err := membership.CheckAddress(address); err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
@@ -50,7 +61,7 @@ func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingSe
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	in, err := clusterpb.NewRecoveryClient(conn).Survey(out.Context(), &clusterpb.SurveyRequest{})
+	in, err := clusterpb.NewRecoveryClient(conn).Survey(out.Context(), req)
 	for err == nil {
 		var resp *clusterpb.SurveyResponse
 		if resp, err = in.Recv(); err == nil {

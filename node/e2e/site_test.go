@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -16,6 +17,8 @@ import (
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 )
+
+const firstSiteIsDown = " --lost db1,db2,db3 --yes-they-are-down db1,db2,db3"
 
 // startTwoSites starts db1 to db3 in the region eu, and db4 to db6 in the region us.
 func startTwoSites(t *testing.T, roundTrip time.Duration) (c *sites, eu, us []*proc) {
@@ -69,7 +72,7 @@ func TestSecondSiteTakesOverAndHandsBack(t *testing.T) {
 	for i := range eu {
 		eu[i].kill()
 	}
-	c.wantOutput(`(?s)db6 +observer +\S+ +unknown: any write after.*exit 0`, "recover plan "+plan+" --lost db1,db2,db3")
+	c.wantOutput(`(?s)db6 +observer +\S+ +unknown: any write after.*exit 0`, "recover plan "+plan+firstSiteIsDown)
 	for _, p := range us {
 		p.term()
 		_, err := run(time.Minute, "recover", "apply", plan, "--store", filepath.Join(p.store, "cairn"))
@@ -104,6 +107,28 @@ func TestSecondSiteTakesOverAndHandsBack(t *testing.T) {
 	}
 }
 
+func TestRunningFirstSiteIsHardToDeclareLost(t *testing.T) {
+	c, eu, us := startTwoSites(t, 80*time.Millisecond)
+	c.createObservedGroup()
+	plan := filepath.Join(t.TempDir(), "plan")
+	c.procs = slices.Concat(us, eu) // commands go to the first node
+	command := "recover plan " + plan
+
+	for _, p := range eu {
+		c.machines[p].LinkTo(world.Home()).Cut = true // the commands run there
+	}
+	c.cutFrom(eu, us[:2], true)
+	c.wantOutput("still running: db[1-3],db[1-3],db[1-3]:.*\nexit 1", command+firstSiteIsDown) // only db6 reaches them
+
+	c.cutFrom(eu, us, true)
+	const refusal = "two leaders.* --yes-they-are-down db[1-3],db[1-3],db[1-3](?s:.*)exit 2"
+	c.wantOutput(refusal, command+" --lost db1,db2,db3")
+	c.wantOutput(refusal, command+" --lost db1,db2,db3 --yes-they-are-down db1")
+	if _, err := os.Stat(plan); err == nil {
+		t.Error("an unconfirmed plan was written")
+	}
+}
+
 // A plan that was made during an outage must not promote the second site after the first one has returned.
 func TestReturnOfFirstSiteOutdatesPlan(t *testing.T) {
 	c, eu, us := startTwoSites(t, 80*time.Millisecond)
@@ -112,7 +137,7 @@ func TestReturnOfFirstSiteOutdatesPlan(t *testing.T) {
 		p.kill()
 	}
 	plan := filepath.Join(t.TempDir(), "plan")
-	c.wantOutput("exit 0", "recover plan "+plan+" --lost db1,db2,db3")
+	c.wantOutput("exit 0", "recover plan "+plan+firstSiteIsDown)
 	for _, p := range eu {
 		p.start()
 	}

@@ -288,6 +288,9 @@ func (d *disaster) makePlan(ctx context.Context) error {
 	c, survivors := d.cluster, cluster.NodesExcept(d.cluster.Len(), d.lost)
 	d.plan = c.NewPath("plan")
 	line := []string{"recover", "plan", d.plan, "--lost", strings.Join(d.lostIDs, ","), "-o", "json"}
+	if c.Config.Topology.Observers > 0 {
+		line = append(line, "--yes-they-are-down", strings.Join(d.lostIDs, ","))
+	}
 	if host := c.Nodes[d.survivor]; cluster.OneIn(d.rand, 2) {
 		for _, i := range survivors {
 			line = append(line, "--store", c.Nodes[i].Store)
