@@ -142,8 +142,13 @@ func (b *spanBalancer) bestStep(from slot) (best spanStep) {
 		b.work++
 		at := a.held[(start+uint64(i))%uint64(len(a.held))]
 		e := &b.snap.entries[at]
-		if !e.partitioned || b.measure == spanLoad && e.leader != from || !b.viewIfAtRest(at, &v) ||
-			!v.voters.has(from) {
+		if !e.partitioned || b.measure == spanLoad && e.leader != from || !b.viewIfAtRest(at, &v) {
+			continue
+		}
+		peers := &v // the voters or the observers, whichever include the node
+		if b.mayBalanceObserver(&v, from) {
+			peers = v.observerView()
+		} else if !v.voters.has(from) {
 			continue
 		}
 		size := e.spanSize(b.measure, v.voters.kindOf(from))
@@ -156,7 +161,7 @@ func (b *spanBalancer) bestStep(from slot) (best spanStep) {
 				consider(to, false /* copies */, b.gain(from, to, size))
 			}
 		}
-		if to := b.copyTarget(from, &v, size); to != none {
+		if to := b.copyTarget(from, peers, size); to != none {
 			consider(to, true /* copies */, b.gain(from, to, size)/copyPenalty)
 		}
 	}
@@ -221,7 +226,9 @@ func (b *spanBalancer) take(from slot, step spanStep) {
 	if v.entry.leader == from {
 		change.leader = step.to
 	}
-	if step.copies {
+	if v.observers.has(from) {
+		change = v.moveObserver(from, step.to)
+	} else if step.copies {
 		change.goal, change.voters = GoalBalance, v.voters.moved(from, step.to)
 		change.adds.add(step.to)
 		change.removes.add(from)

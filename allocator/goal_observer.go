@@ -10,7 +10,7 @@ import (
 
 // GoalObserver adds, replaces and removes observers. It is the last goal, so an observer that has no place keeps
 // neither repairs nor balancing from changing the range. A new observer goes to the least loaded node that meets the
-// observers' constraints. Balancing does not move it afterwards.
+// observers' constraints. Balancing may move it afterwards (goal_balance_observers.go).
 
 // HasVoterWork reports whether the planner would change the range's voters or its leader, if the range had no decision
 // in flight. The caller should then stop waiting for an observer to catch up.

@@ -89,6 +89,7 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	}
 	if !s.nodesDirty() {
 		p.balanceLeaders()
+		p.balanceObservers()
 		p.narrowScatter()
 	}
 	for _, at := range slices.Backward(p.tentative) {

@@ -59,13 +59,14 @@ func newRoleWorld(t *rapid.T) *roleWorld {
 	w.changePolicy()
 	for id := range base.RangeID(roleShards) {
 		w.snap.Put(allocator.Range{
-			ID:        id + 1,
-			Keyspace:  base.KeyspaceID(base.FirstFreeID).AsManaged(),
-			Replicas:  []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}},
-			Leader:    1,
-			Bytes:     1000,
-			Load:      float64(100 * id),
-			MinCopies: 1,
+			ID:          id + 1,
+			Keyspace:    base.KeyspaceID(base.FirstFreeID).AsManaged(),
+			Replicas:    []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}},
+			Leader:      1,
+			Bytes:       1000,
+			Load:        float64(100 * id),
+			MinCopies:   1,
+			Partitioned: rapid.Bool().Draw(t, "partitioned"),
 		})
 	}
 	return w

@@ -190,3 +190,23 @@ func TestHotShardsSpreadOnlyToNearNodes(t *testing.T) {
 		}
 	}
 }
+
+func TestObserversOfPartitionedShardsSpread(t *testing.T) {
+	c := newSpanCluster(t, 8, func(r *allocator.Range) {
+		r.Bytes = 1 << 30
+		r.Replicas = append(r.Replicas, allocator.Replica{Node: 4, Role: allocator.Learner, Kind: allocator.Observer})
+	})
+	for _, id := range []base.NodeID{4, 5} {
+		c.SetNode(allocator.Node{ID: id, State: allocator.Active, Attributes: []string{"reports"}})
+	}
+	c.SetPolicy(allocator.Policy{Default: allocator.Placement{
+		Replicas:            3,
+		Constraints:         []allocator.Constraint{{Kind: allocator.Forbidden, Value: "reports"}},
+		Observers:           1,
+		ObserverConstraints: []allocator.Constraint{{Value: "reports"}},
+	}})
+	c.settle()
+	if old, added := c.Holding(4).Replicas, c.Holding(5).Replicas; old != 4 || added != 4 {
+		t.Errorf("got %d and %d observers on the two nodes, want 4 on each", old, added)
+	}
+}
