@@ -88,6 +88,15 @@ func (c *Cluster) rollOut(state metapb.OperationState, failure string) {
 	c.Records.Operations = []*metapb.Operation{{OpId: 7, State: state, Rollout: rollout}}
 }
 
+// askForObserver asks for an observer of orders on a node with the attribute reports.
+func (c *Cluster) askForObserver() {
+	reports := &metapb.Constraint{Kind: metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED, Value: "reports"}
+	c.Records.Policies = []*metapb.PolicyRecord{{
+		KeyspaceId: c.Records.Keyspaces[0].KeyspaceId,
+		Placement:  &metapb.PlacementPolicy{Observers: 1, ObserverConstraints: []*metapb.Constraint{reports}},
+	}}
+}
+
 func (c *Cluster) infer(down ...uint64) {
 	*c = *Infer(c.Members, c.Records, func(id uint64) bool { return slices.Contains(down, id) })
 }
@@ -179,6 +188,10 @@ var faults = []struct {
 	}},
 	{"a range waits for its turn to move", func(c *Cluster) { c.Stuck = map[uint64]string{4: ""} }},
 	{"ranges are stuck", func(c *Cluster) { c.Stuck = map[uint64]string{4: "no node", 100: "r100 cannot leave n3"} }},
+	{"an observer has no node", func(c *Cluster) {
+		c.askForObserver()
+		c.Stuck = map[uint64]string{100: "no node"}
+	}},
 	{"a rollout has failed", func(c *Cluster) {
 		c.rollOut(metapb.OperationState_OPERATION_STATE_PAUSED, "n2 refuses")
 	}},
@@ -228,6 +241,32 @@ func TestProblemsOfEachFault(t *testing.T) {
 	for _, kind := range Kinds() {
 		if !found[kind] {
 			t.Errorf("no fault causes a problem of the kind %s", KindName(kind))
+		}
+	}
+}
+
+func TestShardWithoutSuitableObserverIsMisplaced(t *testing.T) {
+	const active, failed = metapb.NodeState_NODE_STATE_ACTIVE, metapb.NodeState_NODE_STATE_FAILED
+	for _, tc := range []struct {
+		name     string
+		observer *metapb.NodeRecord
+		want     bool
+	}{
+		{"no observer", nil, true},
+		{"a suitable observer", &metapb.NodeRecord{NodeId: 4, State: active, Attributes: []string{"reports"}}, false},
+		{"a failed observer", &metapb.NodeRecord{NodeId: 4, State: failed, Attributes: []string{"reports"}}, true},
+		{"an excluded observer", &metapb.NodeRecord{NodeId: 4, State: active}, true},
+	} {
+		c := healthyCluster()
+		c.askForObserver()
+		d := c.Records.Ranges[1]
+		if tc.observer != nil {
+			c.Members.Nodes = append(c.Members.Nodes, &clusterpb.NodeInfo{Record: tc.observer})
+			d.Replicas = append(d.Replicas,
+				&metapb.Replica{NodeId: 4, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER, Kind: desc.Observer})
+		}
+		if got := NewPlacement(c.Members, c.Records).Misplaced(d, 1 /* leader */); got != tc.want {
+			t.Errorf("Misplaced with %s: got %t, want %t", tc.name, got, tc.want)
 		}
 	}
 }

@@ -68,15 +68,22 @@ func (p *Placement) Violated(d *metapb.RangeDescriptor) string {
 	if len(constraints) == 0 {
 		constraints = p.constraints[d.KeyspaceId]
 	}
+	var voters []*metapb.Replica
+	for _, r := range d.Replicas {
+		if _, votes := desc.Votes(r.Role); votes && r.Kind != desc.Witness { // witnesses have separate constraints
+			voters = append(voters, r)
+		}
+	}
 	for i, c := range constraints {
-		if p.violates(d, c) {
+		if p.violates(voters, c) {
 			return allocator.FormatConstraints(policy.Constraints(constraints[i : i+1]))
 		}
 	}
 	return ""
 }
 
-// Misplaced reports whether a range has to move, but no move is under way. leader is 0 if it is unknown.
+// Misplaced reports whether a range has to move or lacks an observer, but no move is under way. leader is 0 if it is
+// unknown.
 func (p *Placement) Misplaced(d *metapb.RangeDescriptor, leader uint64) bool {
 	mustLeave := false
 	for _, r := range d.Replicas {
@@ -85,12 +92,12 @@ func (p *Placement) Misplaced(d *metapb.RangeDescriptor, leader uint64) bool {
 		case r.Kind == desc.Observer:
 		case !votes:
 			return false
-		case n == nil, n.State == metapb.NodeState_NODE_STATE_LEAVING, n.State == metapb.NodeState_NODE_STATE_FAILED,
+		case p.mustBeVacated(r.NodeId),
 			n.Draining && (leader == r.NodeId || leader == 0 && !p.leadsNothing[r.NodeId]):
 			mustLeave = true
 		}
 	}
-	return mustLeave || p.Violated(d) != ""
+	return mustLeave || p.Violated(d) != "" || p.lacksObserver(d)
 }
 
 // WhyStuck returns why the planner cannot move a range, or "" if the range is not stuck. If a constraint has excluded
@@ -109,18 +116,37 @@ func WhyStuck(x *metapb.Explanation) string {
 	return x.Reason
 }
 
-// violates reports whether too few of the voters are on nodes that a constraint permits.
-func (p *Placement) violates(d *metapb.RangeDescriptor, c *metapb.Constraint) bool {
+// lacksObserver reports whether a shard has fewer observers than its policy asks for, or has them on nodes that the
+// policy excludes. An observer on a node that has failed or is leaving does not count.
+func (p *Placement) lacksObserver(d *metapb.RangeDescriptor) bool {
+	wanted := p.stored[d.KeyspaceId].GetPlacement()
+	if wanted.GetObservers() == 0 {
+		return false
+	}
+	var observers []*metapb.Replica
+	for _, r := range d.Replicas {
+		if r.Kind == desc.Observer && !p.mustBeVacated(r.NodeId) {
+			observers = append(observers, r)
+		}
+	}
+	isViolated := func(c *metapb.Constraint) bool { return p.violates(observers, c) }
+	return len(observers) < int(wanted.Observers) || slices.ContainsFunc(wanted.ObserverConstraints, isViolated)
+}
+
+// mustBeVacated reports whether all replicas have to leave a node.
+func (p *Placement) mustBeVacated(node uint64) bool {
+	n := p.nodes[node]
+	return n == nil || n.State == metapb.NodeState_NODE_STATE_LEAVING || n.State == metapb.NodeState_NODE_STATE_FAILED
+}
+
+// violates reports whether too few of the replicas are on nodes that a constraint permits.
+func (p *Placement) violates(replicas []*metapb.Replica, c *metapb.Constraint) bool {
 	if c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_PREFERRED {
 		return false
 	}
 	isNamedTier := func(t *metapb.LocalityTier) bool { return t.Key == c.Key && t.Value == c.Value }
-	voters, permitted := 0, 0
-	for _, r := range d.Replicas {
-		if _, votes := desc.Votes(r.Role); !votes || r.Kind == desc.Witness { // witnesses have separate constraints
-			continue
-		}
-		voters++
+	permitted := 0
+	for _, r := range replicas {
 		n := p.nodes[r.NodeId]
 		matches := c.Key == "" && slices.Contains(n.GetAttributes(), c.Value) ||
 			slices.ContainsFunc(n.GetLocality(), isNamedTier)
@@ -128,11 +154,11 @@ func (p *Placement) violates(d *metapb.RangeDescriptor, c *metapb.Constraint) bo
 			permitted++
 		}
 	}
-	return permitted < min(cmp.Or(int(c.Replicas), voters), voters)
+	return permitted < min(cmp.Or(int(c.Replicas), len(replicas)), len(replicas))
 }
 
-// checkPlacement reports the ranges that cannot move, with one problem for each shard group and violated constraint.
-// It leaves out the ranges without a quorum, which checkQuorum has reported.
+// checkPlacement reports the ranges that cannot move or get an observer, with one problem for each shard group and
+// kind of need. It leaves out the ranges without a quorum, which checkQuorum has reported.
 func (c *checker) checkPlacement() {
 	var stuck []*metapb.RangeDescriptor
 	for _, d := range c.cluster.Records.Ranges {
@@ -141,7 +167,7 @@ func (c *checker) checkPlacement() {
 		}
 	}
 	placement := NewPlacement(c.cluster.Members, c.cluster.Records)
-	key := func(d *metapb.RangeDescriptor) string { return d.Shard.GetGroup() + " " + placement.Violated(d) }
+	key := func(d *metapb.RangeDescriptor) string { return d.Shard.GetGroup() + " " + placement.describeNeed(d) }
 	for _, ranges := range groupBy(stuck, key) {
 		first := ranges[0]
 		subjects := &clusterpb.ProblemSubjects{Keyspace: first.Shard.GetGroup()}
@@ -152,14 +178,23 @@ func (c *checker) checkPlacement() {
 		if first.Shard != nil {
 			noun, name = "shard", shardName(first.Shard.Group, desc.ShardNumber(first))
 		}
-		cause := name + " cannot move"
+		cause := name + " cannot " + placement.describeNeed(first)
 		if len(ranges) > 1 { // the schedulers may not have been asked about all misplaced ranges
-			cause = fmt.Sprintf("at least %d %ss cannot move", len(ranges), noun)
-		}
-		if violated := placement.Violated(first); violated != "" {
-			cause += " to meet the constraint " + violated
+			cause = fmt.Sprintf("at least %d %ss cannot %s", len(ranges), noun, placement.describeNeed(first))
 		}
 		c.add(cannotMove, subjects, cause+": "+c.names.Expand(c.cluster.Stuck[first.RangeId]),
 			fmt.Sprintf("cairn %s why %s shows what excludes each node", noun, name))
 	}
+}
+
+// describeNeed completes the sentence "The range cannot …" for a range that is stuck.
+func (p *Placement) describeNeed(d *metapb.RangeDescriptor) string {
+	hasToLeave := func(r *metapb.Replica) bool { return r.Kind != desc.Observer && p.mustBeVacated(r.NodeId) }
+	switch violated := p.Violated(d); {
+	case violated != "":
+		return "move to meet the constraint " + violated
+	case p.lacksObserver(d) && !slices.ContainsFunc(d.Replicas, hasToLeave):
+		return "place an observer"
+	}
+	return "move"
 }

@@ -150,6 +150,10 @@ var operatorFaults = []problemCase[*sites]{
 		c.procs[2].restartInZone("z9")
 		return func() { c.wantOutput("exit 0", "policy set --keyspace orders constraints=default") }
 	}},
+	{map[string]string{"cannot_move": "orders/0 cannot place an observer"}, func(c *sites) func() {
+		c.wantOutput("exit 0", "policy set --keyspace orders observers=1")
+		return func() { c.wantOutput("exit 0", "policy set --keyspace orders observers=0") }
+	}},
 	{map[string]string{"revision_ahead": "ranges of keyspace app that are ahead"}, func(c *sites) func() {
 		c.wantOutput("exit 0", "keyspace create app --sharded")
 		for _, m := range c.machines {
