@@ -140,4 +140,7 @@ const (
 	watchdogFastSync   = 100 * time.Millisecond
 	supportStuckChecks = 10
 	loopStuckChecks    = 60
+	// spareProbeChecks is the number of the watchdog's checks between two probes of a disk that no replica writes to.
+	// Such a node serves no data, so its disk need not be watched closely.
+	spareProbeChecks = 10
 )

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/assert"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
 )
 
@@ -32,6 +33,8 @@ type watchdog struct {
 	// probe makes a synced write, and returns its duration. It has no timeout.
 	probe func() (time.Duration, error)
 	stuck atomic.Pointer[error]
+	// spareProbeBegan is when the running probe of a store without replicas began, or nil.
+	spareProbeBegan atomic.Pointer[base.Instant]
 }
 
 type watchedLoop struct {
@@ -65,9 +68,16 @@ func (s *Store) Stuck() error {
 	return nil
 }
 
+// SpareDiskStalled reports whether the disk of a store without replicas has stalled. A store with replicas shows that
+// by losing its leases (DiskStalled).
+func (s *Store) SpareDiskStalled() bool {
+	began := s.watchdog.spareProbeBegan.Load()
+	return began != nil && s.Now().Sub(*began) >= hungSyncTimeout
+}
+
 // run is the watchdog's goroutine.
 func (d *watchdog) run(s *Store) {
-	for {
+	for checks := 1; ; checks++ {
 		select {
 		case <-periodic.After(s.node, watchdogInterval):
 		case <-s.stopped:
@@ -77,6 +87,13 @@ func (d *watchdog) run(s *Store) {
 		d.check()
 		if err := s.Stuck(); err != nil && !wasStuck {
 			s.cfg.Logger.Error("a loop is stuck: run cairn debug bundle, then restart the node", "error", err)
+		}
+		if checks%spareProbeChecks == 0 && s.Replicas()[s.node] == 0 {
+			d.spareProbeBegan.Store(new(s.Now()))
+			if _, err := d.probe(); err != nil {
+				s.fatal(err)
+			}
+			d.spareProbeBegan.Store(nil)
 		}
 	}
 }

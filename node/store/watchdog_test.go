@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -46,5 +47,34 @@ func TestWatchdogBlamesOnlyStuckLoops(t *testing.T) {
 		want("a long pass on a fast disk", "Raft loop 0")
 		close(release)
 		want("after the pass", "")
+	})
+}
+
+func TestStoreWithoutReplicasNoticesStalledDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		clock := func() base.Instant { return base.Instant(time.Hour + time.Since(began)) }
+		s, err := New(Config{Engine: engine.NewMem(), Node: 1, Incarnation: 1, Loops: 1, Clock: clock})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.Stop()
+		repaired := make(chan struct{})
+		s.watchdog.probe = func() (time.Duration, error) {
+			<-repaired
+			return s.timeSync()
+		}
+		if err := s.Start(nil); err != nil { // without replicas, it sends nothing
+			t.Fatal(err)
+		}
+		time.Sleep(2*spareProbeChecks*watchdogInterval + hungSyncTimeout)
+		if !s.SpareDiskStalled() {
+			t.Error("while the disk hangs: got no stall, want one")
+		}
+		close(repaired)
+		synctest.Wait()
+		if s.SpareDiskStalled() {
+			t.Error("after the repair: got a stall, want none")
+		}
 	})
 }
