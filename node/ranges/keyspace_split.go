@@ -39,6 +39,10 @@ func (m *Keyspaces) Split(
 		return nil, nil, status.Error(codes.InvalidArgument,
 			"missing split key: set it to the first key of the right part")
 	}
+	if ks >= base.KeyspaceDefault && len(key) > desc.MaxSplitKeyBytes { // keys of the index contain such keys
+		return nil, nil, status.Errorf(codes.InvalidArgument,
+			"the split key has %d bytes, but the limit is %d: split at a prefix of it", len(key), desc.MaxSplitKeyBytes)
+	}
 	var id uint64
 	for try := 1; ; try++ {
 		d, err := m.awaitStable(ctx, ks, key)
