@@ -71,7 +71,7 @@ func (n *Node) openCredentials() (err error) {
 		// The joiner is created later, but before the node accepts connections.
 		OnMemberCall: func(host string) { n.joiner.OnMemberCall(host) },
 		Now:          func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
-		Earliest:     func() time.Time { return time.UnixMicro(n.clock.EarliestMicros()) },
+		Earliest:     func() time.Time { return time.UnixMicro(n.clock.ConfirmedMicros()) },
 		Logger:       cfg.Logger,
 	})
 	if err != nil {

@@ -101,3 +101,12 @@ func (t ClusterTime) Earliest(unixMicros int64, now base.Instant) int64 {
 	}
 	return t.Now(unixMicros, now)
 }
+
+// Confirmed is like Now, but returns 0 unless a majority has agreed on the time, or there is no other clock. Use it to
+// delete what has expired. Earliest does not suffice for that, because all clocks that have answered may be ahead.
+func (t ClusterTime) Confirmed(unixMicros int64, now base.Instant) int64 {
+	if t.state != timeAgreed && t.state != timeAlone {
+		return 0
+	}
+	return t.Now(unixMicros, now)
+}

@@ -42,3 +42,20 @@ func TestClusterTime(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyMajorityConfirmsTime(t *testing.T) {
+	const right, ahead = 1e15, 2e15
+	for name, c := range map[string]struct {
+		round ClockRound
+		want  int64
+	}{
+		"two clocks of five are ahead": {ClockRound{Own: ahead, Others: []ClockOffset{ahead}, Silent: 3}, 0},
+		"no answer":                    {ClockRound{Own: ahead, Silent: 2}, 0},
+		"a majority":                   {ClockRound{Own: ahead, Others: []ClockOffset{right, right}}, right},
+		"a single node":                {ClockRound{Own: ahead}, ahead},
+	} {
+		if got := (ClusterTime{}).Observe(c.round).Confirmed(ahead, 0); got != c.want {
+			t.Errorf("%s: got %d, want %d", name, got, c.want)
+		}
+	}
+}

@@ -38,6 +38,9 @@ func (c *Clock) UnixMicros() int64 { return c.clusterTime.Load().Now(c.machine()
 // EarliestMicros returns a time that has certainly been reached: see liveness.ClusterTime.Earliest.
 func (c *Clock) EarliestMicros() int64 { return c.clusterTime.Load().Earliest(c.machine(), c.now()) }
 
+// ConfirmedMicros returns the time by which records expire, or 0: see liveness.ClusterTime.Confirmed.
+func (c *Clock) ConfirmedMicros() int64 { return c.clusterTime.Load().Confirmed(c.machine(), c.now()) }
+
 // Offset returns how far the machine's clock is ahead of the majority's, or 0 if it is close enough to be used.
 func (c *Clock) Offset() time.Duration {
 	machine := c.machine()
