@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/shards/backup"
@@ -66,9 +68,11 @@ backups, set the policies full_backups and incremental_backups.`,
 		if err != nil {
 			return err
 		}
-		resp, err := requestBackup(ctx, cl, req)
-		if err == nil && *flags.wait && !req.DryRun {
-			resp, err = newShardWait(e, cl, out).awaitBackup(ctx, req, resp, *flags.limit)
+		var resp *clusterpb.BackUpShardResponse
+		if *flags.wait && !req.DryRun {
+			resp, err = newShardWait(e, cl, out).takeBackup(ctx, req, *flags.limit)
+		} else {
+			resp, err = requestBackup(ctx, cl, req)
 		}
 		if err != nil {
 			return err
@@ -87,13 +91,43 @@ func requestBackup(
 	return cl.BackUpShard(ctx, req)
 }
 
-// awaitBackup repeats a request whenever the shard's status changes, until the backup is complete or has failed. resp
-// is the answer to the first request. A limit of 0 means no limit.
-func (w *shardWait) awaitBackup(
-	ctx context.Context, req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse, limit time.Duration,
+// earlierBackups returns the backups that exist before a request. It returns none if the repository cannot be read,
+// because the request itself reports that better.
+func earlierBackups(
+	ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.BackUpShardRequest,
+) []*metapb.ShardBackup {
+	ctx, cancel := context.WithTimeout(cli.WithoutNotices(ctx), cli.ChangeTimeout)
+	defer cancel()
+	resp, _ := cl.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: req.Group, Shard: req.Shard})
+	return resp.GetBackups()
+}
+
+// requestNewBackup is like requestBackup, but starts a new request if the answer is one of the earlier backups. The
+// time of a request comes from the clock of the first leader. If that clock was behind, the next leader takes an
+// earlier backup for a new one.
+func requestNewBackup(
+	ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.BackUpShardRequest, earlier []*metapb.ShardBackup,
 ) (*clusterpb.BackUpShardResponse, error) {
-	if resp.Waiting == "" {
-		return resp, nil
+	resp, err := requestBackup(ctx, cl, req)
+	isAnswer := func(b *metapb.ShardBackup) bool {
+		return b.Name == resp.Backup.Name && b.StartedUnixMicros == resp.Backup.StartedUnixMicros
+	}
+	if resp.GetBackup() == nil || !slices.ContainsFunc(earlier, isAnswer) {
+		return resp, err
+	}
+	req.SinceUnixMicros = 0
+	return requestBackup(ctx, cl, req)
+}
+
+// takeBackup requests a backup, and repeats the request whenever the shard's status changes, until the backup is
+// complete or has failed. A limit of 0 means no limit.
+func (w *shardWait) takeBackup(
+	ctx context.Context, req *clusterpb.BackUpShardRequest, limit time.Duration,
+) (*clusterpb.BackUpShardResponse, error) {
+	earlier := earlierBackups(ctx, w.client, req)
+	resp, err := requestBackup(ctx, w.client, req)
+	if err != nil || resp.Waiting == "" {
+		return resp, err
 	}
 	name := cli.ShardName(req.Group, req.Shard)
 	backoff := base.Backoff{Min: pollInterval, Max: maxBackupRequestPause}
@@ -105,7 +139,7 @@ func (w *shardWait) awaitBackup(
 		if current.epoch != 0 && (current != seen || time.Since(askedAt) > pause) {
 			var next *clusterpb.BackUpShardResponse
 			req.SinceUnixMicros = resp.SinceUnixMicros
-			if next, err = requestBackup(ctx, w.client, req); err == nil {
+			if next, err = requestNewBackup(ctx, w.client, req, earlier); err == nil {
 				resp = next
 				seen = current
 				askedAt = time.Now()
@@ -127,7 +161,7 @@ func (w *shardWait) awaitBackup(
 		w.report(name)
 		return resp.Waiting == "", err
 	}
-	err := cli.Wait{Limit: limit, Interval: pollInterval}.Until(cli.WithoutNotices(ctx), poll)
+	err = cli.Wait{Limit: limit, Interval: pollInterval}.Until(cli.WithoutNotices(ctx), poll)
 	if _, stopped := errors.AsType[*cli.StoppedError](err); stopped {
 		return nil, cli.ExitErrorf(exitStillRunning, "stopped waiting for the backup: %s: see cairn shard show %s",
 			w.names.WithNames(cmp.Or(w.reason, resp.Waiting)), name)
