@@ -95,6 +95,9 @@ func (c *localCopy) step() (done bool, err error) {
 		"a copy may serve at an epoch that it does not lead")
 	c.backups.onStep(f)
 	c.mu.Unlock()
+	if err := c.replacement.goBackIfAbandoned(ctx, f); err != nil {
+		return false, err
+	}
 	// Transfer, Fence and Promote lead away from a storage that has failed, so they must not depend on its answer.
 	if !isWitness && len(c.registration.overlapping()) == 0 && next.Action != leadership.Transfer {
 		err := c.setPaused(ctx, view.Descriptor.Shard.Paused)

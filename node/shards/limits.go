@@ -118,6 +118,9 @@ const (
 	// handOverSlotTimeout is the longest time for which a hand-over delays others. A hand-over that takes longer is
 	// waiting for its storage, not for the CPU.
 	handOverSlotTimeout = 250 * time.Millisecond // varies in [50 * time.Millisecond, 250 * time.Millisecond]
+	// operationsTimeout limits a read of the operations by the leader of a stopped shard. It allows for a distant
+	// leader of `sys`, and is short because the copy takes no other step meanwhile.
+	operationsTimeout = 2 * time.Second
 	// concurrentBackups limits the backups of one storage. One backup can use up the bandwidth of a disk.
 	concurrentBackups = 1
 	// concurrentListings limits the calls of ListBackups to one storage, each of which may start a process.

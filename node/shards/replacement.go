@@ -10,10 +10,12 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/replacement"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -24,6 +26,8 @@ import (
 type replacer struct {
 	copy  *copyState
 	claim *claim
+
+	watchdog replacement.Watchdog // used only by the copy's steps
 }
 
 var errNotMarked = errors.New("the node has not reached this step of the restore or upgrade")
@@ -115,6 +119,28 @@ func (rp *replacer) interruptIfStopped(d *metapb.RangeDescriptor) {
 	if c.action != leadership.Idle {
 		c.cancel()
 	}
+}
+
+// goBackIfAbandoned discards the replacement that has stopped the shard, if no operation drives it any more. The steps
+// of a stopped shard repeat, because they end with a reason to wait.
+func (rp *replacer) goBackIfAbandoned(ctx context.Context, f leadership.Facts) error {
+	c := rp.copy
+	if !f.Leads || !rp.watchdog.NeedsCheck(f.Descriptor, f.Term, f.Now) {
+		return nil
+	}
+	readCtx, cancel := context.WithTimeout(ctx, operationsTimeout)
+	defer cancel()
+	ops, _ := sysrecords.Operations(readCtx, c.host.router) // an unreadable operation drives nothing
+	mark := rp.watchdog.OnChecked(f.Descriptor, ops, c.host.store.Now())
+	if mark == nil {
+		return nil
+	}
+	c.host.logger.Warn("ending the restore or upgrade of a stopped shard: sys has no quorum, or no such operation",
+		"shard", c.shardName)
+	ctx, cancel = context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	cmd := &kvpb.Command{Body: &kvpb.Command_ChangeShard{ChangeShard: &kvpb.ChangeShard{Replacement: mark}}}
+	return c.proposeInTerm(ctx, f.Term, cmd)
 }
 
 // enterEpoch makes sure that the storage has the data that an epoch belongs to. It must precede Fence and Follow, and a

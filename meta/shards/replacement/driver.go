@@ -138,7 +138,7 @@ func (p *pass) decide() {
 	case r.Step == Discard:
 		p.end(metapb.OperationState_OPERATION_STATE_FAILED, r.Failure+"; the shard keeps its data")
 	case r.Step != Check && (mark.GetId() != r.Id || mark.State == desc.Discarded):
-		p.fail("cairn recover or another operation has changed the shard")
+		p.fail("the shard could not reach sys, or cairn recover or another operation has changed it")
 	case !desc.IsVotingCopy(d, r.Source):
 		p.retry("the copy that built the new data has moved")
 	case r.Kind == upgrade && d.ShardLeader.GetReplicaId() != r.Source:

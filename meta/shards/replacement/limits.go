@@ -7,6 +7,9 @@ const (
 	// shortPatience is how long a step waits for a copy that does not answer, while an operator waits for the checks,
 	// or clients wait for the stopped shard. It covers the restart of a node or an agent.
 	shortPatience = 15 * time.Second
+	// watchdogInterval is how often the leader of a stopped shard checks that an operation still drives the shard. Most
+	// stops are shorter, and so cause no check. The leader goes back after the checks have failed for shortPatience.
+	watchdogInterval = 5 * time.Second
 	// longPatience applies to the other steps. Giving up may discard hours of work, so it covers a reboot.
 	longPatience = 3 * time.Minute
 	// observerGrace is how long a stopped shard waits for other copies after the voting copies are complete. Without

@@ -11,7 +11,7 @@
 //  2. It asks the copies that Asked returns for the step.
 //  3. It stores the result of Driver.Next, unless the record has changed meanwhile.
 //
-// The package does no I/O.
+// If the passes end while the shard is stopped, its own leader goes back (see Watchdog). The package does no I/O.
 package replacement
 
 import (
