@@ -204,7 +204,7 @@ func (x *leaderGuards) list() []*leaderGuard {
 
 // HasLeader reports whether the range that holds key has a leader, as far as this node knows. A nil key selects the
 // keyspace's first range. For a range without a local replica it reports whether this node is connected to the cluster,
-// which is all that it knows.
+// which is all that it knows. Answered heartbeats prove that, but they end when `sys` loses its quorum.
 func (a *API) HasLeader(ks base.KeyspaceID, key []byte) bool {
 	n := a.node.Parts()
 	if n == nil {
@@ -214,5 +214,5 @@ func (a *API) HasLeader(ks base.KeyspaceID, key []byte) bool {
 		return w.Leader != 0
 	}
 	_, reporter, age := n.Members.Health()
-	return reporter == 0 || age <= inspect.MaxHealthAge
+	return reporter == 0 || age <= inspect.MaxHealthAge || n.Router.ReachesQuorum(ks, key)
 }

@@ -94,6 +94,18 @@ func (r *Router) leaderOverdue(err error) bool {
 	return now.Sub(since) >= max(noLeaderTimeout, isolatedTimeout+failoverAfter)
 }
 
+// ReachesQuorum reports whether most voters of the range that holds key, or of the root range, answer this node. It
+// does not block, and counts a voter as answering until a ping has timed out.
+func (r *Router) ReachesQuorum(ks base.KeyspaceID, key []byte) bool {
+	for _, d := range []*metapb.RangeDescriptor{r.routes.find(ks, key), r.routes.byID(base.RangeRoot)} {
+		r.pingReplicas(d)
+		if d != nil && !r.majoritySilent(d) {
+			return true
+		}
+	}
+	return false
+}
+
 // isolated reports whether this node is cut off: most voters of the range do not answer it, and neither do most voters
 // of the root range. If only the range's voters are silent, or the root range is unknown, the range may just have
 // moved, which a lookup in the index will show.
@@ -102,12 +114,18 @@ func (r *Router) isolated(id base.RangeID) bool {
 		return false
 	}
 	root := r.routes.byID(base.RangeRoot)
-	for _, replica := range root.GetReplicas() {
+	r.pingReplicas(root)
+	return r.majoritySilent(root)
+}
+
+// pingReplicas pings the other nodes of a range, because this node may have no other traffic that would show their
+// silence. d may be nil.
+func (r *Router) pingReplicas(d *metapb.RangeDescriptor) {
+	for _, replica := range d.GetReplicas() {
 		if n := base.NodeID(replica.NodeId); n != r.cfg.Node {
-			r.ping(n) // this node may have no other traffic that would show the silence
+			r.ping(n)
 		}
 	}
-	return r.majoritySilent(root)
 }
 
 // majoritySilent reports whether most voters of a range are known not to answer this node.

@@ -239,6 +239,8 @@ func (n *fakeNode) Compact(
 	return &pb.CompactionResponse{Header: &pb.ResponseHeader{Revision: fakeRevision}}, n.wait(ctx)
 }
 
+func (n *fakeNode) ReachesQuorum(base.KeyspaceID, []byte) bool { return false }
+
 func (n *fakeNode) Where(ks base.KeyspaceID, key []byte) router.Location {
 	if n.leaderless.Load() || n.noLeader != nil && n.noLeader(ks, key) {
 		return router.Location{Range: n.location.Range, Local: true}

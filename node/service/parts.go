@@ -57,6 +57,7 @@ type Router interface {
 	ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnRequest) (*pb.TxnResponse, error)
 	Compact(ctx context.Context, ks base.KeyspaceID, req *pb.CompactionRequest) (*pb.CompactionResponse, error)
 	Where(ks base.KeyspaceID, key []byte) router.Location
+	ReachesQuorum(ks base.KeyspaceID, key []byte) bool
 	Term(base.KeyspaceID) uint64
 }
 
