@@ -160,13 +160,14 @@ func (n *Node) addServingParts(m *member) (err error) {
 	}
 	m.authority = authn.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.numJoinPeers()))
 	m.users = authz.NewStore(authz.StoreConfig{
-		Node:      self,
-		Guard:     n.guard,
-		Sys:       m.router,
-		Conn:      m.transport.Conn,
-		Down:      m.members.Down,
-		RolesFile: filepath.Join(n.cfg.StoreDir, "roles"),
-		Logger:    log,
+		Node:          self,
+		Guard:         n.guard,
+		Sys:           m.router,
+		Conn:          m.transport.Conn,
+		Down:          m.members.Down,
+		IsProvisional: m.members.IsProvisional,
+		RolesFile:     filepath.Join(n.cfg.StoreDir, "roles"),
+		Logger:        log,
 	})
 	m.leases = lease.New(m.store, m.router, log)
 	m.watches, err = watch.New(watch.Config{
@@ -185,7 +186,13 @@ func (n *Node) addServingParts(m *member) (err error) {
 func (n *Node) addManagementParts(m *member) (err error) {
 	self, log, micros := n.disk.Node(), n.cfg.Logger, n.clock.UnixMicros
 	m.ranges = ranges.New(ranges.Config{
-		Node: self, UnixMicros: micros, SplitBytes: n.cfg.SplitBytes, SplitQPS: n.cfg.SplitQPS, Logger: log,
+		Node:           self,
+		UnixMicros:     micros,
+		NamesFile:      filepath.Join(n.cfg.StoreDir, "keyspaces"),
+		ClusterVersion: func() base.Version { return base.ClusterVersion(n.disk.Identity().ClusterVersion) },
+		SplitBytes:     n.cfg.SplitBytes,
+		SplitQPS:       n.cfg.SplitQPS,
+		Logger:         log,
 	}, m.store, m.router, m.transport, n.registry, m.shards)
 	m.placement = placement.New(placement.Config{
 		Node:       self,

@@ -233,7 +233,7 @@ func (n *Node) open() (err error) {
 }
 
 // run waits until the node is in a cluster, then runs it as a member. Clients are served once the cluster has recorded
-// this start; the node's replicas run before that.
+// this start (see membership.Fence for the exception); the node's replicas run before that.
 func (n *Node) run() error {
 	joined, err := n.joiner.Run(n.ctx) // returns at once if the store already belongs to a cluster
 	if err != nil {

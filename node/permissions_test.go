@@ -333,10 +333,11 @@ func (c *testCluster) expiredToken(user string) (token string) {
 	ctx, log := c.t.Context(), slog.New(slog.DiscardHandler)
 	g := authz.NewGuard(log, func() int64 { return time.Now().Add(-authz.TokenLifetime).UnixMicro() })
 	users := authz.NewStore(authz.StoreConfig{
-		Guard:     g,
-		Sys:       c.nodes[0].member.Load().router,
-		RolesFile: filepath.Join(c.t.TempDir(), "roles"),
-		Logger:    log,
+		Guard:         g,
+		Sys:           c.nodes[0].member.Load().router,
+		IsProvisional: c.nodes[0].member.Load().members.IsProvisional,
+		RolesFile:     filepath.Join(c.t.TempDir(), "roles"),
+		Logger:        log,
 	})
 	defer users.Stop()
 	method, err := authz.LookupMethod(pb.Auth_Authenticate_FullMethodName)

@@ -30,6 +30,9 @@ var (
 	// VersionRangeLimits lets the cluster and keyspaces have the policies split_size and split_load. An older node
 	// would ignore them, and refuse every later change of the same record.
 	VersionRangeLimits = Version{0, 4}
+	// VersionSavedNames lets a node resolve the name of a keyspace without `sys`. An older node would reuse the name of
+	// a dropped keyspace that can still serve.
+	VersionSavedNames = Version{0, 4}
 	// VersionEntryChecksums adds a checksum to new log entries. An older replica could not decode them.
 	VersionEntryChecksums = Version{0, 4}
 	// VersionRepairs enables three rules for shards without a leader. An election in a joint configuration needs only

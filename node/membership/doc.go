@@ -5,7 +5,7 @@
 // old copies of a store (meta/liveness).
 //
 // A node joins once, to get its id. It announces itself, to update its record, at every start and after it was declared
-// failed. Until then, Fence keeps it from serving.
+// failed. Until then, Fence keeps it from serving, unless the node has restarted while `sys` has no quorum.
 //
 // # Joining
 //

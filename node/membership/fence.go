@@ -20,6 +20,9 @@ import (
 // removed or replaced never serves again. The replicas of a fenced node keep running, because Raft alone keeps them
 // safe. They are removed in the usual way.
 //
+// A node that restarts while `sys` has no quorum cannot register its start. It may then serve provisionally, like a
+// node that has kept running (see OpenProvisionally).
+//
 // The clients are those of Cairn's API. The database's shards do not consult the Fence: their leaders depend only on
 // their leases.
 //
@@ -29,6 +32,8 @@ type Fence struct {
 	closed         atomic.Pointer[barrier] // nil: the node serves
 	announceNeeded chan struct{}           // capacity 1: the node has to announce itself
 	forceAnnounce  atomic.Bool             // the node has to announce itself even if it serves
+	started        *barrier                // the barrier with which the node starts
+	provisional    atomic.Bool             // the node serves, but the cluster has not registered its start
 
 	mu           sync.Mutex
 	epoch        uint64 // the epoch under which the node serves, or has served last
@@ -73,8 +78,9 @@ type FenceConfig struct {
 // NewFence returns a closed fence, because the node has just started.
 func NewFence(cfg FenceConfig) *Fence {
 	f := &Fence{cfg: cfg, announceNeeded: make(chan struct{}, 1), epoch: cfg.Epoch, highestEpoch: cfg.Epoch}
-	f.closed.Store(newBarrier(
-		fmt.Sprintf("%s has just started: it does not serve until a quorum of sys has recorded the start", cfg.Node)))
+	f.started = newBarrier(
+		fmt.Sprintf("%s has just started: it does not serve until it has reached the other nodes", cfg.Node))
+	f.closed.Store(f.started)
 	f.announceNeeded <- struct{}{}
 	return f
 }
@@ -122,7 +128,7 @@ func (f *Fence) Run(ctx context.Context) {
 			return
 		case <-f.announceNeeded:
 		}
-		if !f.forceAnnounce.Swap(false) && f.Check() == nil {
+		if !f.forceAnnounce.Swap(false) && f.Check() == nil && !f.IsProvisional() {
 			continue // the node was admitted meanwhile
 		}
 		record, err := f.cfg.Host.AnnounceSelf(ctx)
@@ -146,6 +152,26 @@ func (f *Fence) Run(ctx context.Context) {
 		}
 	}
 }
+
+// IsStarting reports whether the node has had no answer to its first announcement, and no other reason not to serve.
+func (f *Fence) IsStarting() bool { return f.closed.Load() == f.started }
+
+// OpenProvisionally lets the node serve under its stored epoch, if IsStarting holds. Run continues to announce the
+// node, so a refusal or a higher epoch closes the fence again.
+func (f *Fence) OpenProvisionally() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !f.IsStarting() || f.ended {
+		return
+	}
+	f.provisional.Store(true)
+	f.swapBarrier(nil)
+	f.cfg.Host.OnServing(true)
+	f.cfg.Logger.Warn("node is serving, although sys has not recorded its start", "node", f.cfg.Node, "epoch", f.epoch)
+}
+
+// IsProvisional reports whether OpenProvisionally has opened the fence, and the start has not been registered since.
+func (f *Fence) IsProvisional() bool { return f.provisional.Load() }
 
 // postpone keeps the fence closed, updates the reason that clients see, and schedules another announcement.
 func (f *Fence) postpone(reason string) {
@@ -174,6 +200,7 @@ func (f *Fence) onAdmitted(r *metapb.NodeRecord) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.epoch = max(f.epoch, r.GetEpoch())
+	f.provisional.Store(false)
 	if f.highestEpoch > f.epoch || f.ended {
 		f.requestAnnounce() // the node was declared failed again meanwhile
 		return nil

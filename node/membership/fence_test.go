@@ -236,3 +236,29 @@ func TestFenceStaysClosedIfEpochIsNotStored(t *testing.T) {
 	}
 	w.expectClosed("has just started")
 }
+
+func TestProvisionalServiceEndsWithAnswerOfCluster(t *testing.T) {
+	w := newFenceWorld(t, 2)
+	w.OpenProvisionally()
+	await(t, w.serving)
+	w.expectOpen("before the announcement", 2)
+	if !w.IsProvisional() {
+		t.Error("node is not provisional before the announcement")
+	}
+	w.announced <- announced{record: record(active, 3)}
+	w.Reannounce()
+	w.announced <- announced{err: RemovedError(record(left, 4))}
+	await(t, w.final)
+	if w.IsProvisional() {
+		t.Error("node is provisional after the announcement")
+	}
+	w.OpenProvisionally()
+	w.expectClosed("n3 was removed")
+}
+
+func TestFailedNodeDoesNotServeProvisionally(t *testing.T) {
+	w := newFenceWorld(t, 2)
+	w.Learn(record(failed, 3))
+	w.OpenProvisionally()
+	w.expectClosed("was declared failed")
+}

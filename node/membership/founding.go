@@ -26,7 +26,7 @@ func (m *Members) awaitSecondVoters(ctx context.Context) error {
 	if shared, err := m.joiner.foundedWithOthers(); err != nil || !shared {
 		return err
 	}
-	m.founding.Store(true)
+	m.founding.Store(!m.IsProvisional()) // OnServing resets it, and has been called for a provisional node
 	deadline := time.Now().Add(foundingTimeout)
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
 		for m.lacksSecondVoter(ctx, ks) {

@@ -29,6 +29,9 @@ const (
 	// announceTries limits the other nodes contacted in one round of announcing, before the node falls back to its own
 	// Registrar. The nodes are chosen at random each time, so that many dead addresses do not delay the start.
 	announceTries = 8 // varies in [2, 8]
+	// announceWait is how long a restarted node waits for `sys` to record its start, before it serves without that. It
+	// is longer than an election of `sys`, and lets a cluster that has removed the node say so first.
+	announceWait = 5 * time.Second
 	// foundingTimeout is how long a founder waits for second voters, which usually takes less than a second, before it
 	// reports the wait and announces itself again. It checks every foundingPoll.
 	foundingTimeout = 3 * time.Second

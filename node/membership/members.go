@@ -180,6 +180,7 @@ func (m *Members) CarryRollouts(r Reporter, d Driver) { m.reporter, m.driver = r
 func (m *Members) Start() {
 	m.wg.Go(m.watchRecords)
 	m.wg.Go(m.watchClocks)
+	m.wg.Go(m.serveWithoutSys)
 	m.gossip.Start()
 	m.monitor.Start()
 }
@@ -195,6 +196,26 @@ func (m *Members) Stop() {
 // Run announces this node now, and again whenever it was fenced. It returns when ctx ends, or when the node can never
 // serve again.
 func (m *Members) Run(ctx context.Context) { m.fence.Run(ctx) }
+
+// serveWithoutSys opens the fence of a restarted node whose announcement gets no answer. It waits until a peer supports
+// the node, because that peer has checked that the node is a member and does not run on an old copy of its store.
+func (m *Members) serveWithoutSys() {
+	isSupported := func(s store.SupportStatus) bool { return s.Left > 0 && s.Node != m.disk.Node() }
+	for pause := announceWait; m.disk.Incarnation() > 1 && m.fence.IsStarting(); pause = base.RetryMax {
+		select {
+		case <-time.After(pause):
+		case <-m.ctx.Done():
+			return
+		}
+		knowsTime := m.cfg.Clock.clusterTime.Load().Known()
+		if knowsTime && !m.founding.Load() && slices.ContainsFunc(m.store.Supports(), isSupported) {
+			m.fence.OpenProvisionally()
+		}
+	}
+}
+
+// IsProvisional reports whether this node serves although `sys` has not recorded its start.
+func (m *Members) IsProvisional() bool { return m.fence.IsProvisional() }
 
 // OnReplicaChanged implements store.ReplicaObserver.
 func (m *Members) OnReplicaChanged(c raftgroup.StateChange) {

@@ -34,6 +34,9 @@ import (
 type Config struct {
 	Node       base.NodeID
 	UnixMicros func() int64 // wall clock
+	// NamesFile and ClusterVersion are those of KeyspacesConfig.
+	NamesFile      string
+	ClusterVersion func() base.Version
 
 	// The next two limits apply to the keyspaces for which no policy sets split_size and split_load.
 
@@ -146,10 +149,12 @@ func New(cfg Config, s *store.Store, rt *router.Router, p Peers, n router.Nodes,
 	c.publisher = newPublisher(rt, s.Has, cfg.Logger)
 	c.reports = NewReports(s.Incarnation(), c.measure)
 	c.keyspaces = NewKeyspaces(KeyspacesConfig{
-		Cluster:    cluster{rt},
-		Nodes:      c.candidates,
-		UnixMicros: cfg.UnixMicros,
-		Logger:     cfg.Logger,
+		Cluster:        cluster{rt},
+		Nodes:          c.candidates,
+		UnixMicros:     cfg.UnixMicros,
+		NamesFile:      cfg.NamesFile,
+		ClusterVersion: cfg.ClusterVersion,
+		Logger:         cfg.Logger,
 	})
 	return c
 }
@@ -209,6 +214,7 @@ func (c *Controller) Start() {
 	c.wg.Go(c.watchLoads)
 	c.wg.Go(c.watchLagging)
 	c.wg.Go(c.watchTombstones)
+	c.wg.Go(func() { c.keyspaces.watchNames(c.ctx, c.cfg.Node) })
 }
 
 // Stop stops the Controller and waits for its goroutines. The next leader of each range completes the pending steps.

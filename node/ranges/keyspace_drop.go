@@ -131,7 +131,11 @@ func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone ma
 		for _, d := range ds {
 			gone[d.RangeId] = true
 			all.Go(func() error {
-				m.removeReplicas(ctx, d, slow)
+				if survives := m.removeReplicas(ctx, d, slow); survives && !ks.Managed() {
+					if err := m.reserveName(ctx, ks); err != nil {
+						return err
+					}
+				}
 				return m.unpublish(ctx, d)
 			})
 		}
@@ -141,9 +145,19 @@ func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone ma
 	}
 }
 
+// reserveName keeps a new keyspace from taking the name of a dropped one until the tombstone is gone. A node that is
+// cut off from `sys` together with a surviving range would otherwise serve that range in the name of the new keyspace.
+func (m *Keyspaces) reserveName(ctx context.Context, ks base.KeyspaceID) error {
+	var t sysrecords.Txn
+	t.IfAbsent(sysrecords.ReservationKey(ks))
+	t.Put(sysrecords.ReservationKey(ks), nil)
+	_, err := t.Commit(ctx, m.cfg.Cluster)
+	return err
+}
+
 // markDropping marks the record, so that the name no longer resolves.
 func (m *Keyspaces) markDropping(ctx context.Context, name string) (*storedKeyspace, error) {
-	m.forget(name)
+	m.names.forget(name)
 	for {
 		rec, err := m.read(ctx, name)
 		if err != nil {
@@ -165,8 +179,8 @@ func (m *Keyspaces) markDropping(ctx context.Context, name string) (*storedKeysp
 
 // removeReplicas deletes the replicas of a range on all reachable nodes. Once the remaining replicas are too few to
 // elect a leader, it waits at most majorityGrace for their nodes, and no longer waits for nodes that are known to be
-// slow.
-func (m *Keyspaces) removeReplicas(ctx context.Context, d *metapb.RangeDescriptor, slow *slowNodes) {
+// slow. It reports whether the replicas that are left can elect a leader.
+func (m *Keyspaces) removeReplicas(ctx context.Context, d *metapb.RangeDescriptor, slow *slowNodes) bool {
 	calls, cancel := context.WithCancel(ctx)
 	defer cancel()
 	results, answers := map[base.NodeID]error{}, make(chan nodeAnswer, len(d.Replicas))
@@ -201,6 +215,7 @@ func (m *Keyspaces) removeReplicas(ctx context.Context, d *metapb.RangeDescripto
 		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later",
 			"range", desc.Format(d), "node", n, "error", err)
 	}
+	return survives()
 }
 
 func (m *Keyspaces) unpublish(ctx context.Context, d *metapb.RangeDescriptor) error {

@@ -49,7 +49,11 @@ type KeyspacesConfig struct {
 	// the others in down.
 	Nodes      func(ctx context.Context) (up, down []*metapb.NodeRecord)
 	UnixMicros func() int64
-	Logger     *slog.Logger
+	// NamesFile keeps the IDs of all keyspace names, in case `sys` has no quorum when the node starts.
+	NamesFile string
+	// ClusterVersion returns the finalized version that this node has stored.
+	ClusterVersion func() base.Version
+	Logger         *slog.Logger
 }
 
 // Keyspaces creates, finds and drops keyspaces, and splits and merges their ranges on request.
@@ -72,23 +76,15 @@ type Keyspaces struct {
 	cfg KeyspacesConfig
 
 	splits atomic.Uint64 // requested splits since the node's start
-
-	mu    sync.Mutex
-	names map[string]cachedID
+	names  *nameCache
 }
 
-// cachedID is the result of a name lookup.
-type cachedID struct {
-	id    base.KeyspaceID
-	until time.Time
-}
-
-// NewKeyspaces returns a Keyspaces with an empty cache of names.
+// NewKeyspaces returns a Keyspaces that knows the names in KeyspacesConfig.NamesFile.
 func NewKeyspaces(cfg KeyspacesConfig) *Keyspaces {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	return &Keyspaces{cfg: cfg, names: make(map[string]cachedID)}
+	return &Keyspaces{cfg: cfg, names: openNameCache(cfg.NamesFile, cfg.Logger)}
 }
 
 // defaultReplicas is the usual number of replicas, and the least that keeps a quorum when one fails.
@@ -166,6 +162,11 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 		if err != nil {
 			return nil, err
 		}
+		if rec == nil && req.ShardGroup == nil {
+			if err := m.checkNameFree(ctx, req.Name); err != nil {
+				return nil, err
+			}
+		}
 		switch {
 		case rec == nil && req.DryRun:
 			_, err := m.awaitLayout(ctx, req)
@@ -200,6 +201,18 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 			return nil, err
 		}
 	}
+}
+
+// checkNameFree returns an error while a dropped keyspace with this name may still serve (see reserveName).
+func (m *Keyspaces) checkNameFree(ctx context.Context, name string) error {
+	reserved, err := sysrecords.IsNameReserved(ctx, m.cfg.Cluster, name)
+	if err != nil || !reserved {
+		return err
+	}
+	return status.Errorf(codes.FailedPrecondition,
+		"the dropped keyspace %s may still serve on nodes that missed the drop: choose another name, "+
+			"or start or remove all nodes that are down (see cairn node ls), and try again after %s",
+		name, 2*OrphanAfter)
 }
 
 // checkResume returns an error unless a request has the settings of the keyspace that is being created.
@@ -349,52 +362,4 @@ func (m *Keyspaces) CheckCreating(ctx context.Context, rec *metapb.KeyspaceRecor
 		return status.Errorf(codes.FailedPrecondition, "keyspace %s is not in creation", rec.GetName())
 	}
 	return nil
-}
-
-// Find resolves a client's keyspace name. The result may be up to keyspaceNameTTL old.
-func (m *Keyspaces) Find(ctx context.Context, name string) (base.KeyspaceID, error) {
-	if name == "" || name == base.KeyspaceDefault.String() {
-		return base.KeyspaceDefault, nil
-	}
-	for ks := base.KeyspaceRoot; ks < base.KeyspaceDefault; ks++ {
-		if ks.String() == name {
-			return 0, status.Errorf(codes.FailedPrecondition,
-				"keyspace %s is internal: clients can only read it (Range, or cairn debug records)", name)
-		}
-	}
-	now := time.Now()
-	m.mu.Lock()
-	k, ok := m.names[name]
-	m.mu.Unlock()
-	if ok && now.Before(k.until) {
-		return k.id, nil
-	}
-	if err := sysrecords.CheckKeyspaceName(name); err != nil {
-		return 0, err
-	}
-	rec, err := m.read(ctx, name)
-	if err != nil {
-		return 0, err
-	}
-	if rec == nil || rec.State != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
-		m.forget(name)
-		return 0, &base.NoKeyspace{Name: name}
-	}
-	if rec.ShardGroup != nil {
-		return 0, status.Errorf(codes.FailedPrecondition,
-			"%s is a shard group: its data is in your database, not in Cairn", name)
-	}
-	m.mu.Lock()
-	if len(m.names) >= base.MaxCachedKeyspaceNames {
-		clear(m.names)
-	}
-	m.names[name] = cachedID{base.KeyspaceID(rec.KeyspaceId), now.Add(keyspaceNameTTL)}
-	m.mu.Unlock()
-	return base.KeyspaceID(rec.KeyspaceId), nil
-}
-
-func (m *Keyspaces) forget(name string) {
-	m.mu.Lock()
-	delete(m.names, name)
-	m.mu.Unlock()
 }

@@ -56,9 +56,10 @@ func (f *fakeCluster) keyspacesWithDown(up, down int) *Keyspaces {
 		all = append(all, &metapb.NodeRecord{NodeId: uint64(n + 1)})
 	}
 	return NewKeyspaces(KeyspacesConfig{
-		Cluster:    f,
-		UnixMicros: func() int64 { return 7 },
-		Nodes:      func(context.Context) (_, _ []*metapb.NodeRecord) { return all[:up], all[up:] },
+		Cluster:        f,
+		UnixMicros:     func() int64 { return 7 },
+		Nodes:          func(context.Context) (_, _ []*metapb.NodeRecord) { return all[:up], all[up:] },
+		ClusterVersion: func() base.Version { return base.VersionSavedNames },
 	})
 }
 

@@ -4,9 +4,15 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// keyspaceNameTTL is how long a node caches the ID of a keyspace name. So all nodes notice within that time that a
-	// keyspace was dropped or created again.
+	// keyspaceNameTTL is how long a node caches the ID of a keyspace name. So all nodes that reach `sys` notice within
+	// that time that a keyspace was dropped or created again.
 	keyspaceNameTTL = 2 * time.Second
+	// keyspaceNameWait is how long a request waits for `sys` to confirm a name that the node knows. It allows for a
+	// round trip between continents, and leaves most of a client's deadline to the request itself.
+	keyspaceNameWait = 500 * time.Millisecond
+	// keyspaceNamesInterval is how often a node reads all names. A keyspace that is younger when `sys` fails may be
+	// unknown to the nodes that have not served it.
+	keyspaceNamesInterval = 10 * time.Second
 	// MergeConfirmTime limits how long all nodes may take to confirm that they have all data of a merge's right-hand
 	// range. That range takes no writes meanwhile. The time allows for a few syncs and an election, and after it the
 	// merge is aborted.

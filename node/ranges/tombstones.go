@@ -204,6 +204,7 @@ func (c *Controller) deleteTombstone(ks base.KeyspaceID) error {
 	defer cancel()
 	var t sysrecords.Txn
 	t.Delete(sysrecords.TombstoneKey(ks))
+	t.Delete(sysrecords.ReservationKey(ks))
 	if _, err := t.Commit(ctx, c.router); err != nil {
 		return err
 	}

@@ -26,10 +26,30 @@ func KeyspaceKey(name string) []byte { return []byte(keyspacePrefix + name) }
 // tombstonePrefix is the prefix of the tombstones of keyspaces: dropped/<keyspace id>.
 const tombstonePrefix = "dropped/"
 
+// reservationSuffix follows the key of a tombstone: dropped/<keyspace id>/reserved.
+const reservationSuffix = "/reserved"
+
 // TombstoneKey returns the key that marks a keyspace as dropped, while some of its ranges may survive. The value is the
-// keyspace's name, for operators. The tombstone is deleted when no member has a replica of the keyspace.
+// keyspace's name. The tombstone is deleted when no member has a replica of the keyspace.
 func TombstoneKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(tombstonePrefix), uint64(ks))
+}
+
+// ReservationKey returns the key that reserves the name of a dropped keyspace, because one of its ranges may still have
+// a quorum. It has no value, and counts only while the keyspace has a tombstone.
+func ReservationKey(ks base.KeyspaceID) []byte { return append(TombstoneKey(ks), reservationSuffix...) }
+
+// IsNameReserved reports whether a dropped keyspace with this name has a reservation.
+func IsNameReserved(ctx context.Context, r Reader, name string) (bool, error) {
+	start, end := span(tombstonePrefix)
+	kvs, err := List(ctx, r, start, end)
+	for i := 1; i < len(kvs); i++ { // a reservation directly follows its tombstone
+		if tombstone := kvs[i-1]; string(tombstone.Value) == name &&
+			string(kvs[i].Key) == string(tombstone.Key)+reservationSuffix {
+			return true, nil
+		}
+	}
+	return false, err
 }
 
 // Tombstones returns the keyspaces that have a tombstone.

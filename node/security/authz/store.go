@@ -39,7 +39,10 @@ type StoreConfig struct {
 	Conn func(base.NodeID) grpc.ClientConnInterface
 	// Down reports whether the cluster suspects that a node has failed.
 	Down func(base.NodeID) bool
-	// RolesFile caches the cluster roles, in case `sys` has no quorum when the node starts. It holds no secret.
+	// IsProvisional reports whether the node serves although `sys` has not recorded its start.
+	IsProvisional func() bool
+	// RolesFile caches the cluster roles, in case `sys` has no quorum when the node starts. A second file beside it
+	// caches the realms of the keyspaces. Neither holds a secret.
 	RolesFile string
 	Logger    *slog.Logger
 }
@@ -51,8 +54,11 @@ type Store struct {
 	cfg       StoreConfig
 	firstRead singleflight.Group // shares the first read of `sys` among the callers of Await
 
+	hasSavedRealms bool          // the guard has started with the realms that the node knew before its restart
+	unsaved        chan struct{} // capacity 1: the guard's rules have changed since saveRealms last read them
+
 	mu       sync.Mutex
-	revision int64  // the revision of the realms that the guard enforces
+	revision int64  // the revision of the realms that the guard enforces; -1 before the first read
 	saved    []byte // the content of RolesFile
 
 	ctx    context.Context
@@ -60,10 +66,16 @@ type Store struct {
 	wg     sync.WaitGroup
 }
 
-// NewStore returns a store, and gives the saved cluster roles to the guard.
+// NewStore returns a store, and gives the saved rules to the guard.
 func NewStore(cfg StoreConfig) *Store {
-	s := &Store{cfg: cfg}
+	s := &Store{cfg: cfg, unsaved: make(chan struct{}, 1), revision: -1}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
+	realms, err := loadRealms(s.realmsFile())
+	s.hasSavedRealms = err == nil
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		cfg.Logger.Warn("cannot read the saved users: they apply once sys is readable",
+			"file", s.realmsFile(), "error", err)
+	}
 	roles := &clusterpb.Realm{}
 	raw, err := os.ReadFile(cfg.RolesFile)
 	if err == nil {
@@ -72,11 +84,12 @@ func NewStore(cfg StoreConfig) *Store {
 	switch {
 	case err == nil:
 		s.saved = raw
-		cfg.Guard.enforce([]*clusterpb.Realm{roles})
+		realms = append(realms, roles)
 	case !errors.Is(err, fs.ErrNotExist):
 		cfg.Logger.Warn("cannot read the saved cluster roles: they apply once sys is readable",
 			"file", cfg.RolesFile, "error", err)
 	}
+	cfg.Guard.enforce(realms)
 	return s
 }
 
@@ -85,6 +98,7 @@ func NewStore(cfg StoreConfig) *Store {
 func (s *Store) Start() {
 	s.repeat(refreshInterval, s.refresh, "cannot read the users")
 	s.repeat(shareInterval, s.shareExtensions, "cannot share the login tokens in use")
+	s.wg.Go(s.keepRealmsSaved)
 }
 
 func (s *Store) repeat(interval time.Duration, step func(context.Context) error, failureMessage string) {
@@ -110,11 +124,18 @@ func (s *Store) Stop() {
 }
 
 // Await returns when the guard can decide on a call. A node that has just started must first read `sys`, because the
-// users may have changed while it was down.
+// users may have changed while it was down. If the node serves without `sys`, it goes by its saved rules, like a node
+// that has kept running. Those have no passwords, so it cannot decide on logins and tokens.
 func (s *Store) Await(ctx context.Context, c *Call) error {
 	kind := c.Caller.Kind
 	if s.cfg.Guard.rulesLoaded.Load() || kind == caller.Node || kind == caller.LocalAdmin ||
 		!c.Method.Etcd && kind != caller.User {
+		return nil
+	}
+	if c.Method.Etcd && s.cfg.IsProvisional() {
+		if !s.hasSavedRealms || c.Token != "" || c.Method.Needs == Public {
+			return errRulesNotLoaded
+		}
 		return nil
 	}
 	if !c.Method.Etcd {
@@ -155,7 +176,9 @@ func (s *Store) refresh(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if !s.enforces(last.ModRevision) {
+	if last.ModRevision == 0 { // the cluster has never had a realm
+		s.install(0 /* revision */, nil /* realms */)
+	} else if !s.enforces(last.ModRevision) {
 		realms, revision, err := sysrecords.Realms(ctx, s.cfg.Sys)
 		if err != nil {
 			return err
@@ -179,6 +202,10 @@ func (s *Store) install(revision int64, realms []*clusterpb.Realm) {
 	}
 	s.cfg.Guard.enforce(realms)
 	s.revision = revision
+	select {
+	case s.unsaved <- struct{}{}:
+	default:
+	}
 	raw, err := proto.Marshal(s.cfg.Guard.rules.Load().realmRecord(Cluster))
 	if err == nil && !bytes.Equal(raw, s.saved) {
 		if err = renameio.WriteFile(s.cfg.RolesFile, raw, 0o600); err == nil {
