@@ -25,6 +25,7 @@ long test SUITE=long
 designs test SUITE=designs
 e2e-real e2e E2E_FLAGS=-real
 e2e-virtual e2e E2E_FLAGS=-seed=$seed
+outage e2e SUITE=outage
 invariants test SUITE=invariants
 mutants mutants MUTANT_FLAGS=--finder=test
 race test SUITE=race

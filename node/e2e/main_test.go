@@ -98,7 +98,7 @@ func runInRealTime(m *testing.M) (code int, err error) {
 
 // runInVirtualTime runs the selected test as the first process of a simulation, which writes its log to descriptor 3.
 func runInVirtualTime(m *testing.M) (code int, err error) {
-	go virtual.EnforceLimits(int64(1 + *scaleNodes/10))
+	go virtual.EnforceLimits(int64(1+*scaleNodes/10) + int64(sysOutage.Minutes()/10))
 	err = virtual.Run(*seed, os.NewFile(3, "log"), func(w *virtual.World) {
 		w.Calm()
 		world, binary = w, filepath.Join(virtual.BinDir, "cairn")
@@ -136,7 +136,7 @@ func TestInVirtualTime(t *testing.T) {
 			mustDo(t, err)
 			defer log.Close()
 			args := []string{"-test.v", "-test.run", "^" + name + "$", fmt.Sprint("-seed=", *seed)}
-			args = append(args, fmt.Sprint("-nodes=", *scaleNodes))
+			args = append(args, fmt.Sprint("-nodes=", *scaleNodes), fmt.Sprint("-sys-outage=", *sysOutage))
 			cmd := exec.CommandContext(t.Context(), tests, args...)
 			cmd.Env, cmd.ExtraFiles = virtual.Environ(), []*os.File{log}
 			out, err := cmd.CombinedOutput()
