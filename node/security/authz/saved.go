@@ -2,7 +2,6 @@ package authz
 
 import (
 	"bytes"
-	"errors"
 	"os"
 
 	renameio "github.com/google/renameio/v2/maybe"
@@ -16,22 +15,6 @@ import (
 // exists even if there are none, which tells a cluster without users from one whose users the node does not know.
 
 func (s *Store) realmsFile() string { return s.cfg.RolesFile + "-of-keyspaces" }
-
-// keepRealmsSaved saves the realms after each change. It runs in the background, so that a stalled disk does not hold
-// up changes of the users.
-func (s *Store) keepRealmsSaved() {
-	for {
-		select {
-		case <-s.unsaved:
-		case <-s.ctx.Done():
-			return
-		}
-		if err := s.saveRealms(); err != nil {
-			err = errors.Join(err, os.RemoveAll(s.realmsFile())) // the next start must not go by outdated realms
-			s.cfg.Logger.Warn("cannot save the users", "file", s.realmsFile(), "error", err)
-		}
-	}
-}
 
 // saveRealms writes the realms that the guard enforces. It omits the passwords, which belong only in `sys`.
 func (s *Store) saveRealms() error {

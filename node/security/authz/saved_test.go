@@ -38,7 +38,7 @@ func TestProvisionalNodeGoesBySavedRules(t *testing.T) {
 	insecure := callOf("", get)
 	insecure.Caller = caller.Caller{Kind: caller.Insecure}
 	checkAfterRestart("without saved rules", insecure, errRulesNotLoaded)
-	must(t, start().saveRealms())
+	start().install(0 /* revision */, nil /* realms */)
 	checkAfterRestart("without users", insecure, nil)
 
 	secret := randomKey()
@@ -46,7 +46,6 @@ func TestProvisionalNodeGoesBySavedRules(t *testing.T) {
 	realm.Enabled = new(true)
 	s := start()
 	s.install(1, []*clusterpb.Realm{realm})
-	must(t, s.saveRealms())
 	if raw, err := os.ReadFile(s.realmsFile()); err != nil || bytes.Contains(raw, secret) {
 		t.Errorf("got the file %q and the error %v, want a file without the secret", raw, err)
 	}

@@ -54,8 +54,7 @@ type Store struct {
 	cfg       StoreConfig
 	firstRead singleflight.Group // shares the first read of `sys` among the callers of Await
 
-	hasSavedRealms bool          // the guard has started with the realms that the node knew before its restart
-	unsaved        chan struct{} // capacity 1: the guard's rules have changed since saveRealms last read them
+	hasSavedRealms bool // the guard has started with the realms that the node knew before its restart
 
 	mu       sync.Mutex
 	revision int64  // the revision of the realms that the guard enforces; -1 before the first read
@@ -68,7 +67,7 @@ type Store struct {
 
 // NewStore returns a store, and gives the saved rules to the guard.
 func NewStore(cfg StoreConfig) *Store {
-	s := &Store{cfg: cfg, unsaved: make(chan struct{}, 1), revision: -1}
+	s := &Store{cfg: cfg, revision: -1}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	realms, err := loadRealms(s.realmsFile())
 	s.hasSavedRealms = err == nil
@@ -98,7 +97,6 @@ func NewStore(cfg StoreConfig) *Store {
 func (s *Store) Start() {
 	s.repeat(refreshInterval, s.refresh, "cannot read the users")
 	s.repeat(shareInterval, s.shareExtensions, "cannot share the login tokens in use")
-	s.wg.Go(s.keepRealmsSaved)
 }
 
 func (s *Store) repeat(interval time.Duration, step func(context.Context) error, failureMessage string) {
@@ -202,9 +200,10 @@ func (s *Store) install(revision int64, realms []*clusterpb.Realm) {
 	}
 	s.cfg.Guard.enforce(realms)
 	s.revision = revision
-	select {
-	case s.unsaved <- struct{}{}:
-	default:
+	// A change returns only after this save, so a restart cannot bring back permissions that it has revoked.
+	if err := s.saveRealms(); err != nil {
+		err = errors.Join(err, os.RemoveAll(s.realmsFile())) // the next start must not go by outdated realms
+		s.cfg.Logger.Warn("cannot save the users", "file", s.realmsFile(), "error", err)
 	}
 	raw, err := proto.Marshal(s.cfg.Guard.rules.Load().realmRecord(Cluster))
 	if err == nil && !bytes.Equal(raw, s.saved) {
