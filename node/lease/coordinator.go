@@ -65,7 +65,10 @@ func (c Coordinator) Revoke(id int64) (revision int64, err error) {
 	if err != nil || resp.Ended {
 		return resp.GetRevision(), err
 	}
-	return c.End(resp)
+	if revision, err = c.End(resp); err != nil {
+		return 0, &base.Ambiguous{Cause: err} // the lease is marked as ending, so its anchor range will end it
+	}
+	return revision, nil
 }
 
 func (c Coordinator) revoke(req *kvpb.LeaseRevoke) (*kvpb.LeaseRevokeResponse, error) {

@@ -16,7 +16,8 @@ import (
 )
 
 // Compact compacts all ranges of a keyspace at one revision. The ranges are independent of each other. It is
-// idempotent: a range that is already compacted stays so.
+// idempotent: a range that is already compacted stays so. If it fails after it has compacted some ranges, its error is
+// *base.Ambiguous.
 func (r *Router) Compact(
 	ctx context.Context, ks base.KeyspaceID, req *pb.CompactionRequest,
 ) (*pb.CompactionResponse, error) {
@@ -29,27 +30,38 @@ func (r *Router) Compact(
 	} else if !splits {
 		return r.compactRange(ctx, ks, nil, req.Revision, raw)
 	}
-	var last *pb.CompactionResponse
+	last, err := r.compactRanges(ctx, ks, req.Revision, raw)
+	if err != nil && last != nil {
+		return nil, &base.Ambiguous{Cause: err}
+	}
+	return last, err
+}
+
+// compactRanges compacts one range after the other. It returns the response of the last range that it has compacted,
+// even with an error.
+func (r *Router) compactRanges(
+	ctx context.Context, ks base.KeyspaceID, revision int64, raw []byte,
+) (last *pb.CompactionResponse, _ error) {
 	var refusal error
 	for key := []byte(nil); ; {
 		// Refresh the route. A compaction names no key, so the wrong range would not refuse it.
 		if _, err := r.Descriptor(ctx, ks, key); err != nil {
-			return nil, err
+			return last, err
 		}
-		resp, err := r.compactRange(ctx, ks, key, req.Revision, raw)
+		resp, err := r.compactRange(ctx, ks, key, revision, raw)
 		switch {
 		case err == nil:
 			last = resp
 		case errors.Is(err, rpctypes.ErrGRPCCompacted):
 			refusal = err
 		default:
-			return nil, err
+			return last, err
 		}
 		// Read the range's end only now, because the range may have split before it was compacted. Later splits and
 		// merges keep the compaction.
 		d, err := r.Descriptor(ctx, ks, key)
 		if err != nil {
-			return nil, err
+			return last, err
 		}
 		key = d.End
 		if len(key) == 0 {

@@ -1,8 +1,11 @@
 package router_test
 
 import (
+	"context"
+	"errors"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -32,5 +35,18 @@ func TestCompactCoversRangeThatSplitsMeanwhile(t *testing.T) {
 		if got := c.Nodes[1].Store.View(base.RangeID(d.RangeId)).Counters.Compacted; int64(got) != revision {
 			t.Errorf("the range of %q is compacted at %d, want %d", key, got, revision)
 		}
+	}
+}
+
+func TestCompactIsAmbiguousOnceOneRangeIsCompacted(t *testing.T) {
+	c := routertest.New(t, 2, nil)
+	c.Shard(2)
+	revision := put(t, c, c.Nodes[1], sharded, "0", "x")
+	c.Stop(2) // the only replica of the second range
+	ctx, cancel := context.WithTimeout(c.Context(), time.Second)
+	defer cancel()
+	_, err := c.Nodes[1].Compact(ctx, sharded, &pb.CompactionRequest{Revision: revision})
+	if _, ambiguous := errors.AsType[*base.Ambiguous](err); !ambiguous {
+		t.Errorf("got %v, want an ambiguous outcome", err)
 	}
 }
