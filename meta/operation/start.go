@@ -76,6 +76,9 @@ func checkWellFormed(op *metapb.Operation, requestedVoters int, k *StartState) e
 		if len(op.Nodes) == 0 {
 			return malformed("no nodes given", "name one or more: "+byID(k.Nodes).formatMembers())
 		}
+		if op.RangeId != 0 || len(op.Voters) > 0 || op.Leader != 0 {
+			return malformed("an operation on nodes names a range", "name only the nodes")
+		}
 		if len(op.Nodes) > maxNodes {
 			return malformed(fmt.Sprintf("too many nodes: %d", len(op.Nodes)),
 				fmt.Sprintf("name at most %d", maxNodes))
@@ -95,6 +98,8 @@ func checkWellFormed(op *metapb.Operation, requestedVoters int, k *StartState) e
 			Reason:  fmt.Sprintf("there is no range %s", base.RangeID(op.RangeId)),
 			Instead: "see cairn range ls",
 		}
+	case len(op.Nodes) > 0:
+		return malformed("a move of a range names nodes to vacate", "name only the nodes that should hold the range")
 	case len(op.Voters) == 0:
 		return malformed("no nodes given", "name all nodes that should hold the range: "+byID(k.Nodes).formatMembers())
 	case len(op.Voters) != requestedVoters:
