@@ -19,7 +19,8 @@ var seams = []struct{ dir, receiver, contract, methods string }{
 	{"node/store", "Store", "Write", "Propose"},
 	{"internal/dial", "simInterceptor", "RPC", "invoke"},
 	{"internal/dial", "simInterceptor", "Stream", "open"},
-	{"transport", "clientStream", "Stream", "Send Recv"},
+	{"internal/dial", "simStream", "Stream", "receive"},
+	{"transport", "clientStream", "Stream", "Send"},
 	{"transport", "serverStream", "Stream", "Send Recv"},
 	// The probe wraps shardkv, and must see what the database has really done.
 	{"linearizability/splitprobe", "Probe", "Storage",
@@ -30,7 +31,8 @@ var seams = []struct{ dir, receiver, contract, methods string }{
 }
 
 // additions are appended to files before they are rewritten. The sources of gRPC cannot be in an overlay, so its seams
-// are interceptors.
+// are interceptors. The first two messages of a stream get separate names, and so are separate places, because a
+// stream that breaks just after its start takes other paths than one that has run for long.
 var additions = map[string]string{"internal/dial/dial.go": `
 type simInterceptor struct{}
 func (i simInterceptor) invoke(ctx simhook.Context, method string, req, reply any, conn *grpc.ClientConn,
@@ -39,7 +41,33 @@ func (i simInterceptor) invoke(ctx simhook.Context, method string, req, reply an
 }
 func (i simInterceptor) open(ctx simhook.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 	next grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
-	return next(ctx, desc, conn, method, options...)
+	ctx, cancel := simhook.WithCancel(ctx)
+	stream, err := next(ctx, desc, conn, method, options...)
+	if err != nil {
+		cancel()
+		return nil, err
+	}
+	return &simStream{ClientStream: stream, method: method, cancel: cancel}, nil
+}
+type simStream struct {
+	grpc.ClientStream
+	method   string
+	received int
+	cancel   func()
+	err      error
+}
+func (s *simStream) RecvMsg(m any) error {
+	if s.err == nil {
+		s.err = s.receive(s.method+[]string{" #1", " #2", ""}[min(s.received, 2)], m)
+		s.received++
+	}
+	if s.err != nil {
+		s.cancel()
+	}
+	return s.err
+}
+func (s *simStream) receive(method string, m any) error {
+	return s.ClientStream.RecvMsg(m)
 }
 `}
 

@@ -67,6 +67,11 @@ func (s *Scenario) addInsideFaults() {
 	}
 	last.Nemeses = append(last.Nemeses, cluster.OneOf(r, inside...).Name)
 	s.Rounds = append(s.Rounds, last)
+	// The formation is cheap, and is the only time at which nodes join while calls fail.
+	if !slices.Contains(s.Formation.Nemeses, nemesis.FailCalls) && cluster.OneIn(r, 3) {
+		s.Formation.Nemeses = append(s.Formation.Nemeses, nemesis.FailCalls)
+		s.Formation.HoldMillis = max(s.Formation.HoldMillis, busyMillis)
+	}
 }
 
 // beginsHealthy reports whether a round has a nemesis that must begin in a healthy cluster.

@@ -28,11 +28,14 @@ const (
 // Context lets the inserted code name this type in files that do not import its package.
 type Context = context.Context
 
+// WithCancel does the same for a function.
+func WithCancel(ctx Context) (Context, context.CancelFunc) { return context.WithCancel(ctx) }
+
 // Fault replaces a call, and returns its error. It may make the real call through call, even after it has returned. ctx
 // is the context of the call, or nil if it has none.
 type Fault func(ctx Context, call func(Context)) error
 
-// The harness sets these variables. Each may be nil, and none may block or take a lock.
+// The harness sets these variables. Each may be nil. None may take a lock, and only OnCall may sleep.
 var (
 	// OnCall is called at the start of each call of a seam. It returns nil if the call is to proceed as usual.
 	OnCall func(c Contract, name string) Fault

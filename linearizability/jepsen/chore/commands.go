@@ -53,11 +53,14 @@ func dropKeyspace() row {
 func keyspaceScript() script {
 	kind := view{"keyspace ls", `"name":"$name","kind":"(\w+)"`, loose} // the kind comes from the range index
 	policy := view{line: "policy show $name", pattern: `"failover_after":{"value":"(\w+)","set":true`}
+	setKeys := view{line: "policy show $name", pattern: `"(failover_after|replicas)":{"value":"\w+","set":true`}
 	return script{undo: dropKeyspace(), rows: []row{
 		createKeyspace("single"),
 		{line: "policy set $name failover_after=2s", hasDryRun: true, view: policy, want: "2s"},
 		{line: "policy set $name failover_after=3s constraints=+zone=none", refused: true, view: policy},
 		{line: "policy set $name failover_after=default", hasDryRun: true, view: policy, want: ""},
+		{line: "policy set $name failover_after=2s", rival: "policy set $name replicas=3",
+			view: setKeys, want: "failover_after,replicas"},
 		{line: "keyspace convert $name --sharded --yes", view: kind, want: "converting"},
 		{line: "keyspace convert $name --single", view: kind, want: "single"},
 		{line: "keyspace convert $name --sharded --yes", view: kind, want: "converting"},

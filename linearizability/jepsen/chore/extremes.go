@@ -25,7 +25,7 @@ import (
 func useExtremes(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
 	const leases, requestOverhead = 48, 1 << 10
 	return withMirror(ctx, c, r, shardedKeyspace, func(m *mirror) error {
-		suffix := strings.Repeat(cluster.OneOf(r, "\x00", "x", "\xff"), cluster.OneOf(r, 1<<10, 100<<10))
+		suffix := strings.Repeat(cluster.OneOf(r, "\x00", "x", "\xff"), desc.MaxSplitKeyBytes-1)
 		for _, key := range []string{"a", "f", "l"} {
 			if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key+suffix); err != nil {
 				return err

@@ -31,6 +31,7 @@ type script struct {
 // row is a command with its claim. Its strings may contain the variables of an operator, such as $name.
 type row struct {
 	line      string
+	rival     string // a second command that runs at the same time; the claim is about both
 	view      view
 	want      string // the claim: a regular expression for the whole state of the view after the command
 	hasDryRun bool
@@ -150,6 +151,8 @@ func (o *operator) runRow(ctx context.Context, row row) error {
 		return o.contradiction(row, "got a success, want a refusal")
 	case row.refused, code == cluster.ExitUnsuccessful && o.cancelled:
 		return o.checkUnchanged(ctx, row, before, "a refusal or a cancellation")
+	case code != 0 && row.rival != "": // one of the two commands may have taken effect
+		return failure
 	case code == cluster.ExitUnsuccessful && row.view.accuracy == exact:
 		return errors.Join(failure, o.checkUnchanged(ctx, row, before, "a failed operation"))
 	case code != 0 && row.view.accuracy == exact:
@@ -179,7 +182,27 @@ func (o *operator) commandWithCompanion(ctx context.Context, row row) (string, e
 		r := base.NewRand(o.rand.Uint64())
 		companion.Go(func() { row.beside(o, running, r) })
 	}
+	if row.rival != "" {
+		return "", o.race(ctx, row.line, row.rival)
+	}
 	return o.command(ctx, row.line)
+}
+
+// race runs commands at the same time. The cluster may refuse the loser, so a command that fails is repeated alone.
+func (o *operator) race(ctx context.Context, lines ...string) error {
+	errs := make([]error, len(lines))
+	var all sync.WaitGroup
+	for i, line := range lines {
+		racer := &operator{cluster: o.cluster, rand: base.NewRand(o.rand.Uint64()), vars: o.vars}
+		all.Go(func() { _, errs[i] = racer.command(ctx, line) })
+	}
+	all.Wait()
+	for i, line := range lines {
+		if errs[i] != nil {
+			_, errs[i] = o.command(ctx, line)
+		}
+	}
+	return errors.Join(errs...)
 }
 
 func (o *operator) checkClaim(ctx context.Context, row row) error {

@@ -27,7 +27,7 @@ var publicPackages = []protoreflect.FullName{
 // sendRandomRequests calls every public method with random arguments, most of which are invalid. The other requests may
 // do anything that an administrator can, so it must be the last chore. No node may crash, or fail to stop afterwards.
 func sendRandomRequests(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
-	const requestsPerMethod, timeout = 4, 300 * time.Millisecond
+	const requestsPerMethod, timeout = 12, 300 * time.Millisecond
 	var callers sync.WaitGroup
 	defer callers.Wait()
 	for _, n := range c.Nodes {

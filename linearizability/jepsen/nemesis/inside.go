@@ -127,7 +127,10 @@ type callFailure struct {
 
 // permittedFailures returns the failures of a call. fromClient tells whether its caller is outside the cluster.
 func permittedFailures(contract hook.Contract, name string, fromClient bool) []callFailure {
-	ambiguous, unavailable := &base.Ambiguous{Cause: errInjected}, status.Error(codes.Unavailable, errInjected.Error())
+	// The cause of an ambiguous outcome may be an error that, on its own, promises that the call had no effect.
+	causes := []error{errInjected, base.ErrStopped, &base.NotLeader{}}
+	ambiguous := &base.Ambiguous{Cause: causes[rand.IntN(len(causes))]}
+	unavailable := status.Error(codes.Unavailable, errInjected.Error())
 	switch {
 	case contract == hook.Read:
 		return []callFailure{{&base.NotLeader{}, noEffect}}
@@ -161,11 +164,13 @@ func failCalls(_ context.Context, c *cluster.Cluster, r *base.Rand) (string, Hea
 		return d
 	}
 	remove := onCall(func(contract hook.Contract, name string) hook.Fault {
-		// A broken stream costs all of its calls, and a new connection.
-		if contract == hook.Engine || contract == hook.Stream && rand.IntN(4) != 0 || !p.fails(name) {
+		fromClient := world.Current().Machine() == world.Home()
+		// A broken stream between nodes costs all of its calls, and a new connection.
+		isSpared := contract == hook.Stream && !fromClient && rand.IntN(4) != 0
+		if contract == hook.Engine || isSpared || !p.fails(name) {
 			return nil
 		}
-		failures := permittedFailures(contract, name, world.Current().Machine() == world.Home())
+		failures := permittedFailures(contract, name, fromClient)
 		failure := failures[rand.IntN(len(failures))]
 		world.Note(fmt.Sprintf("injected: %s fails %s (%v), in %s",
 			name, failure.effect, failure.err, cluster.Callers()))
