@@ -28,20 +28,24 @@ var publicPackages = []protoreflect.FullName{
 // do anything that an administrator can, so it must be the last chore. No node may crash, or fail to stop afterwards.
 func sendRandomRequests(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
 	const requestsPerMethod, timeout = 12, 300 * time.Millisecond
-	var callers sync.WaitGroup
-	defer callers.Wait()
 	for _, n := range c.Nodes {
 		n.SetMayLeave(true)
 	}
-	methods := publicMethods()
-	for range requestsPerMethod {
+	var conns []*cluster.NodeConn
+	for range requestsPerMethod { // a request may invalidate the certificates, so connect before the first one
 		conn, err := c.Dial(ctx, cluster.OneOf(r, c.Nodes...).ClientAddr, cluster.DefaultKeyspace())
 		if err != nil {
 			return err
 		}
+		defer conn.Close()
+		conns = append(conns, conn)
+	}
+	var callers sync.WaitGroup
+	defer callers.Wait()
+	methods := publicMethods()
+	for _, conn := range conns {
 		r := base.NewRand(r.Uint64())
 		callers.Go(func() {
-			defer conn.Close()
 			for _, m := range cluster.Sample(r, methods, int64(len(methods))) {
 				limit, cancel := c.WithTimeout(ctx, timeout)
 				callRandomly(limit, c, conn.Conn, m, r)
