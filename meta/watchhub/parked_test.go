@@ -149,3 +149,28 @@ func TestParkedWatchesAreNotStarved(t *testing.T) {
 		c.read()
 	}
 }
+
+// TestPulledEventsAreSentWhileOtherWatchesAreParked: parking a watch discards the page that it has pulled. Watches that
+// were parked behind each other for that reason could pull the same pages forever.
+func TestPulledEventsAreSentWhileOtherWatchesAreParked(t *testing.T) {
+	const watches, late = 1000, 2000
+	c := newCrowded(t, watches)
+	c.hub.Create(1, late, Spec{Keyspace: worldKS, Start: []byte("a"), End: []byte("a\x00"), From: 50})
+	pull := c.hub.Step(1).Requests[0]
+	c.write()
+	c.step()
+	c.read() // the stream has room again, but its watches stay parked until the next step
+	old := &Event{Key: []byte("a"), Revision: 60, Wire: make([]byte, 150)}
+	c.hub.OnResponse(pull.ID, Response{Page: &Page{
+		Range:  10,
+		Start:  pull.Start,
+		End:    pull.End,
+		Events: []*Event{old},
+		Next:   c.next,
+	}})
+	c.step()
+	c.read()
+	if got := c.got[late]; len(got) != 1 {
+		t.Errorf("got the events %v from the pulled page, want one", got)
+	}
+}

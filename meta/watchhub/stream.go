@@ -10,8 +10,8 @@ import (
 // stream is a client's stream: its watches, and the size of its unsent responses. While that size exceeds the limit, a
 // watch that gets events is parked: the hub keeps only its span and next revision. When half of the queue is sent, the
 // parked watches resume in FIFO order, and catch up from cached events or by pulls. As long as any watch is parked,
-// other watches that get events are parked behind it. So a slow client costs one bounded queue, delays no other stream,
-// and starves none of its own watches.
+// other watches that get new events are parked behind it. So a slow client costs one bounded queue, delays no other
+// stream, and starves none of its own watches.
 type stream struct {
 	id       StreamID
 	keyspace base.KeyspaceID // shared by all watches of the stream
@@ -261,11 +261,13 @@ func (h *Hub) deliver(c *cursor, events []*Event) {
 
 // sendBatches sends batches to a watch. If the stream has no room for a batch, it parks the watch at that batch and
 // returns false. It also parks the watch while other watches of the stream are parked, because they come first, and
-// because sending more events at once later is cheaper.
+// because sending more events at once later is cheaper. A watch that is catching up by pulls is exempt from that rule.
+// Parking would discard its page, so two such watches could take turns pulling the same pages forever.
 func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revision) bool {
 	for i, b := range batches {
 		h.pauseIfHubFull(w.stream, b.bytes)
-		if st := w.stream; st.owner != w && (st.full || len(st.parked) > 0 || st.owner != nil) {
+		mustQueue := len(w.stream.parked) > 0 && w.cursor.detached == 0
+		if st := w.stream; st.owner != w && (st.full || mustQueue || st.owner != nil) {
 			h.park(w, b.first)
 			return false
 		}
