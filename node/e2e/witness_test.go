@@ -367,12 +367,11 @@ func TestWitnessedShardReplacesCopyThatMinCopiesNeeds(t *testing.T) {
 func TestWitnessedShardReplacesTwoCopiesThatMinCopiesNeeds(t *testing.T) {
 	c := startWitnessed(t, 4, "min_copies=4")
 	c.wantWrites("four copies", true)
-	c.addNode("db5", "d")
-	c.addNode("db6", "e")
-	c.awaitOutput(`(?s)(active.*){7}`, "node ls")
-	<-time.After(time.Minute) // until Cairn's own ranges have spread over the new zones
-	c.copies[2].kill()
-	c.copies[3].kill()
+	first, second := c.addNode("db5", "d"), c.addNode("db6", "e")
+	<-time.After(time.Minute) // until the shard and Cairn's own ranges have spread over the new zones
+	c.awaitOutput(`(?s)(db[56] +voter +in sync.*){2}`, "shard show orders/0")
+	first.kill()
+	second.kill()
 	c.wantWrites("two copies", false)
 	<-time.After(5 * time.Minute) // until the nodes count as dead
 	c.wantWrites("after the repair", true)
