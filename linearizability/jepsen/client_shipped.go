@@ -1,7 +1,6 @@
 package jepsen
 
 import (
-	"cmp"
 	"context"
 	"errors"
 
@@ -26,8 +25,14 @@ type shippedCaller struct {
 	watch *shippedWatch // nil if no watch is open
 }
 
-// headerKey is the context key of the *pb.ResponseHeader that saveRevision fills.
+// headerKey is the context key of the *savedHeader that saveRevision fills.
 type headerKey struct{}
+
+// savedHeader has the revision of the latest response to the first request that was answered.
+type savedHeader struct {
+	header  *pb.ResponseHeader
+	request proto.Message
+}
 
 // newGoClient returns the Go client that the shipped callers of a stage share.
 func (pool *clientPool) newGoClient(ctx context.Context, r *base.Rand) (*goclient.Client, error) {
@@ -59,17 +64,23 @@ func claimedOutcome(req proto.Message, err error) linearizability.Outcome {
 }
 
 // saveRevision is a grpc.UnaryClientInterceptor that saves the revision of the first response to a call. The checkers
-// need that revision, but methods such as Get, Delete and Scan do not return it.
+// need that revision, but methods such as Get, Delete and Scan do not return it. An injected fault may drop that
+// response before the client sees it, so the response to a repetition of the request replaces it.
 func saveRevision(
 	ctx context.Context, method string, req, reply any,
 	conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {
 	err := invoke(ctx, method, req, reply, conn, opts...)
-	saved, wanted := ctx.Value(headerKey{}).(*pb.ResponseHeader)
-	if resp, ok := reply.(interface{ GetHeader() *pb.ResponseHeader }); ok && wanted && err == nil {
-		saved.Revision = cmp.Or(saved.Revision, resp.GetHeader().GetRevision())
+	saved, wanted := ctx.Value(headerKey{}).(*savedHeader)
+	resp, hasHeader := reply.(interface{ GetHeader() *pb.ResponseHeader })
+	if !wanted || !hasHeader || err != nil {
+		return err
 	}
-	return err
+	if request := req.(proto.Message); saved.header.Revision == 0 || proto.Equal(request, saved.request) {
+		saved.header.Revision = resp.GetHeader().GetRevision()
+		saved.request = request
+	}
+	return nil
 }
 
 // execute executes a request for which canShip holds. The response is valid only if the error is nil.
@@ -81,7 +92,7 @@ func (s *shippedCaller) execute(ctx context.Context, req proto.Message) (proto.M
 	ctx, cancel := s.pool.WithTimeout(ctx, cluster.OneOf(s.rand, cluster.RequestTimeout, cluster.ChangeTimeout))
 	defer cancel()
 	header := &pb.ResponseHeader{}
-	ctx = context.WithValue(ctx, headerKey{}, header)
+	ctx = context.WithValue(ctx, headerKey{}, &savedHeader{header: header})
 	switch r := req.(type) {
 	case *pb.RangeRequest:
 		return s.read(ctx, r, header)
