@@ -11,7 +11,7 @@ import (
 // watch that gets events is parked: the hub keeps only its span and next revision. When half of the queue is sent, the
 // parked watches resume in FIFO order, and catch up from cached events or by pulls. As long as any watch is parked,
 // other watches that get new events are parked behind it. So a slow client costs one bounded queue, delays no other
-// stream, and starves none of its own watches.
+// stream, and lets each of its watches make progress.
 type stream struct {
 	id       StreamID
 	keyspace base.KeyspaceID // shared by all watches of the stream

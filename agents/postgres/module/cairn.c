@@ -501,5 +501,5 @@ _PG_init(void)
 	ProcessUtility_hook = on_utility;
 	RegisterXactCallback(on_transaction, NULL);
 	RegisterSubXactCallback(on_subtransaction, NULL);
-	CacheRegisterSyscacheCallback(AMOID, on_cache_reset, (Datum) 0); /* any cache would do that rarely changes */
+	CacheRegisterSyscacheCallback(AMOID, on_cache_reset, (Datum) 0); /* any cache that rarely changes will do */
 }
