@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -80,6 +81,14 @@ func (p *proc) saveLog() {
 	}
 	lines := strings.Split(strings.TrimSpace(p.log.String()), "\n")
 	p.t.Logf("%s ends with: %.200s", path, lines[len(lines)-1])
+	// The files of a failure in CI may be out of reach, and the cause is often among the last warnings.
+	const maxWarnings = 3
+	warnings := slices.DeleteFunc(lines, func(line string) bool {
+		return !strings.Contains(line, "level=WARN") && !strings.Contains(line, "level=ERROR")
+	})
+	for _, line := range warnings[max(0, len(warnings)-maxWarnings):] {
+		p.t.Logf("%s warned: %.200s", p.name, line)
+	}
 }
 
 func (p *proc) start() {

@@ -99,7 +99,8 @@ func requestOf(op *pb.RequestOp) any {
 }
 
 // ChargeReads runs the LargeReads of a command before it is proposed, only to charge them. A command that is in the log
-// can neither wait for memory nor be refused. Errors that do not concern memory are left for the command to find.
+// can neither wait for memory nor be refused. So a read that is throttled, and has measured nothing, refuses the
+// command too. Other errors that do not concern memory are left for the command to find.
 func ChargeReads(ctx context.Context, r sysrecords.Reader, ks base.KeyspaceID, reads []*pb.RangeRequest) error {
 	account := memory.AccountOf(ctx)
 	if account == nil {
@@ -114,7 +115,8 @@ func ChargeReads(ctx context.Context, r sysrecords.Reader, ks base.KeyspaceID, r
 		read = proto.CloneOf(read)
 		read.Serializable = true // an estimate is enough
 		_, err := r.Range(ctx, ks, read)
-		if errors.Is(err, memory.ErrNoRoom) || errors.Is(err, memory.ErrTooLarge) {
+		_, throttled := errors.AsType[*base.Throttled](err)
+		if throttled || errors.Is(err, memory.ErrNoRoom) || errors.Is(err, memory.ErrTooLarge) {
 			return err
 		}
 	}

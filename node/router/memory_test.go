@@ -8,8 +8,11 @@ import (
 	"strings"
 	"testing"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/memory"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/router/routertest"
@@ -59,6 +62,27 @@ func TestGetsOfSeveralRangesAreCharged(t *testing.T) {
 	}
 	if _, err := remote.ReadTxn(withSmallAccount(t, c), sharded, req); !errors.Is(err, memory.ErrTooLarge) {
 		t.Errorf("got %v, want %v", err, memory.ErrTooLarge)
+	}
+}
+
+// failingReader fails every read with its error.
+type failingReader struct{ err error }
+
+func (r failingReader) Range(context.Context, base.KeyspaceID, *pb.RangeRequest) (*pb.RangeResponse, error) {
+	return nil, r.err
+}
+
+// A read of several ranges is throttled if their leaders keep changing. The command that follows might succeed, with a
+// response of any size. A compacted revision, in contrast, may be in a branch that the command does not take.
+func TestCommandIsRefusedIfItsReadsCannotBeMeasured(t *testing.T) {
+	throttled := &base.Throttled{What: "read of several ranges"}
+	account := memory.NewBudget(memory.MinLimit).NewAccount(1 /* copies */)
+	ctx := memory.WithAccount(t.Context(), &account)
+	reads := []*pb.RangeRequest{{Key: []byte{0}, RangeEnd: []byte{0}}}
+	for readErr, want := range map[error]error{throttled: throttled, rpctypes.ErrGRPCCompacted: nil} {
+		if got := router.ChargeReads(ctx, failingReader{readErr}, sharded, reads); got != want {
+			t.Errorf("the read fails with %q: got %v, want %v", readErr, got, want)
+		}
 	}
 }
 
