@@ -21,30 +21,31 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Agent_Attach_FullMethodName       = "/cairn.agent.v1.Agent/Attach"
-	Agent_Lend_FullMethodName         = "/cairn.agent.v1.Agent/Lend"
-	Agent_Fence_FullMethodName        = "/cairn.agent.v1.Agent/Fence"
-	Agent_Follow_FullMethodName       = "/cairn.agent.v1.Agent/Follow"
-	Agent_Lead_FullMethodName         = "/cairn.agent.v1.Agent/Lead"
-	Agent_Confirm_FullMethodName      = "/cairn.agent.v1.Agent/Confirm"
-	Agent_Yield_FullMethodName        = "/cairn.agent.v1.Agent/Yield"
-	Agent_Drop_FullMethodName         = "/cairn.agent.v1.Agent/Drop"
-	Agent_Status_FullMethodName       = "/cairn.agent.v1.Agent/Status"
-	Agent_Watch_FullMethodName        = "/cairn.agent.v1.Agent/Watch"
-	Agent_Latency_FullMethodName      = "/cairn.agent.v1.Agent/Latency"
-	Agent_LimitCopying_FullMethodName = "/cairn.agent.v1.Agent/LimitCopying"
-	Agent_PrepareYield_FullMethodName = "/cairn.agent.v1.Agent/PrepareYield"
-	Agent_SetPaused_FullMethodName    = "/cairn.agent.v1.Agent/SetPaused"
-	Agent_BackUp_FullMethodName       = "/cairn.agent.v1.Agent/BackUp"
-	Agent_ListBackups_FullMethodName  = "/cairn.agent.v1.Agent/ListBackups"
-	Agent_Replace_FullMethodName      = "/cairn.agent.v1.Agent/Replace"
-	Agent_Discard_FullMethodName      = "/cairn.agent.v1.Agent/Discard"
-	Agent_Switch_FullMethodName       = "/cairn.agent.v1.Agent/Switch"
-	Agent_SplitKey_FullMethodName     = "/cairn.agent.v1.Agent/SplitKey"
-	Agent_PrepareCut_FullMethodName   = "/cairn.agent.v1.Agent/PrepareCut"
-	Agent_Cut_FullMethodName          = "/cairn.agent.v1.Agent/Cut"
-	Agent_Configure_FullMethodName    = "/cairn.agent.v1.Agent/Configure"
-	Agent_Verify_FullMethodName       = "/cairn.agent.v1.Agent/Verify"
+	Agent_Attach_FullMethodName        = "/cairn.agent.v1.Agent/Attach"
+	Agent_Lend_FullMethodName          = "/cairn.agent.v1.Agent/Lend"
+	Agent_Fence_FullMethodName         = "/cairn.agent.v1.Agent/Fence"
+	Agent_Follow_FullMethodName        = "/cairn.agent.v1.Agent/Follow"
+	Agent_Lead_FullMethodName          = "/cairn.agent.v1.Agent/Lead"
+	Agent_Confirm_FullMethodName       = "/cairn.agent.v1.Agent/Confirm"
+	Agent_Yield_FullMethodName         = "/cairn.agent.v1.Agent/Yield"
+	Agent_Drop_FullMethodName          = "/cairn.agent.v1.Agent/Drop"
+	Agent_Status_FullMethodName        = "/cairn.agent.v1.Agent/Status"
+	Agent_Watch_FullMethodName         = "/cairn.agent.v1.Agent/Watch"
+	Agent_Latency_FullMethodName       = "/cairn.agent.v1.Agent/Latency"
+	Agent_LimitCopying_FullMethodName  = "/cairn.agent.v1.Agent/LimitCopying"
+	Agent_PrepareYield_FullMethodName  = "/cairn.agent.v1.Agent/PrepareYield"
+	Agent_SetPaused_FullMethodName     = "/cairn.agent.v1.Agent/SetPaused"
+	Agent_BackUp_FullMethodName        = "/cairn.agent.v1.Agent/BackUp"
+	Agent_ListBackups_FullMethodName   = "/cairn.agent.v1.Agent/ListBackups"
+	Agent_Replace_FullMethodName       = "/cairn.agent.v1.Agent/Replace"
+	Agent_Discard_FullMethodName       = "/cairn.agent.v1.Agent/Discard"
+	Agent_Switch_FullMethodName        = "/cairn.agent.v1.Agent/Switch"
+	Agent_SplitKey_FullMethodName      = "/cairn.agent.v1.Agent/SplitKey"
+	Agent_PrepareCut_FullMethodName    = "/cairn.agent.v1.Agent/PrepareCut"
+	Agent_Cut_FullMethodName           = "/cairn.agent.v1.Agent/Cut"
+	Agent_AdvanceStamps_FullMethodName = "/cairn.agent.v1.Agent/AdvanceStamps"
+	Agent_Configure_FullMethodName     = "/cairn.agent.v1.Agent/Configure"
+	Agent_Verify_FullMethodName        = "/cairn.agent.v1.Agent/Verify"
 )
 
 // AgentClient is the client API for Agent service.
@@ -84,6 +85,8 @@ type AgentClient interface {
 	SplitKey(ctx context.Context, in *SplitKeyRequest, opts ...grpc.CallOption) (*SplitKeyResponse, error)
 	PrepareCut(ctx context.Context, in *PrepareCutRequest, opts ...grpc.CallOption) (*PrepareCutResponse, error)
 	Cut(ctx context.Context, in *CutRequest, opts ...grpc.CallOption) (*CutResponse, error)
+	// AdvanceStamps is the feature "stamp" (shard.Stamper).
+	AdvanceStamps(ctx context.Context, in *AdvanceStampsRequest, opts ...grpc.CallOption) (*AdvanceStampsResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error)
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
@@ -326,6 +329,16 @@ func (c *agentClient) Cut(ctx context.Context, in *CutRequest, opts ...grpc.Call
 	return out, nil
 }
 
+func (c *agentClient) AdvanceStamps(ctx context.Context, in *AdvanceStampsRequest, opts ...grpc.CallOption) (*AdvanceStampsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AdvanceStampsResponse)
+	err := c.cc.Invoke(ctx, Agent_AdvanceStamps_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *agentClient) Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ConfigureResponse)
@@ -383,6 +396,8 @@ type AgentServer interface {
 	SplitKey(context.Context, *SplitKeyRequest) (*SplitKeyResponse, error)
 	PrepareCut(context.Context, *PrepareCutRequest) (*PrepareCutResponse, error)
 	Cut(context.Context, *CutRequest) (*CutResponse, error)
+	// AdvanceStamps is the feature "stamp" (shard.Stamper).
+	AdvanceStamps(context.Context, *AdvanceStampsRequest) (*AdvanceStampsResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error)
 	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
@@ -461,6 +476,9 @@ func (UnimplementedAgentServer) PrepareCut(context.Context, *PrepareCutRequest) 
 }
 func (UnimplementedAgentServer) Cut(context.Context, *CutRequest) (*CutResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Cut not implemented")
+}
+func (UnimplementedAgentServer) AdvanceStamps(context.Context, *AdvanceStampsRequest) (*AdvanceStampsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AdvanceStamps not implemented")
 }
 func (UnimplementedAgentServer) Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Configure not implemented")
@@ -878,6 +896,24 @@ func _Agent_Cut_Handler(srv interface{}, ctx context.Context, dec func(interface
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_AdvanceStamps_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AdvanceStampsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).AdvanceStamps(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_AdvanceStamps_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).AdvanceStamps(ctx, req.(*AdvanceStampsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Agent_Configure_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ConfigureRequest)
 	if err := dec(in); err != nil {
@@ -1004,6 +1040,10 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Cut",
 			Handler:    _Agent_Cut_Handler,
+		},
+		{
+			MethodName: "AdvanceStamps",
+			Handler:    _Agent_AdvanceStamps_Handler,
 		},
 		{
 			MethodName: "Configure",

@@ -925,6 +925,7 @@ type ShardSettings struct {
 	// Only for a dataless shard:
 	GroupShards uint32           `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
 	EpochBase   uint64           `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
+	GroupId     uint64           `protobuf:"varint,28,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`             // shard.Copy.GroupID; 0 in a group from before version 0.4, which uses the id of its keyspace
 	Converted   bool             `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                         // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
 	Replacement *ReplacementMark `protobuf:"bytes,20,opt,name=replacement,proto3" json:"replacement,omitempty"`                     // latest restore or upgrade
 	Lineage     *ShardLineage    `protobuf:"bytes,21,opt,name=lineage,proto3" json:"lineage,omitempty"`                             // unset: the data was never replaced
@@ -1048,6 +1049,13 @@ func (x *ShardSettings) GetGroupShards() uint32 {
 func (x *ShardSettings) GetEpochBase() uint64 {
 	if x != nil {
 		return x.EpochBase
+	}
+	return 0
+}
+
+func (x *ShardSettings) GetGroupId() uint64 {
+	if x != nil {
+		return x.GroupId
 	}
 	return 0
 }
@@ -1260,10 +1268,12 @@ type ShardCopy struct {
 	RangeId     uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	Group       string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	Shard       uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
-	ReplicaId   uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
-	Lineage     uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                      // to which the storage has switched
-	Replacement *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`               // for which the storage may have built data that it has neither switched to nor discarded
-	Recovery    uint64                 `protobuf:"varint,12,opt,name=recovery,proto3" json:"recovery,omitempty"`                   // latest RangeDescriptor.recovery under which the copy has led or followed
+	ReplicaId   uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`     // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
+	Lineage     uint64                 `protobuf:"varint,5,opt,name=lineage,proto3" json:"lineage,omitempty"`                          // to which the storage has switched
+	Replacement *ReplacementMark       `protobuf:"bytes,6,opt,name=replacement,proto3" json:"replacement,omitempty"`                   // for which the storage may have built data that it has neither switched to nor discarded
+	Recovery    uint64                 `protobuf:"varint,12,opt,name=recovery,proto3" json:"recovery,omitempty"`                       // latest RangeDescriptor.recovery under which the copy has led or followed
+	Stamp       uint64                 `protobuf:"fixed64,13,opt,name=stamp,proto3" json:"stamp,omitempty"`                            // latest shard.Stamp that the storage has reported for the copy; 0: none
+	RolledBack  bool                   `protobuf:"varint,14,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // the copy has shown an earlier stamp, and has not caught up with a leader since
 	// Only for a shard of a partitioned group (see meta/shards/reshard):
 	KeyspaceId    uint64 `protobuf:"varint,7,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
 	Start         []byte `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
@@ -1351,6 +1361,20 @@ func (x *ShardCopy) GetRecovery() uint64 {
 		return x.Recovery
 	}
 	return 0
+}
+
+func (x *ShardCopy) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
+}
+
+func (x *ShardCopy) GetRolledBack() bool {
+	if x != nil {
+		return x.RolledBack
+	}
+	return false
 }
 
 func (x *ShardCopy) GetKeyspaceId() uint64 {
@@ -1942,7 +1966,8 @@ type Start struct {
 	Count uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"` // the node's incarnation
 	Id    uint64                 `protobuf:"fixed64,2,opt,name=id,proto3" json:"id,omitempty"`      // random; 0: recorded by a version without ids
 	// The node was declared lost when ranges were recovered without it. No store with its id is admitted any more.
-	DeclaredLost  bool `protobuf:"varint,3,opt,name=declared_lost,json=declaredLost,proto3" json:"declared_lost,omitempty"`
+	DeclaredLost  bool   `protobuf:"varint,3,opt,name=declared_lost,json=declaredLost,proto3" json:"declared_lost,omitempty"`
+	Stamp         uint64 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"` // latest stamp that the process has sent (see Lineage.stamps); 0: none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1998,11 +2023,21 @@ func (x *Start) GetDeclaredLost() bool {
 	return false
 }
 
+func (x *Start) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
+}
+
 // Lineage lists the latest starts of a store (meta/liveness).
 type Lineage struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Count         uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`     // of the latest start
-	Ids           []uint64               `protobuf:"fixed64,2,rep,packed,name=ids,proto3" json:"ids,omitempty"` // of consecutive starts, the latest last; 0: recorded by a version without ids
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Count uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`     // of the latest start
+	Ids   []uint64               `protobuf:"fixed64,2,rep,packed,name=ids,proto3" json:"ids,omitempty"` // of consecutive starts, the latest last; 0: recorded by a version without ids
+	// The last stamp of each of the latest starts, the latest last. A stamp starts at 1, and advances about once a second while the store changes. The
+	// list omits the starts of a version without stamps, and all before those.
+	Stamps        []uint64 `protobuf:"varint,3,rep,packed,name=stamps,proto3" json:"stamps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2047,6 +2082,13 @@ func (x *Lineage) GetCount() uint64 {
 func (x *Lineage) GetIds() []uint64 {
 	if x != nil {
 		return x.Ids
+	}
+	return nil
+}
+
+func (x *Lineage) GetStamps() []uint64 {
+	if x != nil {
+		return x.Stamps
 	}
 	return nil
 }
@@ -4338,7 +4380,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\x8a\x06\n" +
+	"conversion\"\xa5\x06\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -4356,7 +4398,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"promotedAt\x12!\n" +
 	"\fgroup_shards\x18\f \x01(\rR\vgroupShards\x12\x1d\n" +
 	"\n" +
-	"epoch_base\x18\r \x01(\x04R\tepochBase\x12\x1c\n" +
+	"epoch_base\x18\r \x01(\x04R\tepochBase\x12\x19\n" +
+	"\bgroup_id\x18\x1c \x01(\x04R\agroupId\x12\x1c\n" +
 	"\tconverted\x18\t \x01(\bR\tconverted\x12@\n" +
 	"\vreplacement\x18\x14 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x125\n" +
 	"\alineage\x18\x15 \x01(\v2\x1b.cairn.meta.v1.ShardLineageR\alineage\x12;\n" +
@@ -4378,7 +4421,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\fR\x03end\x128\n" +
 	"\bposition\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x19\n" +
-	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\xe6\x02\n" +
+	"\brange_id\x18\x05 \x01(\x04R\arangeId\"\x9d\x03\n" +
 	"\tShardCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -4387,7 +4430,10 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"replica_id\x18\x04 \x01(\x04R\treplicaId\x12\x18\n" +
 	"\alineage\x18\x05 \x01(\x04R\alineage\x12@\n" +
 	"\vreplacement\x18\x06 \x01(\v2\x1e.cairn.meta.v1.ReplacementMarkR\vreplacement\x12\x1a\n" +
-	"\brecovery\x18\f \x01(\x04R\brecovery\x12\x1f\n" +
+	"\brecovery\x18\f \x01(\x04R\brecovery\x12\x14\n" +
+	"\x05stamp\x18\r \x01(\x06R\x05stamp\x12\x1f\n" +
+	"\vrolled_back\x18\x0e \x01(\bR\n" +
+	"rolledBack\x12\x1f\n" +
 	"\vkeyspace_id\x18\a \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +
 	"\x05start\x18\b \x01(\fR\x05start\x12\x10\n" +
@@ -4454,14 +4500,16 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"nameChosen\"@\n" +
 	"\fStorageAgent\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1a\n" +
-	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"R\n" +
+	"\bendpoint\x18\x02 \x01(\tR\bendpoint\"h\n" +
 	"\x05Start\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x06R\x02id\x12#\n" +
-	"\rdeclared_lost\x18\x03 \x01(\bR\fdeclaredLost\"1\n" +
+	"\rdeclared_lost\x18\x03 \x01(\bR\fdeclaredLost\x12\x14\n" +
+	"\x05stamp\x18\x04 \x01(\x04R\x05stamp\"I\n" +
 	"\aLineage\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x10\n" +
-	"\x03ids\x18\x02 \x03(\x06R\x03ids\"\xfe\x04\n" +
+	"\x03ids\x18\x02 \x03(\x06R\x03ids\x12\x16\n" +
+	"\x06stamps\x18\x03 \x03(\x04R\x06stamps\"\xfe\x04\n" +
 	"\bNodeLoad\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\x04R\breplicas\x12\x18\n" +
 	"\aleaders\x18\x02 \x01(\x04R\aleaders\x12\x14\n" +

@@ -275,6 +275,7 @@ type RaftMessage struct {
 	// the number as a tombstone.
 	TooOldNextReplicaId uint64         `protobuf:"varint,5,opt,name=too_old_next_replica_id,json=tooOldNextReplicaId,proto3" json:"too_old_next_replica_id,omitempty"`
 	Fortification       *Fortification `protobuf:"bytes,6,opt,name=fortification,proto3" json:"fortification,omitempty"`
+	Commit              *KnownCommit   `protobuf:"bytes,7,opt,name=commit,proto3" json:"commit,omitempty"` // with too_old_next_replica_id: an entry at or after the removal; unset before version 0.4
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -351,6 +352,74 @@ func (x *RaftMessage) GetFortification() *Fortification {
 	return nil
 }
 
+func (x *RaftMessage) GetCommit() *KnownCommit {
+	if x != nil {
+		return x.Commit
+	}
+	return nil
+}
+
+// KnownCommit is an entry that the sender knows to be committed (raftgroup/commit.go).
+type KnownCommit struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Term          uint64                 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"` // the entry was committed in this term or an earlier one
+	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
+	LogTerm       uint64                 `protobuf:"varint,3,opt,name=log_term,json=logTerm,proto3" json:"log_term,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KnownCommit) Reset() {
+	*x = KnownCommit{}
+	mi := &file_internal_kvpb_range_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KnownCommit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KnownCommit) ProtoMessage() {}
+
+func (x *KnownCommit) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_range_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KnownCommit.ProtoReflect.Descriptor instead.
+func (*KnownCommit) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *KnownCommit) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *KnownCommit) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *KnownCommit) GetLogTerm() uint64 {
+	if x != nil {
+		return x.LogTerm
+	}
+	return 0
+}
+
 // Fortification is a message about a leader's lease, between the leader and a follower (raftgroup/support).
 type Fortification struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -365,7 +434,7 @@ type Fortification struct {
 
 func (x *Fortification) Reset() {
 	*x = Fortification{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[2]
+	mi := &file_internal_kvpb_range_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -377,7 +446,7 @@ func (x *Fortification) String() string {
 func (*Fortification) ProtoMessage() {}
 
 func (x *Fortification) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[2]
+	mi := &file_internal_kvpb_range_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -390,7 +459,7 @@ func (x *Fortification) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fortification.ProtoReflect.Descriptor instead.
 func (*Fortification) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{2}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Fortification) GetKind() FortificationKind {
@@ -440,7 +509,7 @@ type SupportFrame struct {
 
 func (x *SupportFrame) Reset() {
 	*x = SupportFrame{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[3]
+	mi := &file_internal_kvpb_range_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -452,7 +521,7 @@ func (x *SupportFrame) String() string {
 func (*SupportFrame) ProtoMessage() {}
 
 func (x *SupportFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[3]
+	mi := &file_internal_kvpb_range_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -465,7 +534,7 @@ func (x *SupportFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SupportFrame.ProtoReflect.Descriptor instead.
 func (*SupportFrame) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{3}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SupportFrame) GetRequest() *SupportRequest {
@@ -505,7 +574,7 @@ type Gossip struct {
 
 func (x *Gossip) Reset() {
 	*x = Gossip{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[4]
+	mi := &file_internal_kvpb_range_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -517,7 +586,7 @@ func (x *Gossip) String() string {
 func (*Gossip) ProtoMessage() {}
 
 func (x *Gossip) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[4]
+	mi := &file_internal_kvpb_range_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -530,7 +599,7 @@ func (x *Gossip) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gossip.ProtoReflect.Descriptor instead.
 func (*Gossip) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{4}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Gossip) GetSum() uint64 {
@@ -587,7 +656,7 @@ type GossipVersion struct {
 
 func (x *GossipVersion) Reset() {
 	*x = GossipVersion{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[5]
+	mi := &file_internal_kvpb_range_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -599,7 +668,7 @@ func (x *GossipVersion) String() string {
 func (*GossipVersion) ProtoMessage() {}
 
 func (x *GossipVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[5]
+	mi := &file_internal_kvpb_range_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -612,7 +681,7 @@ func (x *GossipVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipVersion.ProtoReflect.Descriptor instead.
 func (*GossipVersion) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{5}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GossipVersion) GetNodeId() uint64 {
@@ -650,7 +719,7 @@ type GossipEntry struct {
 
 func (x *GossipEntry) Reset() {
 	*x = GossipEntry{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[6]
+	mi := &file_internal_kvpb_range_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -662,7 +731,7 @@ func (x *GossipEntry) String() string {
 func (*GossipEntry) ProtoMessage() {}
 
 func (x *GossipEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[6]
+	mi := &file_internal_kvpb_range_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -675,7 +744,7 @@ func (x *GossipEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipEntry.ProtoReflect.Descriptor instead.
 func (*GossipEntry) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{6}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GossipEntry) GetVersion() *GossipVersion {
@@ -719,13 +788,14 @@ type SupportRequest struct {
 	Incarnation   uint64                 `protobuf:"varint,1,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // of the sender
 	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
 	DurationNanos uint64                 `protobuf:"varint,3,opt,name=duration_nanos,json=durationNanos,proto3" json:"duration_nanos,omitempty"`
+	Stamp         uint64                 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"` // of the sender's store, durably (see cairn.meta.v1.Lineage); 0 before version 0.4
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SupportRequest) Reset() {
 	*x = SupportRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[7]
+	mi := &file_internal_kvpb_range_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +807,7 @@ func (x *SupportRequest) String() string {
 func (*SupportRequest) ProtoMessage() {}
 
 func (x *SupportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[7]
+	mi := &file_internal_kvpb_range_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +820,7 @@ func (x *SupportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SupportRequest.ProtoReflect.Descriptor instead.
 func (*SupportRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{7}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SupportRequest) GetIncarnation() uint64 {
@@ -774,6 +844,13 @@ func (x *SupportRequest) GetDurationNanos() uint64 {
 	return 0
 }
 
+func (x *SupportRequest) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
+}
+
 // SupportAnswer grants support.
 type SupportAnswer struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -787,7 +864,7 @@ type SupportAnswer struct {
 
 func (x *SupportAnswer) Reset() {
 	*x = SupportAnswer{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[8]
+	mi := &file_internal_kvpb_range_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -799,7 +876,7 @@ func (x *SupportAnswer) String() string {
 func (*SupportAnswer) ProtoMessage() {}
 
 func (x *SupportAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[8]
+	mi := &file_internal_kvpb_range_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -812,7 +889,7 @@ func (x *SupportAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SupportAnswer.ProtoReflect.Descriptor instead.
 func (*SupportAnswer) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{8}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SupportAnswer) GetIncarnation() uint64 {
@@ -853,7 +930,7 @@ type RequestFrame struct {
 
 func (x *RequestFrame) Reset() {
 	*x = RequestFrame{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[9]
+	mi := &file_internal_kvpb_range_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -865,7 +942,7 @@ func (x *RequestFrame) String() string {
 func (*RequestFrame) ProtoMessage() {}
 
 func (x *RequestFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[9]
+	mi := &file_internal_kvpb_range_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -878,7 +955,7 @@ func (x *RequestFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestFrame.ProtoReflect.Descriptor instead.
 func (*RequestFrame) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{9}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RequestFrame) GetRequests() []*Request {
@@ -903,7 +980,7 @@ type Request struct {
 
 func (x *Request) Reset() {
 	*x = Request{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[10]
+	mi := &file_internal_kvpb_range_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -915,7 +992,7 @@ func (x *Request) String() string {
 func (*Request) ProtoMessage() {}
 
 func (x *Request) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[10]
+	mi := &file_internal_kvpb_range_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -928,7 +1005,7 @@ func (x *Request) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Request.ProtoReflect.Descriptor instead.
 func (*Request) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{10}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Request) GetId() uint64 {
@@ -992,7 +1069,7 @@ type BarrierID struct {
 
 func (x *BarrierID) Reset() {
 	*x = BarrierID{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[11]
+	mi := &file_internal_kvpb_range_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1004,7 +1081,7 @@ func (x *BarrierID) String() string {
 func (*BarrierID) ProtoMessage() {}
 
 func (x *BarrierID) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[11]
+	mi := &file_internal_kvpb_range_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1017,7 +1094,7 @@ func (x *BarrierID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BarrierID.ProtoReflect.Descriptor instead.
 func (*BarrierID) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{11}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *BarrierID) GetBeganMicros() int64 {
@@ -1053,7 +1130,7 @@ type BlockWritesRequest struct {
 
 func (x *BlockWritesRequest) Reset() {
 	*x = BlockWritesRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[12]
+	mi := &file_internal_kvpb_range_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1065,7 +1142,7 @@ func (x *BlockWritesRequest) String() string {
 func (*BlockWritesRequest) ProtoMessage() {}
 
 func (x *BlockWritesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[12]
+	mi := &file_internal_kvpb_range_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1078,7 +1155,7 @@ func (x *BlockWritesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockWritesRequest.ProtoReflect.Descriptor instead.
 func (*BlockWritesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{12}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *BlockWritesRequest) GetId() *BarrierID {
@@ -1114,7 +1191,7 @@ type BlockWritesResponse struct {
 
 func (x *BlockWritesResponse) Reset() {
 	*x = BlockWritesResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[13]
+	mi := &file_internal_kvpb_range_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1126,7 +1203,7 @@ func (x *BlockWritesResponse) String() string {
 func (*BlockWritesResponse) ProtoMessage() {}
 
 func (x *BlockWritesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[13]
+	mi := &file_internal_kvpb_range_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1139,7 +1216,7 @@ func (x *BlockWritesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockWritesResponse.ProtoReflect.Descriptor instead.
 func (*BlockWritesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{13}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BlockWritesResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1175,7 +1252,7 @@ type UnblockWritesRequest struct {
 
 func (x *UnblockWritesRequest) Reset() {
 	*x = UnblockWritesRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[14]
+	mi := &file_internal_kvpb_range_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1187,7 +1264,7 @@ func (x *UnblockWritesRequest) String() string {
 func (*UnblockWritesRequest) ProtoMessage() {}
 
 func (x *UnblockWritesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[14]
+	mi := &file_internal_kvpb_range_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1200,7 +1277,7 @@ func (x *UnblockWritesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnblockWritesRequest.ProtoReflect.Descriptor instead.
 func (*UnblockWritesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{14}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *UnblockWritesRequest) GetId() *BarrierID {
@@ -1230,7 +1307,7 @@ type PageRequest struct {
 
 func (x *PageRequest) Reset() {
 	*x = PageRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[15]
+	mi := &file_internal_kvpb_range_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1242,7 +1319,7 @@ func (x *PageRequest) String() string {
 func (*PageRequest) ProtoMessage() {}
 
 func (x *PageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[15]
+	mi := &file_internal_kvpb_range_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1255,7 +1332,7 @@ func (x *PageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
 func (*PageRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{15}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PageRequest) GetRange() []byte {
@@ -1292,7 +1369,7 @@ type ResponseFrame struct {
 
 func (x *ResponseFrame) Reset() {
 	*x = ResponseFrame{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[16]
+	mi := &file_internal_kvpb_range_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1304,7 +1381,7 @@ func (x *ResponseFrame) String() string {
 func (*ResponseFrame) ProtoMessage() {}
 
 func (x *ResponseFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[16]
+	mi := &file_internal_kvpb_range_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1317,7 +1394,7 @@ func (x *ResponseFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseFrame.ProtoReflect.Descriptor instead.
 func (*ResponseFrame) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{16}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ResponseFrame) GetResponses() []*Response {
@@ -1353,7 +1430,7 @@ type Response struct {
 
 func (x *Response) Reset() {
 	*x = Response{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[17]
+	mi := &file_internal_kvpb_range_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1365,7 +1442,7 @@ func (x *Response) String() string {
 func (*Response) ProtoMessage() {}
 
 func (x *Response) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[17]
+	mi := &file_internal_kvpb_range_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1378,7 +1455,7 @@ func (x *Response) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Response.ProtoReflect.Descriptor instead.
 func (*Response) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{17}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Response) GetId() uint64 {
@@ -1428,7 +1505,7 @@ type ChecksumRequest struct {
 
 func (x *ChecksumRequest) Reset() {
 	*x = ChecksumRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[18]
+	mi := &file_internal_kvpb_range_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1440,7 +1517,7 @@ func (x *ChecksumRequest) String() string {
 func (*ChecksumRequest) ProtoMessage() {}
 
 func (x *ChecksumRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[18]
+	mi := &file_internal_kvpb_range_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1453,7 +1530,7 @@ func (x *ChecksumRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChecksumRequest.ProtoReflect.Descriptor instead.
 func (*ChecksumRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{18}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ChecksumRequest) GetRevision() int64 {
@@ -1531,7 +1608,7 @@ type ChecksumResponse struct {
 
 func (x *ChecksumResponse) Reset() {
 	*x = ChecksumResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[19]
+	mi := &file_internal_kvpb_range_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1543,7 +1620,7 @@ func (x *ChecksumResponse) String() string {
 func (*ChecksumResponse) ProtoMessage() {}
 
 func (x *ChecksumResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[19]
+	mi := &file_internal_kvpb_range_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1556,7 +1633,7 @@ func (x *ChecksumResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChecksumResponse.ProtoReflect.Descriptor instead.
 func (*ChecksumResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{19}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ChecksumResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1640,7 +1717,7 @@ type VersionPosition struct {
 
 func (x *VersionPosition) Reset() {
 	*x = VersionPosition{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[20]
+	mi := &file_internal_kvpb_range_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1652,7 +1729,7 @@ func (x *VersionPosition) String() string {
 func (*VersionPosition) ProtoMessage() {}
 
 func (x *VersionPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[20]
+	mi := &file_internal_kvpb_range_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1665,7 +1742,7 @@ func (x *VersionPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionPosition.ProtoReflect.Descriptor instead.
 func (*VersionPosition) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{20}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *VersionPosition) GetKey() []byte {
@@ -1699,7 +1776,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[21]
+	mi := &file_internal_kvpb_range_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1711,7 +1788,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[21]
+	mi := &file_internal_kvpb_range_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1724,7 +1801,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{21}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Error) GetCode() ErrorCode {
@@ -1807,7 +1884,7 @@ type SnapshotMessage struct {
 
 func (x *SnapshotMessage) Reset() {
 	*x = SnapshotMessage{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[22]
+	mi := &file_internal_kvpb_range_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1819,7 +1896,7 @@ func (x *SnapshotMessage) String() string {
 func (*SnapshotMessage) ProtoMessage() {}
 
 func (x *SnapshotMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[22]
+	mi := &file_internal_kvpb_range_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1832,7 +1909,7 @@ func (x *SnapshotMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotMessage.ProtoReflect.Descriptor instead.
 func (*SnapshotMessage) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{22}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SnapshotMessage) GetBody() isSnapshotMessage_Body {
@@ -1938,7 +2015,7 @@ type SnapshotOffer struct {
 
 func (x *SnapshotOffer) Reset() {
 	*x = SnapshotOffer{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[23]
+	mi := &file_internal_kvpb_range_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1950,7 +2027,7 @@ func (x *SnapshotOffer) String() string {
 func (*SnapshotOffer) ProtoMessage() {}
 
 func (x *SnapshotOffer) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[23]
+	mi := &file_internal_kvpb_range_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1963,7 +2040,7 @@ func (x *SnapshotOffer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotOffer.ProtoReflect.Descriptor instead.
 func (*SnapshotOffer) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{23}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SnapshotOffer) GetToken() []byte {
@@ -2032,7 +2109,7 @@ type SnapshotFile struct {
 
 func (x *SnapshotFile) Reset() {
 	*x = SnapshotFile{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[24]
+	mi := &file_internal_kvpb_range_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2044,7 +2121,7 @@ func (x *SnapshotFile) String() string {
 func (*SnapshotFile) ProtoMessage() {}
 
 func (x *SnapshotFile) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[24]
+	mi := &file_internal_kvpb_range_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2057,7 +2134,7 @@ func (x *SnapshotFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotFile.ProtoReflect.Descriptor instead.
 func (*SnapshotFile) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{24}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SnapshotFile) GetSize() uint64 {
@@ -2087,7 +2164,7 @@ type SnapshotResume struct {
 
 func (x *SnapshotResume) Reset() {
 	*x = SnapshotResume{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[25]
+	mi := &file_internal_kvpb_range_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2099,7 +2176,7 @@ func (x *SnapshotResume) String() string {
 func (*SnapshotResume) ProtoMessage() {}
 
 func (x *SnapshotResume) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[25]
+	mi := &file_internal_kvpb_range_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2112,7 +2189,7 @@ func (x *SnapshotResume) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResume.ProtoReflect.Descriptor instead.
 func (*SnapshotResume) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{25}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SnapshotResume) GetRefused() string {
@@ -2162,7 +2239,7 @@ type SnapshotChunk struct {
 
 func (x *SnapshotChunk) Reset() {
 	*x = SnapshotChunk{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[26]
+	mi := &file_internal_kvpb_range_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2174,7 +2251,7 @@ func (x *SnapshotChunk) String() string {
 func (*SnapshotChunk) ProtoMessage() {}
 
 func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[26]
+	mi := &file_internal_kvpb_range_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2187,7 +2264,7 @@ func (x *SnapshotChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotChunk.ProtoReflect.Descriptor instead.
 func (*SnapshotChunk) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{26}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SnapshotChunk) GetFile() uint64 {
@@ -2227,7 +2304,7 @@ type SnapshotAck struct {
 
 func (x *SnapshotAck) Reset() {
 	*x = SnapshotAck{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[27]
+	mi := &file_internal_kvpb_range_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2239,7 +2316,7 @@ func (x *SnapshotAck) String() string {
 func (*SnapshotAck) ProtoMessage() {}
 
 func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[27]
+	mi := &file_internal_kvpb_range_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2252,7 +2329,7 @@ func (x *SnapshotAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotAck.ProtoReflect.Descriptor instead.
 func (*SnapshotAck) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{27}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SnapshotAck) GetCredits() uint64 {
@@ -2271,7 +2348,7 @@ type SnapshotDone struct {
 
 func (x *SnapshotDone) Reset() {
 	*x = SnapshotDone{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[28]
+	mi := &file_internal_kvpb_range_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2283,7 +2360,7 @@ func (x *SnapshotDone) String() string {
 func (*SnapshotDone) ProtoMessage() {}
 
 func (x *SnapshotDone) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[28]
+	mi := &file_internal_kvpb_range_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2296,7 +2373,7 @@ func (x *SnapshotDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotDone.ProtoReflect.Descriptor instead.
 func (*SnapshotDone) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{28}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SnapshotDone) GetError() string {
@@ -2330,7 +2407,7 @@ type Assignment struct {
 
 func (x *Assignment) Reset() {
 	*x = Assignment{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[29]
+	mi := &file_internal_kvpb_range_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2342,7 +2419,7 @@ func (x *Assignment) String() string {
 func (*Assignment) ProtoMessage() {}
 
 func (x *Assignment) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[29]
+	mi := &file_internal_kvpb_range_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2355,7 +2432,7 @@ func (x *Assignment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Assignment.ProtoReflect.Descriptor instead.
 func (*Assignment) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{29}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Assignment) GetScheduler() uint64 {
@@ -2452,7 +2529,7 @@ type AssignResponse struct {
 
 func (x *AssignResponse) Reset() {
 	*x = AssignResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[30]
+	mi := &file_internal_kvpb_range_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2464,7 +2541,7 @@ func (x *AssignResponse) String() string {
 func (*AssignResponse) ProtoMessage() {}
 
 func (x *AssignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[30]
+	mi := &file_internal_kvpb_range_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2477,7 +2554,7 @@ func (x *AssignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignResponse.ProtoReflect.Descriptor instead.
 func (*AssignResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{30}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AssignResponse) GetDone() bool {
@@ -2552,7 +2629,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[31]
+	mi := &file_internal_kvpb_range_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2564,7 +2641,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[31]
+	mi := &file_internal_kvpb_range_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2577,7 +2654,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{31}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReserveRequest) GetScheduler() uint64 {
@@ -2641,7 +2718,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[32]
+	mi := &file_internal_kvpb_range_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2653,7 +2730,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[32]
+	mi := &file_internal_kvpb_range_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2666,7 +2743,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{32}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ReserveResponse) GetGranted() bool {
@@ -2709,7 +2786,7 @@ type ReportRequest struct {
 
 func (x *ReportRequest) Reset() {
 	*x = ReportRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[33]
+	mi := &file_internal_kvpb_range_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2721,7 +2798,7 @@ func (x *ReportRequest) String() string {
 func (*ReportRequest) ProtoMessage() {}
 
 func (x *ReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[33]
+	mi := &file_internal_kvpb_range_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2734,7 +2811,7 @@ func (x *ReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRequest.ProtoReflect.Descriptor instead.
 func (*ReportRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{33}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ReportRequest) GetAfter() uint64 {
@@ -2772,7 +2849,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[34]
+	mi := &file_internal_kvpb_range_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2784,7 +2861,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[34]
+	mi := &file_internal_kvpb_range_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2797,7 +2874,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{34}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ReportResponse) GetVersion() uint64 {
@@ -2859,7 +2936,7 @@ type RangeReport struct {
 
 func (x *RangeReport) Reset() {
 	*x = RangeReport{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[35]
+	mi := &file_internal_kvpb_range_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2871,7 +2948,7 @@ func (x *RangeReport) String() string {
 func (*RangeReport) ProtoMessage() {}
 
 func (x *RangeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[35]
+	mi := &file_internal_kvpb_range_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2884,7 +2961,7 @@ func (x *RangeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeReport.ProtoReflect.Descriptor instead.
 func (*RangeReport) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{35}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RangeReport) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2966,7 +3043,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[36]
+	mi := &file_internal_kvpb_range_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2978,7 +3055,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[36]
+	mi := &file_internal_kvpb_range_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2991,7 +3068,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{36}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ChangesRequest) GetKeyspaceId() uint64 {
@@ -3098,7 +3175,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[37]
+	mi := &file_internal_kvpb_range_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3110,7 +3187,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[37]
+	mi := &file_internal_kvpb_range_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3123,7 +3200,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{37}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ChangesResponse) GetStart() []byte {
@@ -3217,7 +3294,7 @@ type QueryLeasesRequest struct {
 
 func (x *QueryLeasesRequest) Reset() {
 	*x = QueryLeasesRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[38]
+	mi := &file_internal_kvpb_range_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3229,7 +3306,7 @@ func (x *QueryLeasesRequest) String() string {
 func (*QueryLeasesRequest) ProtoMessage() {}
 
 func (x *QueryLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[38]
+	mi := &file_internal_kvpb_range_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3242,7 +3319,7 @@ func (x *QueryLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryLeasesRequest.ProtoReflect.Descriptor instead.
 func (*QueryLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{38}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *QueryLeasesRequest) GetKeyspaceId() uint64 {
@@ -3336,7 +3413,7 @@ type QueryLeasesResponse struct {
 
 func (x *QueryLeasesResponse) Reset() {
 	*x = QueryLeasesResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[39]
+	mi := &file_internal_kvpb_range_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3348,7 +3425,7 @@ func (x *QueryLeasesResponse) String() string {
 func (*QueryLeasesResponse) ProtoMessage() {}
 
 func (x *QueryLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[39]
+	mi := &file_internal_kvpb_range_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3361,7 +3438,7 @@ func (x *QueryLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryLeasesResponse.ProtoReflect.Descriptor instead.
 func (*QueryLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{39}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *QueryLeasesResponse) GetKeptTtl() []int64 {
@@ -3452,7 +3529,7 @@ type LeaseAttachments struct {
 
 func (x *LeaseAttachments) Reset() {
 	*x = LeaseAttachments{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[40]
+	mi := &file_internal_kvpb_range_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3464,7 +3541,7 @@ func (x *LeaseAttachments) String() string {
 func (*LeaseAttachments) ProtoMessage() {}
 
 func (x *LeaseAttachments) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[40]
+	mi := &file_internal_kvpb_range_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3477,7 +3554,7 @@ func (x *LeaseAttachments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachments.ProtoReflect.Descriptor instead.
 func (*LeaseAttachments) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{40}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LeaseAttachments) GetLeases() []*LeaseRecord {
@@ -3493,7 +3570,7 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\n" +
 	"\x19internal/kvpb/range.proto\x12\x0ecairn.range.v1\x1a\x1binternal/kvpb/command.proto\x1a\x15api/metapb/meta.proto\"D\n" +
 	"\tRaftFrame\x127\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1b.cairn.range.v1.RaftMessageR\bmessages\"\xf9\x01\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1b.cairn.range.v1.RaftMessageR\bmessages\"\xae\x02\n" +
 	"\vRaftMessage\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12!\n" +
 	"\ffrom_replica\x18\x02 \x01(\x04R\vfromReplica\x12\x1d\n" +
@@ -3501,7 +3578,12 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"to_replica\x18\x03 \x01(\x04R\ttoReplica\x12\x12\n" +
 	"\x04raft\x18\x04 \x01(\fR\x04raft\x124\n" +
 	"\x17too_old_next_replica_id\x18\x05 \x01(\x04R\x13tooOldNextReplicaId\x12C\n" +
-	"\rfortification\x18\x06 \x01(\v2\x1d.cairn.range.v1.FortificationR\rfortification\"\xca\x01\n" +
+	"\rfortification\x18\x06 \x01(\v2\x1d.cairn.range.v1.FortificationR\rfortification\x123\n" +
+	"\x06commit\x18\a \x01(\v2\x1b.cairn.range.v1.KnownCommitR\x06commit\"R\n" +
+	"\vKnownCommit\x12\x12\n" +
+	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x14\n" +
+	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x19\n" +
+	"\blog_term\x18\x03 \x01(\x04R\alogTerm\"\xca\x01\n" +
 	"\rFortification\x125\n" +
 	"\x04kind\x18\x01 \x01(\x0e2!.cairn.range.v1.FortificationKindR\x04kind\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12 \n" +
@@ -3530,11 +3612,12 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x16\n" +
 	"\x06binary\x18\x03 \x01(\tR\x06binary\x121\n" +
 	"\x06record\x18\x04 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\x12+\n" +
-	"\x04load\x18\x05 \x01(\v2\x17.cairn.meta.v1.NodeLoadR\x04load\"k\n" +
+	"\x04load\x18\x05 \x01(\v2\x17.cairn.meta.v1.NodeLoadR\x04load\"\x81\x01\n" +
 	"\x0eSupportRequest\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\x04R\vincarnation\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12%\n" +
-	"\x0eduration_nanos\x18\x03 \x01(\x04R\rdurationNanos\"\x91\x01\n" +
+	"\x0eduration_nanos\x18\x03 \x01(\x04R\rdurationNanos\x12\x14\n" +
+	"\x05stamp\x18\x04 \x01(\x04R\x05stamp\"\x91\x01\n" +
 	"\rSupportAnswer\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\x04R\vincarnation\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12+\n" +
@@ -3826,100 +3909,102 @@ func file_internal_kvpb_range_proto_rawDescGZIP() []byte {
 }
 
 var file_internal_kvpb_range_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_internal_kvpb_range_proto_goTypes = []any{
 	(FortificationKind)(0),         // 0: cairn.range.v1.FortificationKind
 	(RequestKind)(0),               // 1: cairn.range.v1.RequestKind
 	(ErrorCode)(0),                 // 2: cairn.range.v1.ErrorCode
 	(*RaftFrame)(nil),              // 3: cairn.range.v1.RaftFrame
 	(*RaftMessage)(nil),            // 4: cairn.range.v1.RaftMessage
-	(*Fortification)(nil),          // 5: cairn.range.v1.Fortification
-	(*SupportFrame)(nil),           // 6: cairn.range.v1.SupportFrame
-	(*Gossip)(nil),                 // 7: cairn.range.v1.Gossip
-	(*GossipVersion)(nil),          // 8: cairn.range.v1.GossipVersion
-	(*GossipEntry)(nil),            // 9: cairn.range.v1.GossipEntry
-	(*SupportRequest)(nil),         // 10: cairn.range.v1.SupportRequest
-	(*SupportAnswer)(nil),          // 11: cairn.range.v1.SupportAnswer
-	(*RequestFrame)(nil),           // 12: cairn.range.v1.RequestFrame
-	(*Request)(nil),                // 13: cairn.range.v1.Request
-	(*BarrierID)(nil),              // 14: cairn.range.v1.BarrierID
-	(*BlockWritesRequest)(nil),     // 15: cairn.range.v1.BlockWritesRequest
-	(*BlockWritesResponse)(nil),    // 16: cairn.range.v1.BlockWritesResponse
-	(*UnblockWritesRequest)(nil),   // 17: cairn.range.v1.UnblockWritesRequest
-	(*PageRequest)(nil),            // 18: cairn.range.v1.PageRequest
-	(*ResponseFrame)(nil),          // 19: cairn.range.v1.ResponseFrame
-	(*Response)(nil),               // 20: cairn.range.v1.Response
-	(*ChecksumRequest)(nil),        // 21: cairn.range.v1.ChecksumRequest
-	(*ChecksumResponse)(nil),       // 22: cairn.range.v1.ChecksumResponse
-	(*VersionPosition)(nil),        // 23: cairn.range.v1.VersionPosition
-	(*Error)(nil),                  // 24: cairn.range.v1.Error
-	(*SnapshotMessage)(nil),        // 25: cairn.range.v1.SnapshotMessage
-	(*SnapshotOffer)(nil),          // 26: cairn.range.v1.SnapshotOffer
-	(*SnapshotFile)(nil),           // 27: cairn.range.v1.SnapshotFile
-	(*SnapshotResume)(nil),         // 28: cairn.range.v1.SnapshotResume
-	(*SnapshotChunk)(nil),          // 29: cairn.range.v1.SnapshotChunk
-	(*SnapshotAck)(nil),            // 30: cairn.range.v1.SnapshotAck
-	(*SnapshotDone)(nil),           // 31: cairn.range.v1.SnapshotDone
-	(*Assignment)(nil),             // 32: cairn.range.v1.Assignment
-	(*AssignResponse)(nil),         // 33: cairn.range.v1.AssignResponse
-	(*ReserveRequest)(nil),         // 34: cairn.range.v1.ReserveRequest
-	(*ReserveResponse)(nil),        // 35: cairn.range.v1.ReserveResponse
-	(*ReportRequest)(nil),          // 36: cairn.range.v1.ReportRequest
-	(*ReportResponse)(nil),         // 37: cairn.range.v1.ReportResponse
-	(*RangeReport)(nil),            // 38: cairn.range.v1.RangeReport
-	(*ChangesRequest)(nil),         // 39: cairn.range.v1.ChangesRequest
-	(*ChangesResponse)(nil),        // 40: cairn.range.v1.ChangesResponse
-	(*QueryLeasesRequest)(nil),     // 41: cairn.range.v1.QueryLeasesRequest
-	(*QueryLeasesResponse)(nil),    // 42: cairn.range.v1.QueryLeasesResponse
-	(*LeaseAttachments)(nil),       // 43: cairn.range.v1.LeaseAttachments
-	(*metapb.NodeRecord)(nil),      // 44: cairn.meta.v1.NodeRecord
-	(*metapb.NodeLoad)(nil),        // 45: cairn.meta.v1.NodeLoad
-	(*metapb.RangeDescriptor)(nil), // 46: cairn.meta.v1.RangeDescriptor
-	(*LeaseRecord)(nil),            // 47: cairn.kv.v1.LeaseRecord
+	(*KnownCommit)(nil),            // 5: cairn.range.v1.KnownCommit
+	(*Fortification)(nil),          // 6: cairn.range.v1.Fortification
+	(*SupportFrame)(nil),           // 7: cairn.range.v1.SupportFrame
+	(*Gossip)(nil),                 // 8: cairn.range.v1.Gossip
+	(*GossipVersion)(nil),          // 9: cairn.range.v1.GossipVersion
+	(*GossipEntry)(nil),            // 10: cairn.range.v1.GossipEntry
+	(*SupportRequest)(nil),         // 11: cairn.range.v1.SupportRequest
+	(*SupportAnswer)(nil),          // 12: cairn.range.v1.SupportAnswer
+	(*RequestFrame)(nil),           // 13: cairn.range.v1.RequestFrame
+	(*Request)(nil),                // 14: cairn.range.v1.Request
+	(*BarrierID)(nil),              // 15: cairn.range.v1.BarrierID
+	(*BlockWritesRequest)(nil),     // 16: cairn.range.v1.BlockWritesRequest
+	(*BlockWritesResponse)(nil),    // 17: cairn.range.v1.BlockWritesResponse
+	(*UnblockWritesRequest)(nil),   // 18: cairn.range.v1.UnblockWritesRequest
+	(*PageRequest)(nil),            // 19: cairn.range.v1.PageRequest
+	(*ResponseFrame)(nil),          // 20: cairn.range.v1.ResponseFrame
+	(*Response)(nil),               // 21: cairn.range.v1.Response
+	(*ChecksumRequest)(nil),        // 22: cairn.range.v1.ChecksumRequest
+	(*ChecksumResponse)(nil),       // 23: cairn.range.v1.ChecksumResponse
+	(*VersionPosition)(nil),        // 24: cairn.range.v1.VersionPosition
+	(*Error)(nil),                  // 25: cairn.range.v1.Error
+	(*SnapshotMessage)(nil),        // 26: cairn.range.v1.SnapshotMessage
+	(*SnapshotOffer)(nil),          // 27: cairn.range.v1.SnapshotOffer
+	(*SnapshotFile)(nil),           // 28: cairn.range.v1.SnapshotFile
+	(*SnapshotResume)(nil),         // 29: cairn.range.v1.SnapshotResume
+	(*SnapshotChunk)(nil),          // 30: cairn.range.v1.SnapshotChunk
+	(*SnapshotAck)(nil),            // 31: cairn.range.v1.SnapshotAck
+	(*SnapshotDone)(nil),           // 32: cairn.range.v1.SnapshotDone
+	(*Assignment)(nil),             // 33: cairn.range.v1.Assignment
+	(*AssignResponse)(nil),         // 34: cairn.range.v1.AssignResponse
+	(*ReserveRequest)(nil),         // 35: cairn.range.v1.ReserveRequest
+	(*ReserveResponse)(nil),        // 36: cairn.range.v1.ReserveResponse
+	(*ReportRequest)(nil),          // 37: cairn.range.v1.ReportRequest
+	(*ReportResponse)(nil),         // 38: cairn.range.v1.ReportResponse
+	(*RangeReport)(nil),            // 39: cairn.range.v1.RangeReport
+	(*ChangesRequest)(nil),         // 40: cairn.range.v1.ChangesRequest
+	(*ChangesResponse)(nil),        // 41: cairn.range.v1.ChangesResponse
+	(*QueryLeasesRequest)(nil),     // 42: cairn.range.v1.QueryLeasesRequest
+	(*QueryLeasesResponse)(nil),    // 43: cairn.range.v1.QueryLeasesResponse
+	(*LeaseAttachments)(nil),       // 44: cairn.range.v1.LeaseAttachments
+	(*metapb.NodeRecord)(nil),      // 45: cairn.meta.v1.NodeRecord
+	(*metapb.NodeLoad)(nil),        // 46: cairn.meta.v1.NodeLoad
+	(*metapb.RangeDescriptor)(nil), // 47: cairn.meta.v1.RangeDescriptor
+	(*LeaseRecord)(nil),            // 48: cairn.kv.v1.LeaseRecord
 }
 var file_internal_kvpb_range_proto_depIdxs = []int32{
 	4,  // 0: cairn.range.v1.RaftFrame.messages:type_name -> cairn.range.v1.RaftMessage
-	5,  // 1: cairn.range.v1.RaftMessage.fortification:type_name -> cairn.range.v1.Fortification
-	0,  // 2: cairn.range.v1.Fortification.kind:type_name -> cairn.range.v1.FortificationKind
-	10, // 3: cairn.range.v1.SupportFrame.request:type_name -> cairn.range.v1.SupportRequest
-	11, // 4: cairn.range.v1.SupportFrame.answer:type_name -> cairn.range.v1.SupportAnswer
-	7,  // 5: cairn.range.v1.SupportFrame.gossip:type_name -> cairn.range.v1.Gossip
-	9,  // 6: cairn.range.v1.Gossip.entries:type_name -> cairn.range.v1.GossipEntry
-	8,  // 7: cairn.range.v1.Gossip.digest:type_name -> cairn.range.v1.GossipVersion
-	8,  // 8: cairn.range.v1.GossipEntry.version:type_name -> cairn.range.v1.GossipVersion
-	44, // 9: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
-	45, // 10: cairn.range.v1.GossipEntry.load:type_name -> cairn.meta.v1.NodeLoad
-	13, // 11: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
-	1,  // 12: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
-	14, // 13: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	46, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	14, // 15: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	20, // 16: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
-	24, // 17: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
-	23, // 18: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
-	23, // 19: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
-	46, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	23, // 21: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
-	2,  // 22: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
-	46, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	26, // 24: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
-	28, // 25: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
-	29, // 26: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
-	30, // 27: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
-	31, // 28: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
-	27, // 29: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
-	46, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
-	46, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	38, // 32: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
-	46, // 33: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 34: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	43, // 35: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
-	47, // 36: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
-	37, // [37:37] is the sub-list for method output_type
-	37, // [37:37] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	6,  // 1: cairn.range.v1.RaftMessage.fortification:type_name -> cairn.range.v1.Fortification
+	5,  // 2: cairn.range.v1.RaftMessage.commit:type_name -> cairn.range.v1.KnownCommit
+	0,  // 3: cairn.range.v1.Fortification.kind:type_name -> cairn.range.v1.FortificationKind
+	11, // 4: cairn.range.v1.SupportFrame.request:type_name -> cairn.range.v1.SupportRequest
+	12, // 5: cairn.range.v1.SupportFrame.answer:type_name -> cairn.range.v1.SupportAnswer
+	8,  // 6: cairn.range.v1.SupportFrame.gossip:type_name -> cairn.range.v1.Gossip
+	10, // 7: cairn.range.v1.Gossip.entries:type_name -> cairn.range.v1.GossipEntry
+	9,  // 8: cairn.range.v1.Gossip.digest:type_name -> cairn.range.v1.GossipVersion
+	9,  // 9: cairn.range.v1.GossipEntry.version:type_name -> cairn.range.v1.GossipVersion
+	45, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
+	46, // 11: cairn.range.v1.GossipEntry.load:type_name -> cairn.meta.v1.NodeLoad
+	14, // 12: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
+	1,  // 13: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
+	15, // 14: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
+	47, // 15: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	15, // 16: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
+	21, // 17: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
+	25, // 18: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
+	24, // 19: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
+	24, // 20: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
+	47, // 21: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	24, // 22: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
+	2,  // 23: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
+	47, // 24: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	27, // 25: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
+	29, // 26: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
+	30, // 27: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
+	31, // 28: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
+	32, // 29: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
+	28, // 30: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
+	47, // 31: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 32: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	39, // 33: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
+	47, // 34: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 35: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	44, // 36: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
+	48, // 37: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
+	38, // [38:38] is the sub-list for method output_type
+	38, // [38:38] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_range_proto_init() }
@@ -3928,7 +4013,7 @@ func file_internal_kvpb_range_proto_init() {
 		return
 	}
 	file_internal_kvpb_command_proto_init()
-	file_internal_kvpb_range_proto_msgTypes[22].OneofWrappers = []any{
+	file_internal_kvpb_range_proto_msgTypes[23].OneofWrappers = []any{
 		(*SnapshotMessage_Offer)(nil),
 		(*SnapshotMessage_Resume)(nil),
 		(*SnapshotMessage_Chunk)(nil),
@@ -3941,7 +4026,7 @@ func file_internal_kvpb_range_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_kvpb_range_proto_rawDesc), len(file_internal_kvpb_range_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   41,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1833,6 +1833,7 @@ type ReadPositionResponse struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Position        *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
 	UpstreamRunning bool                   `protobuf:"varint,2,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"` // the copy follows a foreign primary, and that primary answers
+	ServingEpoch    uint64                 `protobuf:"varint,3,opt,name=serving_epoch,json=servingEpoch,proto3" json:"serving_epoch,omitempty"`          // the epoch at which the copy serves clients, or 0
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1879,6 +1880,13 @@ func (x *ReadPositionResponse) GetUpstreamRunning() bool {
 		return x.UpstreamRunning
 	}
 	return false
+}
+
+func (x *ReadPositionResponse) GetServingEpoch() uint64 {
+	if x != nil {
+		return x.ServingEpoch
+	}
+	return 0
 }
 
 type Obstacle struct {
@@ -2025,6 +2033,7 @@ type FenceResponse struct {
 	Heard           *metapb.ShardPosition  `protobuf:"bytes,4,opt,name=heard,proto3" json:"heard,omitempty"`                                               // latest position of its leader that the copy knows
 	LeadDelayMicros int64                  `protobuf:"varint,5,opt,name=lead_delay_micros,json=leadDelayMicros,proto3" json:"lead_delay_micros,omitempty"` // estimate of the time that the copy needs before it can serve
 	Failure         string                 `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`                                           // why the storage has not answered, if an operator has accepted a loss; the other fields are unset
+	RolledBack      bool                   `protobuf:"varint,7,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`                  // the copy may lack writes that it has acknowledged
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2099,6 +2108,13 @@ func (x *FenceResponse) GetFailure() string {
 		return x.Failure
 	}
 	return ""
+}
+
+func (x *FenceResponse) GetRolledBack() bool {
+	if x != nil {
+		return x.RolledBack
+	}
+	return false
 }
 
 type ReplaceRequest struct {
@@ -2319,10 +2335,11 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x19RequireCapabilityResponse\"F\n" +
 	"\x13ReadPositionRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
-	"\x05shard\x18\x02 \x01(\rR\x05shard\"{\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\"\xa0\x01\n" +
 	"\x14ReadPositionResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12)\n" +
-	"\x10upstream_running\x18\x02 \x01(\bR\x0fupstreamRunning\"\\\n" +
+	"\x10upstream_running\x18\x02 \x01(\bR\x0fupstreamRunning\x12#\n" +
+	"\rserving_epoch\x18\x03 \x01(\x04R\fservingEpoch\"\\\n" +
 	"\bObstacle\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
@@ -2334,14 +2351,16 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
 	"\alineage\x18\x04 \x01(\x04R\alineage\x12\x14\n" +
-	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xf3\x01\n" +
+	"\x05shard\x18\x05 \x01(\rR\x05shard\"\x94\x02\n" +
 	"\rFenceResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
 	"\ahistory\x18\x03 \x01(\x04R\ahistory\x122\n" +
 	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard\x12*\n" +
 	"\x11lead_delay_micros\x18\x05 \x01(\x03R\x0fleadDelayMicros\x12\x18\n" +
-	"\afailure\x18\x06 \x01(\tR\afailure\"\x88\x01\n" +
+	"\afailure\x18\x06 \x01(\tR\afailure\x12\x1f\n" +
+	"\vrolled_back\x18\a \x01(\bR\n" +
+	"rolledBack\"\x88\x01\n" +
 	"\x0eReplaceRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +

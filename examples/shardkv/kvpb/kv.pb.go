@@ -1005,6 +1005,7 @@ type Meta struct {
 	Lineage       uint64                 `protobuf:"varint,11,opt,name=lineage,proto3" json:"lineage,omitempty"`  // see shard.Lineage
 	Extents       []*Extent              `protobuf:"bytes,12,rep,name=extents,proto3" json:"extents,omitempty"`   // replaces `slot` if the shard owns a span of keys
 	Incoming      *Extent                `protobuf:"bytes,13,opt,name=incoming,proto3" json:"incoming,omitempty"` // with `extents`: the items of an incomplete snapshot
+	Stamp         uint64                 `protobuf:"fixed64,14,opt,name=stamp,proto3" json:"stamp,omitempty"`     // see shard.Stamp
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1128,6 +1129,13 @@ func (x *Meta) GetIncoming() *Extent {
 		return x.Incoming
 	}
 	return nil
+}
+
+func (x *Meta) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
 }
 
 // Extent is a span of items that are stored under a common prefix.
@@ -1270,7 +1278,7 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\x05items\x18\x01 \x03(\fR\x05items\x12\x1a\n" +
 	"\bchecksum\x18\x02 \x01(\aR\bchecksum\x12\x1c\n" +
 	"\tthrottled\x18\x03 \x01(\bR\tthrottled\x12$\n" +
-	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xa4\x03\n" +
+	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xba\x03\n" +
 	"\x04Meta\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x16\n" +
 	"\x06exists\x18\x02 \x01(\bR\x06exists\x12*\n" +
@@ -1285,7 +1293,8 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	" \x01(\v2\x14.shardkv.v1.PositionR\x05floor\x12\x18\n" +
 	"\alineage\x18\v \x01(\x04R\alineage\x12,\n" +
 	"\aextents\x18\f \x03(\v2\x12.shardkv.v1.ExtentR\aextents\x12.\n" +
-	"\bincoming\x18\r \x01(\v2\x12.shardkv.v1.ExtentR\bincoming\"H\n" +
+	"\bincoming\x18\r \x01(\v2\x12.shardkv.v1.ExtentR\bincoming\x12\x14\n" +
+	"\x05stamp\x18\x0e \x01(\x06R\x05stamp\"H\n" +
 	"\x06Extent\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
