@@ -17,6 +17,9 @@ import (
 // node of a removed replica keeps that entry beside the tombstone, and refuses pre-votes with it. A candidate whose
 // election fails commits the entry before it campaigns again. A node of version 0.3 sees an ordinary answer.
 //
+// A replica may also be destroyed by a notice of its removal, before it has heard that the entry is committed. So the
+// notice names a committed entry too. Otherwise that knowledge would be lost together with the notice's sender.
+//
 // The index and the term of the entry identify the whole log up to it, but they do not suffice. The entry may have been
 // committed in a later term than its own, and the leader of a term in between may have other entries (Ongaro 2014,
 // figure 3.7). The candidate must refuse that leader from now on, so it must also have reached the sender's term.
@@ -36,6 +39,15 @@ func (g *group) knownCommit() KnownCommit {
 		return KnownCommit{}
 	}
 	return KnownCommit{Replica: g.replica, Term: g.term, Index: index, LogTerm: logTerm}
+}
+
+// lastCommit returns the entry that a removed replica keeps beside its tombstone.
+func (g *group) lastCommit() KnownCommit {
+	own, told := g.knownCommit(), g.removalCommit
+	if told == nil || told.Index <= own.Index {
+		return own
+	}
+	return KnownCommit{Replica: g.replica, Term: max(g.term, told.Term), Index: told.Index, LogTerm: told.LogTerm}
 }
 
 // refuseAsRemoved answers a pre-vote request for a removed replica, whose last known commit is c. It reports whether m

@@ -12,15 +12,18 @@ import (
 )
 
 // The replica on n2 leads the last step of a move from n1 to the last node. Only n1 applies that step, and then n2
-// loses power. With three voters, the others need the vote of n1 as long as n2 is down.
+// loses power. With three voters, the others need the vote of n1 as long as n2 is down. If n1 is cut off, it
+// misses that step, and only n2 applies it, and then notifies n1.
 func TestRangeElectsLeaderAfterOnlyRemovedReplicaAppliedRemoval(t *testing.T) {
 	for name, c := range map[string]struct {
 		nodes        []base.NodeID
 		leaderStarts bool
+		cutOff       bool
 	}{
-		"one voter":    {[]base.NodeID{1, 2}, true},
-		"two voters":   {[]base.NodeID{1, 2, 3}, true},
-		"three voters": {[]base.NodeID{1, 2, 3, 4}, false},
+		"one voter":           {nodes: []base.NodeID{1, 2}, leaderStarts: true},
+		"two voters":          {nodes: []base.NodeID{1, 2, 3}, leaderStarts: true},
+		"three voters":        {nodes: []base.NodeID{1, 2, 3, 4}},
+		"removed by a notice": {nodes: []base.NodeID{1, 2, 3, 4}, cutOff: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w, d := newWorld(1), descriptor(testRange, c.nodes...)
@@ -38,15 +41,20 @@ func TestRangeElectsLeaderAfterOnlyRemovedReplicaAppliedRemoval(t *testing.T) {
 			w.run(3 * TickInterval)
 
 			for _, n := range w.sorted()[1:] {
-				n.holdApply = true
+				n.holdApply = n != leader || !c.cutOff
 			}
 			step := leaveJoint(d)
 			data, err := proto.Marshal(step.next)
 			if err != nil {
 				t.Fatal(err)
 			}
+			w.cut = map[[2]base.NodeID]bool{{2, 1}: c.cutOff}
 			w.propose(leader, testRange, string(data), step.confChange)
 			w.run(3 * TickInterval)
+			if c.cutOff {
+				clear(w.cut)
+				w.run(10 * time.Second) // n1 campaigns, and n2 answers with the notice
+			}
 			if w.nodes[1].disk.tombstones[testRange] == 0 {
 				t.Fatalf("the replica on n1 was not destroyed\n%s", w.states())
 			}

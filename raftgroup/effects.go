@@ -52,6 +52,8 @@ type Message struct {
 	// the receiving node whose IDs are below this number. The receiver destroys itself and keeps the number as its
 	// tombstone.
 	StaleReplica base.ReplicaID
+	// Commit may accompany StaleReplica. It is an entry at or after the removal (commit.go).
+	Commit *KnownCommit
 	// Fortify, if not nil, is sent instead of a Raft message. It concerns the leader's lease.
 	Fortify *FortifyMessage
 }

@@ -224,9 +224,9 @@ func (l *Loop) onFortifyGrant(g *group, m *Message) {
 	f := Fortification{m.FromNode, m.Fortify.Token}
 	switch {
 	case g == nil || g.replica != m.ToReplica || g.role != raft.StateLeader || g.term != m.Fortify.Term:
-		l.enqueueRelease(m.Range, m.ToReplica, m.FromReplica, f, m.Fortify.Term, 0 /* staleReplica */)
+		l.enqueueRelease(m.Range, m.ToReplica, m.FromReplica, f, m.Fortify.Term, removalNotice{})
 	case wasRemoved(g.log.desc, m.FromReplica):
-		l.enqueueRelease(m.Range, m.ToReplica, m.FromReplica, f, g.term, tombstoneFor(g.log.desc, m.FromNode))
+		l.enqueueRelease(m.Range, m.ToReplica, m.FromReplica, f, g.term, g.noticeFor(g.log.desc, m.FromNode))
 	default:
 		l.recordFortification(g, m)
 	}

@@ -41,6 +41,7 @@ type group struct {
 	noPriorPromises bool         // created by this process, so no earlier process made promises for the replica
 	failedElections int          // consecutive campaigns after which no leader was known
 	peerCommit      KnownCommit  // the latest entry that the answer to a pre-vote has named
+	removalCommit   *KnownCommit // the entry that a notice of this replica's removal has named, or nil
 	campaigning     bool         // counted in Loop.candidates
 	queued          bool         // in Loop.campaignQueue
 	leading         bool         // role == StateLeader as of the last onRoleChanged

@@ -87,7 +87,7 @@ func (l *Loop) endLease(g *group, term uint64) {
 	}
 	l.endLending(g)
 	for _, id := range slices.Sorted(maps.Keys(g.lease.asked)) {
-		l.enqueueRelease(g.id, g.replica, id, l.possibleFortification(g, id), term, 0 /* staleReplica */)
+		l.enqueueRelease(g.id, g.replica, id, l.possibleFortification(g, id), term, removalNotice{})
 	}
 	l.revokeLeaseView(g)
 	g.lease = lease{}

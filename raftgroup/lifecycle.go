@@ -80,6 +80,7 @@ func (l *Loop) receive(m *Message) {
 		// still need its data, and destroys the replica when applying the merge (subsume.go).
 		awaitsMerge := m.StaleReplica == MergedTombstone && m.FromNode != l.cfg.Node && g != nil && g.log.desc != nil
 		if g != nil && g.replica == m.ToReplica && g.replica < m.StaleReplica && !awaitsMerge {
+			g.removalCommit = m.Commit
 			l.destroy(g, m.StaleReplica, "removed from the range, according to "+m.FromNode.String())
 		}
 		return
@@ -181,7 +182,7 @@ func (l *Loop) rejectIfSenderRemoved(g *group, m *Message) bool {
 	}
 	l.effects.Messages = append(l.effects.Messages, Message{
 		Range: m.Range, FromNode: l.cfg.Node, ToNode: m.FromNode, FromReplica: g.replica, ToReplica: m.FromReplica,
-		StaleReplica: tombstoneFor(g.log.desc, m.FromNode),
+		StaleReplica: tombstoneFor(g.log.desc, m.FromNode), Commit: new(g.knownCommit()),
 	})
 	return true
 }
@@ -279,7 +280,7 @@ func (l *Loop) destroy(g *group, tombstone base.ReplicaID, why string) {
 	l.endLease(g, g.term)
 	l.failBarriers(g, &base.RangeMoved{Range: g.id})
 	write := Append{Range: g.id, Destroy: tombstone}
-	if c := g.knownCommit(); c.Index != 0 && tombstone != MergedTombstone {
+	if c := g.lastCommit(); c.Index != 0 && tombstone != MergedTombstone {
 		write.LastCommit = &c
 	}
 	l.effects.Appends = append(l.effects.Appends, write)

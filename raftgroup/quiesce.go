@@ -179,7 +179,7 @@ func (l *Loop) releaseRemoved(g *group, d *metapb.RangeDescriptor) {
 	for _, id := range slices.Sorted(maps.Keys(g.lease.asked)) {
 		if wasRemoved(d, id) {
 			f := l.possibleFortification(g, id)
-			l.enqueueRelease(g.id, g.replica, id, f, g.term, tombstoneFor(d, f.Node))
+			l.enqueueRelease(g.id, g.replica, id, f, g.term, g.noticeFor(d, f.Node))
 			delete(g.lease.fortifications, id)
 			delete(g.lease.asked, id)
 		}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
@@ -22,11 +23,22 @@ type releaseKey struct {
 }
 
 type pendingRelease struct {
-	from         base.ReplicaID
-	term         uint64
-	staleReplica base.ReplicaID // sent as Message.StaleReplica; 0 unless the follower was removed
-	nextSend     base.Instant
-	backoff      time.Duration
+	from     base.ReplicaID
+	term     uint64
+	removal  removalNotice // zero unless the follower was removed
+	nextSend base.Instant
+	backoff  time.Duration
+}
+
+// removalNotice is sent as Message.StaleReplica and Message.Commit.
+type removalNotice struct {
+	staleReplica base.ReplicaID
+	commit       *KnownCommit
+}
+
+// noticeFor returns the notice for a removed replica on a node. d is a descriptor that this replica has applied.
+func (g *group) noticeFor(d *metapb.RangeDescriptor, node base.NodeID) removalNotice {
+	return removalNotice{tombstoneFor(d, node), new(g.knownCommit())}
 }
 
 // Backoff between sends of a release. It starts at the time that a response should take at most, and then doubles.
@@ -37,20 +49,23 @@ const (
 
 // enqueueRelease schedules a message that releases a follower from its promise.
 func (l *Loop) enqueueRelease(
-	id base.RangeID, from, to base.ReplicaID, f Fortification, term uint64, staleReplica base.ReplicaID,
+	id base.RangeID, from, to base.ReplicaID, f Fortification, term uint64, removal removalNotice,
 ) {
 	if f.Node == 0 || f.Token == (support.Token{}) {
 		return
 	}
 	k := releaseKey{id, to, f.Node}
-	o := &pendingRelease{from: from, term: term, staleReplica: staleReplica, nextSend: l.now, backoff: minReleaseRetry}
+	o := &pendingRelease{from: from, term: term, removal: removal, nextSend: l.now, backoff: minReleaseRetry}
 	// While the lease is lent, the follower must keep its promise (lent.go). A removed replica need not, because its
 	// vote does not count.
-	if staleReplica == 0 {
+	if removal.staleReplica == 0 {
 		o.nextSend = max(l.now, l.cfg.Supports.LentUntil(id))
 	}
 	if old := l.releases[k]; old != nil {
-		o.term, o.staleReplica = max(o.term, old.term), max(o.staleReplica, old.staleReplica)
+		o.term = max(o.term, old.term)
+		if old.removal.staleReplica > removal.staleReplica {
+			o.removal = old.removal
+		}
 	}
 	l.releases[k] = o
 	l.nextReleaseAt = l.now
@@ -78,7 +93,8 @@ func (l *Loop) sendReleases() {
 				ToNode:       k.node,
 				FromReplica:  o.from,
 				ToReplica:    k.replica,
-				StaleReplica: o.staleReplica,
+				StaleReplica: o.removal.staleReplica,
+				Commit:       o.removal.commit,
 				Fortify:      &FortifyMessage{Kind: FortifyRelease, Term: o.term},
 			})
 			o.nextSend = l.now.Add(o.backoff)

@@ -23,6 +23,7 @@ const (
 	fieldRaft          = 4
 	fieldStaleReplica  = 5
 	fieldFortification = 6
+	fieldCommit        = 7
 )
 
 // appendRaftMessage appends m to the frame. It fails if an entry was damaged on this node. Followers would refuse that
@@ -52,6 +53,15 @@ func appendRaftMessage(frame []byte, m *raftgroup.Message) ([]byte, error) {
 		}
 		size += protowire.SizeTag(fieldFortification) + protowire.SizeBytes(len(encodedFortify))
 	}
+	var encodedCommit []byte
+	if c := m.Commit; c != nil {
+		var err error
+		encodedCommit, err = proto.Marshal(&kvpb.KnownCommit{Term: c.Term, Index: c.Index, LogTerm: c.LogTerm})
+		if err != nil {
+			return nil, err
+		}
+		size += protowire.SizeTag(fieldCommit) + protowire.SizeBytes(len(encodedCommit))
+	}
 	frame = protowire.AppendTag(frame, fieldMessages, protowire.BytesType)
 	frame = protowire.AppendVarint(frame, uint64(size))
 	frame = appendUint(frame, fieldRange, uint64(m.Range))
@@ -72,6 +82,10 @@ func appendRaftMessage(frame []byte, m *raftgroup.Message) ([]byte, error) {
 	if m.Fortify != nil {
 		frame = protowire.AppendTag(frame, fieldFortification, protowire.BytesType)
 		frame = protowire.AppendBytes(frame, encodedFortify)
+	}
+	if m.Commit != nil {
+		frame = protowire.AppendTag(frame, fieldCommit, protowire.BytesType)
+		frame = protowire.AppendBytes(frame, encodedCommit)
 	}
 	return frame, nil
 }
@@ -114,6 +128,9 @@ func decodeRaftFrame(frame []byte, from, to base.NodeID) ([]raftgroup.Message, e
 		}
 		if g.Range == 0 || g.FromReplica == 0 || g.ToReplica == 0 {
 			return nil, fmt.Errorf("raft message from %s: missing range or replica ID", from)
+		}
+		if c := m.Commit; c != nil {
+			g.Commit = &raftgroup.KnownCommit{Replica: g.FromReplica, Term: c.Term, Index: c.Index, LogTerm: c.LogTerm}
 		}
 		if m.Fortification != nil {
 			var err error

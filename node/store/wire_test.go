@@ -2,6 +2,7 @@ package store
 
 import (
 	"bytes"
+	"reflect"
 	"slices"
 	"testing"
 
@@ -39,6 +40,7 @@ func wireMessages() []raftgroup.Message {
 			FromReplica:  1,
 			ToReplica:    2,
 			StaleReplica: 5,
+			Commit:       &raftgroup.KnownCommit{Replica: 1, Term: 7, Index: 300, LogTerm: 6},
 			Fortify:      &raftgroup.FortifyMessage{Kind: raftgroup.FortifyRelease, Term: 7},
 		},
 		{Range: 8, FromReplica: 9, ToReplica: 2, Raft: &raftpb.Message{
@@ -73,6 +75,9 @@ func TestFrameEncodingMatchesProtobuf(t *testing.T) {
 				TokenIncarnation: uint64(f.Token.Incarnation), TokenEpoch: f.Token.Epoch,
 			}
 		}
+		if c := ms[i].Commit; c != nil {
+			m.Commit = &kvpb.KnownCommit{Term: c.Term, Index: c.Index, LogTerm: c.LogTerm}
+		}
 		want.Messages = append(want.Messages, m)
 	}
 	raw, err := proto.MarshalOptions{Deterministic: true}.Marshal(want)
@@ -87,7 +92,7 @@ func TestFrameEncodingMatchesProtobuf(t *testing.T) {
 		w.FromNode, w.ToNode = 3, 4
 		if got[i].Range != w.Range || got[i].FromReplica != w.FromReplica || got[i].ToReplica != w.ToReplica ||
 			got[i].FromNode != 3 || got[i].ToNode != 4 || got[i].StaleReplica != w.StaleReplica ||
-			!proto.Equal(got[i].Raft, w.Raft) ||
+			!proto.Equal(got[i].Raft, w.Raft) || !reflect.DeepEqual(got[i].Commit, w.Commit) ||
 			(got[i].Fortify == nil) != (w.Fortify == nil) || w.Fortify != nil && *got[i].Fortify != *w.Fortify {
 			t.Errorf("message %d: got %+v, want %+v", i, got[i], w)
 		}
