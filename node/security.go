@@ -69,10 +69,10 @@ func (n *Node) openCredentials() (err error) {
 		Registry:  n.registry,
 		OnRemoved: n.onRemoved,
 		// The joiner is created later, but before the node accepts connections.
-		OnMemberCall: func(host string) { n.joiner.OnMemberCall(host) },
-		Now:          func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
-		Earliest:     func() time.Time { return time.UnixMicro(n.clock.ConfirmedMicros()) },
-		Logger:       cfg.Logger,
+		OnMemberCall:  func(host string) { n.joiner.OnMemberCall(host) },
+		Now:           func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
+		ConfirmedTime: func() time.Time { return time.UnixMicro(n.clock.ConfirmedMicros()) },
+		Logger:        cfg.Logger,
 	})
 	if err != nil {
 		return err

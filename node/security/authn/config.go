@@ -77,7 +77,7 @@ type Registry interface {
 	Record(base.NodeID) *metapb.NodeRecord
 }
 
-// Config configures Credentials. All fields but Earliest and OnMemberCall are required.
+// Config configures Credentials. All fields but ConfirmedTime and OnMemberCall are required.
 type Config struct {
 	Options
 	StoreDir string
@@ -94,8 +94,8 @@ type Config struct {
 	// this node is a member. The caller is not authenticated.
 	OnMemberCall func(host string)
 	Now          func() time.Time
-	// Earliest returns a lower bound of the true time, so that a clock that is ahead deletes no record before its
-	// expiry. Default: Now.
-	Earliest func() time.Time
-	Logger   *slog.Logger
+	// ConfirmedTime returns a time that has certainly passed, so that a clock that is ahead deletes no record before
+	// its expiry. It is far in the past while the nodes' clocks confirm nothing. Default: Now.
+	ConfirmedTime func() time.Time
+	Logger        *slog.Logger
 }

@@ -70,8 +70,8 @@ type view struct {
 
 // Open reads the credentials in the store's directory. For a new store that is to be secure, it creates the keys.
 func Open(cfg Config) (*Credentials, error) {
-	if cfg.Earliest == nil {
-		cfg.Earliest = cfg.Now
+	if cfg.ConfirmedTime == nil {
+		cfg.ConfirmedTime = cfg.Now
 	}
 	if cfg.OnMemberCall == nil {
 		cfg.OnMemberCall = func(string) {}

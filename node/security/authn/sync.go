@@ -198,7 +198,7 @@ func (a *Authority) renew(ctx context.Context, r *clusterpb.TrustRecord) error {
 // maintain shares the CA's key with new replicas of `sys`, and deletes expired CAs, revocations, tokens and
 // certificates. It does nothing unless this node holds the key.
 func (a *Authority) maintain(ctx context.Context) error {
-	now := a.creds.cfg.Earliest()
+	now := a.creds.cfg.ConfirmedTime()
 	sweep := now.Sub(a.lastSweep).Abs() > sweepInterval
 	err := a.update(ctx, func(r *clusterpb.TrustRecord, txn *sysrecords.Txn) error {
 		if r.SealedKeys[uint64(a.creds.self())] == nil {
