@@ -96,6 +96,7 @@ func (n *Node) addReplicationParts(m *member) error {
 	space := n.reserve.Space()
 	m.store, err = store.New(store.Config{
 		Engine:          n.disk.Engine,
+		Disk:            n.disk,
 		Node:            self,
 		Incarnation:     n.disk.Incarnation(),
 		Seed:            n.disk.Start().Id,

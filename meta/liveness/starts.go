@@ -2,6 +2,7 @@ package liveness
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
 )
@@ -15,7 +16,20 @@ func AddStart(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
 		ids = append(ids[:len(ids):len(ids)], make([]uint64, min(missing, maxStarts))...)
 	}
 	ids = append(ids[:len(ids):len(ids)], id)
-	return &metapb.Lineage{Count: count + 1, Ids: ids[max(0, len(ids)-maxStarts):]}
+	stamps := []uint64{1}
+	if count == l.GetCount() { // otherwise a version without stamps has run since
+		stamps = slices.Concat(l.GetStamps(), stamps)
+	}
+	return &metapb.Lineage{
+		Count:  count + 1,
+		Ids:    ids[max(0, len(ids)-maxStarts):],
+		Stamps: stamps[max(0, len(stamps)-maxStarts):],
+	}
+}
+
+// IsSameStart reports whether two records describe the same start, whatever their stamps. Either may be nil.
+func IsSameStart(a, b *metapb.Start) bool {
+	return a.GetCount() == b.GetCount() && a.GetId() == b.GetId() && a.GetDeclaredLost() == b.GetDeclaredLost()
 }
 
 // NewestStart returns the newest start of a lineage.
@@ -36,15 +50,21 @@ func RecordedStart(r *metapb.NodeRecord) *metapb.Start {
 	return &metapb.Start{Count: r.GetIncarnation()}
 }
 
-// MissingStart reports that a start of the node happened on another copy of its store.
+// MissingStart reports that a start of the node, or its later part, happened on another copy of its store.
 type MissingStart struct {
 	Start *metapb.Start // recorded by another node
 	Own   *metapb.Start // latest start of the store
+	// LastStamp is set if the store does have the start, but was copied during it. It is the store's last stamp then.
+	LastStamp uint64
 }
 
 func (e *MissingStart) Error() string {
 	if e.Start.DeclaredLost {
 		return "the node was declared lost, and ranges were recovered without it"
+	}
+	if e.LastStamp != 0 {
+		return fmt.Sprintf("the store was copied during start %d, at stamp %d, and the node has continued to stamp %d",
+			e.Start.Count, e.LastStamp, e.Start.Stamp)
 	}
 	return fmt.Sprintf("start %d (id %016x) happened on another copy of the store, whose newest start is %d (id %016x)",
 		e.Start.Count, e.Start.Id, e.Own.Count, e.Own.Id)
@@ -64,8 +84,21 @@ func CheckStarts(l *metapb.Lineage, recorded *metapb.Start) error {
 			return nil
 		}
 		if id := ids[uint64(len(ids))-1-age]; id == 0 || id == recorded.Id {
-			return nil
+			return checkStamp(l, recorded)
 		}
 	}
 	return &MissingStart{Start: recorded, Own: NewestStart(l)}
+}
+
+// checkStamp returns *MissingStart if a start of the lineage has ended at a lower stamp than another node has seen. The
+// latest start has not ended, so its stamp in l means nothing.
+func checkStamp(l *metapb.Lineage, recorded *metapb.Start) error {
+	age := l.Count - recorded.Count
+	if age == 0 || age >= uint64(len(l.Stamps)) {
+		return nil
+	}
+	if last := l.Stamps[uint64(len(l.Stamps))-1-age]; last < recorded.Stamp {
+		return &MissingStart{Start: recorded, Own: NewestStart(l), LastStamp: last}
+	}
+	return nil
 }

@@ -34,6 +34,28 @@ func TestCheckDetectsMissingStarts(t *testing.T) {
 	}
 }
 
+func TestCheckDetectsCopyOfRunningStore(t *testing.T) {
+	l := AddStart(AddStart(nil, 0, 10), 1, 20)
+	l.Stamps[1] = 5
+	l = AddStart(l, 2, 30)
+	downgraded := AddStart(l, 4, 50) // a version without stamps has run in between
+	for name, c := range map[string]struct {
+		lineage  *metapb.Lineage
+		recorded *metapb.Start
+		ok       bool
+	}{
+		"the last stamp":               {l, &metapb.Start{Count: 2, Id: 20, Stamp: 5}, true},
+		"a stamp after the copy":       {l, &metapb.Start{Count: 2, Id: 20, Stamp: 6}, false},
+		"a copy before the first one":  {l, &metapb.Start{Count: 1, Id: 10, Stamp: 2}, false},
+		"the start that is running":    {l, &metapb.Start{Count: 3, Id: 30, Stamp: 9}, true},
+		"a start whose stamp was lost": {downgraded, &metapb.Start{Count: 3, Id: 30, Stamp: 9}, true},
+	} {
+		if err := CheckStarts(c.lineage, c.recorded); (err == nil) != c.ok {
+			t.Errorf("%s: got error %v, want ok=%t", name, err, c.ok)
+		}
+	}
+}
+
 func TestExtendFillsStartsWithoutIDs(t *testing.T) {
 	old := AddStart(nil, 4, 50) // the store was started four times by versions without ids
 	if old.Count != 5 || len(old.Ids) != 1 {

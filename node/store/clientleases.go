@@ -42,4 +42,6 @@ func (s *Store) ClientLeaseClock(id base.RangeID) (*kvpb.LeaseClock, error) {
 }
 
 // AllowsLeaseCheckpoints reports whether the cluster version has reached base.VersionLeaseCheckpoints.
-func (s *Store) AllowsLeaseCheckpoints() bool { return s.allowsCheckpoints.Load() }
+func (s *Store) AllowsLeaseCheckpoints() bool {
+	return !s.ClusterVersion().Less(base.VersionLeaseCheckpoints)
+}

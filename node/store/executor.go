@@ -41,6 +41,7 @@ func (g *goroutineExecutor) start() {
 	g.wg.Go(g.store.runHousekeeping)
 	g.wg.Go(func() { g.store.supports.run(g.store.stopped) })
 	g.wg.Go(g.store.compactor.run)
+	g.wg.Go(g.store.stamps.run)
 	g.wg.Go(func() { g.store.watchdog.run(g.store) })
 }
 

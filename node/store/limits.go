@@ -15,6 +15,9 @@ const (
 	// hungSyncTimeout is how long a single sync may take before the disk counts as stalled, even if other syncs
 	// succeed. It is long, so that a node does not lose its leases because its disk is merely busy.
 	hungSyncTimeout = 5 * time.Second
+	// stampInterval is the least time between two stamps of a store. Each costs one sync. The interval limits the age
+	// of a copy of the store that peers do not recognize.
+	stampInterval = time.Second
 	// maxRoundTrip limits a sample of Store.RoundTrip. A longer delay comes from a pause or a fault, and not from
 	// network latency.
 	maxRoundTrip = 300 * time.Millisecond

@@ -47,6 +47,17 @@ func (s *Store) SetShardCopies(copies ...*metapb.ShardCopy) error {
 	return commitSync(b)
 }
 
+// SetShardCopyNoSync stores the record of a copy. It becomes durable with the store's next stamp, or earlier.
+func (s *Store) SetShardCopyNoSync(c *metapb.ShardCopy) error {
+	b := s.eng.NewBatch()
+	defer b.Close()
+	if err := setProto(b, shardCopyKey(c), c); err != nil {
+		return err
+	}
+	defer s.stamps.onChanged()
+	return b.CommitNoSync()
+}
+
 // DeleteShardCopy deletes the record of a copy. Without sync, the deletion becomes durable with the next record that is
 // stored, or earlier.
 func (s *Store) DeleteShardCopy(c *metapb.ShardCopy, sync bool) error {

@@ -2,7 +2,9 @@ package store
 
 import (
 	"errors"
+	"maps"
 	"math"
+	"slices"
 	"sync"
 
 	"google.golang.org/protobuf/proto"
@@ -20,15 +22,16 @@ import (
 type StartLog struct {
 	eng engine.Engine
 
-	admitting sync.Mutex // held while a start is written; locked before mu
+	admitting sync.Mutex // held while starts are written; locked before mu
 
-	mu   sync.RWMutex
-	seen map[base.NodeID]*metapb.Start // mirrors the disk; about 30 bytes for each node that ever connected
+	mu      sync.RWMutex
+	seen    map[base.NodeID]*metapb.Start // about 30 bytes for each node that ever connected
+	unsaved map[base.NodeID]bool          // the nodes whose stamp is higher than on the disk
 }
 
 // OpenStartLog loads the recorded starts.
 func OpenStartLog(eng engine.Engine) (*StartLog, error) {
-	w := &StartLog{eng: eng, seen: make(map[base.NodeID]*metapb.Start)}
+	w := &StartLog{eng: eng, seen: make(map[base.NodeID]*metapb.Start), unsaved: make(map[base.NodeID]bool)}
 	span := keys.StoreSeenSpan()
 	it, err := eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 	if err != nil {
@@ -66,13 +69,13 @@ func (w *StartLog) Newest(id base.NodeID) *metapb.Start {
 // the node happened on another copy of the store.
 func (w *StartLog) Admit(id base.NodeID, l *metapb.Lineage) error {
 	start := liveness.NewestStart(l)
-	if proto.Equal(w.Newest(id), start) {
+	if liveness.IsSameStart(w.Newest(id), start) {
 		return nil
 	}
 	w.admitting.Lock()
 	defer w.admitting.Unlock()
 	seen := w.Newest(id)
-	if err := liveness.CheckStarts(l, seen); err != nil || proto.Equal(seen, start) {
+	if err := liveness.CheckStarts(l, seen); err != nil || liveness.IsSameStart(seen, start) {
 		return err
 	}
 	b := w.eng.NewBatch()
@@ -87,6 +90,41 @@ func (w *StartLog) Admit(id base.NodeID, l *metapb.Lineage) error {
 	w.seen[id] = start
 	w.mu.Unlock()
 	return nil
+}
+
+// recordStamp records the stamp that the admitted start of a node has sent, in memory. It reports whether the stamp is
+// new.
+func (w *StartLog) recordStamp(id base.NodeID, inc base.Incarnation, stamp uint64) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	seen := w.seen[id]
+	if seen == nil || seen.Count != uint64(inc) || stamp <= seen.Stamp {
+		return false
+	}
+	w.seen[id] = &metapb.Start{Count: seen.Count, Id: seen.Id, Stamp: stamp}
+	w.unsaved[id] = true
+	return true
+}
+
+// saveStamps writes the results of recordStamp. It needs no sync, because an earlier stamp raises no false alarm.
+func (w *StartLog) saveStamps() error {
+	w.admitting.Lock()
+	defer w.admitting.Unlock()
+	w.mu.Lock()
+	ids := slices.Sorted(maps.Keys(w.unsaved))
+	clear(w.unsaved)
+	w.mu.Unlock()
+	if len(ids) == 0 {
+		return nil
+	}
+	b := w.eng.NewBatch()
+	defer b.Close()
+	for _, id := range ids {
+		if err := setProto(b, keys.StoreSeen(id), w.Newest(id)); err != nil {
+			return err
+		}
+	}
+	return b.CommitNoSync()
 }
 
 // DeclareLost records in the store of a stopped node that other nodes are lost permanently. This node then never admits

@@ -33,6 +33,7 @@ var (
 // Config configures a Store. Zero durations and sizes get defaults.
 type Config struct {
 	Engine      engine.Engine
+	Disk        *Disk // on Engine; if nil, peers cannot recognize a copy that was taken while the node ran
 	Node        base.NodeID
 	Incarnation base.Incarnation
 	Seed        uint64 // chosen at random at each start
@@ -128,6 +129,7 @@ type Store struct {
 	compactor    *compactor
 	supports     *supports
 	watchdog     *watchdog
+	stamps       stamps
 	loads        allLoadStats
 	polls        polls
 	bulk         bulkDeletes
@@ -146,12 +148,10 @@ type Store struct {
 	failoverAfter atomic.Pointer[map[base.KeyspaceID]time.Duration]
 	version       atomic.Pointer[base.Version] // see ClusterVersion
 
-	allowsCheckpoints atomic.Bool   // the cluster version has reached base.VersionLeaseCheckpoints
-	allowsChecksums   atomic.Bool   // the cluster version has reached base.VersionEntryChecksums
-	segmentsEmptied   atomic.Int64  // how often a worker has emptied an expired segment
-	inUse             atomic.Bool   // see SetInUse
-	hibernated        atomic.Int64  // replicas hibernated since memory was last released
-	nextID            atomic.Uint64 // source of request IDs; see FirstID
+	segmentsEmptied atomic.Int64  // how often a worker has emptied an expired segment
+	inUse           atomic.Bool   // see SetInUse
+	hibernated      atomic.Int64  // replicas hibernated since memory was last released
+	nextID          atomic.Uint64 // source of request IDs; see FirstID
 
 	// lifecycleMu is held while a replica is created or destroyed: from reading its replica ID and tombstone until the
 	// change is visible. Appliers hold it for splits and merges, workers for other changes. It is locked before mu.
@@ -197,6 +197,7 @@ func New(cfg Config) (*Store, error) {
 	s.SetClusterVersion(cfg.ClusterVersion)
 	s.exec = &goroutineExecutor{store: s}
 	s.quarantine.store = s
+	s.stamps = stamps{store: s, disk: cfg.Disk, wake: make(chan struct{}, 1)}
 	s.snapshots, s.compactor = newSnapshots(s), newCompactor(s)
 	s.bulk = bulkDeletes{store: s, wake: make(chan struct{}, 1), byRange: make(map[base.RangeID]*bulkDeleteStep)}
 	s.txns = unfinishedTxns{byRange: make(map[base.RangeID][]*unfinishedTxn), appeared: make(chan struct{}, 1)}
@@ -219,12 +220,6 @@ func New(cfg Config) (*Store, error) {
 // SetClusterVersion enables the features of a finalized version. The caller must first store the version durably, and
 // pass it in the Config at all later starts.
 func (s *Store) SetClusterVersion(v base.Version) {
-	if !v.Less(base.VersionLeaseCheckpoints) {
-		s.allowsCheckpoints.Store(true)
-	}
-	if !v.Less(base.VersionEntryChecksums) {
-		s.allowsChecksums.Store(true)
-	}
 	if s.ClusterVersion().Less(v) {
 		s.version.Store(&v)
 	}

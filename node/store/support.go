@@ -193,7 +193,10 @@ func (p *supports) pass() (next base.Instant) {
 	}
 	for _, a := range asks {
 		p.send(a.To, &kvpb.SupportFrame{Request: &kvpb.SupportRequest{
-			Incarnation: uint64(a.Request.Incarnation), Seq: a.Request.Seq, DurationNanos: uint64(a.Request.Duration),
+			Incarnation:   uint64(a.Request.Incarnation),
+			Seq:           a.Request.Seq,
+			DurationNanos: uint64(a.Request.Duration),
+			Stamp:         p.store.stamps.own.Load(),
 		}})
 	}
 	if probe {
@@ -257,6 +260,7 @@ func (s *Store) HandleSupport(from base.NodeID, frame []byte) error {
 		return s.observers.Gossip.OnGossip(from, g)
 	}
 	if q := f.GetRequest(); q != nil {
+		s.stamps.onReceived(from, base.Incarnation(q.Incarnation), q.Stamp)
 		return s.supports.onRequest(from, support.Request{
 			Incarnation: base.Incarnation(q.Incarnation), Seq: q.Seq, Duration: time.Duration(q.DurationNanos),
 		})
@@ -387,13 +391,15 @@ func (p *supports) onSynced(began base.Instant, probe bool) {
 			break
 		}
 	}
-	if probe {
-		p.mu.Lock()
-		assert.Debug(p.probing, "two probes of the disk ran at once")
-		p.probing = false
-		p.mu.Unlock()
-		p.signal()
+	if !probe {
+		p.store.stamps.onChanged()
+		return
 	}
+	p.mu.Lock()
+	assert.Debug(p.probing, "two probes of the disk ran at once")
+	p.probing = false
+	p.mu.Unlock()
+	p.signal()
 }
 
 // probe makes a small synced write to check an idle disk.

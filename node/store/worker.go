@@ -71,7 +71,7 @@ func (w *worker) run() {
 // returns the time of the next pass if no event arrives earlier.
 func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	ev, calls := w.mailbox.take()
-	if w.store.allowsChecksums.Load() {
+	if !w.store.ClusterVersion().Less(base.VersionEntryChecksums) {
 		w.loop.EnableChecksums()
 	}
 	eff, err := w.loop.Step(w.store.Now(), ev)
