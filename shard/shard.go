@@ -46,9 +46,10 @@ type Member struct {
 // Copy tells the local copy of a shard what to do. The database may keep it until a later call passes a newer Copy.
 type Copy struct {
 	Group string
-	// GroupID differs if the group is created again under the same name. Nodes that missed the drop still run its old
-	// copies for a while, possibly with the same shard, epoch and replica numbers. So send GroupID with the messages
-	// between copies, and ignore those of another group: else an old copy can acknowledge a write.
+	// GroupID is higher if the group is created again under the same name, and differs in another cluster. Nodes that
+	// missed the drop still run its old copies for a while, possibly with the same shard, epoch and replica numbers. So
+	// send GroupID with the messages between copies, and ignore those of another group: else an old copy can
+	// acknowledge a write.
 	GroupID uint64
 	ID      ID
 	Replica uint64 // Member.Replica of the local copy
@@ -73,6 +74,8 @@ type Copy struct {
 	// with Whole unset until the copy has reached it. A Fence that fails for this reason may accept its epoch, but does
 	// not have to, because Cairn does not count the copy as fenced.
 	Lost bool
+	// Stamp is set only with Lost. It is the stamp with which the new copy starts (see Stamper).
+	Stamp Stamp
 	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it
 	// before each write, and before and after each read. Cairn counts the calls to measure the shard's load. Leads
 	// returns false until Lead has returned, and on a follower.
@@ -184,6 +187,8 @@ type Held struct {
 	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Optional,
 	// and only read in the answer to Fence. Among the copies that have every acknowledged write, the quickest leads.
 	LeadDelay time.Duration
+	// Stamp is the stamp in the copy's data. Only a Stamper sets it, and it is only read in the answer to Fence.
+	Stamp Stamp
 }
 
 // Status is the state of a copy, for placement and for operators.

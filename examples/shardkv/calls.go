@@ -10,7 +10,7 @@ import (
 
 // This file has the methods that Cairn calls for a copy. An operation that a failed disk blocks may hold the lock of a
 // copy, but Cairn needs answers to replace the leader. So each method fails as soon as the disk does, and Status
-// reports the failure without locking a copy. The work is in storage.go, split.go, splitkey.go and replace.go.
+// reports the failure without locking a copy. The work is in storage.go, and in the files of the optional interfaces.
 
 // report is what a copy has last published for the time in which it cannot be locked.
 type report struct {
@@ -89,6 +89,13 @@ func (d *DB) Discard(ctx context.Context, id shard.ID, replacement uint64) error
 // Switch implements shard.Replacer.
 func (d *DB) Switch(ctx context.Context, id shard.ID, e shard.Epoch, l shard.Lineage) error {
 	return guard(ctx, d, func(context.Context) error { return d.switchLineage(id, e, l) })
+}
+
+// AdvanceStamps implements shard.Stamper.
+func (d *DB) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, error) {
+	return guardResult(ctx, d, func(context.Context) (map[shard.ID]shard.Stamp, error) {
+		return d.advanceStamps(), nil
+	})
 }
 
 // guard is guardResult for a call without a result.

@@ -42,7 +42,7 @@ import (
 )
 
 // DB holds the copies of shards on one node. It implements shard.Storage, shard.Capable, shard.Throttler,
-// shard.Splitter, shard.Replacer and shard.Configurable.
+// shard.Splitter, shard.Replacer, shard.Stamper and shard.Configurable.
 type DB struct {
 	kvpb.UnimplementedShardKVServer
 	throttle
@@ -58,6 +58,7 @@ type DB struct {
 
 	mu          sync.Mutex
 	copies      map[shard.ID]*replica
+	active      map[shard.ID]bool // the copies that need a new stamp
 	fetchQueues map[string]*queue // by a leader's endpoint: the local copies that have a fetch to send there
 }
 
@@ -68,6 +69,7 @@ func open(dir string, fs vfs.FS) (*DB, error) {
 	d := &DB{
 		dir:         dir,
 		copies:      map[shard.ID]*replica{},
+		active:      map[shard.ID]bool{},
 		fetchQueues: map[string]*queue{},
 		throttle:    throttle{rate: math.MaxInt64},
 	}

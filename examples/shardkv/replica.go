@@ -27,6 +27,7 @@ type replica struct {
 	meta       *kvpb.Meta    // the Positions in it are shared, so replace them instead of modifying them
 	chunks     []chunk       // in key order; empty unless the shard is partitioned
 	unsynced   bool          // the log may have changed since the last sync
+	active     bool          // the copy is listed in DB.active
 	assignment shard.Copy    // the argument of Cairn's last call of Follow, Lead or Confirm
 	route      *kvpb.Route   // where to send clients; nil if unknown
 	holdUntil  time.Time     // the end of the leader's latest pause; see awaitServing
@@ -159,6 +160,7 @@ func (r *replica) append(records ...*kvpb.Record) {
 		r.meta.Last = &kvpb.Position{Epoch: rec.Epoch, Offset: r.meta.Last.Offset + 1}
 		must(b.Set(r.logKey(r.meta.Last.Offset), encode(rec), nil))
 	}
+	r.markActive()
 	r.write(b)
 }
 

@@ -105,6 +105,7 @@ func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum 
 	r.write(b)
 	if part.Meta != nil {
 		r.loadChunks()
+		r.markActive()
 	}
 	return nil
 }

@@ -48,7 +48,11 @@ func (d *DB) follow(ctx context.Context, c shard.Copy) error {
 		return err
 	}
 	r.meta.Lost = r.meta.Lost || c.Lost
+	if !r.meta.Exists {
+		r.meta.Stamp = uint64(c.Stamp)
+	}
 	r.open(c)
+	r.markActive()
 	r.persist()
 	r.assignment, r.fetchQueue = c, d.queueFor(c.Leader.Endpoint)
 	r.publish()
@@ -167,13 +171,14 @@ func (d *DB) status(ids []shard.ID) (out []shard.Status) {
 // held describes how much of the shard's log this copy has. Cairn uses it to choose a leader.
 func (r *replica) held() shard.Held {
 	if r.meta.Lost {
-		return shard.Held{Position: position(r.meta.Floor)}
+		return shard.Held{Position: position(r.meta.Floor), Stamp: shard.Stamp(r.meta.Stamp)}
 	}
 	return shard.Held{
 		Position: position(r.meta.Last),
 		Whole:    r.meta.Exists,
 		Missing:  !r.meta.Exists,
 		Heard:    position(r.leaderEnd),
+		Stamp:    shard.Stamp(r.meta.Stamp),
 	}
 }
 

@@ -20,6 +20,7 @@ const (
 	FeatureConfigure = "configure"
 	FeatureSplit     = "split"
 	FeatureBackup    = "backup"
+	FeatureStamp     = "stamp"
 	FeatureInSync    = string(shard.InSync)
 	FeatureUpstream  = string(shard.Upstream)
 	FeatureRecovery  = string(shard.Recovery)
@@ -47,6 +48,7 @@ func EncodeHeld(h shard.Held) *agentpb.Held {
 		Heard:           EncodePosition(h.Heard),
 		History:         h.History,
 		LeadDelayMicros: h.LeadDelay.Microseconds(),
+		Stamp:           uint64(h.Stamp),
 	}
 }
 
@@ -60,7 +62,26 @@ func DecodeHeld(h *agentpb.Held) shard.Held {
 		Heard:        DecodePosition(h.GetHeard()),
 		History:      h.GetHistory(),
 		LeadDelay:    time.Duration(h.GetLeadDelayMicros()) * time.Microsecond,
+		Stamp:        shard.Stamp(h.GetStamp()),
 	}
+}
+
+// EncodeStamps encodes the result of AdvanceStamps.
+func EncodeStamps(stamps map[shard.ID]shard.Stamp) *agentpb.AdvanceStampsResponse {
+	resp := &agentpb.AdvanceStampsResponse{Stamps: make(map[uint32]uint64, len(stamps))}
+	for id, stamp := range stamps {
+		resp.Stamps[uint32(id)] = uint64(stamp)
+	}
+	return resp
+}
+
+// DecodeStamps reverses EncodeStamps.
+func DecodeStamps(resp *agentpb.AdvanceStampsResponse) map[shard.ID]shard.Stamp {
+	stamps := make(map[shard.ID]shard.Stamp, len(resp.GetStamps()))
+	for id, stamp := range resp.GetStamps() {
+		stamps[shard.ID(id)] = shard.Stamp(stamp)
+	}
+	return stamps
 }
 
 // EncodeMember encodes a member.
@@ -101,6 +122,7 @@ func EncodeCopy(c shard.Copy) *agentpb.Copy {
 		Members:    ConvertAll(c.Members, EncodeMember),
 		Generation: c.Generation,
 		Lost:       c.Lost,
+		Stamp:      uint64(c.Stamp),
 		Async:      c.Async,
 		All:        c.All,
 		Upstream:   c.Upstream,
@@ -128,6 +150,7 @@ func DecodeCopy(c *agentpb.Copy) shard.Copy {
 		Members:    ConvertAll(c.GetMembers(), DecodeMember),
 		Generation: c.GetGeneration(),
 		Lost:       c.GetLost(),
+		Stamp:      shard.Stamp(c.GetStamp()),
 		Async:      c.GetAsync(),
 		All:        c.GetAll(),
 		Upstream:   c.GetUpstream(),

@@ -128,7 +128,11 @@ func (f *file) fchmod(c call) (int, unix.Errno) {
 }
 
 func (f *file) fsync(c call) (int, unix.Errno) {
-	f.disk.sync(f.inode, c.process.machine.kernel.timing.sync)
+	m := c.process.machine
+	for m.stalledProgram == c.process.name {
+		<-m.disk.stallEnded.next()
+	}
+	f.disk.sync(f.inode, m.kernel.timing.sync)
 	return 0, 0
 }
 

@@ -33,6 +33,7 @@ type Machine struct {
 	maxStarveSleep, clockError time.Duration // see Starve and SetClock
 	hold                       uint32        // see HoldGoroutines
 	unixRefused                bool
+	stalledProgram             string // see StallDiskOf
 }
 
 func (k *kernel) addMachine(name string, ip netip.Addr) *Machine {
@@ -99,6 +100,12 @@ func (m *Machine) SetClock(wrongBy time.Duration) {
 // StallDisk blocks all syncs of the machine, or lets them continue.
 func (m *Machine) StallDisk(stalled bool) {
 	m.disk.stalled = stalled
+	m.disk.stallEnded.fire()
+}
+
+// StallDiskOf blocks the syncs of one program, as if it had a separate disk. The name "" lets them continue.
+func (m *Machine) StallDiskOf(program string) {
+	m.stalledProgram = program
 	m.disk.stallEnded.fire()
 }
 

@@ -3,6 +3,7 @@ package shards
 import (
 	"context"
 	"slices"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 	"google.golang.org/protobuf/proto"
@@ -11,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/shard"
 )
 
 // A claim is a record in the node's store which says that the data of a shard belongs to a range. A range claims its
@@ -33,6 +35,8 @@ type claim struct {
 	// cancelled.
 	recordLock *semaphore.Weighted
 	record     *metapb.ShardCopy // the stored claim; nil if the storage has no data of this range
+	// dataSince is when the claim began to describe the storage's present data. recordLock guards it.
+	dataSince time.Time
 
 	// creating is set from the first call of Follow until a call succeeds or the storage restarts. During that time a
 	// missing copy is new, not lost. copy.mu guards it.
@@ -42,8 +46,17 @@ type claim struct {
 // load adopts a claim from the node's store, before the copy takes any step.
 func (cl *claim) load(r *metapb.ShardCopy) {
 	assert.Debug(cl.record == nil, "a copy has two claims")
-	cl.record = r
+	cl.set(r)
 	cl.registration.restore(r)
+}
+
+// set replaces the record in memory. The claim is locked.
+func (cl *claim) set(r *metapb.ShardCopy) {
+	if cl.record == nil || cl.record.Lineage != r.GetLineage() {
+		cl.dataSince = time.Now()
+	}
+	cl.record = r
+	cl.copy.rolledBack.Store(r.GetRolledBack())
 }
 
 // stored returns the stored record, or nil. The caller must not modify it. The claim is locked.
@@ -51,6 +64,9 @@ func (cl *claim) stored() *metapb.ShardCopy { return cl.record }
 
 // lock locks the claim. It fails only if ctx ends.
 func (cl *claim) lock(ctx context.Context) error { return cl.recordLock.Acquire(ctx, 1) }
+
+// tryLock locks the claim if that needs no wait, and reports whether it has.
+func (cl *claim) tryLock() bool { return cl.recordLock.TryAcquire(1) }
 
 func (cl *claim) unlock() { cl.recordLock.Release(1) }
 
@@ -98,7 +114,7 @@ func (cl *claim) ensure(replica uint64) error {
 	}
 	if err == nil {
 		assert.Debug(record.RangeId == uint64(c.id) && record.ReplicaId == replica, "a claim names another replica")
-		cl.record = record
+		cl.set(record)
 	}
 	return err
 }
@@ -120,7 +136,7 @@ func claimResults(st *store.Store, results []*claim, replica, generation uint64)
 		return err
 	}
 	for i, cl := range results {
-		cl.record = records[i]
+		cl.set(records[i])
 	}
 	return nil
 }
@@ -153,8 +169,36 @@ func (cl *claim) rewrite(change func(*metapb.ShardCopy)) error {
 	if err := cl.copy.host.store.SetShardCopies(next); err != nil {
 		return err
 	}
-	cl.record = next
+	cl.set(next)
 	return nil
+}
+
+// hasDescribedDataSince reports whether the storage's data at a time was the data that the claim describes now. The
+// claim is locked.
+func (cl *claim) hasDescribedDataSince(t time.Time) bool {
+	return cl.record != nil && cl.dataSince.Before(t)
+}
+
+// recordStamp stores the latest stamp of the copy. It needs no sync, because an earlier stamp raises no false alarm.
+// The claim is locked.
+func (cl *claim) recordStamp(stamp shard.Stamp) error {
+	next := proto.CloneOf(cl.record)
+	next.Stamp = uint64(stamp)
+	if err := cl.copy.host.store.SetShardCopyNoSync(next); err != nil {
+		return err
+	}
+	cl.set(next)
+	return nil
+}
+
+// passOnStamp returns the stamp for a copy that replaces a lost one. Later reports about the lost data are ignored.
+func (cl *claim) passOnStamp(ctx context.Context) (shard.Stamp, error) {
+	if err := cl.lock(ctx); err != nil {
+		return 0, err
+	}
+	defer cl.unlock()
+	cl.dataSince = time.Now()
+	return shard.Stamp(cl.record.GetStamp()), nil
 }
 
 // markMayAck records that the copy of a replica may acknowledge writes from now on, and reports whether it may already
@@ -210,7 +254,7 @@ func (cl *claim) release(sync bool) error {
 	if err := cl.copy.host.store.DeleteShardCopy(cl.record, sync); err != nil {
 		return err
 	}
-	cl.record = nil
+	cl.set(nil)
 	cl.registration.unreserve()
 	if cl.copy.isPartitioned() {
 		for _, other := range cl.registration.copiesInSpan() {

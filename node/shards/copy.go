@@ -27,6 +27,7 @@ type localCopy struct {
 	// The features. Each uses the copyState, and only those features before it that newLocalCopy gives it.
 	registration registration
 	claim        claim
+	rollback     rollback
 	cleanup      cleanup
 	replacement  replacer
 	obstacles    obstacles
@@ -60,12 +61,14 @@ func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.
 	state := &c.copyState
 	c.registration = registration{registry: reg, copy: c}
 	c.claim = claim{copy: state, registry: reg, registration: &c.registration, recordLock: semaphore.NewWeighted(1)}
+	c.rollback = rollback{copy: state, claim: &c.claim}
 	c.cleanup = cleanup{copy: state, registry: reg, registration: &c.registration, claim: &c.claim}
 	c.replacement = replacer{copy: state, claim: &c.claim}
 	c.obstacles = obstacles{copy: state, reporter: reporter}
 	c.fencer = fencer{
 		copy:        state,
 		claim:       &c.claim,
+		rollback:    &c.rollback,
 		cleanup:     &c.cleanup,
 		replacement: &c.replacement,
 		obstacles:   &c.obstacles,

@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/shards/backup"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
@@ -81,6 +82,9 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 	}
 	if status.Failure != "" {
 		add("copy-failed", "the copy has failed: "+status.Failure)
+	}
+	if c.rolledBack.Load() {
+		add("copy-failed", leadership.RolledBack+", so it cannot lead until it has caught up")
 	}
 	for _, warning := range status.Warnings {
 		add(base.WarningStorage, warning)

@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -137,7 +138,7 @@ func (c *localCopy) carryOut(ctx context.Context, f leadership.Facts, next leade
 	case leadership.Resign:
 		return false, c.policy.resign(ctx, next)
 	case leadership.Leave:
-		return false, c.inSync.requestLeave(ctx, f, next)
+		return false, cmp.Or(c.rollback.endIfCaughtUp(ctx, f), c.inSync.requestLeave(ctx, f, next))
 	case leadership.Follow:
 		return false, c.follow(ctx, f)
 	case leadership.Lead:
@@ -165,7 +166,7 @@ func (c *localCopy) carryOut(ctx context.Context, f leadership.Facts, next leade
 	if next.Reason != "" {
 		return false, errors.New(next.Reason)
 	}
-	return true, err
+	return true, cmp.Or(err, c.rollback.endIfCaughtUp(ctx, f))
 }
 
 // needsRaftLeader reports whether only the leader of the shard's range may take a step.

@@ -121,6 +121,10 @@ func (c *localCopy) callFollow(ctx context.Context, f leadership.Facts) error {
 		if err := c.claim.checkUnclaimed(ctx); err != nil {
 			return err
 		}
+		goal.Stamp, err = c.claim.passOnStamp(ctx)
+		if err != nil {
+			return err
+		}
 	}
 	if err := c.group.Storage.Follow(ctx, goal); err != nil {
 		return err
@@ -148,6 +152,7 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 	assert.Debug(epoch == leadership.Epoch(f.Descriptor, f.Term), "Lead names the epoch of another term")
 	assert.Debug(goal.Leader.Replica == goal.Replica, "Lead names another copy as the leader")
 	assert.Debug(!f.Descriptor.ShardLeader.GetClosed(), "Lead names an epoch that has ended")
+	chosenDespiteRollback := c.rolledBack.Load()
 	call, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.host.wg.Go(func() {
@@ -166,6 +171,11 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 	}
 	if err := c.claim.markRecovered(ctx, f.Descriptor); err != nil {
 		return err
+	}
+	if chosenDespiteRollback {
+		if err := c.claim.withLock(ctx, c.rollback.end); err != nil {
+			return err
+		}
 	}
 	c.onLeading(c, f.Descriptor)
 	c.updateUnlessRestarted(func() {

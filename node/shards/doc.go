@@ -21,6 +21,7 @@
 //	service.go         an owner in another process, for a group whose shards have no data
 //	drain.go           moves the leaders away before a node or a storage stops
 //	monitor.go         reads the status of a storage, and paces its copying
+//	stamper.go         advances the stamps of a storage's copies, and notices if its disk hangs
 //	triggers.go        starts automatic splits and merges
 //	resharder.go       the leader's side of splits and merges; attempt*.go have the steps of one
 //
@@ -43,6 +44,7 @@
 //	obstacles*.go      which copies could not take over
 //	replacement.go     restores and upgrades
 //	cleanup*.go        cuts or drops a copy whose shard has split, merged or moved, and so ends overlaps
+//	rollback.go        notices that a copy's data was replaced by an older version
 //	claim*.go          which range owns the data of a shard
 //	registration.go    the copy's entry in the registry
 //

@@ -22,6 +22,7 @@ import (
 type fencer struct {
 	copy        *copyState
 	claim       *claim
+	rollback    *rollback
 	cleanup     *cleanup
 	replacement *replacer
 	obstacles   *obstacles
@@ -136,6 +137,8 @@ func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswe
 		History:  resp.History,
 		Heard:    leadership.PositionOf(resp.Heard),
 		Failure:  resp.Failure,
+
+		RolledBack: resp.RolledBack,
 	}
 	held.LeadDelay = max(0, time.Duration(resp.LeadDelayMicros)*time.Microsecond)
 	return fenceAnswer{r, held, held.Check(f.Descriptor)}
@@ -195,9 +198,27 @@ func (fe *fencer) answer(ctx context.Context, req *nodepb.FenceRequest) (*nodepb
 	case err != nil:
 		return nil, err
 	}
+	return fe.describe(view.Descriptor, held)
+}
+
+// describe returns the answer of a copy that has been fenced. It fails if that answer must not count, because a leader
+// of version 0.3 would not check that. The claim is locked.
+func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.FenceResponse, error) {
+	rolledBack, err := fe.rollback.onFenced(held)
+	if err != nil {
+		return nil, err
+	}
+	answer := leadership.Held{Position: positionOf(held.Position), RolledBack: rolledBack}
+	if err := answer.CheckRolledBack(d); err != nil {
+		return nil, err
+	}
 	return &nodepb.FenceResponse{
-		Position: positionOf(held.Position).Proto(), Whole: held.Whole, History: held.History,
-		Heard: positionOf(held.Heard).Proto(), LeadDelayMicros: held.LeadDelay.Microseconds(),
+		Position:        answer.Position.Proto(),
+		Whole:           held.Whole,
+		History:         held.History,
+		Heard:           positionOf(held.Heard).Proto(),
+		LeadDelayMicros: held.LeadDelay.Microseconds(),
+		RolledBack:      rolledBack,
 	}, nil
 }
 

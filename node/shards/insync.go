@@ -133,6 +133,8 @@ func (set *inSyncSet) leaveReason() string {
 		return "it is about to stop"
 	case set.rebuilding:
 		return "it has to copy the data again"
+	case set.copy.rolledBack.Load():
+		return "its data was rolled back"
 	}
 	return ""
 }

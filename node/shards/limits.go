@@ -45,6 +45,12 @@ const (
 	monitorInterval = time.Second
 	sweepTicks      = 5  // varies in [2, 5]
 	sweepCopies     = 64 // varies in [8, 64]
+	// stampInterval is the interval at which active copies get a new stamp. It costs each storage one sync, and limits
+	// the age of a snapshot that is not recognized when it replaces a copy.
+	stampInterval = time.Second
+	// hungDiskTimeout, plus failover_after, is how long a storage may take to store its stamps before its leaders are
+	// replaced. As for the node's own store, it is so long that a disk that is merely busy causes no failover.
+	hungDiskTimeout = 5 * time.Second
 	// resizerMemory is how long a node remembers the triggers of a shard that it no longer leads. It covers the time
 	// until the shard's successors lead, or until the next epoch after a failed attempt.
 	resizerMemory = time.Minute // varies in [10 * time.Second, time.Minute]

@@ -48,6 +48,7 @@ func (e *registration) reserve(old *metapb.ShardCopy, replica, generation uint64
 	r := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
 	r.Lineage, r.Replacement = old.GetLineage(), old.GetReplacement()
 	r.Recovery = old.GetRecovery()
+	r.Stamp, r.RolledBack = old.GetStamp(), old.GetRolledBack()
 	if c.isPartitioned() {
 		if owner == nil {
 			c.slot.Store(table.FreeSlot())

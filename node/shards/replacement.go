@@ -219,6 +219,7 @@ func (rp *replacer) switchLineage(ctx context.Context, d *metapb.RangeDescriptor
 	return rp.claim.update(func(r *metapb.ShardCopy) {
 		// A copy without the new data is new. But one that the switch has put into the in-sync set would be lost.
 		r.Lineage, r.ReplicaId = l.Id, 0
+		r.Stamp, r.RolledBack = 0, false
 		if next.Prepared && desc.HasInSyncSet(d) {
 			r.ReplicaId = replica
 		}

@@ -41,6 +41,7 @@ type Shards struct {
 	reporter   *obstacleReporter
 	resharder  *resharder
 	monitors   map[*localGroup]*monitor // immutable
+	stampers   map[*localGroup]*stamper // immutable; nil for a storage without stamps
 	reviewsDue chan struct{}            // wakes reviewSets; capacity 1
 	cancel     context.CancelFunc       // ends host.ctx
 }
@@ -61,7 +62,13 @@ func New(cfg Config, st *store.Store, rt *router.Router, n router.Nodes) (*Shard
 		handOvers: semaphore.NewWeighted(idleHandOvers * int64(max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
 		ctx:       ctx,
 	}
-	s := &Shards{host: h, monitors: map[*localGroup]*monitor{}, reviewsDue: make(chan struct{}, 1), cancel: cancel}
+	s := &Shards{
+		host:       h,
+		monitors:   map[*localGroup]*monitor{},
+		stampers:   map[*localGroup]*stamper{},
+		reviewsDue: make(chan struct{}, 1),
+		cancel:     cancel,
+	}
 	s.registry = newRegistry(h, s.newCopy)
 	s.reporter = newObstacleReporter(h, s.registry)
 	s.resharder = newResharder(h, s.registry)
@@ -105,6 +112,9 @@ func (s *Shards) Start() {
 	s.host.wg.Go(s.reviewSets)
 	for _, g := range s.host.groups {
 		s.host.wg.Go(s.monitors[g].run)
+		if s.stampers[g] != nil {
+			s.host.wg.Go(s.stampers[g].run)
+		}
 		if g.agent != nil {
 			copies := &agentCopies{host: s.host, registry: s.registry, group: g, monitor: s.monitors[g]}
 			s.host.wg.Go(func() { g.agent.Run(s.host.ctx, copies) })
@@ -216,6 +226,7 @@ func (s *Shards) addGroup(cfg Group) (err error) {
 	}
 	s.monitors[g] = newMonitor(s.host, s.registry, g, newResizer(s.host, s.registry, s.resharder))
 	g.monitor = s.monitors[g]
+	s.stampers[g] = newStamper(s.host, s.registry, g)
 	s.host.groups = append(s.host.groups, g)
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/shard"
 )
@@ -58,6 +59,14 @@ func (s *Shards) Inspect(
 		a.BackupProblems = counts.Backups.Problems
 		if a.Problem == "" { // otherwise the warnings are out of date
 			a.Warnings = limitWarnings(g.Name, warnings)
+		}
+		if cause := s.stampers[g].problem(); cause != "" {
+			a.Warnings = append(a.Warnings, &clusterpb.Warning{
+				Kind:    base.WarningStorage,
+				Subject: g.Name,
+				Cause:   cause,
+				Next:    "check the device, and dmesg",
+			})
 		}
 		agents = append(agents, a)
 	}
@@ -183,7 +192,7 @@ func (s *Shards) Counts() (out []GroupCounts) {
 			if latest.Failure != "" {
 				n.Failed++
 			}
-			if (latest.AtRisk || latest.Obstacle != "") && c.kind() != desc.Observer {
+			if (latest.AtRisk || latest.Obstacle != "" || c.rolledBack.Load()) && c.kind() != desc.Observer {
 				n.AtRisk++
 			}
 		}

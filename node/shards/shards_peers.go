@@ -73,10 +73,14 @@ func (s *Shards) ReadPosition(
 	if len(all) == 0 || all[0].Held.Missing || !all[0].Held.Whole || !c.registration.isOwner() {
 		return nil, fmt.Errorf("the copy of %s is not whole", c.shardName)
 	}
-	return &nodepb.ReadPositionResponse{
+	resp := &nodepb.ReadPositionResponse{
 		Position:        positionOf(all[0].Held.Position).Proto(),
 		UpstreamRunning: all[0].UpstreamRunning,
-	}, nil
+	}
+	if right := c.serving.Load(); right != nil && all[0].Failure == "" {
+		resp.ServingEpoch = right.epoch
+	}
+	return resp, nil
 }
 
 // Replace implements nodepb.ShardsServer.

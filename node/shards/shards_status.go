@@ -141,6 +141,9 @@ func (s *Shards) Problem() (problem string) {
 		if a := g.agent; a != nil && !a.Attached() {
 			return fmt.Sprintf("the storage agent of %s is not attached", g.Name)
 		}
+		if problem := s.stampers[g].problem(); problem != "" {
+			return g.Name + ": " + problem
+		}
 	}
 	for _, c := range s.registry.all() {
 		if failure := s.registry.latestStatus(c.id).Failure; failure != "" {

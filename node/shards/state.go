@@ -35,6 +35,8 @@ type copyState struct {
 	host    *host
 	driver  driver
 
+	rolledBack atomic.Bool // as in the claim, but readable without its lock; see rollback.go
+
 	// mu guards the fields below, and most fields of the features.
 	mu         sync.Mutex
 	core       leadership.Copy

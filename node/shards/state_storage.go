@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -30,7 +31,7 @@ func (c *copyState) desiredCopy(f leadership.Facts) (shard.Copy, error) {
 		Upstream:      d.Shard.Upstream,
 		History:       leader.GetHistory(),
 		Generation:    d.Generation,
-		GroupID:       d.KeyspaceId,
+		GroupID:       cmp.Or(d.Shard.GroupId, d.KeyspaceId),
 		Async:         desc.ModeOf(d) == desc.ModeAsync,
 		All:           desc.HasInSyncSet(d) || desc.ConvertingAcks(d),
 		Notify:        func() { c.group.monitor.notify(c.shard) },

@@ -77,7 +77,11 @@ func (su *succession) recordLeader(before *metapb.RangeDescriptor, l *metapb.Sha
 		PeerNodeId: previous.GetNodeId(),
 		Message:    cause,
 	})
-	if loss := leadership.PossibleLoss(before, l); loss != "" {
+	loss := leadership.PossibleLoss(before, l)
+	if loss == "" && c.rolledBack.Load() && previous != nil && !previous.Closed {
+		loss = "an operator accepted the loss of copies, and " + leadership.RolledBack
+	}
+	if loss != "" {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{
 			Kind:       clusterpb.Kind_KIND_POSSIBLE_LOSS,
 			Epoch:      l.Epoch,

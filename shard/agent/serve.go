@@ -131,6 +131,9 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	if _, ok := a.storage.(shard.Configurable); ok && slices.Contains(req.Features, agentwire.FeatureConfigure) {
 		resp.Features = append(resp.Features, agentwire.FeatureConfigure)
 	}
+	if _, ok := a.storage.(shard.Stamper); ok && slices.Contains(req.Features, agentwire.FeatureStamp) {
+		resp.Features = append(resp.Features, agentwire.FeatureStamp)
+	}
 	for _, feature := range []string{
 		agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
 	} {

@@ -182,6 +182,18 @@ func (a *server) Cut(ctx context.Context, req *agentpb.CutRequest) (*agentpb.Cut
 	return &agentpb.CutResponse{}, s.Cut(ctx, agentwire.DecodeCut(req.Cut))
 }
 
+// AdvanceStamps implements agentpb.AgentServer.
+func (a *server) AdvanceStamps(
+	ctx context.Context, req *agentpb.AdvanceStampsRequest,
+) (*agentpb.AdvanceStampsResponse, error) {
+	s, ok := a.storage.(shard.Stamper)
+	if !ok {
+		return a.UnimplementedAgentServer.AdvanceStamps(ctx, req)
+	}
+	stamps, err := s.AdvanceStamps(ctx)
+	return agentwire.EncodeStamps(stamps), err
+}
+
 // decode decodes a copy and supplies its functions. Copy.Leads reads the lease file, and Copy.Notify reaches the node
 // through the Watch stream.
 func (a *server) decode(m *agentpb.Copy) shard.Copy {

@@ -90,7 +90,7 @@ func (r *remote) attach(socket string) (err error) {
 		Session:  session,
 		Group:    "shardtest",
 		Versions: []uint32{agentwire.Version},
-		Features: []string{agentwire.FeatureInSync, agentwire.FeatureSplit},
+		Features: []string{agentwire.FeatureInSync, agentwire.FeatureSplit, agentwire.FeatureStamp},
 	}, grpc.WaitForReady(true))
 	if err != nil {
 		return err
@@ -101,6 +101,15 @@ func (r *remote) attach(socket string) (err error) {
 		go r.notify(watch)
 	}
 	return err
+}
+
+// AdvanceStamps implements shard.Stamper. It returns errors.ErrUnsupported if the agent lacks the feature "stamp".
+func (r *remote) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, error) {
+	if !slices.Contains(r.attached.Features, agentwire.FeatureStamp) {
+		return nil, errors.ErrUnsupported
+	}
+	resp, err := r.rpc.AdvanceStamps(inSession(ctx), &agentpb.AdvanceStampsRequest{})
+	return agentwire.DecodeStamps(resp), err
 }
 
 func inSession(ctx context.Context) context.Context {

@@ -10,8 +10,8 @@
 //
 // It covers groups in which Cairn elects the leader and a majority acknowledges writes. If the database declares the
 // capability [shard.InSync], it also covers groups with witnesses. If it implements [shard.Splitter], it covers splits
-// and merges, with values of up to 512 KiB. It cannot find a missing sync, or a race inside the database. Later
-// versions may add checks.
+// and merges, with values of up to 512 KiB. If it implements [shard.Stamper], it covers copies that return from a
+// backup. It cannot find a missing sync, or a race inside the database. Later versions may add checks.
 //
 // [RunAgent] makes the same checks through the agent protocol, for a database in any language.
 package shardtest
@@ -48,6 +48,15 @@ func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) 
 			g := newGroup(t, open)
 			if !shard.Supports(g.a.Database, shard.InSync) {
 				t.Skip("the database does not declare the capability shard.InSync")
+			}
+			check.run(g)
+		})
+	}
+	for _, check := range stampChecks {
+		t.Run(check.name, func(t *testing.T) {
+			g := newGroup(t, open)
+			if !g.hasStamps(g.a) {
+				t.Skip("the database does not implement shard.Stamper")
 			}
 			check.run(g)
 		})

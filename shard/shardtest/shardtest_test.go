@@ -75,6 +75,9 @@ func (s sample) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.He
 	if s.flaw == "accepts lower epochs" {
 		err = nil
 	}
+	if s.flaw == "omits the stamp" {
+		held.Stamp = 0
+	}
 	return held, err
 }
 
@@ -82,6 +85,9 @@ func (s sample) Follow(ctx context.Context, c shard.Copy) error {
 	c.Lost = c.Lost && s.flaw != "ignores Lost"
 	if s.flaw == "ignores GroupID" {
 		c.GroupID = 1
+	}
+	if s.flaw == "ignores Copy.Stamp" {
+		c.Stamp = 0
 	}
 	return s.DB.Follow(ctx, c)
 }
@@ -195,6 +201,8 @@ func TestChecksFindFlaws(t *testing.T) {
 	}{
 		{"accepts lower epochs", lowerEpochsAreRefused, "Fence succeeded at a lower epoch"},
 		{"ignores Lost", lostCopyDoesNotUnderstate, "Fence of a lost copy"},
+		{"omits the stamp", stampShowsRollback, "Fence after a crash"},
+		{"ignores Copy.Stamp", lostCopyInheritsStamp, "want Copy.Stamp"},
 		{"ignores the lease", onlyLeaderWithLeaseServes, "while Copy.Leads returned false"},
 		{"does not drop", copyMoves, "Status after Drop"},
 		{"ignores Confirm", confirmChangesQuorum, "Confirm returned before"},

@@ -179,11 +179,16 @@ func (c *Copy) takeOverByPosition(f Facts) Step {
 // outranks reports whether copy a should lead rather than b. A copy that is in sync loses nothing, so it comes first.
 // The local copy wins a tie.
 func (c *Copy) outranks(f Facts, a, b *metapb.Replica) bool {
-	if (a.Sync == desc.InSync) != (b.Sync == desc.InSync) {
-		return a.Sync == desc.InSync
+	if c.hasAllWrites(a) != c.hasAllWrites(b) {
+		return c.hasAllWrites(a)
 	}
 	order := c.answers[idOf(a)].Position.Compare(c.answers[idOf(b)].Position)
 	return order > 0 || order == 0 && idOf(a) == f.Replica
+}
+
+// hasAllWrites reports whether a copy that has answered Fence is in sync, and still has what it has acknowledged.
+func (c *Copy) hasAllWrites(r *metapb.Replica) bool {
+	return r.Sync == desc.InSync && !c.answers[idOf(r)].RolledBack
 }
 
 func (f *Facts) canLead(id base.ReplicaID) bool {

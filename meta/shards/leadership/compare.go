@@ -11,6 +11,9 @@ import (
 // it. But an operator may have replaced the data of a stopped copy by an older backup. So a copy that was already in
 // sync when its storage started asks the others before it leads, and gives way to one that holds more. This only
 // selects among the copies that may lead, so it cannot lose a write.
+//
+// Stamps recognize such a copy without asking another one (Held.RolledBack). The comparison remains for storages
+// without stamps, and for a backup that is younger than the copy's last stamp.
 
 // trust tells whether the local copy may lead without a comparison. A restart of the storage resets it.
 type trust struct {

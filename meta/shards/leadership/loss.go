@@ -94,7 +94,7 @@ func (c *Copy) nonVoterAhead(f Facts) *metapb.Replica {
 		order := held.Position.Compare(highest)
 		switch {
 		case !held.Whole || slices.Contains(f.Down, idOf(r)):
-		case isVoter(r) && r.Sync == desc.InSync:
+		case isVoter(r) && c.hasAllWrites(r):
 			return nil
 		case isVoter(r) && order >= 0:
 			ahead, highest = nil, held.Position

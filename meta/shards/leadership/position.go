@@ -2,6 +2,7 @@ package leadership
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"time"
 
@@ -48,6 +49,10 @@ type Held struct {
 
 	LeadDelay time.Duration // estimate of the time that the copy needs before it can serve
 
+	// RolledBack is set if the copy's data was replaced by an older version, so that it may lack writes that it has
+	// acknowledged. See CheckRolledBack.
+	RolledBack bool
+
 	// Failure says why the storage has not answered. It is set only after an accepted loss, when such a copy may have
 	// to count as empty. The other fields are then zero.
 	Failure string
@@ -69,5 +74,19 @@ func (h Held) Check(d *metapb.RangeDescriptor) error {
 		return fmt.Errorf("the copy reports offset %d, but epoch %d ended at %d",
 			h.Position.Offset, last.Epoch, last.Position.GetOffset())
 	}
-	return nil
+	return h.CheckRolledBack(d)
+}
+
+// RolledBack describes a copy with Held.RolledBack to an operator.
+const RolledBack = "the data is older than what the copy has acknowledged"
+
+// CheckRolledBack returns an error if the answer must not count, because the copy was rolled back. Like a lost copy, it
+// could complete a majority that lacks an acknowledged write. The answer does count if the copy is at the position at
+// which the last leader has stopped, or if the election relies on no acknowledgement anyway.
+func (h Held) CheckRolledBack(d *metapb.RangeDescriptor) error {
+	last := d.GetShardLeader()
+	if !h.RolledBack || ChoosesByPosition(d) || yielded(last) && h.Position == PositionOf(last.Position) {
+		return nil
+	}
+	return errors.New(RolledBack + ": start a copy that has the later writes, or see cairn shard recover")
 }

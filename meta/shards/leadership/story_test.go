@@ -21,7 +21,8 @@ import (
 //	start id=N [new] [follower] [paused] [accept-loss] [min=N] [restarted] [mixed-versions]
 //	                                               replica N is elected; the input lists all replicas
 //	elect [after=N]                                it is elected again, perhaps after an epoch of replica N
-//	held id=N [offset=N] [partial] [error]         a copy answers Fence
+//	held id=N [offset=N] [partial] [rolled-back] [error]
+//	                                               a copy answers Fence
 //	return                                         Lead, Confirm or Follow returns
 //	peer id=N [caught-up] [stalled] [silent] [crashed]
 //	leave id=N                                     a copy is about to stop
@@ -91,7 +92,8 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) {
 		if at := (leadership.Position{Offset: number("offset")}); cmd.HasArg("error") {
 			s.core.OnOwnFenceFailed(f.Term)
 		} else {
-			s.core.OnHeld(f.Term, id, leadership.Held{Position: at, Whole: !cmd.HasArg("partial")})
+			held := leadership.Held{Position: at, Whole: !cmd.HasArg("partial"), RolledBack: cmd.HasArg("rolled-back")}
+			s.core.OnHeld(f.Term, id, held)
 		}
 	case "return":
 		s.finishCall(t)

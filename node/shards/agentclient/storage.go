@@ -163,6 +163,15 @@ func (a *Client) Cut(ctx context.Context, c shard.Cut) error {
 	return err
 }
 
+// AdvanceStamps implements shard.Stamper.
+func (a *Client) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, error) {
+	if a.LacksFeature(agentwire.FeatureStamp) {
+		return nil, errors.ErrUnsupported
+	}
+	resp, err := a.client.AdvanceStamps(ctx, &agentpb.AdvanceStampsRequest{})
+	return agentwire.DecodeStamps(resp), err
+}
+
 // Supports implements shard.Capable. It answers for the attached agent, and returns false if there is none.
 func (a *Client) Supports(c shard.Capability) bool {
 	s := a.session.Load()

@@ -1,0 +1,46 @@
+package shardkv
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// This file implements the optional interface shard.Stamper. The stamp of a copy is part of its metadata, which is in
+// the same Pebble store as its log and its items.
+
+// markActive makes the next call of advanceStamps include the copy.
+func (r *replica) markActive() {
+	if r.active {
+		return
+	}
+	r.active = true
+	r.db.mu.Lock()
+	defer r.db.mu.Unlock()
+	r.db.active[r.id] = true
+}
+
+// advanceStamps gives the active copies their next stamps. They share one sync.
+func (d *DB) advanceStamps() map[shard.ID]shard.Stamp {
+	d.mu.Lock()
+	ids := slices.Collect(maps.Keys(d.active))
+	clear(d.active)
+	d.mu.Unlock()
+	if len(ids) == 0 {
+		return nil
+	}
+	stamps := map[shard.ID]shard.Stamp{}
+	for r := range d.eachLocked(ids...) {
+		r.active = false
+		if r.meta.Exists {
+			stamps[r.id] = shard.Stamp(r.meta.Stamp).Next()
+			r.meta.Stamp = uint64(stamps[r.id])
+			must(d.pebble.Set(key(kindMeta, r.id), encode(r.meta), pebble.NoSync))
+		}
+	}
+	d.sync()
+	return stamps
+}

@@ -1,0 +1,48 @@
+package shard
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+)
+
+// Stamp is a counter that a copy keeps inside its data, and that grows while the copy is written. The node remembers
+// the latest value. So if an older backup or snapshot replaces the data, Cairn knows that the copy lacks writes that it
+// has acknowledged. A position cannot show that, because a follower may rightly discard the end of its log.
+//
+// The zero value means that the copy has no stamp yet.
+type Stamp uint64
+
+// stampSeries is the most by which two stamps of one copy differ. At one step per second, that takes 136 years.
+const stampSeries = 1 << 32
+
+// Next returns the stamp that follows s. The first stamp of a copy is random, so that the data of one copy cannot pass
+// for that of another.
+func (s Stamp) Next() Stamp {
+	if s == 0 {
+		var random [8]byte
+		rand.Read(random[:]) // never fails
+		return stampSeries + Stamp(binary.BigEndian.Uint64(random[:])>>2)
+	}
+	return s + 1
+}
+
+// Includes reports whether data with the stamp s has all that its copy had at an earlier stamp.
+func (s Stamp) Includes(earlier Stamp) bool { return earlier == 0 || s-earlier < stampSeries }
+
+// Stamper is an optional interface of a Storage. It keeps a copy whose data was rolled back from leading, and from
+// counting in an election, until it has caught up with a leader. Agents offer it as the feature "stamp".
+//
+// Each copy stores a Stamp where a snapshot of its data includes it. The stamp changes only in AdvanceStamps, and
+// remains if the copy discards records or receives a snapshot. A copy that replaces a lost one starts with Copy.Stamp.
+// Any other new copy may start with 0, also after Cut and Switch. Fence returns the stamp in Held.Stamp.
+type Stamper interface {
+	// AdvanceStamps replaces the stamp of each active copy by the Next one, and returns the new stamps when they are
+	// durable. A copy is active if its log has changed since its last stamp, or if Follow was called for it. The
+	// result omits the other copies, and those that cannot be stamped now.
+	//
+	// Cairn calls it about once a second, and never concurrently. If a call lasts five seconds longer than
+	// Copy.FailoverAfter, Cairn takes the disk for hung, and replaces the leaders on this node. A storage that watches
+	// its disks itself should return an error before that.
+	AdvanceStamps(ctx context.Context) (map[ID]Stamp, error)
+}
