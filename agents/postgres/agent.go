@@ -291,6 +291,32 @@ func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, 
 	return all, nil
 }
 
+// AdvanceStamps implements shard.Stamper. The agent decides itself what to do about a disk that hangs (see
+// primary/judge.go), so this call does not wait for such a disk.
+func (a *Agent) AdvanceStamps(context.Context) (map[shard.ID]shard.Stamp, error) {
+	type result struct {
+		id    shard.ID
+		stamp shard.Stamp
+	}
+	copies := a.allCopies()
+	results := make(chan result, len(copies))
+	for _, m := range copies {
+		go func() { results <- result{m.local.ID, m.local.AdvanceStamp()} }()
+	}
+	stamps, timeout := map[shard.ID]shard.Stamp{}, time.After(stampWait)
+	for range copies {
+		select {
+		case r := <-results:
+			if r.stamp != 0 {
+				stamps[r.id] = r.stamp
+			}
+		case <-timeout:
+			return stamps, nil
+		}
+	}
+	return stamps, nil
+}
+
 // Latency implements shard.Throttler. PostgreSQL does not report the latency of its clients.
 func (a *Agent) Latency(context.Context) (time.Duration, error) { return 0, nil }
 

@@ -34,7 +34,7 @@ const (
 )
 
 // classify compares a data directory with the state. The only identity of a directory is its system identifier, which
-// all copies of a database share. So an older directory of the same database is not recognized.
+// all copies of a database share. An older directory of the same database is recognized by its stamp instead.
 func classify(st State, dir directoryFacts) finding {
 	switch {
 	case st.Phase == Absent && !dir.adopts && !dir.empty:

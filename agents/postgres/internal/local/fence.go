@@ -22,13 +22,17 @@ func (in *Instance) Fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 		return shard.Held{}, err
 	}
 	held, err := in.Held(ctx)
-	if err == nil {
-		in.Observed.Update(func(o *Observation) {
-			held.Heard = o.Held.Heard
-			o.Failure = ""
-			o.Held.Position = held.Position
-		})
+	if err != nil {
+		return held, err
 	}
+	in.Observed.Update(func(o *Observation) {
+		held.Heard = o.Held.Heard
+		o.Failure = ""
+		o.Held.Position = held.Position
+	})
+	in.files.Lock() // AdvanceStamp may be writing the file
+	defer in.files.Unlock()
+	held.Stamp, err = in.readStamp(in.State.Load())
 	return held, err
 }
 

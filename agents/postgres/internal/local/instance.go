@@ -54,6 +54,9 @@ type Instance struct {
 	Archiving  supervisor.Guarded[ArchiveSettings]
 	Observed   supervisor.Guarded[Observation]
 
+	stamping  sync.Mutex                     // held by AdvanceStamp
+	stampedAt atomic.Pointer[shard.Position] // the observed position at the last stamp; nil if a stamp is due anyway
+
 	// Used by the task, and by calls that have stopped it.
 	lastStart    time.Time
 	killed       bool     // the agent has killed the server, so it starts it again even if the shard is paused

@@ -33,7 +33,8 @@ type State struct {
 	// Floor is an upper bound of what the copy has acknowledged. Fence reports it while the copy is partial or
 	// recovering. After a rewind, it may be on the discarded timeline.
 	Floor    shard.Position
-	SystemID uint64 // of the data directory
+	Stamp    shard.Stamp `json:",omitempty"` // while the copy is not whole; see stamp.go
+	SystemID uint64      // of the data directory
 	// WasWhole is set if a lost copy was whole before. Such a copy is whole again if its directory returns, for example
 	// with a volume that is mounted late.
 	WasWhole bool

@@ -58,6 +58,7 @@ const (
 	TopicResumed
 	TopicRules
 	TopicStopped
+	TopicStamp
 )
 
 // riskTopics are the warnings that set shard.Status.AtRisk.

@@ -60,7 +60,7 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	if err := r.local.Stop(ctx, "replace its data"); err != nil {
 		return err
 	}
-	err = r.local.State.Update(func(s *local.State) {
+	err = r.local.BeginRebuild(func(s *local.State) {
 		s.Phase = local.Partial
 		s.Floor = floor
 		s.FromBackup = fromBackup

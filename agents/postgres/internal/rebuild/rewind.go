@@ -43,7 +43,7 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	if err := r.local.Stop(ctx, "rewind"); err != nil {
 		return err
 	}
-	err := r.local.State.Update(func(s *local.State) { s.BeginRewind(at) })
+	err := r.local.BeginRebuild(func(s *local.State) { s.BeginRewind(at) })
 	if err != nil {
 		return supervisor.AsRefusal(err)
 	}

@@ -54,6 +54,9 @@ func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
 		} else if s.Phase == local.Absent {
 			s.Phase = local.Empty
 		}
+		if c.Lost && s.Phase == local.Lost {
+			s.Stamp = c.Stamp
+		}
 		if c.Upstream != "" {
 			s.Upstream = c.Upstream
 			s.Superseded = false
@@ -62,6 +65,7 @@ func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
 	if err != nil {
 		return err
 	}
+	f.local.MarkActive()
 	leader := rebuild.NewLeader(f.local, c)
 	s := &task{
 		local:         f.local,

@@ -237,6 +237,9 @@ func (s *task) onStreaming(ctx context.Context) error {
 			at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
 			return rebuild.InProgress("catching up")
 		}
+		if err := s.local.RestoreStamp(); err != nil {
+			return err
+		}
 		s.local.Log.Info("the copy is complete")
 		s.rebuilder.ForgetAttempts()
 		s.rebuilder.FollowArchive(ctx)

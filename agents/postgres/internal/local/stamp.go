@@ -1,0 +1,109 @@
+package local
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"strconv"
+	"strings"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Stamps
+//
+// A whole copy has its shard.Stamp in a file of the data directory. A snapshot of the directory includes that file,
+// and a backup omits it, so both are recognized when they return. Clones and rewinds lose the file too. So while a copy
+// is not whole, its stamp is in the state, beside State.Floor.
+
+// stampFile is in a directory whose contents PostgreSQL's tools do not copy. The server ignores plain files there.
+const stampFile = "pg_replslot/cairn-stamp"
+
+// MarkActive makes the next call of AdvanceStamp advance the stamp, even if the position has not changed.
+func (in *Instance) MarkActive() { in.stampedAt.Store(nil) }
+
+// AdvanceStamp gives a whole copy its next stamp, durably. It returns 0 if the copy has not been active since its last
+// stamp, if an earlier call still waits for the disk, or after an error, which it reports as a warning.
+func (in *Instance) AdvanceStamp() shard.Stamp {
+	if !in.stamping.TryLock() {
+		return 0
+	}
+	defer in.stamping.Unlock()
+	stamp, err := in.advanceIfActive()
+	if err != nil {
+		in.Warnings.Setf(TopicStamp, "a restored backup of this copy may go unnoticed: %v", err)
+		return 0
+	}
+	in.Warnings.Clear(TopicStamp)
+	return stamp
+}
+
+func (in *Instance) advanceIfActive() (shard.Stamp, error) {
+	at, previous := in.Observed.Load().Held.Position, in.stampedAt.Load()
+	if previous != nil && *previous == at {
+		return 0, nil
+	}
+	in.files.Lock() // the phase must not change meanwhile
+	defer in.files.Unlock()
+	st := in.State.Load()
+	if st.Phase != Whole || st.Released {
+		return 0, nil
+	}
+	stamp, err := in.readStamp(st)
+	if err != nil {
+		return 0, err
+	}
+	stamp = stamp.Next()
+	if err := in.writeStamp(stamp); err != nil {
+		return 0, err
+	}
+	in.stampedAt.CompareAndSwap(previous, &at)
+	return stamp, nil
+}
+
+// BeginRebuild is State.Update for a change that may end the phase Whole. It moves the stamp to the state.
+func (in *Instance) BeginRebuild(change func(*State)) error {
+	var readErr error
+	err := in.State.Update(func(s *State) {
+		var stamp shard.Stamp
+		if stamp, readErr = in.readStamp(s); readErr == nil {
+			s.Stamp = stamp
+			change(s)
+		}
+	})
+	return errors.Join(readErr, err)
+}
+
+// RestoreStamp moves the stamp back to the data directory, before the copy becomes whole again.
+func (in *Instance) RestoreStamp() error { return in.writeStamp(in.State.Load().Stamp) }
+
+// readStamp returns the stamp of a copy that is in the state st. A file that is missing or invalid proves nothing, so
+// it counts as 0.
+func (in *Instance) readStamp(st *State) (shard.Stamp, error) {
+	if st.Phase != Whole {
+		return st.Stamp, nil
+	}
+	text, err := os.ReadFile(in.Server.Path(stampFile))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return 0, err
+	}
+	stamp, _ := strconv.ParseUint(strings.TrimSpace(string(text)), 16, 63)
+	return shard.Stamp(stamp), nil
+}
+
+// writeStamp overwrites the file in place, so it needs only one sync, and no free space. That is atomic, because the
+// text has a fixed length, and fits into a sector.
+func (in *Instance) writeStamp(stamp shard.Stamp) error {
+	path, text := in.Server.Path(stampFile), fmt.Sprintf("%016x\n", uint64(stamp))
+	f, err := os.OpenFile(path, os.O_WRONLY, 0)
+	if errors.Is(err, fs.ErrNotExist) {
+		_, err = supervisor.WriteFile(path, text)
+		return err
+	} else if err != nil {
+		return err
+	}
+	_, err = f.WriteString(text)
+	return errors.Join(err, f.Truncate(int64(len(text))), f.Sync(), f.Close())
+}

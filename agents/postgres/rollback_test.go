@@ -1,0 +1,84 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+)
+
+const stampFile = "pg/0/data/pg_replslot/cairn-stamp"
+
+// awaitStamp makes a copy active until its node has recorded a stamp that the copy does not have yet. The node records
+// each stamp before it asks for the next one.
+func (c *cluster) awaitStamp(m, primary *machine) {
+	for range 2 {
+		before := m.read(stampFile)
+		c.await("the next stamp", func() error {
+			primary.exec("select txid_current()")
+			if m.read(stampFile) == before {
+				return errors.New("the stamp is still " + before)
+			}
+			return nil
+		})
+	}
+}
+
+func TestRestoredDataDirectoryDoesNotLead(t *testing.T) {
+	c := startWithWitness(t)
+	primary, standby := c.awaitPair()
+	primary.exec("insert into t values ('a')")
+	c.awaitStamp(standby, primary)
+	standby.kill()
+	data := standby.path("pg/0/data")
+	c.must(exec.Command("cp", "-a", data, data+".backup").Run())
+	standby.start()
+	primary, standby = c.awaitPair()
+	primary.exec("insert into t values ('b')")
+	c.awaitStamp(standby, primary)
+	c.awaitStamp(standby, primary) // a killed node may lose its latest record
+	primary.kill()
+	standby.kill()
+	c.must(errors.Join(os.RemoveAll(data), os.Rename(data+".backup", data)))
+	standby.start()
+
+	c.awaitOutput("shard show pg/0", "no primary", "older than what the copy has acknowledged")
+	primary.start()
+	standby.awaitValue(selectRows, "a,b")
+	primary, standby = c.awaitPair()
+	c.await("the copy to catch up", func() error {
+		if out := c.cairn("shard", "show", "pg/0"); strings.Contains(out, "acknowledged, and it") {
+			return errors.New(out)
+		}
+		return nil
+	})
+	primary.kill()
+	c.await("a primary", func() error { return standby.check("/primary") })
+	standby.awaitValue(selectRows, "a,b")
+}
+
+// Neither a rewind nor a clone is taken for a restored backup.
+func TestStampOutlastsRewindAndClone(t *testing.T) {
+	c := startCluster(t, nil)
+	old := c.primary()
+	c.awaitStamp(old, old)
+	old.diverge()
+	old.killPostmaster()
+	primary := c.successor(old)
+	primary.exec("insert into t values ('new')")
+	c.awaitRows("new")
+	old.wantLog("msg=rewinding", 1)
+	c.awaitStamp(old, primary)
+
+	old.kill()
+	c.must(os.RemoveAll(old.path("pg/0/data")))
+	old.start()
+	c.awaitRows("new")
+	c.awaitStamp(old, primary)
+	if events := c.cairn("events", "--kind", "copy-lost"); strings.Contains(events, "older than") {
+		t.Errorf("a copy counts as rolled back:\n%s", events)
+	}
+}
