@@ -53,7 +53,7 @@ func shardNemeses() []Nemesis {
 		{
 			Name:  "old-agent-state",
 			Class: membershipClass,
-			About: "restarts a database on a backup of its data",
+			About: "restarts a database on a backup of its data, while the only copy with the later writes is down",
 			Needs: shards,
 			Begin: exclusive(restoreDatabase),
 		},
@@ -177,20 +177,42 @@ func replaceDisk(_ context.Context, c *cluster.Cluster, r *base.Rand) (string, H
 	return "deleted the data of " + n.Database().Name, nil, err
 }
 
-// restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. Before the
-// restart, each shard has to accept a write: a restore is safe only if all other voters have the writes that the backup
-// lacks (see docs/how-to/agents.md).
+// stampTime is how long after a write its stamp has reached the claim, the store and the other nodes.
+const stampTime = 5 * time.Second
+
+// restoreDatabase backs up a database, lets it acknowledge more writes while a second copy is down, and restarts it on
+// the backup while the third copy is down. The two running copies are then a majority that lacks those writes, so they
+// must wait for the third one.
 func restoreDatabase(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, HealFunc, error) {
-	n := c.Nodes[c.LeaderOfMostShards(cluster.DrawNodes(c, r, c.Len()))]
+	st, err := c.Status(ctx, 0 /* node */)
+	if err != nil {
+		return "", nil, err
+	}
+	d := c.Group.Descriptor(st, c.Group.Shards[0])
+	var copies []*cluster.Node
+	for _, i := range cluster.DrawNodes(c, r, c.Len()) {
+		if cluster.HasReplicaAt(st.Nodes, d, c.Nodes[i].ClientAddr) {
+			copies = append(copies, c.Nodes[i])
+		}
+	}
+	if len(copies) != 3 {
+		return "skipped: the first shard does not have three copies", nil, nil
+	}
+	n, stale, current := copies[0], copies[1], copies[2]
 	db, dir := n.Database(), n.DatabaseDir()
 	backup := dir + ".backup"
-	err := errors.Join(db.End(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.Start(),
+	heal := func(context.Context) error { return errors.Join(n.Start(), stale.Start(), current.Start()) }
+	err = errors.Join(db.End(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.Start(),
 		c.Group.WaitServing(ctx, c.Group.Shards), c.WaitReplicated(ctx))
 	if err == nil {
-		err = errors.Join(db.End(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir),
-			c.Group.WaitServing(ctx, slices.Concat(c.Group.Shards, c.Group.Spare)), n.Start())
+		err = errors.Join(stale.Database().End(syscall.SIGKILL), c.Group.WaitServing(ctx, c.Group.Shards))
 	}
-	return "restored a backup of the data of " + db.Name, nil, err
+	if err == nil && cluster.Sleep(ctx, stampTime) {
+		err = errors.Join(current.Database().End(syscall.SIGKILL), db.End(syscall.SIGKILL),
+			os.RemoveAll(dir), os.Rename(backup, dir), n.Start(), stale.Start())
+		cluster.Sleep(ctx, stampTime) // long enough for an election
+	}
+	return fmt.Sprintf("restored a backup of the data of %s while %s was down", db.Name, current.Name), heal, err
 }
 
 // Ballast is filler data. It makes copying a shard take long enough for the harness to interrupt the transfer.
