@@ -40,6 +40,9 @@ var (
 	// is promoted, and the copies of a foreign primary move: an older replica would ignore the fields that make these
 	// steps safe.
 	VersionRepairs = Version{0, 4}
+	// VersionGroupIDs gives a new shard group an ID that no other cluster uses. An older node would tell its storage
+	// another ID, so that the copies would ignore each other.
+	VersionGroupIDs = Version{0, 4}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

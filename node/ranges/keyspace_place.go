@@ -5,19 +5,19 @@ import (
 	"errors"
 	"maps"
 	"math/bits"
+	"math/rand/v2"
 	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
-	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -64,65 +64,24 @@ func (m *Keyspaces) strides(ctx context.Context, l layout) (uint32, error) {
 	return min(width/2-2, uint32(bits.Len(uint(nodes/3)))), nil
 }
 
+// newGroupID returns shard.Copy.GroupID for a new group, or 0 if the group has to use the ID of its keyspace. It is
+// higher than that of any earlier group. Its lower half is random, because all clusters number their keyspaces alike.
+func (m *Keyspaces) newGroupID(ks base.KeyspaceID) uint64 {
+	if m.cfg.ClusterVersion().Less(base.VersionGroupIDs) {
+		return 0
+	}
+	const aboveKeyspaceIDs = 1 << 62
+	return aboveKeyspaceIDs | ks.Number()<<32 | uint64(rand.Uint32())
+}
+
 // initialRanges returns up to createBatch initial descriptors of a keyspace, beginning at the shard whose number is
-// given. Every node derives the same descriptors. The copies of shards rotate over the nodes, so that all nodes get the
-// same number. Without a limit on the strides, each pair of nodes shares some shards.
+// given.
 func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDescriptor) {
-	g := rec.ShardGroup
-	if g == nil {
+	if rec.ShardGroup == nil {
 		return []*metapb.RangeDescriptor{rec.First}
 	}
-	n := len(g.Nodes)
 	for i := first; i < min(first+createBatch, rangeCount(rec)); i++ {
-		d := proto.CloneOf(rec.First)
-		d.RangeId += uint64(i)
-		d.Shard = &metapb.ShardSettings{
-			Group:     rec.Name,
-			Acks:      g.Acks,
-			Election:  g.Election,
-			MinCopies: rec.First.Shard.GetMinCopies(),
-			Upstream:  g.Upstream,
-			Dataless:  g.Dataless,
-		}
-		if desc.PartitionedGroup(g) {
-			d.Shard.Partition, d.Shard.Id = g.Partition, uint32(i)
-			d.Sticky = i > 0 // the operator has asked for this many shards
-		}
-		if desc.GroupMode(g) == desc.ModeDataless {
-			d.Shard.GroupShards, d.Shard.EpochBase = g.Shards, leadership.EpochBase(rec.CreatedUnixMicros)
-		}
-		if i > 0 {
-			d.Start = desc.InitialStart(g, uint32(i))
-		}
-		if i+1 < rangeCount(rec) {
-			d.End = desc.InitialStart(g, uint32(i+1))
-		}
-		stride := 1
-		if g.Strides > 0 {
-			stride <<= i / n % int(g.Strides)
-		} else if n > 1 {
-			stride += i / n % (n - 1)
-		}
-		taken := make(map[uint64]bool, len(d.Replicas))
-		at := i % n
-		for _, r := range d.Replicas {
-			for taken[g.Nodes[at]] {
-				at = (at + 1) % n
-			}
-			r.NodeId = g.Nodes[at]
-			taken[r.NodeId] = true
-			at = (at + stride) % n
-		}
-		for w := range int(g.Witnesses) {
-			d.Replicas = append(d.Replicas, &metapb.Replica{
-				ReplicaId: d.NextReplicaId,
-				NodeId:    g.WitnessNodes[(i+w)%len(g.WitnessNodes)],
-				Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
-				Kind:      desc.Witness,
-			})
-			d.NextReplicaId++
-		}
-		out = append(out, d)
+		out = append(out, reshard.InitialShard(rec, i))
 	}
 	return out
 }

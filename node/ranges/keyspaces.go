@@ -287,8 +287,8 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		Generation:    1,
 		NextReplicaId: uint64(l.copies + 1),
 	}
-	if n := req.Placement.GetMinCopies(); n > 0 {
-		rec.First.Shard = &metapb.ShardSettings{MinCopies: n} // initialRanges adds the settings of the group
+	if req.ShardGroup != nil { // initialRanges adds the other settings of the group
+		rec.First.Shard = &metapb.ShardSettings{MinCopies: req.Placement.GetMinCopies(), GroupId: m.newGroupID(id)}
 	}
 	for i, n := range l.copyNodes[:l.copies] {
 		rec.First.Replicas = append(rec.First.Replicas, &metapb.Replica{
