@@ -67,10 +67,9 @@ func Plan(surveys []*clusterpb.Survey, lost []base.NodeID) (*clusterpb.Plan, err
 	for _, c := range p.ranges {
 		keyspaces[c.newest.KeyspaceId] = append(keyspaces[c.newest.KeyspaceId], c)
 	}
-	for _, first := range p.firstRanges() {
-		if keyspaces[first.KeyspaceId] == nil { // no survivor has a replica or an index entry of the keyspace
-			keyspaces[first.KeyspaceId] = []*candidate{{newest: first}}
-		}
+	for _, rec := range p.activeKeyspaces() {
+		known := keyspaces[rec.KeyspaceId]
+		keyspaces[rec.KeyspaceId] = append(known, p.missingInitialRanges(rec, known)...)
 	}
 	for _, ks := range slices.Sorted(maps.Keys(keyspaces)) {
 		steps, err := p.planKeyspace(keyspaces[ks], p.dropping(ks))
@@ -229,16 +228,15 @@ func compareLogs(a, b *clusterpb.Replica) int {
 		cmp.Compare(a.AppliedIndex, b.AppliedIndex))
 }
 
-// firstRanges returns the ranges with which keyspaces were created, according to the best replica of sys. It omits
-// shard groups, which start with many ranges.
-func (p *planner) firstRanges() (all []*metapb.RangeDescriptor) {
+// activeKeyspaces returns the keyspaces that exist according to the best replica of sys.
+func (p *planner) activeKeyspaces() (all []*metapb.KeyspaceRecord) {
 	for _, s := range p.surveys {
 		if base.NodeID(s.NodeId) != p.ranges[uint64(base.RangeSys)].node {
 			continue
 		}
 		for _, k := range s.Keyspaces {
-			if k.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE && k.First != nil && k.ShardGroup == nil {
-				all = append(all, k.First)
+			if k.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE && k.First != nil {
+				all = append(all, k)
 			}
 		}
 	}

@@ -1,12 +1,14 @@
 package recovery
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 )
 
 func TestPlanChoosesCopyOfShard(t *testing.T) {
@@ -72,5 +74,42 @@ func TestPlanChoosesCopyOfShard(t *testing.T) {
 				t.Errorf("the copy in %s cannot lead", desc.Format(next))
 			}
 		})
+	}
+}
+
+// The index was lost too, or had not listed the shards yet.
+func TestPlanCreatesShardsThatNoSurvivorKnows(t *testing.T) {
+	const byHash = metapb.ShardPartition_SHARD_PARTITION_HASH
+	for name, c := range map[string]struct {
+		partition metapb.ShardPartition
+		survives  bool // n1 has a replica of the first shard
+		wantEmpty []uint32
+	}{
+		"a whole group":             {wantEmpty: []uint32{0, 1, 2}},
+		"a whole partitioned group": {partition: byHash, wantEmpty: []uint32{0, 1, 2}},
+		"a part of a group":         {survives: true, wantEmpty: []uint32{1, 2}},
+	} {
+		rec := &metapb.KeyspaceRecord{
+			Name:       "orders",
+			KeyspaceId: 9,
+			State:      metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
+			First:      parse(t, "r20 ks9 [-∞, +∞) gen 1: 1@n1 next 2"),
+			ShardGroup: &metapb.ShardGroup{Shards: 3, Nodes: []uint64{1, 2, 3}, Partition: c.partition},
+		}
+		s := survey(t, 1)
+		s.Keyspaces = []*metapb.KeyspaceRecord{rec, rec} // the second one is in the log
+		if c.survives {
+			s.Replicas = append(s.Replicas, &clusterpb.Replica{Descriptor_: reshard.InitialShard(rec, 0), ReplicaId: 1})
+		}
+		plan, err := Plan([]*clusterpb.Survey{s}, []base.NodeID{2, 3})
+		var empty []uint32
+		for _, step := range plan.GetSteps() {
+			if step.Source == nil {
+				empty = append(empty, desc.ShardNumber(step.Descriptor_))
+			}
+		}
+		if err != nil || !slices.Equal(empty, c.wantEmpty) {
+			t.Errorf("%s: got the empty shards %v and the error %v, want %v", name, empty, err, c.wantEmpty)
+		}
 	}
 }

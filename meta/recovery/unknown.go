@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/reshard"
 )
 
 // firstInventedID is the lowest ID that a plan invents for a range. A plan cannot allocate IDs, because sys may have no
@@ -43,4 +44,33 @@ func (p *planner) unknownRanges(known []*candidate) (unknown []*candidate) {
 		covered.add(d)
 		unknown = append(unknown, &candidate{newest: d})
 	}
+}
+
+// missingInitialRanges returns the ranges with which a keyspace was created, as far as the survivors have neither a
+// replica nor an index entry of them. If ranges can split and merge, it returns them only if nothing else is known of
+// the keyspace.
+func (p *planner) missingInitialRanges(rec *metapb.KeyspaceRecord, known []*candidate) (missing []*candidate) {
+	g := rec.ShardGroup
+	if len(known) > 0 && (g == nil || desc.PartitionedGroup(g)) {
+		return nil
+	}
+	var recoveries uint64 // the missing shards may have had as many as the others, and their epochs must not decrease
+	for _, c := range known {
+		recoveries = max(recoveries, c.newest.Recovery)
+	}
+	for i := range max(1, int(g.GetShards())) {
+		if p.ranges[rec.First.RangeId+uint64(i)] != nil {
+			continue
+		}
+		d := desc.Clone(rec.First)
+		if g != nil {
+			d = reshard.InitialShard(rec, i)
+		}
+		d.Recovery = recoveries
+		if len(p.lost) > 0 { // the first nodes may be survivors, from which the range has moved
+			d.Replicas = nil
+		}
+		missing = append(missing, p.add(d))
+	}
+	return missing
 }
