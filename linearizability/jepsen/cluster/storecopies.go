@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
@@ -17,20 +18,26 @@ const (
 	refusalTimeout = 30 * time.Second
 )
 
-// CopyStore stops the node and copies its store. restore replaces the store by the copy.
+// CopyStore copies the directory of a node that is stopped or paused. restore replaces the directory by the copy.
 func (n *Node) CopyStore() (restore func() error, err error) {
-	if err := n.Stop(); err != nil {
-		return nil, err
-	}
 	backup := n.Dir + ".copy"
-	if err := os.RemoveAll(filepath.Join(n.Store, engine.ReserveFile)); err != nil { // it is large, and has no content
+	if err := os.RemoveAll(backup); err != nil {
 		return nil, err
 	}
-	socket := filepath.Join(n.Store, adminSocket) // a socket cannot be copied
-	if err := errors.Join(os.RemoveAll(backup), os.RemoveAll(socket), os.CopyFS(backup, os.DirFS(n.Dir))); err != nil {
-		return nil, err
-	}
-	return func() error { return errors.Join(os.RemoveAll(n.Dir), os.Rename(backup, n.Dir)) }, nil
+	err = filepath.WalkDir(n.Dir, func(path string, e fs.DirEntry, err error) error {
+		target := backup + strings.TrimPrefix(path, n.Dir)
+		switch {
+		case err != nil:
+			return err
+		case e.IsDir():
+			return os.Mkdir(target, 0o700)
+		case !e.Type().IsRegular() || e.Name() == engine.ReserveFile: // the reserve is large, and has no content
+			return nil
+		}
+		content, err := os.ReadFile(path)
+		return errors.Join(err, os.WriteFile(target, content, 0o600))
+	})
+	return func() error { return errors.Join(os.RemoveAll(n.Dir), os.Rename(backup, n.Dir)) }, err
 }
 
 // WaitRefused waits for the exit of a process that must refuse to run. It returns an error if the process keeps

@@ -33,8 +33,8 @@ func storeCopyNemeses() []Nemesis {
 // markerKey sorts before every stage's prefix. Only restoreCopy writes it.
 const markerKey = "copied"
 
-// restoreCopy copies the store of a stopped node. The node then acknowledges writes while another replica of the
-// default keyspace is down. Finally the store is replaced by the copy. Together with the replica that was down, the
+// restoreCopy copies the store of a stopped or running node. The node then acknowledges writes while another replica of
+// the default keyspace is down. Finally the store is replaced by the copy. Together with the replica that was down, the
 // node would form a majority without those writes, so it must refuse to run. The heal replaces the node as described in
 // docs/how-to/troubleshoot/damaged-data.md#a-store-is-lost-or-corrupt.
 func restoreCopy(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, HealFunc, error) {
@@ -71,22 +71,18 @@ func restoreCopy(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string,
 		}
 		return err
 	}
-	restore, err := n.CopyStore()
-	if err == nil {
-		err = n.Start()
+	takeCopy := copyStopped
+	if r.Int63n(2) == 0 {
+		takeCopy = copyRunning
 	}
-	if err == nil {
-		_, err = c.WaitForRecord(ctx, n, "active again", func(now *metapb.NodeRecord) bool {
-			return cluster.IsActive(now) && now.Incarnation > rec.Incarnation
-		})
-	}
+	restore, err := takeCopy(ctx, c, n, rec)
 	if err == nil {
 		err = errors.Join(c.WaitReplicated(ctx), c.Kill(down))
 	}
 	if err == nil {
 		err = writeMarker(ctx, client, value)
 	}
-	if err == nil {
+	if err == nil && cluster.Sleep(ctx, stampTime) {
 		err = errors.Join(c.Kill(two[0]), restore(), n.Start(), c.Restart(ctx, down))
 	}
 	if err != nil {
@@ -96,6 +92,35 @@ func restoreCopy(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string,
 		c.RecordViolation("stale store copies are rejected", "%v", err)
 	}
 	return "restored a stale copy of the store of " + n.Name + " while " + c.Nodes[down].Name + " was down", heal, nil
+}
+
+// copyStopped stops a node, copies its store, and waits until the cluster has recorded its next start.
+func copyStopped(
+	ctx context.Context, c *cluster.Cluster, n *cluster.Node, rec *metapb.NodeRecord,
+) (restore func() error, err error) {
+	if err := n.Stop(); err != nil {
+		return nil, err
+	}
+	restore, err = n.CopyStore()
+	if err := errors.Join(err, n.Start()); err != nil {
+		return nil, err
+	}
+	_, err = c.WaitForRecord(ctx, n, "active again", func(now *metapb.NodeRecord) bool {
+		return cluster.IsActive(now) && now.Incarnation > rec.Incarnation
+	})
+	return restore, err
+}
+
+// copyRunning copies the store of a node that keeps running, like a snapshot of its machine.
+func copyRunning(
+	ctx context.Context, _ *cluster.Cluster, n *cluster.Node, _ *metapb.NodeRecord,
+) (restore func() error, err error) {
+	if err := n.SetPaused(true); err != nil {
+		return nil, err
+	}
+	cluster.Sleep(ctx, cluster.PollInterval) // a signal does not stop a process at once
+	restore, err = n.CopyStore()
+	return restore, errors.Join(err, n.SetPaused(false))
 }
 
 // writeMarker writes a value, and retries until the write is acknowledged.
