@@ -1,10 +1,6 @@
 package shard
 
-import (
-	"context"
-	"crypto/rand"
-	"encoding/binary"
-)
+import "context"
 
 // Stamp is a counter that a copy keeps inside its data, and that grows while the copy is written. The node remembers
 // the latest value. So if an older backup or snapshot replaces the data, Cairn knows that the copy lacks writes that it
@@ -16,13 +12,11 @@ type Stamp uint64
 // stampSeries is the most by which two stamps of one copy differ. At one step per second, that takes 136 years.
 const stampSeries = 1 << 32
 
-// Next returns the stamp that follows s. The first stamp of a copy is random, so that the data of one copy cannot pass
-// for that of another.
-func (s Stamp) Next() Stamp {
+// Next returns the stamp that follows s. If s is zero, it derives the copy's first stamp from a random number, so that
+// the data of one copy cannot pass for that of another.
+func (s Stamp) Next(random uint64) Stamp {
 	if s == 0 {
-		var random [8]byte
-		rand.Read(random[:]) // never fails
-		return stampSeries + Stamp(binary.BigEndian.Uint64(random[:])>>2)
+		return stampSeries + Stamp(random>>2)
 	}
 	return s + 1
 }

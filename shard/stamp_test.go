@@ -7,8 +7,8 @@ import (
 )
 
 func TestStampIncludesOnlyEarlierStampsOfItsCopy(t *testing.T) {
-	first, other := shard.Stamp(0).Next(), shard.Stamp(0).Next()
-	second := first.Next()
+	first, other := shard.Stamp(0).Next(0), shard.Stamp(0).Next(1<<63)
+	second := first.Next(1 << 63)
 	for name, c := range map[string]struct {
 		data, claim shard.Stamp
 		want        bool

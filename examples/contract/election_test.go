@@ -162,7 +162,7 @@ func (db *raftDB) matches(d *metapb.RangeDescriptor) bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	leader := db.members[d.ShardLeader.ReplicaId]
-	if leader == nil || leader.group != d.KeyspaceId {
+	if leader == nil || leader.group != d.Shard.GroupId {
 		return false
 	}
 	st := leader.raft.Status()

@@ -2,6 +2,7 @@ package shardkv
 
 import (
 	"maps"
+	"math/rand/v2"
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -36,7 +37,7 @@ func (d *DB) advanceStamps() map[shard.ID]shard.Stamp {
 	for r := range d.eachLocked(ids...) {
 		r.active = false
 		if r.meta.Exists {
-			stamps[r.id] = shard.Stamp(r.meta.Stamp).Next()
+			stamps[r.id] = shard.Stamp(r.meta.Stamp).Next(rand.Uint64())
 			r.meta.Stamp = uint64(stamps[r.id])
 			must(d.pebble.Set(key(kindMeta, r.id), encode(r.meta), pebble.NoSync))
 		}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math/rand/v2"
 	"os"
 	"strconv"
 	"strings"
@@ -55,7 +56,7 @@ func (in *Instance) advanceIfActive() (shard.Stamp, error) {
 	if err != nil {
 		return 0, err
 	}
-	stamp = stamp.Next()
+	stamp = stamp.Next(rand.Uint64())
 	if err := in.writeStamp(stamp); err != nil {
 		return 0, err
 	}
