@@ -84,6 +84,7 @@ func (c *localCopy) step() (done bool, err error) {
 	f.Campaigns = campaigns
 	next := c.core.Next(f)
 	c.action = next.Action
+	c.generation = view.Descriptor.Generation
 	c.inSync.cache(f)
 	c.inSync.interruptIfOutdated(st.Descriptor)
 	c.replacement.interruptIfStopped(st.Descriptor)

@@ -109,10 +109,11 @@ func (rp *replacer) finish(ctx context.Context, req *nodepb.ReplaceRequest) (sha
 }
 
 // interruptIfStopped cancels the current step of a stopped shard. The storage is about to stop the copy, which is not a
-// failure. copy.mu is held.
+// failure. d comes from the replica's loop, which learns of a switch later than the step does. A step that it cancelled
+// then would be chosen again at once. copy.mu is held.
 func (rp *replacer) interruptIfStopped(d *metapb.RangeDescriptor) {
 	c := rp.copy
-	if !desc.IsStopped(d) {
+	if !desc.IsStopped(d) || d.Generation < c.generation {
 		return
 	}
 	c.started = false

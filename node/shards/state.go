@@ -55,10 +55,11 @@ type copyState struct {
 	withRoles  *metapb.RangeDescriptor // see descriptorWithRoles
 
 	// The remaining fields describe the current step.
-	action   leadership.Action
-	role     role
-	cancel   context.CancelFunc
-	obsolete bool // the storage has restarted since the step started
+	generation uint64 // of the descriptor from which the step was chosen
+	action     leadership.Action
+	role       role
+	cancel     context.CancelFunc
+	obsolete   bool // the storage has restarted since the step started
 }
 
 // driver has the calls that lead from a part of a copy to the whole, because they involve other features.
