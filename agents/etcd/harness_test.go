@@ -241,7 +241,7 @@ func (c *cluster) agrees(n *node, d *metapb.RangeDescriptor) error {
 		for _, r := range d.Replicas {
 			voter, leader := r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER, r.ReplicaId == d.ShardLeader.ReplicaId
 			want = append(want, fmt.Sprintf("replica-%d-group-%d voter=%t leader=%t term=%d",
-				r.ReplicaId, d.KeyspaceId, voter, leader, d.ShardLeader.Epoch))
+				r.ReplicaId, d.Shard.GroupId, voter, leader, d.ShardLeader.Epoch))
 		}
 		slices.Sort(got)
 		slices.Sort(want)

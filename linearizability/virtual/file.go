@@ -129,7 +129,7 @@ func (f *file) fchmod(c call) (int, unix.Errno) {
 
 func (f *file) fsync(c call) (int, unix.Errno) {
 	m := c.process.machine
-	for m.stalledProgram == c.process.name {
+	for m.stalledProgram != "" && m.stalledProgram == c.process.name {
 		<-m.disk.stallEnded.next()
 	}
 	f.disk.sync(f.inode, m.kernel.timing.sync)
