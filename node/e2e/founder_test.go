@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -38,9 +39,10 @@ func TestSoleFounderWithoutItsStoreFoundsNoSecondCluster(t *testing.T) {
 			if security == "--secure" {
 				host = c.procs[1].store
 			}
+			threeVoters := regexp.MustCompile(`(?m)( db\d:\d+){3}$`)
 			c.eventually(time.Minute, func() error {
 				out, err := run(time.Minute, "status", "--ranges", "--host", host)
-				if err != nil || strings.Count(out, "db3") < 5 || strings.Contains(out, "(") {
+				if err != nil || len(threeVoters.FindAllString(out, -1)) < 4 {
 					return fmt.Errorf("got %q and error %v, want all ranges on three nodes", out, err)
 				}
 				return nil
