@@ -26,9 +26,10 @@ type Link struct {
 
 // PortRule disturbs only the connections with a certain port at either end, like a rule of a firewall.
 type PortRule struct {
-	Number uint16
-	Cut    bool
-	Delay  time.Duration // added to the delay of the link
+	Number  uint16
+	Cut     bool
+	Refuses bool          // with Cut: a request for a connection fails at once, as if no process were listening
+	Delay   time.Duration // added to the delay of the link
 }
 
 // ruleFor returns the rule that applies to a connection on the link.
@@ -141,6 +142,10 @@ func (s *socket) deliver() {
 		seg, from, to := s.queue[0], s.machine, s.destination()
 		if wait := time.Until(seg.arrives); wait > 0 {
 			s.timer.Reset(wait)
+			return
+		}
+		if seg.kind == syn && (from.LinkTo(to).ruleFor(s).Refuses || to.LinkTo(from).ruleFor(s).Refuses) {
+			s.fail(unix.ECONNREFUSED)
 			return
 		}
 		ackDropped := to.LinkTo(from).drops(s)
