@@ -1577,6 +1577,110 @@ func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
 	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{32}
 }
 
+type ProbeCopiesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	ReplicaId     uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // the caller's copy
+	Listens       bool                   `protobuf:"varint,3,opt,name=listens,proto3" json:"listens,omitempty"`                      // the caller can connect to that copy's endpoint, so a refusal comes from a firewall
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProbeCopiesRequest) Reset() {
+	*x = ProbeCopiesRequest{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProbeCopiesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProbeCopiesRequest) ProtoMessage() {}
+
+func (x *ProbeCopiesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProbeCopiesRequest.ProtoReflect.Descriptor instead.
+func (*ProbeCopiesRequest) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *ProbeCopiesRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *ProbeCopiesRequest) GetReplicaId() uint64 {
+	if x != nil {
+		return x.ReplicaId
+	}
+	return 0
+}
+
+func (x *ProbeCopiesRequest) GetListens() bool {
+	if x != nil {
+		return x.Listens
+	}
+	return false
+}
+
+type ProbeCopiesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reached       []uint64               `protobuf:"varint,1,rep,packed,name=reached,proto3" json:"reached,omitempty"` // replica IDs; the list may end early if it has the caller's
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProbeCopiesResponse) Reset() {
+	*x = ProbeCopiesResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProbeCopiesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProbeCopiesResponse) ProtoMessage() {}
+
+func (x *ProbeCopiesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProbeCopiesResponse.ProtoReflect.Descriptor instead.
+func (*ProbeCopiesResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *ProbeCopiesResponse) GetReached() []uint64 {
+	if x != nil {
+		return x.Reached
+	}
+	return nil
+}
+
 type OfferMergeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -1589,7 +1693,7 @@ type OfferMergeRequest struct {
 
 func (x *OfferMergeRequest) Reset() {
 	*x = OfferMergeRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	mi := &file_internal_nodepb_node_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1601,7 +1705,7 @@ func (x *OfferMergeRequest) String() string {
 func (*OfferMergeRequest) ProtoMessage() {}
 
 func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	mi := &file_internal_nodepb_node_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1614,7 +1718,7 @@ func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeRequest.ProtoReflect.Descriptor instead.
 func (*OfferMergeRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{33}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *OfferMergeRequest) GetGroup() string {
@@ -1654,7 +1758,7 @@ type OfferMergeResponse struct {
 
 func (x *OfferMergeResponse) Reset() {
 	*x = OfferMergeResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	mi := &file_internal_nodepb_node_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1666,7 +1770,7 @@ func (x *OfferMergeResponse) String() string {
 func (*OfferMergeResponse) ProtoMessage() {}
 
 func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	mi := &file_internal_nodepb_node_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1679,7 +1783,7 @@ func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeResponse.ProtoReflect.Descriptor instead.
 func (*OfferMergeResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{34}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *OfferMergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1699,7 +1803,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[35]
+	mi := &file_internal_nodepb_node_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1711,7 +1815,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[35]
+	mi := &file_internal_nodepb_node_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1724,7 +1828,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{35}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -1749,7 +1853,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[36]
+	mi := &file_internal_nodepb_node_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +1865,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[36]
+	mi := &file_internal_nodepb_node_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1774,7 +1878,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{36}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{38}
 }
 
 type ReadPositionRequest struct {
@@ -1787,7 +1891,7 @@ type ReadPositionRequest struct {
 
 func (x *ReadPositionRequest) Reset() {
 	*x = ReadPositionRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[37]
+	mi := &file_internal_nodepb_node_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1799,7 +1903,7 @@ func (x *ReadPositionRequest) String() string {
 func (*ReadPositionRequest) ProtoMessage() {}
 
 func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[37]
+	mi := &file_internal_nodepb_node_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1812,7 +1916,7 @@ func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionRequest.ProtoReflect.Descriptor instead.
 func (*ReadPositionRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{37}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ReadPositionRequest) GetRangeId() uint64 {
@@ -1840,7 +1944,7 @@ type ReadPositionResponse struct {
 
 func (x *ReadPositionResponse) Reset() {
 	*x = ReadPositionResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[38]
+	mi := &file_internal_nodepb_node_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1852,7 +1956,7 @@ func (x *ReadPositionResponse) String() string {
 func (*ReadPositionResponse) ProtoMessage() {}
 
 func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[38]
+	mi := &file_internal_nodepb_node_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1865,7 +1969,7 @@ func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionResponse.ProtoReflect.Descriptor instead.
 func (*ReadPositionResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{38}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ReadPositionResponse) GetPosition() *metapb.ShardPosition {
@@ -1900,7 +2004,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[39]
+	mi := &file_internal_nodepb_node_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1912,7 +2016,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[39]
+	mi := &file_internal_nodepb_node_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1925,7 +2029,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{39}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -1962,7 +2066,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[40]
+	mi := &file_internal_nodepb_node_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1974,7 +2078,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[40]
+	mi := &file_internal_nodepb_node_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1987,7 +2091,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{40}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -2040,7 +2144,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[41]
+	mi := &file_internal_nodepb_node_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2052,7 +2156,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[41]
+	mi := &file_internal_nodepb_node_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2065,7 +2169,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{41}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -2128,7 +2232,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[42]
+	mi := &file_internal_nodepb_node_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2140,7 +2244,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[42]
+	mi := &file_internal_nodepb_node_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2153,7 +2257,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{42}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -2186,7 +2290,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[43]
+	mi := &file_internal_nodepb_node_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2198,7 +2302,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[43]
+	mi := &file_internal_nodepb_node_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2211,7 +2315,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{43}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2317,7 +2421,14 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\"\x12\n" +
-	"\x10LeaveSetResponse\"r\n" +
+	"\x10LeaveSetResponse\"h\n" +
+	"\x12ProbeCopiesRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
+	"\n" +
+	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x18\n" +
+	"\alistens\x18\x03 \x01(\bR\alistens\"/\n" +
+	"\x13ProbeCopiesResponse\x12\x18\n" +
+	"\areached\x18\x01 \x03(\x04R\areached\"r\n" +
 	"\x11OfferMergeRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x14\n" +
@@ -2388,7 +2499,7 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b\x12j\n" +
-	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xcc\b\n" +
+	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xa9\t\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
 	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
@@ -2402,7 +2513,8 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\n" +
 	"PrepareCut\x12 .cairn.node.v1.PrepareCutRequest\x1a!.cairn.node.v1.PrepareCutResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
 	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\b\x12^\n" +
-	"\fReadPosition\x12\".cairn.node.v1.ReadPositionRequest\x1a#.cairn.node.v1.ReadPositionResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
+	"\fReadPosition\x12\".cairn.node.v1.ReadPositionRequest\x1a#.cairn.node.v1.ReadPositionResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
+	"\vProbeCopies\x12!.cairn.node.v1.ProbeCopiesRequest\x1a\".cairn.node.v1.ProbeCopiesResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
 	"\aReplace\x12\x1d.cairn.node.v1.ReplaceRequest\x1a\x1e.cairn.node.v1.ReplaceResponse\"\x05\u0083\x1c\x01\bB*Z(github.com/cairndb/cairn/internal/nodepbb\x06proto3"
 
 var (
@@ -2417,7 +2529,7 @@ func file_internal_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_internal_nodepb_node_proto_rawDescData
 }
 
-var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -2452,123 +2564,127 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*PrepareCutResponse)(nil),            // 30: cairn.node.v1.PrepareCutResponse
 	(*LeaveSetRequest)(nil),               // 31: cairn.node.v1.LeaveSetRequest
 	(*LeaveSetResponse)(nil),              // 32: cairn.node.v1.LeaveSetResponse
-	(*OfferMergeRequest)(nil),             // 33: cairn.node.v1.OfferMergeRequest
-	(*OfferMergeResponse)(nil),            // 34: cairn.node.v1.OfferMergeResponse
-	(*RequireCapabilityRequest)(nil),      // 35: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),     // 36: cairn.node.v1.RequireCapabilityResponse
-	(*ReadPositionRequest)(nil),           // 37: cairn.node.v1.ReadPositionRequest
-	(*ReadPositionResponse)(nil),          // 38: cairn.node.v1.ReadPositionResponse
-	(*Obstacle)(nil),                      // 39: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                  // 40: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 41: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 42: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 43: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 44: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 45: cairn.meta.v1.RangeDescriptor
-	(*kvpb.Assignment)(nil),               // 46: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),            // 47: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 48: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 49: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 50: cairn.meta.v1.ShardBackup
-	(*clusterpb.Reshard)(nil),             // 51: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 52: cairn.meta.v1.ShardCut
-	(*metapb.ShardPosition)(nil),          // 53: cairn.meta.v1.ShardPosition
-	(*metapb.Replacement)(nil),            // 54: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 55: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 56: cairn.meta.v1.HeartbeatRequest
-	(*kvpb.ReportRequest)(nil),            // 57: cairn.range.v1.ReportRequest
-	(*kvpb.ReserveRequest)(nil),           // 58: cairn.range.v1.ReserveRequest
-	(*kvpb.QueryLeasesRequest)(nil),       // 59: cairn.range.v1.QueryLeasesRequest
-	(*kvpb.ChecksumRequest)(nil),          // 60: cairn.range.v1.ChecksumRequest
-	(*kvpb.ExportRequest)(nil),            // 61: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 62: cairn.meta.v1.HeartbeatResponse
-	(*kvpb.AssignResponse)(nil),           // 63: cairn.range.v1.AssignResponse
-	(*kvpb.ReportResponse)(nil),           // 64: cairn.range.v1.ReportResponse
-	(*kvpb.ReserveResponse)(nil),          // 65: cairn.range.v1.ReserveResponse
-	(*kvpb.QueryLeasesResponse)(nil),      // 66: cairn.range.v1.QueryLeasesResponse
-	(*kvpb.ChecksumResponse)(nil),         // 67: cairn.range.v1.ChecksumResponse
-	(*kvpb.ExportResponse)(nil),           // 68: cairn.archive.v1.ExportResponse
+	(*ProbeCopiesRequest)(nil),            // 33: cairn.node.v1.ProbeCopiesRequest
+	(*ProbeCopiesResponse)(nil),           // 34: cairn.node.v1.ProbeCopiesResponse
+	(*OfferMergeRequest)(nil),             // 35: cairn.node.v1.OfferMergeRequest
+	(*OfferMergeResponse)(nil),            // 36: cairn.node.v1.OfferMergeResponse
+	(*RequireCapabilityRequest)(nil),      // 37: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),     // 38: cairn.node.v1.RequireCapabilityResponse
+	(*ReadPositionRequest)(nil),           // 39: cairn.node.v1.ReadPositionRequest
+	(*ReadPositionResponse)(nil),          // 40: cairn.node.v1.ReadPositionResponse
+	(*Obstacle)(nil),                      // 41: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                  // 42: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 43: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 44: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 45: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 46: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 47: cairn.meta.v1.RangeDescriptor
+	(*kvpb.Assignment)(nil),               // 48: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),            // 49: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 50: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 51: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 52: cairn.meta.v1.ShardBackup
+	(*clusterpb.Reshard)(nil),             // 53: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 54: cairn.meta.v1.ShardCut
+	(*metapb.ShardPosition)(nil),          // 55: cairn.meta.v1.ShardPosition
+	(*metapb.Replacement)(nil),            // 56: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 57: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 58: cairn.meta.v1.HeartbeatRequest
+	(*kvpb.ReportRequest)(nil),            // 59: cairn.range.v1.ReportRequest
+	(*kvpb.ReserveRequest)(nil),           // 60: cairn.range.v1.ReserveRequest
+	(*kvpb.QueryLeasesRequest)(nil),       // 61: cairn.range.v1.QueryLeasesRequest
+	(*kvpb.ChecksumRequest)(nil),          // 62: cairn.range.v1.ChecksumRequest
+	(*kvpb.ExportRequest)(nil),            // 63: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 64: cairn.meta.v1.HeartbeatResponse
+	(*kvpb.AssignResponse)(nil),           // 65: cairn.range.v1.AssignResponse
+	(*kvpb.ReportResponse)(nil),           // 66: cairn.range.v1.ReportResponse
+	(*kvpb.ReserveResponse)(nil),          // 67: cairn.range.v1.ReserveResponse
+	(*kvpb.QueryLeasesResponse)(nil),      // 68: cairn.range.v1.QueryLeasesResponse
+	(*kvpb.ChecksumResponse)(nil),         // 69: cairn.range.v1.ChecksumResponse
+	(*kvpb.ExportResponse)(nil),           // 70: cairn.archive.v1.ExportResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
-	44, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	45, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	45, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	46, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	45, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	46, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	47, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	47, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	49, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	17, // 6: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
-	45, // 7: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 7: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
 	17, // 8: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
-	39, // 9: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	48, // 10: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	49, // 11: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	50, // 12: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	45, // 13: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	51, // 14: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	51, // 15: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	52, // 16: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	45, // 17: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	53, // 18: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	53, // 19: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	53, // 20: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	54, // 21: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	55, // 22: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	41, // 9: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	50, // 10: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	51, // 11: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	52, // 12: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	47, // 13: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 14: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	53, // 15: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	54, // 16: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	47, // 17: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	55, // 18: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	55, // 19: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	55, // 20: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	56, // 21: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	57, // 22: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
 	0,  // 23: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	56, // 24: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	58, // 24: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
 	2,  // 25: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
 	4,  // 26: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
 	6,  // 27: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
 	8,  // 28: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
 	10, // 29: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
 	12, // 30: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	57, // 31: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	58, // 32: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	59, // 31: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	60, // 32: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
 	13, // 33: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	59, // 34: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	60, // 35: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	61, // 36: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	61, // 34: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	62, // 35: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	63, // 36: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
 	15, // 37: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	40, // 38: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	42, // 38: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
 	19, // 39: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
 	21, // 40: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
 	23, // 41: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
 	31, // 42: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	33, // 43: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	35, // 43: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
 	25, // 44: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
 	27, // 45: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
 	29, // 46: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	35, // 47: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	37, // 48: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	42, // 49: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 50: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	62, // 51: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 52: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 53: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 54: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 55: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 56: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	63, // 57: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	64, // 58: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	65, // 59: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 60: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	66, // 61: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	67, // 62: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	68, // 63: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	16, // 64: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	41, // 65: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	20, // 66: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	22, // 67: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	24, // 68: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	32, // 69: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	34, // 70: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	26, // 71: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	28, // 72: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	30, // 73: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	36, // 74: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	38, // 75: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	43, // 76: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	50, // [50:77] is the sub-list for method output_type
-	23, // [23:50] is the sub-list for method input_type
+	37, // 47: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	39, // 48: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	33, // 49: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	44, // 50: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 51: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	64, // 52: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 53: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 54: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 55: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 56: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 57: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	65, // 58: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	66, // 59: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	67, // 60: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 61: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	68, // 62: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	69, // 63: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	70, // 64: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	16, // 65: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	43, // 66: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	20, // 67: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	22, // 68: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	24, // 69: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	32, // 70: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	36, // 71: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	26, // 72: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	28, // 73: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	30, // 74: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	38, // 75: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	40, // 76: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	34, // 77: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	45, // 78: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	51, // [51:79] is the sub-list for method output_type
+	23, // [23:51] is the sub-list for method input_type
 	23, // [23:23] is the sub-list for extension type_name
 	23, // [23:23] is the sub-list for extension extendee
 	0,  // [0:23] is the sub-list for field type_name
@@ -2585,7 +2701,7 @@ func file_internal_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_nodepb_node_proto_rawDesc), len(file_internal_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   44,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

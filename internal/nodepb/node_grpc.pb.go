@@ -970,6 +970,7 @@ const (
 	Shards_PrepareCut_FullMethodName        = "/cairn.node.v1.Shards/PrepareCut"
 	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
 	Shards_ReadPosition_FullMethodName      = "/cairn.node.v1.Shards/ReadPosition"
+	Shards_ProbeCopies_FullMethodName       = "/cairn.node.v1.Shards/ProbeCopies"
 	Shards_Replace_FullMethodName           = "/cairn.node.v1.Shards/Replace"
 )
 
@@ -1006,6 +1007,9 @@ type ShardsClient interface {
 	// ReadPosition returns the position of the node's copy of a shard. It fails unless that copy is whole. A node calls it
 	// before it deletes an outdated copy of the same keys, and before it moves a copy of a foreign primary.
 	ReadPosition(ctx context.Context, in *ReadPositionRequest, opts ...grpc.CallOption) (*ReadPositionResponse, error)
+	// ProbeCopies makes the node connect to the databases of a shard's copies. A leader calls it when its followers do
+	// not acknowledge writes. Nodes before version 0.4 do not implement it.
+	ProbeCopies(ctx context.Context, in *ProbeCopiesRequest, opts ...grpc.CallOption) (*ProbeCopiesResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error)
 }
@@ -1128,6 +1132,16 @@ func (c *shardsClient) ReadPosition(ctx context.Context, in *ReadPositionRequest
 	return out, nil
 }
 
+func (c *shardsClient) ProbeCopies(ctx context.Context, in *ProbeCopiesRequest, opts ...grpc.CallOption) (*ProbeCopiesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ProbeCopiesResponse)
+	err := c.cc.Invoke(ctx, Shards_ProbeCopies_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *shardsClient) Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReplaceResponse)
@@ -1171,6 +1185,9 @@ type ShardsServer interface {
 	// ReadPosition returns the position of the node's copy of a shard. It fails unless that copy is whole. A node calls it
 	// before it deletes an outdated copy of the same keys, and before it moves a copy of a foreign primary.
 	ReadPosition(context.Context, *ReadPositionRequest) (*ReadPositionResponse, error)
+	// ProbeCopies makes the node connect to the databases of a shard's copies. A leader calls it when its followers do
+	// not acknowledge writes. Nodes before version 0.4 do not implement it.
+	ProbeCopies(context.Context, *ProbeCopiesRequest) (*ProbeCopiesResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error)
 	mustEmbedUnimplementedShardsServer()
@@ -1215,6 +1232,9 @@ func (UnimplementedShardsServer) RequireCapability(context.Context, *RequireCapa
 }
 func (UnimplementedShardsServer) ReadPosition(context.Context, *ReadPositionRequest) (*ReadPositionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadPosition not implemented")
+}
+func (UnimplementedShardsServer) ProbeCopies(context.Context, *ProbeCopiesRequest) (*ProbeCopiesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ProbeCopies not implemented")
 }
 func (UnimplementedShardsServer) Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Replace not implemented")
@@ -1438,6 +1458,24 @@ func _Shards_ReadPosition_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_ProbeCopies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ProbeCopiesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).ProbeCopies(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_ProbeCopies_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).ProbeCopies(ctx, req.(*ProbeCopiesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shards_Replace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReplaceRequest)
 	if err := dec(in); err != nil {
@@ -1506,6 +1544,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReadPosition",
 			Handler:    _Shards_ReadPosition_Handler,
+		},
+		{
+			MethodName: "ProbeCopies",
+			Handler:    _Shards_ProbeCopies_Handler,
 		},
 		{
 			MethodName: "Replace",

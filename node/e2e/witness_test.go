@@ -108,7 +108,7 @@ func (c *witnessed) endFaults() {
 	for _, p := range c.procs {
 		for _, other := range c.procs {
 			link := c.machines[p].LinkTo(c.machines[other])
-			link.Cut, link.Port.Cut = false, false
+			link.Cut, link.Port.Cut, link.Port.Refuses = false, false, false
 		}
 		c.machines[p].StallDisk(false)
 	}

@@ -31,8 +31,9 @@ type localCopy struct {
 	cleanup      cleanup
 	replacement  replacer
 	obstacles    obstacles
-	fencer       fencer
 	inSync       inSyncSet
+	prober       prober
+	fencer       fencer
 	handOver     handOver
 	cutter       cutter
 	policy       policySteps
@@ -65,6 +66,8 @@ func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.
 	c.cleanup = cleanup{copy: state, registry: reg, registration: &c.registration, claim: &c.claim}
 	c.replacement = replacer{copy: state, claim: &c.claim}
 	c.obstacles = obstacles{copy: state, reporter: reporter}
+	c.inSync = inSyncSet{copy: state}
+	c.prober = prober{copy: state, inSync: &c.inSync}
 	c.fencer = fencer{
 		copy:        state,
 		claim:       &c.claim,
@@ -72,8 +75,8 @@ func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.
 		cleanup:     &c.cleanup,
 		replacement: &c.replacement,
 		obstacles:   &c.obstacles,
+		prober:      &c.prober,
 	}
-	c.inSync = inSyncSet{copy: state}
 	c.handOver = handOver{copy: state, obstacles: &c.obstacles, fencer: &c.fencer}
 	c.cutter = cutter{copy: state, inSync: &c.inSync}
 	c.policy = policySteps{copy: state, inSync: &c.inSync, handOver: &c.handOver}
@@ -96,6 +99,7 @@ func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r r
 	}
 	if desc.HasInSyncSet(d) {
 		c.inSync.addFacts(&f)
+		f.Probing = c.prober.isRunning()
 	}
 	for _, other := range d.Replicas {
 		if r.leads && !c.host.store.SupportedBy(base.NodeID(other.NodeId)) {
@@ -141,15 +145,20 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
 	failed := c.started && st.Failure != ""
 	st.SetAside = cmp.Or(st.SetAside, old.SetAside) // a text that disappears and returns is no new event
+	st.Obstacle = cmp.Or(st.Obstacle, c.prober.obstacle())
 	c.status, c.statusAt = st, requestedAt
 	c.started = c.started && !failed
 	mustLeave := c.inSync.onStatus()
+	mustProbe := c.prober.onStatus()
 	c.host.bytes.Add(st.Bytes - old.Bytes)
 	assert.Debug(c.host.bytes.Load() >= st.Bytes, "the total size of all copies is below that of one copy")
 	c.backups.update()
 	c.mu.Unlock()
 	if failed {
 		c.onFailed(st.Failure)
+	}
+	if mustProbe {
+		c.host.spawn(c.prober.run)
 	}
 	if st.SetAside != "" && st.SetAside != old.SetAside {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{

@@ -37,7 +37,7 @@ type GroupCounts struct {
 // inspect describes a copy. status is nil if the storage was not asked about the copy, or has not reported it.
 func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.CopyStatus {
 	c.mu.Lock()
-	latest, readAt, waiting := c.status, c.statusAt, c.waitReason
+	latest, readAt, waiting := c.status, c.statusAt, cmp.Or(c.prober.obstacle(), c.waitReason)
 	c.mu.Unlock()
 	out := &clusterpb.CopyStatus{NodeId: uint64(c.host.node), Rate: c.host.store.Rate(c.id)}
 	if status != nil && !status.Held.Missing {
@@ -85,6 +85,9 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 	}
 	if c.rolledBack.Load() {
 		add("copy-failed", leadership.RolledBack+", so it cannot lead until it has caught up")
+	}
+	if obstacle := c.prober.obstacle(); obstacle != "" {
+		add("copy-failed", obstacle)
 	}
 	for _, warning := range status.Warnings {
 		add(base.WarningStorage, warning)

@@ -86,6 +86,7 @@ func (c *localCopy) step() (done bool, err error) {
 	c.action = next.Action
 	c.generation = view.Descriptor.Generation
 	c.inSync.cache(f)
+	c.prober.cache(f.Descriptor)
 	c.inSync.interruptIfOutdated(st.Descriptor)
 	c.replacement.interruptIfStopped(st.Descriptor)
 	c.inSync.scheduleReview()

@@ -31,7 +31,7 @@ func (c *localCopy) propose(ctx context.Context, f leadership.Facts, step leader
 		"a replica proposes a leader other than itself, or without leading the range")
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	l.Endpoint = c.host.endpoint(c.group, l.NodeId)
+	l.Endpoint = c.host.endpoint(c.groupName, l.NodeId)
 	if l.Endpoint == "" {
 		return unknownEndpoint(l.NodeId)
 	}

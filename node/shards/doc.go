@@ -39,8 +39,9 @@
 //	policy.go          conversion to an in-sync set, and never_lead
 //	cut.go             prepares and stops for a split or merge
 //	handover.go        planned changes of the leader
-//	insync.go          changes of the in-sync set
 //	fence.go           both sides of Fence
+//	probe.go           notices that other nodes cannot connect to the database
+//	insync.go          changes of the in-sync set
 //	obstacles*.go      which copies could not take over
 //	replacement.go     restores and upgrades
 //	cleanup*.go        cuts or drops a copy whose shard has split, merged or moved, and so ends overlaps

@@ -26,6 +26,7 @@ type fencer struct {
 	cleanup     *cleanup
 	replacement *replacer
 	obstacles   *obstacles
+	prober      *prober
 }
 
 var errLost = errors.New("the copy is lost")
@@ -217,7 +218,7 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 		Whole:           held.Whole,
 		History:         held.History,
 		Heard:           positionOf(held.Heard).Proto(),
-		LeadDelayMicros: held.LeadDelay.Microseconds(),
+		LeadDelayMicros: (held.LeadDelay + fe.prober.leadDelay()).Microseconds(),
 		RolledBack:      rolledBack,
 	}, nil
 }

@@ -93,13 +93,15 @@ func (h *host) recordEvent(n shardName, e *clusterpb.Event) {
 }
 
 // endpoint returns where the storage of a group listens on a node, or "" if that is unknown.
-func (h *host) endpoint(g *localGroup, node uint64) string {
-	if base.NodeID(node) == h.node {
-		return g.Endpoint
+func (h *host) endpoint(group string, node uint64) string {
+	for _, g := range h.groups {
+		if base.NodeID(node) == h.node && g.Name == group {
+			return g.Endpoint
+		}
 	}
 	for _, n := range h.nodes.Nodes() {
 		for _, a := range n.Agents {
-			if n.NodeId == node && a.Group == g.Name {
+			if n.NodeId == node && a.Group == group {
 				return a.Endpoint
 			}
 		}

@@ -72,6 +72,18 @@ const (
 	// reports, and ends even if the report of its end is lost.
 	obstacleInterval = 2 * time.Second
 	obstacleTTL      = 4 * obstacleInterval
+	// probeDialTimeout is how long a node tries to connect to a database. It allows for a round trip between
+	// continents. probeTimeout adds the way to that node, and limits how long a probe without a result delays the
+	// removal of a stalled follower.
+	probeDialTimeout = 400 * time.Millisecond
+	probeTimeout     = 2 * probeDialTimeout
+	// probeOwnDialTimeout is how long a node tries to connect to its own database. That may never work if the endpoint
+	// is a translated address, so the limit is below the time for which a leader waits anyway before a removal.
+	probeOwnDialTimeout = 50 * time.Millisecond
+	// probeInterval is the least interval between the probes of a leader that is cut off. It adds to the failover.
+	probeInterval = 250 * time.Millisecond
+	// probeRest is the pause after a probe that has found no fault. The leader removes stalled followers meanwhile.
+	probeRest = time.Second
 	// convertTimeout limits the Confirm of a conversion, and so the time for which one failed copy can hold up writes.
 	// A copy that has caught up needs a round trip, a sync, and perhaps a reload of its leader's settings.
 	convertTimeout = 2 * time.Second

@@ -44,6 +44,15 @@ func (s *Shards) LeaveSet(_ context.Context, req *nodepb.LeaveSetRequest) (*node
 	return &nodepb.LeaveSetResponse{}, nil
 }
 
+// ProbeCopies implements nodepb.ShardsServer.
+func (s *Shards) ProbeCopies(ctx context.Context, req *nodepb.ProbeCopiesRequest) (*nodepb.ProbeCopiesResponse, error) {
+	c := s.registry.find(base.RangeID(req.RangeId))
+	if c == nil {
+		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
+	}
+	return &nodepb.ProbeCopiesResponse{Reached: c.prober.answer(ctx, req)}, nil
+}
+
 // ReportObstacles implements nodepb.ShardsServer.
 func (s *Shards) ReportObstacles(
 	_ context.Context, req *nodepb.ReportObstaclesRequest,

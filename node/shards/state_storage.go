@@ -62,7 +62,7 @@ func (c *copyState) member(d *metapb.RangeDescriptor, r *metapb.Replica) shard.M
 	return shard.Member{
 		Replica:  r.ReplicaId,
 		Node:     r.NodeId,
-		Endpoint: c.host.endpoint(c.group, r.NodeId),
+		Endpoint: c.host.endpoint(c.groupName, r.NodeId),
 		Voter:    desc.Acknowledges(d, r),
 		Joining:  inNew && !inOld && !desc.HasInSyncSet(d),
 		Leaving:  inOld && !inNew && !desc.HasInSyncSet(d),

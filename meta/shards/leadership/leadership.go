@@ -74,6 +74,7 @@ type Facts struct {
 	// The remaining fields are only needed for a shard with an in-sync set.
 	LeaveReason   string // why writes should not wait for the local copy, or ""
 	HasLease      bool
+	Probing       bool // a Probe may yet show that the local copy is cut off, and not its followers
 	FailoverAfter time.Duration
 	Peers         map[base.ReplicaID]Peer
 }
