@@ -55,6 +55,8 @@ func postgresNemeses() []Nemesis {
 			cut(isolated(leader))),
 		row("pg-unplug", partitionClass, "cuts a primary off from all other nodes and from clients", cut(unplugged)),
 		row("pg-isolate-standby", partitionClass, "cuts a standby off from all other nodes", cut(isolated(standby))),
+		row("pg-cut-primary-port", partitionClass, "cuts only PostgreSQL's ports between a primary and the other nodes",
+			cutPrimaryPorts),
 		row("pg-deaf", oneWayClass, "a primary receives nothing from other nodes, but can send",
 			cut(oneWay(leader, inbound))),
 		row("pg-mute", oneWayClass, "a primary's messages to other nodes are lost, but it receives theirs",
@@ -158,24 +160,49 @@ func unplugged(ctx context.Context, c *cluster.Cluster, r *base.Rand) (edges, st
 		"unplugged " + c.Names(chosen), err
 }
 
-// cutPostgresPorts drops the packets of all connections to servers at the other site, with routing rules.
+// changePortRules adds or deletes the routing rules that drop the packets of all connections to servers on some links.
+func changePortRules(c *cluster.Cluster, verb string, links edges) (err error) {
+	for _, link := range links {
+		err = errors.Join(err, c.ChangePostgresBlock(verb, link[0], link[1]))
+	}
+	return err
+}
+
+// cutPrimaryPorts cuts the servers of one machine off from all other nodes, at least until they lead no shard.
+func cutPrimaryPorts(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, HealFunc, error) {
+	victim := c.LeaderOfMostShards(cluster.DrawNodes(c, r, c.Len()))
+	links := linksBetween([]int{victim}, cluster.NodesExcept(c.Len(), []int{victim}))
+	what := "cut PostgreSQL's ports on " + c.Nodes[victim].Name
+	heal := func(context.Context) error { return changePortRules(c, "del", links) }
+	err := changePortRules(c, "add", links)
+	if err != nil || !c.IsOnlyNemesis() || c.Admin != nil || c.Config.Topology.NeedsAllCopies() {
+		return what, heal, err
+	}
+	soon, cancel := c.WithTimeout(ctx, failoverTimeout)
+	defer cancel()
+	for _, id := range c.Group.Shards {
+		for c.Group.Route(id).Leader.Endpoint == c.Nodes[victim].Endpoint {
+			if !cluster.Sleep(soon, writePause) {
+				c.RecordViolation("a leader that is cut off is replaced", "%s, but it still leads shard %d", what, id)
+				break
+			}
+		}
+	}
+	return what, heal, nil
+}
+
+// cutPostgresPorts cuts the servers of one site off from those of the other.
 func cutPostgresPorts(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, HealFunc, error) {
 	links, what, err := betweenSites(ctx, c, r)
-	changeRules := func(verb string) (err error) {
-		for _, link := range links {
-			err = errors.Join(err, c.ChangePostgresBlock(verb, link[0], link[1]))
-		}
-		return err
-	}
 	what += ", only for PostgreSQL's ports"
 	shrinks := c.Audit.Report().Shrinks
 	heal := func(context.Context) error {
 		if c.IsOnlyNemesis() && !c.Config.Topology.NeedsAllCopies() && c.Audit.Report().Shrinks == shrinks {
 			c.RecordViolation("nemeses have an effect", "%s, but no copy has left the in-sync set", what)
 		}
-		return changeRules("del")
+		return changePortRules(c, "del", links)
 	}
-	return what, heal, errors.Join(err, changeRules("add"))
+	return what, heal, errors.Join(err, changePortRules(c, "add", links))
 }
 
 // hungDiskTimeout is the time within which docs/reference/postgres.md promises a new primary.
