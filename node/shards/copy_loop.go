@@ -140,7 +140,9 @@ func (c *localCopy) carryOut(ctx context.Context, f leadership.Facts, next leade
 	case leadership.Resign:
 		return false, c.policy.resign(ctx, next)
 	case leadership.Leave:
-		return false, cmp.Or(c.rollback.endIfCaughtUp(ctx, f), c.inSync.requestLeave(ctx, f, next))
+		rollbackErr := c.rollback.endIfCaughtUp(ctx, f)
+		leaveErr := c.inSync.requestLeave(ctx, f, next)
+		return false, cmp.Or(rollbackErr, leaveErr)
 	case leadership.Follow:
 		return false, c.follow(ctx, f)
 	case leadership.Lead:

@@ -177,8 +177,8 @@ func (p *prober) listens(ctx context.Context) bool {
 // answer is the other side of isCutOff. It returns the copies whose databases this node reaches, but stops looking once
 // it has reached that of the suspect.
 //
-// A refused connection acquits the suspect, unless its database is known to listen. A database need not listen at its
-// endpoint for each shard: PostgreSQL's shards other than the first use the following ports.
+// A refused connection counts as reaching the suspect, unless its database is known to listen. A database need not
+// listen at its endpoint for each shard: PostgreSQL's shards other than the first use the following ports.
 func (p *prober) answer(ctx context.Context, req *nodepb.ProbeCopiesRequest) (reached []uint64) {
 	c, suspect := p.copy, req.ReplicaId
 	ctx, cancel := context.WithTimeout(ctx, probeDialTimeout)
@@ -196,7 +196,7 @@ func (p *prober) answer(ctx context.Context, req *nodepb.ProbeCopiesRequest) (re
 	for _, r := range copies {
 		endpoint := c.host.endpoint(c.groupName, r.NodeId)
 		if endpoint == "" && r.ReplicaId == suspect {
-			return nil // this node cannot look, and so accuses no copy
+			return nil // without an attempt, this node must not count against the suspect
 		}
 		mayRefuse := r.ReplicaId == suspect && !req.Listens
 		go func() {

@@ -49,7 +49,10 @@ func (rb *rollback) onAdvanced(a advancedStamp) (done bool) {
 	if !rb.claim.hasDescribedDataSince(a.calledAt) {
 		return true
 	}
-	return rb.check(a.stamp-1) == nil && rb.claim.recordStamp(a.stamp) == nil
+	if err := rb.check(a.stamp - 1); err != nil {
+		return false
+	}
+	return rb.claim.recordStamp(a.stamp) == nil
 }
 
 // check marks the copy as rolled back if its data has an earlier stamp than its claim. The claim is locked.

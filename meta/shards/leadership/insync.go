@@ -135,8 +135,8 @@ func (c *Copy) lastingFaults(f Facts) map[base.ReplicaID]string {
 			if h.removeAt == 0 {
 				h.removeAt = f.Now.Add(faultGrace)
 			}
-			maybeInnocent := f.Probing && !f.Peers[idOf(r)].Silent
-			if f.Now < h.leaveUntil || c.scheduleUnlessDue(f, h.removeAt) && !maybeInnocent {
+			awaitsProbe := f.Probing && !f.Peers[idOf(r)].Silent
+			if f.Now < h.leaveUntil || c.scheduleUnlessDue(f, h.removeAt) && !awaitsProbe {
 				faults[idOf(r)] = fault
 			}
 		}

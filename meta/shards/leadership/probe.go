@@ -47,7 +47,7 @@ func (p *Probe) Nodes() (nodes []base.NodeID) {
 func (p *Probe) OnAnswer(node base.NodeID, reached []base.ReplicaID) { p.reached[node] = reached }
 
 // Result reports whether the suspect is cut off: a quorum of the voters has not reached it, but has reached one other
-// copy that may lead. So a node that reaches no database, such as a witness behind a firewall, accuses no copy. final
+// copy that may lead. So a node that reaches no database, such as a witness behind a firewall, does not count. final
 // is set if the missing answers cannot change the result.
 func (p *Probe) Result() (cutOff, final bool) {
 	if !MayProbe(p.descriptor) {

@@ -22,8 +22,8 @@ func TestProbeBlamesLeaderOnlyIfQuorumReachesSuccessor(t *testing.T) {
 		cutOff, final bool
 	}{
 		{name: "no answer yet"},
-		{name: "one accuser so far", answers: answers{2: {2}}},
-		{name: "two accusers", answers: unanimous, cutOff: true, final: true},
+		{name: "one node misses the leader so far", answers: answers{2: {2}}},
+		{name: "two nodes miss the leader", answers: unanimous, cutOff: true, final: true},
 		{name: "the witness reaches the leader", answers: answers{3: {1}}, final: true},
 		{name: "the witness reaches no copy", answers: answers{2: {2}, 3: nil}, final: true},
 		{name: "stale standby", change: func(d *descriptor) { d.Replicas[1].Sync = desc.Out }, final: true},
