@@ -114,16 +114,18 @@ type Applied struct {
 	Removed bool
 }
 
-// Admin is a request of the local node to one range. Exactly one field besides Range is set, except that Campaign may
-// accompany Initialized.
+// Admin is a request of the local node to one range. Exactly one field besides Range is set, except that Campaign and
+// Split may accompany Initialized.
 type Admin struct {
 	Range base.RangeID
 	// Start loads a replica from the LogStore: when the node starts, and after bootstrap.
 	Start bool
-	// Initialized loads a replica that a local split has just created. It replaces an uninitialized replica that a
-	// message of the leader created earlier. If this node leads the range that was split, Campaign is set too, and the
-	// new replica campaigns at once.
+	// Initialized loads a replica that the store has just created. It replaces an uninitialized replica that a message
+	// of the leader created earlier. If this node leads the range that was split, Campaign is set too, and the new
+	// replica campaigns at once.
 	Initialized bool
+	// Split tells that a split has created the replica. The other nodes will create theirs by applying the same split.
+	Split bool
 	// Subsumed destroys a replica whose range was subsumed by a merge.
 	Subsumed *Subsumed
 	// Received is a MsgSnap whose data was received completely. Only now is the message passed to Raft. Its Token names

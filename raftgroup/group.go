@@ -35,6 +35,7 @@ type group struct {
 
 	lease           lease         // used while the replica leads
 	fortification   fortification // used while the replica follows
+	origin          splitOrigin   // zero unless this process has applied the split that created the range
 	failover        Failover      // why the replica gave up on its leader; reset once the next leader is known
 	deferredVote    *raftpb.Message
 	deferredVoteAt  base.Instant // when deferredVote, a vote request, arrived

@@ -110,6 +110,10 @@ func (l *Loop) receive(m *Message) {
 			l.defortify(g, false /* forgetLeader */) // the leader relinquished its lease before it sent this
 			l.resetElectionTimer(g)
 		}
+	case raftpb.MsgAppResp:
+		if l.awaitsSplit(g, m) {
+			return
+		}
 	case raftpb.MsgHeartbeatResp:
 		if l.isLateAnswer(g, m) {
 			return

@@ -23,13 +23,31 @@ type earlyVote struct {
 	first base.Instant // start of an uninterrupted series of requests
 }
 
-// A node creates the uninitialized replica once it has received vote requests for earlyVoteTimeouts election timeouts.
-// Until then, it expects to apply the split. Requests that are more than earlyVoteMaxGap election timeouts apart start
-// a new series.
+// splitOrigin describes the split that created a range.
+type splitOrigin struct {
+	appliedAt   base.Instant   // on this node
+	nextReplica base.ReplicaID // the split creates the replicas with lower IDs
+}
+
 const (
-	earlyVoteTimeouts = 3
-	earlyVoteMaxGap   = 5
+	// lateSplitTimeouts is the number of election timeouts for which a node is expected to apply a split that another
+	// node has applied.
+	lateSplitTimeouts = 3
+	// Vote requests that are more than earlyVoteMaxGap election timeouts apart start a new series.
+	earlyVoteMaxGap = 5
 )
+
+// awaitsSplit reports whether m rejects entries only because its sender has yet to apply the split that creates the
+// range. The leader ignores such a rejection, and probes again after the next heartbeat. Raft would answer it with a
+// snapshot of data that the node already has, and would send it no entries until that is installed. CockroachDB drops
+// the leader's message for the same reason (maybeDropMsgApp).
+func (l *Loop) awaitsSplit(g *group, m *Message) bool {
+	hasNoLog := m.Raft.GetReject() && m.Raft.GetRejectHint() == 0
+	if !hasNoLog || m.FromReplica >= g.origin.nextReplica {
+		return false
+	}
+	return l.now.Sub(g.origin.appliedAt) < lateSplitTimeouts*l.cfg.electionTimeout()
+}
 
 // deferEarlyVote keeps the last vote request for an unknown range. The split that creates the range may be about to be
 // applied, and the candidate would only retry after a timeout. It reports whether the requests have lasted so long that
@@ -52,7 +70,7 @@ func (l *Loop) deferEarlyVote(m *Message) (splitOverdue bool) {
 			return false
 		}
 	}
-	if l.now.Sub(since) >= earlyVoteTimeouts*l.cfg.electionTimeout() {
+	if l.now.Sub(since) >= lateSplitTimeouts*l.cfg.electionTimeout() {
 		delete(l.earlyVotes, m.Range)
 		return true
 	}
@@ -72,6 +90,9 @@ func (l *Loop) onSplitApplied(a *Admin) {
 	}
 	if g == nil || g.leading || g.log.desc == nil {
 		return
+	}
+	if a.Split {
+		g.origin = splitOrigin{l.now, base.ReplicaID(g.log.desc.NextReplicaId)}
 	}
 	if !g.fortification.live {
 		l.resetElectionTimer(g)

@@ -1,6 +1,7 @@
 package raftgroup
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -21,7 +22,7 @@ func (w *world) applySplit(n *testNode, campaign bool) {
 	if before != nil {
 		n.disk.written[bornRange].hard = before.hard
 	}
-	n.events.Admin = append(n.events.Admin, Admin{Range: bornRange, Initialized: true, Campaign: campaign})
+	n.events.Admin = append(n.events.Admin, Admin{Range: bornRange, Initialized: true, Split: true, Campaign: campaign})
 }
 
 // TestSplitRangeElectsLeaderAtOnce: the new range of a split has a leader as soon as a second node has applied the
@@ -46,6 +47,35 @@ func TestSplitRangeElectsLeaderAtOnce(t *testing.T) {
 	w.run(time.Second)
 	if st, ok := w.nodes[3].loop.Status(bornRange); !ok || st.Leader != 1 {
 		t.Errorf("third replica: %+v\n%s", st, w.trace.String())
+	}
+}
+
+// TestLeaderWaitsForLateSplit: a node that applies a split late gets the new range from its own data. A snapshot would
+// copy the whole range, and the node would get no entries meanwhile. Only a node that never applies the split gets one.
+func TestLeaderWaitsForLateSplit(t *testing.T) {
+	for name, applies := range map[string]bool{"late": true, "never": false} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(3)
+			for id := range base.NodeID(3) {
+				w.start(w.addNode(id + 1))
+			}
+			w.applySplit(w.nodes[1], true)
+			w.applySplit(w.nodes[2], false)
+			w.run(time.Second)
+			if applies {
+				w.applySplit(w.nodes[3], false)
+				w.run(time.Second)
+			} else {
+				w.run(5 * time.Second)
+			}
+			leader, third := w.nodes[1].loop.group(bornRange), w.nodes[3].loop.group(bornRange)
+			if got, want := third.applied, leader.applied; got != want {
+				t.Errorf("the third replica has applied %d, want %d\n%s", got, want, w.trace.String())
+			}
+			if sent := strings.Contains(w.trace.String(), "snapshot"); sent == applies {
+				t.Errorf("a snapshot was sent: got %t, want %t\n%s", sent, !applies, w.trace.String())
+			}
+		})
 	}
 }
 

@@ -88,7 +88,8 @@ func (s *Store) startSplitReplicas(from base.RangeID, created []*metapb.RangeDes
 	st, ok := s.State(from)
 	for _, d := range created {
 		id := base.RangeID(d.RangeId)
-		s.sendAdmin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: ok && st.Role == raftgroup.Leader})
+		campaign := ok && st.Role == raftgroup.Leader
+		s.sendAdmin(id, raftgroup.Admin{Range: id, Initialized: true, Split: true, Campaign: campaign})
 	}
 }
 
