@@ -134,7 +134,9 @@ type Survey struct {
 	// Entries of the range index (`root`, `meta`) in this store. They may be outdated.
 	Indexed []*metapb.RangeDescriptor `protobuf:"bytes,6,rep,name=indexed,proto3" json:"indexed,omitempty"`
 	// Keyspaces created by users, from this store's replica of `sys`.
-	Keyspaces     []*metapb.KeyspaceRecord `protobuf:"bytes,7,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	Keyspaces []*metapb.KeyspaceRecord `protobuf:"bytes,7,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	// The copies of partitioned shards that the node's storages hold, or have set aside. Their shards may have ended.
+	Copies        []*metapb.ShardCopy `protobuf:"bytes,8,rep,name=copies,proto3" json:"copies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -214,6 +216,13 @@ func (x *Survey) GetIndexed() []*metapb.RangeDescriptor {
 func (x *Survey) GetKeyspaces() []*metapb.KeyspaceRecord {
 	if x != nil {
 		return x.Keyspaces
+	}
+	return nil
+}
+
+func (x *Survey) GetCopies() []*metapb.ShardCopy {
+	if x != nil {
+		return x.Copies
 	}
 	return nil
 }
@@ -603,8 +612,10 @@ type Step struct {
 	state       protoimpl.MessageState  `protogen:"open.v1"`
 	NodeId      uint64                  `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Descriptor_ *metapb.RangeDescriptor `protobuf:"bytes,2,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // the new descriptor
-	Source      *Replica                `protobuf:"bytes,3,opt,name=source,proto3" json:"source,omitempty"`         // replica whose data the range keeps; unset: no replica survived, and the range starts empty
-	Survivors   uint64                  `protobuf:"varint,4,opt,name=survivors,proto3" json:"survivors,omitempty"`  // number of the range's replicas in the surveyed stores
+	// The replica whose data the range keeps. It belongs to another range if it has missed the split that created this one. Unset: no replica
+	// survived, and the range starts empty.
+	Source    *Replica `protobuf:"bytes,3,opt,name=source,proto3" json:"source,omitempty"`
+	Survivors uint64   `protobuf:"varint,4,opt,name=survivors,proto3" json:"survivors,omitempty"` // number of the range's replicas in the surveyed stores
 	// Drop the source's keys from here to the end of its range, because a newer range contains them. Unset: drop none.
 	Cut        []byte       `protobuf:"bytes,5,opt,name=cut,proto3" json:"cut,omitempty"`
 	Keyspace   string       `protobuf:"bytes,6,opt,name=keyspace,proto3" json:"keyspace,omitempty"`     // name of the keyspace, for display
@@ -612,8 +623,12 @@ type Step struct {
 	// Of a shard: the highest position that the shard is known to have reached, if it is above that of the source. Unset: the loss is unknown.
 	Reached *metapb.ShardPosition `protobuf:"bytes,8,opt,name=reached,proto3" json:"reached,omitempty"`
 	// The end of the most up-to-date log among all survivors. A log can only get beyond it if the lost nodes return. 0: unknown.
-	LastTerm      uint64 `protobuf:"varint,9,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
-	LastIndex     uint64 `protobuf:"varint,10,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
+	LastTerm  uint64 `protobuf:"varint,9,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
+	LastIndex uint64 `protobuf:"varint,10,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
+	// Of a shard without a source: the ranges whose replicas on the node are in the way. They stand for shards that have ended, and are deleted.
+	Replaces []uint64 `protobuf:"varint,11,rep,packed,name=replaces,proto3" json:"replaces,omitempty"`
+	// Of a shard without a whole copy: the earlier shard whose copy on the node has some of its keys.
+	Ancestor      *uint32 `protobuf:"varint,12,opt,name=ancestor,proto3,oneof" json:"ancestor,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -718,6 +733,20 @@ func (x *Step) GetLastIndex() uint64 {
 	return 0
 }
 
+func (x *Step) GetReplaces() []uint64 {
+	if x != nil {
+		return x.Replaces
+	}
+	return nil
+}
+
+func (x *Step) GetAncestor() uint32 {
+	if x != nil && x.Ancestor != nil {
+		return *x.Ancestor
+	}
+	return 0
+}
+
 var File_api_clusterpb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_recovery_proto_rawDesc = "" +
@@ -727,7 +756,7 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x10\n" +
 	"\x03via\x18\x02 \x01(\tR\x03via\"?\n" +
 	"\x0eSurveyResponse\x12-\n" +
-	"\x04part\x18\x01 \x01(\v2\x19.cairn.recovery.v1.SurveyR\x04part\"\xbf\x02\n" +
+	"\x04part\x18\x01 \x01(\v2\x19.cairn.recovery.v1.SurveyR\x04part\"\xf1\x02\n" +
 	"\x06Survey\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
@@ -737,7 +766,8 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\x05nodes\x18\x04 \x03(\v2\x19.cairn.meta.v1.NodeRecordR\x05nodes\x126\n" +
 	"\breplicas\x18\x05 \x03(\v2\x1a.cairn.recovery.v1.ReplicaR\breplicas\x128\n" +
 	"\aindexed\x18\x06 \x03(\v2\x1e.cairn.meta.v1.RangeDescriptorR\aindexed\x12;\n" +
-	"\tkeyspaces\x18\a \x03(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\tkeyspaces\"\xc7\x02\n" +
+	"\tkeyspaces\x18\a \x03(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\tkeyspaces\x120\n" +
+	"\x06copies\x18\b \x03(\v2\x18.cairn.meta.v1.ShardCopyR\x06copies\"\xc7\x02\n" +
 	"\aReplica\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -769,7 +799,7 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\x13created_unix_micros\x18\x02 \x01(\x03R\x11createdUnixMicros\x12\x1d\n" +
 	"\n" +
 	"lost_nodes\x18\x03 \x03(\x04R\tlostNodes\x12-\n" +
-	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\x91\x03\n" +
+	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\xdb\x03\n" +
 	"\x04Step\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12>\n" +
 	"\n" +
@@ -786,7 +816,10 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\tlast_term\x18\t \x01(\x04R\blastTerm\x12\x1d\n" +
 	"\n" +
 	"last_index\x18\n" +
-	" \x01(\x04R\tlastIndex2\xc0\x01\n" +
+	" \x01(\x04R\tlastIndex\x12\x1a\n" +
+	"\breplaces\x18\v \x03(\x04R\breplaces\x12\x1f\n" +
+	"\bancestor\x18\f \x01(\rH\x00R\bancestor\x88\x01\x01B\v\n" +
+	"\t_ancestor2\xc0\x01\n" +
 	"\bRecovery\x12V\n" +
 	"\x06Survey\x12 .cairn.recovery.v1.SurveyRequest\x1a!.cairn.recovery.v1.SurveyResponse\"\x05\u0083\x1c\x01\a0\x01\x12\\\n" +
 	"\bSnapshot\x12\".cairn.recovery.v1.SnapshotRequest\x1a#.cairn.recovery.v1.SnapshotResponse\"\x05\u0083\x1c\x01\a0\x01B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
@@ -818,8 +851,9 @@ var file_api_clusterpb_recovery_proto_goTypes = []any{
 	(*metapb.NodeRecord)(nil),      // 10: cairn.meta.v1.NodeRecord
 	(*metapb.RangeDescriptor)(nil), // 11: cairn.meta.v1.RangeDescriptor
 	(*metapb.KeyspaceRecord)(nil),  // 12: cairn.meta.v1.KeyspaceRecord
-	(*metapb.ShardPosition)(nil),   // 13: cairn.meta.v1.ShardPosition
-	(metapb.ReplicaKind)(0),        // 14: cairn.meta.v1.ReplicaKind
+	(*metapb.ShardCopy)(nil),       // 13: cairn.meta.v1.ShardCopy
+	(*metapb.ShardPosition)(nil),   // 14: cairn.meta.v1.ShardPosition
+	(metapb.ReplicaKind)(0),        // 15: cairn.meta.v1.ReplicaKind
 }
 var file_api_clusterpb_recovery_proto_depIdxs = []int32{
 	2,  // 0: cairn.recovery.v1.SurveyResponse.part:type_name -> cairn.recovery.v1.Survey
@@ -827,26 +861,27 @@ var file_api_clusterpb_recovery_proto_depIdxs = []int32{
 	3,  // 2: cairn.recovery.v1.Survey.replicas:type_name -> cairn.recovery.v1.Replica
 	11, // 3: cairn.recovery.v1.Survey.indexed:type_name -> cairn.meta.v1.RangeDescriptor
 	12, // 4: cairn.recovery.v1.Survey.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
-	11, // 5: cairn.recovery.v1.Replica.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	4,  // 6: cairn.recovery.v1.Replica.copy:type_name -> cairn.recovery.v1.Copy
-	13, // 7: cairn.recovery.v1.Copy.position:type_name -> cairn.meta.v1.ShardPosition
-	13, // 8: cairn.recovery.v1.Copy.heard:type_name -> cairn.meta.v1.ShardPosition
-	14, // 9: cairn.recovery.v1.Candidate.kind:type_name -> cairn.meta.v1.ReplicaKind
-	4,  // 10: cairn.recovery.v1.Candidate.copy:type_name -> cairn.recovery.v1.Copy
-	9,  // 11: cairn.recovery.v1.Plan.steps:type_name -> cairn.recovery.v1.Step
-	11, // 12: cairn.recovery.v1.Step.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	3,  // 13: cairn.recovery.v1.Step.source:type_name -> cairn.recovery.v1.Replica
-	5,  // 14: cairn.recovery.v1.Step.candidates:type_name -> cairn.recovery.v1.Candidate
-	13, // 15: cairn.recovery.v1.Step.reached:type_name -> cairn.meta.v1.ShardPosition
-	0,  // 16: cairn.recovery.v1.Recovery.Survey:input_type -> cairn.recovery.v1.SurveyRequest
-	6,  // 17: cairn.recovery.v1.Recovery.Snapshot:input_type -> cairn.recovery.v1.SnapshotRequest
-	1,  // 18: cairn.recovery.v1.Recovery.Survey:output_type -> cairn.recovery.v1.SurveyResponse
-	7,  // 19: cairn.recovery.v1.Recovery.Snapshot:output_type -> cairn.recovery.v1.SnapshotResponse
-	18, // [18:20] is the sub-list for method output_type
-	16, // [16:18] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	13, // 5: cairn.recovery.v1.Survey.copies:type_name -> cairn.meta.v1.ShardCopy
+	11, // 6: cairn.recovery.v1.Replica.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	4,  // 7: cairn.recovery.v1.Replica.copy:type_name -> cairn.recovery.v1.Copy
+	14, // 8: cairn.recovery.v1.Copy.position:type_name -> cairn.meta.v1.ShardPosition
+	14, // 9: cairn.recovery.v1.Copy.heard:type_name -> cairn.meta.v1.ShardPosition
+	15, // 10: cairn.recovery.v1.Candidate.kind:type_name -> cairn.meta.v1.ReplicaKind
+	4,  // 11: cairn.recovery.v1.Candidate.copy:type_name -> cairn.recovery.v1.Copy
+	9,  // 12: cairn.recovery.v1.Plan.steps:type_name -> cairn.recovery.v1.Step
+	11, // 13: cairn.recovery.v1.Step.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	3,  // 14: cairn.recovery.v1.Step.source:type_name -> cairn.recovery.v1.Replica
+	5,  // 15: cairn.recovery.v1.Step.candidates:type_name -> cairn.recovery.v1.Candidate
+	14, // 16: cairn.recovery.v1.Step.reached:type_name -> cairn.meta.v1.ShardPosition
+	0,  // 17: cairn.recovery.v1.Recovery.Survey:input_type -> cairn.recovery.v1.SurveyRequest
+	6,  // 18: cairn.recovery.v1.Recovery.Snapshot:input_type -> cairn.recovery.v1.SnapshotRequest
+	1,  // 19: cairn.recovery.v1.Recovery.Survey:output_type -> cairn.recovery.v1.SurveyResponse
+	7,  // 20: cairn.recovery.v1.Recovery.Snapshot:output_type -> cairn.recovery.v1.SnapshotResponse
+	19, // [19:21] is the sub-list for method output_type
+	17, // [17:19] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_recovery_proto_init() }
@@ -855,6 +890,7 @@ func file_api_clusterpb_recovery_proto_init() {
 		return
 	}
 	file_api_clusterpb_permission_proto_init()
+	file_api_clusterpb_recovery_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

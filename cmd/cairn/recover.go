@@ -262,6 +262,11 @@ func (p printer) plan(plan *clusterpb.Plan) error {
 		write := cmp.Or(v.LastWrite, "unknown")
 		if s.Source == nil {
 			write = "ALL DATA LOST: the range restarts empty"
+		} else if from := s.Source.Descriptor_.RangeId; from != d.RangeId {
+			write += fmt.Sprintf(" (from r%d, before its split)", from)
+		}
+		if s.Ancestor != nil {
+			write = v.Loss
 		}
 		if d.Shard != nil {
 			v.Start, v.End = "", ""
@@ -274,7 +279,7 @@ func (p printer) plan(plan *clusterpb.Plan) error {
 		return err
 	}
 	if len(candidates) > 0 {
-		rows = slices.Concat(rows, [][]string{nil, {"SHARD", "CANDIDATE", "ROLE", "POSITION", "LOSS"}}, candidates)
+		rows = slices.Concat(rows, [][]string{nil, candidateTitles}, candidates)
 	}
 	return p.Rows(views, rows)
 }

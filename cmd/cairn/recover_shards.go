@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -41,8 +42,8 @@ func describeLoss(s *clusterpb.Step) string {
 	switch held := s.Source.GetCopy(); {
 	case desc.ModeOf(s.Descriptor_) == desc.ModeDataless:
 		return "the shard has no data"
-	case (s.Source == nil || held != nil && !held.Whole) && s.Descriptor_.Shard.Origin != nil:
-		return "ALL DATA LOST, unless the node can cut its copy of the previous shard"
+	case s.Ancestor != nil:
+		return "any write that the node's copy of " + cli.ShardName(s.Descriptor_.Shard.Group, *s.Ancestor) + " lacks"
 	case s.Source == nil || held != nil && !held.Whole:
 		return "ALL DATA LOST: no complete copy has survived"
 	case held == nil:
@@ -54,6 +55,8 @@ func describeLoss(s *clusterpb.Step) string {
 		return "unknown: any write after " + positionString(held.Position)
 	}
 }
+
+var candidateTitles = []string{"SHARD", "CANDIDATE", "ROLE", "POSITION", "LOSS"}
 
 // candidateRows returns the rows for the step of a shard.
 func (p printer) candidateRows(name string, v *stepView) (rows [][]string) {
@@ -79,7 +82,7 @@ type stepView struct {
 	Start     string `json:"start"`
 	End       string `json:"end"`
 	Node      uint64 `json:"node"`       // the range is rebuilt from this node's replica
-	Survivors uint64 `json:"survivors"`  // number of surviving replicas; 0: the range restarts empty
+	Survivors uint64 `json:"survivors"`  // number of surviving replicas; 0: none of this range
 	Index     uint64 `json:"index"`      // last log entry of that replica
 	LastWrite string `json:"last_write"` // later writes may be lost
 

@@ -37,19 +37,27 @@ func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 		return refused(fmt.Errorf("split %s: %w", p.id, err))
 	}
 	right.Sticky = c.GetSticky()
-	if err := p.splitLeases(left, right); err != nil {
+	if err := p.divide(left, right); err != nil {
 		return cmdResult{}, err
+	}
+	p.resetCaches() // the right-hand range owns some of the cached keys and leases
+	p.out.Splits = append(p.out.Splits, right)
+	return cmdResult{response: &kvpb.SplitResponse{Left: left, Right: right}}, nil
+}
+
+// divide shrinks the range to left, and writes the replicated state of right.
+func (p *pass) divide(left, right *metapb.RangeDescriptor) error {
+	if err := p.splitLeases(left, right); err != nil {
+		return err
 	}
 	r := Replica{id: base.RangeID(right.RangeId), desc: right, counters: p.counters, lastGrant: p.lastGrant}
 	r.applied = position{InitialIndex, InitialTerm}
 	p.records, r.records = recordsIn(left, p.records), recordsIn(right, p.records)
 	if err := r.writeChanged(p.batch, &Replica{}); err != nil {
-		return cmdResult{}, err
+		return err
 	}
 	p.desc = left
-	p.resetCaches() // the right-hand range owns some of the cached keys and leases
-	p.out.Splits = append(p.out.Splits, right)
-	return cmdResult{response: &kvpb.SplitResponse{Left: left, Right: right}}, nil
+	return nil
 }
 
 // Split returns the command that splits a range at key. The leader proposes it.

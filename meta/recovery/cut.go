@@ -1,11 +1,9 @@
 package recovery
 
 import (
-	"fmt"
 	"maps"
 	"slices"
 
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -13,7 +11,7 @@ import (
 
 // The span of a partitioned shard never changes, so a recovery cannot shorten it as it shortens other ranges. A shard
 // that is known to have split does not continue. Its successors do, and a survivor that has missed the split cuts its
-// copy when it starts (meta/shards/reshard).
+// copy when it starts. An older copy is set aside, and the storage salvages its keys (meta/shards/reshard).
 
 // addSiblings adds the other result of each known split, which the survivors and the index may not have seen.
 func (p *planner) addSiblings() {
@@ -48,7 +46,9 @@ func (p *planner) liveShards(ranges []*candidate) []*candidate {
 		if len(from) != 2 || c.latest == nil || desc.HasQuorum(c.newest, p.surveyed) {
 			continue
 		}
-		hasOtherShard := func(s survivor) bool { return s.replica.Descriptor_.Shard.Id > from[0].Id }
+		hasOtherShard := func(s survivor) bool {
+			return s.replica.Descriptor_.Generation >= c.newest.Shard.Origin.Generation
+		}
 		right, recoveries := p.ranges[from[1].RangeId], c.newest.Recovery
 		if right != nil && right.latest != nil && c.latest.Descriptor_.Shard.Id == from[0].Id &&
 			!slices.ContainsFunc(c.copies, hasOtherShard) {
@@ -72,25 +72,50 @@ func canProvide(held, d *metapb.RangeDescriptor) bool {
 	return held.Shard.GetId() == d.Shard.GetId() || len(from) == 1 && from[0].Id == held.Shard.GetId()
 }
 
-// sourceHost returns the node that can cut a copy of a shard without a surviving replica from an earlier shard, or 0 if
-// no survivor has data of its span. It fails if such data exists but cannot be used, because that data would be
-// deleted in favor of an empty shard.
-func (p *planner) sourceHost(d *metapb.RangeDescriptor) (node base.NodeID, err error) {
+// ancestor is the copy of a shard that has ended, on a surviving node. The node's storage can salvage the keys of a
+// later shard from it.
+type ancestor struct {
+	*metapb.ShardCopy
+	node base.NodeID
+}
+
+// bestAncestor returns the newest copy of an earlier shard that has keys of d, or nil. It looks only at the given node,
+// unless that is 0.
+func (p *planner) bestAncestor(d *metapb.RangeDescriptor, node base.NodeID) (best *ancestor) {
 	for _, s := range p.surveys {
-		i := slices.IndexFunc(s.Replicas, func(r *clusterpb.Replica) bool {
-			own := desc.Replica(r.Descriptor_, base.ReplicaID(r.ReplicaId))
-			return desc.Overlap(r.Descriptor_, d) && own.GetKind() != desc.Witness
-		})
-		if i < 0 {
-			continue
+		for _, c := range s.Copies {
+			span := &metapb.RangeDescriptor{KeyspaceId: c.KeyspaceId, Start: c.Start, End: c.End}
+			hasKeys := c.Shard != d.Shard.Id && c.ReplicaId != 0 && desc.Overlap(span, d)
+			isAllowed := node == 0 || node == base.NodeID(s.NodeId)
+			if hasKeys && isAllowed && (best == nil || c.Generation > best.Generation) {
+				best = &ancestor{c, base.NodeID(s.NodeId)}
+			}
 		}
-		held := s.Replicas[i].Descriptor_
-		if canProvide(held, d) && p.planned[replicaKey{s.NodeId, held.RangeId}] != nil {
-			return base.NodeID(s.NodeId), nil
-		}
-		err = fmt.Errorf("no copy of %s has survived, and %s has its keys only in %s, which has ended: "+
-			"save that copy with the tools of your database, stop the node, and add it to --lost",
-			desc.ShardName(d), base.NodeID(s.NodeId), desc.ShardName(held))
 	}
-	return 0, err
+	return best
+}
+
+// preferAncestor gives up the surviving replicas of a shard if none has a whole copy, but a node without a replica has
+// an ancestor. The shard then counts as lost, and continues on that node.
+func (p *planner) preferAncestor(c *candidate) {
+	if !desc.Partitioned(c.newest) || c.best.GetCopy() == nil || c.best.Copy.Whole {
+		return
+	}
+	a := p.bestAncestor(c.newest, 0 /* any node */)
+	if a == nil {
+		return
+	}
+	c.best = nil
+	for _, s := range c.copies {
+		if base.NodeID(s.NodeId) == a.node {
+			c.best, c.node = s.replica, a.node
+		}
+	}
+}
+
+func shardOf(a *ancestor) *uint32 {
+	if a == nil {
+		return nil
+	}
+	return &a.Shard
 }

@@ -45,7 +45,9 @@ func TestPlanRevivesNoShardThatHasSplit(t *testing.T) {
 		{"the index shows the right half", "", "0", "2", "g/1@n2 g/2@n2"},
 		{"a survivor has only the right half", "0", "2", "", "g/1@n1 g/2@n2"},
 		{"a survivor has missed two splits", "0", "34", "1", "g/1@n1 g/3@n2 g/4@n2"},
-		{"the only survivor has missed two splits", "0", "", "134", "n1 has its keys only in g/0, which has ended"},
+		{"the only survivor has missed two splits", "0", "", "134", "g/1@n1 g/3@n1 g/4@n1"},
+		{"the second survivor has missed two splits", "", "0", "134", "g/1@n2 g/3@n2 g/4@n2"},
+		{"the index lacks a shard", "1", "", "", "g/1@n1 g/2@n1"},
 		{"one survivor has missed the merge", "134", "15", "", "g/1@n1 g/5@n2"},
 		{"all survivors have missed the merge", "134", "", "15", "g/1@n1 g/3@n1 g/4@n1"},
 		{"no survivor has data", "", "", "135", "g/1@n1 g/5@n1"},
@@ -56,6 +58,10 @@ func TestPlanRevivesNoShardThatHasSplit(t *testing.T) {
 				d := shards[id-'0']
 				r := &clusterpb.Replica{Descriptor_: d, ReplicaId: uint64(i + 1), LastIndex: d.Generation}
 				surveys[i].Replicas = append(surveys[i].Replicas, r)
+				surveys[i].Copies = append(surveys[i].Copies, &metapb.ShardCopy{
+					Shard: d.Shard.Id, ReplicaId: r.ReplicaId,
+					KeyspaceId: d.KeyspaceId, Start: d.Start, End: d.End, Generation: d.Generation,
+				})
 			}
 		}
 		for _, id := range c.index {
@@ -73,5 +79,18 @@ func TestPlanRevivesNoShardThatHasSplit(t *testing.T) {
 		if got := strings.Join(steps, " "); got != c.want && !strings.Contains(fmt.Sprint(err), c.want) {
 			t.Errorf("%s: got %q and the error %v, want %q", c.name, got, err, c.want)
 		}
+	}
+}
+
+// The survivor has g/4, which names its sibling. Nothing names g/1.
+func TestPlanInventsShardThatNoSurvivorKnows(t *testing.T) {
+	s := survey(t, 1)
+	s.Indexed = []*metapb.RangeDescriptor{cutHistory(t)[4]}
+	plan, err := Plan([]*clusterpb.Survey{s}, []base.NodeID{2, 3, 4, 5})
+	if err != nil || len(plan.Steps) != 3 {
+		t.Fatalf("got %v and the error %v, want three steps", plan, err)
+	}
+	if d := plan.Steps[0].Descriptor_; string(d.End) != "h" || d.Shard.Id < firstInventedShard || !desc.Partitioned(d) {
+		t.Errorf("got %v, want a new shard up to h", d)
 	}
 }

@@ -7,8 +7,8 @@
 // a shard, the plan compares the copies of the data instead of the logs.
 //
 // Survivors may have seen different splits and merges. Where two ranges claim the same keys, the higher generation
-// wins, as it does in the index. Keys that no survivor holds go to an empty range. So the ranges tile each keyspace
-// exactly once afterwards; a plan that cannot ensure this is refused.
+// wins, as it does in the index. Keys that no such range holds come from the newest replica that has missed their
+// split, and otherwise go to an empty range (gaps.go). So the ranges tile each keyspace exactly once afterwards.
 package recovery
 
 import (
@@ -72,7 +72,7 @@ func Plan(surveys []*clusterpb.Survey, lost []base.NodeID) (*clusterpb.Plan, err
 		keyspaces[rec.KeyspaceId] = append(known, p.missingInitialRanges(rec, known)...)
 	}
 	for _, ks := range slices.Sorted(maps.Keys(keyspaces)) {
-		steps, err := p.planKeyspace(keyspaces[ks], p.dropping(ks))
+		steps, err := p.planKeyspace(keyspaces[ks])
 		if err != nil {
 			return nil, fmt.Errorf("keyspace %s: %w", base.KeyspaceID(ks), err)
 		}
@@ -88,24 +88,23 @@ type planner struct {
 	surveys []*clusterpb.Survey
 	lost    []base.NodeID
 	ranges  map[uint64]*candidate
-	planned map[replicaKey]*metapb.RangeDescriptor // the descriptors of replicas after the steps so far
+	// planned has the descriptors of replicas after the steps so far. It has nil for a replica that a step deletes.
+	planned map[replicaKey]*metapb.RangeDescriptor
 }
 
 type replicaKey struct{ node, rangeID uint64 }
 
 // candidate is what is known of one range.
 type candidate struct {
-	newest    *metapb.RangeDescriptor   // the highest generation in any replica or in the index
-	latest    *clusterpb.Replica        // the replica with the most up-to-date log; nil if none survived
-	best      *clusterpb.Replica        // the replica to continue with: latest, unless chooseCopy finds a better one
-	node      base.NodeID               // the node of best
-	held      []*metapb.RangeDescriptor // of all surviving replicas
-	observers uint64                    // among the survivors
-	copies    []survivor                // of a shard, in the order of their nodes
+	newest    *metapb.RangeDescriptor // the highest generation in any replica or in the index
+	latest    *clusterpb.Replica      // the replica with the most up-to-date log; nil if none survived
+	best      *clusterpb.Replica      // the replica to continue with: latest, unless chooseCopy finds a better one
+	node      base.NodeID             // the node of best
+	survivors uint64                  // the number of surviving replicas
+	observers uint64                  // among the survivors
+	copies    []survivor              // of a shard, in the order of their nodes
 	hasQuorum bool
 }
-
-func (c *candidate) survivors() uint64 { return uint64(len(c.held)) }
 
 // generation returns the generation of the descriptor with which the range continues.
 func (c *candidate) generation() uint64 {
@@ -125,7 +124,7 @@ func (c *candidate) mayLoseQuorum() bool {
 			voters++
 		}
 	}
-	return c.best.GetChanging() && 2*(c.survivors()-c.observers) < voters+2
+	return c.best.GetChanging() && 2*(c.survivors-c.observers) < voters+2
 }
 
 // collect merges the surveys, and checks that none is missing.
@@ -211,7 +210,7 @@ func (p *planner) add(d *metapb.RangeDescriptor) *candidate {
 }
 
 func (c *candidate) addSurvivor(node base.NodeID, r *clusterpb.Replica) {
-	c.held = append(c.held, r.Descriptor_)
+	c.survivors++
 	if desc.ReplicaOn(r.Descriptor_, node).GetKind() == desc.Observer {
 		c.observers++
 	}
@@ -255,21 +254,20 @@ func (p *planner) keyspaceName(ks uint64) string {
 	return base.KeyspaceID(ks).String()
 }
 
-// dropping reports whether a survivor knows that the keyspace is being dropped, so that its ranges need not tile it.
-func (p *planner) dropping(ks uint64) bool {
+// hasState reports whether a survivor has a record of the keyspace in the given state.
+func (p *planner) hasState(ks uint64, state metapb.KeyspaceState) bool {
 	return slices.ContainsFunc(p.surveys, func(s *clusterpb.Survey) bool {
 		return slices.ContainsFunc(s.Keyspaces, func(k *metapb.KeyspaceRecord) bool {
-			return k.KeyspaceId == ks && k.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING
+			return k.KeyspaceId == ks && k.State == state
 		})
 	})
 }
 
 // planKeyspace plans the ranges of one keyspace.
-func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*clusterpb.Step, error) {
+func (p *planner) planKeyspace(ranges []*candidate) ([]*clusterpb.Step, error) {
+	template := p.inventedTemplate(ranges)
 	if desc.Partitioned(ranges[0].newest) {
 		ranges = p.liveShards(ranges)
-	} else if ranges[0].newest.Shard == nil && len(p.lost) > 0 && !dropping {
-		ranges = append(ranges, p.unknownRanges(ranges)...)
 	}
 	slices.SortFunc(ranges, func(a, b *candidate) int {
 		return cmp.Or(cmp.Compare(b.newest.Generation, a.newest.Generation),
@@ -283,6 +281,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*clusterpb
 			broken++
 			if c.newest.Shard != nil {
 				c.chooseCopy()
+				p.preferAncestor(c)
 			}
 		}
 		switch {
@@ -292,7 +291,7 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*clusterpb
 			lost = append(lost, c)
 		}
 	}
-	if broken == 0 {
+	if broken == 0 && template == nil {
 		return nil, nil
 	}
 	// Process the highest generation first, because the newer of two overlapping ranges keeps the keys. The older range
@@ -317,9 +316,12 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*clusterpb
 		if err != nil {
 			return nil, err
 		}
-		step := &clusterpb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors()}
+		step := &clusterpb.Step{NodeId: uint64(c.node), Descriptor_: next, Source: c.best, Survivors: c.survivors}
 		step.LastTerm, step.LastIndex = c.latest.LastTerm, c.latest.LastIndex
 		c.describeCopies(step)
+		if desc.Partitioned(next) && !c.best.Copy.GetWhole() {
+			step.Ancestor = shardOf(p.bestAncestor(next, c.node))
+		}
 		if !bytes.Equal(end, old.End) {
 			step.Cut = end
 		}
@@ -328,73 +330,13 @@ func (p *planner) planKeyspace(ranges []*candidate, dropping bool) ([]*clusterpb
 		p.planned[replicaKey{step.NodeId, next.RangeId}] = next
 	}
 	var err error
-	if !dropping {
-		steps, err = p.fillGaps(taken, lost, steps)
+	if !p.hasState(ranges[0].newest.KeyspaceId, metapb.KeyspaceState_KEYSPACE_STATE_DROPPING) {
+		var added []*clusterpb.Step
+		added, err = p.fillGaps(taken, lost, template)
+		steps = append(steps, added...)
 	}
 	slices.SortFunc(steps, func(a, b *clusterpb.Step) int {
 		return bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start)
 	})
 	return steps, err
-}
-
-// fillGaps adds an empty range for every gap, under the ID of the range that was lost there.
-func (p *planner) fillGaps(taken tiles, lost []*candidate, steps []*clusterpb.Step) ([]*clusterpb.Step, error) {
-	for {
-		start, end, ok := taken.firstGap()
-		if !ok {
-			return steps, nil
-		}
-		i := slices.IndexFunc(lost, func(c *candidate) bool {
-			return bytes.Compare(c.newest.Start, start) <= 0 && desc.EndAfter(c.newest.End, start)
-		})
-		if i < 0 {
-			return nil, fmt.Errorf("no survivor knows the range that held the keys from %q to %q: %s",
-				start, end, restoreInstead)
-		}
-		old := desc.Clone(lost[i].newest)
-		lost = slices.Delete(slices.Clone(lost), i, i+1)
-		old.Start = start
-		if len(end) > 0 && desc.EndAfter(old.End, end) {
-			old.End = end
-		}
-		node, err := p.chooseHost(old)
-		if err != nil {
-			return nil, err
-		}
-		next, err := desc.Recover(old, node, old.End)
-		if err != nil {
-			return nil, err
-		}
-		taken.add(next)
-		steps = append(steps, &clusterpb.Step{NodeId: uint64(node), Descriptor_: next})
-	}
-}
-
-// chooseHost chooses the node for a new empty range: the first node on which no replica overlaps d after the planned
-// steps. For a shard, the nodes with its storage come first.
-func (p *planner) chooseHost(d *metapb.RangeDescriptor) (base.NodeID, error) {
-	if desc.Partitioned(d) {
-		if node, err := p.sourceHost(d); node != 0 || err != nil {
-			return node, err
-		}
-	}
-	for _, s := range slices.SortedStableFunc(slices.Values(p.surveys), func(a, b *clusterpb.Survey) int {
-		return compareBools(p.lacksStorage(a.NodeId, d), p.lacksStorage(b.NodeId, d))
-	}) {
-		overlaps := slices.ContainsFunc(s.Replicas, func(r *clusterpb.Replica) bool {
-			held := r.Descriptor_
-			if next := p.planned[replicaKey{s.NodeId, held.RangeId}]; next != nil {
-				held = next
-			}
-			return desc.Overlap(held, d)
-		})
-		if !overlaps {
-			return base.NodeID(s.NodeId), nil
-		}
-	}
-	if d.Shard != nil {
-		return 0, fmt.Errorf("only witnesses of %s/%d have survived, and they have no data: restore a backup",
-			d.Shard.Group, desc.ShardNumber(d))
-	}
-	return 0, fmt.Errorf("every survivor holds an outdated replica over the keys from %q: restore a snapshot", d.Start)
 }

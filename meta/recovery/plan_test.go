@@ -113,6 +113,12 @@ func TestPlan(t *testing.T) {
 			[]*clusterpb.Survey{survey(t, 1, "5/20 "+left, "index r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 next 5")},
 			[]base.NodeID{2, 3},
 			[]string{"n1 20 r9 ks9 [-∞, m)", "n1 0 r10 ks9 [m, +∞)"}},
+		{"a replica that has missed the split has the keys of a lost range",
+			[]*clusterpb.Survey{
+				survey(t, 1, "5/20 "+whole, "index r10 ks9 [m, +∞) gen 6: 2@n2 3@n3 next 5"),
+				survey(t, 4, "5/30 r9 ks9 [-∞, m) gen 6: 2@n2 3@n3 4@n4 next 5"),
+			}, []base.NodeID{2, 3},
+			[]string{"n4 30 r9 ks9 [-∞, m)", "n1 20 r10 ks9 [m, +∞)"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			plan, err := Plan(c.surveys, c.lost)
@@ -153,8 +159,9 @@ func TestUnknownRangeRestartsEmpty(t *testing.T) {
 	if got := emptySpans([]base.NodeID{3}, survey(t, 1, left), survey(t, 2, left)); got != "[m, )" {
 		t.Errorf("the left half has a quorum: got %q, want an empty right half", got)
 	}
-	if got := emptySpans([]base.NodeID{3}, survey(t, 1, left), survey(t, 2, whole)); got != "" {
-		t.Errorf("n2 may yet apply the split: got %q, want no empty range", got)
+	const lags = "keyspace ks9: n2 has not applied a split of r9"
+	if got := emptySpans([]base.NodeID{3}, survey(t, 1, left), survey(t, 2, whole)); !strings.HasPrefix(got, lags) {
+		t.Errorf("n2 may yet apply the split: got %q, want %q", got, lags)
 	}
 }
 
@@ -308,8 +315,9 @@ func (h *history) move(id, to uint64) {
 	h.stores[to][id] = len(h.logs[id]) - 1
 }
 
-// surveys returns the surveys of the surviving nodes. The first one has a complete index.
-func (h *history) surveys(lost []base.NodeID) (out []*clusterpb.Survey) {
+// surveys returns the surveys of the surviving nodes. The first one has the index, which lacks the unlisted ranges
+// if they are lost.
+func (h *history) surveys(lost []base.NodeID, unlisted []uint64) (out []*clusterpb.Survey) {
 	for n := uint64(1); n <= historyNodes; n++ {
 		if slices.Contains(lost, base.NodeID(n)) {
 			continue
@@ -324,7 +332,9 @@ func (h *history) surveys(lost []base.NodeID) (out []*clusterpb.Survey) {
 		}
 		if len(out) == 0 {
 			for id := range h.logs {
-				s.Indexed = append(s.Indexed, h.newest(id))
+				if h.hasReplica(id, lost) || !slices.Contains(unlisted, id) {
+					s.Indexed = append(s.Indexed, h.newest(id))
+				}
 			}
 		}
 		out = append(out, s)
@@ -332,8 +342,35 @@ func (h *history) surveys(lost []base.NodeID) (out []*clusterpb.Survey) {
 	return out
 }
 
+// hasReplica reports whether a survivor has a replica of a range.
+func (h *history) hasReplica(id uint64, lost []base.NodeID) bool {
+	for n, store := range h.stores {
+		if _, ok := store[id]; ok && !slices.Contains(lost, base.NodeID(n)) {
+			return true
+		}
+	}
+	return false
+}
+
+// checkSources checks that each range of a plan lies within its source, and has one if a survivor has any of its keys.
+func checkSources(t *rapid.T, plan *clusterpb.Plan, surveys []*clusterpb.Survey) {
+	for _, step := range plan.Steps {
+		d, source := step.Descriptor_, step.Source.GetDescriptor_()
+		if source != nil && (!holdsKey(source, d.Start) || !bytes.Equal(lowerEnd(source.End, d.End), d.End)) {
+			t.Fatalf("%s cannot start from %s", desc.Format(d), desc.Format(source))
+		}
+		for _, s := range surveys {
+			for _, r := range s.Replicas {
+				if source == nil && desc.Overlap(r.Descriptor_, d) {
+					t.Fatalf("%s starts empty, but n%d has %s", desc.Format(d), s.NodeId, desc.Format(r.Descriptor_))
+				}
+			}
+		}
+	}
+}
+
 // TestRecoveredRangesCoverKeyspace loses random nodes in the middle of splits and moves. Afterwards, the ranges must
-// cover every key exactly once.
+// cover every key exactly once, and no range may start empty while a survivor has its keys.
 func TestRecoveredRangesCoverKeyspace(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := newHistory(t)
@@ -350,11 +387,18 @@ func TestRecoveredRangesCoverKeyspace(t *testing.T) {
 			}
 		}
 		lost := rapid.Permutation([]base.NodeID{1, 2, 3, 4, 5}).Draw(t, "lost")[:rapid.IntRange(1, 4).Draw(t, "count")]
-		surveys := h.surveys(lost)
+		unlisted := rapid.SliceOf(rapid.Uint64Range(10, 20)).Draw(t, "unlisted")
+		surveys := h.surveys(lost, unlisted)
 		plan, err := Plan(surveys, lost)
+		for lagging := (*Lagging)(nil); errors.As(err, &lagging); {
+			h.catchUp(uint64(lagging.Node), uint64(lagging.Range))
+			surveys = h.surveys(lost, unlisted)
+			plan, err = Plan(surveys, lost)
+		}
 		if err != nil {
 			t.Fatalf("%v", err)
 		}
+		checkSources(t, plan, surveys)
 		after := map[uint64]*metapb.RangeDescriptor{}
 		for _, s := range surveys {
 			for _, r := range s.Replicas {

@@ -19,6 +19,31 @@ type survivor struct {
 	replica *clusterpb.Replica
 }
 
+// Forecast describes the recovery of a shard whose range has kept its quorum, like a step of a plan. It considers the
+// nodes that have reported a copy. The step is only for display: the range's leader asks the copies again, and elects
+// one of them itself.
+func Forecast(st *clusterpb.ShardStatus) *clusterpb.Step {
+	d := st.Descriptor_
+	c := &candidate{newest: d}
+	byNode := func(a, b *clusterpb.CopyStatus) int { return cmp.Compare(a.NodeId, b.NodeId) }
+	for _, report := range slices.SortedFunc(slices.Values(st.Copies), byNode) {
+		node := base.NodeID(report.NodeId)
+		own := desc.ReplicaOn(d, node)
+		if own == nil {
+			continue
+		}
+		held := &clusterpb.Copy{Whole: report.Whole, Position: report.Position}
+		c.addSurvivor(node, &clusterpb.Replica{Descriptor_: d, ReplicaId: own.ReplicaId, Copy: held})
+	}
+	c.chooseCopy()
+	step := &clusterpb.Step{Descriptor_: d, Source: c.best}
+	if c.best != nil {
+		step.NodeId = uint64(c.node)
+	}
+	c.describeCopies(step)
+	return step
+}
+
 // chooseCopy replaces c.best by the replica with the best copy of a shard, or by nil if only witnesses have survived.
 //
 // A copy that is in sync has every acknowledged write. But all survivors may have missed that it left the set. So it

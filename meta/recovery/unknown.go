@@ -1,6 +1,7 @@
 package recovery
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/cespare/xxhash/v2"
@@ -10,40 +11,63 @@ import (
 	"github.com/cairndb/cairn/meta/shards/reshard"
 )
 
-// firstInventedID is the lowest ID that a plan invents for a range. A plan cannot allocate IDs, because sys may have no
-// quorum. The counter in sys never gets this far, and IDs up to twice as high are still exact as JSON numbers.
-const firstInventedID = 1_000_000_000_000
+// A plan cannot allocate IDs, because sys may have no quorum. It invents IDs between these numbers and their doubles,
+// which the counters in sys never reach. Those of ranges are still exact as JSON numbers, and those of shards fit into
+// a signed integer of 32 bits.
+const (
+	firstInventedRange = 1_000_000_000_000
+	firstInventedShard = 1_000_000_000
+)
 
-// unknownRanges returns a lost range for each span of a key-value keyspace of which the survivors have neither a
-// replica nor an index entry. That happens if the index was lost too, or had not listed a split yet.
-//
-// Even an outdated replica excludes its span. It has data of that span, and may yet apply the split that creates the
-// missing range.
-func (p *planner) unknownRanges(known []*candidate) (unknown []*candidate) {
-	var covered tiles
-	template := &metapb.RangeDescriptor{KeyspaceId: known[0].newest.KeyspaceId}
+// inventedTemplate returns what all ranges have in common that a plan invents for a keyspace. It returns nil if a gap
+// between the known ranges does not mean that a range was lost.
+func (p *planner) inventedTemplate(known []*candidate) *metapb.RangeDescriptor {
+	first := known[0].newest
+	ks := first.KeyspaceId
+	isBeingCreated := p.hasState(ks, metapb.KeyspaceState_KEYSPACE_STATE_CREATING) &&
+		!p.hasState(ks, metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE)
+	if len(p.lost) == 0 || first.Shard != nil && (!desc.Partitioned(first) || isBeingCreated) {
+		return nil
+	}
+	template := &metapb.RangeDescriptor{KeyspaceId: ks}
+	newest := first
 	for _, c := range known {
-		covered.add(c.newest)
-		for _, d := range c.held {
-			covered.add(d)
+		order := cmp.Compare(c.newest.Generation, newest.Generation)
+		if cmp.Or(order, cmp.Compare(c.newest.RangeId, newest.RangeId)) > 0 {
+			newest = c.newest
 		}
-		template.Generation = max(template.Generation, c.newest.Generation)
 		template.Recovery = max(template.Recovery, c.newest.Recovery)
 		template.Conversion = max(template.Conversion, c.newest.Conversion)
 	}
-	for {
-		start, end, ok := covered.firstGap()
-		if !ok {
-			return unknown
+	template.Generation = newest.Generation
+	if s := newest.Shard; s != nil {
+		template.Shard = &metapb.ShardSettings{
+			Group:       s.Group,
+			GroupId:     s.GroupId,
+			Partition:   s.Partition,
+			Acks:        s.Acks,
+			Election:    s.Election,
+			Dataless:    s.Dataless,
+			GroupShards: s.GroupShards,
+			EpochBase:   s.EpochBase,
 		}
-		d := desc.Clone(template)
-		d.Start, d.End = start, end
-		// Two plans from the same survivors choose the same ID. A later recovery of the span chooses another one.
-		hash := xxhash.Sum64String(fmt.Sprintf("%d %d %v %x", d.KeyspaceId, d.Generation, p.lost, start))
-		d.RangeId = firstInventedID + hash%firstInventedID
-		covered.add(d)
-		unknown = append(unknown, &candidate{newest: d})
 	}
+	return template
+}
+
+// invent returns a lost range for a span of which the survivors have neither a current replica nor an index entry.
+// That happens if the index was lost too, or had not listed a split yet.
+//
+// Two plans from the same survivors choose the same IDs. A later recovery of the span chooses others.
+func (p *planner) invent(template *metapb.RangeDescriptor, start, end []byte) *metapb.RangeDescriptor {
+	d := desc.Clone(template)
+	d.Start, d.End = start, end
+	hash := xxhash.Sum64String(fmt.Sprintf("%d %d %v %x", d.KeyspaceId, d.Generation, p.lost, start))
+	d.RangeId = firstInventedRange + hash%firstInventedRange
+	if d.Shard != nil {
+		d.Shard.Id = uint32(firstInventedShard + hash%firstInventedShard)
+	}
+	return d
 }
 
 // missingInitialRanges returns the ranges with which a keyspace was created, as far as the survivors have neither a

@@ -78,25 +78,43 @@ func applySteps(
 			if err := store.CheckStillLost(eng, tails, step); err != nil {
 				return out, err
 			}
-			continue
 		}
-		extraWrites := raiseCounters
-		if base.RangeID(step.Descriptor_.RangeId) != base.RangeSys {
-			extraWrites = func(b engine.Batch) error {
-				return skipRevisions(b, step, time.Now().UnixMicro()-id.ClusterCreatedUnixMicros)
-			}
+	}
+	extraWrites := func(b engine.Batch, step *clusterpb.Step) error {
+		if base.RangeID(step.Descriptor_.RangeId) == base.RangeSys {
+			return raiseCounters(b)
 		}
-		changed, err := store.Recover(eng, tails, step, extraWrites, dryRun)
+		return skipRevisions(b, step, time.Now().UnixMicro()-id.ClusterCreatedUnixMicros)
+	}
+	for _, steps := range groupBySource(plan, id.NodeId) {
+		changed, err := store.Recover(eng, tails, steps, extraWrites, dryRun)
 		switch {
 		case err != nil:
-			return out, fmt.Errorf("recover %s: %w", base.RangeID(step.Descriptor_.RangeId), err)
+			return out, fmt.Errorf("recover %s: %w", base.RangeID(steps[0].Descriptor_.RangeId), err)
 		case changed:
-			out.Done++
+			out.Done += len(steps)
 		default:
-			out.Already++
+			out.Already += len(steps)
 		}
 	}
 	return out, nil
+}
+
+// groupBySource returns the steps of a node in their order, except that those with the same source come together.
+func groupBySource(plan *clusterpb.Plan, node uint64) (groups [][]*clusterpb.Step) {
+	groupOf := map[uint64]int{} // by the range of the source
+	for _, step := range plan.Steps {
+		source := step.Source.GetDescriptor_().GetRangeId()
+		switch i, ok := groupOf[source]; {
+		case step.NodeId != node:
+		case ok && step.Source != nil:
+			groups[i] = append(groups[i], step)
+		default:
+			groupOf[source] = len(groups)
+			groups = append(groups, []*clusterpb.Step{step})
+		}
+	}
+	return groups
 }
 
 // skipRevisions advances the revision of a range with client data above any revision that the lost replicas may have
@@ -114,8 +132,9 @@ func skipRevisions(b engine.Batch, step *clusterpb.Step, nowMicros int64) error 
 	}
 	c := view.Counters
 	c.Revision += desc.RecoveryStep
-	if step.Source == nil { // the lost replicas have also skipped revisions in each earlier recovery
-		c.Revision += base.Revision(d.Recovery-1) * desc.RecoveryStep
+	// The lost replicas have also skipped revisions in each earlier recovery that the source has missed.
+	if known := step.Source.GetDescriptor_().GetRecovery(); known < d.Recovery {
+		c.Revision += base.Revision(d.Recovery-1-known) * desc.RecoveryStep
 	}
 	// In a sharded keyspace, revisions are times. If no replica has survived to show the last revision, assume that
 	// there was at most one write per microsecond.

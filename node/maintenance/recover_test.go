@@ -286,8 +286,8 @@ func TestEmptyRangeSkipsRevisionsOfEarlierRecoveries(t *testing.T) {
 		tails, err := store.ReadTails(eng)
 		must(t, err)
 		defer tails.Close()
-		skip := func(b engine.Batch) error { return skipRevisions(b, step, -1) }
-		_, err = store.Recover(eng, tails, step, skip, false)
+		skip := func(b engine.Batch, step *clusterpb.Step) error { return skipRevisions(b, step, -1) }
+		_, err = store.Recover(eng, tails, []*clusterpb.Step{step}, skip, false)
 		must(t, err)
 		view, err := apply.ReadView(eng, base.RangeDefault)
 		must(t, err)

@@ -44,6 +44,11 @@ func TakeSurvey(
 			s.Indexed = append(s.Indexed, d)
 		}
 	}
+	copies, err := store.ReadShardCopies(r)
+	if err != nil {
+		return nil, err
+	}
+	s.Copies = slices.DeleteFunc(copies, func(c *metapb.ShardCopy) bool { return c.KeyspaceId == 0 })
 	s.Keyspaces, err = sysrecords.Keyspaces(ctx, local)
 	if err != nil {
 		return nil, err
@@ -94,6 +99,9 @@ func SplitSurvey(s *clusterpb.Survey) []*clusterpb.Survey {
 	}
 	for c := range slices.Chunk(s.Indexed, partLen) {
 		parts = append(parts, &clusterpb.Survey{Indexed: c})
+	}
+	for c := range slices.Chunk(s.Copies, partLen) {
+		parts = append(parts, &clusterpb.Survey{Copies: c})
 	}
 	return parts
 }

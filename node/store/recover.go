@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
@@ -151,30 +152,33 @@ func (s *logStore) describeTail(out *clusterpb.Replica, truncated uint64, create
 // recoveryTerms is added to a recovered replica's term, to exceed any term that the lost replicas may have reached.
 const recoveryTerms = 1000
 
-// Recover atomically carries out one step of a recovery plan in the store of a stopped node. It returns false if the
-// step was done before. It applies the rest of the log, as a new leader would. Then it calls addWrites, if not nil,
+// Recover atomically carries out steps of a recovery plan in the store of a stopped node. These are either all steps
+// that have the same source, in the order of their keys, or one step without a source. It returns false if they were
+// done before. It applies the rest of the source's log, as a new leader would. Then it calls addWrites for each step,
 // which may add to the same batch. A dry run writes nothing.
 func Recover(
-	eng engine.Engine, tails *Tails, step *clusterpb.Step, addWrites func(engine.Batch) error, dryRun bool,
+	eng engine.Engine, tails *Tails, steps []*clusterpb.Step, addWrites func(engine.Batch, *clusterpb.Step) error,
+	dryRun bool,
 ) (changed bool, err error) {
-	next := step.Descriptor_
-	logs := &logStore{eng: eng, tails: tails}
-	stored, err := logs.Load(base.RangeID(next.RangeId))
-	if err != nil || stored.Descriptor.GetRecovery() >= next.Recovery {
+	logs, first := &logStore{eng: eng, tails: tails}, steps[0]
+	stored, err := logs.Load(base.RangeID(first.Descriptor_.RangeId))
+	if err != nil || stored.Descriptor.GetRecovery() >= first.Descriptor_.Recovery {
 		return false, err
 	}
-	if err := logs.checkUnchanged(step, &stored, dryRun); err != nil {
-		return false, err
+	for _, step := range steps {
+		if err := logs.checkUnchanged(step, dryRun); err != nil {
+			return false, err
+		}
 	}
 	b := eng.NewIndexedBatch()
 	defer b.Close()
-	if step.Source == nil {
-		err = createEmpty(b, step)
+	if first.Source == nil {
+		err = createEmpty(eng, tails, b, first, dryRun)
 	} else {
-		err = logs.recoverReplica(eng, b, step, &stored)
+		err = logs.recoverFrom(eng, b, steps)
 	}
-	if err == nil && addWrites != nil {
-		err = addWrites(b)
+	for i := 0; err == nil && i < len(steps); i++ {
+		err = addWrites(b, steps[i])
 	}
 	if err != nil || dryRun {
 		return dryRun && err == nil, err
@@ -218,26 +222,23 @@ func outdatedPlan(step *clusterpb.Step) error {
 
 // checkUnchanged refuses a step if the store changed since the plan was made. A log that has grown, even by the empty
 // entry of a new leader, shows that the range got its quorum back: its other voters may serve it now.
-func (s *logStore) checkUnchanged(step *clusterpb.Step, stored *raftgroup.StoredReplica, dryRun bool) error {
+func (s *logStore) checkUnchanged(step *clusterpb.Step, dryRun bool) error {
+	if step.Source != nil {
+		if err := s.checkSource(step); err != nil || continuesSource(step) {
+			return err
+		}
+	}
 	next := step.Descriptor_
-	changed := outdatedPlan(step)
-	if source := step.Source; source != nil {
-		if stored.Descriptor == nil {
-			return changed
-		}
-		current, err := s.describe(stored, 0 /* createdMicros */)
-		if err == nil && (current.ReplicaId != source.ReplicaId || current.LastIndex != source.LastIndex ||
-			current.LastTerm != source.LastTerm ||
-			current.Descriptor_.Generation != source.Descriptor_.Generation) {
-			return changed
-		}
+	stored, err := s.Load(base.RangeID(next.RangeId))
+	if err != nil {
 		return err
 	}
-	if stored.Descriptor != nil || stored.Tombstone > base.ReplicaID(next.Replicas[0].ReplicaId) {
-		return changed // the node has received a replica, or the planned replica was created and has moved away
+	hasReplica := stored.Descriptor != nil && !slices.Contains(step.Replaces, next.RangeId)
+	if hasReplica || stored.Tombstone > base.ReplicaID(next.Replicas[0].ReplicaId) {
+		return outdatedPlan(step) // the node has received a replica, or the planned one was created and has moved away
 	}
-	if dryRun {
-		return nil // the overlap check could fail only because the dry run has not written the earlier steps
+	if dryRun || step.Source != nil {
+		return nil // the overlap check could fail only because the earlier steps are not written yet
 	}
 	ids, err := localRanges(s.eng)
 	if err != nil {
@@ -248,49 +249,70 @@ func (s *logStore) checkUnchanged(step *clusterpb.Step, stored *raftgroup.Stored
 		if err != nil {
 			return err
 		}
-		if d != nil && desc.Overlap(d, next) {
-			return changed
+		if d != nil && desc.Overlap(d, next) && !slices.Contains(step.Replaces, d.RangeId) {
+			return outdatedPlan(step)
 		}
 	}
 	return nil
 }
 
-// recoverReplica applies the rest of the log and installs the plan's descriptor. It installs the descriptor just before
-// the first entry that would change the old descriptor. So the earlier entries have the effects that clients may have
-// seen. Later descriptor changes, which the plan does not know, are rejected because their generation is outdated.
-func (s *logStore) recoverReplica(
-	eng engine.Engine, b engine.Batch, step *clusterpb.Step, stored *raftgroup.StoredReplica,
-) error {
-	next := step.Descriptor_
-	id := base.RangeID(next.RangeId)
-	entries, err := s.readEntries(id, stored.Applied+1, stored.LastIndex+1, math.MaxUint64, 0 /* usedBytes */, nil)
+// checkSource refuses a step whose source has changed.
+func (s *logStore) checkSource(step *clusterpb.Step) error {
+	source := step.Source
+	stored, err := s.Load(base.RangeID(source.Descriptor_.RangeId))
 	if err != nil {
 		return err
 	}
-	trial := eng.NewIndexedBatch()
-	defer trial.Close()
-	// A trial run finds the first descriptor change. Its error is ignored: a merge may fail because the other range is
-	// missing, and a corrupt entry will fail again below.
-	n, _ := applyEntries(trial, id, entries)
-	if _, err := applyEntries(b, id, entries[:n]); err != nil {
+	if stored.Descriptor == nil {
+		return outdatedPlan(step)
+	}
+	current, err := s.describe(&stored, 0 /* createdMicros */)
+	if err == nil && (current.ReplicaId != source.ReplicaId || current.LastIndex != source.LastIndex ||
+		current.LastTerm != source.LastTerm || current.Descriptor_.Generation != source.Descriptor_.Generation) {
+		return outdatedPlan(step)
+	}
+	return err
+}
+
+// continuesSource reports whether a step recovers the range of its source, instead of splitting another range off.
+func continuesSource(step *clusterpb.Step) bool {
+	return step.Source.Descriptor_.RangeId == step.Descriptor_.RangeId
+}
+
+// recoverFrom applies the rest of a replica's log, and then divides its keys among the steps. If no step continues the
+// replica itself, it keeps its first keys, until the node learns that its range has removed it.
+func (s *logStore) recoverFrom(eng engine.Engine, b engine.Batch, steps []*clusterpb.Step) error {
+	own := steps[0]
+	id := base.RangeID(own.Source.Descriptor_.RangeId)
+	stored, err := s.Load(id)
+	if err != nil {
 		return err
 	}
-	if err := apply.Recover(b, next); err != nil {
+	whole := desc.Clone(stored.Descriptor)
+	whole.Generation += desc.RecoveryStep
+	if continuesSource(own) {
+		whole, steps = desc.Clone(own.Descriptor_), steps[1:]
+		whole.End = stored.Descriptor.End
+	}
+	if err := s.applyRest(eng, b, &stored, whole); err != nil {
 		return err
 	}
-	// applyEntries may stop again, because some descriptor changes, such as a shard's new leader, are valid for any
-	// generation.
-	for rest := entries[n:]; len(rest) > 0; rest = rest[min(n+1, len(rest)):] {
-		if n, err = applyEntries(b, id, rest); err != nil {
+	for _, step := range slices.Backward(steps) {
+		if err := splitOff(b, id, step.Descriptor_); err != nil {
 			return err
 		}
 	}
-	if err := apply.SettleIntents(b, id); err != nil {
+	if !continuesSource(own) {
+		left := desc.Clone(stored.Descriptor)
+		left.End = own.Descriptor_.Start
+		return apply.SetDescriptor(b, left)
+	}
+	if err := apply.Shrink(b, id, own.Descriptor_.End); err != nil {
 		return err
 	}
 	a := appender{hardStates: map[base.RangeID]termVote{}}
 	_, err = a.writeOne(b, &raftgroup.Append{
-		Range: id, ReplicaID: base.ReplicaID(next.Replicas[0].ReplicaId),
+		Range: id, ReplicaID: base.ReplicaID(whole.Replicas[0].ReplicaId),
 		HardState: &raftpb.HardState{
 			Term:   new(stored.HardState.GetTerm() + recoveryTerms),
 			Vote:   new(uint64(0)),
@@ -298,6 +320,59 @@ func (s *logStore) recoverReplica(
 		},
 	})
 	return err
+}
+
+// applyRest applies the rest of a replica's log, and settles its intents. It installs the descriptor next just before
+// the first entry that would change the old descriptor. So the earlier entries have the effects that clients may have
+// seen. Later descriptor changes, which the plan does not know, are rejected because their generation is outdated.
+func (s *logStore) applyRest(
+	eng engine.Engine, b engine.Batch, stored *raftgroup.StoredReplica, next *metapb.RangeDescriptor,
+) error {
+	id := base.RangeID(next.RangeId)
+	entries, err := s.readEntries(id, stored.Applied+1, stored.LastIndex+1, math.MaxUint64, 0 /* usedBytes */, nil)
+	if err != nil {
+		return err
+	}
+	trial := eng.NewIndexedBatch()
+	defer trial.Close()
+	// A trial run finds the first descriptor change. An error only ends that run: a merge may fail because the other
+	// range is missing, and a corrupt entry will fail again below.
+	n, trialErr := applyEntries(trial, id, entries)
+	if _, err := applyEntries(b, id, entries[:n]); err != nil {
+		return err
+	}
+	if err := apply.SetDescriptor(b, next); err != nil {
+		return err
+	}
+	for i := n; i < len(entries); i++ {
+		if _, err := applyEntries(b, id, entries[i:i+1]); err != nil {
+			return err
+		}
+		if i > n && trialErr == nil {
+			_, trialErr = applyEntries(trial, id, entries[i:i+1])
+		}
+		if err := followSplit(b, trial, id); err != nil {
+			return err
+		}
+	}
+	if err := apply.SetEnd(b, id, next.End); err != nil {
+		return err
+	}
+	return apply.SettleIntents(b, id)
+}
+
+// followSplit makes a range end where it does in the trial run, if it has split there. It keeps the other keys, but
+// rejects later commands for them, as its leader did. Those commands would take the revisions of later writes.
+func followSplit(b, trial engine.Batch, id base.RangeID) error {
+	split, err := apply.LoadDescriptor(trial, id)
+	if err != nil {
+		return err
+	}
+	d, err := apply.LoadDescriptor(b, id)
+	if err != nil || len(split.End) == 0 || !desc.EndAfter(d.End, split.End) {
+		return err
+	}
+	return apply.SetEnd(b, id, split.End)
 }
 
 // applyEntries applies entries to a replica in an indexed batch. It stops after the first entry that changes the
@@ -319,9 +394,41 @@ func applyEntries(b engine.Batch, id base.RangeID, entries []*raftpb.Entry) (n i
 	return len(entries), nil
 }
 
-// createEmpty creates a replica for a range that has no surviving one. It may replace an uninitialized replica.
-func createEmpty(b engine.Batch, step *clusterpb.Step) error {
+// splitOff creates the replica of next from the keys of another range. It deletes the keys after next, of which another
+// range has newer versions.
+func splitOff(b engine.Batch, from base.RangeID, next *metapb.RangeDescriptor) error {
+	id := base.RangeID(next.RangeId)
+	uninitialized := keys.UnreplicatedSpan(id)
+	if err := b.DeleteRange(uninitialized.Start, uninitialized.End); err != nil {
+		return err
+	}
+	if err := apply.Shrink(b, from, next.End); err != nil {
+		return err
+	}
+	if err := apply.SplitOff(b, from, next); err != nil {
+		return err
+	}
+	return writeReplica(b, id, base.ReplicaID(next.Replicas[0].ReplicaId), apply.InitialIndex, apply.InitialTerm)
+}
+
+// createEmpty creates a replica for a range that has no surviving one. It may replace an uninitialized replica, and
+// those that the step names.
+func createEmpty(eng engine.Engine, tails *Tails, b engine.Batch, step *clusterpb.Step, dryRun bool) error {
 	next := step.Descriptor_
+	for _, id := range step.Replaces {
+		old, err := apply.LoadDescriptor(eng, base.RangeID(id))
+		if err != nil {
+			return err
+		}
+		if old == nil || dryRun { // the deletion also changes tails
+			continue
+		}
+		a := appender{eng: eng, tails: tails}
+		removal := &raftgroup.Append{Range: base.RangeID(id), Destroy: base.ReplicaID(old.NextReplicaId)}
+		if err := a.destroy(b, removal); err != nil {
+			return err
+		}
+	}
 	for _, s := range append(apply.Spans(next), keys.UnreplicatedSpan(base.RangeID(next.RangeId))) {
 		if err := b.DeleteRange(s.Start, s.End); err != nil {
 			return err

@@ -10,9 +10,12 @@ import (
 )
 
 // ShardCopies returns a record for each database shard of which this node has a copy. It may be called before Start.
-func (s *Store) ShardCopies() (out []*metapb.ShardCopy, err error) {
+func (s *Store) ShardCopies() ([]*metapb.ShardCopy, error) { return ReadShardCopies(s.eng) }
+
+// ReadShardCopies is Store.ShardCopies for a store that does not run.
+func ReadShardCopies(r engine.Reader) (out []*metapb.ShardCopy, err error) {
 	span := keys.RaftShardCopySpan()
-	it, err := s.eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
+	it, err := r.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 	if err != nil {
 		return nil, err
 	}
