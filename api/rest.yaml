@@ -34,6 +34,9 @@ http:
     - {selector: cairn.cluster.v1.Cluster.ListShardLoad, get: "/api/v1/shard-groups/{group}/load"}
     - {selector: cairn.cluster.v1.Cluster.ListBackups, get: "/api/v1/shard-groups/{group}/shards/{shard}/backups"}
     - {selector: cairn.cluster.v1.Cluster.BackUpShard, post: "/api/v1/shard-groups/{group}/shards/{shard}/backups", body: "*"}
+    - {selector: cairn.cluster.v1.Cluster.RebuildCopy, post: "/api/v1/shard-groups/{group}/shards/{shard}/rebuild", body: "*"}
+    - {selector: cairn.cluster.v1.Cluster.ListKept, get: /api/v1/kept}
+    - {selector: cairn.cluster.v1.Cluster.DeleteKept, delete: "/api/v1/kept/{node_id}/{group}/{name}"}
     - {selector: cairn.cluster.v1.Cluster.SplitShard, post: "/api/v1/shard-groups/{group}/shards/{shard}/split", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.MergeShards, post: "/api/v1/shard-groups/{group}/shards/{shard}/merge", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.AwaitReshard, post: /api/v1/reshards/await, body: "*"}

@@ -86,13 +86,10 @@ func (m *managedCopy) deleteData(ctx context.Context, st *local.State) error {
 	dir, id := m.local.Server.RealPath(), m.local.Server.SystemID()
 	if id != 0 &&
 		(id != st.SystemID || m.local.PromotedByHand() || st.Superseded || st.Async && st.Unverified && !st.Primary) {
-		suffix := local.KeptSuffix()
+		suffix := m.local.Dirs.KeptSuffix()
 		m.local.Log.Warn("keeping the data of a dropped copy, because it may have commits that no other copy has",
 			"path", dir+suffix)
-		if err := m.local.Dirs.VacateTablespaces(suffix); err != nil {
-			return err
-		}
-		if err := os.Rename(dir, dir+suffix); err != nil {
+		if err := m.local.MoveAside(suffix); err != nil {
 			return err
 		}
 	} else if err := m.archive.SpoolBeforeDrop(); err != nil {

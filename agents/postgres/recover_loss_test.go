@@ -5,6 +5,7 @@ package postgres_test
 import (
 	"os"
 	"path/filepath"
+	"regexp"
 	"testing"
 )
 
@@ -52,4 +53,34 @@ func TestShardRecoverKeepsDataOfFormerPrimary(t *testing.T) {
 		t.Errorf("the former primary has set aside %v, want one data directory", kept)
 	}
 	c.awaitOutput("events --kind possible-loss", "set aside")
+}
+
+func TestRebuildKeepsDataUntilItIsDeleted(t *testing.T) {
+	c := startWithWitness(t)
+	primary, standby := c.awaitPair()
+	primary.exec("insert into t values ('a')")
+	standby.awaitValue(selectRows, "a")
+	standby.write("pg/0/data/damage", "")
+
+	c.awaitOutput("shard rebuild pg --wait --node "+standby.name, "has been rebuilt")
+	if _, err := os.Stat(standby.path("pg/0/data/damage")); err == nil {
+		t.Error("the standby still has its former files")
+	}
+	primary.exec("insert into t values ('b')")
+	primary, standby = c.awaitPair()
+	primary.kill()
+	c.await("a primary", func() error { return standby.check("/primary") })
+	standby.awaitValue(selectRows, "a,b")
+	primary.start()
+
+	c.awaitOutput("shard kept ls", standby.name, "pg/0-data-")
+	name := regexp.MustCompile(`pg/0-data-\d+`).FindString(c.cairn("shard", "kept", "ls"))
+	kept, _ := filepath.Glob(standby.path("pg/0/data.cairn-kept-*/damage"))
+	if len(kept) != 1 {
+		t.Fatalf("got the kept files %v, want one", kept)
+	}
+	c.cairn("shard", "kept", "rm", name, "--node", standby.name)
+	if _, err := os.Stat(filepath.Dir(kept[0])); err == nil {
+		t.Errorf("%s was not deleted", filepath.Dir(kept[0]))
+	}
 }

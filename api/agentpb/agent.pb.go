@@ -2951,6 +2951,402 @@ func (x *AdvanceStampsResponse) GetStamps() map[uint32]uint64 {
 	return nil
 }
 
+type SetAsideRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Note          []byte                 `protobuf:"bytes,2,opt,name=note,proto3" json:"note,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetAsideRequest) Reset() {
+	*x = SetAsideRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetAsideRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetAsideRequest) ProtoMessage() {}
+
+func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetAsideRequest.ProtoReflect.Descriptor instead.
+func (*SetAsideRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *SetAsideRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *SetAsideRequest) GetNote() []byte {
+	if x != nil {
+		return x.Note
+	}
+	return nil
+}
+
+type SetAsideResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetAsideResponse) Reset() {
+	*x = SetAsideResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetAsideResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetAsideResponse) ProtoMessage() {}
+
+func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetAsideResponse.ProtoReflect.Descriptor instead.
+func (*SetAsideResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
+}
+
+type ListKeptRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListKeptRequest) Reset() {
+	*x = ListKeptRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListKeptRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListKeptRequest) ProtoMessage() {}
+
+func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
+func (*ListKeptRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
+}
+
+type ListKeptResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kept          []*metapb.KeptData     `protobuf:"bytes,1,rep,name=kept,proto3" json:"kept,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListKeptResponse) Reset() {
+	*x = ListKeptResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListKeptResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListKeptResponse) ProtoMessage() {}
+
+func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
+func (*ListKeptResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *ListKeptResponse) GetKept() []*metapb.KeptData {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
+type DeleteKeptRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteKeptRequest) Reset() {
+	*x = DeleteKeptRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteKeptRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteKeptRequest) ProtoMessage() {}
+
+func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
+func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *DeleteKeptRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type DeleteKeptResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteKeptResponse) Reset() {
+	*x = DeleteKeptResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteKeptResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteKeptResponse) ProtoMessage() {}
+
+func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
+func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
+}
+
+type SalvageRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	To            *metapb.ShardPart      `protobuf:"bytes,1,opt,name=to,proto3" json:"to,omitempty"`
+	From          []*KeptSpan            `protobuf:"bytes,2,rep,name=from,proto3" json:"from,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SalvageRequest) Reset() {
+	*x = SalvageRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SalvageRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SalvageRequest) ProtoMessage() {}
+
+func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SalvageRequest.ProtoReflect.Descriptor instead.
+func (*SalvageRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *SalvageRequest) GetTo() *metapb.ShardPart {
+	if x != nil {
+		return x.To
+	}
+	return nil
+}
+
+func (x *SalvageRequest) GetFrom() []*KeptSpan {
+	if x != nil {
+		return x.From
+	}
+	return nil
+}
+
+type KeptSpan struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"` // inclusive
+	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`     // exclusive; empty: no limit
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeptSpan) Reset() {
+	*x = KeptSpan{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeptSpan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeptSpan) ProtoMessage() {}
+
+func (x *KeptSpan) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeptSpan.ProtoReflect.Descriptor instead.
+func (*KeptSpan) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *KeptSpan) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *KeptSpan) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *KeptSpan) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+type SalvageResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SalvageResponse) Reset() {
+	*x = SalvageResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SalvageResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SalvageResponse) ProtoMessage() {}
+
+func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SalvageResponse.ProtoReflect.Descriptor instead.
+func (*SalvageResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
+}
+
 type Config struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
@@ -2962,7 +3358,7 @@ type Config struct {
 
 func (x *Config) Reset() {
 	*x = Config{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2974,7 +3370,7 @@ func (x *Config) String() string {
 func (*Config) ProtoMessage() {}
 
 func (x *Config) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2987,7 +3383,7 @@ func (x *Config) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Config.ProtoReflect.Descriptor instead.
 func (*Config) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *Config) GetVersion() uint64 {
@@ -3020,7 +3416,7 @@ type ConfigureRequest struct {
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3032,7 +3428,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3045,7 +3441,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ConfigureRequest) GetConfig() *Config {
@@ -3063,7 +3459,7 @@ type ConfigureResponse struct {
 
 func (x *ConfigureResponse) Reset() {
 	*x = ConfigureResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3075,7 +3471,7 @@ func (x *ConfigureResponse) String() string {
 func (*ConfigureResponse) ProtoMessage() {}
 
 func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3088,7 +3484,7 @@ func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureResponse.ProtoReflect.Descriptor instead.
 func (*ConfigureResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
 }
 
 type VerifyRequest struct {
@@ -3100,7 +3496,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3112,7 +3508,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3125,7 +3521,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *VerifyRequest) GetConfig() *Config {
@@ -3150,7 +3546,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3162,7 +3558,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3175,7 +3571,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *VerifyResponse) GetDifferences() map[string]string {
@@ -3427,7 +3823,25 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06stamps\x18\x01 \x03(\v21.cairn.agent.v1.AdvanceStampsResponse.StampsEntryR\x06stamps\x1a9\n" +
 	"\vStampsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"Z\n" +
+	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\";\n" +
+	"\x0fSetAsideRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n" +
+	"\x04note\x18\x02 \x01(\fR\x04note\"\x12\n" +
+	"\x10SetAsideResponse\"\x11\n" +
+	"\x0fListKeptRequest\"?\n" +
+	"\x10ListKeptResponse\x12+\n" +
+	"\x04kept\x18\x01 \x03(\v2\x17.cairn.meta.v1.KeptDataR\x04kept\"'\n" +
+	"\x11DeleteKeptRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"\x14\n" +
+	"\x12DeleteKeptResponse\"h\n" +
+	"\x0eSalvageRequest\x12(\n" +
+	"\x02to\x18\x01 \x01(\v2\x18.cairn.meta.v1.ShardPartR\x02to\x12,\n" +
+	"\x04from\x18\x02 \x03(\v2\x18.cairn.agent.v1.KeptSpanR\x04from\"F\n" +
+	"\bKeptSpan\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\"\x11\n" +
+	"\x0fSalvageResponse\"Z\n" +
 	"\x06Config\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x1a\n" +
 	"\bsettings\x18\x02 \x01(\fR\bsettings\x12\x1a\n" +
@@ -3447,7 +3861,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\arefusal\x18\a \x01(\tR\arefusal\x1a>\n" +
 	"\x10DifferencesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xfe\x0e\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xbd\x11\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -3472,7 +3886,12 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
 	"PrepareCut\x12!.cairn.agent.v1.PrepareCutRequest\x1a\".cairn.agent.v1.PrepareCutResponse\x12>\n" +
 	"\x03Cut\x12\x1a.cairn.agent.v1.CutRequest\x1a\x1b.cairn.agent.v1.CutResponse\x12\\\n" +
-	"\rAdvanceStamps\x12$.cairn.agent.v1.AdvanceStampsRequest\x1a%.cairn.agent.v1.AdvanceStampsResponse\x12P\n" +
+	"\rAdvanceStamps\x12$.cairn.agent.v1.AdvanceStampsRequest\x1a%.cairn.agent.v1.AdvanceStampsResponse\x12M\n" +
+	"\bSetAside\x12\x1f.cairn.agent.v1.SetAsideRequest\x1a .cairn.agent.v1.SetAsideResponse\x12M\n" +
+	"\bListKept\x12\x1f.cairn.agent.v1.ListKeptRequest\x1a .cairn.agent.v1.ListKeptResponse\x12S\n" +
+	"\n" +
+	"DeleteKept\x12!.cairn.agent.v1.DeleteKeptRequest\x1a\".cairn.agent.v1.DeleteKeptResponse\x12J\n" +
+	"\aSalvage\x12\x1e.cairn.agent.v1.SalvageRequest\x1a\x1f.cairn.agent.v1.SalvageResponse\x12P\n" +
 	"\tConfigure\x12 .cairn.agent.v1.ConfigureRequest\x1a!.cairn.agent.v1.ConfigureResponse\x12G\n" +
 	"\x06Verify\x12\x1d.cairn.agent.v1.VerifyRequest\x1a\x1e.cairn.agent.v1.VerifyResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
@@ -3488,7 +3907,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
@@ -3543,108 +3962,130 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*CutResponse)(nil),                // 50: cairn.agent.v1.CutResponse
 	(*AdvanceStampsRequest)(nil),       // 51: cairn.agent.v1.AdvanceStampsRequest
 	(*AdvanceStampsResponse)(nil),      // 52: cairn.agent.v1.AdvanceStampsResponse
-	(*Config)(nil),                     // 53: cairn.agent.v1.Config
-	(*ConfigureRequest)(nil),           // 54: cairn.agent.v1.ConfigureRequest
-	(*ConfigureResponse)(nil),          // 55: cairn.agent.v1.ConfigureResponse
-	(*VerifyRequest)(nil),              // 56: cairn.agent.v1.VerifyRequest
-	(*VerifyResponse)(nil),             // 57: cairn.agent.v1.VerifyResponse
-	nil,                                // 58: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 59: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	nil,                                // 60: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	(metapb.ShardPartition)(0),         // 61: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 62: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 63: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),         // 64: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 65: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 66: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 67: cairn.meta.v1.ShardCut
+	(*SetAsideRequest)(nil),            // 53: cairn.agent.v1.SetAsideRequest
+	(*SetAsideResponse)(nil),           // 54: cairn.agent.v1.SetAsideResponse
+	(*ListKeptRequest)(nil),            // 55: cairn.agent.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),           // 56: cairn.agent.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),          // 57: cairn.agent.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),         // 58: cairn.agent.v1.DeleteKeptResponse
+	(*SalvageRequest)(nil),             // 59: cairn.agent.v1.SalvageRequest
+	(*KeptSpan)(nil),                   // 60: cairn.agent.v1.KeptSpan
+	(*SalvageResponse)(nil),            // 61: cairn.agent.v1.SalvageResponse
+	(*Config)(nil),                     // 62: cairn.agent.v1.Config
+	(*ConfigureRequest)(nil),           // 63: cairn.agent.v1.ConfigureRequest
+	(*ConfigureResponse)(nil),          // 64: cairn.agent.v1.ConfigureResponse
+	(*VerifyRequest)(nil),              // 65: cairn.agent.v1.VerifyRequest
+	(*VerifyResponse)(nil),             // 66: cairn.agent.v1.VerifyResponse
+	nil,                                // 67: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 68: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	nil,                                // 69: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	(metapb.ShardPartition)(0),         // 70: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 71: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 72: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),         // 73: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 74: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 75: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 76: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 77: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 78: cairn.meta.v1.ShardPart
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	61, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	62, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	62, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	70, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	71, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	71, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 7: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	7,  // 8: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 9: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 10: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	6,  // 11: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	62, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	71, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	23, // 13: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	8,  // 14: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	24, // 15: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	63, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	72, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	6,  // 17: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	64, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	58, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	65, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	73, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	67, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	74, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
 	6,  // 21: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
 	6,  // 22: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	66, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	67, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	67, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	59, // 26: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	53, // 27: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	53, // 28: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	60, // 29: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	0,  // 30: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 31: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 32: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 33: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 34: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 35: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 36: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 37: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 38: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 39: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 40: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 41: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	31, // 42: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	33, // 43: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	35, // 44: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	37, // 45: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	39, // 46: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	41, // 47: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	43, // 48: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	45, // 49: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	47, // 50: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	49, // 51: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	51, // 52: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	54, // 53: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	56, // 54: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	1,  // 55: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 56: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 57: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 58: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 59: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 60: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 61: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 62: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 63: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 64: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 65: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 66: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	32, // 67: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	34, // 68: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	36, // 69: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	38, // 70: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	40, // 71: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	42, // 72: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	44, // 73: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	46, // 74: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	48, // 75: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	50, // 76: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	52, // 77: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	55, // 78: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	57, // 79: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	55, // [55:80] is the sub-list for method output_type
-	30, // [30:55] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	75, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	76, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	76, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	68, // 26: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	77, // 27: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	78, // 28: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	60, // 29: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
+	62, // 30: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	62, // 31: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	69, // 32: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	0,  // 33: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	2,  // 34: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 35: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 36: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 37: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 38: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 39: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 40: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 41: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 42: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 43: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 44: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	31, // 45: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	33, // 46: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	35, // 47: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	37, // 48: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	39, // 49: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	41, // 50: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	43, // 51: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	45, // 52: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	47, // 53: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	49, // 54: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	51, // 55: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	53, // 56: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	55, // 57: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	57, // 58: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	59, // 59: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	63, // 60: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	65, // 61: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	1,  // 62: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 63: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 64: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 65: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 66: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 67: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 68: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 69: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 70: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 71: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 72: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 73: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	32, // 74: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	34, // 75: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	36, // 76: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	38, // 77: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	40, // 78: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	42, // 79: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	44, // 80: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	46, // 81: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	48, // 82: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	50, // 83: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	52, // 84: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	54, // 85: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	56, // 86: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	58, // 87: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	61, // 88: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	64, // 89: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	66, // 90: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	62, // [62:91] is the sub-list for method output_type
+	33, // [33:62] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -3658,7 +4099,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   61,
+			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -44,6 +44,10 @@ const (
 	Agent_PrepareCut_FullMethodName    = "/cairn.agent.v1.Agent/PrepareCut"
 	Agent_Cut_FullMethodName           = "/cairn.agent.v1.Agent/Cut"
 	Agent_AdvanceStamps_FullMethodName = "/cairn.agent.v1.Agent/AdvanceStamps"
+	Agent_SetAside_FullMethodName      = "/cairn.agent.v1.Agent/SetAside"
+	Agent_ListKept_FullMethodName      = "/cairn.agent.v1.Agent/ListKept"
+	Agent_DeleteKept_FullMethodName    = "/cairn.agent.v1.Agent/DeleteKept"
+	Agent_Salvage_FullMethodName       = "/cairn.agent.v1.Agent/Salvage"
 	Agent_Configure_FullMethodName     = "/cairn.agent.v1.Agent/Configure"
 	Agent_Verify_FullMethodName        = "/cairn.agent.v1.Agent/Verify"
 )
@@ -87,6 +91,12 @@ type AgentClient interface {
 	Cut(ctx context.Context, in *CutRequest, opts ...grpc.CallOption) (*CutResponse, error)
 	// AdvanceStamps is the feature "stamp" (shard.Stamper).
 	AdvanceStamps(ctx context.Context, in *AdvanceStampsRequest, opts ...grpc.CallOption) (*AdvanceStampsResponse, error)
+	// SetAside, ListKept and DeleteKept are the feature "keep" (shard.Keeper).
+	SetAside(ctx context.Context, in *SetAsideRequest, opts ...grpc.CallOption) (*SetAsideResponse, error)
+	ListKept(ctx context.Context, in *ListKeptRequest, opts ...grpc.CallOption) (*ListKeptResponse, error)
+	DeleteKept(ctx context.Context, in *DeleteKeptRequest, opts ...grpc.CallOption) (*DeleteKeptResponse, error)
+	// Salvage is the feature "salvage" (shard.Salvager).
+	Salvage(ctx context.Context, in *SalvageRequest, opts ...grpc.CallOption) (*SalvageResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error)
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
@@ -339,6 +349,46 @@ func (c *agentClient) AdvanceStamps(ctx context.Context, in *AdvanceStampsReques
 	return out, nil
 }
 
+func (c *agentClient) SetAside(ctx context.Context, in *SetAsideRequest, opts ...grpc.CallOption) (*SetAsideResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetAsideResponse)
+	err := c.cc.Invoke(ctx, Agent_SetAside_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) ListKept(ctx context.Context, in *ListKeptRequest, opts ...grpc.CallOption) (*ListKeptResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListKeptResponse)
+	err := c.cc.Invoke(ctx, Agent_ListKept_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) DeleteKept(ctx context.Context, in *DeleteKeptRequest, opts ...grpc.CallOption) (*DeleteKeptResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteKeptResponse)
+	err := c.cc.Invoke(ctx, Agent_DeleteKept_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) Salvage(ctx context.Context, in *SalvageRequest, opts ...grpc.CallOption) (*SalvageResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SalvageResponse)
+	err := c.cc.Invoke(ctx, Agent_Salvage_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *agentClient) Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ConfigureResponse)
@@ -398,6 +448,12 @@ type AgentServer interface {
 	Cut(context.Context, *CutRequest) (*CutResponse, error)
 	// AdvanceStamps is the feature "stamp" (shard.Stamper).
 	AdvanceStamps(context.Context, *AdvanceStampsRequest) (*AdvanceStampsResponse, error)
+	// SetAside, ListKept and DeleteKept are the feature "keep" (shard.Keeper).
+	SetAside(context.Context, *SetAsideRequest) (*SetAsideResponse, error)
+	ListKept(context.Context, *ListKeptRequest) (*ListKeptResponse, error)
+	DeleteKept(context.Context, *DeleteKeptRequest) (*DeleteKeptResponse, error)
+	// Salvage is the feature "salvage" (shard.Salvager).
+	Salvage(context.Context, *SalvageRequest) (*SalvageResponse, error)
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error)
 	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
@@ -479,6 +535,18 @@ func (UnimplementedAgentServer) Cut(context.Context, *CutRequest) (*CutResponse,
 }
 func (UnimplementedAgentServer) AdvanceStamps(context.Context, *AdvanceStampsRequest) (*AdvanceStampsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AdvanceStamps not implemented")
+}
+func (UnimplementedAgentServer) SetAside(context.Context, *SetAsideRequest) (*SetAsideResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetAside not implemented")
+}
+func (UnimplementedAgentServer) ListKept(context.Context, *ListKeptRequest) (*ListKeptResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListKept not implemented")
+}
+func (UnimplementedAgentServer) DeleteKept(context.Context, *DeleteKeptRequest) (*DeleteKeptResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteKept not implemented")
+}
+func (UnimplementedAgentServer) Salvage(context.Context, *SalvageRequest) (*SalvageResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Salvage not implemented")
 }
 func (UnimplementedAgentServer) Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Configure not implemented")
@@ -914,6 +982,78 @@ func _Agent_AdvanceStamps_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_SetAside_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetAsideRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).SetAside(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_SetAside_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).SetAside(ctx, req.(*SetAsideRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_ListKept_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListKeptRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).ListKept(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_ListKept_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).ListKept(ctx, req.(*ListKeptRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_DeleteKept_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteKeptRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).DeleteKept(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_DeleteKept_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).DeleteKept(ctx, req.(*DeleteKeptRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_Salvage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SalvageRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Salvage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Salvage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Salvage(ctx, req.(*SalvageRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Agent_Configure_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ConfigureRequest)
 	if err := dec(in); err != nil {
@@ -1044,6 +1184,22 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "AdvanceStamps",
 			Handler:    _Agent_AdvanceStamps_Handler,
+		},
+		{
+			MethodName: "SetAside",
+			Handler:    _Agent_SetAside_Handler,
+		},
+		{
+			MethodName: "ListKept",
+			Handler:    _Agent_ListKept_Handler,
+		},
+		{
+			MethodName: "DeleteKept",
+			Handler:    _Agent_DeleteKept_Handler,
+		},
+		{
+			MethodName: "Salvage",
+			Handler:    _Agent_Salvage_Handler,
 		},
 		{
 			MethodName: "Configure",

@@ -5562,7 +5562,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x8b#\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xa8%\n" +
 	"\aCluster\x12Y\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\"\x06\u0083\x1c\x02\t\x05\x12L\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\"\x05\u0083\x1c\x01\a\x12L\n" +
@@ -5606,7 +5606,11 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\fAwaitReshard\x12%.cairn.cluster.v1.AwaitReshardRequest\x1a&.cairn.cluster.v1.AwaitReshardResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
 	"\vBackUpShard\x12$.cairn.cluster.v1.BackUpShardRequest\x1a%.cairn.cluster.v1.BackUpShardResponse\"\x05\u0083\x1c\x01\x06\x12g\n" +
 	"\rListShardLoad\x12&.cairn.cluster.v1.ListShardLoadRequest\x1a'.cairn.cluster.v1.ListShardLoadResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
-	"\vListBackups\x12$.cairn.cluster.v1.ListBackupsRequest\x1a%.cairn.cluster.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\x05\x12I\n" +
+	"\vListBackups\x12$.cairn.cluster.v1.ListBackupsRequest\x1a%.cairn.cluster.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
+	"\vRebuildCopy\x12$.cairn.cluster.v1.RebuildCopyRequest\x1a%.cairn.cluster.v1.RebuildCopyResponse\"\x05\u0083\x1c\x01\x06\x12X\n" +
+	"\bListKept\x12!.cairn.cluster.v1.ListKeptRequest\x1a\".cairn.cluster.v1.ListKeptResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
+	"\n" +
+	"DeleteKept\x12#.cairn.cluster.v1.DeleteKeptRequest\x1a$.cairn.cluster.v1.DeleteKeptResponse\"\x05\u0083\x1c\x01\a\x12I\n" +
 	"\x03Own\x12\x1c.cairn.cluster.v1.OwnRequest\x1a\x1d.cairn.cluster.v1.OwnResponse\"\x05\u0083\x1c\x01\x06\x12^\n" +
 	"\n" +
 	"ListEvents\x12#.cairn.cluster.v1.ListEventsRequest\x1a$.cairn.cluster.v1.ListEventsResponse\"\x05\u0083\x1c\x01\x05\x12[\n" +
@@ -5746,34 +5750,40 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*BackUpShardRequest)(nil),        // 108: cairn.cluster.v1.BackUpShardRequest
 	(*ListShardLoadRequest)(nil),      // 109: cairn.cluster.v1.ListShardLoadRequest
 	(*ListBackupsRequest)(nil),        // 110: cairn.cluster.v1.ListBackupsRequest
-	(*OwnRequest)(nil),                // 111: cairn.cluster.v1.OwnRequest
-	(*SetConfigRequest)(nil),          // 112: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 113: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 114: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 115: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 116: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 117: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 118: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 119: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 120: cairn.cluster.v1.BundleRequest
-	(*ReplaceShardDataResponse)(nil),  // 121: cairn.cluster.v1.ReplaceShardDataResponse
-	(*ListShardsResponse)(nil),        // 122: cairn.cluster.v1.ListShardsResponse
-	(*SplitShardResponse)(nil),        // 123: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsResponse)(nil),       // 124: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardResponse)(nil),      // 125: cairn.cluster.v1.AwaitReshardResponse
-	(*BackUpShardResponse)(nil),       // 126: cairn.cluster.v1.BackUpShardResponse
-	(*ListShardLoadResponse)(nil),     // 127: cairn.cluster.v1.ListShardLoadResponse
-	(*ListBackupsResponse)(nil),       // 128: cairn.cluster.v1.ListBackupsResponse
-	(*OwnResponse)(nil),               // 129: cairn.cluster.v1.OwnResponse
-	(*SetConfigResponse)(nil),         // 130: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 131: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 132: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 133: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 134: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 135: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 136: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 137: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 138: cairn.cluster.v1.BundleResponse
+	(*RebuildCopyRequest)(nil),        // 111: cairn.cluster.v1.RebuildCopyRequest
+	(*ListKeptRequest)(nil),           // 112: cairn.cluster.v1.ListKeptRequest
+	(*DeleteKeptRequest)(nil),         // 113: cairn.cluster.v1.DeleteKeptRequest
+	(*OwnRequest)(nil),                // 114: cairn.cluster.v1.OwnRequest
+	(*SetConfigRequest)(nil),          // 115: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 116: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 117: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 118: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 119: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 120: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 121: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 122: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 123: cairn.cluster.v1.BundleRequest
+	(*ReplaceShardDataResponse)(nil),  // 124: cairn.cluster.v1.ReplaceShardDataResponse
+	(*ListShardsResponse)(nil),        // 125: cairn.cluster.v1.ListShardsResponse
+	(*SplitShardResponse)(nil),        // 126: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsResponse)(nil),       // 127: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardResponse)(nil),      // 128: cairn.cluster.v1.AwaitReshardResponse
+	(*BackUpShardResponse)(nil),       // 129: cairn.cluster.v1.BackUpShardResponse
+	(*ListShardLoadResponse)(nil),     // 130: cairn.cluster.v1.ListShardLoadResponse
+	(*ListBackupsResponse)(nil),       // 131: cairn.cluster.v1.ListBackupsResponse
+	(*RebuildCopyResponse)(nil),       // 132: cairn.cluster.v1.RebuildCopyResponse
+	(*ListKeptResponse)(nil),          // 133: cairn.cluster.v1.ListKeptResponse
+	(*DeleteKeptResponse)(nil),        // 134: cairn.cluster.v1.DeleteKeptResponse
+	(*OwnResponse)(nil),               // 135: cairn.cluster.v1.OwnResponse
+	(*SetConfigResponse)(nil),         // 136: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 137: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 138: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 139: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 140: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 141: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 142: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 143: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 144: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5892,65 +5902,71 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	108, // 113: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
 	109, // 114: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
 	110, // 115: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
-	111, // 116: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
-	97,  // 117: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	112, // 118: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	113, // 119: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	114, // 120: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	115, // 121: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	116, // 122: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	117, // 123: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	118, // 124: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	119, // 125: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	120, // 126: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 127: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 128: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 129: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 130: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 131: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 132: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	71,  // 133: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 134: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 135: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 136: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 137: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 138: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 139: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 140: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 141: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 142: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 143: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 144: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 145: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	121, // 146: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
-	13,  // 147: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 148: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 149: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 150: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 151: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 152: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 153: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 154: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	122, // 155: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	123, // 156: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
-	124, // 157: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
-	125, // 158: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
-	126, // 159: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
-	127, // 160: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
-	128, // 161: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
-	129, // 162: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
-	102, // 163: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	130, // 164: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	131, // 165: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	132, // 166: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	133, // 167: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	134, // 168: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	135, // 169: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	136, // 170: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	137, // 171: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	138, // 172: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	127, // [127:173] is the sub-list for method output_type
-	81,  // [81:127] is the sub-list for method input_type
+	111, // 116: cairn.cluster.v1.Cluster.RebuildCopy:input_type -> cairn.cluster.v1.RebuildCopyRequest
+	112, // 117: cairn.cluster.v1.Cluster.ListKept:input_type -> cairn.cluster.v1.ListKeptRequest
+	113, // 118: cairn.cluster.v1.Cluster.DeleteKept:input_type -> cairn.cluster.v1.DeleteKeptRequest
+	114, // 119: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
+	97,  // 120: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	115, // 121: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	116, // 122: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	117, // 123: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	118, // 124: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	119, // 125: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	120, // 126: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	121, // 127: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	122, // 128: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	123, // 129: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 130: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 131: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 132: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 133: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 134: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 135: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 136: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 137: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 138: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 139: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 140: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 141: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 142: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 143: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 144: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 145: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 146: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 147: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 148: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	124, // 149: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
+	13,  // 150: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 151: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 152: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 153: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 154: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 155: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 156: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 157: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	125, // 158: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	126, // 159: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
+	127, // 160: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
+	128, // 161: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
+	129, // 162: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
+	130, // 163: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
+	131, // 164: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
+	132, // 165: cairn.cluster.v1.Cluster.RebuildCopy:output_type -> cairn.cluster.v1.RebuildCopyResponse
+	133, // 166: cairn.cluster.v1.Cluster.ListKept:output_type -> cairn.cluster.v1.ListKeptResponse
+	134, // 167: cairn.cluster.v1.Cluster.DeleteKept:output_type -> cairn.cluster.v1.DeleteKeptResponse
+	135, // 168: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
+	102, // 169: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	136, // 170: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	137, // 171: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	138, // 172: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	139, // 173: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	140, // 174: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	141, // 175: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	142, // 176: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	143, // 177: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	144, // 178: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	130, // [130:179] is the sub-list for method output_type
+	81,  // [81:130] is the sub-list for method input_type
 	81,  // [81:81] is the sub-list for extension type_name
 	81,  // [81:81] is the sub-list for extension extendee
 	0,   // [0:81] is the sub-list for field type_name

@@ -56,6 +56,9 @@ const (
 	Cluster_BackUpShard_FullMethodName       = "/cairn.cluster.v1.Cluster/BackUpShard"
 	Cluster_ListShardLoad_FullMethodName     = "/cairn.cluster.v1.Cluster/ListShardLoad"
 	Cluster_ListBackups_FullMethodName       = "/cairn.cluster.v1.Cluster/ListBackups"
+	Cluster_RebuildCopy_FullMethodName       = "/cairn.cluster.v1.Cluster/RebuildCopy"
+	Cluster_ListKept_FullMethodName          = "/cairn.cluster.v1.Cluster/ListKept"
+	Cluster_DeleteKept_FullMethodName        = "/cairn.cluster.v1.Cluster/DeleteKept"
 	Cluster_Own_FullMethodName               = "/cairn.cluster.v1.Cluster/Own"
 	Cluster_ListEvents_FullMethodName        = "/cairn.cluster.v1.Cluster/ListEvents"
 	Cluster_SetConfig_FullMethodName         = "/cairn.cluster.v1.Cluster/SetConfig"
@@ -144,6 +147,12 @@ type ClusterClient interface {
 	ListShardLoad(ctx context.Context, in *ListShardLoadRequest, opts ...grpc.CallOption) (*ListShardLoadResponse, error)
 	// ListBackups reads the backups of a shard from its repository. It needs one copy, but no leader.
 	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
+	// RebuildCopy makes a node set its copy of a shard aside, and copy the leader again. It returns when the copy was set aside.
+	RebuildCopy(ctx context.Context, in *RebuildCopyRequest, opts ...grpc.CallOption) (*RebuildCopyResponse, error)
+	// ListKept returns the data that the databases have set aside, on all nodes. It needs no quorum.
+	ListKept(ctx context.Context, in *ListKeptRequest, opts ...grpc.CallOption) (*ListKeptResponse, error)
+	// DeleteKept deletes data that was set aside. It may be the last copy of acknowledged writes.
+	DeleteKept(ctx context.Context, in *DeleteKeptRequest, opts ...grpc.CallOption) (*DeleteKeptResponse, error)
 	// Own tells a service which shards of a group without data it owns. The service calls its local node in a loop, without pauses. A call returns when
 	// something has changed, or when the lease needs renewal.
 	Own(ctx context.Context, in *OwnRequest, opts ...grpc.CallOption) (*OwnResponse, error)
@@ -543,6 +552,36 @@ func (c *clusterClient) ListBackups(ctx context.Context, in *ListBackupsRequest,
 	return out, nil
 }
 
+func (c *clusterClient) RebuildCopy(ctx context.Context, in *RebuildCopyRequest, opts ...grpc.CallOption) (*RebuildCopyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RebuildCopyResponse)
+	err := c.cc.Invoke(ctx, Cluster_RebuildCopy_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) ListKept(ctx context.Context, in *ListKeptRequest, opts ...grpc.CallOption) (*ListKeptResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListKeptResponse)
+	err := c.cc.Invoke(ctx, Cluster_ListKept_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) DeleteKept(ctx context.Context, in *DeleteKeptRequest, opts ...grpc.CallOption) (*DeleteKeptResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteKeptResponse)
+	err := c.cc.Invoke(ctx, Cluster_DeleteKept_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) Own(ctx context.Context, in *OwnRequest, opts ...grpc.CallOption) (*OwnResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(OwnResponse)
@@ -746,6 +785,12 @@ type ClusterServer interface {
 	ListShardLoad(context.Context, *ListShardLoadRequest) (*ListShardLoadResponse, error)
 	// ListBackups reads the backups of a shard from its repository. It needs one copy, but no leader.
 	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
+	// RebuildCopy makes a node set its copy of a shard aside, and copy the leader again. It returns when the copy was set aside.
+	RebuildCopy(context.Context, *RebuildCopyRequest) (*RebuildCopyResponse, error)
+	// ListKept returns the data that the databases have set aside, on all nodes. It needs no quorum.
+	ListKept(context.Context, *ListKeptRequest) (*ListKeptResponse, error)
+	// DeleteKept deletes data that was set aside. It may be the last copy of acknowledged writes.
+	DeleteKept(context.Context, *DeleteKeptRequest) (*DeleteKeptResponse, error)
 	// Own tells a service which shards of a group without data it owns. The service calls its local node in a loop, without pauses. A call returns when
 	// something has changed, or when the lease needs renewal.
 	Own(context.Context, *OwnRequest) (*OwnResponse, error)
@@ -881,6 +926,15 @@ func (UnimplementedClusterServer) ListShardLoad(context.Context, *ListShardLoadR
 }
 func (UnimplementedClusterServer) ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListBackups not implemented")
+}
+func (UnimplementedClusterServer) RebuildCopy(context.Context, *RebuildCopyRequest) (*RebuildCopyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RebuildCopy not implemented")
+}
+func (UnimplementedClusterServer) ListKept(context.Context, *ListKeptRequest) (*ListKeptResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListKept not implemented")
+}
+func (UnimplementedClusterServer) DeleteKept(context.Context, *DeleteKeptRequest) (*DeleteKeptResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteKept not implemented")
 }
 func (UnimplementedClusterServer) Own(context.Context, *OwnRequest) (*OwnResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Own not implemented")
@@ -1552,6 +1606,60 @@ func _Cluster_ListBackups_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_RebuildCopy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RebuildCopyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).RebuildCopy(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_RebuildCopy_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).RebuildCopy(ctx, req.(*RebuildCopyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_ListKept_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListKeptRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ListKept(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ListKept_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ListKept(ctx, req.(*ListKeptRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_DeleteKept_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteKeptRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).DeleteKept(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_DeleteKept_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).DeleteKept(ctx, req.(*DeleteKeptRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_Own_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(OwnRequest)
 	if err := dec(in); err != nil {
@@ -1874,6 +1982,18 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListBackups",
 			Handler:    _Cluster_ListBackups_Handler,
+		},
+		{
+			MethodName: "RebuildCopy",
+			Handler:    _Cluster_RebuildCopy_Handler,
+		},
+		{
+			MethodName: "ListKept",
+			Handler:    _Cluster_ListKept_Handler,
+		},
+		{
+			MethodName: "DeleteKept",
+			Handler:    _Cluster_DeleteKept_Handler,
 		},
 		{
 			MethodName: "Own",

@@ -1718,6 +1718,379 @@ func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
 	return nil
 }
 
+type RebuildCopyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	NodeId        uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	DryRun        bool                   `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RebuildCopyRequest) Reset() {
+	*x = RebuildCopyRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RebuildCopyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RebuildCopyRequest) ProtoMessage() {}
+
+func (x *RebuildCopyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RebuildCopyRequest.ProtoReflect.Descriptor instead.
+func (*RebuildCopyRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *RebuildCopyRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *RebuildCopyRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *RebuildCopyRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *RebuildCopyRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type RebuildCopyResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RebuildCopyResponse) Reset() {
+	*x = RebuildCopyResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RebuildCopyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RebuildCopyResponse) ProtoMessage() {}
+
+func (x *RebuildCopyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RebuildCopyResponse.ProtoReflect.Descriptor instead.
+func (*RebuildCopyResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{22}
+}
+
+// Kept is data that the database on a node has set aside.
+type Kept struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	Data          *metapb.KeptData       `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Kept) Reset() {
+	*x = Kept{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Kept) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Kept) ProtoMessage() {}
+
+func (x *Kept) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Kept.ProtoReflect.Descriptor instead.
+func (*Kept) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Kept) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *Kept) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *Kept) GetData() *metapb.KeptData {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+type ListKeptRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"` // empty: all groups, including dropped ones
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListKeptRequest) Reset() {
+	*x = ListKeptRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListKeptRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListKeptRequest) ProtoMessage() {}
+
+func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
+func (*ListKeptRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ListKeptRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+type ListKeptResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kept          []*Kept                `protobuf:"bytes,1,rep,name=kept,proto3" json:"kept,omitempty"`                                                                                    // ordered by node, and then by time
+	Unlisted      map[uint64]string      `protobuf:"bytes,2,rep,name=unlisted,proto3" json:"unlisted,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by node: why some of its data is missing in the list
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListKeptResponse) Reset() {
+	*x = ListKeptResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListKeptResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListKeptResponse) ProtoMessage() {}
+
+func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
+func (*ListKeptResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *ListKeptResponse) GetKept() []*Kept {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
+func (x *ListKeptResponse) GetUnlisted() map[uint64]string {
+	if x != nil {
+		return x.Unlisted
+	}
+	return nil
+}
+
+type DeleteKeptRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	DryRun        bool                   `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteKeptRequest) Reset() {
+	*x = DeleteKeptRequest{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteKeptRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteKeptRequest) ProtoMessage() {}
+
+func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
+func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *DeleteKeptRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *DeleteKeptRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *DeleteKeptRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *DeleteKeptRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type DeleteKeptResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Deleted       *Kept                  `protobuf:"bytes,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteKeptResponse) Reset() {
+	*x = DeleteKeptResponse{}
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteKeptResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteKeptResponse) ProtoMessage() {}
+
+func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
+func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *DeleteKeptResponse) GetDeleted() *Kept {
+	if x != nil {
+		return x.Deleted
+	}
+	return nil
+}
+
 // ShardCopying is the progress of a shard's new copies, according to its leader.
 type ShardCopying struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
@@ -1729,7 +2102,7 @@ type ShardCopying struct {
 
 func (x *ShardCopying) Reset() {
 	*x = ShardCopying{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1741,7 +2114,7 @@ func (x *ShardCopying) String() string {
 func (*ShardCopying) ProtoMessage() {}
 
 func (x *ShardCopying) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[21]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1754,7 +2127,7 @@ func (x *ShardCopying) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopying.ProtoReflect.Descriptor instead.
 func (*ShardCopying) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{21}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardCopying) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1784,7 +2157,7 @@ type ReplaceShardDataRequest struct {
 
 func (x *ReplaceShardDataRequest) Reset() {
 	*x = ReplaceShardDataRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1796,7 +2169,7 @@ func (x *ReplaceShardDataRequest) String() string {
 func (*ReplaceShardDataRequest) ProtoMessage() {}
 
 func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[22]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1809,7 +2182,7 @@ func (x *ReplaceShardDataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceShardDataRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceShardDataRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{22}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReplaceShardDataRequest) GetGroup() string {
@@ -1857,7 +2230,7 @@ type ReplaceShardDataResponse struct {
 
 func (x *ReplaceShardDataResponse) Reset() {
 	*x = ReplaceShardDataResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1869,7 +2242,7 @@ func (x *ReplaceShardDataResponse) String() string {
 func (*ReplaceShardDataResponse) ProtoMessage() {}
 
 func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[23]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +2255,7 @@ func (x *ReplaceShardDataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceShardDataResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceShardDataResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{23}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReplaceShardDataResponse) GetOperation() *metapb.Operation {
@@ -1914,7 +2287,7 @@ type OwnRequest struct {
 
 func (x *OwnRequest) Reset() {
 	*x = OwnRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1926,7 +2299,7 @@ func (x *OwnRequest) String() string {
 func (*OwnRequest) ProtoMessage() {}
 
 func (x *OwnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[24]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1939,7 +2312,7 @@ func (x *OwnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRequest.ProtoReflect.Descriptor instead.
 func (*OwnRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{24}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *OwnRequest) GetGroup() string {
@@ -1998,7 +2371,7 @@ type OwnResponse struct {
 
 func (x *OwnResponse) Reset() {
 	*x = OwnResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2010,7 +2383,7 @@ func (x *OwnResponse) String() string {
 func (*OwnResponse) ProtoMessage() {}
 
 func (x *OwnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[25]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2023,7 +2396,7 @@ func (x *OwnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnResponse.ProtoReflect.Descriptor instead.
 func (*OwnResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{25}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *OwnResponse) GetCursor() uint64 {
@@ -2072,7 +2445,7 @@ type OwnedSpan struct {
 
 func (x *OwnedSpan) Reset() {
 	*x = OwnedSpan{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2084,7 +2457,7 @@ func (x *OwnedSpan) String() string {
 func (*OwnedSpan) ProtoMessage() {}
 
 func (x *OwnedSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[26]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2097,7 +2470,7 @@ func (x *OwnedSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnedSpan.ProtoReflect.Descriptor instead.
 func (*OwnedSpan) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{26}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *OwnedSpan) GetStart() []byte {
@@ -2124,7 +2497,7 @@ type ListShardLoadRequest struct {
 
 func (x *ListShardLoadRequest) Reset() {
 	*x = ListShardLoadRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2136,7 +2509,7 @@ func (x *ListShardLoadRequest) String() string {
 func (*ListShardLoadRequest) ProtoMessage() {}
 
 func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[27]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2149,7 +2522,7 @@ func (x *ListShardLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardLoadRequest.ProtoReflect.Descriptor instead.
 func (*ListShardLoadRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{27}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListShardLoadRequest) GetGroup() string {
@@ -2178,7 +2551,7 @@ type ListShardLoadResponse struct {
 
 func (x *ListShardLoadResponse) Reset() {
 	*x = ListShardLoadResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2190,7 +2563,7 @@ func (x *ListShardLoadResponse) String() string {
 func (*ListShardLoadResponse) ProtoMessage() {}
 
 func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[28]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2203,7 +2576,7 @@ func (x *ListShardLoadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardLoadResponse.ProtoReflect.Descriptor instead.
 func (*ListShardLoadResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{28}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListShardLoadResponse) GetBands() []*LoadBand {
@@ -2250,7 +2623,7 @@ type LoadBand struct {
 
 func (x *LoadBand) Reset() {
 	*x = LoadBand{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2262,7 +2635,7 @@ func (x *LoadBand) String() string {
 func (*LoadBand) ProtoMessage() {}
 
 func (x *LoadBand) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[29]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2275,7 +2648,7 @@ func (x *LoadBand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadBand.ProtoReflect.Descriptor instead.
 func (*LoadBand) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{29}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *LoadBand) GetShard() uint32 {
@@ -2339,7 +2712,7 @@ type LoadQuery struct {
 
 func (x *LoadQuery) Reset() {
 	*x = LoadQuery{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2351,7 +2724,7 @@ func (x *LoadQuery) String() string {
 func (*LoadQuery) ProtoMessage() {}
 
 func (x *LoadQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[30]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2364,7 +2737,7 @@ func (x *LoadQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadQuery.ProtoReflect.Descriptor instead.
 func (*LoadQuery) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{30}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *LoadQuery) GetKeyspaceId() uint64 {
@@ -2399,7 +2772,7 @@ type ListEventsRequest struct {
 
 func (x *ListEventsRequest) Reset() {
 	*x = ListEventsRequest{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2411,7 +2784,7 @@ func (x *ListEventsRequest) String() string {
 func (*ListEventsRequest) ProtoMessage() {}
 
 func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[31]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2424,7 +2797,7 @@ func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
 func (*ListEventsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{31}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListEventsRequest) GetFilter() *Filter {
@@ -2460,7 +2833,7 @@ type ListEventsResponse struct {
 
 func (x *ListEventsResponse) Reset() {
 	*x = ListEventsResponse{}
-	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2472,7 +2845,7 @@ func (x *ListEventsResponse) String() string {
 func (*ListEventsResponse) ProtoMessage() {}
 
 func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_shard_proto_msgTypes[32]
+	mi := &file_api_clusterpb_shard_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2485,7 +2858,7 @@ func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
 func (*ListEventsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{32}
+	return file_api_clusterpb_shard_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListEventsResponse) GetEvents() []*Event {
@@ -2656,7 +3029,32 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\"K\n" +
 	"\x13ListBackupsResponse\x124\n" +
-	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"m\n" +
+	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"r\n" +
+	"\x12RebuildCopyRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x17\n" +
+	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x17\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\x15\n" +
+	"\x13RebuildCopyResponse\"b\n" +
+	"\x04Kept\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12+\n" +
+	"\x04data\x18\x03 \x01(\v2\x17.cairn.meta.v1.KeptDataR\x04data\"'\n" +
+	"\x0fListKeptRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\"\xc9\x01\n" +
+	"\x10ListKeptResponse\x12*\n" +
+	"\x04kept\x18\x01 \x03(\v2\x16.cairn.cluster.v1.KeptR\x04kept\x12L\n" +
+	"\bunlisted\x18\x02 \x03(\v20.cairn.cluster.v1.ListKeptResponse.UnlistedEntryR\bunlisted\x1a;\n" +
+	"\rUnlistedEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"o\n" +
+	"\x11DeleteKeptRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\x12\x17\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"F\n" +
+	"\x12DeleteKeptResponse\x120\n" +
+	"\adeleted\x18\x01 \x01(\v2\x16.cairn.cluster.v1.KeptR\adeleted\"m\n" +
 	"\fShardCopying\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -2779,7 +3177,7 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_api_clusterpb_shard_proto_goTypes = []any{
 	(BackupProblemKind)(0),           // 0: cairn.cluster.v1.BackupProblemKind
 	(ReshardState)(0),                // 1: cairn.cluster.v1.ReshardState
@@ -2804,82 +3202,95 @@ var file_api_clusterpb_shard_proto_goTypes = []any{
 	(*BackUpShardResponse)(nil),      // 20: cairn.cluster.v1.BackUpShardResponse
 	(*ListBackupsRequest)(nil),       // 21: cairn.cluster.v1.ListBackupsRequest
 	(*ListBackupsResponse)(nil),      // 22: cairn.cluster.v1.ListBackupsResponse
-	(*ShardCopying)(nil),             // 23: cairn.cluster.v1.ShardCopying
-	(*ReplaceShardDataRequest)(nil),  // 24: cairn.cluster.v1.ReplaceShardDataRequest
-	(*ReplaceShardDataResponse)(nil), // 25: cairn.cluster.v1.ReplaceShardDataResponse
-	(*OwnRequest)(nil),               // 26: cairn.cluster.v1.OwnRequest
-	(*OwnResponse)(nil),              // 27: cairn.cluster.v1.OwnResponse
-	(*OwnedSpan)(nil),                // 28: cairn.cluster.v1.OwnedSpan
-	(*ListShardLoadRequest)(nil),     // 29: cairn.cluster.v1.ListShardLoadRequest
-	(*ListShardLoadResponse)(nil),    // 30: cairn.cluster.v1.ListShardLoadResponse
-	(*LoadBand)(nil),                 // 31: cairn.cluster.v1.LoadBand
-	(*LoadQuery)(nil),                // 32: cairn.cluster.v1.LoadQuery
-	(*ListEventsRequest)(nil),        // 33: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),       // 34: cairn.cluster.v1.ListEventsResponse
-	nil,                              // 35: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	nil,                              // 36: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                              // 37: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                              // 38: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                              // 39: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                              // 40: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                              // 41: cairn.cluster.v1.OwnResponse.SpansEntry
-	nil,                              // 42: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                              // 43: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),    // 44: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),   // 45: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),     // 46: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),      // 47: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),       // 48: cairn.meta.v1.ShardBackup
-	(*metapb.ShardCut)(nil),          // 49: cairn.meta.v1.ShardCut
-	(*metapb.Operation)(nil),         // 50: cairn.meta.v1.Operation
-	(*Filter)(nil),                   // 51: cairn.event.v1.Filter
-	(*Event)(nil),                    // 52: cairn.event.v1.Event
+	(*RebuildCopyRequest)(nil),       // 23: cairn.cluster.v1.RebuildCopyRequest
+	(*RebuildCopyResponse)(nil),      // 24: cairn.cluster.v1.RebuildCopyResponse
+	(*Kept)(nil),                     // 25: cairn.cluster.v1.Kept
+	(*ListKeptRequest)(nil),          // 26: cairn.cluster.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),         // 27: cairn.cluster.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),        // 28: cairn.cluster.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),       // 29: cairn.cluster.v1.DeleteKeptResponse
+	(*ShardCopying)(nil),             // 30: cairn.cluster.v1.ShardCopying
+	(*ReplaceShardDataRequest)(nil),  // 31: cairn.cluster.v1.ReplaceShardDataRequest
+	(*ReplaceShardDataResponse)(nil), // 32: cairn.cluster.v1.ReplaceShardDataResponse
+	(*OwnRequest)(nil),               // 33: cairn.cluster.v1.OwnRequest
+	(*OwnResponse)(nil),              // 34: cairn.cluster.v1.OwnResponse
+	(*OwnedSpan)(nil),                // 35: cairn.cluster.v1.OwnedSpan
+	(*ListShardLoadRequest)(nil),     // 36: cairn.cluster.v1.ListShardLoadRequest
+	(*ListShardLoadResponse)(nil),    // 37: cairn.cluster.v1.ListShardLoadResponse
+	(*LoadBand)(nil),                 // 38: cairn.cluster.v1.LoadBand
+	(*LoadQuery)(nil),                // 39: cairn.cluster.v1.LoadQuery
+	(*ListEventsRequest)(nil),        // 40: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),       // 41: cairn.cluster.v1.ListEventsResponse
+	nil,                              // 42: cairn.cluster.v1.ListKeptResponse.UnlistedEntry
+	nil,                              // 43: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	nil,                              // 44: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                              // 45: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                              // 46: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                              // 47: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                              // 48: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                              // 49: cairn.cluster.v1.OwnResponse.SpansEntry
+	nil,                              // 50: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                              // 51: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),    // 52: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),   // 53: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),     // 54: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),      // 55: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),       // 56: cairn.meta.v1.ShardBackup
+	(*metapb.ShardCut)(nil),          // 57: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),          // 58: cairn.meta.v1.KeptData
+	(*metapb.Operation)(nil),         // 59: cairn.meta.v1.Operation
+	(*Filter)(nil),                   // 60: cairn.event.v1.Filter
+	(*Event)(nil),                    // 61: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	4,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
 	7,  // 1: cairn.cluster.v1.ListShardsResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	44, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
+	52, // 2: cairn.cluster.v1.ShardGroupStatus.record:type_name -> cairn.meta.v1.KeyspaceRecord
 	5,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
 	11, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
 	6,  // 5: cairn.cluster.v1.AgentStatus.warnings:type_name -> cairn.cluster.v1.Warning
-	45, // 6: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 6: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	8,  // 7: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	46, // 8: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	54, // 8: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
 	9,  // 9: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
 	18, // 10: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
-	47, // 11: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	55, // 11: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	10, // 12: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
 	11, // 13: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	48, // 14: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	56, // 14: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
 	0,  // 15: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
 	18, // 16: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
 	18, // 17: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
 	18, // 18: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
 	18, // 19: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	49, // 20: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
+	57, // 20: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
 	1,  // 21: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
-	48, // 22: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
-	48, // 23: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	45, // 24: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	35, // 25: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	50, // 26: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
-	36, // 27: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	37, // 28: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	38, // 29: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	39, // 30: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	40, // 31: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	41, // 32: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
-	31, // 33: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
-	51, // 34: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	42, // 35: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	52, // 36: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	43, // 37: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	28, // 38: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
-	39, // [39:39] is the sub-list for method output_type
-	39, // [39:39] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	56, // 22: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	56, // 23: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	58, // 24: cairn.cluster.v1.Kept.data:type_name -> cairn.meta.v1.KeptData
+	25, // 25: cairn.cluster.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	42, // 26: cairn.cluster.v1.ListKeptResponse.unlisted:type_name -> cairn.cluster.v1.ListKeptResponse.UnlistedEntry
+	25, // 27: cairn.cluster.v1.DeleteKeptResponse.deleted:type_name -> cairn.cluster.v1.Kept
+	53, // 28: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	43, // 29: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	59, // 30: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
+	44, // 31: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	45, // 32: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	46, // 33: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	47, // 34: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	48, // 35: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	49, // 36: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
+	38, // 37: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
+	60, // 38: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	50, // 39: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	61, // 40: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	51, // 41: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	35, // 42: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }
@@ -2894,7 +3305,7 @@ func file_api_clusterpb_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_shard_proto_rawDesc), len(file_api_clusterpb_shard_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   42,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

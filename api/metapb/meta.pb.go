@@ -1412,6 +1412,91 @@ func (x *ShardCopy) GetSlot() uint32 {
 	return 0
 }
 
+// KeptData is data that a storage has set aside. See shard.Kept.
+type KeptData struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Name            string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Shard           uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Location        string                 `protobuf:"bytes,3,opt,name=location,proto3" json:"location,omitempty"`
+	Bytes           uint64                 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	SinceUnixMicros int64                  `protobuf:"varint,5,opt,name=since_unix_micros,json=sinceUnixMicros,proto3" json:"since_unix_micros,omitempty"`
+	Note            []byte                 `protobuf:"bytes,6,opt,name=note,proto3" json:"note,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *KeptData) Reset() {
+	*x = KeptData{}
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeptData) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeptData) ProtoMessage() {}
+
+func (x *KeptData) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeptData.ProtoReflect.Descriptor instead.
+func (*KeptData) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *KeptData) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *KeptData) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *KeptData) GetLocation() string {
+	if x != nil {
+		return x.Location
+	}
+	return ""
+}
+
+func (x *KeptData) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *KeptData) GetSinceUnixMicros() int64 {
+	if x != nil {
+		return x.SinceUnixMicros
+	}
+	return 0
+}
+
+func (x *KeptData) GetNote() []byte {
+	if x != nil {
+		return x.Note
+	}
+	return nil
+}
+
 // ShardLeader is the latest leader of a shard: the copy that may serve clients from its epoch on, until a later epoch begins.
 type ShardLeader struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -1433,7 +1518,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1530,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1543,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ShardLeader) GetEpoch() uint64 {
@@ -1528,7 +1613,7 @@ type ShardPosition struct {
 
 func (x *ShardPosition) Reset() {
 	*x = ShardPosition{}
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1540,7 +1625,7 @@ func (x *ShardPosition) String() string {
 func (*ShardPosition) ProtoMessage() {}
 
 func (x *ShardPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1553,7 +1638,7 @@ func (x *ShardPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPosition.ProtoReflect.Descriptor instead.
 func (*ShardPosition) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ShardPosition) GetEpoch() uint64 {
@@ -1583,7 +1668,7 @@ type Frozen struct {
 
 func (x *Frozen) Reset() {
 	*x = Frozen{}
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1595,7 +1680,7 @@ func (x *Frozen) String() string {
 func (*Frozen) ProtoMessage() {}
 
 func (x *Frozen) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1608,7 +1693,7 @@ func (x *Frozen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Frozen.ProtoReflect.Descriptor instead.
 func (*Frozen) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Frozen) GetIntoRangeId() uint64 {
@@ -1643,7 +1728,7 @@ type LocalityTier struct {
 
 func (x *LocalityTier) Reset() {
 	*x = LocalityTier{}
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1655,7 +1740,7 @@ func (x *LocalityTier) String() string {
 func (*LocalityTier) ProtoMessage() {}
 
 func (x *LocalityTier) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1668,7 +1753,7 @@ func (x *LocalityTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalityTier.ProtoReflect.Descriptor instead.
 func (*LocalityTier) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LocalityTier) GetKey() string {
@@ -1717,7 +1802,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1729,7 +1814,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1742,7 +1827,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NodeRecord) GetNodeId() uint64 {
@@ -1917,7 +2002,7 @@ type StorageAgent struct {
 
 func (x *StorageAgent) Reset() {
 	*x = StorageAgent{}
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1929,7 +2014,7 @@ func (x *StorageAgent) String() string {
 func (*StorageAgent) ProtoMessage() {}
 
 func (x *StorageAgent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1942,7 +2027,7 @@ func (x *StorageAgent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageAgent.ProtoReflect.Descriptor instead.
 func (*StorageAgent) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StorageAgent) GetGroup() string {
@@ -1974,7 +2059,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1986,7 +2071,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1999,7 +2084,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Start) GetCount() uint64 {
@@ -2044,7 +2129,7 @@ type Lineage struct {
 
 func (x *Lineage) Reset() {
 	*x = Lineage{}
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +2141,7 @@ func (x *Lineage) String() string {
 func (*Lineage) ProtoMessage() {}
 
 func (x *Lineage) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +2154,7 @@ func (x *Lineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lineage.ProtoReflect.Descriptor instead.
 func (*Lineage) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Lineage) GetCount() uint64 {
@@ -2119,7 +2204,7 @@ type NodeLoad struct {
 
 func (x *NodeLoad) Reset() {
 	*x = NodeLoad{}
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2131,7 +2216,7 @@ func (x *NodeLoad) String() string {
 func (*NodeLoad) ProtoMessage() {}
 
 func (x *NodeLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2229,7 @@ func (x *NodeLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoad.ProtoReflect.Descriptor instead.
 func (*NodeLoad) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NodeLoad) GetReplicas() uint64 {
@@ -2286,7 +2371,7 @@ type HeartbeatRequest struct {
 
 func (x *HeartbeatRequest) Reset() {
 	*x = HeartbeatRequest{}
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2298,7 +2383,7 @@ func (x *HeartbeatRequest) String() string {
 func (*HeartbeatRequest) ProtoMessage() {}
 
 func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2311,7 +2396,7 @@ func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *HeartbeatRequest) GetNodeId() uint64 {
@@ -2405,7 +2490,7 @@ type PeerReport struct {
 
 func (x *PeerReport) Reset() {
 	*x = PeerReport{}
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2417,7 +2502,7 @@ func (x *PeerReport) String() string {
 func (*PeerReport) ProtoMessage() {}
 
 func (x *PeerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2430,7 +2515,7 @@ func (x *PeerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReport.ProtoReflect.Descriptor instead.
 func (*PeerReport) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PeerReport) GetNodeId() uint64 {
@@ -2481,7 +2566,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2493,7 +2578,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2506,7 +2591,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Failover) GetNodeId() uint64 {
@@ -2551,7 +2636,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2563,7 +2648,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2576,7 +2661,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *HeartbeatResponse) GetOwn() *NodeRecord {
@@ -2633,7 +2718,7 @@ type NodeHealth struct {
 
 func (x *NodeHealth) Reset() {
 	*x = NodeHealth{}
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2645,7 +2730,7 @@ func (x *NodeHealth) String() string {
 func (*NodeHealth) ProtoMessage() {}
 
 func (x *NodeHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2658,7 +2743,7 @@ func (x *NodeHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHealth.ProtoReflect.Descriptor instead.
 func (*NodeHealth) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *NodeHealth) GetNodeId() uint64 {
@@ -2744,7 +2829,7 @@ type Constraint struct {
 
 func (x *Constraint) Reset() {
 	*x = Constraint{}
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +2841,7 @@ func (x *Constraint) String() string {
 func (*Constraint) ProtoMessage() {}
 
 func (x *Constraint) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +2854,7 @@ func (x *Constraint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Constraint.ProtoReflect.Descriptor instead.
 func (*Constraint) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Constraint) GetKind() ConstraintKind {
@@ -2828,7 +2913,7 @@ type PlacementPolicy struct {
 
 func (x *PlacementPolicy) Reset() {
 	*x = PlacementPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2840,7 +2925,7 @@ func (x *PlacementPolicy) String() string {
 func (*PlacementPolicy) ProtoMessage() {}
 
 func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2853,7 +2938,7 @@ func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementPolicy.ProtoReflect.Descriptor instead.
 func (*PlacementPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PlacementPolicy) GetReplicas() uint32 {
@@ -2996,7 +3081,7 @@ type ClusterPolicy struct {
 
 func (x *ClusterPolicy) Reset() {
 	*x = ClusterPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3008,7 +3093,7 @@ func (x *ClusterPolicy) String() string {
 func (*ClusterPolicy) ProtoMessage() {}
 
 func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3021,7 +3106,7 @@ func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterPolicy.ProtoReflect.Descriptor instead.
 func (*ClusterPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ClusterPolicy) GetFailedAfterMillis() uint64 {
@@ -3124,7 +3209,7 @@ type PolicyRecord struct {
 
 func (x *PolicyRecord) Reset() {
 	*x = PolicyRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3136,7 +3221,7 @@ func (x *PolicyRecord) String() string {
 func (*PolicyRecord) ProtoMessage() {}
 
 func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3149,7 +3234,7 @@ func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyRecord.ProtoReflect.Descriptor instead.
 func (*PolicyRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PolicyRecord) GetKeyspaceId() uint64 {
@@ -3216,7 +3301,7 @@ type ShardPolicy struct {
 
 func (x *ShardPolicy) Reset() {
 	*x = ShardPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3228,7 +3313,7 @@ func (x *ShardPolicy) String() string {
 func (*ShardPolicy) ProtoMessage() {}
 
 func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3241,7 +3326,7 @@ func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPolicy.ProtoReflect.Descriptor instead.
 func (*ShardPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShardPolicy) GetShard() uint32 {
@@ -3304,7 +3389,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3316,7 +3401,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3329,7 +3414,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Operation) GetOpId() uint64 {
@@ -3506,7 +3591,7 @@ type Explanation struct {
 
 func (x *Explanation) Reset() {
 	*x = Explanation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3518,7 +3603,7 @@ func (x *Explanation) String() string {
 func (*Explanation) ProtoMessage() {}
 
 func (x *Explanation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3531,7 +3616,7 @@ func (x *Explanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Explanation.ProtoReflect.Descriptor instead.
 func (*Explanation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Explanation) GetRange() *RangeDescriptor {
@@ -3626,7 +3711,7 @@ type SieveRule struct {
 
 func (x *SieveRule) Reset() {
 	*x = SieveRule{}
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3638,7 +3723,7 @@ func (x *SieveRule) String() string {
 func (*SieveRule) ProtoMessage() {}
 
 func (x *SieveRule) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3651,7 +3736,7 @@ func (x *SieveRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SieveRule.ProtoReflect.Descriptor instead.
 func (*SieveRule) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SieveRule) GetName() string {
@@ -3697,7 +3782,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3709,7 +3794,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3722,7 +3807,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -3783,7 +3868,7 @@ type KeyspaceRecord struct {
 
 func (x *KeyspaceRecord) Reset() {
 	*x = KeyspaceRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3795,7 +3880,7 @@ func (x *KeyspaceRecord) String() string {
 func (*KeyspaceRecord) ProtoMessage() {}
 
 func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3808,7 +3893,7 @@ func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceRecord.ProtoReflect.Descriptor instead.
 func (*KeyspaceRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *KeyspaceRecord) GetKeyspaceId() uint64 {
@@ -3879,7 +3964,7 @@ type ShardGroup struct {
 
 func (x *ShardGroup) Reset() {
 	*x = ShardGroup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3891,7 +3976,7 @@ func (x *ShardGroup) String() string {
 func (*ShardGroup) ProtoMessage() {}
 
 func (x *ShardGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3904,7 +3989,7 @@ func (x *ShardGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGroup.ProtoReflect.Descriptor instead.
 func (*ShardGroup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ShardGroup) GetShards() uint32 {
@@ -3992,7 +4077,7 @@ type ShardBackup struct {
 
 func (x *ShardBackup) Reset() {
 	*x = ShardBackup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4004,7 +4089,7 @@ func (x *ShardBackup) String() string {
 func (*ShardBackup) ProtoMessage() {}
 
 func (x *ShardBackup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4017,7 +4102,7 @@ func (x *ShardBackup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardBackup.ProtoReflect.Descriptor instead.
 func (*ShardBackup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ShardBackup) GetName() string {
@@ -4076,7 +4161,7 @@ type ShardArchive struct {
 
 func (x *ShardArchive) Reset() {
 	*x = ShardArchive{}
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4088,7 +4173,7 @@ func (x *ShardArchive) String() string {
 func (*ShardArchive) ProtoMessage() {}
 
 func (x *ShardArchive) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4101,7 +4186,7 @@ func (x *ShardArchive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardArchive.ProtoReflect.Descriptor instead.
 func (*ShardArchive) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ShardArchive) GetRepository() string {
@@ -4155,7 +4240,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4167,7 +4252,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4180,7 +4265,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -4243,7 +4328,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4255,7 +4340,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4268,7 +4353,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -4297,7 +4382,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4309,7 +4394,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4322,7 +4407,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -4442,7 +4527,14 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"generation\x18\n" +
 	" \x01(\x04R\n" +
 	"generation\x12\x12\n" +
-	"\x04slot\x18\v \x01(\rR\x04slot\"\x97\x02\n" +
+	"\x04slot\x18\v \x01(\rR\x04slot\"\xa6\x01\n" +
+	"\bKeptData\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x1a\n" +
+	"\blocation\x18\x03 \x01(\tR\blocation\x12\x14\n" +
+	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12*\n" +
+	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x12\n" +
+	"\x04note\x18\x06 \x01(\fR\x04note\"\x97\x02\n" +
 	"\vShardLeader\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1d\n" +
 	"\n" +
@@ -4838,7 +4930,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),          // 1: cairn.meta.v1.ReplicaKind
@@ -4858,105 +4950,106 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*ShardCut)(nil),          // 15: cairn.meta.v1.ShardCut
 	(*ShardPart)(nil),         // 16: cairn.meta.v1.ShardPart
 	(*ShardCopy)(nil),         // 17: cairn.meta.v1.ShardCopy
-	(*ShardLeader)(nil),       // 18: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),     // 19: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),            // 20: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),      // 21: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),        // 22: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),      // 23: cairn.meta.v1.StorageAgent
-	(*Start)(nil),             // 24: cairn.meta.v1.Start
-	(*Lineage)(nil),           // 25: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),          // 26: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),  // 27: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),        // 28: cairn.meta.v1.PeerReport
-	(*Failover)(nil),          // 29: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil), // 30: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),        // 31: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),        // 32: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),   // 33: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),     // 34: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),      // 35: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),       // 36: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),         // 37: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 38: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),         // 39: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),         // 40: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 41: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 42: cairn.meta.v1.ShardGroup
-	(*ShardBackup)(nil),       // 43: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),      // 44: cairn.meta.v1.ShardArchive
-	(*StoreIdentity)(nil),     // 45: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 46: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 47: cairn.meta.v1.NodeAddress
-	(*ReplacementMark)(nil),   // 48: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),      // 49: cairn.meta.v1.ShardLineage
-	(*NodeReport)(nil),        // 50: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 51: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 52: cairn.meta.v1.Rollout
-	(*Replacement)(nil),       // 53: cairn.meta.v1.Replacement
+	(*KeptData)(nil),          // 18: cairn.meta.v1.KeptData
+	(*ShardLeader)(nil),       // 19: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),     // 20: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),            // 21: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),      // 22: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),        // 23: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),      // 24: cairn.meta.v1.StorageAgent
+	(*Start)(nil),             // 25: cairn.meta.v1.Start
+	(*Lineage)(nil),           // 26: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),          // 27: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),  // 28: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),        // 29: cairn.meta.v1.PeerReport
+	(*Failover)(nil),          // 30: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil), // 31: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),        // 32: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),        // 33: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),   // 34: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),     // 35: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),      // 36: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),       // 37: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),         // 38: cairn.meta.v1.Operation
+	(*Explanation)(nil),       // 39: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),         // 40: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),         // 41: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),    // 42: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),        // 43: cairn.meta.v1.ShardGroup
+	(*ShardBackup)(nil),       // 44: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),      // 45: cairn.meta.v1.ShardArchive
+	(*StoreIdentity)(nil),     // 46: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 47: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 48: cairn.meta.v1.NodeAddress
+	(*ReplacementMark)(nil),   // 49: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),      // 50: cairn.meta.v1.ShardLineage
+	(*NodeReport)(nil),        // 51: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 52: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 53: cairn.meta.v1.Rollout
+	(*Replacement)(nil),       // 54: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
 	1,  // 1: cairn.meta.v1.Replica.kind:type_name -> cairn.meta.v1.ReplicaKind
 	2,  // 2: cairn.meta.v1.Replica.sync:type_name -> cairn.meta.v1.SyncState
 	12, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	20, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	18, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	21, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	19, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
 	14, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
 	3,  // 7: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	19, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	48, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	49, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	20, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	49, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	50, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
 	4,  // 13: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
 	15, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
 	16, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
 	16, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
-	19, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	48, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	19, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	19, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	21, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	20, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
+	49, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	20, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	20, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	22, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
 	5,  // 22: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	24, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	23, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	26, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	28, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	50, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	29, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	22, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	31, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	51, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	26, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	28, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	29, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	25, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	24, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	27, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	29, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	51, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	30, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	23, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	32, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	52, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	27, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	29, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	30, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
 	6,  // 35: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	32, // 36: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	32, // 37: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	32, // 38: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	32, // 39: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	32, // 40: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	33, // 41: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	34, // 42: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	36, // 43: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	33, // 44: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	33, // 36: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	33, // 37: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	33, // 38: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	33, // 39: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	33, // 40: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	34, // 41: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	35, // 42: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	37, // 43: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	34, // 44: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
 	16, // 45: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
 	7,  // 46: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
 	8,  // 47: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	52, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	53, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	53, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	54, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
 	13, // 50: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 51: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	39, // 52: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	41, // 51: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	40, // 52: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
 	9,  // 53: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
 	13, // 54: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 55: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	43, // 55: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
 	11, // 56: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 57: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
 	4,  // 58: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	22, // 59: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	47, // 60: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	23, // 59: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	48, // 60: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
 	61, // [61:61] is the sub-list for method output_type
 	61, // [61:61] is the sub-list for method input_type
 	61, // [61:61] is the sub-list for extension type_name
@@ -4971,14 +5064,14 @@ func file_api_metapb_meta_proto_init() {
 	}
 	file_api_metapb_replacement_proto_init()
 	file_api_metapb_rollout_proto_init()
-	file_api_metapb_meta_proto_msgTypes[21].OneofWrappers = []any{}
+	file_api_metapb_meta_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      12,
-			NumMessages:   36,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

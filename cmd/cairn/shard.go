@@ -17,7 +17,8 @@ orders/112. If a group has only one shard, the name of the group is enough.`,
 	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject),
 		newMove(e, shardSubject), newTransfer(e, shardSubject), newShardSplit(e), newShardMerge(e),
 		newShardBackup(e),
-		newShardPause(e), newShardResume(e), newShardRecover(e), newShardPromote(e),
+		newShardPause(e), newShardResume(e),
+		newShardRecover(e), newShardRebuild(e), newShardKept(e), newShardPromote(e),
 		newShardRestore(e), newShardUpgrade(e))
 	return c
 }

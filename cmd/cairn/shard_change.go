@@ -28,33 +28,6 @@ func newShardResume(e cli.Env) *cobra.Command {
 	})
 }
 
-func newShardRecover(e cli.Env) *cobra.Command {
-	c := changeShard(e, "allowed to continue with its remaining copies",
-		&clusterpb.ChangeShardRequest{AcceptLoss: new(true)}, &cobra.Command{
-			Use:   "recover SHARD",
-			Short: "Let a shard continue after most of its copies have lost their data",
-			Long: `Let a shard continue after most of its copies have lost their data. The most advanced complete copy
-that answers becomes the leader, even if it is an observer or a learner. It may lack acknowledged writes, so first
-start every node and database that still has the data, and check the copies with cairn shard show.
-
-The other copies set their data aside, also if they return later, and copy the new leader. They need disk space for
-both. cairn events --kind possible-loss,copy-unknown shows what was kept.
-
-In a group with witnesses, use this command when all copies that were in sync are lost.
-
-If the Cairn nodes of most copies are lost too, use cairn recover.`,
-			Example: `  cairn shard recover orders/112 --accept-data-loss`,
-		})
-	accepted := c.Flags().Bool("accept-data-loss", false, "confirm that acknowledged writes may be lost")
-	c.PreRunE = func(*cobra.Command, []string) error {
-		if !*accepted {
-			return cli.UsageErrorf("this may lose acknowledged writes: confirm with --accept-data-loss")
-		}
-		return nil
-	}
-	return c
-}
-
 // changeShard sets up c to send req for the shard that its argument names, and then to print "<shard> is <result>".
 func changeShard(e cli.Env, result string, req *clusterpb.ChangeShardRequest, c *cobra.Command) *cobra.Command {
 	c.Args = cobra.ExactArgs(1)

@@ -98,6 +98,22 @@ func (d *DB) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, error
 	})
 }
 
+// SetAside implements shard.Keeper.
+func (d *DB) SetAside(ctx context.Context, id shard.ID, note []byte) error {
+	return guard(ctx, d, func(ctx context.Context) error { return d.setAside(ctx, id, note) })
+}
+
+// ListKept implements shard.Keeper. It works on a full disk too.
+func (d *DB) ListKept(context.Context) ([]shard.Kept, error) { return d.listKept() }
+
+// DeleteKept implements shard.Keeper. It works on a full disk too.
+func (d *DB) DeleteKept(_ context.Context, name string) error { return d.deleteKept(name) }
+
+// Salvage implements shard.Salvager.
+func (d *DB) Salvage(ctx context.Context, to shard.Part, from []shard.KeptSpan) error {
+	return guard(ctx, d, func(ctx context.Context) error { return d.salvage(ctx, to, from) })
+}
+
 // guard is guardResult for a call without a result.
 func guard(ctx context.Context, d *DB, call func(context.Context) error) error {
 	_, err := guardResult(ctx, d, func(ctx context.Context) (struct{}, error) { return struct{}{}, call(ctx) })

@@ -42,7 +42,7 @@ import (
 )
 
 // DB holds the copies of shards on one node. It implements shard.Storage, shard.Capable, shard.Throttler,
-// shard.Splitter, shard.Replacer, shard.Stamper and shard.Configurable.
+// shard.Splitter, shard.Replacer, shard.Stamper, shard.Salvager and shard.Configurable.
 type DB struct {
 	kvpb.UnimplementedShardKVServer
 	throttle
@@ -60,6 +60,7 @@ type DB struct {
 	copies      map[shard.ID]*replica
 	active      map[shard.ID]bool // the copies that need a new stamp
 	fetchQueues map[string]*queue // by a leader's endpoint: the local copies that have a fetch to send there
+	lastKept    int64             // the latest result of uniqueTime
 }
 
 // Open opens a database, and creates it if necessary. It fails on a full disk.
@@ -194,13 +195,12 @@ func (d *DB) eachLocked(ids ...shard.ID) iter.Seq[*replica] {
 // sync returns when all earlier writes are on disk. Concurrent calls share one sync.
 func (d *DB) sync() { must(d.pebble.LogData(nil, pebble.Sync)) }
 
-// A key in Pebble starts with its kind. Up to kindFormer, the shard follows.
+// A key in Pebble starts with its kind. Up to kindPrepared, the shard follows. The kind 5 is no longer used.
 const (
 	kindItems    = 0 // items have the kind 0 or 1 (Meta.Slot); an incoming snapshot is written to the other one
 	kindLog      = 2
 	kindMeta     = 3
 	kindPrepared = 4 // a dump that a restore or an upgrade has built
-	kindFormer   = 5 // a dump of the items that were replaced
 	kindExtent   = 6 // replaces kindItems if the shard can split; see extent.go
 	kindSize     = 7 // see chunk
 )

@@ -5,11 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
-	"path/filepath"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
@@ -108,17 +105,17 @@ func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
 	r.fetchQueue.add(r.id)
 	switch {
 	case r.predatesRecovery() && (b.Snapshot || b.Truncate != nil):
-		r.setTailAside(0) // the leader may lack even committed records
+		r.keepSuperseded() // the leader may lack even committed records
 		r.startSnapshot(conn)
 	case b.Truncate != nil && *b.Truncate < r.meta.Committed:
 		r.fail(fmt.Errorf("the leader lacks the committed record %d", r.meta.Committed))
 	case b.Snapshot, b.Truncate != nil && *b.Truncate < r.meta.Applied:
 		if b.Truncate != nil || r.meta.Applied > r.meta.Committed {
-			r.setTailAside(r.meta.Committed)
+			r.keepTail(r.meta.Committed)
 		}
 		r.startSnapshot(conn)
 	case b.Truncate != nil:
-		r.setTailAside(*b.Truncate)
+		r.keepTail(*b.Truncate)
 		r.meta.Last = r.positionAt(*b.Truncate) // new records overwrite the rest
 		r.persist()
 	default:
@@ -154,26 +151,5 @@ var errChecksum = errors.New("checksum mismatch in data from the leader")
 func (r *replica) fail(err error) {
 	r.stop()
 	r.failure = err.Error()
-	r.notifyCairn()
-}
-
-// setTailAside saves the transactions after an offset to a file before they are discarded. It does so only with
-// asynchronous replication or after a recovery, where a former leader may have acknowledged them to clients.
-func (r *replica) setTailAside(offset uint64) {
-	offset = max(offset, r.meta.Start.Offset)
-	if !r.assignment.Async && !r.predatesRecovery() || offset >= r.meta.Last.Offset {
-		return
-	}
-	name := fmt.Sprintf("set-aside-%d-%d-%d.json", r.id, r.meta.Last.Epoch, r.meta.Last.Offset)
-	path := filepath.Join(r.db.dir, name)
-	f, err := r.db.disk.Create(path, vfs.WriteCategoryUnspecified)
-	must(err)
-	for at, txn := offset+1, (&kvpb.Txn{}); at <= r.meta.Last.Offset; at++ {
-		must(proto.Unmarshal(r.record(at).Txn, txn))
-		_, err = fmt.Fprintln(f, protojson.Format(txn))
-		must(err)
-	}
-	must(errors.Join(f.Sync(), f.Close()))
-	r.setAside = fmt.Sprintf("records %d to %d are in %s", offset+1, r.meta.Last.Offset, path)
 	r.notifyCairn()
 }

@@ -65,11 +65,11 @@ func (d *DB) switchLineage(id shard.ID, e shard.Epoch, l shard.Lineage) error {
 	}
 	b, prepared := d.pebble.NewBatch(), &kvpb.SnapshotResponse{}
 	if r.meta.Exists {
-		must(b.Set(dumpKey(kindFormer, id, l.ID), encode(r.dump()), nil))
-		r.setAside = fmt.Sprintf("the former items are under the key %x", dumpKey(kindFormer, id, l.ID))
+		r.stop()
+		r.setAside = "the former items are in " + r.keepItems(nil /* note */)
 	}
 	r.erase(b, kindItems, kindItems+1, kindLog, kindPrepared)
-	r.meta, r.leaderEnd = emptyMeta(), nil
+	r.meta, r.leaderEnd, r.keptAt = emptyMeta(), nil, shard.Position{}
 	r.meta.Epoch, r.meta.Lineage = uint64(e), l.ID
 	if l.Prepared && d.get(d.pebble, dumpKey(kindPrepared, id, l.ID), prepared) {
 		r.load(b, prepared)

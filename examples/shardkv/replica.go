@@ -32,7 +32,9 @@ type replica struct {
 	route      *kvpb.Route   // where to send clients; nil if unknown
 	holdUntil  time.Time     // the end of the leader's latest pause; see awaitServing
 	failure    string        // why the copy has stopped following; reported by Status
-	setAside   string        // where setTailAside has saved records; reported by Status
+
+	setAside string         // where the copy has saved data that it has discarded; reported by Status
+	keptAt   shard.Position // the end of the log at that time
 
 	leader    *leader              // nil unless the copy leads
 	followers map[copyID]*follower // not part of leader, because fetches may arrive before Cairn calls Lead
@@ -89,6 +91,7 @@ func (r *replica) retire(b *pebble.Batch) {
 	eraseExtents(b, r.incoming())
 	r.erase(b, kindLog, kindMeta, kindPrepared)
 	r.meta, r.chunks, r.leaderEnd, r.assignment = emptyMeta(), nil, nil, shard.Copy{}
+	r.keptAt = shard.Position{}
 }
 
 // stop ends leading and following.

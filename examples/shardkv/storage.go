@@ -134,8 +134,9 @@ func (d *DB) yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Mem
 func (d *DB) drop(id shard.ID) error {
 	r := d.lockCopy(id, true /* create */)
 	defer r.mu.Unlock()
+	r.stop()
 	if r.meta.Exists && r.predatesRecovery() {
-		r.setTailAside(0)
+		r.keepSuperseded()
 	}
 	b := d.pebble.NewBatch()
 	eraseExtents(b, r.extents()...)

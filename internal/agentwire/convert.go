@@ -21,6 +21,8 @@ const (
 	FeatureSplit     = "split"
 	FeatureBackup    = "backup"
 	FeatureStamp     = "stamp"
+	FeatureKeep      = "keep"
+	FeatureSalvage   = "salvage"
 	FeatureInSync    = string(shard.InSync)
 	FeatureUpstream  = string(shard.Upstream)
 	FeatureRecovery  = string(shard.Recovery)

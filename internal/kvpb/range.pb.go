@@ -3564,6 +3564,59 @@ func (x *LeaseAttachments) GetLeases() []*LeaseRecord {
 	return nil
 }
 
+// KeptCopy describes a whole copy of a partitioned shard that was set aside. The storage keeps it as shard.Kept.Note.
+type KeptCopy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Claim         *metapb.ShardCopy      `protobuf:"bytes,1,opt,name=claim,proto3" json:"claim,omitempty"`
+	Position      *metapb.ShardPosition  `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeptCopy) Reset() {
+	*x = KeptCopy{}
+	mi := &file_internal_kvpb_range_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeptCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeptCopy) ProtoMessage() {}
+
+func (x *KeptCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_range_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeptCopy.ProtoReflect.Descriptor instead.
+func (*KeptCopy) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *KeptCopy) GetClaim() *metapb.ShardCopy {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
+}
+
+func (x *KeptCopy) GetPosition() *metapb.ShardPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
 var File_internal_kvpb_range_proto protoreflect.FileDescriptor
 
 const file_internal_kvpb_range_proto_rawDesc = "" +
@@ -3866,7 +3919,10 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"leftMicros\x12B\n" +
 	"\vattachments\x18\v \x01(\v2 .cairn.range.v1.LeaseAttachmentsR\vattachments\"D\n" +
 	"\x10LeaseAttachments\x120\n" +
-	"\x06leases\x18\x01 \x03(\v2\x18.cairn.kv.v1.LeaseRecordR\x06leases*\xd7\x01\n" +
+	"\x06leases\x18\x01 \x03(\v2\x18.cairn.kv.v1.LeaseRecordR\x06leases\"t\n" +
+	"\bKeptCopy\x12.\n" +
+	"\x05claim\x18\x01 \x01(\v2\x18.cairn.meta.v1.ShardCopyR\x05claim\x128\n" +
+	"\bposition\x18\x02 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition*\xd7\x01\n" +
 	"\x11FortificationKind\x12\"\n" +
 	"\x1eFORTIFICATION_KIND_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aFORTIFICATION_KIND_REQUEST\x10\x01\x12\x1c\n" +
@@ -3909,7 +3965,7 @@ func file_internal_kvpb_range_proto_rawDescGZIP() []byte {
 }
 
 var file_internal_kvpb_range_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_internal_kvpb_range_proto_goTypes = []any{
 	(FortificationKind)(0),         // 0: cairn.range.v1.FortificationKind
 	(RequestKind)(0),               // 1: cairn.range.v1.RequestKind
@@ -3956,10 +4012,13 @@ var file_internal_kvpb_range_proto_goTypes = []any{
 	(*QueryLeasesRequest)(nil),     // 42: cairn.range.v1.QueryLeasesRequest
 	(*QueryLeasesResponse)(nil),    // 43: cairn.range.v1.QueryLeasesResponse
 	(*LeaseAttachments)(nil),       // 44: cairn.range.v1.LeaseAttachments
-	(*metapb.NodeRecord)(nil),      // 45: cairn.meta.v1.NodeRecord
-	(*metapb.NodeLoad)(nil),        // 46: cairn.meta.v1.NodeLoad
-	(*metapb.RangeDescriptor)(nil), // 47: cairn.meta.v1.RangeDescriptor
-	(*LeaseRecord)(nil),            // 48: cairn.kv.v1.LeaseRecord
+	(*KeptCopy)(nil),               // 45: cairn.range.v1.KeptCopy
+	(*metapb.NodeRecord)(nil),      // 46: cairn.meta.v1.NodeRecord
+	(*metapb.NodeLoad)(nil),        // 47: cairn.meta.v1.NodeLoad
+	(*metapb.RangeDescriptor)(nil), // 48: cairn.meta.v1.RangeDescriptor
+	(*LeaseRecord)(nil),            // 49: cairn.kv.v1.LeaseRecord
+	(*metapb.ShardCopy)(nil),       // 50: cairn.meta.v1.ShardCopy
+	(*metapb.ShardPosition)(nil),   // 51: cairn.meta.v1.ShardPosition
 }
 var file_internal_kvpb_range_proto_depIdxs = []int32{
 	4,  // 0: cairn.range.v1.RaftFrame.messages:type_name -> cairn.range.v1.RaftMessage
@@ -3972,39 +4031,41 @@ var file_internal_kvpb_range_proto_depIdxs = []int32{
 	10, // 7: cairn.range.v1.Gossip.entries:type_name -> cairn.range.v1.GossipEntry
 	9,  // 8: cairn.range.v1.Gossip.digest:type_name -> cairn.range.v1.GossipVersion
 	9,  // 9: cairn.range.v1.GossipEntry.version:type_name -> cairn.range.v1.GossipVersion
-	45, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
-	46, // 11: cairn.range.v1.GossipEntry.load:type_name -> cairn.meta.v1.NodeLoad
+	46, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
+	47, // 11: cairn.range.v1.GossipEntry.load:type_name -> cairn.meta.v1.NodeLoad
 	14, // 12: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
 	1,  // 13: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
 	15, // 14: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	47, // 15: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 15: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	15, // 16: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
 	21, // 17: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
 	25, // 18: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
 	24, // 19: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
 	24, // 20: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
-	47, // 21: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 21: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	24, // 22: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
 	2,  // 23: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
-	47, // 24: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 24: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
 	27, // 25: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
 	29, // 26: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
 	30, // 27: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
 	31, // 28: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
 	32, // 29: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
 	28, // 30: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
-	47, // 31: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 32: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 31: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 32: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	39, // 33: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
-	47, // 34: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	48, // 35: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	48, // 34: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	49, // 35: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
 	44, // 36: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
-	48, // 37: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	49, // 37: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
+	50, // 38: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
+	51, // 39: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
+	40, // [40:40] is the sub-list for method output_type
+	40, // [40:40] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_range_proto_init() }
@@ -4026,7 +4087,7 @@ func file_internal_kvpb_range_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_kvpb_range_proto_rawDesc), len(file_internal_kvpb_range_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   42,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

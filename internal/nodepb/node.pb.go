@@ -1161,6 +1161,302 @@ func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
 	return nil
 }
 
+type RebuildRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"` // a repeated request sets no second copy aside
+	RangeId       uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
+	Epoch         uint64                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"` // at which the caller has seen another copy serve
+	DryRun        bool                   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RebuildRequest) Reset() {
+	*x = RebuildRequest{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RebuildRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RebuildRequest) ProtoMessage() {}
+
+func (x *RebuildRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RebuildRequest.ProtoReflect.Descriptor instead.
+func (*RebuildRequest) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *RebuildRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *RebuildRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *RebuildRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *RebuildRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *RebuildRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type RebuildResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"` // false: repeat the request
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RebuildResponse) Reset() {
+	*x = RebuildResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RebuildResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RebuildResponse) ProtoMessage() {}
+
+func (x *RebuildResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RebuildResponse.ProtoReflect.Descriptor instead.
+func (*RebuildResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *RebuildResponse) GetDone() bool {
+	if x != nil {
+		return x.Done
+	}
+	return false
+}
+
+type ListKeptRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"` // empty: all groups
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListKeptRequest) Reset() {
+	*x = ListKeptRequest{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListKeptRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListKeptRequest) ProtoMessage() {}
+
+func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
+func (*ListKeptRequest) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *ListKeptRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+type ListKeptResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kept          []*clusterpb.Kept      `protobuf:"bytes,1,rep,name=kept,proto3" json:"kept,omitempty"`
+	Unlisted      string                 `protobuf:"bytes,2,opt,name=unlisted,proto3" json:"unlisted,omitempty"` // why a storage is missing in the list
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListKeptResponse) Reset() {
+	*x = ListKeptResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListKeptResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListKeptResponse) ProtoMessage() {}
+
+func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
+func (*ListKeptResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *ListKeptResponse) GetKept() []*clusterpb.Kept {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
+func (x *ListKeptResponse) GetUnlisted() string {
+	if x != nil {
+		return x.Unlisted
+	}
+	return ""
+}
+
+type DeleteKeptRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kept          *clusterpb.Kept        `protobuf:"bytes,1,opt,name=kept,proto3" json:"kept,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteKeptRequest) Reset() {
+	*x = DeleteKeptRequest{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteKeptRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteKeptRequest) ProtoMessage() {}
+
+func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
+func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *DeleteKeptRequest) GetKept() *clusterpb.Kept {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
+type DeleteKeptResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteKeptResponse) Reset() {
+	*x = DeleteKeptResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteKeptResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteKeptResponse) ProtoMessage() {}
+
+func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
+func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{30}
+}
+
 type StartReshardRequest struct {
 	state         protoimpl.MessageState    `protogen:"open.v1"`
 	Id            uint64                    `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`                          // a repeated request starts no second attempt
@@ -1174,7 +1470,7 @@ type StartReshardRequest struct {
 
 func (x *StartReshardRequest) Reset() {
 	*x = StartReshardRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[25]
+	mi := &file_internal_nodepb_node_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1186,7 +1482,7 @@ func (x *StartReshardRequest) String() string {
 func (*StartReshardRequest) ProtoMessage() {}
 
 func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[25]
+	mi := &file_internal_nodepb_node_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1199,7 +1495,7 @@ func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartReshardRequest.ProtoReflect.Descriptor instead.
 func (*StartReshardRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{25}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StartReshardRequest) GetId() uint64 {
@@ -1246,7 +1542,7 @@ type StartReshardResponse struct {
 
 func (x *StartReshardResponse) Reset() {
 	*x = StartReshardResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[26]
+	mi := &file_internal_nodepb_node_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1554,7 @@ func (x *StartReshardResponse) String() string {
 func (*StartReshardResponse) ProtoMessage() {}
 
 func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[26]
+	mi := &file_internal_nodepb_node_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1567,7 @@ func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartReshardResponse.ProtoReflect.Descriptor instead.
 func (*StartReshardResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{26}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StartReshardResponse) GetReshard() *clusterpb.Reshard {
@@ -1290,7 +1586,7 @@ type PollReshardRequest struct {
 
 func (x *PollReshardRequest) Reset() {
 	*x = PollReshardRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[27]
+	mi := &file_internal_nodepb_node_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1302,7 +1598,7 @@ func (x *PollReshardRequest) String() string {
 func (*PollReshardRequest) ProtoMessage() {}
 
 func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[27]
+	mi := &file_internal_nodepb_node_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1315,7 +1611,7 @@ func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollReshardRequest.ProtoReflect.Descriptor instead.
 func (*PollReshardRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{27}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PollReshardRequest) GetId() uint64 {
@@ -1334,7 +1630,7 @@ type PollReshardResponse struct {
 
 func (x *PollReshardResponse) Reset() {
 	*x = PollReshardResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[28]
+	mi := &file_internal_nodepb_node_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1346,7 +1642,7 @@ func (x *PollReshardResponse) String() string {
 func (*PollReshardResponse) ProtoMessage() {}
 
 func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[28]
+	mi := &file_internal_nodepb_node_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1359,7 +1655,7 @@ func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollReshardResponse.ProtoReflect.Descriptor instead.
 func (*PollReshardResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{28}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PollReshardResponse) GetReshard() *clusterpb.Reshard {
@@ -1380,7 +1676,7 @@ type PrepareCutRequest struct {
 
 func (x *PrepareCutRequest) Reset() {
 	*x = PrepareCutRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[29]
+	mi := &file_internal_nodepb_node_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1392,7 +1688,7 @@ func (x *PrepareCutRequest) String() string {
 func (*PrepareCutRequest) ProtoMessage() {}
 
 func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[29]
+	mi := &file_internal_nodepb_node_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1405,7 +1701,7 @@ func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
 func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{29}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PrepareCutRequest) GetId() uint64 {
@@ -1439,7 +1735,7 @@ type PrepareCutResponse struct {
 
 func (x *PrepareCutResponse) Reset() {
 	*x = PrepareCutResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[30]
+	mi := &file_internal_nodepb_node_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1451,7 +1747,7 @@ func (x *PrepareCutResponse) String() string {
 func (*PrepareCutResponse) ProtoMessage() {}
 
 func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[30]
+	mi := &file_internal_nodepb_node_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1464,7 +1760,7 @@ func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
 func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{30}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PrepareCutResponse) GetDone() bool {
@@ -1492,7 +1788,7 @@ type LeaveSetRequest struct {
 
 func (x *LeaveSetRequest) Reset() {
 	*x = LeaveSetRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[31]
+	mi := &file_internal_nodepb_node_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1504,7 +1800,7 @@ func (x *LeaveSetRequest) String() string {
 func (*LeaveSetRequest) ProtoMessage() {}
 
 func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[31]
+	mi := &file_internal_nodepb_node_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1517,7 +1813,7 @@ func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetRequest.ProtoReflect.Descriptor instead.
 func (*LeaveSetRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{31}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *LeaveSetRequest) GetRangeId() uint64 {
@@ -1549,7 +1845,7 @@ type LeaveSetResponse struct {
 
 func (x *LeaveSetResponse) Reset() {
 	*x = LeaveSetResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[32]
+	mi := &file_internal_nodepb_node_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1561,7 +1857,7 @@ func (x *LeaveSetResponse) String() string {
 func (*LeaveSetResponse) ProtoMessage() {}
 
 func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[32]
+	mi := &file_internal_nodepb_node_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1574,7 +1870,7 @@ func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetResponse.ProtoReflect.Descriptor instead.
 func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{32}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{38}
 }
 
 type ProbeCopiesRequest struct {
@@ -1588,7 +1884,7 @@ type ProbeCopiesRequest struct {
 
 func (x *ProbeCopiesRequest) Reset() {
 	*x = ProbeCopiesRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	mi := &file_internal_nodepb_node_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1600,7 +1896,7 @@ func (x *ProbeCopiesRequest) String() string {
 func (*ProbeCopiesRequest) ProtoMessage() {}
 
 func (x *ProbeCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	mi := &file_internal_nodepb_node_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1613,7 +1909,7 @@ func (x *ProbeCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ProbeCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{33}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ProbeCopiesRequest) GetRangeId() uint64 {
@@ -1646,7 +1942,7 @@ type ProbeCopiesResponse struct {
 
 func (x *ProbeCopiesResponse) Reset() {
 	*x = ProbeCopiesResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	mi := &file_internal_nodepb_node_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1954,7 @@ func (x *ProbeCopiesResponse) String() string {
 func (*ProbeCopiesResponse) ProtoMessage() {}
 
 func (x *ProbeCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	mi := &file_internal_nodepb_node_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1967,7 @@ func (x *ProbeCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ProbeCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{34}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ProbeCopiesResponse) GetReached() []uint64 {
@@ -1693,7 +1989,7 @@ type OfferMergeRequest struct {
 
 func (x *OfferMergeRequest) Reset() {
 	*x = OfferMergeRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[35]
+	mi := &file_internal_nodepb_node_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1705,7 +2001,7 @@ func (x *OfferMergeRequest) String() string {
 func (*OfferMergeRequest) ProtoMessage() {}
 
 func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[35]
+	mi := &file_internal_nodepb_node_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1718,7 +2014,7 @@ func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeRequest.ProtoReflect.Descriptor instead.
 func (*OfferMergeRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{35}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *OfferMergeRequest) GetGroup() string {
@@ -1758,7 +2054,7 @@ type OfferMergeResponse struct {
 
 func (x *OfferMergeResponse) Reset() {
 	*x = OfferMergeResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[36]
+	mi := &file_internal_nodepb_node_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1770,7 +2066,7 @@ func (x *OfferMergeResponse) String() string {
 func (*OfferMergeResponse) ProtoMessage() {}
 
 func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[36]
+	mi := &file_internal_nodepb_node_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1783,7 +2079,7 @@ func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeResponse.ProtoReflect.Descriptor instead.
 func (*OfferMergeResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{36}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *OfferMergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1803,7 +2099,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[37]
+	mi := &file_internal_nodepb_node_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1815,7 +2111,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[37]
+	mi := &file_internal_nodepb_node_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1828,7 +2124,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{37}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -1853,7 +2149,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[38]
+	mi := &file_internal_nodepb_node_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1865,7 +2161,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[38]
+	mi := &file_internal_nodepb_node_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1878,7 +2174,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{38}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{44}
 }
 
 type ReadPositionRequest struct {
@@ -1891,7 +2187,7 @@ type ReadPositionRequest struct {
 
 func (x *ReadPositionRequest) Reset() {
 	*x = ReadPositionRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[39]
+	mi := &file_internal_nodepb_node_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +2199,7 @@ func (x *ReadPositionRequest) String() string {
 func (*ReadPositionRequest) ProtoMessage() {}
 
 func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[39]
+	mi := &file_internal_nodepb_node_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +2212,7 @@ func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionRequest.ProtoReflect.Descriptor instead.
 func (*ReadPositionRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{39}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ReadPositionRequest) GetRangeId() uint64 {
@@ -1944,7 +2240,7 @@ type ReadPositionResponse struct {
 
 func (x *ReadPositionResponse) Reset() {
 	*x = ReadPositionResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[40]
+	mi := &file_internal_nodepb_node_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1956,7 +2252,7 @@ func (x *ReadPositionResponse) String() string {
 func (*ReadPositionResponse) ProtoMessage() {}
 
 func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[40]
+	mi := &file_internal_nodepb_node_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1969,7 +2265,7 @@ func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionResponse.ProtoReflect.Descriptor instead.
 func (*ReadPositionResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{40}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReadPositionResponse) GetPosition() *metapb.ShardPosition {
@@ -2004,7 +2300,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[41]
+	mi := &file_internal_nodepb_node_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2016,7 +2312,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[41]
+	mi := &file_internal_nodepb_node_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2029,7 +2325,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{41}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -2066,7 +2362,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[42]
+	mi := &file_internal_nodepb_node_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2078,7 +2374,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[42]
+	mi := &file_internal_nodepb_node_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2091,7 +2387,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{42}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -2144,7 +2440,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[43]
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2452,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[43]
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +2465,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{43}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -2232,7 +2528,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[44]
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2540,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[44]
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2553,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{44}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -2290,7 +2586,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[45]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2302,7 +2598,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[45]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2315,7 +2611,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{45}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2396,7 +2692,23 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x12ListBackupsRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\"K\n" +
 	"\x13ListBackupsResponse\x124\n" +
-	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"\xa5\x01\n" +
+	"\abackups\x18\x01 \x03(\v2\x1a.cairn.meta.v1.ShardBackupR\abackups\"\x80\x01\n" +
+	"\x0eRebuildRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
+	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12\x14\n" +
+	"\x05shard\x18\x03 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12\x17\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"%\n" +
+	"\x0fRebuildResponse\x12\x12\n" +
+	"\x04done\x18\x01 \x01(\bR\x04done\"'\n" +
+	"\x0fListKeptRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\"Z\n" +
+	"\x10ListKeptResponse\x12*\n" +
+	"\x04kept\x18\x01 \x03(\v2\x16.cairn.cluster.v1.KeptR\x04kept\x12\x1a\n" +
+	"\bunlisted\x18\x02 \x01(\tR\bunlisted\"?\n" +
+	"\x11DeleteKeptRequest\x12*\n" +
+	"\x04kept\x18\x01 \x01(\v2\x16.cairn.cluster.v1.KeptR\x04kept\"\x14\n" +
+	"\x12DeleteKeptResponse\"\xa5\x01\n" +
 	"\x13StartReshardRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x128\n" +
 	"\asources\x18\x02 \x03(\v2\x1e.cairn.meta.v1.RangeDescriptorR\asources\x12\x19\n" +
@@ -2499,12 +2811,16 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b\x12j\n" +
-	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xa9\t\n" +
+	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xa8\v\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
 	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
 	"\x06BackUp\x12\x1c.cairn.node.v1.BackUpRequest\x1a\x1d.cairn.node.v1.BackUpResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
-	"\vListBackups\x12!.cairn.node.v1.ListBackupsRequest\x1a\".cairn.node.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
+	"\vListBackups\x12!.cairn.node.v1.ListBackupsRequest\x1a\".cairn.node.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
+	"\aRebuild\x12\x1d.cairn.node.v1.RebuildRequest\x1a\x1e.cairn.node.v1.RebuildResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
+	"\bListKept\x12\x1e.cairn.node.v1.ListKeptRequest\x1a\x1f.cairn.node.v1.ListKeptResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
+	"\n" +
+	"DeleteKept\x12 .cairn.node.v1.DeleteKeptRequest\x1a!.cairn.node.v1.DeleteKeptResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\bLeaveSet\x12\x1e.cairn.node.v1.LeaveSetRequest\x1a\x1f.cairn.node.v1.LeaveSetResponse\"\x05\u0083\x1c\x01\b\x12X\n" +
 	"\n" +
 	"OfferMerge\x12 .cairn.node.v1.OfferMergeRequest\x1a!.cairn.node.v1.OfferMergeResponse\"\x05\u0083\x1c\x01\b\x12^\n" +
@@ -2529,7 +2845,7 @@ func file_internal_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_internal_nodepb_node_proto_rawDescData
 }
 
-var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -2556,138 +2872,153 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*BackUpResponse)(nil),                // 22: cairn.node.v1.BackUpResponse
 	(*ListBackupsRequest)(nil),            // 23: cairn.node.v1.ListBackupsRequest
 	(*ListBackupsResponse)(nil),           // 24: cairn.node.v1.ListBackupsResponse
-	(*StartReshardRequest)(nil),           // 25: cairn.node.v1.StartReshardRequest
-	(*StartReshardResponse)(nil),          // 26: cairn.node.v1.StartReshardResponse
-	(*PollReshardRequest)(nil),            // 27: cairn.node.v1.PollReshardRequest
-	(*PollReshardResponse)(nil),           // 28: cairn.node.v1.PollReshardResponse
-	(*PrepareCutRequest)(nil),             // 29: cairn.node.v1.PrepareCutRequest
-	(*PrepareCutResponse)(nil),            // 30: cairn.node.v1.PrepareCutResponse
-	(*LeaveSetRequest)(nil),               // 31: cairn.node.v1.LeaveSetRequest
-	(*LeaveSetResponse)(nil),              // 32: cairn.node.v1.LeaveSetResponse
-	(*ProbeCopiesRequest)(nil),            // 33: cairn.node.v1.ProbeCopiesRequest
-	(*ProbeCopiesResponse)(nil),           // 34: cairn.node.v1.ProbeCopiesResponse
-	(*OfferMergeRequest)(nil),             // 35: cairn.node.v1.OfferMergeRequest
-	(*OfferMergeResponse)(nil),            // 36: cairn.node.v1.OfferMergeResponse
-	(*RequireCapabilityRequest)(nil),      // 37: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),     // 38: cairn.node.v1.RequireCapabilityResponse
-	(*ReadPositionRequest)(nil),           // 39: cairn.node.v1.ReadPositionRequest
-	(*ReadPositionResponse)(nil),          // 40: cairn.node.v1.ReadPositionResponse
-	(*Obstacle)(nil),                      // 41: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                  // 42: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 43: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 44: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 45: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 46: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 47: cairn.meta.v1.RangeDescriptor
-	(*kvpb.Assignment)(nil),               // 48: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),            // 49: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 50: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 51: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 52: cairn.meta.v1.ShardBackup
-	(*clusterpb.Reshard)(nil),             // 53: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 54: cairn.meta.v1.ShardCut
-	(*metapb.ShardPosition)(nil),          // 55: cairn.meta.v1.ShardPosition
-	(*metapb.Replacement)(nil),            // 56: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 57: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 58: cairn.meta.v1.HeartbeatRequest
-	(*kvpb.ReportRequest)(nil),            // 59: cairn.range.v1.ReportRequest
-	(*kvpb.ReserveRequest)(nil),           // 60: cairn.range.v1.ReserveRequest
-	(*kvpb.QueryLeasesRequest)(nil),       // 61: cairn.range.v1.QueryLeasesRequest
-	(*kvpb.ChecksumRequest)(nil),          // 62: cairn.range.v1.ChecksumRequest
-	(*kvpb.ExportRequest)(nil),            // 63: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 64: cairn.meta.v1.HeartbeatResponse
-	(*kvpb.AssignResponse)(nil),           // 65: cairn.range.v1.AssignResponse
-	(*kvpb.ReportResponse)(nil),           // 66: cairn.range.v1.ReportResponse
-	(*kvpb.ReserveResponse)(nil),          // 67: cairn.range.v1.ReserveResponse
-	(*kvpb.QueryLeasesResponse)(nil),      // 68: cairn.range.v1.QueryLeasesResponse
-	(*kvpb.ChecksumResponse)(nil),         // 69: cairn.range.v1.ChecksumResponse
-	(*kvpb.ExportResponse)(nil),           // 70: cairn.archive.v1.ExportResponse
+	(*RebuildRequest)(nil),                // 25: cairn.node.v1.RebuildRequest
+	(*RebuildResponse)(nil),               // 26: cairn.node.v1.RebuildResponse
+	(*ListKeptRequest)(nil),               // 27: cairn.node.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),              // 28: cairn.node.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),             // 29: cairn.node.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),            // 30: cairn.node.v1.DeleteKeptResponse
+	(*StartReshardRequest)(nil),           // 31: cairn.node.v1.StartReshardRequest
+	(*StartReshardResponse)(nil),          // 32: cairn.node.v1.StartReshardResponse
+	(*PollReshardRequest)(nil),            // 33: cairn.node.v1.PollReshardRequest
+	(*PollReshardResponse)(nil),           // 34: cairn.node.v1.PollReshardResponse
+	(*PrepareCutRequest)(nil),             // 35: cairn.node.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),            // 36: cairn.node.v1.PrepareCutResponse
+	(*LeaveSetRequest)(nil),               // 37: cairn.node.v1.LeaveSetRequest
+	(*LeaveSetResponse)(nil),              // 38: cairn.node.v1.LeaveSetResponse
+	(*ProbeCopiesRequest)(nil),            // 39: cairn.node.v1.ProbeCopiesRequest
+	(*ProbeCopiesResponse)(nil),           // 40: cairn.node.v1.ProbeCopiesResponse
+	(*OfferMergeRequest)(nil),             // 41: cairn.node.v1.OfferMergeRequest
+	(*OfferMergeResponse)(nil),            // 42: cairn.node.v1.OfferMergeResponse
+	(*RequireCapabilityRequest)(nil),      // 43: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),     // 44: cairn.node.v1.RequireCapabilityResponse
+	(*ReadPositionRequest)(nil),           // 45: cairn.node.v1.ReadPositionRequest
+	(*ReadPositionResponse)(nil),          // 46: cairn.node.v1.ReadPositionResponse
+	(*Obstacle)(nil),                      // 47: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                  // 48: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 49: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 50: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 51: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 52: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 53: cairn.meta.v1.RangeDescriptor
+	(*kvpb.Assignment)(nil),               // 54: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),            // 55: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 56: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 57: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 58: cairn.meta.v1.ShardBackup
+	(*clusterpb.Kept)(nil),                // 59: cairn.cluster.v1.Kept
+	(*clusterpb.Reshard)(nil),             // 60: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 61: cairn.meta.v1.ShardCut
+	(*metapb.ShardPosition)(nil),          // 62: cairn.meta.v1.ShardPosition
+	(*metapb.Replacement)(nil),            // 63: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 64: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 65: cairn.meta.v1.HeartbeatRequest
+	(*kvpb.ReportRequest)(nil),            // 66: cairn.range.v1.ReportRequest
+	(*kvpb.ReserveRequest)(nil),           // 67: cairn.range.v1.ReserveRequest
+	(*kvpb.QueryLeasesRequest)(nil),       // 68: cairn.range.v1.QueryLeasesRequest
+	(*kvpb.ChecksumRequest)(nil),          // 69: cairn.range.v1.ChecksumRequest
+	(*kvpb.ExportRequest)(nil),            // 70: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 71: cairn.meta.v1.HeartbeatResponse
+	(*kvpb.AssignResponse)(nil),           // 72: cairn.range.v1.AssignResponse
+	(*kvpb.ReportResponse)(nil),           // 73: cairn.range.v1.ReportResponse
+	(*kvpb.ReserveResponse)(nil),          // 74: cairn.range.v1.ReserveResponse
+	(*kvpb.QueryLeasesResponse)(nil),      // 75: cairn.range.v1.QueryLeasesResponse
+	(*kvpb.ChecksumResponse)(nil),         // 76: cairn.range.v1.ChecksumResponse
+	(*kvpb.ExportResponse)(nil),           // 77: cairn.archive.v1.ExportResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
-	46, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	47, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	48, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	47, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	49, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	52, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	53, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	54, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	53, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	55, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	17, // 6: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
-	47, // 7: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 7: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
 	17, // 8: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
-	41, // 9: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	50, // 10: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	51, // 11: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	52, // 12: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	47, // 13: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	53, // 14: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	53, // 15: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	54, // 16: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	47, // 17: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	55, // 18: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	55, // 19: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	55, // 20: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	56, // 21: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	57, // 22: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 23: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	58, // 24: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 25: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 26: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 27: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 28: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 29: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 30: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	59, // 31: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	60, // 32: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	13, // 33: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	61, // 34: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	62, // 35: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	63, // 36: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	15, // 37: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	42, // 38: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	19, // 39: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	21, // 40: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	23, // 41: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	31, // 42: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	35, // 43: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	25, // 44: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	27, // 45: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	29, // 46: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	37, // 47: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	39, // 48: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	33, // 49: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
-	44, // 50: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 51: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	64, // 52: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 53: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 54: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 55: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 56: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 57: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	65, // 58: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	66, // 59: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	67, // 60: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 61: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	68, // 62: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	69, // 63: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	70, // 64: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	16, // 65: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	43, // 66: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	20, // 67: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	22, // 68: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	24, // 69: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	32, // 70: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	36, // 71: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	26, // 72: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	28, // 73: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	30, // 74: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	38, // 75: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	40, // 76: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	34, // 77: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
-	45, // 78: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	51, // [51:79] is the sub-list for method output_type
-	23, // [23:51] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	47, // 9: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	56, // 10: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	57, // 11: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	58, // 12: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	59, // 13: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	59, // 14: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
+	53, // 15: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 16: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	60, // 17: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	61, // 18: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	53, // 19: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 20: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	62, // 21: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	62, // 22: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	63, // 23: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	64, // 24: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 25: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	65, // 26: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 27: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 28: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 29: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 30: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 31: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 32: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	66, // 33: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	67, // 34: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	13, // 35: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	68, // 36: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	69, // 37: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	70, // 38: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	15, // 39: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
+	48, // 40: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	19, // 41: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
+	21, // 42: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	23, // 43: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	25, // 44: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
+	27, // 45: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
+	29, // 46: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
+	37, // 47: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	41, // 48: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	31, // 49: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	33, // 50: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	35, // 51: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	43, // 52: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	45, // 53: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	39, // 54: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	50, // 55: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 56: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	71, // 57: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 58: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 59: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 60: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 61: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 62: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	72, // 63: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	73, // 64: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	74, // 65: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 66: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	75, // 67: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	76, // 68: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	77, // 69: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	16, // 70: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	49, // 71: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	20, // 72: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	22, // 73: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	24, // 74: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	26, // 75: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
+	28, // 76: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
+	30, // 77: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
+	38, // 78: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	42, // 79: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	32, // 80: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	34, // 81: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	36, // 82: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	44, // 83: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	46, // 84: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	40, // 85: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	51, // 86: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	56, // [56:87] is the sub-list for method output_type
+	25, // [25:56] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_internal_nodepb_node_proto_init() }
@@ -2701,7 +3032,7 @@ func file_internal_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_nodepb_node_proto_rawDesc), len(file_internal_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   46,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -963,6 +963,9 @@ const (
 	Shards_ReportObstacles_FullMethodName   = "/cairn.node.v1.Shards/ReportObstacles"
 	Shards_BackUp_FullMethodName            = "/cairn.node.v1.Shards/BackUp"
 	Shards_ListBackups_FullMethodName       = "/cairn.node.v1.Shards/ListBackups"
+	Shards_Rebuild_FullMethodName           = "/cairn.node.v1.Shards/Rebuild"
+	Shards_ListKept_FullMethodName          = "/cairn.node.v1.Shards/ListKept"
+	Shards_DeleteKept_FullMethodName        = "/cairn.node.v1.Shards/DeleteKept"
 	Shards_LeaveSet_FullMethodName          = "/cairn.node.v1.Shards/LeaveSet"
 	Shards_OfferMerge_FullMethodName        = "/cairn.node.v1.Shards/OfferMerge"
 	Shards_StartReshard_FullMethodName      = "/cairn.node.v1.Shards/StartReshard"
@@ -989,6 +992,10 @@ type ShardsClient interface {
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error)
 	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
+	// Rebuild, ListKept and DeleteKept pass an operator's request to the node with the data. Nodes before version 0.4 do not implement them.
+	Rebuild(ctx context.Context, in *RebuildRequest, opts ...grpc.CallOption) (*RebuildResponse, error)
+	ListKept(ctx context.Context, in *ListKeptRequest, opts ...grpc.CallOption) (*ListKeptResponse, error)
+	DeleteKept(ctx context.Context, in *DeleteKeptRequest, opts ...grpc.CallOption) (*DeleteKeptResponse, error)
 	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
 	// it sees the result in the descriptor.
 	LeaveSet(ctx context.Context, in *LeaveSetRequest, opts ...grpc.CallOption) (*LeaveSetResponse, error)
@@ -1056,6 +1063,36 @@ func (c *shardsClient) ListBackups(ctx context.Context, in *ListBackupsRequest, 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListBackupsResponse)
 	err := c.cc.Invoke(ctx, Shards_ListBackups_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shardsClient) Rebuild(ctx context.Context, in *RebuildRequest, opts ...grpc.CallOption) (*RebuildResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RebuildResponse)
+	err := c.cc.Invoke(ctx, Shards_Rebuild_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shardsClient) ListKept(ctx context.Context, in *ListKeptRequest, opts ...grpc.CallOption) (*ListKeptResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListKeptResponse)
+	err := c.cc.Invoke(ctx, Shards_ListKept_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shardsClient) DeleteKept(ctx context.Context, in *DeleteKeptRequest, opts ...grpc.CallOption) (*DeleteKeptResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteKeptResponse)
+	err := c.cc.Invoke(ctx, Shards_DeleteKept_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1167,6 +1204,10 @@ type ShardsServer interface {
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error)
 	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
+	// Rebuild, ListKept and DeleteKept pass an operator's request to the node with the data. Nodes before version 0.4 do not implement them.
+	Rebuild(context.Context, *RebuildRequest) (*RebuildResponse, error)
+	ListKept(context.Context, *ListKeptRequest) (*ListKeptResponse, error)
+	DeleteKept(context.Context, *DeleteKeptRequest) (*DeleteKeptResponse, error)
 	// LeaveSet asks the leader of a shard to remove the caller's copy from the in-sync set. The caller repeats it until
 	// it sees the result in the descriptor.
 	LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error)
@@ -1211,6 +1252,15 @@ func (UnimplementedShardsServer) BackUp(context.Context, *BackUpRequest) (*BackU
 }
 func (UnimplementedShardsServer) ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListBackups not implemented")
+}
+func (UnimplementedShardsServer) Rebuild(context.Context, *RebuildRequest) (*RebuildResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Rebuild not implemented")
+}
+func (UnimplementedShardsServer) ListKept(context.Context, *ListKeptRequest) (*ListKeptResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListKept not implemented")
+}
+func (UnimplementedShardsServer) DeleteKept(context.Context, *DeleteKeptRequest) (*DeleteKeptResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteKept not implemented")
 }
 func (UnimplementedShardsServer) LeaveSet(context.Context, *LeaveSetRequest) (*LeaveSetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LeaveSet not implemented")
@@ -1328,6 +1378,60 @@ func _Shards_ListBackups_Handler(srv interface{}, ctx context.Context, dec func(
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ShardsServer).ListBackups(ctx, req.(*ListBackupsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Shards_Rebuild_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RebuildRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).Rebuild(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_Rebuild_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).Rebuild(ctx, req.(*RebuildRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Shards_ListKept_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListKeptRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).ListKept(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_ListKept_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).ListKept(ctx, req.(*ListKeptRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Shards_DeleteKept_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteKeptRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).DeleteKept(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_DeleteKept_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).DeleteKept(ctx, req.(*DeleteKeptRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1516,6 +1620,18 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListBackups",
 			Handler:    _Shards_ListBackups_Handler,
+		},
+		{
+			MethodName: "Rebuild",
+			Handler:    _Shards_Rebuild_Handler,
+		},
+		{
+			MethodName: "ListKept",
+			Handler:    _Shards_ListKept_Handler,
+		},
+		{
+			MethodName: "DeleteKept",
+			Handler:    _Shards_DeleteKept_Handler,
 		},
 		{
 			MethodName: "LeaveSet",

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"fmt"
-	"path/filepath"
 	"testing"
 	"time"
 )
@@ -73,13 +72,13 @@ func TestRecoverOfMajorityContinuesFromObserver(t *testing.T) {
 
 func TestFormerLeaderSetsDataAsideAfterRecover(t *testing.T) {
 	c := startWithStaleCopy(t)
+	c.awaitOutput(`db2 +copy +\d+:\d+ +unknown: any write after`, "shard recover orders/0 --dry-run")
+	c.wantWrites("after a dry run", false)
 	c.awaitOutput("exit 0", recoverShard)
 	c.wantWrites("after the recovery", true)
 	c.agents[0].start()
 	c.awaitInSync(2)
-	if kept, _ := filepath.Glob(filepath.Join(c.agents[0].store, "*", "set-aside-*")); len(kept) == 0 {
-		t.Errorf("the former leader has set nothing aside:\n%s", c.cairn("events", "--group", "orders"))
-	}
+	c.wantOutput(`db1 +orders/set-aside-0-`, "shard kept ls")
 }
 
 // A copy that was replaced while its machine was down is kept. A copy that has led since the recovery is not.
@@ -92,7 +91,7 @@ func TestReplacedLeaderKeepsDataAfterRecover(t *testing.T) {
 	c.addNode("db4", "b")
 	c.awaitOutput("exit 0", "shard move orders/0 --to db2,db3,w1 --wait")
 	c.endFaults()
-	c.awaitOutput("db1 .*this one is kept", "events --kind copy-unknown")
+	c.awaitOutput("db1 .*recovered from another copy", "events --kind copy-set-aside")
 	c.awaitOutput("exit 0", "shard move orders/0 --to db3,db4,w1 --wait")
 	c.awaitOutput("db2 ", "events --kind copy-deleted")
 }
@@ -109,8 +108,8 @@ func TestFormerLeaderKeepsDataAfterRecoverAndSplit(t *testing.T) {
 	c.wantWrites("after the recovery", true)
 	c.awaitOutput("exit 0", "shard split orders/0 --key k5 --wait")
 	c.copies[0].start()
-	c.awaitOutput("db1 .*this one is kept", "events --kind copy-unknown")
-	c.awaitOutput("it may have writes that the recovery", "shard show orders/1")
+	c.awaitOutput(`db1 +orders/set-aside-0-`, "shard kept ls")
+	c.awaitOutput(`db1 .*caught up`, "shard show orders/1")
 }
 
 // startWithStaleCopy returns a cluster in which the database of db1 is down, and db2 lacks its last writes.

@@ -265,18 +265,19 @@ func TestCopiesAreCompletedIfCutFailsHalfWay(t *testing.T) {
 	c.wantThirdServes(1)
 }
 
-// Only db1 can cut, so dropping the other copies would leave acknowledged writes on one disk.
-func TestCopiesAreKeptUntilResultsAreSettled(t *testing.T) {
+// Only db1 can cut, so dropping the other copies would leave acknowledged writes on one disk. They are set aside.
+func TestCopiesThatCannotBeCutAreSetAside(t *testing.T) {
 	c := startLedByFirst(t, 3)
 	for _, s := range c.storages[1:] {
 		s.fault.Store(&storageFault{method: "Cut", before: refuseCall})
 	}
-	c.wantOutput("stopped waiting", "shard split orders/0 --wait --timeout 30s")
+	c.wantOutput("stopped waiting", "shard split orders/0 --wait --timeout 15s")
 	c.wantOutput("cannot cut the copy: disk full", "shard show orders/1")
 	c.awaitCopies(1, 0)
 	c.awaitCopies(2, 0)
-	c.storages[1].fault.Store(nil)
 	c.awaitCopies(2, 1, 2)
+	c.awaitCopies(1, 1, 2)
+	c.wantOutput(`db2 +orders/set-aside-0-.*\ndb3 +orders/set-aside-0-`, "shard kept ls")
 	c.wantThirdServes(2)
 }
 
@@ -343,11 +344,9 @@ func TestCopiesOfUnknownShardsAreNeverOverwritten(t *testing.T) {
 	c.killNode(3)
 	mustDo(t, c.storages[3].DB.Follow(t.Context(), unknown))
 	c.procs[3].start()
-	c.awaitOutput("exit 0", "shard move orders/0 --to db1,db2,db4")
-	c.awaitOutput("conflicting copy of orders/99 that this node never requested", "shard why orders/0")
-	if got := slices.Collect(maps.Keys(c.storages[3].copies())); !slices.Equal(got, []shard.ID{99}) {
-		t.Errorf("db4 has copies of the shards %v, want only 99", got)
-	}
+	c.awaitOutput("exit 0", "shard move orders/0 --to db1,db2,db4 --wait")
+	c.awaitCopies(3, 0)
+	c.wantOutput(`db4 +orders/set-aside-99-`, "shard kept ls")
 }
 
 func TestCopiesRecoverFromLossOfNodeStore(t *testing.T) {

@@ -165,6 +165,9 @@ type Shards interface {
 	AwaitReshard(context.Context, *clusterpb.Reshard) (*clusterpb.Reshard, error)
 	ShardAt(ctx context.Context, keyspace uint64, key []byte) (*metapb.RangeDescriptor, error)
 	FindBackups(context.Context, *clusterpb.ShardStatus) ([]*metapb.ShardBackup, error)
+	RequestRebuild(_ context.Context, _ *clusterpb.ShardStatus, _ base.NodeID, dryRun bool) error
+	FindKept(_ context.Context, group string, _ ...base.NodeID) *clusterpb.ListKeptResponse
+	RequestDeletion(context.Context, *clusterpb.DeleteKeptRequest) (*clusterpb.Kept, error)
 	Own(context.Context, *clusterpb.OwnRequest) (*clusterpb.OwnResponse, error)
 }
 

@@ -33,9 +33,9 @@ func (cl *claim) checkUnclaimed(ctx context.Context) error {
 		if !cl.conflictsWith(st) {
 			continue
 		}
-		if err := cl.dropAncestor(ctx, st); err != nil {
-			return fmt.Errorf("the storage has a conflicting copy of %s that this node never requested (%w): "+
-				"if this lasts, stop the database, and move that data away", shardName{c.groupName, st.ID}, err)
+		if err := cl.makeRoom(ctx, st); err != nil {
+			return fmt.Errorf("the storage has a conflicting copy of %s that this node never requested: %w",
+				shardName{c.groupName, st.ID}, err)
 		}
 	}
 	return nil
@@ -47,8 +47,8 @@ func (cl *claim) conflictsWith(st *shard.Status) bool {
 	return st.ID == c.shard && st.Span != c.span || st.ID != c.shard && st.Span.Overlaps(c.span)
 }
 
-// dropAncestor deletes an unclaimed copy that conflicts with this one, or returns why that copy has to be kept.
-func (cl *claim) dropAncestor(ctx context.Context, st *shard.Status) error {
+// makeRoom deletes an unclaimed copy that conflicts with this one, sets it aside, or returns why it has to stay.
+func (cl *claim) makeRoom(ctx context.Context, st *shard.Status) error {
 	assert.Debug(cl.conflictsWith(st) && !st.Held.Missing, "an unclaimed copy is deleted that is not in the way")
 	c := cl.copy
 	found := &metapb.ShardCopy{KeyspaceId: c.part.KeyspaceId, Shard: uint32(st.ID)}
@@ -61,7 +61,7 @@ func (cl *claim) dropAncestor(ctx context.Context, st *shard.Status) error {
 	f.Elsewhere = c.host.findHolders(ctx, f.Cover())
 	step := reshard.DecideUnclaimed(f)
 	if step.Action != reshard.DropCopy {
-		return errors.New(step.Reason)
+		return cl.setUnclaimedAside(ctx, f, step.Reason)
 	}
 	if err := c.group.Storage.Drop(ctx, st.ID); err != nil {
 		return err
@@ -69,4 +69,21 @@ func (cl *claim) dropAncestor(ctx context.Context, st *shard.Status) error {
 	event := &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_DELETED, Message: step.Reason}
 	c.host.recordEvent(shardName{c.groupName, st.ID}, event)
 	return nil
+}
+
+// setUnclaimedAside sets aside a copy that must not be deleted. It waits until the shard of this copy is known to
+// continue without that data, because an empty copy could otherwise take its place.
+func (cl *claim) setUnclaimedAside(ctx context.Context, f *reshard.ClaimFacts, reason string) error {
+	c, id := cl.copy, shard.ID(f.Claim.Shard)
+	if _, err := c.group.keeper(); errors.Is(err, errNoKeeper) {
+		return fmt.Errorf("%s: if this lasts, stop the database, and move that data away", reason)
+	}
+	d := c.descriptor()
+	if d == nil || !reshard.IsRecovering(d) && c.host.askHolders(ctx, d) == nil {
+		return errors.New(reason)
+	}
+	if err := c.setAside(ctx, id, nil /* note */, "this node never requested it, and "+reason); err != nil {
+		return err
+	}
+	return c.group.Storage.Drop(ctx, id)
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/reshard"
@@ -29,6 +30,7 @@ type cleanup struct {
 
 // outdated is the state of an outdated copy.
 type outdated struct {
+	since       time.Time
 	step        reshard.ClaimStep         // the latest decision
 	basis       []*metapb.RangeDescriptor // from which step was decided
 	cutFailedAt time.Time                 // when the first failed Cut began
@@ -66,8 +68,9 @@ func (cu *cleanup) drop(ctx context.Context, reason string) error {
 	return nil
 }
 
-// keepIfSuperseded releases the claim on a removed copy without deleting its data, if a recovery has removed it. Such a
-// copy may have writes that the recovered shard lacks. The claim is locked.
+// keepIfSuperseded sets a removed copy aside if a recovery has removed it, because it may have writes that the
+// recovered shard lacks. If the storage cannot do that, it releases the claim, and leaves the data. The claim is
+// locked.
 func (cu *cleanup) keepIfSuperseded(ctx context.Context) error {
 	c := cu.copy
 	record := cu.claim.stored()
@@ -77,6 +80,9 @@ func (cu *cleanup) keepIfSuperseded(ctx context.Context) error {
 	recoveries, err := cu.knownRecoveries()
 	if err != nil || recoveries <= max(record.Recovery, desc.RecoveriesBefore(base.ReplicaID(record.ReplicaId))) {
 		return err
+	}
+	if _, err := c.group.keeper(); !errors.Is(err, errNoKeeper) {
+		return cu.setAside(ctx, "the shard was recovered from another copy")
 	}
 	if err := c.require(shard.Recovery); errors.Is(err, agentclient.ErrDetached) {
 		return err
@@ -98,6 +104,23 @@ func (cu *cleanup) keepIfSuperseded(ctx context.Context) error {
 		Message: "the shard was recovered from another copy; this one is kept",
 	})
 	return nil
+}
+
+// setAside sets the claimed copy aside, if it exists. A later recovery may salvage a whole copy of a partitioned shard.
+// The claim is locked.
+func (cu *cleanup) setAside(ctx context.Context, reason string) error {
+	c := cu.copy
+	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
+	defer cancel()
+	all, err := c.group.Storage.Status(ctx, c.shard)
+	if err != nil || len(all) == 0 || all[0].Held.Missing {
+		return err
+	}
+	var note *kvpb.KeptCopy
+	if held := all[0].Held; held.Whole && c.isPartitioned() {
+		note = &kvpb.KeptCopy{Claim: cu.claim.stored(), Position: positionOf(held.Position).Proto()}
+	}
+	return c.setAside(ctx, c.shard, note, reason)
 }
 
 // knownRecoveries returns how often the shard of a removed copy has been recovered. The replica's tombstone shows that,

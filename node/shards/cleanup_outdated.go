@@ -34,7 +34,7 @@ func (cu *cleanup) refresh() (isOutdated bool) {
 	if c.retired || current && !c.removed {
 		cu.outdated = nil
 	} else if cu.outdated == nil {
-		cu.outdated = &outdated{}
+		cu.outdated = &outdated{since: time.Now()}
 	}
 	return cu.outdated != nil
 }
@@ -131,11 +131,20 @@ func (cu *cleanup) decide(ctx context.Context, f *reshard.ClaimFacts) (step resh
 			return cu.cut(ctx, sources, f.Origin())
 		case reshard.DropCopy:
 			return cu.dropResults(ctx, f.Overlapping)
+		case reshard.SetCopyAside:
+			if err := cu.dropResults(ctx, f.Overlapping); err != nil {
+				return err
+			}
+			return cu.setAside(ctx, step.Reason)
 		}
 		return nil
 	})
-	if err == nil && (step.Action == reshard.DropCopy || step.Action == reshard.ReleaseCopy) {
+	switch {
+	case err != nil:
+	case step.Action == reshard.DropCopy || step.Action == reshard.ReleaseCopy:
 		err = cu.drop(ctx, step.Reason)
+	case step.Action == reshard.SetCopyAside: // only the accepted epoch and the claim are left
+		err = cu.drop(ctx, "" /* reason */)
 	}
 	return step, err
 }
@@ -166,6 +175,7 @@ func (cu *cleanup) readSources(ctx context.Context, sources []*cleanup, f *resha
 	}
 	f.Claim = cu.claim.stored()
 	f.Overlapping = cu.registration.overlapping()
+	f.CanSetAside = cu.copy.group.salvager() != nil
 	f.Copies = map[uint32]reshard.OutdatedCopy{}
 	for _, source := range sources {
 		i := slices.IndexFunc(all, func(st shard.Status) bool { return st.ID == source.copy.shard && !st.Held.Missing })
@@ -177,6 +187,9 @@ func (cu *cleanup) readSources(ctx context.Context, sources []*cleanup, f *resha
 			Position: positionOf(all[i].Held.Position),
 			Whole:    all[i].Held.Whole,
 			InUse:    source.outdated == nil,
+		}
+		if source == cu {
+			f.OutdatedFor = time.Since(cu.outdated.since)
 		}
 		if source == cu && cu.outdated.cutErr != nil {
 			f.CutFailedFor = time.Since(cu.outdated.cutFailedAt)

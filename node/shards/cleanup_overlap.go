@@ -71,10 +71,13 @@ func (cu *cleanup) lastingOverlap(claim *metapb.ShardCopy, wake bool) error {
 	}
 	d := c.descriptor()
 	acceptsLoss := func(known *metapb.RangeDescriptor) bool {
-		return known.GetShard().GetAcceptLoss() && c.isShardOf(known)
+		return known != nil && reshard.IsRecovering(known) && c.isShardOf(known)
 	}
 	if acceptsLoss(d) && !slices.ContainsFunc(state.basis, acceptsLoss) {
-		return nil // the next decision may cut a copy that was kept so far
+		return nil // the next decision may cut a copy that was kept so far, or set it aside
+	}
+	if state.step.Action == reshard.SetCopyAside {
+		return nil
 	}
 	cannotCut := state.step.Action == reshard.KeepCopy || d != nil && !reshard.IsSource(claim, d)
 	if cannotCut && state.step.Reason != "" && claim.Generation < c.part.Generation &&

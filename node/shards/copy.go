@@ -29,6 +29,7 @@ type localCopy struct {
 	claim        claim
 	rollback     rollback
 	cleanup      cleanup
+	rebuilder    rebuilder
 	replacement  replacer
 	obstacles    obstacles
 	inSync       inSyncSet
@@ -64,6 +65,7 @@ func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.
 	c.claim = claim{copy: state, registry: reg, registration: &c.registration, recordLock: semaphore.NewWeighted(1)}
 	c.rollback = rollback{copy: state, claim: &c.claim}
 	c.cleanup = cleanup{copy: state, registry: reg, registration: &c.registration, claim: &c.claim}
+	c.rebuilder = rebuilder{copy: state, claim: &c.claim}
 	c.replacement = replacer{copy: state, claim: &c.claim}
 	c.obstacles = obstacles{copy: state, reporter: reporter}
 	c.inSync = inSyncSet{copy: state}

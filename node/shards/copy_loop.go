@@ -55,6 +55,9 @@ func (c *localCopy) run() {
 func (c *localCopy) step() (done bool, err error) {
 	ctx, cancel := context.WithCancel(c.host.ctx)
 	defer cancel()
+	if stopped := c.rebuilder.carryOut(ctx); stopped {
+		c.onStorageEnded()
+	}
 	isOutdated := c.cleanup.refresh()
 	if isOutdated {
 		c.revokeLateRight()

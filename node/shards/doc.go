@@ -14,7 +14,7 @@
 //	shards.go          Shards, which connects the parts, and passes the node's events to the copies
 //	shards_peers.go    requests of other nodes
 //	shards_handover.go requests for another leader
-//	shards_inspect.go  answers for operators; shards_backups.go and shards_reshard.go have their requests
+//	shards_inspect.go  answers for operators; shards_{backups,kept,reshard}.go have their requests
 //	shards_status.go   answers for node/ranges, node/placement, node/configsync and cairn recover
 //	upstream.go        when the copies of a foreign primary may move
 //	agent.go           a storage in another process (package agentclient)
@@ -44,6 +44,7 @@
 //	insync.go          changes of the in-sync set
 //	obstacles*.go      which copies could not take over
 //	replacement.go     restores and upgrades
+//	rebuild.go         sets a follower aside, so that it copies the leader again
 //	cleanup*.go        cuts or drops a copy whose shard has split, merged or moved, and so ends overlaps
 //	rollback.go        notices that a copy's data was replaced by an older version
 //	claim*.go          which range owns the data of a shard
@@ -53,6 +54,7 @@
 //
 //	registry.go        finds copies by range, shard or span
 //	state*.go          what the features of a copy share; capability.go checks what its storage can do
+//	kept.go            sets a copy aside, and salvages its keys
 //	host*.go           the store, the index, the policies, and how long to wait for an unresponsive leader
 //	group.go           the storage of a shard group
 //

@@ -14,6 +14,7 @@ import (
 var (
 	errNoStorage = errors.New("this node has no storage for the shard group")
 	errClaimed   = errors.New("the storage still holds this shard of a dropped group with the same name")
+	errNoKeeper  = errors.New("the storage cannot set a copy aside: upgrade the database or its agent")
 	errOutdated  = errors.New("the shard has split, merged or moved")
 )
 

@@ -183,7 +183,7 @@ func (fe *fencer) answer(ctx context.Context, req *nodepb.FenceRequest) (*nodepb
 		err = fe.replacement.enterEpoch(ctx, view.Descriptor, epoch)
 	}
 	if err == nil {
-		held, err = fe.fenceStorage(ctx, replica, epoch)
+		held, err = fe.fenceStorage(ctx, view.Descriptor, replica, epoch)
 	}
 	if req.Lineage != 0 && held.Position == (shard.Position{}) { // restored or upgraded data does not start empty
 		held.Whole = false
@@ -225,16 +225,23 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 
 // fenceStorage fences the local copy. It first claims the shard if the range has no claim yet, and keeps an existing
 // claim. The claim is locked.
-func (fe *fencer) fenceStorage(ctx context.Context, replica base.ReplicaID, epoch uint64) (shard.Held, error) {
+func (fe *fencer) fenceStorage(
+	ctx context.Context, d *metapb.RangeDescriptor, replica base.ReplicaID, epoch uint64,
+) (shard.Held, error) {
 	c := fe.copy
 	if err := errors.Join(c.backoffError(), fe.claim.ensure(fe.claim.stored().GetReplicaId())); err != nil {
 		return shard.Held{}, err
 	}
 	assert.Debug(fe.claim.stored() != nil, "the storage is called for a shard that is not claimed")
 	held, err := c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch))
-	switch {
-	case err != nil || !held.Missing:
+	if err != nil || !held.Missing {
 		return held, err
+	}
+	switch salvaged, err := c.salvage(ctx, d); {
+	case err != nil:
+		return held, err
+	case salvaged:
+		return c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch))
 	case fe.claim.mayHaveAcked(replica):
 		return held, errLost
 	}

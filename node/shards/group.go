@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/shard"
@@ -39,6 +40,27 @@ type localGroup struct {
 	monitor statusReader
 
 	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
+}
+
+// keeper returns the storage if it is a shard.Keeper, and otherwise errNoKeeper or agentclient.ErrDetached.
+func (g *localGroup) keeper() (shard.Keeper, error) {
+	storage, ok := g.Storage.(shard.Keeper)
+	switch a := g.agent; {
+	case a != nil && !a.Attached():
+		return nil, agentclient.ErrDetached
+	case !ok || a != nil && a.LacksFeature(agentwire.FeatureKeep):
+		return nil, errNoKeeper
+	}
+	return storage, nil
+}
+
+// salvager returns the storage if it is known to be a shard.Salvager, and otherwise nil.
+func (g *localGroup) salvager() shard.Salvager {
+	if g.agent != nil && !g.agent.Supports(agentwire.FeatureSalvage) {
+		return nil
+	}
+	storage, _ := g.Storage.(shard.Salvager)
+	return storage
 }
 
 // statusReader reads the status of copies from their storage, and passes it to those copies. monitor implements it.

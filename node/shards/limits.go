@@ -151,3 +151,6 @@ const (
 	// statusTimeout limits a question to the storage about its copies, which it should answer from memory.
 	statusTimeout = 2 * time.Second
 )
+
+// rebuildLongPoll is how long a node holds the request for a rebuild. It is below the time-out of a call between nodes.
+const rebuildLongPoll = time.Second

@@ -153,11 +153,17 @@ func (s *Shards) Problem() (problem string) {
 	return problem
 }
 
-// SurveyCopies adds the positions of this node's copies to a survey. It leaves out those of a storage that does not
-// answer.
+// SurveyCopies adds the positions of this node's copies to a survey, and the copies that a recovery could salvage. It
+// leaves out those of a storage that does not answer.
 func (s *Shards) SurveyCopies(ctx context.Context, survey *clusterpb.Survey) {
 	held := map[*localGroup]map[shard.ID]shard.Held{}
 	for g, m := range s.monitors {
+		if storage := g.salvager(); storage != nil {
+			kept, _ := listKeptCopies(ctx, storage) // the plan then expects a greater loss
+			for _, k := range kept {
+				survey.Copies = append(survey.Copies, k.Claim)
+			}
+		}
 		if all, err := m.read(ctx); err == nil {
 			held[g] = make(map[shard.ID]shard.Held, len(all))
 			for i := range all {

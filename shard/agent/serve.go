@@ -134,6 +134,12 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	if _, ok := a.storage.(shard.Stamper); ok && slices.Contains(req.Features, agentwire.FeatureStamp) {
 		resp.Features = append(resp.Features, agentwire.FeatureStamp)
 	}
+	if _, ok := a.storage.(shard.Keeper); ok && slices.Contains(req.Features, agentwire.FeatureKeep) {
+		resp.Features = append(resp.Features, agentwire.FeatureKeep)
+	}
+	if _, ok := a.storage.(shard.Salvager); ok && slices.Contains(req.Features, agentwire.FeatureSalvage) {
+		resp.Features = append(resp.Features, agentwire.FeatureSalvage)
+	}
 	for _, feature := range []string{
 		agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
 	} {

@@ -194,6 +194,44 @@ func (a *server) AdvanceStamps(
 	return agentwire.EncodeStamps(stamps), err
 }
 
+// SetAside implements agentpb.AgentServer.
+func (a *server) SetAside(ctx context.Context, req *agentpb.SetAsideRequest) (*agentpb.SetAsideResponse, error) {
+	k, ok := a.storage.(shard.Keeper)
+	if !ok {
+		return a.UnimplementedAgentServer.SetAside(ctx, req)
+	}
+	return &agentpb.SetAsideResponse{}, k.SetAside(ctx, shard.ID(req.Shard), req.Note)
+}
+
+// ListKept implements agentpb.AgentServer.
+func (a *server) ListKept(ctx context.Context, req *agentpb.ListKeptRequest) (*agentpb.ListKeptResponse, error) {
+	k, ok := a.storage.(shard.Keeper)
+	if !ok {
+		return a.UnimplementedAgentServer.ListKept(ctx, req)
+	}
+	all, err := k.ListKept(ctx)
+	return &agentpb.ListKeptResponse{Kept: agentwire.ConvertAll(all, agentwire.EncodeKept)}, err
+}
+
+// DeleteKept implements agentpb.AgentServer.
+func (a *server) DeleteKept(ctx context.Context, req *agentpb.DeleteKeptRequest) (*agentpb.DeleteKeptResponse, error) {
+	k, ok := a.storage.(shard.Keeper)
+	if !ok {
+		return a.UnimplementedAgentServer.DeleteKept(ctx, req)
+	}
+	return &agentpb.DeleteKeptResponse{}, k.DeleteKept(ctx, req.Name)
+}
+
+// Salvage implements agentpb.AgentServer.
+func (a *server) Salvage(ctx context.Context, req *agentpb.SalvageRequest) (*agentpb.SalvageResponse, error) {
+	s, ok := a.storage.(shard.Salvager)
+	if !ok {
+		return a.UnimplementedAgentServer.Salvage(ctx, req)
+	}
+	to, from := agentwire.DecodeSalvage(req)
+	return &agentpb.SalvageResponse{}, s.Salvage(ctx, to, from)
+}
+
 // decode decodes a copy and supplies its functions. Copy.Leads reads the lease file, and Copy.Notify reaches the node
 // through the Watch stream.
 func (a *server) decode(m *agentpb.Copy) shard.Copy {

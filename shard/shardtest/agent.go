@@ -90,7 +90,10 @@ func (r *remote) attach(socket string) (err error) {
 		Session:  session,
 		Group:    "shardtest",
 		Versions: []uint32{agentwire.Version},
-		Features: []string{agentwire.FeatureInSync, agentwire.FeatureSplit, agentwire.FeatureStamp},
+		Features: []string{
+			agentwire.FeatureInSync, agentwire.FeatureSplit, agentwire.FeatureStamp, agentwire.FeatureKeep,
+			agentwire.FeatureSalvage,
+		},
 	}, grpc.WaitForReady(true))
 	if err != nil {
 		return err
@@ -110,6 +113,37 @@ func (r *remote) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, e
 	}
 	resp, err := r.rpc.AdvanceStamps(inSession(ctx), &agentpb.AdvanceStampsRequest{})
 	return agentwire.DecodeStamps(resp), err
+}
+
+// SetAside implements shard.Keeper.
+func (r *remote) SetAside(ctx context.Context, id shard.ID, note []byte) error {
+	_, err := r.rpc.SetAside(inSession(ctx), &agentpb.SetAsideRequest{Shard: uint32(id), Note: note})
+	return err
+}
+
+// ListKept implements shard.Keeper. It returns errors.ErrUnsupported if the agent lacks the feature "keep".
+func (r *remote) ListKept(ctx context.Context) ([]shard.Kept, error) {
+	if !slices.Contains(r.attached.Features, agentwire.FeatureKeep) {
+		return nil, errors.ErrUnsupported
+	}
+	resp, err := r.rpc.ListKept(inSession(ctx), &agentpb.ListKeptRequest{})
+	return agentwire.ConvertAll(resp.GetKept(), agentwire.DecodeKept), err
+}
+
+// DeleteKept implements shard.Keeper.
+func (r *remote) DeleteKept(ctx context.Context, name string) error {
+	_, err := r.rpc.DeleteKept(inSession(ctx), &agentpb.DeleteKeptRequest{Name: name})
+	return err
+}
+
+// Salvage implements shard.Salvager, if canSalvage returns true.
+func (r *remote) Salvage(ctx context.Context, to shard.Part, from []shard.KeptSpan) error {
+	_, err := r.rpc.Salvage(inSession(ctx), agentwire.EncodeSalvage(to, from))
+	return err
+}
+
+func (r *remote) canSalvage() bool {
+	return slices.Contains(r.attached.Features, agentwire.FeatureSalvage)
 }
 
 func inSession(ctx context.Context) context.Context {

@@ -11,7 +11,8 @@
 // It covers groups in which Cairn elects the leader and a majority acknowledges writes. If the database declares the
 // capability [shard.InSync], it also covers groups with witnesses. If it implements [shard.Splitter], it covers splits
 // and merges, with values of up to 512 KiB. If it implements [shard.Stamper], it covers copies that return from a
-// backup. It cannot find a missing sync, or a race inside the database. Later versions may add checks.
+// backup. It also covers [shard.Keeper] and [shard.Salvager]. It cannot find a missing sync, or a race inside the
+// database. Later versions may add checks.
 //
 // [RunAgent] makes the same checks through the agent protocol, for a database in any language.
 package shardtest
@@ -61,6 +62,15 @@ func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) 
 			check.run(g)
 		})
 	}
+	for _, check := range keepChecks {
+		t.Run(check.name, func(t *testing.T) {
+			g := newGroup(t, open)
+			if !g.canKeep(g.a) {
+				t.Skip("the database does not implement shard.Keeper")
+			}
+			check.run(g)
+		})
+	}
 	runPartitioned := func(p shard.Partition, checks []check) {
 		for _, check := range checks {
 			t.Run(check.name, func(t *testing.T) {
@@ -74,5 +84,6 @@ func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) 
 		}
 	}
 	runPartitioned(shard.ByKey, splitChecks)
+	runPartitioned(shard.ByKey, salvageChecks)
 	runPartitioned(shard.ByHash, hashChecks)
 }

@@ -74,6 +74,7 @@ type operator struct {
 	rand      *base.Rand
 	vars      map[string]string
 	ledger    []string // keys that the spare shard has acknowledged
+	written   []string // likewise, but a restore or a recovery may replace these; see checkNothingDeleted
 	cancelled bool     // the operator has tried to cancel the operation of the current row
 }
 
@@ -169,7 +170,13 @@ func (o *operator) runRow(ctx context.Context, row row) error {
 	if kept := regexp.MustCompile(`"` + field + `":"?([\w-]+)`).FindStringSubmatch(out); kept != nil {
 		o.vars[variable] = kept[1]
 	}
-	return o.checkClaim(ctx, row)
+	if err := o.checkClaim(ctx, row); err != nil || row.view.line != "" {
+		return err
+	}
+	if err := o.checkNothingDeleted(ctx); err != nil { // a nemesis may have destroyed the last copy
+		return fmt.Errorf("%w: cairn %s: %v", errUnconfirmed, o.expand(row.line), err)
+	}
+	return nil
 }
 
 func (o *operator) commandWithCompanion(ctx context.Context, row row) (string, error) {

@@ -1,9 +1,13 @@
 package chore
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -33,7 +37,63 @@ func put(key string) func(*operator, context.Context) error {
 		ctx, cancel := o.cluster.WithTimeout(ctx, confirmTimeout)
 		defer cancel()
 		txn := &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(o.expand("$name/" + key))}}}
-		return cluster.OnlyError(o.cluster.Group.KV.Do(ctx, cluster.SpareShard, txn))
+		_, err := o.cluster.Group.KV.Do(ctx, cluster.SpareShard, txn)
+		if err == nil && !strings.HasPrefix(key, ledgerPrefix) {
+			o.written = append(o.written, key)
+		}
+		return err
+	}
+}
+
+// errDeleted is the violation of the law that checkNothingDeleted checks.
+var errDeleted = errors.New("the last copy of an acknowledged write was deleted")
+
+// checkNothingDeleted checks that each acknowledged write is in the shard, or in data that some node has set aside. It
+// waits for that, because a node that was down sets its data aside when it returns.
+func (o *operator) checkNothingDeleted(ctx context.Context) error {
+	deadline := time.Now().Add(o.cluster.ScaleTimeout(confirmTimeout))
+	for {
+		state, err := o.read(ctx, view{})
+		i := slices.IndexFunc(o.written, func(key string) bool {
+			return !slices.Contains(strings.Split(state, ","), key) && !o.isSetAside(key)
+		})
+		if err != nil || i < 0 {
+			return err
+		}
+		if time.Now().After(deadline) || !cluster.Sleep(ctx, time.Second) {
+			return fmt.Errorf("%w: %s", errDeleted, o.expand("$name/"+o.written[i]))
+		}
+	}
+}
+
+// isSetAside reports whether the sample database has a key in one of the files that it has set aside.
+func (o *operator) isSetAside(key string) bool {
+	quoted, _ := json.Marshal([]byte(o.expand("$name/" + key))) // never fails
+	for _, n := range o.cluster.Nodes {
+		files, _ := filepath.Glob(filepath.Join(n.DatabaseDir(), "set-aside-*")) // the pattern is valid
+		for _, file := range files {
+			if content, err := os.ReadFile(file); err == nil && bytes.Contains(content, quoted) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// rebuildCopy rebuilds a follower of a random shard. The workloads notice if that loses a write.
+func (o *operator) rebuildCopy(ctx context.Context) error {
+	c := o.cluster
+	ctx, cancel := c.WithTimeout(ctx, cluster.OperationTimeout)
+	defer cancel()
+	name := c.Group.ShardName(cluster.OneOf(o.rand, c.Group.Shards...))
+	for {
+		record, err := c.NodeRecord(ctx, cluster.OneOf(o.rand, c.Nodes...))
+		if err == nil { // the command refuses a leader, and a node without a copy
+			_, err = c.RunCLI(ctx, o.rand, "shard rebuild %s --node n%d --wait", name, record.NodeId)
+		}
+		if err == nil || !cluster.Sleep(ctx, cluster.PollInterval) {
+			return err
+		}
 	}
 }
 
@@ -100,15 +160,22 @@ func (o *operator) loseCopies(ctx context.Context) error {
 	}
 	err := errors.Join(holders[0].Stop(), put("b")(o, ctx))
 	err = errors.Join(err, c.LosePower(holders[1].Index), c.LosePower(holders[2].Index))
-	for _, n := range holders[1:cluster.OneOf(o.rand, 2, 3)] {
+	lost := holders[1:cluster.OneOf(o.rand, 2, 3)]
+	if len(lost) == 2 || c.Len() > cluster.Zones { // with more nodes, a new copy may have acknowledged the write
+		o.written = slices.DeleteFunc(o.written, func(key string) bool { return key == "b" })
+	}
+	for _, n := range lost {
 		err = errors.Join(err, os.RemoveAll(n.DatabaseDir()), n.Start())
 	}
 	return errors.Join(err, holders[0].Start())
 }
 
-// loseAndRecover calls loseCopies and cairn shard recover, which a crash may interrupt. The shard must continue with
-// the data of the surviving copy, and must keep that history after it has regained its copies.
+// loseAndRecover calls rebuildCopy, loseCopies and cairn shard recover, which a crash may interrupt. The shard must
+// continue with the data of the surviving copy, and must keep that history after it has regained its copies.
 func (o *operator) loseAndRecover(ctx context.Context) error {
+	if err := o.rebuildCopy(ctx); err != nil {
+		return err
+	}
 	if err := o.loseCopies(ctx); err != nil {
 		return err
 	}
@@ -152,5 +219,12 @@ func (o *operator) loseAndRecover(ctx context.Context) error {
 		return err
 	}
 	claim.want += ",c"
-	return errors.Join(c.WaitReplicated(ctx), c.AwaitHealth(ctx), o.checkClaim(ctx, claim))
+	if err := errors.Join(c.WaitReplicated(ctx), c.AwaitHealth(ctx), o.checkClaim(ctx, claim)); err != nil {
+		return err
+	}
+	err = o.checkNothingDeleted(ctx)
+	if errors.Is(err, errDeleted) {
+		return wrongf("cairn shard recover: %v", err)
+	}
+	return err
 }

@@ -16,6 +16,10 @@ import (
 // CutPatience is how long a node repeats a failing Cut at least. The alternative is to copy all data over the network.
 const CutPatience = 5 * time.Second
 
+// BlockPatience is how long an outdated copy may keep its node from following a shard before it is set aside. Most
+// copies can be dropped well before that, and leave nothing for an operator to delete.
+const BlockPatience = 20 * time.Second
+
 // ClaimFacts is what a node knows about an outdated copy.
 type ClaimFacts struct {
 	Node        base.NodeID
@@ -27,6 +31,8 @@ type ClaimFacts struct {
 	// Copies has the claimed copy and the other sources of Origin, by shard. It omits those that the storage lacks.
 	Copies       map[uint32]OutdatedCopy
 	CutFailedFor time.Duration // the time since the first failed Cut began, or 0
+	OutdatedFor  time.Duration // the time since the node noticed that the copy is outdated
+	CanSetAside  bool          // the storage is a shard.Salvager
 	// Elsewhere has the position of a whole copy on another node, by shard, as that node has just reported it.
 	Elsewhere map[uint32]leadership.Position
 }
@@ -52,6 +58,8 @@ const (
 	CutCopy
 	// DropCopy deletes the copy, and whatever a failed Cut has left of its results.
 	DropCopy
+	// SetCopyAside is like DropCopy, but the storage keeps the data, because some of it may have no other copy.
+	SetCopyAside
 	// ReleaseCopy ends the claim of a copy that the storage does not have. The results of its cut remain.
 	ReleaseCopy
 )
@@ -85,15 +93,21 @@ func (f *ClaimFacts) Origin() *metapb.ShardCut {
 
 // acceptsLoss reports whether a result of the claim's shard would let this node lead with whatever data it has.
 func (f *ClaimFacts) acceptsLoss(d *metapb.RangeDescriptor) bool {
-	return f.isOwnHalf(d) && desc.IsVotingCopy(d, desc.ReplicaOn(d, f.Node).ReplicaId) &&
-		(d.Shard.AcceptLoss || justRecovered(d))
+	return f.isOwnHalf(d) && desc.IsVotingCopy(d, desc.ReplicaOn(d, f.Node).ReplicaId) && IsRecovering(d)
 }
+
+// IsRecovering reports whether an operator has accepted that the next leader of a shard may lack acknowledged writes.
+func IsRecovering(d *metapb.RangeDescriptor) bool { return d.Shard.AcceptLoss || justRecovered(d) }
 
 // isOwnHalf reports whether d is the latest state of a half of the claim's shard, and expects data on this node.
 func (f *ClaimFacts) isOwnHalf(d *metapb.RangeDescriptor) bool {
+	return f.isResult(d) && len(d.Shard.Origin.From) == 1 && f.isBlocked(d)
+}
+
+// isBlocked reports whether d is the latest state of a successor of the claim's shard, and expects data on this node.
+func (f *ClaimFacts) isBlocked(d *metapb.RangeDescriptor) bool {
 	own := desc.ReplicaOn(d, f.Node)
-	return f.isResult(d) && len(d.Shard.Origin.From) == 1 && d.Generation == f.newest(d.Start).Generation &&
-		own != nil && own.Kind != desc.Witness
+	return f.isSuccessor(d) && d.Generation == f.newest(d.Start).Generation && own != nil && own.Kind != desc.Witness
 }
 
 // justRecovered reports whether a shard has had no leader since its range was recovered without a quorum.
@@ -118,6 +132,8 @@ func DecideClaim(f *ClaimFacts) ClaimStep {
 		return ClaimStep{DropCopy, "its group was dropped"}
 	case !exists && (cutBegan || replaced):
 		return ClaimStep{Action: ReleaseCopy}
+	case need != "" && exists && f.CanSetAside && f.mustMakeRoom(origin, fits):
+		return ClaimStep{SetCopyAside, "it cannot be cut, it is in the way of later shards, and " + need}
 	case fits && (need != "" || f.CutFailedFor < CutPatience):
 		return f.cut(origin)
 	case need != "" && origin != nil && !cutBegan:
@@ -130,6 +146,27 @@ func DecideClaim(f *ClaimFacts) ClaimStep {
 		return ClaimStep{DropCopy, "the shard has split or merged without this copy"}
 	}
 	return ClaimStep{DropCopy, "the shard has moved"}
+}
+
+// mustMakeRoom reports whether a copy that may still be needed should be set aside. Its node has acknowledged nothing
+// in the shards that the copy blocks, so it may then join them with empty copies. fits tells whether the copy has all
+// that origin needs.
+func (f *ClaimFacts) mustMakeRoom(origin *metapb.ShardCut, fits bool) bool {
+	if fits {
+		// Cut has failed. A later call may succeed, and only that can help a result that no other node holds.
+		return f.CutFailedFor >= BlockPatience &&
+			!slices.ContainsFunc(origin.To, func(p *metapb.ShardPart) bool { return !f.isHeldElsewhere(p.Id) })
+	}
+	return slices.ContainsFunc(f.Descriptors, func(d *metapb.RangeDescriptor) bool {
+		// A recovery waits for this node, which will salvage the keys of that shard.
+		return f.isBlocked(d) && (IsRecovering(d) || f.OutdatedFor >= BlockPatience && f.isHeldElsewhere(d.Shard.Id))
+	})
+}
+
+// isHeldElsewhere reports whether another node has a whole copy of a shard that is not behind the outdated copy.
+func (f *ClaimFacts) isHeldElsewhere(shard uint32) bool {
+	other, ok := f.Elsewhere[shard]
+	return ok && other.Compare(f.Copies[f.Claim.Shard].Position) >= 0
 }
 
 // DecideUnclaimed returns DropCopy or KeepCopy for a copy without a claim that is in the way of another shard.
@@ -180,9 +217,9 @@ func (f *ClaimFacts) need(counted bool) string {
 		}
 	}
 	// A descriptor only shows that other copies existed once. Their nodes may have been lost since.
-	own, exists := f.Copies[f.Claim.Shard]
+	_, exists := f.Copies[f.Claim.Shard]
 	for _, d := range cover {
-		if other, ok := f.Elsewhere[d.Shard.Id]; exists && (!ok || other.Compare(own.Position) < 0) {
+		if exists && !f.isHeldElsewhere(d.Shard.Id) {
 			return fmt.Sprintf("no other node has confirmed that it holds shard %d", d.Shard.Id)
 		}
 	}

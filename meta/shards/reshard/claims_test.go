@@ -2,6 +2,7 @@ package reshard
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -37,6 +38,7 @@ var history = []struct {
 //	overlap id=                             another claim
 //	cut-fails seconds=
 //	group-dropped
+//	keeps seconds=                          the storage can set copies aside, and this one is outdated for that long
 func TestDecisions(t *testing.T) {
 	datadriven.Walk(t, "testdata/claims", func(t *testing.T, path string) {
 		var f ClaimFacts
@@ -48,6 +50,7 @@ func TestDecisions(t *testing.T) {
 			}
 			action := []string{
 				WaitForClaim: "wait", KeepCopy: "keep", CutCopy: "cut", DropCopy: "drop", ReleaseCopy: "release",
+				SetCopyAside: "set aside",
 			}[step.Action]
 			return strings.TrimSuffix(fmt.Sprintf("%s: %s", action, step.Reason), ": ")
 		})
@@ -84,6 +87,8 @@ func change(t *testing.T, f *ClaimFacts, c *datadriven.TestData) {
 		f.Overlapping = append(f.Overlapping, claim)
 	case "cut-fails":
 		f.CutFailedFor = time.Duration(number("seconds", 0)) * time.Second
+	case "keeps":
+		f.CanSetAside, f.OutdatedFor = true, time.Duration(number("seconds", 0))*time.Second
 	case "group-dropped":
 		f.GroupDropped = true
 	default:
@@ -102,6 +107,11 @@ func descriptorOf(claim *metapb.ShardCopy, age uint64, c *datadriven.TestData) *
 	for _, id := range h.from {
 		source := &metapb.ShardPart{Id: id, Position: &metapb.ShardPosition{Offset: 100}}
 		d.Shard.Origin.From, d.Shard.Unsettled = append(d.Shard.Origin.From, source), age < 2
+	}
+	for id, other := range history {
+		if len(h.from) > 0 && slices.Equal(other.from, h.from) {
+			d.Shard.Origin.To = append(d.Shard.Origin.To, &metapb.ShardPart{Id: uint32(id)})
+		}
 	}
 	switch {
 	case c.HasArg("moved"):

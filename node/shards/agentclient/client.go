@@ -163,7 +163,8 @@ func (a *Client) attach(ctx context.Context) (*session, error) {
 		Features: []string{
 			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure, agentwire.FeatureBackup,
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
-			agentwire.FeatureReplace, agentwire.FeatureSplit, agentwire.FeatureStamp,
+			agentwire.FeatureReplace, agentwire.FeatureSplit, agentwire.FeatureStamp, agentwire.FeatureKeep,
+			agentwire.FeatureSalvage,
 		},
 	})
 	switch {

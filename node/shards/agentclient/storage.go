@@ -172,6 +172,30 @@ func (a *Client) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, e
 	return agentwire.DecodeStamps(resp), err
 }
 
+// SetAside implements shard.Keeper.
+func (a *Client) SetAside(ctx context.Context, id shard.ID, note []byte) error {
+	_, err := a.client.SetAside(ctx, &agentpb.SetAsideRequest{Shard: uint32(id), Note: note})
+	return err
+}
+
+// ListKept implements shard.Keeper.
+func (a *Client) ListKept(ctx context.Context) ([]shard.Kept, error) {
+	resp, err := a.client.ListKept(ctx, &agentpb.ListKeptRequest{})
+	return agentwire.ConvertAll(resp.GetKept(), agentwire.DecodeKept), err
+}
+
+// DeleteKept implements shard.Keeper.
+func (a *Client) DeleteKept(ctx context.Context, name string) error {
+	_, err := a.client.DeleteKept(ctx, &agentpb.DeleteKeptRequest{Name: name})
+	return err
+}
+
+// Salvage implements shard.Salvager.
+func (a *Client) Salvage(ctx context.Context, to shard.Part, from []shard.KeptSpan) error {
+	_, err := a.client.Salvage(ctx, agentwire.EncodeSalvage(to, from))
+	return err
+}
+
 // Supports implements shard.Capable. It answers for the attached agent, and returns false if there is none.
 func (a *Client) Supports(c shard.Capability) bool {
 	s := a.session.Load()

@@ -3,12 +3,10 @@ package local
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
-	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -24,9 +22,6 @@ const (
 )
 
 var authenticationFileLine = regexp.MustCompile(`(?m)^\s*(hba|ident)_file\s*=\s*'.*/pg_(hba|ident)\.conf'.*\n`)
-
-// KeptSuffix returns the suffix for data that only an operator may delete.
-func KeptSuffix() string { return fmt.Sprint(".cairn-kept-", time.Now().Unix()) }
 
 // Initdb creates the shard's first copy.
 func (in *Instance) Initdb(ctx context.Context) error {
@@ -57,7 +52,7 @@ func (in *Instance) Install(next server.Server, p Phase) error {
 	dir := in.Server.RealPath()
 	suffix := OldSuffix
 	if previous := in.Server.SystemID(); previous != 0 && (previous != id || in.State.Load().Superseded) {
-		suffix = KeptSuffix()
+		suffix = in.Dirs.KeptSuffix()
 		in.Observed.Update(func(o *Observation) {
 			o.SetAsideDir = dir + suffix
 			o.SetAside = "a database that the leader does not have is in " + dir + suffix

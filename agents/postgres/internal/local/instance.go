@@ -163,12 +163,13 @@ func (in *Instance) CheckData(ctx context.Context) error {
 		}
 		return in.State.Update(found.record)
 	case otherCluster:
-		return supervisor.Refuse("%s belongs to another cluster (system identifier %d, not %d): move it away",
+		return supervisor.Refuse(
+			"%s belongs to another cluster (system identifier %d, not %d): move it away, or run cairn shard rebuild",
 			in.Server.Data, dir.systemID, st.SystemID)
 	case promotedByHand:
 		// Its timeline may collide with one that Cairn assigns, so the server must neither lead nor follow.
 		refused := supervisor.Refuse("%s was promoted by hand, and was stopped: "+
-			"save what you need, then delete the directory to have it copied again", in.Server.Data)
+			"run cairn shard rebuild, which keeps this data", in.Server.Data)
 		return errors.Join(refused, in.Server.Stop(ctx))
 	}
 	return nil

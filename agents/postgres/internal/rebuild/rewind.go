@@ -86,7 +86,7 @@ func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
 	if !r.copy.Async && r.local.State.Load().Upstream == "" {
 		return nil
 	}
-	dir := filepath.Join(r.local.Dir, "set-aside", fmt.Sprintf("%d-%X", at.Epoch, at.Offset))
+	dir := r.local.KeptWALDir(at)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}

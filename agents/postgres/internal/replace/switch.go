@@ -7,7 +7,6 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
@@ -23,12 +22,6 @@ import (
 //  1. Stop the server. The copy becomes partial, so that nothing starts it again, and local.State.KeepAs is set.
 //  2. Rename the present data to data.cairn-kept-TIME. The copy becomes absent.
 //  3. Rename the staged data, if it is complete. The copy becomes whole, and has the new lineage.
-
-// keptParameters let an operator start data that was set aside, without any effect on the shard or on its archive.
-var keptParameters = map[string]string{
-	"archive_mode": "off", "restore_command": "", "primary_conninfo": "", "synchronous_standby_names": "",
-	"cairn.lease_file": "", "recovery_min_apply_delay": "0", "max_logical_replication_workers": "0",
-}
 
 // SwitchLineage sets the copy's data aside, and installs the staged data if that belongs to l. It runs within a call.
 // If the copy has that lineage already, nothing changes, and its task keeps running.
@@ -113,7 +106,7 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 		if linked {
 			s.KeepAs = local.OldSuffix
 		} else if s.Phase != local.Partial || s.KeepAs == "" {
-			s.KeepAs = local.KeptSuffix()
+			s.KeepAs = r.local.Dirs.KeptSuffix()
 		}
 		s.Phase = local.Partial
 		s.Epoch = e
@@ -121,15 +114,8 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 	if err != nil {
 		return err
 	}
-	if dir, suffix := r.local.Server.RealPath(), r.local.State.Load().KeepAs; !supervisor.IsEmpty(dir) {
-		// The data may be damaged.
-		if err := conf.AutoConfOf(r.local.Server).AppendParameters(keptParameters); err != nil {
-			r.local.Log.Warn("cannot change the settings of the former data", "error", err)
-		}
-		if err := r.local.Dirs.VacateTablespaces(suffix); err != nil {
-			return err
-		}
-		if err := errors.Join(os.Rename(dir, dir+suffix), platform.SyncDir(filepath.Dir(dir))); err != nil {
+	if !supervisor.IsEmpty(r.local.Server.RealPath()) {
+		if err := r.local.MoveAside(r.local.State.Load().KeepAs); err != nil {
 			return err
 		}
 	} else if err := r.local.Dirs.RemoveOwned(local.IsVersionDir); err != nil {
@@ -143,7 +129,7 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 func (r *Replacer) installStaged(staged server.Server) error {
 	err := r.local.State.Update(func(s *local.State) {
 		s.Phase = local.Absent
-		s.KeepAs = cmp.Or(s.KeepAs, local.KeptSuffix())
+		s.KeepAs = cmp.Or(s.KeepAs, r.local.Dirs.KeptSuffix())
 	})
 	if err != nil {
 		return err

@@ -1,0 +1,109 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/recovery"
+)
+
+// shardRecoveryView is the output of cairn shard recover. Scripts rely on its JSON: fields may only be added.
+type shardRecoveryView struct {
+	Shard      string         `json:"shard"`
+	Paused     bool           `json:"paused"`
+	AcceptLoss bool           `json:"accept_loss"`
+	Node       uint64         `json:"node"` // with the best copy; 0: no node has reported one
+	Candidates []survivorView `json:"candidates"`
+	Loss       string         `json:"loss"`
+}
+
+func newShardRecover(e cli.Env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "recover SHARD",
+		Short: "Let a shard continue after most of its copies have lost their data",
+		Long: `Let a shard continue after most of its copies have lost their data. The most advanced complete copy
+that answers becomes the leader, even if it is an observer or a learner. It may lack acknowledged writes, so first
+start every node and database that still has the data. --dry-run shows what each copy holds now, and what may be lost.
+
+The other copies set their data aside, also if they return later, and copy the new leader. They need disk space for
+both. cairn shard kept ls shows what was kept.
+
+In a group with witnesses, use this command when all copies that were in sync are lost.
+
+If the Cairn nodes of most copies are lost too, use cairn recover.`,
+		Example: `  cairn shard recover orders/112 --dry-run
+  cairn shard recover orders/112 --accept-data-loss`,
+		Args: cobra.ExactArgs(1),
+	}
+	cli.CompleteArgs(c, e, listShards)
+	accepted := c.Flags().Bool("accept-data-loss", false, "confirm that acknowledged writes may be lost")
+	dry := dryRunFlag(c)
+	c.PreRunE = func(*cobra.Command, []string) error {
+		if !*accepted && !*dry {
+			return cli.UsageErrorf("this may lose acknowledged writes: " +
+				"see which with --dry-run, and confirm with --accept-data-loss")
+		}
+		return nil
+	}
+	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		group, n, err := findShard(ctx, cl, args[0])
+		if err != nil {
+			return err
+		}
+		listed, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1})
+		if err != nil {
+			return err
+		}
+		st, name := listed.Shards[0], cli.ShardName(group, n)
+		switch {
+		case st.Descriptor_ == nil:
+			return fmt.Errorf("no node reports a copy of %s: see cairn shard show %[1]s", name)
+		case *dry && slices.ContainsFunc(st.Copies, (*clusterpb.CopyStatus).GetServes):
+			return fmt.Errorf("%s has a leader, so it needs no recovery", name)
+		case *dry:
+			return out.shardRecovery(st, "")
+		}
+		resp, err := cl.ChangeShard(ctx, &clusterpb.ChangeShardRequest{Group: group, Shard: n, AcceptLoss: new(true)})
+		if err != nil {
+			return err
+		}
+		st.Descriptor_.Shard = resp.Descriptor_.GetShard()
+		return out.shardRecovery(st, name+" is allowed to continue with its remaining copies")
+	}
+	runWithClient(c, e, cli.ChangeTimeout, action)
+	return c
+}
+
+// shardRecovery prints the copies of a shard as cairn recover plan does, and then the result, if there is one.
+func (p printer) shardRecovery(st *clusterpb.ShardStatus, result string) error {
+	d, step := st.Descriptor_, recovery.Forecast(st)
+	v := shardRecoveryView{
+		Shard:      desc.ShardName(d),
+		Paused:     d.Shard.GetPaused(),
+		AcceptLoss: d.Shard.GetAcceptLoss(),
+		Node:       step.NodeId,
+		Candidates: toSurvivorViews(step),
+		Loss:       describeLoss(step),
+	}
+	if !step.Source.GetCopy().GetWhole() && d.Shard.GetOrigin() != nil {
+		v.Node, v.Loss = 0, "unknown: no copy is complete, but a node may have data of an earlier shard"
+	}
+	rows := [][]string{candidateTitles}
+	rows = append(rows, p.candidateRows(v.Shard, &stepView{Node: v.Node, Candidates: v.Candidates, Loss: v.Loss})...)
+	if err := p.Rows(v, rows); err != nil || p.JSON {
+		return err
+	}
+	if v.Node == 0 {
+		fmt.Fprintf(p.Writer, "\nloss: %s\n", v.Loss)
+	}
+	if result != "" {
+		fmt.Fprintf(p.Writer, "\n%s\n", result)
+	}
+	return nil
+}

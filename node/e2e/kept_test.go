@@ -1,0 +1,122 @@
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"testing"
+	"time"
+)
+
+func TestRebuildSetsCopyAsideUntilItIsDeleted(t *testing.T) {
+	c := startLedByFirst(t, 4)
+	c.wantOutput("db1 leads orders/0.*transfer.*\nexit 1", "shard rebuild orders/0 --node db1")
+	c.wantOutput("has no data on db4.*\nexit 1", "shard rebuild orders/0 --node db4")
+	c.awaitOutput("would be rebuilt\n+exit 0", "shard rebuild orders/0 --node db3 --dry-run")
+	c.wantOutput("LOCATION\n+exit 0", "shard kept ls")
+	c.whileWriting(func() { c.wantOutput("has been rebuilt\n+exit 0", "shard rebuild orders/0 --node db3 --wait") })
+	c.wantOutput("db3 .*an operator has asked", "events --kind copy-set-aside")
+
+	name := regexp.MustCompile(`orders/set-aside-\S+`).FindString(c.cairn("shard", "kept", "ls", "orders"))
+	c.wantOutput("db2 keeps no orders/set-aside.*\nexit 1", "shard kept rm "+name+" --node db2")
+	c.wantOutput("would delete .* on db3", "shard kept rm "+name+" --node db3 --dry-run")
+	c.wantOutput("deleted .* on db3", "shard kept rm "+name+" --node db3")
+	c.wantOutput("LOCATION\n+exit 0", "shard kept ls")
+	c.wantThirdServes(0)
+
+	c.wantOutput("incomplete: db1: the node does not answer\n+exit 1", "shard kept ls")
+	c.must("shard transfer orders/0 --to db2")
+	c.awaitOutput("writes to orders/0 would wait", "shard rebuild orders/0 --node db3 --dry-run")
+}
+
+// missTwoSplits splits orders/0 into the shards 1, 3 and 4 while db3 is down. It returns the keys that db3 has.
+func missTwoSplits(t *testing.T, c *resharded) (held []string) {
+	c.awaitOutput(`(?s)(caught up.*){2}`, "shard show orders/0")
+	held = slices.Clone(c.acked)
+	c.killNode(2)
+	_, err := c.storages[2].Fence(t.Context(), 0, 1000)
+	mustDo(t, err)
+	c.wantAllKeys()
+	c.must("shard split orders/0 --key h --wait")
+	c.must("shard split orders/2 --key t --wait")
+	return held
+}
+
+// wantKeys checks that a scan returns at least the given keys.
+func (c *resharded) wantKeys(want []string) {
+	c.t.Helper()
+	ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Minute)
+	defer cancel()
+	got := map[string]bool{}
+	for item, err := range c.kv.Scan(ctx, "", "") {
+		if err != nil {
+			c.t.Fatalf("%v\n%s%s", err, c.cairn("shard", "ls", "orders"), c.cairn("events", "--group", "orders"))
+		}
+		got[string(item.Key)] = true
+	}
+	for _, key := range want {
+		if !got[key] {
+			c.t.Fatalf("the key %s is lost\n%s", key, c.cairn("events", "--group", "orders"))
+		}
+	}
+}
+
+// orders/4 has lost its data on db1 and db2. That must not keep db3 from the other shards, nor cost its old keys.
+func TestOutdatedCopyIsSetAsideAndSalvaged(t *testing.T) {
+	c := startLedByFirst(t, 3)
+	held := missTwoSplits(t, c)
+	for i, s := range c.storages[:2] {
+		c.procs[i].kill()
+		mustDo(t, s.Drop(t.Context(), 4))
+	}
+	for _, p := range c.procs {
+		p.start()
+	}
+	c.awaitOutput(`db3 +orders/set-aside-0-`, "shard kept ls")
+	c.awaitCopies(2, 1, 3)
+	c.awaitOutput("exit 0", "shard recover orders/4 --accept-data-loss")
+	c.wantKeys(held)
+	c.wantOutput("db3 .*from old data of orders/0", "events --kind possible-loss")
+	for node := range c.storages {
+		c.awaitCopies(node, 1, 3, 4)
+	}
+}
+
+// All nodes with current copies are lost. The index has survived on db3, db4 and db5, and lists the three shards.
+func TestRecoveryUsesCopyThatMissedSeveralSplits(t *testing.T) {
+	c := startLedByFirst(t, 5)
+	for r := 1; r <= 4; r++ {
+		c.awaitOutput("exit 0", fmt.Sprintf("range move --wait --range r%d --to db3,db4,db5", r))
+	}
+	held := missTwoSplits(t, c)
+	c.awaitOutput("orders/4", "range ls --keyspace orders")
+	c.procs[0].kill()
+	c.procs[1].kill()
+	c.procs[2].start()
+	<-time.After(time.Minute) // the copy must not be dropped meanwhile
+	c.recoverWithout("db1,db2", `orders/1 .*db3 (.*orders/[34] .*db3 .*copy of orders/0 lacks){2}`)
+	c.wantKeys(held)
+}
+
+// The survivor has only the last shard, and the index is lost.
+func TestRecoveryCreatesShardThatNoSurvivorKnows(t *testing.T) {
+	c := startLedByFirst(t, 4)
+	c.must("shard split orders/0 --key h --wait")
+	c.must("shard split orders/2 --key t --wait")
+	c.awaitOutput("exit 0", "shard move orders/4 --to db2,db3,db4 --wait")
+	for r, nodes := range []string{"db2,db3,db4", "db1,db2,db3", "db2,db3,db4", "db2,db3,db4"} {
+		c.awaitOutput("exit 0", fmt.Sprintf("range move --wait --range r%d --to %s", r+1, nodes))
+	}
+	for _, p := range c.procs[:3] {
+		p.kill()
+	}
+	c.recoverWithout("db1,db2,db3", `orders/1\d{9} .*ALL DATA LOST`)
+	c.awaitOutput(`(?s)orders/1\d{9} [^\n]*led.*exit 0`, "shard ls orders")
+	invented := regexp.MustCompile(`orders/1\d{9}`).FindString(c.cairn("shard", "ls", "orders"))
+	c.awaitOutput("exit 0", "shard split "+invented+" --key c --wait")
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	mustDo(t, c.kv.Put(ctx, "a", nil))
+	c.wantKeys(append(slices.DeleteFunc(c.acked, func(key string) bool { return key < "t" }), "a"))
+}
