@@ -96,7 +96,7 @@ func MergeShards(left, right *metapb.RangeDescriptor, stop *kvpb.ShardStop) (*me
 		return nil, err
 	}
 	other := right.GetShardLeader()
-	if !other.GetClosed() || stop.NewShards[0] <= ShardNumber(right) {
+	if !other.GetClosed() || !maySucceed(stop.NewShards[0], right) {
 		return nil, fmt.Errorf("%s has not stopped, or is newer than shard %d", ShardName(right), stop.NewShards[0])
 	}
 	source := stopped(left, stop)
@@ -137,7 +137,15 @@ func CheckSameAcks(left, right *metapb.RangeDescriptor) error {
 	return nil
 }
 
-// checkStop returns an error unless stop can end the shard. IDs come from a counter, so new ones are always higher.
+// FirstInventedShard is the lowest ID that a recovery invents for a shard. The counter of a group never gets that far.
+const FirstInventedShard = 1_000_000_000
+
+// maySucceed reports whether an ID from the counter is newer than the shard d.
+func maySucceed(id uint32, d *metapb.RangeDescriptor) bool {
+	return id > ShardNumber(d) || ShardNumber(d) >= FirstInventedShard
+}
+
+// checkStop returns an error unless stop can end the shard.
 func checkStop(d *metapb.RangeDescriptor, stop *kvpb.ShardStop, newShards int) error {
 	if err := CheckReshard(d); err != nil {
 		return err
@@ -146,7 +154,7 @@ func checkStop(d *metapb.RangeDescriptor, stop *kvpb.ShardStop, newShards int) e
 	case stop.GetPosition() == nil || stop.Epoch != d.ShardLeader.Epoch:
 		return fmt.Errorf("the leader of epoch %d has not stopped", d.ShardLeader.Epoch)
 	case newShards == 0:
-	case len(ids) != newShards || ids[0] <= d.Shard.Id || newShards == 2 && ids[1] <= ids[0]:
+	case len(ids) != newShards || !maySucceed(ids[0], d) || newShards == 2 && ids[1] <= ids[0]:
 		return fmt.Errorf("invalid IDs %v for the successors of shard %d", ids, d.Shard.Id)
 	}
 	return nil

@@ -85,7 +85,8 @@ func (p *planner) bestAncestor(d *metapb.RangeDescriptor, node base.NodeID) (bes
 	for _, s := range p.surveys {
 		for _, c := range s.Copies {
 			span := &metapb.RangeDescriptor{KeyspaceId: c.KeyspaceId, Start: c.Start, End: c.End}
-			hasKeys := c.Shard != d.Shard.Id && c.ReplicaId != 0 && desc.Overlap(span, d)
+			isEarlier := c.Shard != d.Shard.Id && c.Generation <= d.Generation
+			hasKeys := isEarlier && c.ReplicaId != 0 && desc.Overlap(span, d)
 			isAllowed := node == 0 || node == base.NodeID(s.NodeId)
 			if hasKeys && isAllowed && (best == nil || c.Generation > best.Generation) {
 				best = &ancestor{c, base.NodeID(s.NodeId)}
@@ -95,8 +96,8 @@ func (p *planner) bestAncestor(d *metapb.RangeDescriptor, node base.NodeID) (bes
 	return best
 }
 
-// preferAncestor gives up the surviving replicas of a shard if none has a whole copy, but a node without a replica has
-// an ancestor. The shard then counts as lost, and continues on that node.
+// preferAncestor continues a shard on the node with the best ancestor, if no surviving copy is whole. If that node has
+// no suitable replica, the shard counts as lost.
 func (p *planner) preferAncestor(c *candidate) {
 	if !desc.Partitioned(c.newest) || c.best.GetCopy() == nil || c.best.Copy.Whole {
 		return
@@ -107,7 +108,7 @@ func (p *planner) preferAncestor(c *candidate) {
 	}
 	c.best = nil
 	for _, s := range c.copies {
-		if base.NodeID(s.NodeId) == a.node {
+		if base.NodeID(s.NodeId) == a.node && canProvide(s.replica.Descriptor_, c.newest) {
 			c.best, c.node = s.replica, a.node
 		}
 	}

@@ -16,7 +16,7 @@ import (
 // a signed integer of 32 bits.
 const (
 	firstInventedRange = 1_000_000_000_000
-	firstInventedShard = 1_000_000_000
+	firstInventedShard = desc.FirstInventedShard
 )
 
 // inventedTemplate returns what all ranges have in common that a plan invents for a keyspace. It returns nil if a gap

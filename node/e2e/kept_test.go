@@ -30,8 +30,8 @@ func TestRebuildSetsCopyAsideUntilItIsDeleted(t *testing.T) {
 	c.awaitOutput("writes to orders/0 would wait", "shard rebuild orders/0 --node db3 --dry-run")
 }
 
-// missTwoSplits splits orders/0 into the shards 1, 3 and 4 while db3 is down. It returns the keys that db3 has.
-func missTwoSplits(t *testing.T, c *resharded) (held []string) {
+// missSplits splits orders/0 into the shards 1, 3 and 4 while db3 is down. It returns the keys that db3 has.
+func missSplits(t *testing.T, c *resharded) (held []string) {
 	c.awaitOutput(`(?s)(caught up.*){2}`, "shard show orders/0")
 	held = slices.Clone(c.acked)
 	c.killNode(2)
@@ -65,7 +65,7 @@ func (c *resharded) wantKeys(want []string) {
 // orders/4 has lost its data on db1 and db2. That must not keep db3 from the other shards, nor cost its old keys.
 func TestOutdatedCopyIsSetAsideAndSalvaged(t *testing.T) {
 	c := startLedByFirst(t, 3)
-	held := missTwoSplits(t, c)
+	held := missSplits(t, c)
 	for i, s := range c.storages[:2] {
 		c.procs[i].kill()
 		mustDo(t, s.Drop(t.Context(), 4))
@@ -83,19 +83,20 @@ func TestOutdatedCopyIsSetAsideAndSalvaged(t *testing.T) {
 	}
 }
 
-// All nodes with current copies are lost. The index has survived on db3, db4 and db5, and lists the three shards.
+// All nodes with current copies are lost. The index has survived on db3, db4 and db5, and lists the shards.
 func TestRecoveryUsesCopyThatMissedSeveralSplits(t *testing.T) {
 	c := startLedByFirst(t, 5)
 	for r := 1; r <= 4; r++ {
 		c.awaitOutput("exit 0", fmt.Sprintf("range move --wait --range r%d --to db3,db4,db5", r))
 	}
-	held := missTwoSplits(t, c)
-	c.awaitOutput("orders/4", "range ls --keyspace orders")
+	held := missSplits(t, c)
+	c.must("shard split orders/1 --key d --wait") // no shard is a half of orders/0 now
+	c.awaitOutput("orders/6", "range ls --keyspace orders")
 	c.procs[0].kill()
 	c.procs[1].kill()
 	c.procs[2].start()
 	<-time.After(time.Minute) // the copy must not be dropped meanwhile
-	c.recoverWithout("db1,db2", `orders/1 .*db3 (.*orders/[34] .*db3 .*copy of orders/0 lacks){2}`)
+	c.recoverWithout("db1,db2", `(orders/[3-6] .*db3 .*copy of orders/0 lacks.*){4}`)
 	c.wantKeys(held)
 }
 
