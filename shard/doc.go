@@ -112,6 +112,7 @@
 //
 //   - A [Capable] storage can run groups with witnesses, or follow a foreign primary.
 //   - A [Stamper] lets Cairn notice that a copy was replaced by an older backup, or that its disk hangs.
+//   - A [Keeper] lets Cairn set a copy aside instead of deleting it, and a [Salvager] lets a recovery use such data.
 //   - A [Splitter] lets shards split and merge.
 //   - A [Configurable] storage receives its settings from Cairn's rollouts.
 //   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and pause copying while it slows clients.

@@ -133,6 +133,24 @@ func TestHungDiskOfIdlePrimaryWithWitnessCausesFailover(t *testing.T) {
 	c.awaitPair()
 }
 
+// The disk of the standby works only for moments, which are too frequent for the standby to count as stalled.
+func TestStandbyWithSlowDiskLeavesSet(t *testing.T) {
+	d := newHangingDisk(t, "pg/0")
+	c := startWithWitness(t, d.attach)
+	c.awaitPair()
+	c.awaitOutput("shard transfer pg/0 --to db2")
+	primary, _ := c.awaitPair()
+	resume, err := d.device.Slow(150 * time.Millisecond)
+	c.must(err)
+	c.Cleanup(func() { c.must(resume()) })
+	c.await("the standby to leave", func() error {
+		primary.exec("insert into t values ('a')")
+		return contains(c.cairn("events", "--kind", "in-sync-changed"), "its disk is slow")
+	})
+	c.must(resume())
+	c.awaitPair()
+}
+
 func TestHungDiskIsOutwaitedUnlessTransferIsForced(t *testing.T) {
 	d := newHangingDisk(t, "pg/0")
 	c := startCluster(t, d.attach)

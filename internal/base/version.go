@@ -23,6 +23,7 @@ var VersionOldest = Version{0, 3}
 var (
 	// VersionForks lets cairn shard recover count as a recovery of the shard. An older replica would keep the previous
 	// count, and diverge.
+	// It would also refuse to split or merge a shard whose ID cairn recover has invented.
 	VersionForks = Version{0, 4}
 	// VersionLeaseCheckpoints lets a leader replicate the remaining time of client leases. An older replica would stop
 	// at the unknown command.
@@ -40,6 +41,9 @@ var (
 	// is promoted, and the copies of a foreign primary move: an older replica would ignore the fields that make these
 	// steps safe.
 	VersionRepairs = Version{0, 4}
+	// VersionSlowDisks lets a follower report a slow disk. An older leader would remove the copy from the in-sync set,
+	// even if its own disk were as slow.
+	VersionSlowDisks = Version{0, 4}
 	// VersionGroupIDs gives a new shard group an ID that no other cluster uses. An older node would tell its storage
 	// another ID, so that the copies would ignore each other.
 	VersionGroupIDs = Version{0, 4}

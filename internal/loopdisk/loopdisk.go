@@ -12,6 +12,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"sync"
+	"time"
 
 	"github.com/cairndb/cairn/internal/platform"
 )
@@ -47,6 +48,18 @@ func (d Disk) Mount(bytes int64) error {
 func (d Disk) Hang() (resume func() error, err error) {
 	// Without the first command, a missing mount would freeze the machine's own file system.
 	const script = `mountpoint -q "$0"; fsfreeze --freeze "$0"; echo || :; read -r _ || :; fsfreeze --unfreeze "$0"`
+	return d.freeze(script)
+}
+
+// Slow is like Hang, but lets the waiting writes pass once in each period.
+func (d Disk) Slow(period time.Duration) (resume func() error, err error) {
+	return d.freeze(fmt.Sprintf(`mountpoint -q "$0"; fsfreeze --freeze "$0"; echo || :
+		until timeout %f cat; do fsfreeze --unfreeze "$0"; fsfreeze --freeze "$0"; done
+		fsfreeze --unfreeze "$0"`, period.Seconds()))
+}
+
+// freeze runs a script that prints a line when it has frozen the device, and ends when its input does.
+func (d Disk) freeze(script string) (resume func() error, err error) {
 	cmd := exec.Command("sh", "-ec", "trap '' PIPE; "+script, d.outer())
 	cmd.SysProcAttr = platform.OwnSession()
 	input, inputErr := cmd.StdinPipe()

@@ -1778,12 +1778,13 @@ func (x *PrepareCutResponse) GetRefusal() string {
 }
 
 type LeaveSetRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	ReplicaId     uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
-	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	RangeId        uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	ReplicaId      uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	Reason         string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	SlowSyncMicros int64                  `protobuf:"varint,4,opt,name=slow_sync_micros,json=slowSyncMicros,proto3" json:"slow_sync_micros,omitempty"` // if set, the copy only reports a slow disk, and the leader decides (leadership.SyncTimes)
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *LeaveSetRequest) Reset() {
@@ -1835,6 +1836,13 @@ func (x *LeaveSetRequest) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *LeaveSetRequest) GetSlowSyncMicros() int64 {
+	if x != nil {
+		return x.SlowSyncMicros
+	}
+	return 0
 }
 
 type LeaveSetResponse struct {
@@ -2727,12 +2735,13 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x03cut\x18\x03 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x03cut\"B\n" +
 	"\x12PrepareCutResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x18\n" +
-	"\arefusal\x18\x02 \x01(\tR\arefusal\"c\n" +
+	"\arefusal\x18\x02 \x01(\tR\arefusal\"\x8d\x01\n" +
 	"\x0fLeaveSetRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"\x12\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12(\n" +
+	"\x10slow_sync_micros\x18\x04 \x01(\x03R\x0eslowSyncMicros\"\x12\n" +
 	"\x10LeaveSetResponse\"h\n" +
 	"\x12ProbeCopiesRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +

@@ -132,6 +132,9 @@ func (f *file) fsync(c call) (int, unix.Errno) {
 	for m.stalledProgram != "" && m.stalledProgram == c.process.name {
 		<-m.disk.stallEnded.next()
 	}
+	if m.syncDelay > 0 && m.slowProgram == c.process.name {
+		time.Sleep(m.syncDelay)
+	}
 	f.disk.sync(f.inode, m.kernel.timing.sync)
 	return 0, 0
 }

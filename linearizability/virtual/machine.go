@@ -34,6 +34,8 @@ type Machine struct {
 	hold                       uint32        // see HoldGoroutines
 	unixRefused                bool
 	stalledProgram             string // see StallDiskOf
+	slowProgram                string // see SlowDiskOf
+	syncDelay                  time.Duration
 }
 
 func (k *kernel) addMachine(name string, ip netip.Addr) *Machine {
@@ -107,6 +109,11 @@ func (m *Machine) StallDisk(stalled bool) {
 func (m *Machine) StallDiskOf(program string) {
 	m.stalledProgram = program
 	m.disk.stallEnded.fire()
+}
+
+// SlowDiskOf adds a delay to each sync of one program, as if it had a separate disk.
+func (m *Machine) SlowDiskOf(program string, delay time.Duration) {
+	m.slowProgram, m.syncDelay = program, delay
 }
 
 // FillDisk sets whether the disk is full. On a full disk, all writes that extend a file fail with ENOSPC.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -141,5 +142,48 @@ func TestHungDiskOfDatabaseCausesFailover(t *testing.T) {
 	c.awaitOutput("has not completed a write for over 5s", "status")
 	leader.StallDiskOf("")
 	c.awaitOutput("No problems found", "status")
+	c.wantNoLoss()
+}
+
+// writeFor writes for a while, and returns the duration of the last write.
+func (c *witnessed) writeFor(d time.Duration) (last time.Duration) {
+	for end := time.Now().Add(d); time.Now().Before(end); <-time.After(100 * time.Millisecond) {
+		began := time.Now()
+		if !c.put(5 * time.Second) {
+			c.t.Fatal("a write has failed")
+		}
+		last = time.Since(began)
+	}
+	return last
+}
+
+func TestStandbyWithSlowDiskLeavesSet(t *testing.T) {
+	const delay = 220 * time.Millisecond
+	c := startWitnessedAgents(t, 2, "")
+	leader, standby := c.machines[c.copies[0]], c.machines[c.copies[1]]
+	changes := func() int {
+		return strings.Count(c.cairn("events", "--kind", "in-sync-changed"), "has left")
+	}
+	before := changes()
+	leader.SlowDiskOf("shardkv", delay)
+	standby.SlowDiskOf("shardkv", delay)
+	c.writeFor(40 * time.Second)
+	if got := changes() - before; got != 0 {
+		t.Fatalf("the standby has left the set %d times, although both disks are slow", got)
+	}
+
+	leader.SlowDiskOf("shardkv", 0)
+	if took := c.writeFor(20 * time.Second); took > delay/2 {
+		t.Errorf("a write takes %s, want it not to wait for the standby", took)
+	}
+	c.writeFor(time.Minute)
+	c.wantOutput("db2 has left the in-sync set: its disk is slow", "events --kind in-sync-changed")
+	if got := changes() - before; got != 1 {
+		t.Errorf("the standby has left the set %d times, want once", got)
+	}
+
+	standby.SlowDiskOf("shardkv", 0)
+	c.writeFor(10 * time.Second)
+	c.awaitInSync(2)
 	c.wantNoLoss()
 }

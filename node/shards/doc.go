@@ -21,7 +21,7 @@
 //	service.go         an owner in another process, for a group whose shards have no data
 //	drain.go           moves the leaders away before a node or a storage stops
 //	monitor.go         reads the status of a storage, and paces its copying
-//	stamper.go         advances the stamps of a storage's copies, and notices if its disk hangs
+//	stamper.go         advances the stamps of a storage's copies, and notices if its disk hangs or is slow
 //	triggers.go        starts automatic splits and merges
 //	resharder.go       the leader's side of splits and merges; attempt*.go have the steps of one
 //

@@ -220,6 +220,28 @@ func (set *inSyncSet) onLeaveRequested(id base.ReplicaID, reason string) {
 	set.review()
 }
 
+// reportSlowDisk tells the leader that the local disk is slow, if the copy follows in a shard with an in-sync set.
+func (set *inSyncSet) reportSlowDisk(ctx context.Context, syncTime time.Duration) {
+	c := set.copy
+	d := c.descriptor()
+	own, leader := desc.ReplicaOn(d, c.host.node), base.NodeID(d.GetShardLeader().GetNodeId())
+	if own == nil || !desc.HasInSyncSet(d) || own.Kind != desc.Copy || leader == 0 || leader == c.host.node {
+		return
+	}
+	req := &nodepb.LeaveSetRequest{RangeId: d.RangeId, ReplicaId: own.ReplicaId}
+	req.SlowSyncMicros = syncTime.Microseconds()
+	_, _ = nodepb.NewShardsClient(c.host.router.Conn(leader)).LeaveSet(ctx, req) // it is repeated every second
+}
+
+// onSlowDisk is the leader's side of reportSlowDisk.
+func (set *inSyncSet) onSlowDisk(id base.ReplicaID, theirs, own time.Duration) {
+	c := set.copy
+	c.mu.Lock()
+	c.core.OnSlowDisk(id, theirs, own, c.host.store.Now())
+	c.mu.Unlock()
+	set.review()
+}
+
 // onStatus notices from a new status that the copy is being rebuilt. It reports whether the copy has to be woken, so
 // that it leaves the set. copy.mu is held.
 func (set *inSyncSet) onStatus() (mustLeave bool) {

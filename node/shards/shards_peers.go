@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
@@ -40,7 +41,12 @@ func (s *Shards) LeaveSet(_ context.Context, req *nodepb.LeaveSetRequest) (*node
 	if c == nil {
 		return nil, fmt.Errorf("%s is not a shard of this node", base.RangeID(req.RangeId))
 	}
-	c.inSync.onLeaveRequested(base.ReplicaID(req.ReplicaId), req.Reason)
+	if id := base.ReplicaID(req.ReplicaId); req.SlowSyncMicros == 0 {
+		c.inSync.onLeaveRequested(id, req.Reason)
+	} else {
+		theirs := time.Duration(req.SlowSyncMicros) * time.Microsecond
+		c.inSync.onSlowDisk(id, theirs, s.stampers[c.group].usualSyncTime())
+	}
 	return &nodepb.LeaveSetResponse{}, nil
 }
 

@@ -1,21 +1,25 @@
 package shards
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
 
 // stamper advances the stamps of one storage's copies, and passes them to those copies (rollback.go). That call syncs
-// the database's disk whenever the database writes, so it also shows whether that disk hangs.
+// the database's disk whenever the database writes, so it also shows whether that disk hangs or is slow.
 type stamper struct {
 	host     *host
 	registry *registry
@@ -24,6 +28,9 @@ type stamper struct {
 
 	unrecorded map[shard.ID]advancedStamp // only the goroutine of run uses it
 	hung       atomic.Bool                // the present call has lasted too long
+
+	syncTimes leadership.SyncTimes // only the goroutine of run uses it
+	usualSync atomic.Int64         // its median, as a time.Duration
 }
 
 // newStamper returns the stamper of a group, or nil if its storage is not a shard.Stamper.
@@ -43,8 +50,12 @@ func (s *stamper) run() {
 			return
 		}
 		calledAt := time.Now()
-		for id, stamp := range s.advance() {
+		stamps := s.advance()
+		for id, stamp := range stamps {
 			s.unrecorded[id] = advancedStamp{stamp, calledAt}
+		}
+		if len(stamps) > 0 { // otherwise the storage has written nothing
+			s.onSynced(time.Since(calledAt), stamps)
 		}
 		maps.DeleteFunc(s.unrecorded, func(id shard.ID, a advancedStamp) bool {
 			c := s.registry.owner(shardName{s.group.Name, id})
@@ -75,6 +86,39 @@ func (s *stamper) advance() map[shard.ID]shard.Stamp {
 			s.replaceLeaders()
 		}
 	}
+}
+
+// onSynced records the duration of a call. If the disk is slow, it tells the leaders of the copies that were active.
+func (s *stamper) onSynced(took time.Duration, active map[shard.ID]shard.Stamp) {
+	s.syncTimes.Observe(took, s.host.store.Now())
+	s.usualSync.Store(int64(s.syncTimes.Median()))
+	slow := s.syncTimes.Slow()
+	if slow == 0 || s.host.store.ClusterVersion().Less(base.VersionSlowDisks) {
+		return
+	}
+	s.host.spawn(func() {
+		ctx, cancel := context.WithTimeout(s.host.ctx, stampInterval)
+		defer cancel()
+		var calls errgroup.Group
+		calls.SetLimit(concurrentHolders)
+		for id := range active {
+			if c := s.registry.owner(shardName{s.group.Name, id}); c != nil {
+				calls.Go(func() error {
+					c.inSync.reportSlowDisk(ctx, slow)
+					return nil
+				})
+			}
+		}
+		_ = calls.Wait() // no call returns an error
+	})
+}
+
+// usualSyncTime returns how long the storage's latest synced writes took, or 0 if that is unknown. s may be nil.
+func (s *stamper) usualSyncTime() time.Duration {
+	if s == nil {
+		return 0
+	}
+	return time.Duration(s.usualSync.Load())
 }
 
 // problem returns a description of the storage's disk if it hangs, and otherwise "". s may be nil.

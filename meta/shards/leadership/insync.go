@@ -43,6 +43,8 @@ type peerHistory struct {
 	rejoinDelay time.Duration
 	leaveReason string // why the copy has asked to leave, which counts until leaveUntil
 	leaveUntil  base.Instant
+	syncTime    time.Duration // of its slow disk, which counts until slowUntil
+	slowUntil   base.Instant
 
 	// Silences add up, and each second without silence forgives one second, as for a leader (raftgroup/patience.go).
 	silentSince base.Instant // the start of the present silence, moved back by what was not forgiven; or 0
@@ -75,7 +77,11 @@ func (c *Copy) Review(f Facts) Step {
 	next.setMinCopies()
 	faults := c.lastingFaults(f)
 	c.grow(f, next, len(faults))
-	next.remove(faults)
+	if len(faults) > 0 {
+		next.remove(faults)
+	} else {
+		next.remove(c.slowCopy(f))
+	}
 	next.fill()
 	step := next.step(c.epoch)
 	if step.Action == Idle && blocksRepair(f, faults) {
@@ -205,7 +211,7 @@ func (c *Copy) grow(f Facts, next *setChange, faulty int) {
 			next.move(r, desc.InSync, "is in sync")
 		case r.Sync != desc.Out || !p.CaughtUp:
 		case desc.SpareCopies(next.after) < faulty,
-			c.Confirmed(f) && c.scheduleUnlessDue(f, h.leftAt.Add(h.rejoinDelay)):
+			c.Confirmed(f) && c.scheduleUnlessDue(f, h.leftAt.Add(h.rejoinDelay)) && !c.isSlow(f, idOf(r)):
 			next.move(r, desc.Joining, "")
 		}
 	}

@@ -27,6 +27,14 @@ const (
 	lostLeaders = 50
 	// leaveTTL is how long the request of a copy to leave the set counts. The copy repeats it more often than that.
 	leaveTTL = 2 * base.RetryMax
+	// A disk is slow if slowSyncs synced writes in a row have each taken slowSyncTime, and slowDiskRatio times as long
+	// as on the leader. Such a write may need two syncs, so a commit waits for at least 100 ms. There is one write
+	// per second, so a checkpoint or a pause does not suffice.
+	slowSyncs     = 10
+	slowSyncTime  = 200 * time.Millisecond
+	slowDiskRatio = 10
+	// slowDiskTTL is how long a measurement of a disk counts. It outlasts the gap between two of them.
+	slowDiskTTL = 5 * time.Second
 	// A copy that has left the set stays out for minRejoinDelay. Each of its failures interrupts the writes, so the
 	// delay doubles up to maxRejoinDelay, until the copy has not failed for flapMemory.
 	minRejoinDelay = 500 * time.Millisecond

@@ -26,6 +26,7 @@ import (
 //	return                                         Lead, Confirm or Follow returns
 //	peer id=N [caught-up] [stalled] [silent] [crashed]
 //	leave id=N                                     a copy is about to stop
+//	slow id=N ms=N own=N                           a copy reports a slow disk; own is the leader's time in ms
 //	lease [lost]
 //	policy min=N
 //	wait ms=N
@@ -108,6 +109,9 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) {
 	case "leave":
 		f.LeaveReason = "it is about to stop"
 		s.core.OnLeaveRequested(id, f.LeaveReason, f.Now)
+	case "slow":
+		ms := func(name string) time.Duration { return time.Duration(number(name)) * time.Millisecond }
+		s.core.OnSlowDisk(id, ms("ms"), ms("own"), f.Now)
 	case "lease":
 		f.HasLease = !cmd.HasArg("lost")
 	case "policy":
