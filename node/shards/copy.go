@@ -202,6 +202,14 @@ func (c *localCopy) onFailed(reason string) {
 	c.wake()
 }
 
+// holdsEpoch reports whether the copy serves, or keeps the other copies from leading while it starts or stops to serve.
+func (c *localCopy) holdsEpoch() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	inTransition := c.action == leadership.Lead || c.action == leadership.Yield || c.action == leadership.Stop
+	return c.serving.Load() != nil || c.running && inTransition
+}
+
 // onStorageEnded forgets what the storage was told, because the copy or its process has stopped.
 func (c *localCopy) onStorageEnded() {
 	c.mu.Lock()

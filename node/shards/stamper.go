@@ -133,7 +133,7 @@ func (s *stamper) problem() string {
 // paused, because that leader may still serve reads.
 func (s *stamper) replaceLeaders() {
 	for _, c := range s.registry.ofGroup(s.group) {
-		if c.serving.Load() == nil {
+		if !c.holdsEpoch() {
 			continue
 		}
 		d := c.descriptor()
