@@ -21,6 +21,7 @@ type Chore struct {
 	Needs []cluster.Capability
 	// Percent applies only to finales (see Finales). It is the percentage of scenarios that may draw the chore.
 	Percent int64
+	Waits   time.Duration // for which the chore waits on purpose; it is added to its time limit
 	// Do returns a *wrongResult if the cluster has violated a guarantee, and any other error if the chore could not
 	// finish.
 	Do func(ctx context.Context, c *cluster.Cluster, r *base.Rand) error
@@ -64,7 +65,7 @@ func wrongf(format string, args ...any) error { return &wrongResult{fmt.Sprintf(
 
 // Run runs the chore once, and records a wrong result. It returns other errors.
 func (chore Chore) Run(ctx context.Context, c *cluster.Cluster, rand *base.Rand) error {
-	ctx, cancel := c.WithTimeout(ctx, cluster.ChoreTimeout)
+	ctx, cancel := c.WithTimeout(ctx, cluster.ChoreTimeout+chore.Waits)
 	defer cancel()
 	addresses, _ := c.ClientEndpoints(ctx)
 	c.Logger.Info("chore started", "chore", chore.Name, "endpoints", addresses)

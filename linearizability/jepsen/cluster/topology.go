@@ -49,8 +49,8 @@ func (t Topology) Validate(nodes int, database Database) error {
 	case t == Topology{}:
 	case database == "":
 		return errors.New("a topology needs a database")
-	case t.Copies != 2 && t.Copies != 4, t.MinCopies < 0, t.MinCopies > 2, t.Observers < 0:
-		return errors.New("a topology has 2 or 4 copies, and min_copies is at most 2")
+	case t.Copies != 2 && t.Copies != 4, t.MinCopies < 0, t.MinCopies > t.Copies, t.Observers < 0:
+		return errors.New("a topology has 2 or 4 copies, and min_copies is at most that")
 	case nodes < t.Replicas():
 		return fmt.Errorf("the topology needs %d nodes", t.Replicas())
 	case t.Convertible && (t.Copies != 2 || t.MinCopies > 0):
@@ -69,7 +69,7 @@ func (t Topology) MissingCapabilities() map[Capability]string {
 		missing[Convertible] = "needs a convertible topology"
 	}
 	if !t.NeedsAllCopies() {
-		missing[MinCopies] = "needs two copies with min_copies=2"
+		missing[MinCopies] = "needs a min_copies that equals the number of copies"
 	}
 	return missing
 }

@@ -36,6 +36,11 @@ func SingleFaults() []Nemesis {
 		row("cut-site-link", cutPairClass, "cuts the link between two sites", cut(eachSiteLink), cluster.Namespaces),
 		row("cut-database-port", cutPairClass, "cuts only the database's connections between the sites",
 			disturbDatabasePort(virtual.PortRule{Cut: true}, betweenSites), cluster.Virtual),
+		row("isolate-database", cutPairClass, "cuts only the database of a machine off from the others",
+			disturbDatabasePort(virtual.PortRule{Cut: true}, isolated(eachMachine("port"))), cluster.Virtual),
+		row("database-disk-stall", diskClass, "the syncs of a database block, but not those of its node",
+			onMachines("stalled the database's disk of", eachMachine("disk"), stallDatabaseDisk),
+			cluster.Virtual, cluster.Agents),
 	}
 }
 
@@ -117,6 +122,14 @@ func checkResumed(c *cluster.Cluster, nemesis, what string, outage time.Duration
 	if c.Machines != nil && outage > limit {
 		c.RecordViolation("writes resume without the standby", "%s: a write took %s, want at most %s",
 			what, outage, limit)
+	}
+}
+
+func stallDatabaseDisk(m *virtual.Machine, stalled bool) {
+	if stalled {
+		m.StallDiskOf("probe") // the program that runs shardkv here
+	} else {
+		m.StallDiskOf("")
 	}
 }
 

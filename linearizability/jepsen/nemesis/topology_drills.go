@@ -180,7 +180,11 @@ func lateCalls(d *drill) {
 func belowMinCopies(d *drill) {
 	victim := cluster.OneOf(d.rand, d.leader, d.far[0])
 	d.crash(victim)
-	if len(d.NodesIn(cluster.FirstSite, cluster.SecondSite)) == d.Config.Topology.Copies {
+	spares := len(d.NodesIn(cluster.FirstSite, cluster.SecondSite)) - d.Config.Topology.Copies
+	if spares >= 2 && len(d.far) >= 2 { // the replacement of either copy alone resumes no write
+		d.crash(d.far[1])
+	}
+	if spares == 0 {
 		d.expectNoWrites("a write reaches min_copies")
 	} else if _, err := measureOutage(d.ctx, d.Cluster, d.shard, cluster.FailedAfter+2*failoverTimeout); err != nil {
 		d.violate("a spare restores min_copies", err)
