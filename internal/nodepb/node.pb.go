@@ -2442,6 +2442,7 @@ type FenceResponse struct {
 	LeadDelayMicros int64                  `protobuf:"varint,5,opt,name=lead_delay_micros,json=leadDelayMicros,proto3" json:"lead_delay_micros,omitempty"` // estimate of the time that the copy needs before it can serve
 	Failure         string                 `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`                                           // why the storage has not answered, if an operator has accepted a loss; the other fields are unset
 	RolledBack      bool                   `protobuf:"varint,7,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`                  // the copy may lack writes that it has acknowledged
+	NotServed       bool                   `protobuf:"varint,8,opt,name=not_served,json=notServed,proto3" json:"not_served,omitempty"`                     // the shard has been recovered, and the copy has neither served nor followed since
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2521,6 +2522,13 @@ func (x *FenceResponse) GetFailure() string {
 func (x *FenceResponse) GetRolledBack() bool {
 	if x != nil {
 		return x.RolledBack
+	}
+	return false
+}
+
+func (x *FenceResponse) GetNotServed() bool {
+	if x != nil {
+		return x.NotServed
 	}
 	return false
 }
@@ -2783,7 +2791,7 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
 	"\alineage\x18\x04 \x01(\x04R\alineage\x12\x14\n" +
-	"\x05shard\x18\x05 \x01(\rR\x05shard\"\x94\x02\n" +
+	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xb3\x02\n" +
 	"\rFenceResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
@@ -2792,7 +2800,9 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x11lead_delay_micros\x18\x05 \x01(\x03R\x0fleadDelayMicros\x12\x18\n" +
 	"\afailure\x18\x06 \x01(\tR\afailure\x12\x1f\n" +
 	"\vrolled_back\x18\a \x01(\bR\n" +
-	"rolledBack\"\x88\x01\n" +
+	"rolledBack\x12\x1d\n" +
+	"\n" +
+	"not_served\x18\b \x01(\bR\tnotServed\"\x88\x01\n" +
 	"\x0eReplaceRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +

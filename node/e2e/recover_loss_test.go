@@ -134,3 +134,27 @@ func (c *witnessed) addObserver() string {
 	c.awaitOutput(name+` .*observer .*caught up`, "shard show orders/0")
 	return name
 }
+
+// The only copy with data crashes after the recovery has chosen it, before the lost copies have heard from it.
+func TestRecoverOutlastsCrashOfChosenCopy(t *testing.T) {
+	c := startLedByFirst(t, 3)
+	c.awaitOutput(`(?s)(caught up.*){2}`, "shard show orders/0")
+	for _, p := range c.procs {
+		p.kill()
+	}
+	for _, s := range c.storages[1:] {
+		mustDo(t, s.Drop(t.Context(), 0))
+		s.fault.Store(&storageFault{method: "Follow", before: refuseCall})
+	}
+	for _, p := range c.procs {
+		p.start()
+	}
+	c.awaitOutput("exit 0", recoverShard)
+	c.awaitOutput("db1 +possible-loss", "events --kind possible-loss")
+	c.procs[0].kill()
+	c.procs[0].start()
+	for _, s := range c.storages {
+		s.fault.Store(nil)
+	}
+	c.wantAllKeys()
+}

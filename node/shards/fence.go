@@ -140,6 +140,7 @@ func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswe
 		Failure:  resp.Failure,
 
 		RolledBack: resp.RolledBack,
+		NotServed:  resp.NotServed,
 	}
 	held.LeadDelay = max(0, time.Duration(resp.LeadDelayMicros)*time.Microsecond)
 	return fenceAnswer{r, held, held.Check(f.Descriptor)}
@@ -220,6 +221,7 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 		Heard:           positionOf(held.Heard).Proto(),
 		LeadDelayMicros: (held.LeadDelay + fe.prober.leadDelay()).Microseconds(),
 		RolledBack:      rolledBack,
+		NotServed:       fe.claim.isDurable() && fe.claim.stored().GetRecovery() < d.Recovery,
 	}, nil
 }
 

@@ -64,6 +64,10 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	}
 	mostAdvanced, wait := c.choose(f)
 	best := c.prefer(f, mostAdvanced)
+	if best == 0 {
+		mostAdvanced = c.interruptedLeader(f, last)
+		best = mostAdvanced
+	}
 	if reason := c.adoptionBlocker(f); reason != "" {
 		best, wait = 0, reason
 	}

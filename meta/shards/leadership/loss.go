@@ -84,6 +84,25 @@ func (c *Copy) electAfterLoss(f Facts, last *metapb.ShardLeader) Step {
 	return step
 }
 
+// interruptedLeader returns the last leader if its epoch has ended before it could serve, and otherwise 0. It has been
+// elected with every write that counts, and none was acknowledged since. So it may lead again without a majority. After
+// a recovery there may be none, because lost copies answer only when they have heard from a leader.
+func (c *Copy) interruptedLeader(f Facts, last *metapb.ShardLeader) base.ReplicaID {
+	if f.Version.Less(base.VersionForks) { // a node of version 0.3 does not record that its copy has served
+		return 0
+	}
+	id := base.ReplicaID(last.GetReplicaId())
+	h := c.answers[id]
+	if !c.voterHasAnswered(f, id) || !h.NotServed || !h.Whole || h.RolledBack || last.Closed {
+		return 0
+	}
+	openedSinceRecovery := last.Epoch>>termBits == f.Descriptor.Recovery
+	if !openedSinceRecovery || h.Position.Compare(PositionOf(last.Position)) < 0 {
+		return 0
+	}
+	return id
+}
+
 // nonVoterAhead returns the most advanced learner or observer if it may have acknowledged writes that all voters lack,
 // and otherwise nil.
 func (c *Copy) nonVoterAhead(f Facts) *metapb.Replica {

@@ -82,3 +82,35 @@ func TestFailingStorageIsAskedAgainAfterLoss(t *testing.T) {
 	c.OnNoAnswer(epoch, 4)
 	wantAction(t, c, f, leadership.Fence)
 }
+
+// The other two copies are lost, and do not answer.
+func TestOnlyLeaderThatHasNotServedNeedsNoMajority(t *testing.T) {
+	const waits = leadership.Fence
+	for name, test := range map[string]struct {
+		change func(*leadership.Held, *metapb.ShardLeader)
+		want   leadership.Action
+	}{
+		"it has not served": {func(*leadership.Held, *metapb.ShardLeader) {}, leadership.Propose},
+		"it has served":     {func(h *leadership.Held, _ *metapb.ShardLeader) { h.NotServed = false }, waits},
+		"it has lost data":  {func(h *leadership.Held, _ *metapb.ShardLeader) { h.Position.Offset-- }, waits},
+		"another copy led":  {func(_ *leadership.Held, l *metapb.ShardLeader) { l.ReplicaId = 2 }, waits},
+		"it led before":     {func(_ *leadership.Held, l *metapb.ShardLeader) { l.Epoch = 7 }, waits},
+	} {
+		t.Run(name, func(t *testing.T) {
+			d, err := desctest.Parse("r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4")
+			if err != nil {
+				t.Fatal(err)
+			}
+			held := wholeAt(10)
+			held.NotServed = true
+			d.Recovery, d.Shard = 1, &metapb.ShardSettings{Group: "g"}
+			d.ShardLeader = &metapb.ShardLeader{Epoch: leadership.Epoch(d, 8), ReplicaId: 1}
+			d.ShardLeader.Position = held.Position.Proto()
+			test.change(&held, d.ShardLeader)
+			c := new(leadership.Copy)
+			f := leadership.Facts{Descriptor: d, Replica: 1, Term: 9, Leads: true, Version: base.VersionForks}
+			c.OnHeld(wantAction(t, c, f, leadership.Fence).Epoch, 1, held)
+			wantAction(t, c, f, test.want)
+		})
+	}
+}

@@ -53,6 +53,9 @@ type Held struct {
 	// acknowledged. See CheckRolledBack.
 	RolledBack bool
 
+	// NotServed is set if the shard has been recovered, and the copy has neither served nor followed since.
+	NotServed bool
+
 	// Failure says why the storage has not answered. It is set only after an accepted loss, when such a copy may have
 	// to count as empty. The other fields are then zero.
 	Failure string
