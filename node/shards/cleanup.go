@@ -49,7 +49,8 @@ func (cu *cleanup) drop(ctx context.Context, reason string) error {
 		return err
 	}
 	defer cu.claim.unlock()
-	if err := cu.keepIfSuperseded(ctx); err != nil {
+	kept, err := cu.keepIfSuperseded(ctx)
+	if err != nil {
 		return err
 	}
 	if cu.claim.stored() != nil && c.group != nil {
@@ -60,7 +61,7 @@ func (cu *cleanup) drop(ctx context.Context, reason string) error {
 		if err := cu.claim.release(cu.claim.isDurable()); err != nil {
 			return err
 		}
-		if reason != "" {
+		if reason != "" && !kept {
 			c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_DELETED, Message: reason})
 		}
 	}
@@ -71,23 +72,23 @@ func (cu *cleanup) drop(ctx context.Context, reason string) error {
 // keepIfSuperseded sets a removed copy aside if a recovery has removed it, because it may have writes that the
 // recovered shard lacks. If the storage cannot do that, it releases the claim, and leaves the data. The claim is
 // locked.
-func (cu *cleanup) keepIfSuperseded(ctx context.Context) error {
+func (cu *cleanup) keepIfSuperseded(ctx context.Context) (kept bool, _ error) {
 	c := cu.copy
 	record := cu.claim.stored()
 	if c.group == nil || record.GetReplicaId() == 0 {
-		return nil
+		return false, nil
 	}
 	recoveries, err := cu.knownRecoveries()
 	if err != nil || recoveries <= max(record.Recovery, desc.RecoveriesBefore(base.ReplicaID(record.ReplicaId))) {
-		return err
+		return false, err
 	}
 	if _, err := c.group.keeper(); !errors.Is(err, errNoKeeper) {
-		return cu.setAside(ctx, "the shard was recovered from another copy")
+		return true, cu.setAside(ctx, "the shard was recovered from another copy")
 	}
 	if err := c.require(shard.Recovery); errors.Is(err, agentclient.ErrDetached) {
-		return err
+		return false, err
 	} else if err != nil {
-		return nil
+		return false, nil
 	}
 	// The copy must not replicate with the lost nodes if they return. A damaged copy may never answer Fence, and
 	// waiting for it would keep the node from getting a new copy.
@@ -97,13 +98,13 @@ func (cu *cleanup) keepIfSuperseded(ctx context.Context) error {
 	}
 	cu.registration.markUnclaimed()
 	if err := cu.claim.release(true /* sync */); err != nil {
-		return err
+		return false, err
 	}
 	c.host.recordEvent(c.shardName, &clusterpb.Event{
 		Kind:    clusterpb.Kind_KIND_COPY_UNKNOWN,
 		Message: "the shard was recovered from another copy; this one is kept",
 	})
-	return nil
+	return true, nil
 }
 
 // setAside sets the claimed copy aside, if it exists. A later recovery may salvage a whole copy of a partitioned shard.
