@@ -102,7 +102,7 @@ func Finales() []Chore {
 			Percent: 15},
 		{Name: "outage", About: "uses some ranges while others have no quorum", Do: surviveOutage,
 			Needs: []cluster.Capability{cluster.Virtual}, Percent: 12},
-		{Name: "sys-outage", About: "uses keyspaces and shards while sys is stopped for an hour", Do: surviveWithoutSys,
+		{Name: "sys-outage", About: "uses keyspaces and shards without sys, for up to an hour", Do: surviveWithoutSys,
 			Needs: []cluster.Capability{cluster.Virtual}, Percent: 3, Waits: sysOutage},
 		{Name: "recover", About: "loses most machines, and follows the docs to recover", Do: recoverCluster,
 			Needs: []cluster.Capability{cluster.Virtual, cluster.NoDatabase}, Percent: 45},

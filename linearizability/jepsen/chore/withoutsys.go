@@ -15,6 +15,8 @@ import (
 const (
 	// sysOutage is how long surviveWithoutSys keeps sys stopped. It outlasts every cache and lease of a node.
 	sysOutage = time.Hour
+	// shortSysOutage replaces it on more than three nodes, for which an hour would exceed the CPU time of a seed.
+	shortSysOutage = 6 * time.Minute
 	// sysOutageProbe is the pause between its requests. It is long enough for ranges to hibernate.
 	sysOutageProbe = 3 * time.Minute
 )
@@ -34,7 +36,11 @@ func surviveWithoutSys(ctx context.Context, c *cluster.Cluster, r *base.Rand) er
 		}
 		err = c.Kill(victim)
 		cluster.Sleep(ctx, c.ScaleTimeout(cluster.LastingFault))
-		for end := time.Now().Add(sysOutage); err == nil && time.Now().Before(end); {
+		end := time.Now().Add(sysOutage)
+		if c.Len() > cluster.Zones {
+			end = time.Now().Add(shortSysOutage)
+		}
+		for err == nil && time.Now().Before(end) {
 			err = m.useWithoutSys(ctx)
 			cluster.Sleep(ctx, sysOutageProbe)
 		}
