@@ -18,8 +18,8 @@ var readOnlyCommands = []string{
 	"ca export", "ca status", "cert ls", "config diff", "config get", "config history", "config ls", "config status",
 	"console", "debug bundle", "debug check", "debug metrics", "debug records", "debug replay", "events", "keyspace ls",
 	"node ls", "node matrix", "op ls", "op show", "policy show", "range ls", "range show", "range why",
-	"shard backup ls", "shard ls", "shard show", "shard why", "shard-group ls", "shard-group show", "snapshot status",
-	"status", "token ls", "upgrade status", "user ls", "version", "what-if",
+	"shard backup ls", "shard kept ls", "shard ls", "shard show", "shard why", "shard-group ls", "shard-group show",
+	"snapshot status", "status", "token ls", "upgrade status", "user ls", "version", "what-if",
 }
 
 // exemptCommands change something, but the harness does not run them. The values are the reasons.

@@ -226,5 +226,27 @@ func (o *operator) loseAndRecover(ctx context.Context) error {
 	if errors.Is(err, errDeleted) {
 		return wrongf("cairn shard recover: %v", err)
 	}
-	return err
+	return errors.Join(err, o.deleteKept(ctx), o.checkClaim(ctx, claim))
+}
+
+// deleteKept deletes one random part of the data that was set aside, and checks that all other parts remain.
+func (o *operator) deleteKept(ctx context.Context) error {
+	type kept struct {
+		Node           uint64
+		Name, Location string
+	}
+	var all []kept
+	if err := o.cluster.RunCLIJSON(ctx, o.rand, &all, "shard kept ls"); err != nil || len(all) == 0 {
+		return err
+	}
+	victim := cluster.OneOf(o.rand, all...)
+	if _, err := o.cluster.RunCLI(ctx, o.rand, "shard kept rm %s --node n%d", victim.Name, victim.Node); err != nil {
+		return err
+	}
+	for _, k := range all {
+		if _, err := os.Stat(k.Location); (err == nil) == (k == victim) {
+			return wrongf("cairn shard kept rm %s: got the error %v for %s", victim.Name, err, k.Location)
+		}
+	}
+	return nil
 }
