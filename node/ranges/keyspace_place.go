@@ -66,12 +66,14 @@ func (m *Keyspaces) strides(ctx context.Context, l layout) (uint32, error) {
 
 // newGroupID returns shard.Copy.GroupID for a new group, or 0 if the group has to use the ID of its keyspace. It is
 // higher than that of any earlier group. Its lower half is random, because all clusters number their keyspaces alike.
-func (m *Keyspaces) newGroupID(ks base.KeyspaceID) uint64 {
-	if m.cfg.ClusterVersion().Less(base.VersionGroupIDs) {
-		return 0
+func (m *Keyspaces) newGroupID(ctx context.Context, ks base.KeyspaceID) (uint64, error) {
+	// The ID is permanent, so the version that this node has stored is not enough: it lags in a new cluster.
+	version, err := sysrecords.ClusterVersion(ctx, m.cfg.Cluster)
+	if err != nil || version.Less(base.VersionGroupIDs) {
+		return 0, err
 	}
 	const aboveKeyspaceIDs = 1 << 62
-	return aboveKeyspaceIDs | ks.Number()<<32 | uint64(rand.Uint32())
+	return aboveKeyspaceIDs | ks.Number()<<32 | uint64(rand.Uint32()), nil
 }
 
 // initialRanges returns up to createBatch initial descriptors of a keyspace, beginning at the shard whose number is

@@ -288,7 +288,11 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		NextReplicaId: uint64(l.copies + 1),
 	}
 	if req.ShardGroup != nil { // initialRanges adds the other settings of the group
-		rec.First.Shard = &metapb.ShardSettings{MinCopies: req.Placement.GetMinCopies(), GroupId: m.newGroupID(id)}
+		groupID, err := m.newGroupID(ctx, id)
+		if err != nil {
+			return nil, err
+		}
+		rec.First.Shard = &metapb.ShardSettings{MinCopies: req.Placement.GetMinCopies(), GroupId: groupID}
 	}
 	for i, n := range l.copyNodes[:l.copies] {
 		rec.First.Replicas = append(rec.First.Replicas, &metapb.Replica{

@@ -397,6 +397,23 @@ func TestAwaitStableWaitsForReplicaChange(t *testing.T) {
 	}
 }
 
+// TestGroupIDFollowsVersionOfCluster creates a group on a node that has not stored the cluster's version yet, as in
+// the first moments of a new cluster. The ID is permanent, so it must not depend on that delay.
+func TestGroupIDFollowsVersionOfCluster(t *testing.T) {
+	for version, wantID := range map[base.Version]bool{base.VersionOldest: false, base.VersionGroupIDs: true} {
+		f, key := newFakeCluster(), sysrecords.ClusterVersionKey()
+		f.kvs[base.KeyspaceSys][string(key)] = &mvccpb.KeyValue{Key: key, Value: []byte(version.String())}
+		m := f.keyspaces(3)
+		m.cfg.ClusterVersion = func() base.Version { return base.ClusterVersion("") }
+		req := &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 1}}
+		rec, err := m.Create(t.Context(), req)
+		must(t, err)
+		if id := rec.First.Shard.GroupId; (id != 0) != wantID {
+			t.Errorf("in a cluster of version %s, the group has the ID %d", version, id)
+		}
+	}
+}
+
 // TestShardGroupIsSpread checks that the first copies of a group's shards are spread evenly, that each pair of nodes
 // shares some shards, and that the policy requires storage for the group.
 func TestShardGroupIsSpread(t *testing.T) {
