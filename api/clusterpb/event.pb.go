@@ -37,7 +37,7 @@ const (
 	Kind_KIND_AGENT_ATTACHED  Kind = 8
 	Kind_KIND_IN_SYNC_CHANGED Kind = 9  // a copy has left or entered the in-sync set of the shard
 	Kind_KIND_BACKUP          Kind = 10 // a backup of the shard has started or ended
-	Kind_KIND_COPY_SET_ASIDE  Kind = 11 // the node has set its copy aside, or an operator has deleted such data
+	Kind_KIND_COPY_SET_ASIDE  Kind = 11 // the node has set its copy aside
 	Kind_KIND_SHARD_SPLIT     Kind = 15
 	Kind_KIND_SHARD_MERGED    Kind = 16
 	Kind_KIND_ROLLOUT         Kind = 20 // a rollout took a step, or the node applied or refused a target

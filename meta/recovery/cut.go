@@ -114,6 +114,7 @@ func (p *planner) preferAncestor(c *candidate) {
 	}
 }
 
+// shardOf returns the value of Step.Ancestor, which is nil without an ancestor.
 func shardOf(a *ancestor) *uint32 {
 	if a == nil {
 		return nil
