@@ -238,6 +238,8 @@ type Replica struct {
 	LastWriteUnixMicros int64                   `protobuf:"varint,6,opt,name=last_write_unix_micros,json=lastWriteUnixMicros,proto3" json:"last_write_unix_micros,omitempty"` // time of the newest command in the log; 0: unknown
 	Changing            bool                    `protobuf:"varint,7,opt,name=changing,proto3" json:"changing,omitempty"`                                                      // the log has a change of the replicas that is not applied yet
 	Copy                *Copy                   `protobuf:"bytes,8,opt,name=copy,proto3" json:"copy,omitempty"`                                                               // of a shard; unset: the node is stopped, or its storage does not know the position
+	Subsumes            uint64                  `protobuf:"varint,9,opt,name=subsumes,proto3" json:"subsumes,omitempty"`                                                      // the range that a merge in the log subsumes, if that merge is not applied yet
+	Unfreezes           bool                    `protobuf:"varint,10,opt,name=unfreezes,proto3" json:"unfreezes,omitempty"`                                                   // the log has an entry that gives up a merge, and is not applied yet
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -326,6 +328,20 @@ func (x *Replica) GetCopy() *Copy {
 		return x.Copy
 	}
 	return nil
+}
+
+func (x *Replica) GetSubsumes() uint64 {
+	if x != nil {
+		return x.Subsumes
+	}
+	return 0
+}
+
+func (x *Replica) GetUnfreezes() bool {
+	if x != nil {
+		return x.Unfreezes
+	}
+	return false
 }
 
 // Copy is the data of a shard in the storage of one node.
@@ -628,7 +644,9 @@ type Step struct {
 	// Of a shard without a source: the ranges whose replicas on the node are in the way. They stand for shards that have ended, and are deleted.
 	Replaces []uint64 `protobuf:"varint,11,rep,packed,name=replaces,proto3" json:"replaces,omitempty"`
 	// Of a shard without a whole copy: the earlier shard whose copy on the node has some of its keys.
-	Ancestor      *uint32 `protobuf:"varint,12,opt,name=ancestor,proto3,oneof" json:"ancestor,omitempty"`
+	Ancestor *uint32 `protobuf:"varint,12,opt,name=ancestor,proto3,oneof" json:"ancestor,omitempty"`
+	// The left neighbor, if its log has an unapplied merge with this range, and so may have later writes to the keys of both.
+	MergedInto    uint64 `protobuf:"varint,13,opt,name=merged_into,json=mergedInto,proto3" json:"merged_into,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -747,6 +765,13 @@ func (x *Step) GetAncestor() uint32 {
 	return 0
 }
 
+func (x *Step) GetMergedInto() uint64 {
+	if x != nil {
+		return x.MergedInto
+	}
+	return 0
+}
+
 var File_api_clusterpb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_recovery_proto_rawDesc = "" +
@@ -767,7 +792,7 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\breplicas\x18\x05 \x03(\v2\x1a.cairn.recovery.v1.ReplicaR\breplicas\x128\n" +
 	"\aindexed\x18\x06 \x03(\v2\x1e.cairn.meta.v1.RangeDescriptorR\aindexed\x12;\n" +
 	"\tkeyspaces\x18\a \x03(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\tkeyspaces\x120\n" +
-	"\x06copies\x18\b \x03(\v2\x18.cairn.meta.v1.ShardCopyR\x06copies\"\xc7\x02\n" +
+	"\x06copies\x18\b \x03(\v2\x18.cairn.meta.v1.ShardCopyR\x06copies\"\x81\x03\n" +
 	"\aReplica\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -780,7 +805,10 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\tlast_term\x18\x05 \x01(\x04R\blastTerm\x123\n" +
 	"\x16last_write_unix_micros\x18\x06 \x01(\x03R\x13lastWriteUnixMicros\x12\x1a\n" +
 	"\bchanging\x18\a \x01(\bR\bchanging\x12+\n" +
-	"\x04copy\x18\b \x01(\v2\x17.cairn.recovery.v1.CopyR\x04copy\"\x8a\x01\n" +
+	"\x04copy\x18\b \x01(\v2\x17.cairn.recovery.v1.CopyR\x04copy\x12\x1a\n" +
+	"\bsubsumes\x18\t \x01(\x04R\bsubsumes\x12\x1c\n" +
+	"\tunfreezes\x18\n" +
+	" \x01(\bR\tunfreezes\"\x8a\x01\n" +
 	"\x04Copy\x12\x14\n" +
 	"\x05whole\x18\x01 \x01(\bR\x05whole\x128\n" +
 	"\bposition\x18\x02 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x122\n" +
@@ -799,7 +827,7 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"\x13created_unix_micros\x18\x02 \x01(\x03R\x11createdUnixMicros\x12\x1d\n" +
 	"\n" +
 	"lost_nodes\x18\x03 \x03(\x04R\tlostNodes\x12-\n" +
-	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\xdb\x03\n" +
+	"\x05steps\x18\x04 \x03(\v2\x17.cairn.recovery.v1.StepR\x05steps\"\xfc\x03\n" +
 	"\x04Step\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12>\n" +
 	"\n" +
@@ -818,7 +846,9 @@ const file_api_clusterpb_recovery_proto_rawDesc = "" +
 	"last_index\x18\n" +
 	" \x01(\x04R\tlastIndex\x12\x1a\n" +
 	"\breplaces\x18\v \x03(\x04R\breplaces\x12\x1f\n" +
-	"\bancestor\x18\f \x01(\rH\x00R\bancestor\x88\x01\x01B\v\n" +
+	"\bancestor\x18\f \x01(\rH\x00R\bancestor\x88\x01\x01\x12\x1f\n" +
+	"\vmerged_into\x18\r \x01(\x04R\n" +
+	"mergedIntoB\v\n" +
 	"\t_ancestor2\xc0\x01\n" +
 	"\bRecovery\x12V\n" +
 	"\x06Survey\x12 .cairn.recovery.v1.SurveyRequest\x1a!.cairn.recovery.v1.SurveyResponse\"\x05\u0083\x1c\x01\a0\x01\x12\\\n" +

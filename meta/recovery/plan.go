@@ -103,6 +103,7 @@ type candidate struct {
 	survivors uint64                  // the number of surviving replicas
 	observers uint64                  // among the survivors
 	copies    []survivor              // of a shard, in the order of their nodes
+	unfreezes bool                    // a survivor is about to give up a merge
 	hasQuorum bool
 }
 
@@ -211,6 +212,7 @@ func (p *planner) add(d *metapb.RangeDescriptor) *candidate {
 
 func (c *candidate) addSurvivor(node base.NodeID, r *clusterpb.Replica) {
 	c.survivors++
+	c.unfreezes = c.unfreezes || r.Unfreezes
 	if desc.ReplicaOn(r.Descriptor_, node).GetKind() == desc.Observer {
 		c.observers++
 	}
@@ -294,6 +296,9 @@ func (p *planner) planKeyspace(ranges []*candidate) ([]*clusterpb.Step, error) {
 	if broken == 0 && template == nil {
 		return nil, nil
 	}
+	for _, c := range surviving {
+		p.followMerge(c)
+	}
 	// Process the highest generation first, because the newer of two overlapping ranges keeps the keys. The older range
 	// may have been merged into the newer one, and only seem to have a quorum.
 	slices.SortStableFunc(surviving, func(a, b *candidate) int { return cmp.Compare(b.generation(), a.generation()) })
@@ -338,5 +343,6 @@ func (p *planner) planKeyspace(ranges []*candidate) ([]*clusterpb.Step, error) {
 	slices.SortFunc(steps, func(a, b *clusterpb.Step) int {
 		return bytes.Compare(a.Descriptor_.Start, b.Descriptor_.Start)
 	})
+	markMerges(steps, p.ranges)
 	return steps, err
 }

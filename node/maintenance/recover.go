@@ -1,6 +1,7 @@
 package maintenance
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -100,19 +101,22 @@ func applySteps(
 	return out, nil
 }
 
-// groupBySource returns the steps of a node in their order, except that those with the same source come together.
+// groupBySource returns the steps of a node in their order, except that those with the same source come together. The
+// steps of a range that is merged into another one follow the step of that range.
 func groupBySource(plan *clusterpb.Plan, node uint64) (groups [][]*clusterpb.Step) {
 	groupOf := map[uint64]int{} // by the range of the source
 	for _, step := range plan.Steps {
-		source := step.Source.GetDescriptor_().GetRangeId()
-		switch i, ok := groupOf[source]; {
-		case step.NodeId != node:
-		case ok && step.Source != nil:
-			groups[i] = append(groups[i], step)
-		default:
-			groupOf[source] = len(groups)
-			groups = append(groups, []*clusterpb.Step{step})
+		if step.NodeId != node {
+			continue
 		}
+		source := step.Source.GetDescriptor_().GetRangeId()
+		i, ok := groupOf[cmp.Or(step.MergedInto, source)]
+		if !ok || step.Source == nil {
+			i = len(groups)
+			groups = append(groups, nil)
+		}
+		groupOf[source] = i
+		groups[i] = append(groups[i], step)
 	}
 	return groups
 }

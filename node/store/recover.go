@@ -1,6 +1,8 @@
 package store
 
 import (
+	"bytes"
+	"cmp"
 	"errors"
 	"math"
 	"slices"
@@ -65,6 +67,10 @@ func (s *logStore) describe(stored *raftgroup.StoredReplica, createdMicros int64
 	}
 	err := s.eachUnapplied(out, func(e *raftpb.Entry) {
 		out.Changing = out.Changing || e.GetType() != raftpb.EntryNormal
+		for _, cmd := range commandsOf(e) {
+			out.Subsumes = cmp.Or(cmd.GetMerge().GetRight().GetDescriptor_().GetRangeId(), out.Subsumes)
+			out.Unfreezes = out.Unfreezes || cmd.GetUnfreeze() != nil
+		}
 	})
 	if err != nil {
 		return nil, err
@@ -152,10 +158,12 @@ func (s *logStore) describeTail(out *clusterpb.Replica, truncated uint64, create
 // recoveryTerms is added to a recovered replica's term, to exceed any term that the lost replicas may have reached.
 const recoveryTerms = 1000
 
-// Recover atomically carries out steps of a recovery plan in the store of a stopped node. These are either all steps
-// that have the same source, in the order of their keys, or one step without a source. It returns false if they were
-// done before. It applies the rest of the source's log, as a new leader would. Then it calls addWrites for each step,
-// which may add to the same batch. A dry run writes nothing.
+// Recover atomically carries out steps of a recovery plan in the store of a stopped node. These are either one step
+// without a source, or all steps that have the same source, in the order of their keys. A source counts as one with
+// the range that it is merged into (Step.MergedInto). Recover returns false if the steps were done before.
+//
+// It applies the rest of the source's log, as a new leader would. Then it calls addWrites for each step, which may add
+// to the same batch. A dry run writes nothing.
 func Recover(
 	eng engine.Engine, tails *Tails, steps []*clusterpb.Step, addWrites func(engine.Batch, *clusterpb.Step) error,
 	dryRun bool,
@@ -172,10 +180,13 @@ func Recover(
 	}
 	b := eng.NewIndexedBatch()
 	defer b.Close()
-	if first.Source == nil {
+	switch {
+	case first.Source == nil:
 		err = createEmpty(eng, tails, b, first, dryRun)
-	} else {
-		err = logs.recoverFrom(eng, b, steps)
+	case len(steps) > 1 && steps[1].MergedInto != 0:
+		err = logs.recoverMerged(eng, b, steps, dryRun)
+	default:
+		err = logs.recoverFrom(eng, b, steps, 0 /* mergeEntries */)
 	}
 	for i := 0; err == nil && i < len(steps); i++ {
 		err = addWrites(b, steps[i])
@@ -279,22 +290,97 @@ func continuesSource(step *clusterpb.Step) bool {
 	return step.Source.Descriptor_.RangeId == step.Descriptor_.RangeId
 }
 
+// recoverMerged recovers the ranges of the first two steps, whose merge is in the log of the first. If the merge takes
+// effect, the writes that follow it are applied to the keys of both ranges, which are then divided again.
+func (s *logStore) recoverMerged(eng engine.Engine, b engine.Batch, steps []*clusterpb.Step, dryRun bool) error {
+	n, err := s.entriesThroughMerge(eng, steps[0].Source, steps[1].Source.Descriptor_.End)
+	if err != nil {
+		return err
+	}
+	if n == 0 {
+		if err := s.recoverFrom(eng, b, steps[:1], 0 /* mergeEntries */); err != nil {
+			return err
+		}
+		return s.recoverFrom(eng, b, steps[1:], 0 /* mergeEntries */)
+	}
+	if !dryRun { // the right range gets a new log, and discarding the old one also changes tails
+		if err := s.tails.discard(b, base.RangeID(steps[1].Descriptor_.RangeId)); err != nil {
+			return err
+		}
+	}
+	return s.recoverFrom(eng, b, steps, n)
+}
+
+// entriesThroughMerge returns how many unapplied entries of a replica it takes until a merge extends it to end. It
+// returns 0 if the range rejects the merge.
+func (s *logStore) entriesThroughMerge(eng engine.Engine, left *clusterpb.Replica, end []byte) (int, error) {
+	id := base.RangeID(left.Descriptor_.RangeId)
+	stored, err := s.Load(id)
+	if err != nil {
+		return 0, err
+	}
+	entries, err := s.unappliedEntries(&stored)
+	if err != nil {
+		return 0, err
+	}
+	trial := eng.NewIndexedBatch()
+	defer trial.Close()
+	for i := range entries {
+		if _, err := applyEntries(trial, id, entries[i:i+1]); err != nil {
+			return 0, err
+		}
+		d, err := apply.LoadDescriptor(trial, id)
+		if err != nil {
+			return 0, err
+		}
+		if bytes.Equal(d.End, end) {
+			return i + 1, nil
+		}
+		if !bytes.Equal(d.End, stored.Descriptor.End) {
+			break // after a split, the two ranges are no neighbors
+		}
+	}
+	return 0, nil
+}
+
+func (s *logStore) unappliedEntries(stored *raftgroup.StoredReplica) ([]*raftpb.Entry, error) {
+	return s.readEntries(base.RangeID(stored.Descriptor.RangeId),
+		stored.Applied+1, stored.LastIndex+1, math.MaxUint64, 0 /* usedBytes */, nil)
+}
+
 // recoverFrom applies the rest of a replica's log, and then divides its keys among the steps. If no step continues the
-// replica itself, it keeps its first keys, until the node learns that its range has removed it.
-func (s *logStore) recoverFrom(eng engine.Engine, b engine.Batch, steps []*clusterpb.Step) error {
+// replica itself, it keeps its first keys, until the node learns that its range has removed it. mergeEntries is the
+// result of entriesThroughMerge, or 0.
+func (s *logStore) recoverFrom(eng engine.Engine, b engine.Batch, steps []*clusterpb.Step, mergeEntries int) error {
 	own := steps[0]
 	id := base.RangeID(own.Source.Descriptor_.RangeId)
 	stored, err := s.Load(id)
 	if err != nil {
 		return err
 	}
-	whole := desc.Clone(stored.Descriptor)
+	entries, err := s.unappliedEntries(&stored)
+	if err != nil {
+		return err
+	}
+	trial := eng.NewIndexedBatch()
+	defer trial.Close()
+	for i := range mergeEntries {
+		_, trialErr := applyEntries(trial, id, entries[i:i+1])
+		if _, err := applyEntries(b, id, entries[i:i+1]); err != nil || trialErr != nil {
+			return cmp.Or(err, trialErr)
+		}
+	}
+	whole, err := apply.LoadDescriptor(b, id)
+	if err != nil {
+		return err
+	}
 	whole.Generation += desc.RecoveryStep
 	if continuesSource(own) {
+		end := whole.End
 		whole, steps = desc.Clone(own.Descriptor_), steps[1:]
-		whole.End = stored.Descriptor.End
+		whole.End = end
 	}
-	if err := s.applyRest(eng, b, &stored, whole); err != nil {
+	if err := applyRest(b, trial, entries[mergeEntries:], whole); err != nil {
 		return err
 	}
 	for _, step := range slices.Backward(steps) {
@@ -325,16 +411,9 @@ func (s *logStore) recoverFrom(eng engine.Engine, b engine.Batch, steps []*clust
 // applyRest applies the rest of a replica's log, and settles its intents. It installs the descriptor next just before
 // the first entry that would change the old descriptor. So the earlier entries have the effects that clients may have
 // seen. Later descriptor changes, which the plan does not know, are rejected because their generation is outdated.
-func (s *logStore) applyRest(
-	eng engine.Engine, b engine.Batch, stored *raftgroup.StoredReplica, next *metapb.RangeDescriptor,
-) error {
+// trial is a batch with the same state of the replica as b, which the caller discards.
+func applyRest(b, trial engine.Batch, entries []*raftpb.Entry, next *metapb.RangeDescriptor) error {
 	id := base.RangeID(next.RangeId)
-	entries, err := s.readEntries(id, stored.Applied+1, stored.LastIndex+1, math.MaxUint64, 0 /* usedBytes */, nil)
-	if err != nil {
-		return err
-	}
-	trial := eng.NewIndexedBatch()
-	defer trial.Close()
 	// A trial run finds the first descriptor change. An error only ends that run: a merge may fail because the other
 	// range is missing, and a corrupt entry will fail again below.
 	n, trialErr := applyEntries(trial, id, entries)
