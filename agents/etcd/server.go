@@ -317,21 +317,18 @@ func (s *server) update(f func(*shard.Status)) {
 	}
 }
 
-// save replaces the stored placement atomically.
+// save replaces the stored placement atomically and durably.
 func (s *server) save() error {
 	s.saving.Lock()
 	defer s.saving.Unlock()
-	if err := os.MkdirAll(s.dir, 0o700); err != nil {
+	if err := platform.MkdirAll(s.dir, 0o700); err != nil {
 		return err
 	}
-	f, err := os.Create(s.path("placement.tmp"))
+	raw, err := json.Marshal(s.currentPlacement())
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(json.NewEncoder(f).Encode(s.currentPlacement()), f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	return os.Rename(f.Name(), s.path("placement.json"))
+	return platform.WriteFile(s.path("placement.json"), raw, 0o600)
 }
 
 func (s *server) load() error {

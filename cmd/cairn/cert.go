@@ -126,7 +126,7 @@ func issueCertificate(
 		return resp.Record, writeTar(stdout, files)
 	}
 	for name, data := range files {
-		if err := platform.WriteSecret(filepath.Join(filesDir, name), data); err != nil {
+		if err := platform.WriteFile(filepath.Join(filesDir, name), data, 0o600); err != nil {
 			return nil, err
 		}
 	}

@@ -39,6 +39,22 @@ func SyncDir(path string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
+// MkdirAll is like os.MkdirAll, but the directories that it creates survive a loss of power.
+func MkdirAll(path string, perm os.FileMode) error {
+	path = filepath.Clean(path)
+	parent := filepath.Dir(path)
+	if _, err := os.Stat(path); !errors.Is(err, os.ErrNotExist) || parent == path {
+		return os.MkdirAll(path, perm) // reports a file that is in the way
+	}
+	if err := MkdirAll(parent, perm); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(path, perm); err != nil {
+		return err
+	}
+	return SyncDir(parent)
+}
+
 // WithShortPath calls use with a path of dir that is short enough for the address of a Unix socket. The path is valid
 // until use returns.
 func WithShortPath(dir string, use func(short string) error) error {

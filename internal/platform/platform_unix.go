@@ -72,14 +72,18 @@ func TryLock(f *os.File) error {
 // Unlock releases the lock of TryLock. Closing the file is not enough while a child process or a mapping shares it.
 func Unlock(f *os.File) error { return unix.Flock(int(f.Fd()), unix.LOCK_UN) }
 
-// WriteSecret atomically writes a file that only its owner can read. The temporary file is in the same directory, so
-// the secret is written nowhere else.
-func WriteSecret(path string, content []byte) error {
-	return renameio.WriteFile(path, content, 0o600,
-		renameio.WithTempDir(filepath.Dir(path)), renameio.WithStaticPermissions(0o600))
+// WriteFile writes a file atomically and durably, with exactly the given permissions. The temporary file is in the same
+// directory, so a secret is written nowhere else.
+func WriteFile(path string, content []byte, perm os.FileMode) error {
+	dir := filepath.Dir(path)
+	err := renameio.WriteFile(path, content, perm, renameio.WithTempDir(dir), renameio.WithStaticPermissions(perm))
+	if err != nil {
+		return err
+	}
+	return SyncDir(dir)
 }
 
-// ReplaceFile atomically writes a file. An existing file keeps its permissions, and also its owner and group if this
+// ReplaceFile is like WriteFile, but an existing file keeps its permissions, and also its owner and group if this
 // process may set them. Only the owner can read a new file.
 func ReplaceFile(path string, content []byte) error {
 	tmp, err := renameio.NewPendingFile(path,
@@ -97,7 +101,10 @@ func ReplaceFile(path string, content []byte) error {
 	if _, err := tmp.Write(content); err != nil {
 		return err
 	}
-	return tmp.CloseAtomicallyReplace()
+	if err := tmp.CloseAtomicallyReplace(); err != nil {
+		return err
+	}
+	return SyncDir(filepath.Dir(path))
 }
 
 // Peek copies the bytes that a socket has received, without consuming them. It returns EAGAIN if there are none yet.

@@ -28,8 +28,10 @@ func TryLock(f *os.File) error {
 	return err
 }
 
-// WriteSecret writes a file, but not atomically. The file inherits the access rights of its directory.
-func WriteSecret(path string, content []byte) error { return os.WriteFile(path, content, 0o600) }
+// WriteFile writes a file, but neither atomically nor durably. The file inherits the access rights of its directory.
+func WriteFile(path string, content []byte, perm os.FileMode) error {
+	return os.WriteFile(path, content, perm)
+}
 
 // Only nodes need the remaining declarations. The files of the other systems describe them.
 

@@ -131,6 +131,20 @@ func ruleDial(t *tree) (found []finding) {
 	return found
 }
 
+// ruleDurable: a file that is replaced survives a loss of power. The library renames it, but syncs no directory.
+func ruleDurable(t *tree) (found []finding) {
+	t.written(func(s *source) {
+		if s.dir == "internal/platform" {
+			return
+		}
+		for _, pkg := range []string{"github.com/google/renameio/v2", "github.com/google/renameio/v2/maybe"} {
+			found = append(found, t.calls(s, pkg, []string{"WriteFile"},
+				"use platform.WriteFile, which also syncs the directory")...)
+		}
+	})
+	return found
+}
+
 // calls finds uses of the named functions of a package, or of all functions if names is nil. It ignores the
 // constructors of math/rand's seeded sources.
 func (t *tree) calls(s *source, pkg string, names []string, instead string) []finding {

@@ -23,6 +23,7 @@ var rules = []struct {
 	{"sleep", textOnly(ruleSleep)},
 	{"backoff", textOnly(ruleBackoff)},
 	{"dial", textOnly(ruleDial)},
+	{"durable", textOnly(ruleDurable)},
 	{"error text", textOnly(ruleErrorText)},
 	{"init", textOnly(ruleInit)},
 	{"unfinished", textOnly(ruleUnfinished)},

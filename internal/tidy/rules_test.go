@@ -76,6 +76,10 @@ func TestRules(t *testing.T) {
 		{"backoff", src("node/a.go", "node", "func f() { size = min(2*size, 9) }"), ""},
 
 		{"dial", src("node/a.go", "node", "import \"google.golang.org/grpc\"\nvar f = grpc.NewClient"), "HTTPS_PROXY"},
+		{
+			"durable", src("node/a.go", "node", "import \"github.com/google/renameio/v2\"\nvar f = renameio.WriteFile"),
+			"platform.WriteFile",
+		},
 		{"dial", src("node/a_test.go", "node", "import \"google.golang.org/grpc\"\nvar f = grpc.NewClient"), ""},
 
 		{"one effect", src("node/a.go", "node", "func f() { if cancel(); err != nil {} }"), "separate line"},

@@ -7,9 +7,8 @@ import (
 	"path/filepath"
 	"slices"
 
-	renameio "github.com/google/renameio/v2/maybe"
-
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/meta/rollout"
 )
 
@@ -32,10 +31,10 @@ func exists(path string) bool {
 }
 
 func writeState(path string, content []byte) error {
-	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+	if err := platform.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
-	return renameio.WriteFile(path, content, 0o600)
+	return platform.WriteFile(path, content, 0o600)
 }
 
 // store keeps an applied version for the next start, if it is stable, which means that no rollout is trying it out. A

@@ -11,13 +11,13 @@ import (
 	"sync"
 	"time"
 
-	renameio "github.com/google/renameio/v2/maybe"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -209,7 +209,7 @@ func (c *nameCache) save(path string) error {
 	if err != nil {
 		return err
 	}
-	if err := renameio.WriteFile(path, raw, 0o600); err != nil {
+	if err := platform.WriteFile(path, raw, 0o600); err != nil {
 		return err
 	}
 	c.saved = known

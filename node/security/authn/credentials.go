@@ -152,11 +152,11 @@ func (c *Credentials) writeState(state *clusterpb.NodeState) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	if err := platform.WriteSecret(c.statePath(), raw); err != nil {
+	if err := platform.WriteFile(c.statePath(), raw, 0o600); err != nil {
 		return err
 	}
 	// The key must be durable before the cluster records it.
-	return errors.Join(platform.SyncDir(dir), platform.SyncDir(c.cfg.StoreDir))
+	return platform.SyncDir(c.cfg.StoreDir)
 }
 
 // RestoreFile writes the node's file again if it was deleted. Otherwise its keys would be lost at the next restart.

@@ -73,7 +73,7 @@ func (a *Authority) putFounderToken(txn *sysrecords.Txn) error {
 	if cfg.Token != "" {
 		return nil
 	}
-	return platform.WriteSecret(filepath.Join(cfg.StoreDir, TokenFile), []byte(t.Text()+"\n"))
+	return platform.WriteFile(filepath.Join(cfg.StoreDir, TokenFile), []byte(t.Text()+"\n"), 0o600)
 }
 
 // openTokens reads the open tokens, and the number of removed nodes.

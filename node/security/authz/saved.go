@@ -4,11 +4,11 @@ import (
 	"bytes"
 	"os"
 
-	renameio "github.com/google/renameio/v2/maybe"
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // A node saves the realms of the keyspaces, so that it can serve keys if `sys` has no quorum when it starts. The file
@@ -31,7 +31,7 @@ func (s *Store) saveRealms() error {
 			return err
 		}
 	}
-	return renameio.WriteFile(s.realmsFile(), out.Bytes(), 0o600)
+	return platform.WriteFile(s.realmsFile(), out.Bytes(), 0o600)
 }
 
 // loadRealms reads the file that saveRealms has written.

@@ -12,7 +12,6 @@ import (
 	"sync"
 	"time"
 
-	renameio "github.com/google/renameio/v2/maybe"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
 	"google.golang.org/grpc"
@@ -26,6 +25,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/periodic"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -207,7 +207,7 @@ func (s *Store) install(revision int64, realms []*clusterpb.Realm) {
 	}
 	raw, err := proto.Marshal(s.cfg.Guard.rules.Load().realmRecord(Cluster))
 	if err == nil && !bytes.Equal(raw, s.saved) {
-		if err = renameio.WriteFile(s.cfg.RolesFile, raw, 0o600); err == nil {
+		if err = platform.WriteFile(s.cfg.RolesFile, raw, 0o600); err == nil {
 			s.saved = raw
 		}
 	}

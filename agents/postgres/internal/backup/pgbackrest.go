@@ -15,7 +15,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/google/renameio/v2"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // pgBackRest is a stanza of pgBackRest. The operator's options are in a file, because they may be secret. The options
@@ -263,7 +263,7 @@ func (p pgBackRest) install() error {
 	if err := os.MkdirAll(p.dir, 0o700); err != nil {
 		return err
 	}
-	return renameio.WriteFile(p.configFile(), []byte(text), 0o600, renameio.WithTempDir(p.dir))
+	return platform.WriteFile(p.configFile(), []byte(text), 0o600)
 }
 
 func (p pgBackRest) readInfo(ctx context.Context, args ...string) (stanzaInfo, error) {

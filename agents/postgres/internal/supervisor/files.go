@@ -18,11 +18,10 @@ func WriteFile(path, content string) (changed bool, err error) {
 	if old, err := os.ReadFile(path); err == nil && string(old) == content {
 		return false, nil
 	}
-	dir := filepath.Dir(path)
-	if err := renameio.WriteFile(path, []byte(content), 0o600, renameio.WithTempDir(dir)); err != nil {
+	if err := platform.WriteFile(path, []byte(content), 0o600); err != nil {
 		return false, err
 	}
-	return true, platform.SyncDir(dir)
+	return true, nil
 }
 
 // Exists returns false only if a file is known to be missing, and true after any other error.

@@ -15,8 +15,6 @@ import (
 	"syscall"
 	"time"
 
-	renameio "github.com/google/renameio/v2/maybe"
-
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
@@ -69,7 +67,7 @@ func readLaunch(store string) (l launch, err error) {
 
 func (l launch) write(store string) error {
 	raw, _ := json.Marshal(l) // cannot fail for strings and numbers
-	return errors.Join(os.MkdirAll(store, 0o755), renameio.WriteFile(launchFile(store), append(raw, '\n'), 0o644))
+	return errors.Join(os.MkdirAll(store, 0o755), platform.WriteFile(launchFile(store), append(raw, '\n'), 0o644))
 }
 
 // process restarts this process for a rollout. It implements configsync.Process.
