@@ -69,7 +69,8 @@ func TestRecoveryKeepsWritesThatFollowUnappliedMerge(t *testing.T) {
 				putAfter(t, "x", "m", 9), putAfter(t, "b", "x", 21))
 			recoverBeside(t, dir, nil /* indexed */, others...)
 			got := recoveredText(t, dir, 101)
-			if !strings.HasPrefix(got, "r101 ks107 [k, +∞) gen 1000006: 1000004@n1") || !strings.HasSuffix(got, tt.want) {
+			const recovered = "r101 ks107 [k, +∞) gen 1000006: 1000004@n1"
+			if !strings.HasPrefix(got, recovered) || !strings.HasSuffix(got, tt.want) {
 				t.Errorf("got %s, want r101 on n1, where the %s", got, tt.want)
 			}
 			if got := recoveredText(t, dir, 100); !strings.HasPrefix(got, "r100 ks107 [-∞, k) gen 1000005") {
