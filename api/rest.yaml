@@ -61,6 +61,14 @@ http:
     - {selector: cairn.access.v1.Users.RevokeRole, delete: "/api/v1/users/{user}/roles/{role}"}
     - {selector: cairn.access.v1.Users.SetLimits, patch: /api/v1/limits, body: "*"}
 
+    - {selector: cairn.declaration.v1.Declarations.ReviewDeclaration, post: "/api/v1/declarations/{group}/review", body: "*"}
+    - {selector: cairn.declaration.v1.Declarations.DeclareObjects, post: "/api/v1/declarations/{group}/objects", body: "*"}
+    - {selector: cairn.declaration.v1.Declarations.LockDeclarations, post: /api/v1/declarations-lock, body: "*"}
+    - {selector: cairn.vault.v1.Vault.ListSecrets, get: /api/v1/secrets}
+    - {selector: cairn.vault.v1.Vault.SetSecret, post: "/api/v1/secrets/{group}/{name}", body: "*"}
+    - {selector: cairn.vault.v1.Vault.DeleteSecret, delete: "/api/v1/secrets/{group}/{name}"}
+    - {selector: cairn.vault.v1.Vault.GetGroupAuthority, get: "/api/v1/group-cas/{group}"}
+    - {selector: cairn.vault.v1.Vault.RotateGroupAuthority, post: "/api/v1/group-cas/{group}/rotate", body: "*"}
     - {selector: cairn.trust.v1.Trust.GetAuthority, get: /api/v1/ca}
     - {selector: cairn.trust.v1.Trust.InitAuthority, post: /api/v1/ca/init, body: "*"}
     - {selector: cairn.trust.v1.Trust.RotateAuthority, post: /api/v1/ca/rotate, body: "*"}

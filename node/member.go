@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/kv/segments"
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/console"
+	"github.com/cairndb/cairn/node/declare"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/lease"
@@ -23,6 +24,7 @@ import (
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/security/authz"
+	"github.com/cairndb/cairn/node/security/vault"
 	"github.com/cairndb/cairn/node/service"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
@@ -34,26 +36,28 @@ import (
 // member holds the parts that a node runs once it has joined a cluster, in the order of their layers. Each part is
 // built from the parts before it. startMember registers the callbacks from lower layers to higher ones.
 type member struct {
-	events      *events.Log
-	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn debug replay
-	transport   *transport.GRPC
-	store       *store.Store
-	router      *router.Router
-	shards      *shards.Shards
-	members     *membership.Members
-	authority   *authn.Authority
-	users       *authz.Store
-	leases      *lease.Leases
-	watches     *watch.Watches
-	ranges      *ranges.Controller
-	placement   *placement.Placement
-	delivery    *configsync.Delivery
-	ops         *operations.Manager
-	maintenance *maintenance.Maintenance
-	space       *maintenance.SpaceMonitor
-	inspector   *inspect.Inspector
-	problems    *inspect.Counter
-	console     *console.Console
+	events       *events.Log
+	passes       *recorder.Recorder // the planner's inputs and decisions, for cairn debug replay
+	transport    *transport.GRPC
+	store        *store.Store
+	router       *router.Router
+	shards       *shards.Shards
+	members      *membership.Members
+	authority    *authn.Authority
+	users        *authz.Store
+	vault        *vault.Vault
+	leases       *lease.Leases
+	watches      *watch.Watches
+	ranges       *ranges.Controller
+	placement    *placement.Placement
+	delivery     *configsync.Delivery
+	declarations *declare.Service
+	ops          *operations.Manager
+	maintenance  *maintenance.Maintenance
+	space        *maintenance.SpaceMonitor
+	inspector    *inspect.Inspector
+	problems     *inspect.Counter
+	console      *console.Console
 }
 
 // newMember creates the parts, from the lowest layer to the highest. Nothing runs yet.
@@ -170,6 +174,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 		RolesFile:     filepath.Join(n.cfg.StoreDir, "roles"),
 		Logger:        log,
 	})
+	m.vault = n.newVault(m)
 	m.leases = lease.New(m.store, m.router, log)
 	m.watches, err = watch.New(watch.Config{
 		Ranges:           m.router,
@@ -207,6 +212,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		},
 	}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
+	m.declarations = n.newDeclarations(m)
 	cluster := operations.NewCluster(m.router, nodeStatus{m.members, m, self})
 	m.ops = operations.New(operations.Config{
 		Node:       self,
@@ -271,6 +277,7 @@ func (n *Node) startMember(m *member) error {
 		Transfers: m.leases,
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
+	n.registry.OnChange(m.vault.Wake)
 	m.shards.Observe(m.ranges)
 	m.shards.ReshardWith(m.ranges)
 	m.shards.LeadAfter(m.delivery.Ready())
@@ -283,6 +290,8 @@ func (n *Node) startMember(m *member) error {
 	nodepb.RegisterShardsServer(m.transport, m.shards)
 	clusterpb.RegisterSignerServer(m.transport, m.authority)
 	clusterpb.RegisterEnforcementServer(m.transport, m.users)
+	clusterpb.RegisterVaultPeerServer(m.transport, m.vault)
+	clusterpb.RegisterDeclarationsPeerServer(m.transport, m.declarations)
 	n.guard.RecordEvents(m.events.Record)
 	n.faults.store.Store(m.store)
 	if err := m.store.Start(m.transport); err != nil {
@@ -293,13 +302,15 @@ func (n *Node) startMember(m *member) error {
 	}
 	for _, part := range []interface{ Start() }{
 		m.events, m.router, m.space, m.watches, m.leases, m.shards, m.ranges, m.members,
-		m.authority, m.users, m.maintenance, m.placement, m.delivery,
+		m.authority, m.users, m.maintenance, m.placement, m.delivery, m.vault,
 	} {
 		part.Start()
 	}
 	// Serve other nodes only after the store has started. Until then the store would report its replicas as absent.
 	m.transport.Serve(n.server.LateRegistrar())
 	clusterpb.RegisterTrustServer(n.server.LateRegistrar(), trustService{m.authority, m.users, n.ctx})
+	clusterpb.RegisterVaultServer(n.server.LateRegistrar(), m.vault)
+	clusterpb.RegisterDeclarationsServer(n.server.LateRegistrar(), m.declarations)
 	n.server.Provide(service.Parts{
 		Router:      m.router,
 		Leases:      m.leases,

@@ -223,7 +223,9 @@ func (n *Node) open() (err error) {
 		&nodepb.Ranges_ServiceDesc, &nodepb.Scheduler_ServiceDesc,
 		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc,
 		&nodepb.Shards_ServiceDesc, &clusterpb.Enforcement_ServiceDesc,
-		&clusterpb.Trust_ServiceDesc, &clusterpb.Signer_ServiceDesc)
+		&clusterpb.Trust_ServiceDesc, &clusterpb.Signer_ServiceDesc,
+		&clusterpb.Vault_ServiceDesc, &clusterpb.VaultPeer_ServiceDesc,
+		&clusterpb.Declarations_ServiceDesc, &clusterpb.DeclarationsPeer_ServiceDesc)
 	nodepb.RegisterFaultsServer(n.server, n.faults)
 	n.http, err = n.server.EnableHTTP(n.checkLiveness, server.MetricsHandler(n.readMetrics, n.cfg.Logger))
 	if err != nil {
@@ -365,7 +367,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
 			for _, part := range []interface{ Stop() }{
 				m.console, m.problems, m.space, m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members,
-				m.ops, m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events,
+				m.vault, m.ops, m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events,
 			} {
 				part.Stop()
 			}

@@ -360,6 +360,8 @@ func (n *Node) newDelivery(m *member) *configsync.Delivery {
 	return configsync.New(configsync.Config{
 		Incarnation: n.disk.Incarnation(),
 		StoreDir:    n.cfg.StoreDir,
+		Secret:      n.secrets(m),
+		OnApplied:   m.vault.Wake,
 		Receivers:   receivers,
 		Process:     n.cfg.Process,
 		Host:        deliveryHost{m.shards, n, m.store},

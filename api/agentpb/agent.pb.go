@@ -3623,11 +3623,391 @@ func (x *VerifyResponse) GetRefusal() string {
 	return ""
 }
 
+type SetCredentialsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Chain         []byte                 `protobuf:"bytes,1,opt,name=chain,proto3" json:"chain,omitempty"`
+	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Roots         []byte                 `protobuf:"bytes,3,opt,name=roots,proto3" json:"roots,omitempty"`
+	Secrets       map[string]string      `protobuf:"bytes,4,rep,name=secrets,proto3" json:"secrets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetCredentialsRequest) Reset() {
+	*x = SetCredentialsRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetCredentialsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetCredentialsRequest) ProtoMessage() {}
+
+func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetCredentialsRequest.ProtoReflect.Descriptor instead.
+func (*SetCredentialsRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *SetCredentialsRequest) GetChain() []byte {
+	if x != nil {
+		return x.Chain
+	}
+	return nil
+}
+
+func (x *SetCredentialsRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *SetCredentialsRequest) GetRoots() []byte {
+	if x != nil {
+		return x.Roots
+	}
+	return nil
+}
+
+func (x *SetCredentialsRequest) GetSecrets() map[string]string {
+	if x != nil {
+		return x.Secrets
+	}
+	return nil
+}
+
+type SetCredentialsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetCredentialsResponse) Reset() {
+	*x = SetCredentialsResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetCredentialsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetCredentialsResponse) ProtoMessage() {}
+
+func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetCredentialsResponse.ProtoReflect.Descriptor instead.
+func (*SetCredentialsResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
+}
+
+type Objects struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Spec          []byte                 `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
+	Secrets       map[string]string      `protobuf:"bytes,2,rep,name=secrets,proto3" json:"secrets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	DryRun        bool                   `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DeleteAllOf   []string               `protobuf:"bytes,4,rep,name=delete_all_of,json=deleteAllOf,proto3" json:"delete_all_of,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Objects) Reset() {
+	*x = Objects{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Objects) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Objects) ProtoMessage() {}
+
+func (x *Objects) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Objects.ProtoReflect.Descriptor instead.
+func (*Objects) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
+}
+
+func (x *Objects) GetSpec() []byte {
+	if x != nil {
+		return x.Spec
+	}
+	return nil
+}
+
+func (x *Objects) GetSecrets() map[string]string {
+	if x != nil {
+		return x.Secrets
+	}
+	return nil
+}
+
+func (x *Objects) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+func (x *Objects) GetDeleteAllOf() []string {
+	if x != nil {
+		return x.DeleteAllOf
+	}
+	return nil
+}
+
+type ReviewRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Settings      []byte                 `protobuf:"bytes,1,opt,name=settings,proto3" json:"settings,omitempty"`
+	Previous      []byte                 `protobuf:"bytes,2,opt,name=previous,proto3" json:"previous,omitempty"`
+	Exists        bool                   `protobuf:"varint,3,opt,name=exists,proto3" json:"exists,omitempty"`
+	Objects       *Objects               `protobuf:"bytes,4,opt,name=objects,proto3" json:"objects,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReviewRequest) Reset() {
+	*x = ReviewRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReviewRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReviewRequest) ProtoMessage() {}
+
+func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReviewRequest.ProtoReflect.Descriptor instead.
+func (*ReviewRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
+}
+
+func (x *ReviewRequest) GetSettings() []byte {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
+}
+
+func (x *ReviewRequest) GetPrevious() []byte {
+	if x != nil {
+		return x.Previous
+	}
+	return nil
+}
+
+func (x *ReviewRequest) GetExists() bool {
+	if x != nil {
+		return x.Exists
+	}
+	return false
+}
+
+func (x *ReviewRequest) GetObjects() *Objects {
+	if x != nil {
+		return x.Objects
+	}
+	return nil
+}
+
+type ReviewResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Review        *metapb.Review         `protobuf:"bytes,1,opt,name=review,proto3" json:"review,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReviewResponse) Reset() {
+	*x = ReviewResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReviewResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReviewResponse) ProtoMessage() {}
+
+func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReviewResponse.ProtoReflect.Descriptor instead.
+func (*ReviewResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
+}
+
+func (x *ReviewResponse) GetReview() *metapb.Review {
+	if x != nil {
+		return x.Review
+	}
+	return nil
+}
+
+type DeclareRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Objects       *Objects               `protobuf:"bytes,2,opt,name=objects,proto3" json:"objects,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeclareRequest) Reset() {
+	*x = DeclareRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeclareRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeclareRequest) ProtoMessage() {}
+
+func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeclareRequest.ProtoReflect.Descriptor instead.
+func (*DeclareRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
+}
+
+func (x *DeclareRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *DeclareRequest) GetObjects() *Objects {
+	if x != nil {
+		return x.Objects
+	}
+	return nil
+}
+
+type DeclareResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Result        *metapb.Declared       `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeclareResponse) Reset() {
+	*x = DeclareResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeclareResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeclareResponse) ProtoMessage() {}
+
+func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeclareResponse.ProtoReflect.Descriptor instead.
+func (*DeclareResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
+}
+
+func (x *DeclareResponse) GetResult() *metapb.Declared {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
 var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\x90\x01\n" +
+	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x1capi/metapb/declaration.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\x90\x01\n" +
 	"\rAttachRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -3861,7 +4241,36 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\arefusal\x18\a \x01(\tR\arefusal\x1a>\n" +
 	"\x10DifferencesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xbd\x11\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdf\x01\n" +
+	"\x15SetCredentialsRequest\x12\x14\n" +
+	"\x05chain\x18\x01 \x01(\fR\x05chain\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
+	"\x05roots\x18\x03 \x01(\fR\x05roots\x12L\n" +
+	"\asecrets\x18\x04 \x03(\v22.cairn.agent.v1.SetCredentialsRequest.SecretsEntryR\asecrets\x1a:\n" +
+	"\fSecretsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x18\n" +
+	"\x16SetCredentialsResponse\"\xd6\x01\n" +
+	"\aObjects\x12\x12\n" +
+	"\x04spec\x18\x01 \x01(\fR\x04spec\x12>\n" +
+	"\asecrets\x18\x02 \x03(\v2$.cairn.agent.v1.Objects.SecretsEntryR\asecrets\x12\x17\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\"\n" +
+	"\rdelete_all_of\x18\x04 \x03(\tR\vdeleteAllOf\x1a:\n" +
+	"\fSecretsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x92\x01\n" +
+	"\rReviewRequest\x12\x1a\n" +
+	"\bsettings\x18\x01 \x01(\fR\bsettings\x12\x1a\n" +
+	"\bprevious\x18\x02 \x01(\fR\bprevious\x12\x16\n" +
+	"\x06exists\x18\x03 \x01(\bR\x06exists\x121\n" +
+	"\aobjects\x18\x04 \x01(\v2\x17.cairn.agent.v1.ObjectsR\aobjects\"?\n" +
+	"\x0eReviewResponse\x12-\n" +
+	"\x06review\x18\x01 \x01(\v2\x15.cairn.meta.v1.ReviewR\x06review\"Y\n" +
+	"\x0eDeclareRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x121\n" +
+	"\aobjects\x18\x02 \x01(\v2\x17.cairn.agent.v1.ObjectsR\aobjects\"B\n" +
+	"\x0fDeclareResponse\x12/\n" +
+	"\x06result\x18\x01 \x01(\v2\x17.cairn.meta.v1.DeclaredR\x06result2\xb3\x13\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -3893,7 +4302,10 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"DeleteKept\x12!.cairn.agent.v1.DeleteKeptRequest\x1a\".cairn.agent.v1.DeleteKeptResponse\x12J\n" +
 	"\aSalvage\x12\x1e.cairn.agent.v1.SalvageRequest\x1a\x1f.cairn.agent.v1.SalvageResponse\x12P\n" +
 	"\tConfigure\x12 .cairn.agent.v1.ConfigureRequest\x1a!.cairn.agent.v1.ConfigureResponse\x12G\n" +
-	"\x06Verify\x12\x1d.cairn.agent.v1.VerifyRequest\x1a\x1e.cairn.agent.v1.VerifyResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
+	"\x06Verify\x12\x1d.cairn.agent.v1.VerifyRequest\x1a\x1e.cairn.agent.v1.VerifyResponse\x12_\n" +
+	"\x0eSetCredentials\x12%.cairn.agent.v1.SetCredentialsRequest\x1a&.cairn.agent.v1.SetCredentialsResponse\x12G\n" +
+	"\x06Review\x12\x1d.cairn.agent.v1.ReviewRequest\x1a\x1e.cairn.agent.v1.ReviewResponse\x12J\n" +
+	"\aDeclare\x12\x1e.cairn.agent.v1.DeclareRequest\x1a\x1f.cairn.agent.v1.DeclareResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
 var (
 	file_api_agentpb_agent_proto_rawDescOnce sync.Once
@@ -3907,7 +4319,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 79)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
@@ -3976,116 +4388,139 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*ConfigureResponse)(nil),          // 64: cairn.agent.v1.ConfigureResponse
 	(*VerifyRequest)(nil),              // 65: cairn.agent.v1.VerifyRequest
 	(*VerifyResponse)(nil),             // 66: cairn.agent.v1.VerifyResponse
-	nil,                                // 67: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 68: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	nil,                                // 69: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	(metapb.ShardPartition)(0),         // 70: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 71: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 72: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),         // 73: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 74: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 75: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 76: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 77: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 78: cairn.meta.v1.ShardPart
+	(*SetCredentialsRequest)(nil),      // 67: cairn.agent.v1.SetCredentialsRequest
+	(*SetCredentialsResponse)(nil),     // 68: cairn.agent.v1.SetCredentialsResponse
+	(*Objects)(nil),                    // 69: cairn.agent.v1.Objects
+	(*ReviewRequest)(nil),              // 70: cairn.agent.v1.ReviewRequest
+	(*ReviewResponse)(nil),             // 71: cairn.agent.v1.ReviewResponse
+	(*DeclareRequest)(nil),             // 72: cairn.agent.v1.DeclareRequest
+	(*DeclareResponse)(nil),            // 73: cairn.agent.v1.DeclareResponse
+	nil,                                // 74: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 75: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	nil,                                // 76: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	nil,                                // 77: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	nil,                                // 78: cairn.agent.v1.Objects.SecretsEntry
+	(metapb.ShardPartition)(0),         // 79: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 80: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 81: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),         // 82: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 83: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 84: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 85: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 86: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 87: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 88: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 89: cairn.meta.v1.Declared
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	70, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	71, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	71, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	79, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	80, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	80, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 7: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	7,  // 8: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 9: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 10: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	6,  // 11: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	71, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	80, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	23, // 13: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	8,  // 14: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	24, // 15: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	72, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	81, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	6,  // 17: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	73, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	67, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	74, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	82, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	74, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	83, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
 	6,  // 21: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
 	6,  // 22: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	75, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	76, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	76, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	68, // 26: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	77, // 27: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	78, // 28: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	84, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	85, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	85, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	75, // 26: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	86, // 27: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	87, // 28: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
 	60, // 29: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
 	62, // 30: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
 	62, // 31: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	69, // 32: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	0,  // 33: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 34: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 35: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 36: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 37: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 38: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 39: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 40: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 41: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 42: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 43: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 44: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	31, // 45: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	33, // 46: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	35, // 47: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	37, // 48: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	39, // 49: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	41, // 50: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	43, // 51: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	45, // 52: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	47, // 53: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	49, // 54: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	51, // 55: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	53, // 56: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	55, // 57: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	57, // 58: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	59, // 59: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	63, // 60: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	65, // 61: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	1,  // 62: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 63: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 64: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 65: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 66: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 67: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 68: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 69: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 70: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 71: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 72: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 73: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	32, // 74: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	34, // 75: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	36, // 76: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	38, // 77: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	40, // 78: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	42, // 79: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	44, // 80: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	46, // 81: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	48, // 82: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	50, // 83: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	52, // 84: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	54, // 85: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	56, // 86: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	58, // 87: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	61, // 88: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	64, // 89: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	66, // 90: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	62, // [62:91] is the sub-list for method output_type
-	33, // [33:62] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	76, // 32: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	77, // 33: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	78, // 34: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	69, // 35: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
+	88, // 36: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	69, // 37: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
+	89, // 38: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	0,  // 39: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	2,  // 40: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 41: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 42: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 43: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 44: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 45: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 46: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 47: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 48: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 49: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 50: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	31, // 51: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	33, // 52: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	35, // 53: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	37, // 54: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	39, // 55: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	41, // 56: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	43, // 57: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	45, // 58: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	47, // 59: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	49, // 60: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	51, // 61: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	53, // 62: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	55, // 63: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	57, // 64: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	59, // 65: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	63, // 66: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	65, // 67: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	67, // 68: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	70, // 69: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	72, // 70: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	1,  // 71: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 72: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 73: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 74: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 75: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 76: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 77: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 78: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 79: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 80: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 81: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 82: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	32, // 83: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	34, // 84: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	36, // 85: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	38, // 86: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	40, // 87: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	42, // 88: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	44, // 89: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	46, // 90: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	48, // 91: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	50, // 92: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	52, // 93: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	54, // 94: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	56, // 95: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	58, // 96: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	61, // 97: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	64, // 98: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	66, // 99: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	68, // 100: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	71, // 101: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	73, // 102: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	71, // [71:103] is the sub-list for method output_type
+	39, // [39:71] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -4099,7 +4534,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   70,
+			NumMessages:   79,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

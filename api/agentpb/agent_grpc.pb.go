@@ -21,35 +21,38 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Agent_Attach_FullMethodName        = "/cairn.agent.v1.Agent/Attach"
-	Agent_Lend_FullMethodName          = "/cairn.agent.v1.Agent/Lend"
-	Agent_Fence_FullMethodName         = "/cairn.agent.v1.Agent/Fence"
-	Agent_Follow_FullMethodName        = "/cairn.agent.v1.Agent/Follow"
-	Agent_Lead_FullMethodName          = "/cairn.agent.v1.Agent/Lead"
-	Agent_Confirm_FullMethodName       = "/cairn.agent.v1.Agent/Confirm"
-	Agent_Yield_FullMethodName         = "/cairn.agent.v1.Agent/Yield"
-	Agent_Drop_FullMethodName          = "/cairn.agent.v1.Agent/Drop"
-	Agent_Status_FullMethodName        = "/cairn.agent.v1.Agent/Status"
-	Agent_Watch_FullMethodName         = "/cairn.agent.v1.Agent/Watch"
-	Agent_Latency_FullMethodName       = "/cairn.agent.v1.Agent/Latency"
-	Agent_LimitCopying_FullMethodName  = "/cairn.agent.v1.Agent/LimitCopying"
-	Agent_PrepareYield_FullMethodName  = "/cairn.agent.v1.Agent/PrepareYield"
-	Agent_SetPaused_FullMethodName     = "/cairn.agent.v1.Agent/SetPaused"
-	Agent_BackUp_FullMethodName        = "/cairn.agent.v1.Agent/BackUp"
-	Agent_ListBackups_FullMethodName   = "/cairn.agent.v1.Agent/ListBackups"
-	Agent_Replace_FullMethodName       = "/cairn.agent.v1.Agent/Replace"
-	Agent_Discard_FullMethodName       = "/cairn.agent.v1.Agent/Discard"
-	Agent_Switch_FullMethodName        = "/cairn.agent.v1.Agent/Switch"
-	Agent_SplitKey_FullMethodName      = "/cairn.agent.v1.Agent/SplitKey"
-	Agent_PrepareCut_FullMethodName    = "/cairn.agent.v1.Agent/PrepareCut"
-	Agent_Cut_FullMethodName           = "/cairn.agent.v1.Agent/Cut"
-	Agent_AdvanceStamps_FullMethodName = "/cairn.agent.v1.Agent/AdvanceStamps"
-	Agent_SetAside_FullMethodName      = "/cairn.agent.v1.Agent/SetAside"
-	Agent_ListKept_FullMethodName      = "/cairn.agent.v1.Agent/ListKept"
-	Agent_DeleteKept_FullMethodName    = "/cairn.agent.v1.Agent/DeleteKept"
-	Agent_Salvage_FullMethodName       = "/cairn.agent.v1.Agent/Salvage"
-	Agent_Configure_FullMethodName     = "/cairn.agent.v1.Agent/Configure"
-	Agent_Verify_FullMethodName        = "/cairn.agent.v1.Agent/Verify"
+	Agent_Attach_FullMethodName         = "/cairn.agent.v1.Agent/Attach"
+	Agent_Lend_FullMethodName           = "/cairn.agent.v1.Agent/Lend"
+	Agent_Fence_FullMethodName          = "/cairn.agent.v1.Agent/Fence"
+	Agent_Follow_FullMethodName         = "/cairn.agent.v1.Agent/Follow"
+	Agent_Lead_FullMethodName           = "/cairn.agent.v1.Agent/Lead"
+	Agent_Confirm_FullMethodName        = "/cairn.agent.v1.Agent/Confirm"
+	Agent_Yield_FullMethodName          = "/cairn.agent.v1.Agent/Yield"
+	Agent_Drop_FullMethodName           = "/cairn.agent.v1.Agent/Drop"
+	Agent_Status_FullMethodName         = "/cairn.agent.v1.Agent/Status"
+	Agent_Watch_FullMethodName          = "/cairn.agent.v1.Agent/Watch"
+	Agent_Latency_FullMethodName        = "/cairn.agent.v1.Agent/Latency"
+	Agent_LimitCopying_FullMethodName   = "/cairn.agent.v1.Agent/LimitCopying"
+	Agent_PrepareYield_FullMethodName   = "/cairn.agent.v1.Agent/PrepareYield"
+	Agent_SetPaused_FullMethodName      = "/cairn.agent.v1.Agent/SetPaused"
+	Agent_BackUp_FullMethodName         = "/cairn.agent.v1.Agent/BackUp"
+	Agent_ListBackups_FullMethodName    = "/cairn.agent.v1.Agent/ListBackups"
+	Agent_Replace_FullMethodName        = "/cairn.agent.v1.Agent/Replace"
+	Agent_Discard_FullMethodName        = "/cairn.agent.v1.Agent/Discard"
+	Agent_Switch_FullMethodName         = "/cairn.agent.v1.Agent/Switch"
+	Agent_SplitKey_FullMethodName       = "/cairn.agent.v1.Agent/SplitKey"
+	Agent_PrepareCut_FullMethodName     = "/cairn.agent.v1.Agent/PrepareCut"
+	Agent_Cut_FullMethodName            = "/cairn.agent.v1.Agent/Cut"
+	Agent_AdvanceStamps_FullMethodName  = "/cairn.agent.v1.Agent/AdvanceStamps"
+	Agent_SetAside_FullMethodName       = "/cairn.agent.v1.Agent/SetAside"
+	Agent_ListKept_FullMethodName       = "/cairn.agent.v1.Agent/ListKept"
+	Agent_DeleteKept_FullMethodName     = "/cairn.agent.v1.Agent/DeleteKept"
+	Agent_Salvage_FullMethodName        = "/cairn.agent.v1.Agent/Salvage"
+	Agent_Configure_FullMethodName      = "/cairn.agent.v1.Agent/Configure"
+	Agent_Verify_FullMethodName         = "/cairn.agent.v1.Agent/Verify"
+	Agent_SetCredentials_FullMethodName = "/cairn.agent.v1.Agent/SetCredentials"
+	Agent_Review_FullMethodName         = "/cairn.agent.v1.Agent/Review"
+	Agent_Declare_FullMethodName        = "/cairn.agent.v1.Agent/Declare"
 )
 
 // AgentClient is the client API for Agent service.
@@ -100,6 +103,11 @@ type AgentClient interface {
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error)
 	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
+	// SetCredentials is the feature "credentials" (shard.Securable).
+	SetCredentials(ctx context.Context, in *SetCredentialsRequest, opts ...grpc.CallOption) (*SetCredentialsResponse, error)
+	// Review and Declare are the feature "declare" (shard.Declarer).
+	Review(ctx context.Context, in *ReviewRequest, opts ...grpc.CallOption) (*ReviewResponse, error)
+	Declare(ctx context.Context, in *DeclareRequest, opts ...grpc.CallOption) (*DeclareResponse, error)
 }
 
 type agentClient struct {
@@ -409,6 +417,36 @@ func (c *agentClient) Verify(ctx context.Context, in *VerifyRequest, opts ...grp
 	return out, nil
 }
 
+func (c *agentClient) SetCredentials(ctx context.Context, in *SetCredentialsRequest, opts ...grpc.CallOption) (*SetCredentialsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetCredentialsResponse)
+	err := c.cc.Invoke(ctx, Agent_SetCredentials_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) Review(ctx context.Context, in *ReviewRequest, opts ...grpc.CallOption) (*ReviewResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReviewResponse)
+	err := c.cc.Invoke(ctx, Agent_Review_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) Declare(ctx context.Context, in *DeclareRequest, opts ...grpc.CallOption) (*DeclareResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeclareResponse)
+	err := c.cc.Invoke(ctx, Agent_Declare_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AgentServer is the server API for Agent service.
 // All implementations must embed UnimplementedAgentServer
 // for forward compatibility.
@@ -457,6 +495,11 @@ type AgentServer interface {
 	// Configure and Verify are the feature "configure" (shard.Configurable).
 	Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error)
 	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
+	// SetCredentials is the feature "credentials" (shard.Securable).
+	SetCredentials(context.Context, *SetCredentialsRequest) (*SetCredentialsResponse, error)
+	// Review and Declare are the feature "declare" (shard.Declarer).
+	Review(context.Context, *ReviewRequest) (*ReviewResponse, error)
+	Declare(context.Context, *DeclareRequest) (*DeclareResponse, error)
 	mustEmbedUnimplementedAgentServer()
 }
 
@@ -553,6 +596,15 @@ func (UnimplementedAgentServer) Configure(context.Context, *ConfigureRequest) (*
 }
 func (UnimplementedAgentServer) Verify(context.Context, *VerifyRequest) (*VerifyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Verify not implemented")
+}
+func (UnimplementedAgentServer) SetCredentials(context.Context, *SetCredentialsRequest) (*SetCredentialsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetCredentials not implemented")
+}
+func (UnimplementedAgentServer) Review(context.Context, *ReviewRequest) (*ReviewResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Review not implemented")
+}
+func (UnimplementedAgentServer) Declare(context.Context, *DeclareRequest) (*DeclareResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Declare not implemented")
 }
 func (UnimplementedAgentServer) mustEmbedUnimplementedAgentServer() {}
 func (UnimplementedAgentServer) testEmbeddedByValue()               {}
@@ -1090,6 +1142,60 @@ func _Agent_Verify_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_SetCredentials_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetCredentialsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).SetCredentials(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_SetCredentials_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).SetCredentials(ctx, req.(*SetCredentialsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_Review_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReviewRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Review(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Review_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Review(ctx, req.(*ReviewRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_Declare_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeclareRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Declare(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Declare_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Declare(ctx, req.(*DeclareRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Agent_ServiceDesc is the grpc.ServiceDesc for Agent service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1208,6 +1314,18 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Verify",
 			Handler:    _Agent_Verify_Handler,
+		},
+		{
+			MethodName: "SetCredentials",
+			Handler:    _Agent_SetCredentials_Handler,
+		},
+		{
+			MethodName: "Review",
+			Handler:    _Agent_Review_Handler,
+		},
+		{
+			MethodName: "Declare",
+			Handler:    _Agent_Declare_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

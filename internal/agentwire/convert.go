@@ -13,21 +13,23 @@ import (
 
 // Constants of the protocol.
 const (
-	Version          = 1
-	FeatureThrottle  = "throttle"
-	FeatureSupervise = "supervise"
-	FeatureReplace   = "replace"
-	FeatureConfigure = "configure"
-	FeatureSplit     = "split"
-	FeatureBackup    = "backup"
-	FeatureStamp     = "stamp"
-	FeatureKeep      = "keep"
-	FeatureSalvage   = "salvage"
-	FeatureInSync    = string(shard.InSync)
-	FeatureUpstream  = string(shard.Upstream)
-	FeatureRecovery  = string(shard.Recovery)
-	FeatureDataless  = string(shard.Dataless)
-	SessionHeader    = "cairn-session"
+	Version            = 1
+	FeatureThrottle    = "throttle"
+	FeatureSupervise   = "supervise"
+	FeatureReplace     = "replace"
+	FeatureConfigure   = "configure"
+	FeatureSplit       = "split"
+	FeatureBackup      = "backup"
+	FeatureStamp       = "stamp"
+	FeatureKeep        = "keep"
+	FeatureSalvage     = "salvage"
+	FeatureCredentials = "credentials"
+	FeatureDeclare     = "declare"
+	FeatureInSync      = string(shard.InSync)
+	FeatureUpstream    = string(shard.Upstream)
+	FeatureRecovery    = string(shard.Recovery)
+	FeatureDataless    = string(shard.Dataless)
+	SessionHeader      = "cairn-session"
 )
 
 // EncodePosition encodes a position.

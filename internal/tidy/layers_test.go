@@ -34,7 +34,11 @@ var layers = []struct {
 	{layer: 3, packages: []string{"linearizability", "linearizability/growth"}, sees: []string{"internal", "api"}},
 	{layer: 3, packages: []string{"node/recorder"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
-	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard", "internal/base", "internal/platform"}},
+	{
+		layer:    4,
+		packages: []string{"agents/postgres"},
+		sees:     []string{"shard", "internal/base", "internal/memory", "internal/platform"},
+	},
 	{
 		layer:    4,
 		packages: []string{"agents/etcd"},
@@ -56,6 +60,8 @@ var layers = []struct {
 	{layer: 6, packages: []string{"node/security/authz"}},
 	{layer: 6, packages: []string{"node/membership"}},
 	{layer: 6, packages: []string{"node/security/authn"}},
+	{layer: 6, packages: []string{"node/security/vault"}},
+	{layer: 6, packages: []string{"node/declare"}},
 	{layer: 6, packages: []string{"node/shards"}},
 	{layer: 6, packages: []string{"node/placement"}},
 	{layer: 6, packages: []string{"node/ranges"}},
@@ -188,7 +194,7 @@ var postgresLayers = [][]string{
 	{"session"},
 	{"local"},
 	{"archive"},
-	{"checks", "rebuild", "replace"},
+	{"checks", "rebuild", "replace", "declare"},
 	{"standby", "primary"},
 	{"postgres"},
 }

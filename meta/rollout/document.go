@@ -40,7 +40,7 @@ func CheckDocumentName(name string) error {
 
 // ParseDocument parses a document of at most MaxDocumentBytes.
 func ParseDocument(text string) (*Document, error) {
-	v, err := decode(text)
+	v, err := DecodeYAML(text)
 	if err != nil {
 		return nil, err
 	}

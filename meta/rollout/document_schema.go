@@ -41,7 +41,7 @@ func (d *Document) Validate(schema string, nodes []*metapb.NodeRecord) error {
 }
 
 func compile(schema string) (*jsonschema.Schema, error) {
-	v, err := decode(schema)
+	v, err := DecodeYAML(schema)
 	if err != nil {
 		return nil, err
 	}

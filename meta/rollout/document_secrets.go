@@ -30,6 +30,16 @@ func (s Settings) WithSecrets(read func(name string) (string, error)) (settings 
 	return settings, secrets, err
 }
 
+// SecretNames returns the valid names in the references of a text.
+func SecretNames(text []byte) (names []string) {
+	for _, reference := range secretReference.FindAllSubmatch(text, -1) {
+		if name := string(reference[1]); CheckDocumentName(name) == nil {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
 // Hide replaces the secrets in a message of the database with "(secret)". It also finds their quoted forms, and single
 // lines of a secret that has several lines.
 func (s Secrets) Hide(message string) string {

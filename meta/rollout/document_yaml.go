@@ -16,8 +16,8 @@ import (
 
 var jsonNumber = regexp.MustCompile(`^-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?$`)
 
-// decode converts YAML, which includes JSON, to the values of JSON.
-func decode(text string) (any, error) {
+// DecodeYAML converts YAML, which includes JSON, to the values of JSON. Numbers are json.Number.
+func DecodeYAML(text string) (any, error) {
 	if len(text) > MaxDocumentBytes {
 		return nil, fmt.Errorf("%d bytes exceed the limit of %d KiB", len(text), MaxDocumentBytes>>10)
 	}

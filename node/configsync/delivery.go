@@ -67,8 +67,11 @@ type Host interface {
 // Config configures Delivery.
 type Config struct {
 	Incarnation base.Incarnation
-	// StoreDir has the directories config (the versions to use if `sys` is unreachable at startup), secrets and checks.
-	StoreDir  string
+	// StoreDir has the directories config (the versions to use if `sys` is unreachable at startup) and checks.
+	StoreDir string
+	// Secret returns the value of ${secret:NAME} for a group, which may be empty.
+	Secret    func(group, name string) (string, error)
+	OnApplied func() // is called when a document has changed; it must not block
 	Receivers []Receiver
 	Process   Process // nil: the node cannot restart
 	Host      Host

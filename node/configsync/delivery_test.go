@@ -77,7 +77,15 @@ type node struct {
 
 func startNode(t *testing.T, dir string, versions ...string) *node {
 	n := &node{t: t, versions: versions, firstDB: &database{}, secondDB: &database{refuses: "bad"}}
+	secret := func(_, name string) (string, error) {
+		value, err := os.ReadFile(filepath.Join(dir, "secrets", name))
+		if err != nil {
+			return "", fmt.Errorf("cannot read the secret %s: %w", name, err)
+		}
+		return strings.TrimSpace(string(value)), nil
+	}
 	n.Delivery = New(Config{Incarnation: 1, StoreDir: dir, Host: n, Sys: n, Logger: slog.New(slog.DiscardHandler),
+		Secret: secret, OnApplied: func() {},
 		Receivers: []Receiver{
 			{Document: "db", Group: "a", Configurable: n.firstDB},
 			{Document: "db", Group: "b", Configurable: n.secondDB},

@@ -6,9 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -66,6 +64,7 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 			close(d.changed)
 			d.changed = make(chan struct{})
 		})
+		d.cfg.OnApplied()
 		d.recordEvent("applied %s v%d", t.Name, t.Version)
 		d.store(t)
 		return
@@ -169,13 +168,24 @@ func (d *Delivery) configure(name string, v *version, trial bool) (result error)
 func (d *Delivery) resolve(v *version, r Receiver) (shard.Config, rollout.Secrets, error) {
 	resolved := v.parsed.Resolve(d.cfg.Host.OwnRecord(), r.Group)
 	settings, secrets, err := resolved.WithSecrets(func(name string) (string, error) {
-		value, err := os.ReadFile(filepath.Join(d.cfg.StoreDir, "secrets", name))
-		if err != nil {
-			return "", fmt.Errorf("cannot read the secret %s: %w", name, err)
-		}
-		return strings.TrimRight(string(value), "\r\n"), nil
+		return d.cfg.Secret(r.Group, name)
 	})
 	return shard.Config{Version: v.Number, Settings: settings, Features: v.Features}, secrets, err
+}
+
+// HostNames returns the list "names" in the settings that a group has on this node (see shard.Credentials). ok is false
+// if no version of the document has been applied since the node started.
+func (d *Delivery) HostNames(document, group string) (names []string, ok bool) {
+	var v *version
+	d.withLock(func() { v = d.documents[document] })
+	if v == nil {
+		return nil, false
+	}
+	list, _ := v.parsed.Resolve(d.cfg.Host.OwnRecord(), group)["names"].([]any) // the storage refuses anything else
+	for _, name := range list {
+		names = append(names, fmt.Sprint(name))
+	}
+	return names, true
 }
 
 // Watch calls send with the settings that this node has for a document, and again after each change, until send fails

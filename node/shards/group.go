@@ -63,6 +63,21 @@ func (g *localGroup) salvager() shard.Salvager {
 	return storage
 }
 
+// storageWith returns the storage of a group as an optional interface, which an agent offers as a feature. It returns
+// nil if there is no such storage.
+func storageWith[T any](groups []*localGroup, name, feature string) (storage T, _ error) {
+	for _, g := range groups {
+		switch {
+		case g.Name != name:
+		case g.agent != nil && !g.agent.Attached():
+			return storage, agentclient.ErrDetached
+		case g.agent == nil || !g.agent.LacksFeature(feature):
+			storage, _ = g.Storage.(T)
+		}
+	}
+	return storage, nil
+}
+
 // statusReader reads the status of copies from their storage, and passes it to those copies. monitor implements it.
 type statusReader interface {
 	// read reads the status now. The caller must not hold the mu of a copy.

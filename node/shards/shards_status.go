@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -133,6 +134,17 @@ func (s *Shards) Configurable() (groups []Group) {
 		}
 	}
 	return groups
+}
+
+// Securable returns the storage of a group if it takes credentials, and otherwise nil. It fails while the group's agent
+// is not attached.
+func (s *Shards) Securable(group string) (shard.Securable, error) {
+	return storageWith[shard.Securable](s.host.groups, group, agentwire.FeatureCredentials)
+}
+
+// Declarer is like Securable, for a storage that takes declarations.
+func (s *Shards) Declarer(group string) (shard.Declarer, error) {
+	return storageWith[shard.Declarer](s.host.groups, group, agentwire.FeatureDeclare)
 }
 
 // Problem returns why a storage of this node is not healthy, or "".

@@ -113,41 +113,43 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	a.calls.Lock()
 	defer a.calls.Unlock()
 	resp := &agentpb.AttachResponse{Now: now(), Version: agentwire.Version}
-	if _, ok := a.storage.(shard.Throttler); ok && slices.Contains(req.Features, agentwire.FeatureThrottle) {
-		resp.Features = append(resp.Features, agentwire.FeatureThrottle)
-	}
-	if _, ok := a.storage.(shard.Supervisor); ok && slices.Contains(req.Features, agentwire.FeatureSupervise) {
-		resp.Features = append(resp.Features, agentwire.FeatureSupervise)
-	}
-	if _, ok := a.storage.(shard.Archiver); ok && slices.Contains(req.Features, agentwire.FeatureBackup) {
-		resp.Features = append(resp.Features, agentwire.FeatureBackup)
-	}
-	if _, ok := a.storage.(shard.Replacer); ok && slices.Contains(req.Features, agentwire.FeatureReplace) {
-		resp.Features = append(resp.Features, agentwire.FeatureReplace)
-	}
-	if _, ok := a.storage.(shard.Splitter); ok && slices.Contains(req.Features, agentwire.FeatureSplit) {
-		resp.Features = append(resp.Features, agentwire.FeatureSplit)
-	}
-	if _, ok := a.storage.(shard.Configurable); ok && slices.Contains(req.Features, agentwire.FeatureConfigure) {
-		resp.Features = append(resp.Features, agentwire.FeatureConfigure)
-	}
-	if _, ok := a.storage.(shard.Stamper); ok && slices.Contains(req.Features, agentwire.FeatureStamp) {
-		resp.Features = append(resp.Features, agentwire.FeatureStamp)
-	}
-	if _, ok := a.storage.(shard.Keeper); ok && slices.Contains(req.Features, agentwire.FeatureKeep) {
-		resp.Features = append(resp.Features, agentwire.FeatureKeep)
-	}
-	if _, ok := a.storage.(shard.Salvager); ok && slices.Contains(req.Features, agentwire.FeatureSalvage) {
-		resp.Features = append(resp.Features, agentwire.FeatureSalvage)
-	}
-	for _, feature := range []string{
-		agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
-	} {
-		if shard.Supports(a.storage, shard.Capability(feature)) && slices.Contains(req.Features, feature) {
+	for _, feature := range req.Features {
+		if hasFeature(a.storage, feature) {
 			resp.Features = append(resp.Features, feature)
 		}
 	}
 	return resp, nil
+}
+
+// hasFeature reports whether a storage has an optional part of the protocol.
+func hasFeature(s shard.Storage, feature string) (ok bool) {
+	switch feature {
+	case agentwire.FeatureThrottle:
+		_, ok = s.(shard.Throttler)
+	case agentwire.FeatureSupervise:
+		_, ok = s.(shard.Supervisor)
+	case agentwire.FeatureBackup:
+		_, ok = s.(shard.Archiver)
+	case agentwire.FeatureReplace:
+		_, ok = s.(shard.Replacer)
+	case agentwire.FeatureSplit:
+		_, ok = s.(shard.Splitter)
+	case agentwire.FeatureConfigure:
+		_, ok = s.(shard.Configurable)
+	case agentwire.FeatureStamp:
+		_, ok = s.(shard.Stamper)
+	case agentwire.FeatureKeep:
+		_, ok = s.(shard.Keeper)
+	case agentwire.FeatureSalvage:
+		_, ok = s.(shard.Salvager)
+	case agentwire.FeatureCredentials:
+		_, ok = s.(shard.Securable)
+	case agentwire.FeatureDeclare:
+		_, ok = s.(shard.Declarer)
+	case agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless:
+		ok = shard.Supports(s, shard.Capability(feature))
+	}
+	return ok
 }
 
 // Lend implements agentpb.AgentServer. The node calls it to grant, extend and revoke the rights of copies to serve (see

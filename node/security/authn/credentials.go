@@ -291,6 +291,9 @@ func (c *Credentials) PublicKeys() (key, sealKey []byte) {
 	return v.certificate.Leaf.RawSubjectPublicKeyInfo, v.sealKey.PublicKey().Bytes()
 }
 
+// SealKey returns the key with which the node decrypts what was sealed for it, or nil if it has no keys.
+func (c *Credentials) SealKey() *ecdh.PrivateKey { return c.view.Load().sealKey }
+
 // Certified returns a channel that is closed when clients can verify the node: it has a certificate of its cluster, or
 // is insecure.
 func (c *Credentials) Certified() <-chan struct{} { return c.certified }

@@ -10,11 +10,9 @@ import (
 	"crypto/ecdh"
 	"crypto/ecdsa"
 	"crypto/elliptic"
-	"crypto/hpke"
 	"crypto/rand"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"errors"
 	"fmt"
 	"time"
 )
@@ -31,12 +29,16 @@ func NewKey() (*ecdsa.PrivateKey, error) { return ecdsa.GenerateKey(elliptic.P25
 // NewAuthority returns a new CA of a cluster. The number is part of its name, so that successive CAs have different
 // names. With equal names, OpenSSL would mistake the result of CrossSign for a self-signed certificate.
 func NewAuthority(cluster uint64, number uint32, now time.Time) (*Authority, error) {
+	return newAuthority(pkix.Name{CommonName: fmt.Sprintf("Cairn cluster %x CA %d", cluster, number)}, now)
+}
+
+func newAuthority(name pkix.Name, now time.Time) (*Authority, error) {
 	key, err := NewKey()
 	if err != nil {
 		return nil, err
 	}
 	template := &x509.Certificate{
-		Subject: pkix.Name{CommonName: fmt.Sprintf("Cairn cluster %x CA %d", cluster, number)},
+		Subject: name,
 		// The CA is valid from 1970, in case this node's clock is ahead. Leaf certificates are renewed once the clock
 		// is corrected, but a CA is not.
 		NotBefore: time.Unix(0, 0), NotAfter: now.Add(AuthorityLifetime),
@@ -58,35 +60,25 @@ func (a *Authority) CrossSign(next *Authority) ([]byte, error) {
 	return x509.CreateCertificate(rand.Reader, &template, a.Certificate, next.key.Public(), a.key)
 }
 
-// Sign signs a template returned by NodeTemplate or UserTemplate.
+// Sign signs a template returned by NodeTemplate, UserTemplate or GroupTemplate.
 func (a *Authority) Sign(template *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
 	return x509.CreateCertificate(rand.Reader, template, a.Certificate, key, a.key)
 }
 
 // Seal encrypts the CA's private key for the owner of a public X25519 key.
 func (a *Authority) Seal(sealKey []byte) ([]byte, error) {
-	to, err := hpke.DHKEM(ecdh.X25519()).NewPublicKey(sealKey)
+	key, err := a.KeyBytes()
 	if err != nil {
 		return nil, err
 	}
-	key, err := a.key.Bytes()
-	if err != nil {
-		return nil, err
-	}
-	return hpke.Seal(to, hpke.HKDFSHA256(), hpke.AES256GCM(), a.Certificate.Raw, key)
+	return Encrypt(sealKey, a.Certificate.Raw, key)
 }
 
 // Unseal returns the CA with the given certificate, whose key was sealed for sealKey.
 func Unseal(certificate, sealed []byte, sealKey *ecdh.PrivateKey) (*Authority, error) {
-	own, err := hpke.NewDHKEMPrivateKey(sealKey)
-	if err != nil {
-		return nil, err
-	}
-	raw, err := hpke.Open(own, hpke.HKDFSHA256(), hpke.AES256GCM(), certificate, sealed)
+	key, err := Decrypt(sealKey, certificate, sealed)
 	if err != nil {
 		return nil, fmt.Errorf("cannot decrypt the CA's key: %w", err)
 	}
-	key, errKey := ecdsa.ParseRawPrivateKey(elliptic.P256(), raw)
-	parsed, err := x509.ParseCertificate(certificate)
-	return &Authority{parsed, key}, errors.Join(errKey, err)
+	return OpenAuthority(certificate, key)
 }
