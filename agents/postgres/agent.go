@@ -51,6 +51,8 @@ type Agent struct {
 
 	stopDraining context.CancelFunc // ends drainSpools
 
+	securing sync.Mutex // held by SetCredentials
+
 	mu     sync.Mutex
 	copies map[shard.ID]*managedCopy
 }
@@ -91,15 +93,11 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	*present = conf.Layers{File: cfg.Settings, Document: document}
 	a.settings.Store(present.Merged())
 	unlock()
-	if cfg.RestoreFrom != nil {
-		if err := cfg.RestoreFrom.Install(cfg.RestoreFromDir()); err != nil {
-			return nil, fmt.Errorf("restore_from: %w", err)
-		}
+	if err := a.installBackupToolsAtStart(); err != nil {
+		return nil, err
 	}
-	if cfg.Backup != nil {
-		if err := cfg.Backup.Install(cfg.BackupDir()); err != nil {
-			return nil, fmt.Errorf("backup: %w", err)
-		}
+	if err := a.machine.Account.LoadCertificate(a.cfg); err != nil {
+		log.Warn("cannot read the certificate; waiting for the node to send it again", "error", err)
 	}
 	ctx, a.stopDraining = context.WithCancel(context.WithoutCancel(ctx))
 	go a.drainSpools(ctx)
@@ -151,12 +149,14 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 		return err
 	}
 	var disk syscall.Statfs_t
-	if err := syscall.Statfs(a.cfg.Directory, &disk); err != nil {
-		return err
+	if err := syscall.Statfs(cmp.Or(a.cfg.WALDirectory, a.cfg.Directory), &disk); err != nil {
+		return fmt.Errorf("%s: %w", cmp.Or(a.cfg.WALDirectory, a.cfg.Directory), err)
 	}
 	a.machine.Account.Superuser = self.Username
 	a.machine.DiskBytes = disk.Blocks * uint64(disk.Bsize)
-	a.machine.Account.Password, err = conf.ReadPassword(a.cfg.PasswordFile)
+	if a.cfg.PasswordFile != "" {
+		a.machine.Account.Password, err = conf.ReadPassword(a.cfg.PasswordFile)
+	}
 	if err != nil {
 		return fmt.Errorf("password_file, read as user %s: %w", a.machine.Account.Superuser, err)
 	}
@@ -215,6 +215,9 @@ func (a *Agent) Follow(ctx context.Context, c shard.Copy) error {
 
 // Lead implements shard.Storage.
 func (a *Agent) Lead(ctx context.Context, c shard.Copy) error {
+	if err := a.machine.CheckLogin(a.settings.Load()); err != nil {
+		return err
+	}
 	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, m *managedCopy) error {
 		return m.promoter.Lead(ctx, c)
 	})
@@ -389,6 +392,9 @@ func (a *Agent) allCopies() []*managedCopy {
 // Release hands the servers of this node back to the operator, without a restart. Replication continues as it is, but
 // nothing fences or fails over any more, and dropping the group deletes no data. All shards must be paused.
 func (a *Agent) Release(ctx context.Context) error {
+	if a.settings.TLS() != conf.TLSOff {
+		return errors.New("the certificates of released servers would expire: apply tls: off first")
+	}
 	pausing, cancel := context.WithTimeout(ctx, pauseArrival)
 	defer cancel()
 	for _, m := range a.allCopies() {

@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"errors"
-	"os"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
@@ -99,7 +98,6 @@ func (m *managedCopy) deleteData(ctx context.Context, st *local.State) error {
 	if err := m.local.State.Update(func(s *local.State) { s.Phase, s.Primary = local.Partial, false }); err != nil {
 		return err
 	}
-	return errors.Join(m.local.Dirs.VacateTablespaces(local.KeepNothing), os.RemoveAll(dir),
-		m.local.Dirs.RemoveOldData(), os.RemoveAll(m.local.Dialer.Passfile()),
-		os.RemoveAll(m.local.Dialer.ToolPassfile()))
+	return errors.Join(m.local.Dirs.VacateTablespaces(local.KeepNothing), m.local.Dirs.RemoveDataDir(dir),
+		m.local.Dirs.RemoveOldData(), m.local.Dialer.RemoveFiles())
 }

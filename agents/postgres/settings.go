@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -79,6 +78,9 @@ func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
 			return fmt.Errorf("parameters: %s is set by the section backup: remove it", name)
 		}
 	}
+	if err := a.cfg.CheckTLS(s); err != nil {
+		return err
+	}
 	versions, err := a.programsInUse(ctx)
 	if err != nil {
 		return err
@@ -127,11 +129,13 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	}
 	present, unlock := a.settings.Lock()
 	defer unlock()
-	if maps.Equal(document.Parameters, present.Document.Parameters) &&
-		slices.Equal(document.HBA, present.Document.HBA) {
+	if document.Equal(&present.Document) {
 		// Cairn sends the document whenever the agent attaches to its node, and the copies cannot start until this call
 		// returns. So skip the slow checks if nothing has changed.
 		return nil
+	}
+	if err := a.checkLogins(ctx, c.Version, &document); err != nil {
+		return err
 	}
 	if err = a.apply(ctx, present, conf.Layers{File: present.File, Document: document}); err == nil {
 		a.log.Info("applied the document", "version", c.Version)

@@ -5,8 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
+	"strings"
 )
+
+// ErrNoSecret means that an option refers to a secret that the node has not sent.
+var ErrNoSecret = errors.New("the group has no secret")
+
+var secretReference = regexp.MustCompile(`\$\{secret:([^}]*)\}`)
 
 // Config selects the tool. It is a section of the agent's configuration file.
 type Config struct {
@@ -31,11 +38,26 @@ func (c *Config) Validate() error {
 }
 
 // Install writes the tool's own configuration to dir, which only this Config may use. It creates the directory.
-func (c *Config) Install(dir string) error {
+// It replaces ${secret:NAME} in the options of pgBackRest. If a secret is missing, it returns ErrNoSecret.
+func (c *Config) Install(dir string, secrets map[string]string) error {
 	if c.Commands != nil {
 		return nil
 	}
-	return pgBackRest{options: c.PgBackRest, dir: dir}.install()
+	options := map[string]string{}
+	var errs []error
+	for name, value := range c.PgBackRest {
+		options[name] = secretReference.ReplaceAllStringFunc(value, func(reference string) string {
+			secret := secretReference.FindStringSubmatch(reference)[1]
+			if secrets[secret] == "" || strings.ContainsAny(secrets[secret], "\r\n\x00") {
+				errs = append(errs, fmt.Errorf("%w %s with one line: see cairn secret set", ErrNoSecret, secret))
+			}
+			return secrets[secret]
+		})
+	}
+	if len(errs) > 0 {
+		return errors.Join(errs...)
+	}
+	return pgBackRest{options: options, dir: dir}.install()
 }
 
 // Open returns the repository of a server, without any I/O. dir is the directory of Install.

@@ -74,8 +74,10 @@ const (
 )
 
 var (
-	optionName    = regexp.MustCompile(`^[a-z][a-z0-9-]*$`)
-	serverOption  = regexp.MustCompile(`^pg1?-(path|port|socket-path|user)$`)
+	optionName   = regexp.MustCompile(`^[a-z][a-z0-9-]*$`)
+	serverOption = regexp.MustCompile(`^pg1?-(path|port|socket-path|user)$`)
+	// secretOption matches the options whose values an admin of the cluster may choose. Others name programs or files.
+	secretOption  = regexp.MustCompile(`^repo\d*-.*(key|secret|token|pass|passphrase)$`)
 	ignoredOption = regexp.MustCompile(`contains invalid option '(.+)'`)
 	// logOptions keep messages out of the standard output.
 	logOptions = []string{"--log-level-console=off", "--log-level-stderr=warn"}
@@ -91,6 +93,8 @@ func validateOptions(options map[string]string) error {
 			errs = append(errs, fmt.Errorf("pgbackrest: %q is not an option with a value on one line", name))
 		case serverOption.MatchString(name):
 			errs = append(errs, fmt.Errorf("pgbackrest: %s is set by the agent: remove it", name))
+		case secretReference.MatchString(value) && !secretOption.MatchString(name):
+			errs = append(errs, fmt.Errorf("pgbackrest: %s is not a secret option, so it cannot refer to one", name))
 		case options["config"] != "" && !slices.Contains(invocationOptions, name):
 			errs = append(errs, fmt.Errorf("pgbackrest: move %s to %s", name, options["config"]))
 		case (name == "config" || strings.HasSuffix(name, "-path")) && !filepath.IsAbs(value):

@@ -8,6 +8,8 @@ import (
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// expiryWarning is a day less than what is left of a certificate when the node renews it.
+	expiryWarning = 19 * 24 * time.Hour
 	// measureInterval is the interval at which the agent walks a data directory for its size.
 	measureInterval = 10 * time.Second
 	// loginProbeInterval is the pause between two tests of a server's logins, which the server may log. A problem is

@@ -97,7 +97,7 @@ func (w *Watcher) Verify(ctx context.Context, want *conf.Settings, v *shard.Veri
 			v.HandOver = append(v.HandOver, w.local.ID)
 		}
 	}
-	return w.verifyRules(ctx, conn, want, v)
+	return errors.Join(w.verifyRules(ctx, conn, want, v), w.verifyCertificate(ctx, want, v))
 }
 
 // verifyRules checks that pg_hba.conf starts with the wanted rules. If any line is invalid, the server keeps its

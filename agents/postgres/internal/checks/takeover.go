@@ -55,6 +55,7 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 	}
 	checkedAt := time.Now()
 	for last := w.local.Status(); supervisor.Wait(ctx, supervisor.UpkeepInterval) == nil; {
+		w.checkExpiry()
 		var err error
 		if w.local.State.Load().Phase == local.Whole {
 			err = i.inspect(ctx)

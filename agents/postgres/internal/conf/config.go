@@ -34,13 +34,22 @@ type Config struct {
 	Module string `yaml:"module"`  // path of the fencing module, or "none"; default: the installed one, if any
 	User   string `yaml:"user"`    // runs the servers if the agent is started as root; default: postgres
 
-	PasswordFile          string `yaml:"password_file"`           // for the role that agents and standbys log in as
+	PasswordFile          string `yaml:"password_file"`           // for the role of the agents; optional with TLSOn
 	SuperuserPasswordFile string `yaml:"superuser_password_file"` // set when a database is created; optional
 
 	// Peers is the network from which agents and standbys may connect, as an address of pg_hba.conf. Default: all. With
 	// RequireTLS they must use TLS.
 	Peers      string `yaml:"peers"`
 	RequireTLS bool   `yaml:"require_tls"`
+	// Followers is the network from which the agents of another cluster may log in by password, even with TLSOn.
+	Followers string `yaml:"followers"`
+	// ServerCAFile verifies the servers of the group if they have their own ssl_cert_file, and UpstreamCAFile the
+	// foreign primary that the group follows.
+	ServerCAFile   string `yaml:"server_ca_file"`
+	UpstreamCAFile string `yaml:"upstream_ca_file"`
+
+	// WALDirectory is a directory on a separate disk, for the WAL of all servers. The agent never creates it.
+	WALDirectory string `yaml:"wal_directory"`
 
 	// VirtualIPs lists, by shard, the addresses that this machine holds while it has the shard's primary.
 	VirtualIPs map[shard.ID][]netip.Addr `yaml:"virtual_ips"`
@@ -72,6 +81,18 @@ type Config struct {
 type Settings struct {
 	Parameters map[string]string `yaml:"parameters" json:"parameters,omitempty"`
 	HBA        []string          `yaml:"pg_hba" json:"pg_hba,omitempty"`
+
+	// Only a document has the remaining settings, because the nodes must agree on them. Document describes them.
+	TLS    TLSMode  `yaml:"-" json:"tls,omitempty"`
+	Names  []string `yaml:"-" json:"names,omitempty"`
+	Sizing string   `yaml:"-" json:"sizing,omitempty"`
+	Initdb Initdb   `yaml:"-" json:"initdb,omitzero"`
+}
+
+// Equal reports whether two settings are the same.
+func (s *Settings) Equal(other *Settings) bool {
+	return maps.Equal(s.Parameters, other.Parameters) && slices.Equal(s.HBA, other.HBA) && s.TLS == other.TLS &&
+		slices.Equal(s.Names, other.Names) && s.Sizing == other.Sizing && s.Initdb == other.Initdb
 }
 
 // ReadConfig reads, completes and validates a configuration file. Relative paths are resolved against the file's
@@ -116,7 +137,10 @@ func parseConfig(data []byte, dir string) (c Config, err error) {
 		}
 		return filepath.Join(dir, path)
 	}
-	for _, p := range []*string{&c.Directory, &c.BinDir, &c.Module, &c.PasswordFile, &c.SuperuserPasswordFile} {
+	for _, p := range []*string{
+		&c.Directory, &c.BinDir, &c.Module, &c.PasswordFile, &c.SuperuserPasswordFile, &c.ServerCAFile,
+		&c.UpstreamCAFile, &c.WALDirectory,
+	} {
 		*p = resolve(*p)
 	}
 	for id, p := range c.Adopt {
@@ -159,8 +183,9 @@ func (c *Config) Validate() error {
 	require(c.Directory != "", "directory: required, such as /var/lib/cairn-postgres")
 	require(len(c.Directory)+len("/.s.PGSQL.65535") <= maxSocketPath,
 		"directory: %s is too long for the Unix sockets in it", c.Directory)
-	require(c.PasswordFile != "",
-		"password_file: required; create it with `openssl rand -hex 16`, and copy it to all nodes")
+	_, _, err = net.ParseCIDR(c.Followers)
+	require(err == nil && c.PasswordFile != "" || c.Followers == "",
+		"followers: want a network such as 10.1.0.0/16, and a password_file")
 	require(c.BinDir != "", "bin_dir: PostgreSQL was not found: install it, or name the directory of its programs")
 	require(c.UnresponsiveAfter >= time.Second, "unresponsive_after: %s is less than 1s", c.UnresponsiveAfter)
 	require(c.ReplayDelay >= 0 && c.ReplayDelay <= maxReplayDelay,

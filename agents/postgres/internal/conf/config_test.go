@@ -11,7 +11,8 @@ const validConfig = "directory: pg\nlisten: db1:5432\npassword_file: password\nb
 func TestConfigErrorsNameTheKey(t *testing.T) {
 	for config, want := range map[string]string{
 		validConfig:                  "",
-		"":                           "password_file: required",
+		"":                           "directory: required",
+		"followers: 10.1.0.0/16":     "and a password_file",
 		validConfig + "lisen: x":     "line 5: key lisen is unknown",
 		"listen: 0.0.0.0:5432":       "at which other nodes reach this one",
 		"listen: db1:http":           "listen:",

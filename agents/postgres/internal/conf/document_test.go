@@ -15,7 +15,7 @@ func TestParseDocument(t *testing.T) {
 		`{"pg_hba": ["host all all 10.0.0.0/8 scram-sha-256", ` +
 			`"hostssl a,b +c ::1/128 cert map=x", "local all all reject"]}`: "",
 
-		`{"listen": "s3cret"}`:                                     `unknown field "listen"`,
+		`{"listen": "s3cret"}`:                                     "listen: unknown key",
 		`{"pg_hba": "s3cret"}`:                                     "a list of rules",
 		`{"parameters": {"work_mem": ["s3cret"]}}`:                 "needs a string",
 		`{"parameters": {"work_mem": "s3cret\nport = 1"}}`:         "on one line",

@@ -15,6 +15,10 @@ const (
 	// alterSystemWait is how long an urgent change of the parameters waits for an ALTER SYSTEM before it ends the
 	// session. The statement usually takes a few syncs of the disk, and the wait can add to a failover.
 	alterSystemWait = time.Second
+	// minSizedMemory gives a server the least buffers with which it works well enough to report that it lacks memory.
+	minSizedMemory = 64 << 20
+	// maxParallelWorkers is the highest max_parallel_workers that PostgreSQL accepts.
+	maxParallelWorkers = 1024
 	// maxSocketPath is the limit of Linux for the path of a Unix socket.
 	maxSocketPath = 107
 )

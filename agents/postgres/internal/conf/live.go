@@ -21,6 +21,14 @@ type Layers struct {
 // Load returns the settings in force, which the caller must not change. It never waits.
 func (s *LiveSettings) Load() *Settings { return s.inForce.Load() }
 
+// TLS returns the mode in force. It is TLSOff if s is nil, or has no settings yet.
+func (s *LiveSettings) TLS() TLSMode {
+	if s == nil || s.Load() == nil {
+		return TLSOff
+	}
+	return s.Load().TLS
+}
+
 // Store puts settings in force. The caller holds the lock.
 func (s *LiveSettings) Store(next *Settings) { s.inForce.Store(next) }
 

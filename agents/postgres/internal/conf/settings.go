@@ -83,17 +83,24 @@ var StandbyLimits = []struct {
 func (s *Settings) Validate() error {
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
-		lower := strings.ToLower(name)
-		if _, fixed := FixedParameters[lower]; fixed || slices.Contains(roleParameters, lower) ||
-			strings.HasPrefix(lower, "cairn.") ||
-			strings.HasPrefix(lower, "recovery_target") {
-			errs = append(errs, fmt.Errorf("parameters: %s is set by the agent: remove it", name))
-		} else if !parameterName.MatchString(name) || strings.HasPrefix(lower, "include") ||
-			strings.ContainsAny(s.Parameters[name], "\r\n\x00") {
-			errs = append(errs, fmt.Errorf("parameters: %q is not a name with a value on one line", name))
+		if err := checkParameter(name, s.Parameters[name]); err != nil {
+			errs = append(errs, fmt.Errorf("parameters: %w", err))
 		}
 	}
 	return errors.Join(errs...)
+}
+
+func checkParameter(name, value string) error {
+	lower := strings.ToLower(name)
+	if _, fixed := FixedParameters[lower]; fixed || slices.Contains(roleParameters, lower) ||
+		strings.HasPrefix(lower, "cairn.") || strings.HasPrefix(lower, "recovery_target") {
+		return fmt.Errorf("%s is set by the agent: remove it", name)
+	}
+	if !parameterName.MatchString(name) || strings.HasPrefix(lower, "include") ||
+		strings.ContainsAny(value, "\r\n\x00") {
+		return fmt.Errorf("%q is not a name with a value on one line", name)
+	}
+	return nil
 }
 
 // CheckParameters lets one version of PostgreSQL parse the parameters.

@@ -58,8 +58,8 @@ func (in *Instance) Accept(ctx context.Context, e shard.Epoch) error {
 	})
 }
 
-// Disconnect stops a standby's WAL receiver, and keeps it from reconnecting. Configuring the zero role clears the
-// receiver's password file, which takes effect without a reload (see WritePassfile).
+// Disconnect stops a standby's WAL receiver, and keeps it from reconnecting. Configuring the zero role removes the
+// receiver's credentials, which takes effect without a reload (see AdmitReceiver).
 func (in *Instance) Disconnect(ctx context.Context) error {
 	if err := in.Configure(Role{}); err != nil {
 		return err

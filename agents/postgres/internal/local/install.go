@@ -30,7 +30,7 @@ func (in *Instance) Initdb(ctx context.Context) error {
 		return err
 	}
 	in.Log.Info("creating the database", "path", in.Server.Data)
-	args := []string{"-D", next.Data, "--data-checksums", "--encoding=UTF8", "--auth=reject"}
+	args := append(in.Settings.Load().Initdb.Args(), "-D", next.Data)
 	if file := in.Cfg.SuperuserPasswordFile; file != "" {
 		args = append(args, "--pwfile", file)
 	}

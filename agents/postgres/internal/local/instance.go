@@ -99,13 +99,22 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 		Log:      log,
 		Server:   s,
 		WAL:      wal.Of(s),
-		Dialer:   &session.Dialer{Cfg: m.Cfg, Account: m.Account, ID: id, Dir: dir, Server: s, Log: log},
 		Calls:    supervisor.NewCalls(),
 		Warnings: supervisor.NewWarnings(log),
 	}
 	in.State, err = supervisor.OpenStore[State](dir, &in.files)
 	if err != nil {
 		return nil, err
+	}
+	in.Dialer = &session.Dialer{
+		Cfg:       m.Cfg,
+		Settings:  m.Settings,
+		Account:   m.Account,
+		ID:        id,
+		Dir:       dir,
+		Server:    s,
+		Log:       log,
+		IsForeign: in.isUpstream,
 	}
 	in.Dirs = &Directories{id: id, server: s, state: in.State, account: m.Account, log: log}
 	in.Observed.Update(func(o *Observation) { o.HealthyAt = time.Now() })
@@ -117,7 +126,7 @@ func (in *Instance) ForgetServer() {
 	in.files.Lock()
 	in.role = nil
 	in.written = nil
-	in.Dialer.ForgetPassfile()
+	in.Dialer.ForgetReceiver()
 	in.files.Unlock()
 	in.Observed.Update(func(o *Observation) { *o = Observation{HealthyAt: time.Now()} })
 	in.Warnings.ClearAll()
@@ -136,6 +145,12 @@ func (in *Instance) member() shard.Member {
 		}
 	}
 	return shard.Member{}
+}
+
+// isUpstream reports whether an endpoint is that of the foreign primary that the copy follows, or has last followed.
+func (in *Instance) isUpstream(endpoint string) bool {
+	c := in.LatestCopy.Load()
+	return c != nil && c.Upstream == endpoint || in.State.Load().Upstream == endpoint
 }
 
 // IsObserver reports whether the copy is a member that never leads.

@@ -109,7 +109,7 @@ func (in *Instance) DeleteKept(name string) error {
 	}
 	in.Log.Info("deleting data that was set aside", "path", all[i].Location)
 	for _, dir := range in.keptDirs(all[i]) {
-		if err := os.RemoveAll(dir); err != nil {
+		if err := in.Dirs.RemoveDataDir(dir); err != nil {
 			return err
 		}
 	}

@@ -2,12 +2,15 @@ package local
 
 import (
 	"cmp"
+	"errors"
+	"fmt"
 	"sync/atomic"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/shard"
 )
 
 // Machine is what all copies on a node have in common. It knows none of them.
@@ -16,7 +19,7 @@ type Machine struct {
 	Settings  *conf.LiveSettings
 	Installed *server.Installations
 	Account   *session.Account
-	DiskBytes uint64 // size of the file system; set before any server starts
+	DiskBytes uint64 // size of the file system with the WAL; set before any server starts
 
 	copyRate    atomic.Int64 // bytes per second; 0: new clones wait
 	hasCopyRate atomic.Bool  // the node has set copyRate
@@ -33,6 +36,19 @@ func NewMachine(cfg conf.Config) *Machine {
 	}
 	m.copyRate.Store(1 << 30)
 	return m
+}
+
+// CheckLogin returns an error if agents and standbys would have no means to log in with some settings. The error wraps
+// shard.ErrBusy if only the certificate is missing.
+func (m *Machine) CheckLogin(s *conf.Settings) error {
+	switch {
+	case s.TLS != conf.TLSOn && m.Cfg.PasswordFile == "":
+		return errors.New("the copies cannot log in to each other: apply tls: on, or give the agents a password_file")
+	case s.TLS != conf.TLSOff && m.Account.Certificate() == nil:
+		return fmt.Errorf("%w: the node has sent no certificate: the cluster must be secure (see cairn ca status)",
+			shard.ErrBusy)
+	}
+	return nil
 }
 
 // LimitCopying sets the rate of the clones that start afterwards.

@@ -72,7 +72,7 @@ func (in *Instance) Reconfigure() error {
 		return nil
 	}
 	st := in.State.Load()
-	if err := in.Dialer.WritePassfile(in.role.Primary); err != nil {
+	if err := in.Dialer.AdmitReceiver(in.role.Primary); err != nil {
 		return err
 	}
 	hbaChanged, err := in.writeHBA(st.HBAFile)
@@ -106,7 +106,10 @@ func (in *Instance) Parameters(r Role, st *State) map[string]string {
 	if len(in.VirtualIPs()) > 0 {
 		p["listen_addresses"] = "*" // see checks.listensOnAll
 	}
-	maps.Copy(p, in.Settings.Load().Parameters)
+	settings := in.Settings.Load()
+	maps.Copy(p, st.sizedParameters())
+	maps.Copy(p, settings.Parameters)
+	maps.Copy(p, in.Cfg.TLSParameters(settings))
 	maps.Copy(p, conf.FixedParameters)
 	in.setArchiveParameters(p, st)
 	if in.Cfg.RestoreFrom != nil { // the backup's postgresql.conf may have the archive_command of the original
@@ -126,7 +129,7 @@ func (in *Instance) Parameters(r Role, st *State) map[string]string {
 	p["port"], p["synchronous_standby_names"] = fmt.Sprint(in.Port), conf.NoStandby
 	p["primary_conninfo"], p["primary_slot_name"] = "", r.Slot
 	if r.Primary != "" {
-		p["primary_conninfo"] = in.Dialer.Conninfo(r.Primary, r.Name, in.Dialer.Passfile())
+		p["primary_conninfo"] = in.Dialer.ReceiverConninfo(r.Primary, r.Name)
 	}
 	p[conf.GroupParameter], p["cairn.epoch"] = "", ""
 	if r.Epoch != 0 {
@@ -236,17 +239,25 @@ func (in *Instance) ModuleSocket() string {
 
 // HBARules returns the agent's block of pg_hba.conf.
 func (m *Machine) HBARules(s *conf.Settings) string {
-	kind := "host"
-	if m.Cfg.RequireTLS {
-		kind = "hostssl"
+	rule := func(kind, network, method string) string {
+		return fmt.Sprintf("%s all,replication %s %s %s", kind, server.AgentRole, network, method)
+	}
+	// Fencing relies on each of these rules asking for a password or a certificate: see AdmitReceiver.
+	var agents []string
+	switch {
+	case s.TLS == conf.TLSOn && m.Cfg.Followers != "":
+		agents = []string{rule("hostssl", m.Cfg.Followers, "scram-sha-256"), rule("hostssl", m.Cfg.Peers, "cert")}
+	case s.TLS == conf.TLSOn:
+		agents = []string{rule("hostssl", m.Cfg.Peers, "cert")}
+	case m.Cfg.RequireTLS:
+		agents = []string{rule("hostssl", m.Cfg.Peers, "scram-sha-256")}
+	default:
+		agents = []string{rule("host", m.Cfg.Peers, "scram-sha-256")}
 	}
 	return strings.Join(slices.Concat([]string{
 		"# BEGIN cairn-postgres: change these rules in its configuration file",
 		fmt.Sprintf("local all,replication %q peer", m.Account.Superuser),
-		// Fencing relies on this rule asking for a password: see WritePassfile.
-		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, server.AgentRole, m.Cfg.Peers),
-		fmt.Sprintf("host all,replication %s all reject", server.AgentRole),
-	}, s.HBA, []string{"# END cairn-postgres\n"}), "\n")
+	}, agents, []string{rule("host", "all", "reject")}, s.HBA, []string{"# END cairn-postgres\n"}), "\n")
 }
 
 // portableParameters returns the operator's parameters that a backup keeps. Its recovery needs some of them, such as

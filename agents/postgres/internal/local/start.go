@@ -49,6 +49,18 @@ func (in *Instance) PrepareStart(ctx context.Context) (control map[string]string
 	if err := in.Server.Kill(ctx); err != nil {
 		return nil, err
 	}
+	walDir := in.Server.Path("pg_wal")
+	if target, err := os.Readlink(walDir); err == nil && !supervisor.Exists(walDir) {
+		return nil, supervisor.Refuse("the WAL is in %s, which is missing: mount its disk", target)
+	}
+	// The server can run without either of these steps.
+	in.Warnings.Clear(TopicWALDirectory)
+	if err := in.placeWAL(); err != nil {
+		in.Warnings.Setf(TopicWALDirectory, "the WAL stays in the data directory until the next start: %v", err)
+	}
+	if err := in.resize(); err != nil {
+		in.Log.Warn("cannot size the server", "error", err)
+	}
 	return control, errors.Join(in.CheckPort(), in.WAL.LinkIncoming(), in.WAL.TrimHistories(), in.Reconfigure())
 }
 

@@ -62,6 +62,8 @@ type State struct {
 
 	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see OwnedDirs
 
+	Sized string `json:",omitempty"` // the defaults with which the server has started, in JSON; see resize
+
 	Primary    bool // the server may be running as a primary
 	Unverified bool // it was a primary, and may have commits that no other copy has
 	Async      bool // such commits may have been acknowledged

@@ -46,6 +46,8 @@ const (
 	TopicSlots
 	TopicUnreadable
 	TopicPassword
+	TopicCertificate
+	TopicWALDirectory
 	TopicArchive
 	TopicBackupOptions
 	TopicRetention
@@ -65,6 +67,7 @@ const (
 var riskTopics = []supervisor.Topic{
 	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
 	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
+	TopicCertificate, TopicWALDirectory,
 }
 
 // LoginResult is the result of one test. The zero value means that logins work.

@@ -96,7 +96,7 @@ func (d *Directories) RemoveOwned(matches func(dir string) bool) error {
 // RemoveSibling deletes the sibling of the data directory with the given suffix, such as data.cairn-old, and its
 // tablespaces.
 func (d *Directories) RemoveSibling(suffix string) error {
-	return errors.Join(os.RemoveAll(d.server.RealPath()+suffix),
+	return errors.Join(d.RemoveDataDir(d.server.RealPath()+suffix),
 		d.RemoveOwned(func(dir string) bool { return strings.HasSuffix(dir, suffix) }))
 }
 

@@ -85,8 +85,7 @@ func (l *Leader) RunTool(ctx context.Context, target server.Server, program stri
 }
 
 func (l *Leader) toolConninfo() string {
-	return l.local.Dialer.Conninfo(l.copy.Leader.Endpoint, conf.NonVoterName(l.copy.Replica),
-		l.local.Dialer.ToolPassfile()) +
+	return l.local.Dialer.ToolConninfo(l.copy.Leader.Endpoint, conf.NonVoterName(l.copy.Replica)) +
 		" dbname=" + session.QuoteOption(l.Session.Conn.Config().Database) + ToolTimeouts
 }
 

@@ -63,7 +63,7 @@ func (u *upgrade) check(ctx context.Context) (notes []string, err error) {
 		return nil, err
 	}
 	outdated, err := u.tryNewVersion(ctx, found.extensions)
-	if walDir, err := os.Readlink(u.local.Server.Path("pg_wal")); err == nil {
+	if walDir, err := os.Readlink(u.local.Server.Path("pg_wal")); err == nil && u.local.Cfg.WALDirectory == "" {
 		notes = append(notes, "on "+u.local.Host+", the WAL moves from "+walDir+" into the data directory")
 	}
 	if u.step.isSource() {

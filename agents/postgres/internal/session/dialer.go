@@ -28,8 +28,8 @@ import (
 // Connections
 //
 // The agent reaches its own servers through their Unix sockets, as the superuser with the name of its operating system
-// user. Other nodes use server.AgentRole and a password, which only appears in files. The fencing module lets both
-// kinds of session through, even on a primary without a lease.
+// user. Other nodes use server.AgentRole, with a certificate or with a password that only appears in files. The fencing
+// module lets both kinds of session through, even on a primary without a lease.
 
 // ApplicationName identifies the agent's own sessions.
 const ApplicationName = "cairn-postgres"
@@ -50,17 +50,20 @@ var sessionSettings = []string{
 // Dialer opens sessions on the servers of one shard, and keeps the password files of the local copy. It is safe for
 // concurrent use.
 type Dialer struct {
-	Cfg     *conf.Config
-	Account *Account
-	ID      shard.ID
-	Dir     string        // for the password files
-	Server  server.Server // the local one
-	Log     *slog.Logger
+	Cfg      *conf.Config
+	Settings *conf.LiveSettings
+	Account  *Account
+	ID       shard.ID
+	Dir      string        // for the password files
+	Server   server.Server // the local one
+	Log      *slog.Logger
+	// IsForeign reports whether an endpoint is that of a primary outside the group. It may be nil.
+	IsForeign func(endpoint string) bool
 
 	rotatedPassword atomic.Pointer[string] // the password in use, if it has changed since the agent started
 
-	mu      sync.Mutex // orders the writes of the WAL receiver's password file
-	primary *string    // the argument of the last WritePassfile; nil if the server has no role
+	mu      sync.Mutex // orders the writes of the WAL receiver's files
+	primary *string    // the argument of the last AdmitReceiver; nil if the server has no role
 }
 
 // SessionOptions returns sessionSettings as a part of a connection string. A copy without data assumes that the other
@@ -170,19 +173,26 @@ func (d *Dialer) ConnectWithLockTimeout(ctx context.Context) (*pgx.Conn, error) 
 
 // PeerConninfo returns the connection string for the agent's own sessions as server.AgentRole.
 func (d *Dialer) PeerConninfo(endpoint, password string) string {
-	return d.Conninfo(endpoint, ApplicationName, os.DevNull) + " password=" + QuoteOption(password) +
-		" dbname=postgres " + d.SessionOptions()
+	return d.conninfo(endpoint, ApplicationName, os.DevNull, d.Cfg.CertificateFile()) +
+		" password=" + QuoteOption(password) + " dbname=postgres " + d.SessionOptions()
 }
 
-// Conninfo returns the connection string for this shard's server on another node.
-func (d *Dialer) Conninfo(endpoint, name, passfile string) string {
+// ReceiverConninfo returns the primary_conninfo of the local server. It works only after AdmitReceiver.
+func (d *Dialer) ReceiverConninfo(primary, name string) string {
+	return d.conninfo(primary, name, d.Passfile(), d.receiverFile(primary))
+}
+
+// ToolConninfo returns the connection string for programs such as pg_basebackup.
+func (d *Dialer) ToolConninfo(endpoint, name string) string {
+	return d.conninfo(endpoint, name, d.ToolPassfile(), d.Cfg.CertificateFile())
+}
+
+// conninfo returns the connection string for this shard's server on another node.
+func (d *Dialer) conninfo(endpoint, name, passfile, certificateFile string) string {
 	host, port, _ := conf.Address(endpoint, d.ID) // the other node has validated its endpoint
-	s := fmt.Sprintf("host=%s port=%d user=%s passfile=%s application_name=%s connect_timeout=%.0f",
-		QuoteOption(host), port, server.AgentRole, QuoteOption(passfile), name, QueryTimeout.Seconds())
-	if d.Cfg.RequireTLS {
-		s += " sslmode=require"
-	}
-	return s
+	return fmt.Sprintf("host=%s port=%d user=%s passfile=%s application_name=%s connect_timeout=%.0f%s",
+		QuoteOption(host), port, server.AgentRole, QuoteOption(passfile), name, QueryTimeout.Seconds(),
+		d.tlsOptions(endpoint, certificateFile))
 }
 
 // QuoteOption quotes a value for a connection string.
@@ -196,21 +206,38 @@ func (d *Dialer) ToolPassfile() string { return filepath.Join(d.Dir, "pgpass-too
 // Passfile returns the path of the password file for the server's WAL receiver.
 func (d *Dialer) Passfile() string { return filepath.Join(d.Dir, "pgpass") }
 
-// WritePassfile gives the WAL receiver the password for the given primary only, or no password if primary is empty. A
-// reload takes effect after an unknown delay, but each new connection reads this file. So after WritePassfile returns,
-// only existing connections can reach a former primary.
-func (d *Dialer) WritePassfile(primary string) error {
+// AdmitReceiver gives the WAL receiver the password and the certificate for the given primary only, or for none if
+// primary is empty. A reload takes effect after an unknown delay, but each new connection reads these files. So after
+// AdmitReceiver returns, only existing connections can reach a former primary, whichever the TLS modes of both are.
+func (d *Dialer) AdmitReceiver(primary string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.primary = &primary
-	return d.writePassfileLocked(primary)
+	return errors.Join(d.writePassfileLocked(primary), d.writeReceiverFile(primary))
 }
 
-// ForgetPassfile keeps a change of the password from writing the WAL receiver's file, until the next WritePassfile.
-func (d *Dialer) ForgetPassfile() {
+// RefreshReceiver gives the WAL receiver the present password and certificate, for the same primary as before.
+func (d *Dialer) RefreshReceiver() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.primary == nil {
+		return nil
+	}
+	return errors.Join(d.writePassfileLocked(*d.primary), d.writeReceiverFile(*d.primary))
+}
+
+// ForgetReceiver keeps RefreshReceiver from writing any file, until the next AdmitReceiver.
+func (d *Dialer) ForgetReceiver() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.primary = nil
+}
+
+// RemoveFiles deletes the credentials of a copy whose server is gone.
+func (d *Dialer) RemoveFiles() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return errors.Join(os.RemoveAll(d.Passfile()), os.RemoveAll(d.ToolPassfile()), d.writeReceiverFile(""))
 }
 
 func (d *Dialer) writePassfileLocked(primary string) error {
@@ -232,23 +259,52 @@ func PassfileLine(host, port, password string) string {
 	return fmt.Sprintf("%s:%s:*:%s:%s\n", escape(host), port, server.AgentRole, escape(password))
 }
 
-// EnsureAgentRole creates the role of the agents. It keeps an existing password, so that one node with a wrong file
-// does not lock out the others, unless that password comes from a backup.
+// EnsureAgentRole creates the role of the agents, and gives it their password if it has none. It keeps an existing
+// password, so that one node with a wrong file does not lock out the others, unless that password comes from a backup.
 func (d *Dialer) EnsureAgentRole(ctx context.Context, conn *pgx.Conn, restored bool) error {
-	var found bool
-	if err := conn.QueryRow(ctx, "select exists (select from pg_roles where rolname = $1)",
-		server.AgentRole).Scan(&found); err != nil || found && !restored {
+	stored, found, err := agentVerifier(ctx, conn)
+	if err != nil || found && !restored && (stored != "" || d.Password() == "") {
 		return err
 	}
-	statement := "create role %s login superuser replication password '%s'"
+	statement := "create role %s login superuser replication password %s"
 	if found {
-		statement = "alter role %s login superuser replication password '%s' valid until 'infinity'"
+		statement = "alter role %s login superuser replication password %s valid until 'infinity'"
 	}
-	verifier, err := scramVerifier(d.Password()) // keeps the plain password out of the server's log
-	if err == nil {
-		_, err = conn.Exec(ctx, fmt.Sprintf(statement, server.AgentRole, verifier))
+	password := "null"
+	if d.Password() != "" {
+		verifier, err := SCRAMVerifier(d.Password()) // keeps the plain password out of the server's log
+		if err != nil {
+			return err
+		}
+		password = "'" + verifier + "'"
 	}
+	_, err = conn.Exec(ctx, fmt.Sprintf(statement, server.AgentRole, password))
 	return err
+}
+
+// agentVerifier returns the stored password of the agents' role, which may be empty.
+func agentVerifier(ctx context.Context, conn *pgx.Conn) (verifier string, found bool, err error) {
+	const sql = "select coalesce(min(rolpassword), ''), count(*) > 0 from pg_authid where rolname = $1"
+	err = conn.QueryRow(ctx, sql, server.AgentRole).Scan(&verifier, &found)
+	return verifier, found, err
+}
+
+// CheckPassword returns an error unless the agents' role on the local server has this agent's password. If the server
+// does not answer, the error is shard.ErrBusy.
+func (d *Dialer) CheckPassword(ctx context.Context) error {
+	conn, err := d.Connect(ctx)
+	var verifier string
+	if err == nil {
+		verifier, _, err = agentVerifier(ctx, conn)
+	}
+	if err := CloseIfOpen(conn, err); err != nil {
+		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
+	}
+	if !MatchesVerifier(d.Password(), verifier) {
+		return fmt.Errorf("the role %s lacks the password in %s: set it on the primary first",
+			server.AgentRole, d.Cfg.PasswordFile)
+	}
+	return nil
 }
 
 // LoginAsClient logs in without sessionSettings, which would hide a setting that keeps clients out.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -33,7 +34,8 @@ type Account struct {
 	Password   string // as read when the agent started; Dialer.Password returns the current password
 	UsualMajor int    // the major version of the first copy when the agent started, or else that in bin_dir
 
-	logins sync.Map // by connection string: a semaphore for the logins that are in progress
+	certificate atomic.Pointer[Certificate]
+	logins      sync.Map // by connection string: a semaphore for the logins that are in progress
 }
 
 // Login opens a session on a server of any supported version.

@@ -31,16 +31,11 @@ func (d *Dialer) UsePassword(password string) error {
 		d.rotatedPassword.Store(&password)
 		d.Log.Info("using the new password", "file", d.Cfg.PasswordFile)
 	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.primary == nil {
-		return nil
-	}
-	return d.writePassfileLocked(*d.primary)
+	return d.RefreshReceiver()
 }
 
-// scramVerifier returns a password in the form in which PostgreSQL stores it (RFC 5803).
-func scramVerifier(password string) (string, error) {
+// SCRAMVerifier returns a password in the form in which PostgreSQL stores it (RFC 5803).
+func SCRAMVerifier(password string) (string, error) {
 	const iterations = 4096 // PostgreSQL's default
 	return saltedVerifier(password, []byte(rand.Text()), iterations)
 }

@@ -124,8 +124,7 @@ func (s *task) streamDelayed(ctx context.Context, at shard.Position) error {
 }
 
 func (s *task) runReceiver(ctx context.Context, args ...string) error {
-	conninfo := s.local.Dialer.Conninfo(s.copy.Leader.Endpoint, s.voterName(s.leader.Source.ListsGroupNames),
-		s.local.Dialer.ToolPassfile())
+	conninfo := s.local.Dialer.ToolConninfo(s.copy.Leader.Endpoint, s.voterName(s.leader.Source.ListsGroupNames))
 	args = append(args, "--directory", s.local.Server.Path("pg_wal", wal.IncomingDir), "--slot", s.leader.Slot(),
 		"--dbname", conninfo+rebuild.ToolTimeouts, "--no-password", "--synchronous", "--no-loop")
 	return s.leader.RunTool(ctx, s.local.Server, "pg_receivewal", args...)

@@ -1,0 +1,58 @@
+package local
+
+import (
+	"encoding/json"
+	"os"
+	"runtime"
+	"strconv"
+	"syscall"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/internal/memory"
+)
+
+// resize computes the defaults of "sizing: auto" for a server that is about to start. They are part of the state, so
+// that they change only with a start, and so never cause one.
+func (in *Instance) resize() error {
+	var sized []byte
+	if s := in.Settings.Load(); s.Sizing == conf.SizingAuto {
+		resources, err := in.resources()
+		if err != nil {
+			return err
+		}
+		sized, _ = json.Marshal(conf.SizedParameters(resources, s)) // strings always have an encoding
+	}
+	if string(sized) == in.State.Load().Sized {
+		return nil
+	}
+	in.Log.Info("sizing the server", "defaults", string(sized))
+	return in.State.Update(func(s *State) { s.Sized = string(sized) })
+}
+
+// resources returns this copy's share of the machine. The copies have equal shares of the memory that the Cairn node
+// leaves.
+func (in *Instance) resources() (conf.Resources, error) {
+	var disk syscall.Statfs_t
+	if err := syscall.Statfs(in.Server.Path("pg_wal"), &disk); err != nil {
+		return conf.Resources{}, err
+	}
+	entries, err := os.ReadDir(in.Cfg.Directory)
+	var copies int64
+	for _, e := range entries {
+		if _, err := strconv.ParseUint(e.Name(), 10, 32); err == nil {
+			copies++
+		}
+	}
+	limits := memory.OfProcess()
+	return conf.Resources{
+		MemoryBytes:  int64(min(limits.Machine, limits.Cgroup)-limits.Shared()) / max(copies, 1),
+		Cores:        runtime.GOMAXPROCS(0), // respects the affinity, and the quota of the cgroup
+		WALDiskBytes: int64(disk.Blocks) * int64(disk.Bsize),
+	}, err
+}
+
+// sizedParameters decodes State.Sized.
+func (s *State) sizedParameters() (p map[string]string) {
+	_ = json.Unmarshal([]byte(s.Sized), &p) // fails only if it is empty
+	return p
+}

@@ -1,0 +1,126 @@
+package local
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/internal/platform"
+)
+
+// The WAL directory
+//
+// With conf.Config.WALDirectory, pg_wal is a link to a subdirectory that belongs to one data directory:
+//
+//	data/pg_wal                  -> WAL_DIRECTORY/cairn-wal-SHARD-ID
+//	data.cairn-kept-TIME/pg_wal  -> WAL_DIRECTORY/cairn-wal-SHARD-OTHER_ID
+//
+// initdb, clones, restores and upgrades all create an ordinary pg_wal, which moves before the server first starts. So
+// none of them needs to know about the link. The subdirectory is deleted only together with its data directory.
+
+const (
+	walDirPrefix = "cairn-wal-"
+	// walMarker tells the disk from its empty mount point. After its first use, the agent keeps a link to it.
+	walMarker = ".cairn-wal"
+	// movingWAL is the link to the unfinished copy of pg_wal, and then the former pg_wal. Backups and pg_rewind skip
+	// names with this prefix.
+	movingWAL = "pgsql_tmp.cairn-wal"
+)
+
+// placeWAL moves the pg_wal of a stopped server to the WAL directory, unless it is a link already. A crash leaves
+// either the old directory or the link.
+func (in *Instance) placeWAL() error {
+	path, moving := in.Server.Path("pg_wal"), in.Server.Path(movingWAL)
+	if err := removeWithWAL(moving, moving); err != nil {
+		return err
+	}
+	info, err := os.Lstat(path)
+	// The files of a delayed server are linked with those of its receiver.
+	if err != nil || !info.IsDir() || in.Cfg.WALDirectory == "" || in.State.Load().Delayed {
+		return err
+	}
+	if err := in.checkWALDisk(); err != nil {
+		return err
+	}
+	target := filepath.Join(in.Cfg.WALDirectory, fmt.Sprintf("%s%d-%s", walDirPrefix, in.ID, rand.Text()[:8]))
+	in.Log.Info("moving the WAL", "to", target)
+	if err := errors.Join(os.Symlink(target, moving), platform.SyncDir(in.Server.Data)); err != nil {
+		return err
+	}
+	if err := errors.Join(copyTree(path, target), platform.SyncDir(in.Cfg.WALDirectory)); err != nil {
+		return errors.Join(err, removeWithWAL(moving, moving))
+	}
+	if err := errors.Join(platform.Exchange(moving, path), platform.SyncDir(in.Server.Data)); err != nil {
+		return err
+	}
+	return os.RemoveAll(moving)
+}
+
+// checkWALDisk refuses a WAL directory that is not the one that the agent has used before.
+func (in *Instance) checkWALDisk() error {
+	marker, link := filepath.Join(in.Cfg.WALDirectory, walMarker), filepath.Join(in.Cfg.Directory, walMarker)
+	if used, _ := os.Readlink(link); used == marker { // there is no link before the first use
+		if !supervisor.Exists(marker) {
+			return fmt.Errorf("%s is missing: mount the disk of wal_directory, or create that file on a new disk",
+				marker)
+		}
+		return nil
+	}
+	if err := platform.WriteFile(marker, nil, 0o600); err != nil {
+		return fmt.Errorf("wal_directory: %w: create or mount it, for the user %s", err, in.Account.Superuser)
+	}
+	return errors.Join(os.RemoveAll(link), os.Symlink(marker, link))
+}
+
+// copyTree copies a directory durably.
+func copyTree(from, to string) error {
+	if err := os.Mkdir(to, 0o700); err != nil {
+		return err
+	}
+	if err := os.CopyFS(to, os.DirFS(from)); err != nil {
+		return err
+	}
+	return filepath.WalkDir(to, func(path string, _ fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		return platform.SyncDir(path) // which syncs a file as well
+	})
+}
+
+// RemoveDataDir deletes the data directory or one of its siblings, and the WAL that placeWAL has moved out of it. It
+// keeps that WAL if another of these directories has the same link, as a restored or copied one does.
+func (d *Directories) RemoveDataDir(dir string) error {
+	data, link := d.server.RealPath(), filepath.Join(dir, "pg_wal")
+	target, _ := os.Readlink(link) // most directories have no link
+	if target == "" {
+		return os.RemoveAll(dir)
+	}
+	siblings, err := os.ReadDir(filepath.Dir(data))
+	if err != nil {
+		return err
+	}
+	for _, e := range siblings {
+		other := filepath.Join(filepath.Dir(data), e.Name(), "pg_wal")
+		if theirs, _ := os.Readlink(other); theirs == target && other != link {
+			return os.RemoveAll(dir)
+		}
+	}
+	return removeWithWAL(dir, link)
+}
+
+// removeWithWAL deletes a path, and the target of a link if placeWAL has created that target. The link goes last, so
+// that an interrupted call can be repeated.
+func removeWithWAL(path, link string) error {
+	if target, err := os.Readlink(link); err == nil && strings.HasPrefix(filepath.Base(target), walDirPrefix) {
+		if err := os.RemoveAll(target); err != nil {
+			return err
+		}
+	}
+	return os.RemoveAll(path)
+}
