@@ -54,6 +54,7 @@ etcdctl: ## build the unmodified etcdctl into bin/
 generate: ## regenerate all generated files that are committed (the last step, the console, needs Node.js 20)
 	$(BUF) generate
 	go test ./cmd/cairn -run TestReferenceIsCurrent -rewrite
+	go test ./cmd/cairn/internal/declaration -run TestSchemaIsCurrent -rewrite
 	go test . ./node/rest -run 'TestLinkedPackagesAreListed|TestDocsPageIsUpToDate' -rewrite
 	go test ./linearizability/mutants -rewrite
 	$(MAKE) $(WEB)/node_modules
@@ -155,9 +156,9 @@ test-packages: ## test the packages, the image, the Kubernetes manifests, and re
 	tools/release/test.sh $(PACKAGES_FLAGS)
 
 .PHONY: test-servers
-test-servers: ## test the agents with real PostgreSQL and etcd servers (30 minutes; select with RUN, POSTGRES=18)
+test-servers: ## test the agents with real PostgreSQL and etcd servers (30 minutes; select with RUN, POSTGRES=18, TLS=on)
 	go test -tags servers -count=1 -p 1 -timeout 1h -v -run '$(RUN)' \
-		$(if $(POSTGRES),./agents/postgres -postgres $(POSTGRES),./agents/...) | grep -v '^=== '
+		$(if $(POSTGRES)$(TLS),./agents/postgres $(POSTGRES:%=-postgres %) $(TLS:%=-tls %),./agents/...) | grep -v '^=== '
 
 ##@ Search for bugs
 

@@ -32,8 +32,10 @@ race test SUITE=race
 fuzz fuzz FUZZTIME=5s
 sim sim N=3000 FIRST=$seed
 rollouts e2e SUITE=rollouts
+setup test-packages PACKAGES_FLAGS=-systemd
 previous-postgres test-servers RUN=TestPreviousVersion
 servers test-servers
+servers-tls test-servers TLS=on RUN=Failover|Rewind|Clone|Restore|Upgrade|Observer|Witness
 newest-postgres test-servers POSTGRES=newest
 failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick

@@ -32,6 +32,7 @@ const patience = 90 * time.Second // limits every wait; a passing test never rea
 
 var (
 	binDir   = flag.String("bin-dir", "", "directory of PostgreSQL's programs, instead of -postgres")
+	tlsMode  = flag.String("tls", "", "give each new group this `MODE` of the setting tls, in a secure cluster")
 	tools    string // the directory with cairn, cairn-postgres and cairn.so
 	clusters atomic.Int32
 )
@@ -92,6 +93,9 @@ type cluster struct {
 	subnet   string
 	founders int
 	machines []*machine
+	secure   bool   // the nodes use TLS; set it before they start
+	tls      string // the setting that create rolls out first, if any
+	token    string // of the founders of a secure cluster
 }
 
 // machine has a Cairn node, an agent and servers. Change its configuration before it starts.
@@ -116,6 +120,8 @@ func newCluster(t *testing.T, n int) *cluster {
 		T:        t,
 		dir:      dir,
 		founders: n,
+		secure:   *tlsMode != "",
+		tls:      *tlsMode,
 		subnet:   reserveSubnet(t),
 	}
 	c.must(err)
@@ -235,13 +241,45 @@ func (c *cluster) await(what string, f func() error) {
 	}
 }
 
-// try runs a command of cairn against a node that is up.
-func (c *cluster) try(args ...string) (string, error) {
+// host returns the value of --host for a node that is up, or "".
+func (c *cluster) host() string {
 	i := slices.IndexFunc(c.machines, func(m *machine) bool { return m.cairn != nil })
 	if i < 0 {
+		return ""
+	}
+	return c.machines[i].hostFlag()
+}
+
+// hostFlag returns the value of --host for this machine's node.
+func (m *machine) hostFlag() string {
+	if m.cluster.secure {
+		return m.path("cairn")
+	}
+	return m.ip + ":7400"
+}
+
+// try runs a command of cairn against a node that is up.
+func (c *cluster) try(args ...string) (string, error) {
+	if c.host() == "" {
 		return "", errors.New("no node is up")
 	}
-	return run(exec.Command(filepath.Join(tools, "cairn"), append(args, "--host", c.machines[i].ip+":7400")...))
+	return run(c.command("", args...))
+}
+
+// joinToken returns the token with which a machine of a secure cluster starts.
+func (m *machine) joinToken() string {
+	c := m.cluster
+	if slices.Index(c.machines, m) >= c.founders && c.host() != "" {
+		if token, err := c.try("token", "create"); err == nil { // otherwise the machine is a member already
+			return strings.TrimSpace(token)
+		}
+	}
+	if c.token == "" {
+		token, err := run(exec.Command(filepath.Join(tools, "cairn"), "token", "create", "--bootstrap"))
+		c.must(err)
+		c.token = strings.TrimSpace(token)
+	}
+	return c.token
 }
 
 func (c *cluster) cairn(args ...string) string {
@@ -263,6 +301,16 @@ func run(cmd *exec.Cmd) (string, error) {
 
 func (c *cluster) create(flags ...string) {
 	c.Helper()
+	if c.tls != "" {
+		c.await("the document", func() error {
+			_, err := run(c.command("tls: "+c.tls, "config", "set", "pg", "-f", "-"))
+			return err
+		})
+		c.await("the rollout", func() error {
+			_, err := c.try(append([]string{"config", "rollout", "pg", "--wait"}, fastGates...)...)
+			return err
+		})
+	}
 	c.await("the group", func() error {
 		_, err := c.try(append([]string{"shard-group", "create", "pg", "--storage", "postgres"}, flags...)...)
 		return err
@@ -378,6 +426,10 @@ func (m *machine) start() {
 	log, err := os.OpenFile(m.path("cairn.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
 	m.cluster.must(err)
 	defer log.Close()
+	env := append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write") // as in an operator's shell
+	if m.cluster.secure {
+		env = append(env, "CAIRN_TOKEN="+m.joinToken())
+	}
 	var join []string
 	for _, o := range m.cluster.machines[:m.cluster.founders] {
 		join = append(join, o.ip+":7400")
@@ -400,8 +452,7 @@ func (m *machine) start() {
 	if m.network != "" {
 		m.cairn = exec.Command("nsenter", append([]string{"--net=" + m.network}, m.cairn.Args...)...)
 	}
-	// As in an operator's shell.
-	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write")
+	m.cairn.Stderr, m.cairn.Env = log, env
 	m.cluster.must(m.cairn.Start())
 }
 

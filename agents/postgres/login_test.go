@@ -109,7 +109,7 @@ func TestForcedTransferKeepsAsynchronousPrimary(t *testing.T) {
 	c.awaitProblem("would be unable to rejoin")
 	c.must(syscall.Kill(next.postmaster(), syscall.SIGSTOP)) // it keeps streaming, but the preparation fails
 	transfer := exec.CommandContext(t.Context(), old.program,
-		"shard", "transfer", "pg/0", "--to", next.name, "--force", "--host", old.ip+":7400")
+		"shard", "transfer", "pg/0", "--to", next.name, "--force", "--host", old.hostFlag())
 	go func() { _ = transfer.Run() }() // it would keep trying until its timeout
 	c.awaitOutput("events", "cannot hand over")
 	if events := c.cairn("events"); contains(events, "a forced transfer") == nil {

@@ -40,7 +40,7 @@ func (c *cluster) openPage(path string, host *machine, replacements ...string) *
 	text, err := os.ReadFile(filepath.Join("../../docs", path))
 	c.must(err)
 	p := &page{cluster: c, env: []string{
-		"PATH=" + tools + ":" + *binDir + ":" + os.Getenv("PATH"), "CAIRN_HOST=" + host.ip + ":7400",
+		"PATH=" + tools + ":" + *binDir + ":" + os.Getenv("PATH"), "CAIRN_HOST=" + host.hostFlag(),
 		"PGPORT=6432", "PGDATABASE=postgres", "PGUSER=" + superuser(),
 	}}
 	for _, m := range shellBlock.FindAllStringSubmatch(string(text), -1) {

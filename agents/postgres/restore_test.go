@@ -25,7 +25,7 @@ func present() string { return time.Now().UTC().Format(time.RFC3339Nano) }
 func (c *cluster) tryRestore(flags ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(c.Context(), 3*patience)
 	defer cancel()
-	args := []string{"shard", "restore", "pg/0", "--wait", "--host", c.primary().ip + ":7400"}
+	args := []string{"shard", "restore", "pg/0", "--wait", "--host", c.primary().hostFlag()}
 	return run(exec.CommandContext(ctx, filepath.Join(tools, "cairn"), append(args, flags...)...))
 }
 

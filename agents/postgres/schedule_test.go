@@ -29,7 +29,7 @@ func TestBackupsAreTakenOnceAcrossFailovers(t *testing.T) {
 		go func() {
 			out, err := run(exec.CommandContext(t.Context(), filepath.Join(tools, "cairn"),
 				"shard", "backup", "create", "pg/0",
-				"--incremental", "--wait", "--timeout=5m", "--host", first.ip+":7400"))
+				"--incremental", "--wait", "--timeout=5m", "--host", first.hostFlag()))
 			t.Log(out)
 			requested <- err
 		}()

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
@@ -112,12 +113,14 @@ func newCAExport(e cli.Env) *cobra.Command {
 		Use:   "export",
 		Short: "Print the certificates of the trusted CAs",
 		Long: `Print the certificates of the trusted CAs in PEM. Clients that log in with a password need nothing
-else to verify the nodes.`,
-		Example: `  cairn ca export > ca.crt`,
-		Args:    cobra.NoArgs,
+else to verify the nodes. Each shard group has another CA, with which clients verify its database.`,
+		Example: `  cairn ca export > ca.crt
+  cairn ca export --group pg > pg-ca.crt`,
+		Args: cobra.NoArgs,
 	}
-	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
-		resp, err := cl.GetAuthority(ctx, &clusterpb.GetAuthorityRequest{})
+	group := addCAGroupFlag(c, e)
+	action := func(ctx context.Context, conn *grpc.ClientConn, _ []string, out printer) error {
+		resp, err := getAuthority(ctx, conn, *group)
 		if err != nil {
 			return err
 		}
@@ -127,8 +130,31 @@ else to verify the nodes.`,
 			all.WriteString(a.Certificate)
 		}
 		return out.Value(views, "%s", all.String())
-	})
+	}
+	runWithConn(c, e, cli.ChangeTimeout, action)
 	return c
+}
+
+func addCAGroupFlag(c *cobra.Command, e cli.Env) *string {
+	group := c.Flags().String("group", "", "use the CA of the shard group `NAME` (default: that of the cluster)")
+	cli.CompleteFlag(c, "group", cli.Completer(e, listShardGroups))
+	c.PreRunE = func(c *cobra.Command, _ []string) error {
+		if c.Flags().Changed("group") && *group == "" { // an empty variable of a script must not select the cluster
+			return cli.UsageErrorf("--group: want the name of a shard group")
+		}
+		return nil
+	}
+	return group
+}
+
+// getAuthority returns the trusted CAs of a group, or of the cluster if the name is empty.
+func getAuthority(ctx context.Context, conn *grpc.ClientConn, group string) (*clusterpb.GetAuthorityResponse, error) {
+	if group == "" {
+		return clusterpb.NewTrustClient(conn).GetAuthority(ctx, &clusterpb.GetAuthorityRequest{})
+	}
+	req := &clusterpb.GetGroupAuthorityRequest{Group: group}
+	resp, err := clusterpb.NewVaultClient(conn).GetGroupAuthority(ctx, req)
+	return &clusterpb.GetAuthorityResponse{Authorities: resp.GetAuthorities()}, err
 }
 
 func newCAInit(e cli.Env) *cobra.Command {
@@ -171,13 +197,22 @@ client certificate that it signed expires, and for at least 30 days. Until then,
 
 With --now, all previous CAs, their client certificates, and all join and login tokens become invalid at once.
 Use it if the CA's key may be stolen, and run it on a node's machine, because your own certificate becomes
-invalid too.`,
+invalid too.
+
+With --group, the command replaces the CA of a database. Its servers stop trusting the previous CA as soon as each has
+a new certificate. Clients may keep an earlier root for seven rotations, but not after --now.`,
 		Example: `  cairn ca rotate
+  cairn ca rotate --group pg
   cairn ca rotate --now --host /var/lib/cairn`,
 		Args: cobra.NoArgs,
 	}
 	now := c.Flags().Bool("now", false, "distrust the previous CAs at once; every client needs new files")
-	runWithTrust(c, e, func(ctx context.Context, cl clusterpb.TrustClient, _ []string, out printer) error {
+	group := addCAGroupFlag(c, e)
+	action := func(ctx context.Context, conn *grpc.ClientConn, _ []string, out printer) error {
+		if *group != "" {
+			return rotateGroupCA(ctx, clusterpb.NewVaultClient(conn), *group, *now, out)
+		}
+		cl := clusterpb.NewTrustClient(conn)
 		resp, err := cl.RotateAuthority(ctx, &clusterpb.RotateAuthorityRequest{Now: *now})
 		if err != nil {
 			return err
@@ -189,8 +224,20 @@ invalid too.`,
 		}
 		return out.Value(map[string]any{"authority": resp.Authority, "nodes_behind": behind},
 			"CA %d signs from now on\n%s%s\n", resp.Authority, note, next)
-	})
+	}
+	runWithConn(c, e, cli.ChangeTimeout, action)
 	return c
+}
+
+func rotateGroupCA(ctx context.Context, cl clusterpb.VaultClient, group string, now bool, out printer) error {
+	resp, err := cl.RotateGroupAuthority(ctx, &clusterpb.RotateGroupAuthorityRequest{Group: group, Now: now})
+	if err != nil {
+		return err
+	}
+	behind, note := out.groupNodesBehind(resp.Behind)
+	return out.Value(map[string]any{"authority": resp.Authority, "nodes_behind": behind},
+		"CA %d of %s signs from now on\n%snext: give the clients the root from cairn ca export --group %[2]s\n",
+		resp.Authority, group, note)
 }
 
 // previousTrustedUntil returns the time until which the second newest CA is trusted. If that time is unknown, it

@@ -172,6 +172,9 @@ preference (cairn policy).`,
 			verb, out.rangeLabel(r), out.nodes.Name(resp.FromNode), out.nodes.Name(n))
 	}
 	runWithClient(c, e, timeout, action)
+	if s == shardSubject {
+		addAtFlag(c, e)
+	}
 	return c
 }
 

@@ -26,6 +26,11 @@ cairn op.`
 // rolloutFlags are the flags of a command that starts a rollout.
 type rolloutFlags struct {
 	waitFlags
+	*gateFlags
+}
+
+// gateFlags are the flags that say how a rollout proceeds.
+type gateFlags struct {
 	stages, checks         []string
 	settle, bake, deadline time.Duration
 	slowdown               float64
@@ -34,7 +39,11 @@ type rolloutFlags struct {
 }
 
 func addRolloutFlags(c *cobra.Command) *rolloutFlags {
-	f, def := &rolloutFlags{waitFlags: addWaitFlags(c)}, rollout.WithDefaults(nil)
+	return &rolloutFlags{addWaitFlags(c), addGateFlags(c)}
+}
+
+func addGateFlags(c *cobra.Command) *gateFlags {
+	f, def := &gateFlags{}, rollout.WithDefaults(nil)
 	fs := c.Flags()
 	fs.StringSliceVar(&f.stages, "stages", def.Stages, "roll out in the stages of `LIST`, and then to all nodes; "+
 		"each stage is a total number of nodes, a percentage, or the word zone")
@@ -60,7 +69,16 @@ func addRolloutFlags(c *cobra.Command) *rolloutFlags {
 // start starts a rollout, whose policy it builds from the flags.
 func (f *rolloutFlags) start(
 	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, r *metapb.Rollout, out printer,
-) error {
+) (err error) {
+	r.Policy, err = f.policy()
+	if err != nil {
+		return err
+	}
+	return f.waitFlags.start(ctx, e, cl,
+		&metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}, out)
+}
+
+func (f *gateFlags) policy() (*metapb.RolloutPolicy, error) {
 	var problems []error
 	if f.onFailure != "rollback" && f.onFailure != "pause" {
 		problems = append(problems, fmt.Errorf("--on-failure: unknown action %q (valid: rollback, pause)", f.onFailure))
@@ -70,9 +88,9 @@ func (f *rolloutFlags) start(
 			errors.New("--settle, --bake and --deadline must be positive, and --max-slowdown must not be negative"))
 	}
 	if err := cli.JoinUsageErrors(problems...); err != nil {
-		return err
+		return nil, err
 	}
-	r.Policy = &metapb.RolloutPolicy{
+	p := &metapb.RolloutPolicy{
 		Stages:         f.stages,
 		Checks:         f.checks,
 		SettleMillis:   uint64(f.settle.Milliseconds()),
@@ -83,10 +101,9 @@ func (f *rolloutFlags) start(
 		Force:          f.force,
 	}
 	if f.slowdown == 0 {
-		r.Policy.MaxSlowdown = -1 // in the API, a negative value means no limit
+		p.MaxSlowdown = -1 // in the API, a negative value means no limit
 	}
-	return f.waitFlags.start(ctx, e, cl,
-		&metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}, out)
+	return p, nil
 }
 
 func newRestart(e cli.Env) *cobra.Command {
@@ -127,6 +144,7 @@ a node restarts.
 		return f.start(ctx, e, cl, restart, out)
 	}
 	runWithClient(c, e, cli.WaitTimeout, action)
+	addAtFlag(c, e)
 	return c
 }
 

@@ -38,6 +38,9 @@ contents:
   - src: deploy/systemd/virtual-ip.conf
     dst: /usr/share/cairn/virtual-ip.conf
     file_info: {mode: 0644}
+  - src: deploy/declaration.schema.json
+    dst: /usr/share/cairn/declaration.schema.json
+    file_info: {mode: 0644}
   - src: deploy/node.yaml
     dst: /etc/cairn/node.yaml
     type: config|noreplace

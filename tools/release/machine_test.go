@@ -19,13 +19,16 @@ type machine struct {
 	t             *testing.T
 	root, changes string
 	enter         []string // runs a command in the machine
+	network       string   // for boot: the path of a network namespace; empty: the machine has no network
+	cgroup        string   // set by boot
 }
 
-func newMachine(t *testing.T) *machine {
-	dir := sandbox(t)
+func newMachine(t *testing.T) *machine { return newMachineIn(t, sandbox(t)) }
+
+func newMachineIn(t *testing.T, dir string) *machine {
 	m := &machine{t: t, root: dir + "/root", changes: dir + "/changes", enter: []string{"chroot", dir + "/root"}}
 	for _, d := range []string{m.root, m.changes, dir + "/work"} {
-		must(t, os.Mkdir(d, 0o755))
+		must(t, os.MkdirAll(d, 0o755))
 	}
 	layers := "lowerdir=/,upperdir=" + m.changes + ",workdir=" + dir + "/work"
 	if _, err := output(exec.Command("mount", "-t", "overlay", "-o", layers, "overlay", m.root)); err != nil {

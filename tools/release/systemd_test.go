@@ -16,15 +16,20 @@ func (m *machine) boot() {
 	cgroups := run(t, exec.Command("findmnt", "--first-only", "--noheadings", "--types=cgroup2", "--output=TARGET"))
 	group, err := os.MkdirTemp(cgroups, "cairn-test-")
 	must(t, err)
+	m.cgroup = group
+	network := "--private-network"
+	if m.network != "" {
+		network = "--capability=CAP_NET_ADMIN --network-namespace-path=" + m.network
+	}
 	t.Cleanup(func() {
-		must(t, os.WriteFile(group+"/cgroup.kill", []byte("1"), 0))
+		m.powerOff()
 		await(t, func() error { return checkOutput(exec.Command("find", group, "-type", "d", "-delete"), "") })
 	})
 	nspawn := exec.Command("sh", "-ec", `echo $$ >$0/cgroup.procs
 		exec unshare --cgroup --pid --fork --mount-proc sh -ec 'mount --bind $0 /sys/fs/cgroup
 			mount -t tmpfs tmpfs /run
-			exec systemd-nspawn --directory $1 --register=no --keep-unit --link-journal=no --private-network \
-				--boot systemd.unit=basic.target' $0 $1`, group, m.root)
+			exec systemd-nspawn --directory $1 --register=no --keep-unit --link-journal=no $2 \
+				--boot systemd.unit=basic.target' $0 $1 "$2"`, group, m.root, network)
 	start(t, nspawn)
 	await(t, func() error {
 		pid, err := os.ReadFile(group + "/payload/init.scope/cgroup.procs")
@@ -35,10 +40,17 @@ func (m *machine) boot() {
 		return checkOutput(m.shell("systemctl is-active basic.target"), "active")
 	})
 	t.Cleanup(func() {
-		if t.Failed() {
-			t.Log(m.run("journalctl --unit 'cairn*'; cat /var/lib/cairn-postgres/agent.log || true"))
+		if t.Failed() && m.enter != nil {
+			t.Log(m.run("cat /root/err || true; journalctl --unit 'cairn*' || true; " +
+				"cat /var/lib/cairn-postgres/agent.log || true"))
 		}
 	})
+}
+
+// powerOff kills all processes of a machine that has booted.
+func (m *machine) powerOff() {
+	m.enter = nil
+	must(m.t, os.WriteFile(m.cgroup+"/cgroup.kill", []byte("1"), 0))
 }
 
 func (m *machine) awaitProperty(want string) {

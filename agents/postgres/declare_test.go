@@ -1,0 +1,331 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+)
+
+const shopPassword = `it's "s3cret" \ $1`
+
+const shopDeclaration = `version: 1
+policy: {replace_after: 10m}
+groups:
+  pg:
+    storage: postgres
+    policy: {replicas: 3, failover_after: 2s}
+    settings:
+      tls: on
+      names: [shop.example.com]
+      sizing: auto
+      initdb: {locale: C, wal_segment_size: 2}
+      parameters: {max_connections: 50}
+      pg_hba: [hostssl shop all 127.0.0.0/8 scram-sha-256]
+    objects:
+      roles:
+        shop: {password: "${secret:shop}"}
+        reports: {member_of: [pg_read_all_data], connection_limit: 10}
+      databases:
+        shop: {owner: shop, extensions: [pg_trgm]}
+`
+
+// fastGates shorten a rollout.
+var fastGates = []string{"--settle", "1ms", "--bake", "3s", "--stages", "1", "--max-slowdown", "0"}
+
+// command returns a command of cairn with an input, for a node that is up.
+func (c *cluster) command(input string, args ...string) *exec.Cmd {
+	cmd := exec.Command(filepath.Join(tools, "cairn"), append(args, "--host", c.host())...)
+	cmd.Stdin = strings.NewReader(input)
+	return cmd
+}
+
+// apply returns both outputs of cairn apply, and its exit code.
+func (c *cluster) apply(declaration string, flags ...string) (string, int) {
+	cmd := c.command(declaration, append(append([]string{"apply", "-f", "-"}, fastGates...), flags...)...)
+	out, _ := cmd.CombinedOutput() // the exit code tells
+	return string(out), cmd.ProcessState.ExitCode()
+}
+
+func (c *cluster) wantApply(code int, text, declaration string, flags ...string) {
+	c.Helper()
+	out, got := c.apply(declaration, flags...)
+	c.Logf("apply %s:\n%s", strings.Join(flags, " "), out)
+	if got != code || !strings.Contains(out, text) {
+		c.Fatalf("apply of %s: got exit code %d, want %d and %q", declaration, got, code, text)
+	}
+}
+
+// startShop starts three machines that have no password file, and applies shopDeclaration.
+func startShop(t *testing.T, configure func(*machine)) *cluster {
+	t.Parallel()
+	c := newCluster(t, 3)
+	c.secure = true
+	for _, m := range c.machines {
+		delete(m.config, "password_file")
+		if configure != nil {
+			configure(m)
+		}
+		m.start()
+	}
+	c.await("the secret", func() error {
+		_, err := run(c.command(shopPassword+"\n", "secret", "set", "pg/shop"))
+		return err
+	})
+	c.wantApply(0, "applied", shopDeclaration)
+	c.machines[0].write("ca.crt", c.cairn("ca", "export", "--group", "pg"))
+	return c
+}
+
+// asShop runs statements as the application does, with the root that startShop has exported.
+func (c *cluster) asShop(statements ...string) (string, error) {
+	var hosts []string
+	for _, m := range c.machines {
+		hosts = append(hosts, m.ip)
+	}
+	cfg, err := pgx.ParseConfig(fmt.Sprintf("host=%s port=6432 user=shop dbname=shop sslmode=verify-full "+
+		"sslrootcert=%s target_session_attrs=read-write connect_timeout=5",
+		strings.Join(hosts, ","), c.machines[0].path("ca.crt")))
+	c.must(err)
+	cfg.Password = shopPassword
+	conn, err := pgx.ConnectConfig(c.Context(), cfg)
+	if err != nil {
+		return "", err
+	}
+	defer conn.Close(context.Background())
+	return query(conn, statements...)
+}
+
+func TestApplyCreatesSecureDatabase(t *testing.T) {
+	c := startShop(t, func(m *machine) { delete(m.parameters, "shared_buffers") })
+	primary := c.healthy()
+	_, err := c.asShop("create table t (v text)", "insert into t values ('a')", "select similarity('a', 'b')")
+	c.must(err)
+	primary.awaitValue(`select count(*) from pg_stat_replication join pg_stat_ssl using (pid)
+		where client_dn like '%CN=cairn'`, "2")
+	primary.awaitValue(`select pg_size_bytes(current_setting('effective_cache_size')) /
+		pg_size_bytes(current_setting('shared_buffers')) || current_setting('wal_segment_size')`, "32MB")
+	c.wantApply(0, "no change", shopDeclaration)
+	exported := c.cairn("export")
+	c.must(contains(exported, "password: ${secret:shop}", "- pg_trgm", "replace_after: 10m", "storage: postgres"))
+	c.wantApply(0, "no change", exported, "--dry-run")
+	c.wantApply(0, "no change", "version: 1\ngroups: {pg: {settings: {}, objects: {}}}")
+	c.awaitOutput("status", "No problems found")
+
+	primary.kill()
+	c.await("a write after the failover", func() error {
+		_, err := c.asShop("insert into t values ('b')")
+		return err
+	})
+	primary.start()
+	primary = c.healthy()
+
+	group := func(keys string) string { return "version: 1\ngroups:\n  pg:\n    " + keys }
+	c.wantApply(3, "restart and switchover", group("settings: {parameters: {max_connections: 60}}"), "--dry-run")
+	c.wantApply(0, "applied 3 changes",
+		group("objects: {roles: {reports: {member_of: [shop], connection_limit: null}}}"))
+	c.wantApply(0, "applied 2 changes", group("objects: {databases: {scratch: {extensions: [citext]}}}"))
+	drop := group("objects: {databases: {scratch: {absent: true}}, roles: {reports: {absent: true}}}")
+	c.wantApply(2, "-:4: groups.pg.objects.databases.scratch: this deletes all data", drop)
+	c.wantApply(0, "applied 2 changes", drop, "--yes-delete-all-of", "scratch")
+
+	primary.exec("create role admin createrole", "create role helper in role admin")
+	_, err = c.asShop("create function f() returns int return 1")
+	c.must(err)
+	before := c.cairn("export")
+	for keys, want := range map[string]string{
+		"shards: 2":                              `groups.pg.shards: it was fixed as "1"`,
+		"settings: {initdb: {encoding: LATIN1}}": "settings.initdb: these options were fixed",
+		`settings: {"${secret:shop}": 1}`:        "a key must not refer to a secret",
+		"objects: {databases: {shop: {extensions: [earthdistance]}}}": "would run as the superuser",
+		"settings: {tsl: on}":                   "settings.tsl: unknown key",
+		"settings: {tls: off}":                  "settings.tls: the copies cannot log in",
+		"settings: {parameters: {ssl: off}}":    "ssl must not be off",
+		"settings: {parameters: {work_mem: x}}": "settings.parameters.work_mem: parameters:",
+
+		`settings: {parameters: {work_mem: "${secret:none}"}}`:                     "cairn secret set pg/none",
+		`settings: {parameters: {work_mem: "${secret:shop}"}}`:                     `"(secret)"`,
+		"settings: {parameters: {archive_command: sh}}":                            "gives access to the machine",
+		"settings: {overlays: {node=db2: {parameters: {max_connections: 20}}}}":    "on db2: an overlay must not",
+		"objects: {roles: {a: {password: s3cret}}}":                                "a.password: want ${secret:NAME}",
+		`objects: {roles: {a: {password: "${secret:none}"}}}`:                      "the secret none does not exist",
+		"objects: {roles: {a: {superuser: true}}}":                                 "roles.a.superuser: unknown key",
+		`objects: {roles: {cairn: {password: "${secret:shop}"}}}`:                  "privileged",
+		`objects: {roles: {helper: {password: "${secret:shop}"}}}`:                 "privileged",
+		"objects: {roles: {shop: {member_of: [helper]}}}":                          "privileged",
+		"objects: {roles: {shop: {member_of: [pg_execute_server_program]}}}":       "privileged",
+		"objects: {databases: {postgres: {owner: shop}}}":                          "can only have extensions",
+		"objects: {databases: {shop: {encoding: LATIN1}}}":                         "it was fixed as UTF8",
+		"objects: {databases: {shop: {extensions: [missing]}}, roles: {fine: {}}}": "missing is not installed",
+	} {
+		out, code := c.apply(group(keys))
+		if code != 2 || !strings.Contains(out, "-:4: groups.pg.") || !strings.Contains(out, want) ||
+			strings.Contains(out, "s3cret") {
+			t.Errorf("%s: got exit code %d and %q, want 2 and %q, with the line and no secret", keys, code, out, want)
+		}
+	}
+	if after := c.cairn("export"); after != before {
+		t.Errorf("the refused declarations have changed\n%s\nto\n%s", before, after)
+	}
+	c.must(contains(c.cairn("secret", "ls"), "pg/shop", "db1", "db2", "db3"))
+	c.wantNoFileWith("s3cret")
+}
+
+// wantNoFileWith searches all files of all machines: stores, logs and databases.
+func (c *cluster) wantNoFileWith(text string) {
+	c.must(filepath.WalkDir(c.dir, func(path string, e fs.DirEntry, _ error) error { // files come and go
+		if e != nil && e.Type().IsRegular() && e.Name() != "password" && !strings.Contains(path, "reserve") {
+			if content, _ := os.ReadFile(path); strings.Contains(string(content), text) {
+				c.Errorf("%s contains %q", path, text)
+			}
+		}
+		return nil
+	}))
+}
+
+// underLoad runs pgbench on the primary during f, and fails if a transaction or a login fails.
+func (c *cluster) underLoad(f func()) {
+	primary := c.healthy()
+	primary.write("insert.sql", "insert into t values ('load')")
+	ctx, stop := context.WithCancel(c.Context())
+	defer stop()
+	failed := make(chan error, 1)
+	go func() {
+		for ctx.Err() == nil { // each run logs in again, and its exit code covers all its transactions
+			out, err := run(exec.Command(filepath.Join(*binDir, "pgbench"), "-n", "-T", "2", "-R", "50", "-c", "2",
+				"-f", primary.path("insert.sql"), "-h", primary.ip, "-p", "6432", "-U", superuser(), "postgres"))
+			if err := errors.Join(err, contains(out, "number of failed transactions: 0 ")); err != nil {
+				failed <- err
+				return
+			}
+		}
+		failed <- nil
+	}()
+	f()
+	stop()
+	c.must(<-failed)
+}
+
+func (c *cluster) awaitIssuer(number int) {
+	for _, m := range c.machines {
+		c.await("a new certificate on "+m.name, func() error {
+			out, err := run(exec.Command("openssl", "s_client", "-starttls", "postgres", "-connect", m.ip+":6432"))
+			return errors.Join(err, contains(out, fmt.Sprintf("issuer=OU = pg, CN = Cairn group CA %d ", number)))
+		})
+	}
+}
+
+// The first apply is killed in each of its rollouts.
+func TestTLSTurnsOnAndRotatesUnderLoad(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.cluster.secure = true })
+	const declaration = "version: 1\ngroups: {pg: {settings: {tls: on}}}"
+	c.wantApply(3, "3 reloads", declaration, "--dry-run")
+	primary := c.healthy()
+	c.cairn("policy", "set", "balance=off")
+	c.underLoad(func() {
+		for _, version := range []string{"v1", "v2"} {
+			cmd := c.command(declaration, append([]string{"apply", "-f", "-"}, fastGates...)...)
+			c.must(cmd.Start())
+			c.awaitOutput("op ls", "pg "+version)
+			c.must(cmd.Process.Kill())
+			_ = cmd.Wait() // it was killed
+		}
+		c.wantApply(0, "waiting: another apply runs", declaration)
+		c.wantApply(0, "no change", declaration)
+		primary.awaitValue("select string_agg(auth_method, ',') from pg_hba_file_rules where user_name = '{cairn}'",
+			"cert,reject")
+		c.machines[0].write("first.crt", c.cairn("ca", "export", "--group", "pg"))
+		c.cairn("ca", "rotate", "--group", "pg")
+		c.awaitIssuer(2)
+		c.await("the end of the rotation", func() error {
+			if n := strings.Count(primary.read("pg/tls/ca.crt"), "BEGIN"); n != 1 {
+				return fmt.Errorf("the primary trusts %d roots", n)
+			}
+			return nil
+		})
+		verifyWithFirstRoot := func() error {
+			_, err := run(exec.Command(filepath.Join(*binDir, "psql"), "-c", "", fmt.Sprintf(
+				"host=%s port=6432 user=%s dbname=postgres sslmode=verify-full sslrootcert=%s",
+				primary.ip, superuser(), c.machines[0].path("first.crt"))))
+			return err
+		}
+		c.must(verifyWithFirstRoot())
+		c.cairn("ca", "rotate", "--group", "pg", "--now")
+		c.awaitIssuer(3)
+		if verifyWithFirstRoot() == nil {
+			t.Error("a client with the first root accepts the server after rotate --now")
+		}
+	})
+	c.transfer(c.others(primary)[0])
+	c.primary().exec("alter role cairn password 'another'")
+	c.wantApply(4, "lacks the password", "version: 1\ngroups: {pg: {settings: {tls: off}}}")
+}
+
+// A standby's connection string must stop working when it follows another primary, even before it has reloaded.
+func TestReceiverCannotLogInToFormerPrimary(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.cluster.secure, m.cluster.tls = true, "on" })
+	former := c.healthy()
+	standby, next := c.others(former)[0], c.others(former)[1]
+	conninfo := standby.exec("show primary_conninfo")
+	logIn := func() error {
+		cmd := exec.Command(filepath.Join(*binDir, "psql"), "-wc", "", conninfo+" dbname=postgres")
+		if os.Geteuid() == 0 {
+			cmd = exec.Command("runuser", append([]string{"-u", "postgres", "--"}, cmd.Args...)...)
+		}
+		_, err := run(cmd)
+		return err
+	}
+	c.must(logIn())
+	c.transfer(next)
+	c.must(contains(fmt.Sprint(logIn()), "requires a valid client certificate"))
+}
+
+func TestWALDirectorySurvivesClones(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.config["wal_directory"] = m.ownDir("wal") })
+	primary := c.healthy()
+	primary.exec("insert into t values ('a')")
+	wantWAL := func(m *machine, directories int) {
+		t.Helper()
+		target, err := os.Readlink(m.path("pg/0/data/pg_wal"))
+		found, _ := filepath.Glob(m.path("wal/cairn-wal-*")) // the pattern is valid
+		if err != nil || filepath.Dir(target) != m.path("wal") || len(found) != directories {
+			t.Fatalf("%s: got the link %q, the error %v and %v, want %d directories", m.name, target, err, found,
+				directories)
+		}
+	}
+	for _, m := range c.machines {
+		wantWAL(m, 1)
+	}
+	standby := c.others(primary)[0]
+	c.cairn("shard", "rebuild", "pg/0", "--node", standby.name, "--wait")
+	c.awaitRows("a")
+	wantWAL(standby, 2) // the data that was set aside keeps its WAL
+
+	primary.diverge()
+	primary.kill()
+	c.successor(primary)
+	c.must(os.Rename(primary.path("wal"), primary.path("unmounted")))
+	primary.ownDir("wal")
+	primary.start()
+	c.awaitOutput("shard show pg/0", "mount its disk")
+	c.must(errors.Join(os.Remove(primary.path("wal")), os.Rename(primary.path("unmounted"), primary.path("wal"))))
+	c.awaitRows("a")
+	wantWAL(primary, 1)
+
+	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.await("the deletion of the WAL", func() error {
+		if found, _ := filepath.Glob(primary.path("wal/cairn-wal-*")); len(found) > 0 {
+			return fmt.Errorf("got %v", found)
+		}
+		return nil
+	})
+}

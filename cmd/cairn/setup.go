@@ -1,0 +1,143 @@
+package main
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+)
+
+func newSetup(e cli.Env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "setup",
+		Short: "Create a cluster on this machine and others",
+		Long: `Check this machine, write its settings, create a secure cluster, and print the command for two more
+machines. Then wait until they have joined. It is safe to repeat the command.
+
+It needs root, systemd and Cairn's package. For a cluster with a database, use cairn setup postgres.`,
+		Example: `  cairn setup
+  cairn setup --check
+  cairn setup --print-join`,
+		Args: cobra.NoArgs,
+	}
+	flags := addMachineFlags(c)
+	noWait := addNoWaitFlag(c)
+	printJoin := c.Flags().Bool("print-join", false, "only print the command with which one more machine can join")
+	c.RunE = func(c *cobra.Command, _ []string) error {
+		if *printJoin {
+			return explainLocal(c, printJoinCommand(c.Context(), e, flags.output))
+		}
+		in, err := flags.installer(c, e, "" /* join */)
+		if err != nil {
+			return err
+		}
+		return explainLocal(c, in.setUpCluster(c.Context(), *noWait))
+	}
+	c.AddCommand(newSetupPostgres(e))
+	return c
+}
+
+func addNoWaitFlag(c *cobra.Command) *bool {
+	return c.Flags().Bool("no-wait", false,
+		"return after printing the command for the other machines; repeat this one when they have joined")
+}
+
+func printJoinCommand(ctx context.Context, e cli.Env, output *outputFlag) error {
+	out, err := output.printer(e)
+	if err != nil {
+		return err
+	}
+	command, err := setup.ReadJoinCommand()
+	if err != nil {
+		return err
+	}
+	conn, err := dialLocalNode()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	token, err := createToken(ctx, conn, 1)
+	if err != nil {
+		return err
+	}
+	return out.Value(map[string]any{"join": command, "token": token}, "%s=%s %s\n", cli.TokenEnv, token, command)
+}
+
+func createToken(ctx context.Context, conn *grpc.ClientConn, uses int) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
+	defer cancel()
+	resp, err := clusterpb.NewTrustClient(conn).CreateToken(ctx, &clusterpb.CreateTokenRequest{Uses: uint32(uses)})
+	return resp.GetToken(), err
+}
+
+func (in *installer) setUpCluster(ctx context.Context, noWait bool) error {
+	const machines = 3
+	if err := in.check(ctx, nil /* more */); err != nil || in.checkOnly {
+		return err
+	}
+	if err := in.found(ctx); err != nil {
+		return err
+	}
+	defer func() { _ = in.conn.Close() }()
+	if done, err := in.invite(ctx, machines, noWait); done || err != nil {
+		return err
+	}
+	a := newApplier(in.env, in.conn, nil /* names */, nil /* file */)
+	if err := a.await(ctx, 0 /* limit */, a.whyNotReplicated); err != nil {
+		return err
+	}
+	return in.out.Value(map[string]any{"changed": in.changed},
+		"the cluster survives the loss of any one machine\nnext: cairn status, and cairn user add for each client\n")
+}
+
+// found starts the node, and makes it create a cluster unless it has one. The node's file never says so, because the
+// node would then create a second cluster after the loss of its disk.
+func (in *installer) found(ctx context.Context) error {
+	if err := in.start(ctx); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, initTimeout)
+	defer cancel()
+	if !in.isMember(ctx) {
+		in.changed = true
+		if _, err := clusterpb.NewClusterClient(in.conn).Init(ctx, &clusterpb.InitRequest{}); err != nil {
+			return fmt.Errorf("create the cluster: %w", err)
+		}
+		in.sayf("created the cluster")
+	}
+	return waitServing(ctx, in.conn)
+}
+
+// invite prints the command for the machines that are missing. With noWait, that is the result of the command, and it
+// reports that the command is done.
+func (in *installer) invite(ctx context.Context, machines int, noWait bool) (done bool, _ error) {
+	members, err := fetchMembers(ctx, clusterpb.NewClusterClient(in.conn))
+	missing := machines - len(members)
+	if err != nil || missing <= 0 {
+		return false, err
+	}
+	token, err := createToken(ctx, in.conn, missing)
+	if err != nil {
+		return false, err
+	}
+	text := fmt.Sprintf("On %s, run this within an hour:\n\n  %s=%s %s\n",
+		cli.Plural(missing, "more machine", "more machines"), cli.TokenEnv, token, in.machine.JoinCommand())
+	if noWait {
+		view := map[string]any{"changed": in.changed, "join": in.machine.JoinCommand(), "token": token}
+		return true, in.out.Value(view, "%s", text)
+	}
+	in.sayf("\n%s", text)
+	a := newApplier(in.env, in.conn, nil /* names */, nil /* file */)
+	return false, a.await(ctx, 0 /* limit */, func(ctx context.Context) (string, error) {
+		members, err := fetchMembers(ctx, a.cluster)
+		if len(members) >= machines {
+			return "", nil
+		}
+		return fmt.Sprintf("%d of %d machines have joined", len(members), machines), err
+	})
+}

@@ -1,0 +1,215 @@
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+)
+
+const (
+	weed = "/opt/seaweedfs/bin/weed"
+	// bucket replaces the one in the guide. The S3 server is on the bridge, outside the machines.
+	bucket  = "'s3://backups/shop?endpoint=s3.test:8333&style=path&ca=/etc/ssl/s3.crt'"
+	s3Key   = "test-key"
+	s3Pass  = "test-secret-of-the-bucket"
+	withKey = "AWS_ACCESS_KEY_ID=" + s3Key + " AWS_SECRET_ACCESS_KEY=" + s3Pass + " "
+)
+
+// lan is a bridge with the network 10.0.0.0/24, an S3 server, and machines that run systemd.
+type lan struct {
+	t        *testing.T
+	dir      string
+	machines int
+}
+
+func newLAN(t *testing.T) *lan {
+	l := &lan{t: t, dir: sandbox(t)}
+	l.run(`ip link set lo up
+		ip link add name setup0 up type bridge
+		ip address add 10.0.0.254/24 dev setup0
+		openssl req -x509 -newkey rsa:2048 -nodes -keyout s3.key -out s3.crt -subj /CN=s3.test \
+			-addext subjectAltName=DNS:s3.test
+		mkdir s3
+		echo '{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
+			"credentials": [{"accessKey": "` + s3Key + `", "secretKey": "` + s3Pass + `"}]}]}' >s3.json`)
+	start(t, l.shell("exec "+weed+" server -ip 10.0.0.254 -dir s3 -master.volumeSizeLimitMB 256 -volume.max 16 "+
+		"-volume.minFreeSpace 0 -s3 -s3.config s3.json -s3.key.file s3.key -s3.cert.file s3.crt"))
+	return l
+}
+
+func (l *lan) shell(script string) *exec.Cmd {
+	cmd := exec.Command("sh", "-ec", script)
+	cmd.Dir = l.dir
+	return cmd
+}
+
+func (l *lan) run(script string) string {
+	l.t.Helper()
+	return run(l.t, l.shell(script))
+}
+
+func (l *lan) createBucket() {
+	await(l.t, func() error {
+		return checkOutput(l.shell("echo 's3.bucket.create -name backups' | timeout 10 "+weed+
+			" shell -master 10.0.0.254:9333 && curl -ks https://10.0.0.254:8333"), "AccessDenied")
+	})
+}
+
+// add boots three machines with the package, on which Debian's own cluster runs.
+func (l *lan) add() (all []*machine) {
+	for range 3 {
+		l.machines++
+		name := fmt.Sprint("db", l.machines)
+		m := newMachineIn(l.t, l.dir+"/"+name)
+		m.network = l.dir + "/" + name + ".net"
+		l.run(fmt.Sprintf(`touch %[1]s
+			unshare --net=%[1]s true
+			ip link add %[2]s up master setup0 type veth peer name eth0 netns %[1]s
+			nsenter --net=%[1]s sh -ec 'ip address add 10.0.0.%[3]d/24 dev eth0; ip link set eth0 up; ip link set lo up'
+			cp s3.crt %[4]s/etc/ssl/s3.crt
+			echo %[2]s >%[4]s/etc/hostname
+			printf '127.0.0.1 localhost\n127.0.1.1 %[2]s\n10.0.0.254 s3.test\n' >%[4]s/etc/hosts`,
+			m.network, name, l.machines, m.root))
+		m.boot()
+		m.install(debManager, "current")
+		m.run(`rm -f /usr/lib/postgresql/*/lib/cairn.so
+			pg_lsclusters --no-header | while read version name rest; do pg_dropcluster $version $name; done
+			pg_createcluster --start $(ls /usr/lib/postgresql | tail -1) main -- --no-sync`)
+		all = append(all, m)
+	}
+	return all
+}
+
+// query runs a statement outside the machines, with the connection string and the root that setup has written.
+func (l *lan) query(first *machine, sql string) {
+	l.t.Helper()
+	connection := first.run("sed -n 's/^connection: //p' /etc/cairn/recovery.txt")
+	connection = strings.Replace(connection, "/etc/cairn", first.root+"/etc/cairn", 1) + "&connect_timeout=3"
+	await(l.t, func() error { return checkOutput(exec.Command("psql", connection, "-Atc", sql), "ok") })
+}
+
+var joinLine = regexp.MustCompile(`CAIRN_TOKEN=.*`)
+
+// runKilled kills a command after ever longer times, until it ends by itself, and returns its last output.
+func (m *machine) runKilled(command string) string {
+	m.t.Helper()
+	for limit := 50 * time.Millisecond; ; limit = limit * 3 / 2 {
+		limited := strings.Replace(command, "cairn ", fmt.Sprintf("timeout -s KILL %f cairn ", limit.Seconds()), 1)
+		cmd := m.shell(limited + " || { [ $? = 137 ] && echo was killed; }")
+		if out := run(m.t, cmd); !strings.Contains(out, "was killed") {
+			return out
+		}
+	}
+}
+
+func (m *machine) wantRefusal(command, reason string) {
+	m.t.Helper()
+	must(m.t, checkOutput(m.shell(command+" 2>&1 || [ $? = 2 ]"), reason))
+	m.run("test ! -e /etc/cairn/postgres.yaml")
+}
+
+// TestSetup follows the installation guide, and then destroys all machines and follows the page about disasters.
+func TestSetup(t *testing.T) {
+	if !*withSystemd {
+		t.Skip("run make test-packages PACKAGES_FLAGS=-systemd")
+	} else if _, err := os.Stat(weed); err != nil {
+		t.Skip("SKIPPED: run micromamba create -p /opt/seaweedfs -c conda-forge seaweedfs")
+	}
+	l := newLAN(t)
+	all := l.add()
+	l.createBucket()
+	first := all[0]
+	setup := strings.TrimSpace(guideBlock(t, "PostgreSQL on three machines"))
+	setup = strings.Replace(setup, "s3://bucket/shop", bucket, 1)
+	first.wantRefusal(setup+" --yes", "AWS_ACCESS_KEY_ID")
+	first.wantRefusal(strings.Replace(withKey, s3Pass, "wrong", 1)+setup+" --yes", "backup: cannot use")
+	first.wantRefusal(withKey+setup, "add --yes")
+
+	began := time.Now()
+	first.run(withKey + setup + " --yes >/root/out 2>/root/err </dev/null &")
+	join := first.retry("grep CAIRN_TOKEN /root/err")
+	for _, m := range all[1:] {
+		m.run(join + " --yes")
+	}
+	first.retry("grep -e postgresql:// -e '^cairn: ' /root/out /root/err")
+	t.Logf("the setup took %s, and printed:\n%s", time.Since(began), first.run("cat /root/err /root/out"))
+	first.run("grep -q sslmode=verify-full /root/out")
+	must(t, checkOutput(first.shell("cairn status"), "No problems found"))
+	must(t, checkOutput(first.shell("cairn shard backup ls pg/0"), "full"))
+	must(t, checkOutput(first.shell(setup+" -o json"), `"changed": false`))
+	must(t, checkOutput(all[1].shell(join+" -o json"), `"changed": false`))
+	must(t, checkOutput(first.shell("cairn export | cairn apply -f - --dry-run"), "no change"))
+	l.checkNothingInClear(first)
+	l.checkNoSecrets(all)
+
+	primary := primaryOf(all)
+	primary.run("ip link set eth0 down")
+	l.query(first, "insert into t values ('after the failover') returning 'ok'")
+	primary.run("ip link set eth0 up")
+	first.retry("cairn shard backup create pg/0 --incremental --wait")
+	recovery := first.run("cat /etc/cairn/recovery.txt")
+	for _, m := range all {
+		m.powerOff()
+	}
+
+	all = l.add()
+	first = all[0]
+	first.wantRefusal(withKey+setup+" --yes", "has the backups of another database")
+	must(t, os.WriteFile(first.root+"/root/recovery.txt", []byte(recovery), 0o600))
+	setup = withKey + "cairn setup postgres --recover /root/recovery.txt --yes"
+	join = joinLine.FindString(first.runKilled(setup + " --no-wait"))
+	must(t, checkOutput(first.shell("cairn setup postgres --database shop 2>&1 || true"), "with --recover"))
+	for _, m := range all[1:] {
+		m.runKilled(join + " --yes")
+	}
+	first.runKilled(setup)
+	l.query(first, "select 'ok' from t having count(*) = 2")
+	first.retry("cairn shard backup create pg/0 --wait && cairn status | grep 'No problems found'")
+}
+
+func primaryOf(all []*machine) *machine {
+	for _, m := range all {
+		if strings.Contains(m.run("ip address"), "10.0.0.100") {
+			return m
+		}
+	}
+	all[0].t.Fatal("no machine has the virtual address")
+	return nil
+}
+
+// checkNothingInClear captures the traffic of all machines while a row is written, replicated and archived.
+func (l *lan) checkNothingInClear(first *machine) {
+	const row, control = "a-row-that-is-private", "a-text-in-clear"
+	stop := start(l.t, l.shell("exec tcpdump -i setup0 -Z root -U --immediate-mode -w capture"))
+	captured := func(text string) error {
+		_, _ = output(first.shell("curl -s http://10.0.0.2:8008/" + text)) // only the request matters
+		return checkOutput(l.shell("grep -c "+text+" capture"), "")
+	}
+	await(l.t, func() error { return captured(control) })
+	l.query(first, "create table if not exists t (v text); insert into t values ('"+row+"') returning 'ok'")
+	await(l.t, func() error { return captured(control + "-again") })
+	stop()
+	if bytes.Contains(readFile(l.t, l.dir+"/capture"), []byte(row)) {
+		l.t.Error("the traffic has a row in clear")
+	}
+}
+
+// checkNoSecrets searches what other users, and the viewers of the cluster, can see.
+func (l *lan) checkNoSecrets(all []*machine) {
+	secrets := all[0].run("sed -n 's/^\\(password\\|passphrase\\): //p' /etc/cairn/recovery.txt")
+	for _, m := range all {
+		visible := m.run(`journalctl; ps axww; cat /root/out /root/err /etc/cairn/*.yaml 2>&1 || true
+			cat /var/lib/cairn-postgres/0/server.log; cairn export; cairn events; cairn config get pg
+			find /var/lib/cairn -type f ! -size +20M -exec cat {} +`)
+		for _, secret := range append(strings.Fields(secrets), s3Pass) {
+			if strings.Contains(visible, secret) {
+				l.t.Errorf("the secret %s is visible", secret)
+			}
+		}
+	}
+}
