@@ -152,6 +152,50 @@ func (x *ReviewDeclarationResponse) GetUnchecked() map[uint64]string {
 	return nil
 }
 
+type ReviewLocallyRequest struct {
+	state         protoimpl.MessageState    `protogen:"open.v1"`
+	Request       *ReviewDeclarationRequest `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReviewLocallyRequest) Reset() {
+	*x = ReviewLocallyRequest{}
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReviewLocallyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReviewLocallyRequest) ProtoMessage() {}
+
+func (x *ReviewLocallyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReviewLocallyRequest.ProtoReflect.Descriptor instead.
+func (*ReviewLocallyRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ReviewLocallyRequest) GetRequest() *ReviewDeclarationRequest {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
 type ReviewLocallyResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Review        *metapb.Review         `protobuf:"bytes,1,opt,name=review,proto3" json:"review,omitempty"`
@@ -161,7 +205,7 @@ type ReviewLocallyResponse struct {
 
 func (x *ReviewLocallyResponse) Reset() {
 	*x = ReviewLocallyResponse{}
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[2]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -173,7 +217,7 @@ func (x *ReviewLocallyResponse) String() string {
 func (*ReviewLocallyResponse) ProtoMessage() {}
 
 func (x *ReviewLocallyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[2]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -186,12 +230,100 @@ func (x *ReviewLocallyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewLocallyResponse.ProtoReflect.Descriptor instead.
 func (*ReviewLocallyResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{2}
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ReviewLocallyResponse) GetReview() *metapb.Review {
 	if x != nil {
 		return x.Review
+	}
+	return nil
+}
+
+type DeclareLocallyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Request       *DeclareObjectsRequest `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeclareLocallyRequest) Reset() {
+	*x = DeclareLocallyRequest{}
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeclareLocallyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeclareLocallyRequest) ProtoMessage() {}
+
+func (x *DeclareLocallyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeclareLocallyRequest.ProtoReflect.Descriptor instead.
+func (*DeclareLocallyRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *DeclareLocallyRequest) GetRequest() *DeclareObjectsRequest {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+type DeclareLocallyResponse struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Response      *DeclareObjectsResponse `protobuf:"bytes,1,opt,name=response,proto3" json:"response,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeclareLocallyResponse) Reset() {
+	*x = DeclareLocallyResponse{}
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeclareLocallyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeclareLocallyResponse) ProtoMessage() {}
+
+func (x *DeclareLocallyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeclareLocallyResponse.ProtoReflect.Descriptor instead.
+func (*DeclareLocallyResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *DeclareLocallyResponse) GetResponse() *DeclareObjectsResponse {
+	if x != nil {
+		return x.Response
 	}
 	return nil
 }
@@ -209,7 +341,7 @@ type DeclareObjectsRequest struct {
 
 func (x *DeclareObjectsRequest) Reset() {
 	*x = DeclareObjectsRequest{}
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[3]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -221,7 +353,7 @@ func (x *DeclareObjectsRequest) String() string {
 func (*DeclareObjectsRequest) ProtoMessage() {}
 
 func (x *DeclareObjectsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[3]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -234,7 +366,7 @@ func (x *DeclareObjectsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareObjectsRequest.ProtoReflect.Descriptor instead.
 func (*DeclareObjectsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{3}
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DeclareObjectsRequest) GetGroup() string {
@@ -281,7 +413,7 @@ type DeclareObjectsResponse struct {
 
 func (x *DeclareObjectsResponse) Reset() {
 	*x = DeclareObjectsResponse{}
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[4]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -293,7 +425,7 @@ func (x *DeclareObjectsResponse) String() string {
 func (*DeclareObjectsResponse) ProtoMessage() {}
 
 func (x *DeclareObjectsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[4]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -306,7 +438,7 @@ func (x *DeclareObjectsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareObjectsResponse.ProtoReflect.Descriptor instead.
 func (*DeclareObjectsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{4}
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DeclareObjectsResponse) GetResult() *metapb.Declared {
@@ -328,7 +460,7 @@ type DeclarationsLock struct {
 
 func (x *DeclarationsLock) Reset() {
 	*x = DeclarationsLock{}
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[5]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -340,7 +472,7 @@ func (x *DeclarationsLock) String() string {
 func (*DeclarationsLock) ProtoMessage() {}
 
 func (x *DeclarationsLock) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[5]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -353,7 +485,7 @@ func (x *DeclarationsLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclarationsLock.ProtoReflect.Descriptor instead.
 func (*DeclarationsLock) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{5}
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DeclarationsLock) GetId() string {
@@ -388,7 +520,7 @@ type LockDeclarationsRequest struct {
 
 func (x *LockDeclarationsRequest) Reset() {
 	*x = LockDeclarationsRequest{}
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[6]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -400,7 +532,7 @@ func (x *LockDeclarationsRequest) String() string {
 func (*LockDeclarationsRequest) ProtoMessage() {}
 
 func (x *LockDeclarationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[6]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -413,7 +545,7 @@ func (x *LockDeclarationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockDeclarationsRequest.ProtoReflect.Descriptor instead.
 func (*LockDeclarationsRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{6}
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LockDeclarationsRequest) GetId() string {
@@ -448,7 +580,7 @@ type LockDeclarationsResponse struct {
 
 func (x *LockDeclarationsResponse) Reset() {
 	*x = LockDeclarationsResponse{}
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[7]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -460,7 +592,7 @@ func (x *LockDeclarationsResponse) String() string {
 func (*LockDeclarationsResponse) ProtoMessage() {}
 
 func (x *LockDeclarationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_declaration_proto_msgTypes[7]
+	mi := &file_api_clusterpb_declaration_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -473,7 +605,7 @@ func (x *LockDeclarationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockDeclarationsResponse.ProtoReflect.Descriptor instead.
 func (*LockDeclarationsResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{7}
+	return file_api_clusterpb_declaration_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LockDeclarationsResponse) GetHeld() bool {
@@ -516,9 +648,15 @@ const file_api_clusterpb_declaration_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x15.cairn.meta.v1.ReviewR\x05value:\x028\x01\x1a<\n" +
 	"\x0eUncheckedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"F\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"`\n" +
+	"\x14ReviewLocallyRequest\x12H\n" +
+	"\arequest\x18\x01 \x01(\v2..cairn.declaration.v1.ReviewDeclarationRequestR\arequest\"F\n" +
 	"\x15ReviewLocallyResponse\x12-\n" +
-	"\x06review\x18\x01 \x01(\v2\x15.cairn.meta.v1.ReviewR\x06review\"\x9a\x01\n" +
+	"\x06review\x18\x01 \x01(\v2\x15.cairn.meta.v1.ReviewR\x06review\"^\n" +
+	"\x15DeclareLocallyRequest\x12E\n" +
+	"\arequest\x18\x01 \x01(\v2+.cairn.declaration.v1.DeclareObjectsRequestR\arequest\"b\n" +
+	"\x16DeclareLocallyResponse\x12H\n" +
+	"\bresponse\x18\x01 \x01(\v2,.cairn.declaration.v1.DeclareObjectsResponseR\bresponse\"\x9a\x01\n" +
 	"\x15DeclareObjectsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x18\n" +
@@ -543,10 +681,10 @@ const file_api_clusterpb_declaration_proto_rawDesc = "" +
 	"\fDeclarations\x12{\n" +
 	"\x11ReviewDeclaration\x12..cairn.declaration.v1.ReviewDeclarationRequest\x1a/.cairn.declaration.v1.ReviewDeclarationResponse\"\x05\u0083\x1c\x01\a\x12r\n" +
 	"\x0eDeclareObjects\x12+.cairn.declaration.v1.DeclareObjectsRequest\x1a,.cairn.declaration.v1.DeclareObjectsResponse\"\x05\u0083\x1c\x01\a\x12x\n" +
-	"\x10LockDeclarations\x12-.cairn.declaration.v1.LockDeclarationsRequest\x1a..cairn.declaration.v1.LockDeclarationsResponse\"\x05\u0083\x1c\x01\a2\xfb\x01\n" +
-	"\x10DeclarationsPeer\x12s\n" +
-	"\rReviewLocally\x12..cairn.declaration.v1.ReviewDeclarationRequest\x1a+.cairn.declaration.v1.ReviewLocallyResponse\"\x05\u0083\x1c\x01\b\x12r\n" +
-	"\x0eDeclareLocally\x12+.cairn.declaration.v1.DeclareObjectsRequest\x1a,.cairn.declaration.v1.DeclareObjectsResponse\"\x05\u0083\x1c\x01\bB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\x10LockDeclarations\x12-.cairn.declaration.v1.LockDeclarationsRequest\x1a..cairn.declaration.v1.LockDeclarationsResponse\"\x05\u0083\x1c\x01\a2\xf7\x01\n" +
+	"\x10DeclarationsPeer\x12o\n" +
+	"\rReviewLocally\x12*.cairn.declaration.v1.ReviewLocallyRequest\x1a+.cairn.declaration.v1.ReviewLocallyResponse\"\x05\u0083\x1c\x01\b\x12r\n" +
+	"\x0eDeclareLocally\x12+.cairn.declaration.v1.DeclareLocallyRequest\x1a,.cairn.declaration.v1.DeclareLocallyResponse\"\x05\u0083\x1c\x01\bB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_declaration_proto_rawDescOnce sync.Once
@@ -560,42 +698,48 @@ func file_api_clusterpb_declaration_proto_rawDescGZIP() []byte {
 	return file_api_clusterpb_declaration_proto_rawDescData
 }
 
-var file_api_clusterpb_declaration_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_api_clusterpb_declaration_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_api_clusterpb_declaration_proto_goTypes = []any{
 	(*ReviewDeclarationRequest)(nil),  // 0: cairn.declaration.v1.ReviewDeclarationRequest
 	(*ReviewDeclarationResponse)(nil), // 1: cairn.declaration.v1.ReviewDeclarationResponse
-	(*ReviewLocallyResponse)(nil),     // 2: cairn.declaration.v1.ReviewLocallyResponse
-	(*DeclareObjectsRequest)(nil),     // 3: cairn.declaration.v1.DeclareObjectsRequest
-	(*DeclareObjectsResponse)(nil),    // 4: cairn.declaration.v1.DeclareObjectsResponse
-	(*DeclarationsLock)(nil),          // 5: cairn.declaration.v1.DeclarationsLock
-	(*LockDeclarationsRequest)(nil),   // 6: cairn.declaration.v1.LockDeclarationsRequest
-	(*LockDeclarationsResponse)(nil),  // 7: cairn.declaration.v1.LockDeclarationsResponse
-	nil,                               // 8: cairn.declaration.v1.ReviewDeclarationResponse.ReviewsEntry
-	nil,                               // 9: cairn.declaration.v1.ReviewDeclarationResponse.UncheckedEntry
-	(*metapb.Review)(nil),             // 10: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),           // 11: cairn.meta.v1.Declared
+	(*ReviewLocallyRequest)(nil),      // 2: cairn.declaration.v1.ReviewLocallyRequest
+	(*ReviewLocallyResponse)(nil),     // 3: cairn.declaration.v1.ReviewLocallyResponse
+	(*DeclareLocallyRequest)(nil),     // 4: cairn.declaration.v1.DeclareLocallyRequest
+	(*DeclareLocallyResponse)(nil),    // 5: cairn.declaration.v1.DeclareLocallyResponse
+	(*DeclareObjectsRequest)(nil),     // 6: cairn.declaration.v1.DeclareObjectsRequest
+	(*DeclareObjectsResponse)(nil),    // 7: cairn.declaration.v1.DeclareObjectsResponse
+	(*DeclarationsLock)(nil),          // 8: cairn.declaration.v1.DeclarationsLock
+	(*LockDeclarationsRequest)(nil),   // 9: cairn.declaration.v1.LockDeclarationsRequest
+	(*LockDeclarationsResponse)(nil),  // 10: cairn.declaration.v1.LockDeclarationsResponse
+	nil,                               // 11: cairn.declaration.v1.ReviewDeclarationResponse.ReviewsEntry
+	nil,                               // 12: cairn.declaration.v1.ReviewDeclarationResponse.UncheckedEntry
+	(*metapb.Review)(nil),             // 13: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),           // 14: cairn.meta.v1.Declared
 }
 var file_api_clusterpb_declaration_proto_depIdxs = []int32{
-	8,  // 0: cairn.declaration.v1.ReviewDeclarationResponse.reviews:type_name -> cairn.declaration.v1.ReviewDeclarationResponse.ReviewsEntry
-	9,  // 1: cairn.declaration.v1.ReviewDeclarationResponse.unchecked:type_name -> cairn.declaration.v1.ReviewDeclarationResponse.UncheckedEntry
-	10, // 2: cairn.declaration.v1.ReviewLocallyResponse.review:type_name -> cairn.meta.v1.Review
-	11, // 3: cairn.declaration.v1.DeclareObjectsResponse.result:type_name -> cairn.meta.v1.Declared
-	10, // 4: cairn.declaration.v1.ReviewDeclarationResponse.ReviewsEntry.value:type_name -> cairn.meta.v1.Review
-	0,  // 5: cairn.declaration.v1.Declarations.ReviewDeclaration:input_type -> cairn.declaration.v1.ReviewDeclarationRequest
-	3,  // 6: cairn.declaration.v1.Declarations.DeclareObjects:input_type -> cairn.declaration.v1.DeclareObjectsRequest
-	6,  // 7: cairn.declaration.v1.Declarations.LockDeclarations:input_type -> cairn.declaration.v1.LockDeclarationsRequest
-	0,  // 8: cairn.declaration.v1.DeclarationsPeer.ReviewLocally:input_type -> cairn.declaration.v1.ReviewDeclarationRequest
-	3,  // 9: cairn.declaration.v1.DeclarationsPeer.DeclareLocally:input_type -> cairn.declaration.v1.DeclareObjectsRequest
-	1,  // 10: cairn.declaration.v1.Declarations.ReviewDeclaration:output_type -> cairn.declaration.v1.ReviewDeclarationResponse
-	4,  // 11: cairn.declaration.v1.Declarations.DeclareObjects:output_type -> cairn.declaration.v1.DeclareObjectsResponse
-	7,  // 12: cairn.declaration.v1.Declarations.LockDeclarations:output_type -> cairn.declaration.v1.LockDeclarationsResponse
-	2,  // 13: cairn.declaration.v1.DeclarationsPeer.ReviewLocally:output_type -> cairn.declaration.v1.ReviewLocallyResponse
-	4,  // 14: cairn.declaration.v1.DeclarationsPeer.DeclareLocally:output_type -> cairn.declaration.v1.DeclareObjectsResponse
-	10, // [10:15] is the sub-list for method output_type
-	5,  // [5:10] is the sub-list for method input_type
-	5,  // [5:5] is the sub-list for extension type_name
-	5,  // [5:5] is the sub-list for extension extendee
-	0,  // [0:5] is the sub-list for field type_name
+	11, // 0: cairn.declaration.v1.ReviewDeclarationResponse.reviews:type_name -> cairn.declaration.v1.ReviewDeclarationResponse.ReviewsEntry
+	12, // 1: cairn.declaration.v1.ReviewDeclarationResponse.unchecked:type_name -> cairn.declaration.v1.ReviewDeclarationResponse.UncheckedEntry
+	0,  // 2: cairn.declaration.v1.ReviewLocallyRequest.request:type_name -> cairn.declaration.v1.ReviewDeclarationRequest
+	13, // 3: cairn.declaration.v1.ReviewLocallyResponse.review:type_name -> cairn.meta.v1.Review
+	6,  // 4: cairn.declaration.v1.DeclareLocallyRequest.request:type_name -> cairn.declaration.v1.DeclareObjectsRequest
+	7,  // 5: cairn.declaration.v1.DeclareLocallyResponse.response:type_name -> cairn.declaration.v1.DeclareObjectsResponse
+	14, // 6: cairn.declaration.v1.DeclareObjectsResponse.result:type_name -> cairn.meta.v1.Declared
+	13, // 7: cairn.declaration.v1.ReviewDeclarationResponse.ReviewsEntry.value:type_name -> cairn.meta.v1.Review
+	0,  // 8: cairn.declaration.v1.Declarations.ReviewDeclaration:input_type -> cairn.declaration.v1.ReviewDeclarationRequest
+	6,  // 9: cairn.declaration.v1.Declarations.DeclareObjects:input_type -> cairn.declaration.v1.DeclareObjectsRequest
+	9,  // 10: cairn.declaration.v1.Declarations.LockDeclarations:input_type -> cairn.declaration.v1.LockDeclarationsRequest
+	2,  // 11: cairn.declaration.v1.DeclarationsPeer.ReviewLocally:input_type -> cairn.declaration.v1.ReviewLocallyRequest
+	4,  // 12: cairn.declaration.v1.DeclarationsPeer.DeclareLocally:input_type -> cairn.declaration.v1.DeclareLocallyRequest
+	1,  // 13: cairn.declaration.v1.Declarations.ReviewDeclaration:output_type -> cairn.declaration.v1.ReviewDeclarationResponse
+	7,  // 14: cairn.declaration.v1.Declarations.DeclareObjects:output_type -> cairn.declaration.v1.DeclareObjectsResponse
+	10, // 15: cairn.declaration.v1.Declarations.LockDeclarations:output_type -> cairn.declaration.v1.LockDeclarationsResponse
+	3,  // 16: cairn.declaration.v1.DeclarationsPeer.ReviewLocally:output_type -> cairn.declaration.v1.ReviewLocallyResponse
+	5,  // 17: cairn.declaration.v1.DeclarationsPeer.DeclareLocally:output_type -> cairn.declaration.v1.DeclareLocallyResponse
+	13, // [13:18] is the sub-list for method output_type
+	8,  // [8:13] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_declaration_proto_init() }
@@ -610,7 +754,7 @@ func file_api_clusterpb_declaration_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_declaration_proto_rawDesc), len(file_api_clusterpb_declaration_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

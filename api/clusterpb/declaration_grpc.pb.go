@@ -215,8 +215,8 @@ const (
 //
 // DeclarationsPeer is served by every node, for other nodes. Both calls go to the local agent of the group.
 type DeclarationsPeerClient interface {
-	ReviewLocally(ctx context.Context, in *ReviewDeclarationRequest, opts ...grpc.CallOption) (*ReviewLocallyResponse, error)
-	DeclareLocally(ctx context.Context, in *DeclareObjectsRequest, opts ...grpc.CallOption) (*DeclareObjectsResponse, error)
+	ReviewLocally(ctx context.Context, in *ReviewLocallyRequest, opts ...grpc.CallOption) (*ReviewLocallyResponse, error)
+	DeclareLocally(ctx context.Context, in *DeclareLocallyRequest, opts ...grpc.CallOption) (*DeclareLocallyResponse, error)
 }
 
 type declarationsPeerClient struct {
@@ -227,7 +227,7 @@ func NewDeclarationsPeerClient(cc grpc.ClientConnInterface) DeclarationsPeerClie
 	return &declarationsPeerClient{cc}
 }
 
-func (c *declarationsPeerClient) ReviewLocally(ctx context.Context, in *ReviewDeclarationRequest, opts ...grpc.CallOption) (*ReviewLocallyResponse, error) {
+func (c *declarationsPeerClient) ReviewLocally(ctx context.Context, in *ReviewLocallyRequest, opts ...grpc.CallOption) (*ReviewLocallyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReviewLocallyResponse)
 	err := c.cc.Invoke(ctx, DeclarationsPeer_ReviewLocally_FullMethodName, in, out, cOpts...)
@@ -237,9 +237,9 @@ func (c *declarationsPeerClient) ReviewLocally(ctx context.Context, in *ReviewDe
 	return out, nil
 }
 
-func (c *declarationsPeerClient) DeclareLocally(ctx context.Context, in *DeclareObjectsRequest, opts ...grpc.CallOption) (*DeclareObjectsResponse, error) {
+func (c *declarationsPeerClient) DeclareLocally(ctx context.Context, in *DeclareLocallyRequest, opts ...grpc.CallOption) (*DeclareLocallyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DeclareObjectsResponse)
+	out := new(DeclareLocallyResponse)
 	err := c.cc.Invoke(ctx, DeclarationsPeer_DeclareLocally_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -253,8 +253,8 @@ func (c *declarationsPeerClient) DeclareLocally(ctx context.Context, in *Declare
 //
 // DeclarationsPeer is served by every node, for other nodes. Both calls go to the local agent of the group.
 type DeclarationsPeerServer interface {
-	ReviewLocally(context.Context, *ReviewDeclarationRequest) (*ReviewLocallyResponse, error)
-	DeclareLocally(context.Context, *DeclareObjectsRequest) (*DeclareObjectsResponse, error)
+	ReviewLocally(context.Context, *ReviewLocallyRequest) (*ReviewLocallyResponse, error)
+	DeclareLocally(context.Context, *DeclareLocallyRequest) (*DeclareLocallyResponse, error)
 	mustEmbedUnimplementedDeclarationsPeerServer()
 }
 
@@ -265,10 +265,10 @@ type DeclarationsPeerServer interface {
 // pointer dereference when methods are called.
 type UnimplementedDeclarationsPeerServer struct{}
 
-func (UnimplementedDeclarationsPeerServer) ReviewLocally(context.Context, *ReviewDeclarationRequest) (*ReviewLocallyResponse, error) {
+func (UnimplementedDeclarationsPeerServer) ReviewLocally(context.Context, *ReviewLocallyRequest) (*ReviewLocallyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReviewLocally not implemented")
 }
-func (UnimplementedDeclarationsPeerServer) DeclareLocally(context.Context, *DeclareObjectsRequest) (*DeclareObjectsResponse, error) {
+func (UnimplementedDeclarationsPeerServer) DeclareLocally(context.Context, *DeclareLocallyRequest) (*DeclareLocallyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeclareLocally not implemented")
 }
 func (UnimplementedDeclarationsPeerServer) mustEmbedUnimplementedDeclarationsPeerServer() {}
@@ -293,7 +293,7 @@ func RegisterDeclarationsPeerServer(s grpc.ServiceRegistrar, srv DeclarationsPee
 }
 
 func _DeclarationsPeer_ReviewLocally_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReviewDeclarationRequest)
+	in := new(ReviewLocallyRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -305,13 +305,13 @@ func _DeclarationsPeer_ReviewLocally_Handler(srv interface{}, ctx context.Contex
 		FullMethod: DeclarationsPeer_ReviewLocally_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(DeclarationsPeerServer).ReviewLocally(ctx, req.(*ReviewDeclarationRequest))
+		return srv.(DeclarationsPeerServer).ReviewLocally(ctx, req.(*ReviewLocallyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
 
 func _DeclarationsPeer_DeclareLocally_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DeclareObjectsRequest)
+	in := new(DeclareLocallyRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -323,7 +323,7 @@ func _DeclarationsPeer_DeclareLocally_Handler(srv interface{}, ctx context.Conte
 		FullMethod: DeclarationsPeer_DeclareLocally_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(DeclarationsPeerServer).DeclareLocally(ctx, req.(*DeclareObjectsRequest))
+		return srv.(DeclarationsPeerServer).DeclareLocally(ctx, req.(*DeclareLocallyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

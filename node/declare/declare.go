@@ -4,6 +4,7 @@
 package declare
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -76,7 +77,7 @@ func (s *Service) ReviewDeclaration(
 		}
 		calls.Go(func() error {
 			peer := clusterpb.NewDeclarationsPeerClient(s.cfg.Cluster.Conn(base.NodeID(n.NodeId)))
-			resp, err := peer.ReviewLocally(ctx, req)
+			resp, err := peer.ReviewLocally(ctx, &clusterpb.ReviewLocallyRequest{Request: req})
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
@@ -98,9 +99,10 @@ func (s *Service) DeclareObjects(
 	if err != nil {
 		return nil, err
 	}
-	resp, err := clusterpb.NewDeclarationsPeerClient(s.cfg.LongConn(leader)).DeclareLocally(ctx, req)
+	peer := clusterpb.NewDeclarationsPeerClient(s.cfg.LongConn(leader))
+	resp, err := peer.DeclareLocally(ctx, &clusterpb.DeclareLocallyRequest{Request: req})
 	if err == nil {
-		return resp, nil
+		return cmp.Or(resp.Response, &clusterpb.DeclareObjectsResponse{}), nil
 	}
 	reason := fmt.Sprintf("%s/%d on %s: %s", req.Group, req.Shard, leader, failureOf(err))
 	if _, now, err := s.leaderOf(ctx, req); err != nil || now != epoch {

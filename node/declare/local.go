@@ -1,6 +1,7 @@
 package declare
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,8 +18,9 @@ import (
 
 // ReviewLocally implements clusterpb.DeclarationsPeerServer.
 func (s *Service) ReviewLocally(
-	ctx context.Context, req *clusterpb.ReviewDeclarationRequest,
+	ctx context.Context, local *clusterpb.ReviewLocallyRequest,
 ) (*clusterpb.ReviewLocallyResponse, error) {
+	req := cmp.Or(local.Request, &clusterpb.ReviewDeclarationRequest{})
 	storage, err := s.cfg.Storage(req.Group)
 	if err != nil {
 		return nil, err
@@ -52,11 +54,12 @@ func (s *Service) ReviewLocally(
 
 // DeclareLocally implements clusterpb.DeclarationsPeerServer.
 func (s *Service) DeclareLocally(
-	ctx context.Context, req *clusterpb.DeclareObjectsRequest,
-) (*clusterpb.DeclareObjectsResponse, error) {
+	ctx context.Context, local *clusterpb.DeclareLocallyRequest,
+) (*clusterpb.DeclareLocallyResponse, error) {
+	req := cmp.Or(local.Request, &clusterpb.DeclareObjectsRequest{})
 	storage, err := s.cfg.Storage(req.Group)
 	if storage == nil {
-		return &clusterpb.DeclareObjectsResponse{}, err
+		return &clusterpb.DeclareLocallyResponse{}, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, declareTimeout)
 	defer cancel()
@@ -68,7 +71,8 @@ func (s *Service) DeclareLocally(
 		return nil, errors.New(secrets.Hide(err.Error()))
 	}
 	hide(secrets, result.Problems)
-	return &clusterpb.DeclareObjectsResponse{Result: agentwire.EncodeDeclared(result)}, nil
+	resp := &clusterpb.DeclareObjectsResponse{Result: agentwire.EncodeDeclared(result)}
+	return &clusterpb.DeclareLocallyResponse{Response: resp}, nil
 }
 
 // resolve returns the settings that a document gives to a group on this node.
