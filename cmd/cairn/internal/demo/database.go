@@ -30,6 +30,8 @@ type database struct {
 	program, dir string
 	addresses    []string // addresses of the Cairn nodes
 	cairn        Runner
+	args         func(*process) []string // of program
+	token        string                  // makes the cluster secure, unless it is empty
 
 	mu        sync.Mutex // guards the PIDs in processes, and writes to processFile
 	processes []process
@@ -42,6 +44,7 @@ func newDatabase(program string, count int, cairn Runner) (*database, error) {
 		return nil, err
 	}
 	d := &database{program: program, cairn: cairn}
+	d.args = d.serveArgs
 	endpoints, err := freeport.Reserve(count)
 	for _, l := range listeners {
 		d.addresses = append(d.addresses, l.Addr().String())
@@ -56,11 +59,20 @@ func newDatabase(program string, count int, cairn Runner) (*database, error) {
 		d.processes = append(d.processes, process{
 			Name:     name,
 			Dir:      filepath.Join(d.dir, name),
+			Group:    groupName,
 			Address:  address,
+			Host:     address,
 			Endpoint: endpoints[i],
 		})
 	}
 	return d, err
+}
+
+func (d *database) serveArgs(p *process) []string {
+	return []string{
+		"serve", "--name", p.Name, "--dir", p.Dir, "--group", p.Group,
+		"--listen", p.Endpoint, "--cairn", p.Address, "--join", strings.Join(d.addresses, ","),
+	}
 }
 
 // keepRunning restarts a process whenever a signal has ended it. It returns when the process fails, or ctx ends.
@@ -85,9 +97,8 @@ func (d *database) run(ctx context.Context, p *process) error {
 		return err
 	}
 	defer log.Close()
-	c := exec.CommandContext(ctx, d.program, "serve", "--name", p.Name, "--dir", p.Dir, "--group", groupName,
-		"--listen", p.Endpoint, "--cairn", p.Address, "--join", strings.Join(d.addresses, ","))
-	c.Env = append(os.Environ(), cli.TokenEnv+"=") // a token would make the demo secure
+	c := exec.CommandContext(ctx, d.program, d.args(p)...)
+	c.Env = append(os.Environ(), cli.TokenEnv+"="+d.token)
 	c.Stdout, c.Stderr = log, log
 	c.SysProcAttr = platform.DependentChild() // Ctrl-C reaches only this process, which then kills the others
 	if err := c.Start(); err != nil {
@@ -147,7 +158,7 @@ func (d *database) createShards(ctx context.Context, group *metapb.ShardGroup) e
 	if err := retryCall(ctx, d.addresses[0], create); err != nil {
 		return err
 	}
-	return awaitLeaders(ctx, d.addresses[0])
+	return awaitLeaders(ctx, d.addresses[0], groupName)
 }
 
 func (d *database) printUsage(w io.Writer) error {

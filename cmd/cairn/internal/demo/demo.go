@@ -1,5 +1,5 @@
-// Package demo is the command cairn demo. It runs a temporary cluster, either as nodes in this process, or as the
-// processes of a database that embeds Cairn.
+// Package demo is the command cairn demo. It runs a temporary cluster: as nodes in this process, as the processes of a
+// database that embeds Cairn, or as nodes that manage PostgreSQL.
 package demo
 
 import (
@@ -33,6 +33,7 @@ func Command(e cli.Env, run Runner) *cobra.Command {
 are deleted when it ends.`,
 		Example: `  cairn demo
   cairn demo --nodes 5
+  cairn demo --postgres
   cairn demo --database bin/shardkv     # then run: cairn demo kill --busiest
   cairn demo --database bin/shardkv --hot-spot
   cairn demo --listen-keyspace shards   # then run: cairn keyspace create shards --sharded`,
@@ -43,6 +44,8 @@ are deleted when it ends.`,
 		"open an additional port on each node for clients of the keyspace `NAME`")
 	program := c.Flags().String("database", "",
 		"run `PROGRAM` for each node; it must be a database that embeds Cairn, such as bin/shardkv")
+	withPostgres := c.Flags().Bool("postgres", false,
+		"run three copies of the installed PostgreSQL, with TLS, a database, and backups if pgBackRest is installed")
 	hotSpot := c.Flags().Bool("hot-spot", false,
 		"with --database, start with one shard, and run a load whose hot spot makes shards split and merge")
 	logs := c.Flags().Bool("log", false, "print the nodes' logs to stderr")
@@ -53,6 +56,9 @@ are deleted when it ends.`,
 		if *hotSpot && *program == "" {
 			return cli.UsageErrorf("--hot-spot needs a database: add --database bin/shardkv")
 		}
+		if *withPostgres && (*program != "" || *keyspace != "" || *nodes != 3) {
+			return cli.UsageErrorf("--postgres excludes --nodes, --database and --listen-keyspace")
+		}
 		if err := platform.CheckNode(); err != nil {
 			return err
 		}
@@ -60,12 +66,11 @@ are deleted when it ends.`,
 		signal.Ignore(syscall.SIGPIPE)
 		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // clean up when the terminal is closed
 		defer stop()
+		if *withPostgres {
+			return runPostgres(ctx, e.Out, *nodes, run)
+		}
 		if *program != "" {
-			d, err := newDatabase(*program, *nodes, run)
-			if err != nil {
-				return fmt.Errorf("demo: %w", err)
-			}
-			return d.runDemo(ctx, e.Out, *hotSpot)
+			return runDatabase(ctx, e.Out, *program, *nodes, *hotSpot, run)
 		}
 		logger := slog.New(slog.DiscardHandler)
 		if *logs {
@@ -77,28 +82,50 @@ are deleted when it ends.`,
 	return c
 }
 
-// runDemo runs the processes of the database until ctx ends, or until one of them fails.
-func (d *database) runDemo(ctx context.Context, out io.Writer, hotSpot bool) (err error) {
+// runDatabase runs count processes of a program, which must accept the same flags as shardkv.
+func runDatabase(ctx context.Context, out io.Writer, program string, count int, hotSpot bool, cairn Runner) error {
+	d, err := newDatabase(program, count, cairn)
+	if err != nil {
+		return fmt.Errorf("demo: %w", err)
+	}
+	err = d.runProcesses(ctx, func(ctx context.Context) error {
+		if hotSpot {
+			return d.runHotSpot(ctx, out)
+		}
+		if err := d.createShards(ctx, &metapb.ShardGroup{Shards: shardCount}); err != nil {
+			return err
+		}
+		return d.printUsage(out)
+	})
+	return errors.Join(err, d.remove(out))
+}
+
+// runProcesses starts the processes, and calls setUp. It kills them when ctx ends, or when setUp or a process fails.
+func (d *database) runProcesses(ctx context.Context, setUp func(context.Context) error) error {
 	running, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
 	var wg sync.WaitGroup
 	for i := range d.processes {
 		wg.Go(func() { fail(d.keepRunning(running, &d.processes[i])) })
 	}
-	if hotSpot {
-		err = d.runHotSpot(running, out)
-	} else if err = d.createShards(running, &metapb.ShardGroup{Shards: shardCount}); err == nil {
-		err = d.printUsage(out)
-	}
-	if err != nil {
+	if err := setUp(running); err != nil {
 		fail(err)
 	}
 	wg.Wait()
-	if err = fmt.Errorf("demo: %w", context.Cause(running)); ctx.Err() != nil {
-		_, err = fmt.Fprintln(out, "\nstopped the processes, and deleted their data")
+	if ctx.Err() != nil {
+		return nil
 	}
-	fail(nil)
+	return fmt.Errorf("demo: %w", context.Cause(running))
+}
+
+// remove deletes the files of processes that have ended.
+func (d *database) remove(out io.Writer) error {
+	err := os.RemoveAll(d.dir)
 	if len(runningProcesses()) == 0 { // otherwise the file belongs to a later demo
 		err = errors.Join(err, os.RemoveAll(processFile()))
 	}
-	return errors.Join(err, os.RemoveAll(d.dir))
+	if err == nil {
+		_, err = fmt.Fprintln(out, "\nstopped the processes, and deleted their data")
+	}
+	return err
 }

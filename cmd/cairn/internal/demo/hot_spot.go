@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os/exec"
+	"slices"
 	"strings"
 	"time"
 
@@ -59,24 +60,26 @@ func (d *database) runHotSpot(ctx context.Context, out io.Writer) error {
 func (d *database) setSplitPolicy(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	return d.retryCommand(ctx, io.Discard, "policy set --keyspace "+groupName+" "+splitPolicy)
+	return d.retryCommand(ctx, io.Discard, strings.Fields("policy set --keyspace "+groupName+" "+splitPolicy)...)
 }
 
 // printSplits prints each split and merge until ctx ends.
 func (d *database) printSplits(ctx context.Context, out io.Writer) error {
-	return d.retryCommand(ctx, out, "events --follow --kind shard-split,shard-merged")
+	return d.retryCommand(ctx, out, "events", "--follow", "--kind", "shard-split,shard-merged")
 }
 
-// retryCommand repeats a command of cairn until it succeeds or ctx ends. The command does not see the user's variables,
-// which may describe another cluster.
-func (d *database) retryCommand(ctx context.Context, out io.Writer, command string) error {
-	args := append(strings.Fields(command), "--host", d.addresses[0])
-	return retry(ctx, func() error {
-		var stderr strings.Builder
-		e := cli.Env{Out: out, Err: &stderr, Getenv: func(string) string { return "" }}
-		if d.cairn(ctx, e, args) != cli.ExitOK {
-			return errors.New(strings.TrimSpace(stderr.String()))
-		}
-		return nil
-	})
+// retryCommand repeats a command of cairn until it succeeds or ctx ends.
+func (d *database) retryCommand(ctx context.Context, out io.Writer, args ...string) error {
+	return retry(ctx, func() error { return d.command(ctx, out, args...) })
+}
+
+// command runs a command of cairn on the first node. The command does not see the user's variables, which may describe
+// another cluster.
+func (d *database) command(ctx context.Context, out io.Writer, args ...string) error {
+	var stderr strings.Builder
+	e := cli.Env{Out: out, Err: &stderr, Getenv: func(string) string { return "" }}
+	if d.cairn(ctx, e, slices.Concat(args, []string{"--host", d.processes[0].Host})) != cli.ExitOK {
+		return errors.New(strings.TrimSpace(stderr.String()))
+	}
+	return nil
 }

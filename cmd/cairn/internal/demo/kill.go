@@ -21,7 +21,8 @@ func newKill(e cli.Env) *cobra.Command {
 		Use:   "kill [NAME]",
 		Short: "Kill a process of the demo's database",
 		Long: `Kill a process of the database that cairn demo --database runs, as kill -9 does, and wait until all
-shards have a leader again. The demo restarts the process after ` + restartDelay.String() + ".",
+shards have a leader again. The demo restarts the process after ` + restartDelay.String() +
+			". With --postgres, the process is a node.",
 		Example: `  cairn demo kill --busiest
   cairn demo kill demo2`,
 		Args: cobra.MaximumNArgs(1),
@@ -50,14 +51,14 @@ func killProcess(ctx context.Context, e cli.Env, name string) error {
 	}
 	shardsLed, total := map[string]uint32{}, uint32(0)
 	countLeaders := func(cl clusterpb.ClusterClient) error {
-		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: groupName})
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: running[0].Group})
 		for _, a := range resp.GetGroup().GetAgents() {
 			shardsLed[a.Endpoint] = a.Leaders
 		}
 		total = resp.GetGroup().GetShards()
 		return err
 	}
-	if err := retryCall(ctx, running[0].Address, countLeaders); err != nil {
+	if err := retryCall(ctx, running[0].Host, countLeaders); err != nil {
 		return err
 	}
 	chosen := slices.Index(processNames(running), name)
@@ -83,13 +84,13 @@ func killProcess(ctx context.Context, e cli.Env, name string) error {
 			restartDelay)
 		return err
 	}
-	if err := awaitLeaders(ctx, running[0].Address); err != nil {
+	if err := awaitLeaders(ctx, running[0].Host, victim.Group); err != nil {
 		return err
 	}
 	cairn, _ := commandPaths(os.Args[0])
 	_, err := fmt.Fprintf(e.Out,
 		"all shards have a leader again after %s; %s restarts in %s\nsee what happened: "+
 			"%s events --since 1m --host %s\n",
-		time.Since(killedAt).Round(10*time.Millisecond), victim.Name, restartDelay, cairn, running[0].Address)
+		time.Since(killedAt).Round(10*time.Millisecond), victim.Name, restartDelay, cairn, running[0].Host)
 	return err
 }

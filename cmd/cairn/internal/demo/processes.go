@@ -27,7 +27,9 @@ const (
 // process is an entry of processFile.
 type process struct {
 	Name, Dir string
+	Group     string
 	Address   string // where the Cairn node listens
+	Host      string // the value of --host for that node
 	Endpoint  string // where the database listens
 	PID       int
 }
@@ -45,7 +47,7 @@ func runningProcesses() (all []process) {
 	}
 	return slices.DeleteFunc(all, func(p process) bool {
 		args, err := platform.CommandLine(p.PID)
-		return err != nil || !strings.Contains(string(args), "\x00--dir\x00"+p.Dir+"\x00")
+		return err != nil || !strings.Contains(string(args), "\x00"+p.Dir+"\x00")
 	})
 }
 
@@ -57,9 +59,9 @@ func processNames(all []process) (names []string) {
 }
 
 // awaitLeaders polls the status of the demo's shard group until every shard has a leader.
-func awaitLeaders(ctx context.Context, address string) error {
+func awaitLeaders(ctx context.Context, address, group string) error {
 	return retryCall(ctx, address, func(cl clusterpb.ClusterClient) error {
-		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: groupName})
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group})
 		leaderless := int(resp.GetGroup().GetShards())
 		for _, a := range resp.GetGroup().GetAgents() {
 			leaderless -= int(a.Leaders)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"fmt"
 	"log/slog"
 	"net"
 	"os"
@@ -29,6 +30,17 @@ type postgresAgent struct {
 	separate      bool // a service manager runs the agent, as another user
 }
 
+// FindPostgresAgent returns the path of the cairn-postgres that a node starts if it runs the given binary.
+func FindPostgresAgent(binary string) (string, error) {
+	dir := filepath.Dir(binary)
+	for _, name := range []string{filepath.Join(dir, "cairn-postgres"), "cairn-postgres"} {
+		if program, err := exec.LookPath(name); err == nil {
+			return program, nil
+		}
+	}
+	return "", fmt.Errorf("cairn-postgres is neither in %s nor in PATH: build it with make build", dir)
+}
+
 // findPostgresAgent finds the program, and lets it check its configuration file.
 func findPostgresAgent(file string) (*postgresAgent, error) {
 	self, _ := os.Executable() // after an error, the search falls back to PATH
@@ -38,14 +50,9 @@ func findPostgresAgent(file string) (*postgresAgent, error) {
 // findPostgresAgentOf is like findPostgresAgent, for a node that runs the given binary.
 func findPostgresAgentOf(binary, file string) (a *postgresAgent, err error) {
 	a = &postgresAgent{}
-	a.program, err = exec.LookPath(filepath.Join(filepath.Dir(binary), "cairn-postgres"))
+	a.program, err = FindPostgresAgent(binary)
 	if err != nil {
-		a.program, err = exec.LookPath("cairn-postgres")
-		if err != nil {
-			return nil, base.SettingErrorf(
-				"{postgres}: cairn-postgres is neither in %s nor in PATH: build it with make build",
-				filepath.Dir(binary))
-		}
+		return nil, base.SettingErrorf("{postgres}: %v", err)
 	}
 	a.file, err = filepath.Abs(file)
 	if err != nil {

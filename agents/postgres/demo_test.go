@@ -1,0 +1,64 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"bufio"
+	"context"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// TestDemoRunsWhatItPrints runs each command that cairn demo --postgres suggests, and writes after each of them.
+func TestDemoRunsWhatItPrints(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 0)
+	c.must(os.Chmod(c.dir, os.ModeSticky|0o777))
+	env := append(os.Environ(), "TMPDIR="+c.dir, "PATH="+tools+":"+*binDir+":"+os.Getenv("PATH"))
+	demo := exec.Command(filepath.Join(tools, "cairn"), "demo", "--postgres")
+	demo.Env, demo.Stderr = env, t.Output()
+	out, err := demo.StdoutPipe()
+	c.must(err)
+	c.must(demo.Start())
+	defer func() {
+		c.must(demo.Process.Signal(syscall.SIGINT))
+		c.must(demo.Wait())
+		if left, err := run(exec.Command("pgrep", "-af", c.dir+"/cairn-demo")); err == nil {
+			t.Errorf("processes have outlived the demo:\n%s", left)
+		}
+	}()
+	var commands []string
+	for lines := bufio.NewScanner(out); lines.Scan(); {
+		t.Log(lines.Text())
+		if command, ok := strings.CutPrefix(lines.Text(), "  "); ok && !strings.HasSuffix(command, " console") {
+			commands = append(commands, command)
+		}
+		if strings.Contains(lines.Text(), " apply -f ") {
+			break
+		}
+	}
+	if len(commands) < 3 {
+		t.Fatal("the demo has ended before its instructions")
+	}
+	psql, export := commands[0], commands[1]
+	shell := func(command string) (string, error) {
+		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		defer cancel()
+		cmd := exec.CommandContext(ctx, "sh", "-ec", export+"; "+command)
+		cmd.Env = env
+		return run(cmd)
+	}
+	for _, command := range commands[2:] {
+		text, err := shell(command)
+		t.Logf("%s\n%s", command, text)
+		c.must(err)
+		c.await("a commit", func() error {
+			_, err := shell(psql + " -c 'create table if not exists t (); insert into t default values'")
+			return err
+		})
+	}
+}
