@@ -383,6 +383,7 @@ func (s *postgresSetup) report(ctx context.Context) error {
 			connection = s.recovery.Connection
 		}
 	}
-	text += "Clients need a copy of " + setup.RootsFile + ", and connect to:\n\n  " + connection + "\n"
-	return s.out.Value(map[string]any{"changed": s.changed, "connection": connection}, "%s", text)
+	jdbc := s.machine.JDBCURL(s.database.Name, endpoints)
+	text += "Clients need a copy of " + setup.RootsFile + ", and connect to:\n\n  " + connection + "\n  " + jdbc + "\n"
+	return s.out.Value(map[string]any{"changed": s.changed, "connection": connection, "jdbc": jdbc}, "%s", text)
 }

@@ -60,8 +60,17 @@ func (l *lan) createBucket() {
 	})
 }
 
-// add boots three machines with the package, on which Debian's own cluster runs.
-func (l *lan) add() (all []*machine) {
+// add boots three machines with the package.
+func (l *lan) add() []*machine {
+	all := l.addWithoutPackage()
+	for _, m := range all {
+		m.install(debManager, "current")
+	}
+	return all
+}
+
+// addWithoutPackage boots three machines on which Debian's own cluster runs.
+func (l *lan) addWithoutPackage() (all []*machine) {
 	for range 3 {
 		l.machines++
 		name := fmt.Sprint("db", l.machines)
@@ -76,7 +85,6 @@ func (l *lan) add() (all []*machine) {
 			printf '127.0.0.1 localhost\n127.0.1.1 %[2]s\n10.0.0.254 s3.test\n' >%[4]s/etc/hosts`,
 			m.network, name, l.machines, m.root))
 		m.boot()
-		m.install(debManager, "current")
 		m.run(`rm -f /usr/lib/postgresql/*/lib/cairn.so
 			pg_lsclusters --no-header | while read version name rest; do pg_dropcluster $version $name; done
 			pg_createcluster --start $(ls /usr/lib/postgresql | tail -1) main -- --no-sync`)
@@ -113,7 +121,6 @@ func (m *machine) wantRefusal(command, reason string) {
 	m.run("test ! -e /etc/cairn/postgres.yaml")
 }
 
-// TestSetup follows the installation guide, and then destroys all machines and follows the page about disasters.
 func TestSetup(t *testing.T) {
 	if !*withSystemd {
 		t.Skip("run make test-packages PACKAGES_FLAGS=-systemd")
@@ -121,8 +128,15 @@ func TestSetup(t *testing.T) {
 		t.Skip("SKIPPED: run micromamba create -p /opt/seaweedfs -c conda-forge seaweedfs")
 	}
 	l := newLAN(t)
-	all := l.add()
 	l.createBucket()
+	t.Run("guide", l.followGuide)
+	t.Run("ansible", l.runAnsibleRole)
+}
+
+// followGuide follows the installation guide, and then destroys all machines and follows the page about disasters.
+func (l *lan) followGuide(t *testing.T) {
+	l.t = t
+	all := l.add()
 	first := all[0]
 	setup := strings.TrimSpace(guideBlock(t, "PostgreSQL on three machines"))
 	setup = strings.Replace(setup, "s3://bucket/shop", bucket, 1)
@@ -146,10 +160,13 @@ func TestSetup(t *testing.T) {
 	must(t, checkOutput(first.shell("cairn export | cairn apply -f - --dry-run"), "no change"))
 	l.checkNothingInClear(first)
 	l.checkNoSecrets(all)
+	drivers := l.newDrivers(first, setup)
+	drivers.write("psql", "pgx", "JDBC", "node-postgres")
 
 	primary := primaryOf(all)
 	primary.run("ip link set eth0 down")
 	l.query(first, "insert into t values ('after the failover') returning 'ok'")
+	drivers.write("psql", "pgx", "JDBC", "node-postgres")
 	primary.run("ip link set eth0 up")
 	first.retry("cairn shard backup create pg/0 --incremental --wait")
 	recovery := first.run("cat /etc/cairn/recovery.txt")
@@ -169,6 +186,7 @@ func TestSetup(t *testing.T) {
 	}
 	first.runKilled(setup)
 	l.query(first, "select 'ok' from t having count(*) = 2")
+	l.newDrivers(first, setup).write("psql", "pgx", "JDBC") // node-postgres takes no list of hosts
 	first.retry("cairn shard backup create pg/0 --wait && cairn status | grep 'No problems found'")
 }
 

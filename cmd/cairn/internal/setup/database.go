@@ -71,6 +71,15 @@ func (m *Machine) ConnectionString(database, password string, endpoints []string
 	return u.String()
 }
 
+// JDBCURL is like ConnectionString, for Java's driver, which has its own syntax. The URL has no password.
+func (m *Machine) JDBCURL(database string, endpoints []string) string {
+	if m.VirtualIP.IsValid() {
+		endpoints = []string{netip.AddrPortFrom(m.VirtualIP, 5432).String()}
+	}
+	return fmt.Sprintf("jdbc:postgresql://%s/%s?user=%[2]s&sslmode=verify-full&sslrootcert=%s&targetServerType=primary",
+		strings.Join(endpoints, ","), database, RootsFile)
+}
+
 // Recovery is the content of RecoveryFile: the generated secrets, which the cluster does not reveal.
 type Recovery struct {
 	Database   string `yaml:"database"`
