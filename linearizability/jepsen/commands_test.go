@@ -16,10 +16,10 @@ import (
 // readOnlyCommands change nothing in a cluster. The chore inspect runs most of them.
 var readOnlyCommands = []string{
 	"ca export", "ca status", "cert ls", "config diff", "config get", "config history", "config ls", "config status",
-	"console", "debug bundle", "debug check", "debug metrics", "debug records", "debug replay", "events", "keyspace ls",
-	"node ls", "node matrix", "op ls", "op show", "policy show", "range ls", "range show", "range why",
-	"shard backup ls", "shard kept ls", "shard ls", "shard show", "shard why", "shard-group ls", "shard-group show",
-	"snapshot status", "status", "token ls", "upgrade status", "user ls", "version", "what-if",
+	"console", "debug bundle", "debug check", "debug metrics", "debug records", "debug replay", "events", "export",
+	"keyspace ls", "node ls", "node matrix", "op ls", "op show", "policy show", "range ls", "range show", "range why",
+	"secret ls", "shard backup ls", "shard kept ls", "shard ls", "shard show", "shard why", "shard-group ls",
+	"shard-group show", "snapshot status", "status", "token ls", "upgrade status", "user ls", "version", "what-if",
 }
 
 // exemptCommands change something, but the harness does not run them. The values are the reasons.
@@ -27,6 +27,8 @@ var exemptCommands = map[string]string{
 	"ca init":          "a run is secure or insecure from its start to its end",
 	"demo kill":        "it belongs to cairn demo, which runs a separate cluster",
 	"init":             "the nodes of a run create their cluster with --bootstrap-expect",
+	"join":             "it needs systemd; TestSetup in tools/release kills and repeats it",
+	"setup postgres":   "it needs systemd and PostgreSQL; TestSetup in tools/release kills and repeats it",
 	"shard merge":      "the operators of jepsen search --splits send its request through the API",
 	"shard split":      "the operators of jepsen search --splits send its request through the API",
 	"shard promote":    "it needs a foreign primary, which only PostgreSQL can follow",

@@ -12,9 +12,12 @@ import (
 
 // runCommands runs the next script that needs no database.
 func runCommands(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
-	scripts := []script{keyspaceScript(), rangeScript(), rolloutScript()}
+	scripts := []script{keyspaceScript(), rangeScript(), rolloutScript(), applyScript()}
 	if c.Config.Secure {
 		scripts = append(scripts, accessScript())
+	}
+	if c.Config.Secure && c.Group != nil {
+		scripts = append(scripts, secretScript())
 	}
 	return scripts[c.NextTurn(r, "commands", len(scripts))].run(ctx, c, r, cluster.OneOf(r, c.Nodes...))
 }
@@ -106,6 +109,37 @@ func rolloutScript() script {
 		{line: "op cancel $id", hasDryRun: true, view: outcome, want: "cancelled"},
 		{line: "op pause $id", refused: true, view: state, want: "paused"},
 		remove,
+	}}
+}
+
+// writeFile returns a preparation that writes a text to $file.
+func writeFile(text string) func(*operator, context.Context) error {
+	return func(o *operator, _ context.Context) error { return os.WriteFile(o.vars["file"], []byte(text), 0o644) }
+}
+
+// applyScript declares a key of the cluster's policy that has no effect while all nodes have the same version. Other
+// chores may replace the whole policy.
+func applyScript() script {
+	policy := view{"policy show", `"finalize_after":{"value":"(\w+)","set":true`, loose}
+	declare := func(keys, want string) row {
+		return row{line: "apply -f $file --timeout 1m", hasDryRun: true,
+			prepare: writeFile("{version: 1, policy: {" + keys + "}}"), view: policy, want: want}
+	}
+	return script{rows: []row{
+		declare("finalize_after: 7s", "7s"),
+		declare("", "7s"), // an omission removes nothing
+		declare("finalize_after: null", ""),
+	}}
+}
+
+func secretScript() script {
+	const secret = cluster.GroupName + "/$name"
+	exists := view{line: "secret ls", pattern: `"name":"($name)"`}
+	remove := row{line: "secret rm " + secret, view: exists, want: ""}
+	return script{undo: remove, rows: []row{
+		{line: "secret set " + secret + " < $file", prepare: writeFile("value"), view: exists, want: "$name"},
+		remove,
+		{line: remove.line, refused: true, view: exists},
 	}}
 }
 

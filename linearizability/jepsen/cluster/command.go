@@ -74,10 +74,19 @@ func RequireCurrent(ctx context.Context) context.Context {
 	return context.WithValue(ctx, currentKey{}, true)
 }
 
-// Command runs cairn, and returns its standard output. The end of ctx interrupts it.
+// Command runs cairn, and returns its standard output. The end of ctx interrupts it. As in a shell, the arguments "<"
+// and a path select the standard input.
 func (c *Cluster) Command(ctx context.Context, args ...string) (string, error) {
 	var out, errOut bytes.Buffer
 	cmd := exec.CommandContext(ctx, c.binary, args...)
+	if i := slices.Index(cmd.Args, "<"); i >= 0 {
+		in, err := os.Open(cmd.Args[i+1])
+		if err != nil {
+			return "", err
+		}
+		defer in.Close()
+		cmd.Stdin, cmd.Args = in, slices.Delete(cmd.Args, i, i+2)
+	}
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &out, &errOut, interruptTimeout
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	if err := cmd.Start(); err != nil {
