@@ -330,6 +330,7 @@ func testStreamFlowControl(t *testing.T, c *Cluster, _, two *Recorder) {
 	sent := make(chan int, total)
 	failed := make(chan error, 1)
 	go func() {
+		defer close(sent)
 		m := make([]byte, 1<<20)
 		for i := range total {
 			if err := s.Send(m); err != nil {
@@ -338,7 +339,6 @@ func testStreamFlowControl(t *testing.T, c *Cluster, _, two *Recorder) {
 			}
 			sent <- i
 		}
-		close(sent)
 	}()
 	quiet := time.NewTimer(300 * time.Millisecond)
 	n := 0
@@ -350,6 +350,9 @@ func testStreamFlowControl(t *testing.T, c *Cluster, _, two *Recorder) {
 				t.Fatalf("sent %d MiB to a receiver that does not read", total)
 			}
 			quiet.Reset(300 * time.Millisecond)
+		case err := <-failed:
+			close(release)
+			t.Fatal(err)
 		case <-quiet.C:
 			stuck = true
 		}
