@@ -324,11 +324,17 @@ func (s *server) save() error {
 	if err := platform.MkdirAll(s.dir, 0o700); err != nil {
 		return err
 	}
-	raw, err := json.Marshal(s.currentPlacement())
+	f, err := os.Create(s.path("placement.tmp")) // with a fixed name, a test can make this write hang
 	if err != nil {
 		return err
 	}
-	return platform.WriteFile(s.path("placement.json"), raw, 0o600)
+	if err := errors.Join(json.NewEncoder(f).Encode(s.currentPlacement()), f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	if err := os.Rename(f.Name(), s.path("placement.json")); err != nil {
+		return err
+	}
+	return platform.SyncDir(s.dir)
 }
 
 func (s *server) load() error {
