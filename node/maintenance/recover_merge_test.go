@@ -2,6 +2,7 @@ package maintenance
 
 import (
 	"log/slog"
+	"slices"
 	"strings"
 	"testing"
 
@@ -59,7 +60,9 @@ func TestRecoveryKeepsWritesThatFollowUnappliedMerge(t *testing.T) {
 				merge.ExpectedGeneration--
 			}
 			if tt.givenUp {
-				left, err := desc.AbortMerge(surveyed(t, dir).Replicas[1].Descriptor_)
+				replicas := surveyed(t, dir).Replicas // in no particular order
+				i := slices.IndexFunc(replicas, func(r *clusterpb.Replica) bool { return r.Descriptor_.RangeId == 100 })
+				left, err := desc.AbortMerge(replicas[i].Descriptor_)
 				must(t, err)
 				unfreeze := &kvpb.Unfreeze{ExpectedGeneration: frozen.Generation, Left: left}
 				appendUnapplied(t, dir, 101,
