@@ -13,7 +13,7 @@ import (
 // to the keys of the right one. So both must continue on the node that has this log.
 
 // subsumer returns the key-value range whose best log has an unapplied merge with right, or nil. It also returns nil if
-// a survivor knows that the merge was given up, because right may then have later writes of its own.
+// a survivor knows that the merge was given up, because the log of right may then have later writes.
 func subsumer(right *candidate, ranges map[uint64]*candidate) *candidate {
 	if right.hasQuorum || right.unfreezes || right.newest.Shard != nil {
 		return nil

@@ -2,7 +2,7 @@
 // storage on this node (docs/rfc/0046-group-credentials.md).
 //
 // The records are in `sys`, encrypted for the nodes that run an agent of the group: its readers (sealed.go). Each
-// reader shares them with new readers, keeps a copy on its disk (sync.go), and signs the certificate of its own agent
+// reader shares them with new readers, keeps a copy on its disk (sync.go), and signs the certificate of the local agent
 // (authority.go). So a node renews that certificate, and resolves secrets, while `sys` has no quorum. Any node serves
 // the operators' requests (service.go).
 package vault
