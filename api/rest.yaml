@@ -64,6 +64,7 @@ http:
     - {selector: cairn.declaration.v1.Declarations.ReviewDeclaration, post: "/api/v1/declarations/{group}/review", body: "*"}
     - {selector: cairn.declaration.v1.Declarations.DeclareObjects, post: "/api/v1/declarations/{group}/objects", body: "*"}
     - {selector: cairn.declaration.v1.Declarations.LockDeclarations, post: /api/v1/declarations-lock, body: "*"}
+    - {selector: cairn.drill.v1.Drills.RunDrill, post: "/api/v1/shard-groups/{group}/shards/{shard}/drill", body: "*"}
     - {selector: cairn.vault.v1.Vault.ListSecrets, get: /api/v1/secrets}
     - {selector: cairn.vault.v1.Vault.SetSecret, post: "/api/v1/secrets/{group}/{name}", body: "*"}
     - {selector: cairn.vault.v1.Vault.DeleteSecret, delete: "/api/v1/secrets/{group}/{name}"}

@@ -15,11 +15,12 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/declare"
+	"github.com/cairndb/cairn/node/drills"
 	"github.com/cairndb/cairn/node/security/vault"
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file builds the parts that give the storage of a shard group its credentials and its declaration.
+// This file builds the parts that give the storage of a shard group its credentials, declarations and drills.
 
 func (n *Node) newVault(m *member) *vault.Vault {
 	var groups []vault.Group
@@ -57,6 +58,19 @@ func (n *Node) newDeclarations(m *member) *declare.Service {
 		Secret:     n.secrets(m),
 		Secrets:    m.vault.Secrets,
 		Sync:       m.vault.Sync,
+		UnixMicros: n.clock.UnixMicros,
+	})
+}
+
+func (n *Node) newDrills(m *member) *drills.Service {
+	return drills.New(drills.Config{
+		Sys:        m.router,
+		Admin:      n.server.Cluster(),
+		Conn:       func(node base.NodeID) grpc.ClientConnInterface { return m.transport.Conn(node) },
+		Lock:       m.declarations.LockDeclarations,
+		Storage:    m.shards.Driller,
+		Secrets:    m.vault.Secrets,
+		Now:        m.store.Now,
 		UnixMicros: n.clock.UnixMicros,
 	})
 }

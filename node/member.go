@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/declare"
+	"github.com/cairndb/cairn/node/drills"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/lease"
@@ -52,6 +53,7 @@ type member struct {
 	placement    *placement.Placement
 	delivery     *configsync.Delivery
 	declarations *declare.Service
+	drills       *drills.Service
 	ops          *operations.Manager
 	maintenance  *maintenance.Maintenance
 	space        *maintenance.SpaceMonitor
@@ -213,6 +215,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 	}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
 	m.declarations = n.newDeclarations(m)
+	m.drills = n.newDrills(m)
 	cluster := operations.NewCluster(m.router, nodeStatus{m.members, m, self})
 	m.ops = operations.New(operations.Config{
 		Node:       self,
@@ -292,6 +295,7 @@ func (n *Node) startMember(m *member) error {
 	clusterpb.RegisterEnforcementServer(m.transport, m.users)
 	clusterpb.RegisterVaultPeerServer(m.transport, m.vault)
 	clusterpb.RegisterDeclarationsPeerServer(m.transport, m.declarations)
+	clusterpb.RegisterDrillsPeerServer(m.transport, m.drills)
 	n.guard.RecordEvents(m.events.Record)
 	n.faults.store.Store(m.store)
 	if err := m.store.Start(m.transport); err != nil {
@@ -311,6 +315,7 @@ func (n *Node) startMember(m *member) error {
 	clusterpb.RegisterTrustServer(n.server.LateRegistrar(), trustService{m.authority, m.users, n.ctx})
 	clusterpb.RegisterVaultServer(n.server.LateRegistrar(), m.vault)
 	clusterpb.RegisterDeclarationsServer(n.server.LateRegistrar(), m.declarations)
+	clusterpb.RegisterDrillsServer(n.server.LateRegistrar(), m.drills)
 	n.server.Provide(service.Parts{
 		Router:      m.router,
 		Leases:      m.leases,

@@ -225,7 +225,8 @@ func (n *Node) open() (err error) {
 		&nodepb.Shards_ServiceDesc, &clusterpb.Enforcement_ServiceDesc,
 		&clusterpb.Trust_ServiceDesc, &clusterpb.Signer_ServiceDesc,
 		&clusterpb.Vault_ServiceDesc, &clusterpb.VaultPeer_ServiceDesc,
-		&clusterpb.Declarations_ServiceDesc, &clusterpb.DeclarationsPeer_ServiceDesc)
+		&clusterpb.Declarations_ServiceDesc, &clusterpb.DeclarationsPeer_ServiceDesc,
+		&clusterpb.Drills_ServiceDesc, &clusterpb.DrillsPeer_ServiceDesc)
 	nodepb.RegisterFaultsServer(n.server, n.faults)
 	n.http, err = n.server.EnableHTTP(n.checkLiveness, server.MetricsHandler(n.readMetrics, n.cfg.Logger))
 	if err != nil {

@@ -316,7 +316,9 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 		out.Groups = append(out.Groups, server.Group(g))
 	}
 	out.GroupShards = m.groupShards(n.ctx)
-	out.Problems = m.problems.Scrape()
+	counts := m.problems.Scrape()
+	out.Problems = counts.Problems
+	out.Drills = counts.Drills
 	r.Member = out
 	return r
 }

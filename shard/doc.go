@@ -114,6 +114,7 @@
 //   - A [Stamper] lets Cairn notice that a copy was replaced by an older backup, or that its disk hangs.
 //   - A [Keeper] lets Cairn set a copy aside instead of deleting it, and a [Salvager] lets a recovery use such data.
 //   - A [Splitter] lets shards split and merge.
+//   - A [Driller] lets an operator test a hand-over and a restore.
 //   - A [Configurable] storage receives its settings from Cairn's rollouts.
 //   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and pause copying while it slows clients.
 //   - A [Supervisor] runs a separate database server for each copy.

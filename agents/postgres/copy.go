@@ -24,12 +24,14 @@ type managedCopy struct {
 	follower *standby.Follower
 	promoter *primary.Promoter
 	replacer *replace.Replacer
+	verifier *replace.Verifier
 }
 
 // manage connects the parts of a copy, and starts its router.
 func manage(in *local.Instance) *managedCopy {
 	k := archive.NewKeeper(in)
 	w := checks.NewWatcher(in, k)
+	r := replace.New(in, k)
 	return &managedCopy{
 		local:    in,
 		router:   supervisor.StartRouter(routingOf(in)),
@@ -37,7 +39,8 @@ func manage(in *local.Instance) *managedCopy {
 		watcher:  w,
 		follower: standby.NewFollower(in, k, w),
 		promoter: primary.NewPromoter(in, k, w),
-		replacer: replace.New(in, k),
+		replacer: r,
+		verifier: replace.NewVerifier(r),
 	}
 }
 

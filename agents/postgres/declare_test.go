@@ -239,7 +239,7 @@ func TestTLSTurnsOnAndRotatesUnderLoad(t *testing.T) {
 			c.must(cmd.Process.Kill())
 			_ = cmd.Wait() // it was killed
 		}
-		c.wantApply(0, "waiting: another apply runs", declaration)
+		c.wantApply(0, "waiting: another apply or a drill runs", declaration)
 		c.wantApply(0, "no change", declaration)
 		primary.awaitValue("select string_agg(auth_method, ',') from pg_hba_file_rules where user_name = '{cairn}'",
 			"cert,reject")

@@ -229,6 +229,8 @@ func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
 		t.Error("the restore has fetched WAL into the space that is reserved for the running server")
 	}
 	m.exec("insert into t values ('a')")
+	m.awaitFiles("pg/0/data.*", 0)
+	c.wantDrill("", 3, `switchover +inapplicable.*\nrestore +skipped.*make room`)
 }
 
 // The agents die during the replay, and the shard commits more before the switch.

@@ -4003,11 +4003,99 @@ func (x *DeclareResponse) GetResult() *metapb.Declared {
 	return nil
 }
 
+type DrillRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Call          *metapb.DrillCall      `protobuf:"bytes,1,opt,name=call,proto3" json:"call,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DrillRequest) Reset() {
+	*x = DrillRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DrillRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DrillRequest) ProtoMessage() {}
+
+func (x *DrillRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DrillRequest.ProtoReflect.Descriptor instead.
+func (*DrillRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
+}
+
+func (x *DrillRequest) GetCall() *metapb.DrillCall {
+	if x != nil {
+		return x.Call
+	}
+	return nil
+}
+
+type DrillResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Answer        *metapb.DrillAnswer    `protobuf:"bytes,1,opt,name=answer,proto3" json:"answer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DrillResponse) Reset() {
+	*x = DrillResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DrillResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DrillResponse) ProtoMessage() {}
+
+func (x *DrillResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DrillResponse.ProtoReflect.Descriptor instead.
+func (*DrillResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
+}
+
+func (x *DrillResponse) GetAnswer() *metapb.DrillAnswer {
+	if x != nil {
+		return x.Answer
+	}
+	return nil
+}
+
 var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x1capi/metapb/declaration.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\x90\x01\n" +
+	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x1capi/metapb/declaration.proto\x1a\x16api/metapb/drill.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\x90\x01\n" +
 	"\rAttachRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -4270,7 +4358,11 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x121\n" +
 	"\aobjects\x18\x02 \x01(\v2\x17.cairn.agent.v1.ObjectsR\aobjects\"B\n" +
 	"\x0fDeclareResponse\x12/\n" +
-	"\x06result\x18\x01 \x01(\v2\x17.cairn.meta.v1.DeclaredR\x06result2\xb3\x13\n" +
+	"\x06result\x18\x01 \x01(\v2\x17.cairn.meta.v1.DeclaredR\x06result\"<\n" +
+	"\fDrillRequest\x12,\n" +
+	"\x04call\x18\x01 \x01(\v2\x18.cairn.meta.v1.DrillCallR\x04call\"C\n" +
+	"\rDrillResponse\x122\n" +
+	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer2\xf9\x13\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -4305,7 +4397,8 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06Verify\x12\x1d.cairn.agent.v1.VerifyRequest\x1a\x1e.cairn.agent.v1.VerifyResponse\x12_\n" +
 	"\x0eSetCredentials\x12%.cairn.agent.v1.SetCredentialsRequest\x1a&.cairn.agent.v1.SetCredentialsResponse\x12G\n" +
 	"\x06Review\x12\x1d.cairn.agent.v1.ReviewRequest\x1a\x1e.cairn.agent.v1.ReviewResponse\x12J\n" +
-	"\aDeclare\x12\x1e.cairn.agent.v1.DeclareRequest\x1a\x1f.cairn.agent.v1.DeclareResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
+	"\aDeclare\x12\x1e.cairn.agent.v1.DeclareRequest\x1a\x1f.cairn.agent.v1.DeclareResponse\x12D\n" +
+	"\x05Drill\x12\x1c.cairn.agent.v1.DrillRequest\x1a\x1d.cairn.agent.v1.DrillResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
 var (
 	file_api_agentpb_agent_proto_rawDescOnce sync.Once
@@ -4319,7 +4412,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 79)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
@@ -4395,132 +4488,140 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*ReviewResponse)(nil),             // 71: cairn.agent.v1.ReviewResponse
 	(*DeclareRequest)(nil),             // 72: cairn.agent.v1.DeclareRequest
 	(*DeclareResponse)(nil),            // 73: cairn.agent.v1.DeclareResponse
-	nil,                                // 74: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 75: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	nil,                                // 76: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	nil,                                // 77: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	nil,                                // 78: cairn.agent.v1.Objects.SecretsEntry
-	(metapb.ShardPartition)(0),         // 79: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 80: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 81: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),         // 82: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 83: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 84: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 85: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 86: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 87: cairn.meta.v1.ShardPart
-	(*metapb.Review)(nil),              // 88: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),            // 89: cairn.meta.v1.Declared
+	(*DrillRequest)(nil),               // 74: cairn.agent.v1.DrillRequest
+	(*DrillResponse)(nil),              // 75: cairn.agent.v1.DrillResponse
+	nil,                                // 76: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 77: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	nil,                                // 78: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	nil,                                // 79: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	nil,                                // 80: cairn.agent.v1.Objects.SecretsEntry
+	(metapb.ShardPartition)(0),         // 81: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 82: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 83: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),         // 84: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 85: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 86: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 87: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 88: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 89: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 90: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 91: cairn.meta.v1.Declared
+	(*metapb.DrillCall)(nil),           // 92: cairn.meta.v1.DrillCall
+	(*metapb.DrillAnswer)(nil),         // 93: cairn.meta.v1.DrillAnswer
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	79, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	80, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	80, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	81, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	82, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	82, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 7: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	7,  // 8: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 9: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 10: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	6,  // 11: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	80, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	82, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	23, // 13: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	8,  // 14: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	24, // 15: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	81, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	83, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	6,  // 17: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	82, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	74, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	83, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	84, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	76, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	85, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
 	6,  // 21: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
 	6,  // 22: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	84, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	85, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	85, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	75, // 26: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	86, // 27: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	87, // 28: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	86, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	87, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	87, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	77, // 26: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	88, // 27: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	89, // 28: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
 	60, // 29: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
 	62, // 30: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
 	62, // 31: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	76, // 32: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	77, // 33: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	78, // 34: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	78, // 32: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	79, // 33: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	80, // 34: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
 	69, // 35: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	88, // 36: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	90, // 36: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
 	69, // 37: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	89, // 38: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	0,  // 39: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 40: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 41: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 42: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 43: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 44: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 45: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 46: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 47: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 48: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 49: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 50: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	31, // 51: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	33, // 52: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	35, // 53: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	37, // 54: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	39, // 55: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	41, // 56: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	43, // 57: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	45, // 58: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	47, // 59: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	49, // 60: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	51, // 61: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	53, // 62: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	55, // 63: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	57, // 64: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	59, // 65: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	63, // 66: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	65, // 67: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	67, // 68: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	70, // 69: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	72, // 70: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	1,  // 71: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 72: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 73: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 74: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 75: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 76: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 77: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 78: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 79: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 80: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 81: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 82: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	32, // 83: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	34, // 84: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	36, // 85: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	38, // 86: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	40, // 87: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	42, // 88: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	44, // 89: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	46, // 90: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	48, // 91: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	50, // 92: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	52, // 93: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	54, // 94: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	56, // 95: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	58, // 96: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	61, // 97: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	64, // 98: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	66, // 99: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	68, // 100: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	71, // 101: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	73, // 102: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	71, // [71:103] is the sub-list for method output_type
-	39, // [39:71] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	91, // 38: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	92, // 39: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	93, // 40: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	0,  // 41: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	2,  // 42: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 43: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 44: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 45: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 46: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 47: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 48: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 49: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 50: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 51: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 52: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	31, // 53: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	33, // 54: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	35, // 55: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	37, // 56: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	39, // 57: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	41, // 58: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	43, // 59: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	45, // 60: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	47, // 61: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	49, // 62: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	51, // 63: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	53, // 64: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	55, // 65: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	57, // 66: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	59, // 67: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	63, // 68: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	65, // 69: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	67, // 70: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	70, // 71: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	72, // 72: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	74, // 73: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	1,  // 74: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 75: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 76: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 77: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 78: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 79: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 80: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 81: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 82: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 83: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 84: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 85: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	32, // 86: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	34, // 87: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	36, // 88: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	38, // 89: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	40, // 90: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	42, // 91: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	44, // 92: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	46, // 93: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	48, // 94: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	50, // 95: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	52, // 96: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	54, // 97: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	56, // 98: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	58, // 99: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	61, // 100: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	64, // 101: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	66, // 102: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	68, // 103: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	71, // 104: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	73, // 105: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	75, // 106: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	74, // [74:107] is the sub-list for method output_type
+	41, // [41:74] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -4534,7 +4635,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   79,
+			NumMessages:   81,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -53,6 +53,7 @@ const (
 	Agent_SetCredentials_FullMethodName = "/cairn.agent.v1.Agent/SetCredentials"
 	Agent_Review_FullMethodName         = "/cairn.agent.v1.Agent/Review"
 	Agent_Declare_FullMethodName        = "/cairn.agent.v1.Agent/Declare"
+	Agent_Drill_FullMethodName          = "/cairn.agent.v1.Agent/Drill"
 )
 
 // AgentClient is the client API for Agent service.
@@ -108,6 +109,8 @@ type AgentClient interface {
 	// Review and Declare are the feature "declare" (shard.Declarer).
 	Review(ctx context.Context, in *ReviewRequest, opts ...grpc.CallOption) (*ReviewResponse, error)
 	Declare(ctx context.Context, in *DeclareRequest, opts ...grpc.CallOption) (*DeclareResponse, error)
+	// Drill is the feature "drill" (shard.Driller).
+	Drill(ctx context.Context, in *DrillRequest, opts ...grpc.CallOption) (*DrillResponse, error)
 }
 
 type agentClient struct {
@@ -447,6 +450,16 @@ func (c *agentClient) Declare(ctx context.Context, in *DeclareRequest, opts ...g
 	return out, nil
 }
 
+func (c *agentClient) Drill(ctx context.Context, in *DrillRequest, opts ...grpc.CallOption) (*DrillResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DrillResponse)
+	err := c.cc.Invoke(ctx, Agent_Drill_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AgentServer is the server API for Agent service.
 // All implementations must embed UnimplementedAgentServer
 // for forward compatibility.
@@ -500,6 +513,8 @@ type AgentServer interface {
 	// Review and Declare are the feature "declare" (shard.Declarer).
 	Review(context.Context, *ReviewRequest) (*ReviewResponse, error)
 	Declare(context.Context, *DeclareRequest) (*DeclareResponse, error)
+	// Drill is the feature "drill" (shard.Driller).
+	Drill(context.Context, *DrillRequest) (*DrillResponse, error)
 	mustEmbedUnimplementedAgentServer()
 }
 
@@ -605,6 +620,9 @@ func (UnimplementedAgentServer) Review(context.Context, *ReviewRequest) (*Review
 }
 func (UnimplementedAgentServer) Declare(context.Context, *DeclareRequest) (*DeclareResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Declare not implemented")
+}
+func (UnimplementedAgentServer) Drill(context.Context, *DrillRequest) (*DrillResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Drill not implemented")
 }
 func (UnimplementedAgentServer) mustEmbedUnimplementedAgentServer() {}
 func (UnimplementedAgentServer) testEmbeddedByValue()               {}
@@ -1196,6 +1214,24 @@ func _Agent_Declare_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_Drill_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DrillRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Drill(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Drill_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Drill(ctx, req.(*DrillRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Agent_ServiceDesc is the grpc.ServiceDesc for Agent service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1326,6 +1362,10 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Declare",
 			Handler:    _Agent_Declare_Handler,
+		},
+		{
+			MethodName: "Drill",
+			Handler:    _Agent_Drill_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -57,6 +57,7 @@ const (
 	ProblemKind_PROBLEM_KIND_CANNOT_MOVE         ProblemKind = 27
 	ProblemKind_PROBLEM_KIND_ROLLOUT_FAILED      ProblemKind = 28
 	ProblemKind_PROBLEM_KIND_SETTINGS_DIFFER     ProblemKind = 29
+	ProblemKind_PROBLEM_KIND_DRILL_FAILED        ProblemKind = 30
 )
 
 // Enum value maps for ProblemKind.
@@ -92,6 +93,7 @@ var (
 		27: "PROBLEM_KIND_CANNOT_MOVE",
 		28: "PROBLEM_KIND_ROLLOUT_FAILED",
 		29: "PROBLEM_KIND_SETTINGS_DIFFER",
+		30: "PROBLEM_KIND_DRILL_FAILED",
 	}
 	ProblemKind_value = map[string]int32{
 		"PROBLEM_KIND_UNSPECIFIED":         0,
@@ -124,6 +126,7 @@ var (
 		"PROBLEM_KIND_CANNOT_MOVE":         27,
 		"PROBLEM_KIND_ROLLOUT_FAILED":      28,
 		"PROBLEM_KIND_SETTINGS_DIFFER":     29,
+		"PROBLEM_KIND_DRILL_FAILED":        30,
 	}
 )
 
@@ -371,7 +374,7 @@ const file_api_clusterpb_problem_proto_rawDesc = "" +
 	"\x06shards\x18\x03 \x03(\rR\x06shards\x12\x16\n" +
 	"\x06ranges\x18\x04 \x03(\x04R\x06ranges\x12\x1c\n" +
 	"\toperation\x18\x05 \x01(\x04R\toperation\x12\x1a\n" +
-	"\bdocument\x18\x06 \x01(\tR\bdocument*\xc1\a\n" +
+	"\bdocument\x18\x06 \x01(\tR\bdocument*\xe0\a\n" +
 	"\vProblemKind\x12\x1c\n" +
 	"\x18PROBLEM_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16PROBLEM_KIND_UNCHECKED\x10\x01\x12\x1a\n" +
@@ -403,7 +406,8 @@ const file_api_clusterpb_problem_proto_rawDesc = "" +
 	"\x1cPROBLEM_KIND_ARCHIVE_LAGGING\x10\x1a\x12\x1c\n" +
 	"\x18PROBLEM_KIND_CANNOT_MOVE\x10\x1b\x12\x1f\n" +
 	"\x1bPROBLEM_KIND_ROLLOUT_FAILED\x10\x1c\x12 \n" +
-	"\x1cPROBLEM_KIND_SETTINGS_DIFFER\x10\x1dB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\x1cPROBLEM_KIND_SETTINGS_DIFFER\x10\x1d\x12\x1d\n" +
+	"\x19PROBLEM_KIND_DRILL_FAILED\x10\x1eB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_problem_proto_rawDescOnce sync.Once

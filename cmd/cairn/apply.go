@@ -174,7 +174,7 @@ func (a *applier) lock(ctx context.Context) (unlock func(), _ error) {
 		if resp.GetHeld() {
 			return "", nil
 		}
-		return "another apply runs, by " + cmp.Or(resp.GetHolder(), "someone else"), err
+		return "another apply or a drill runs, by " + cmp.Or(resp.GetHolder(), "someone else"), err
 	})
 	if err != nil {
 		return nil, err

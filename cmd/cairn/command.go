@@ -1,9 +1,11 @@
 package main
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"strings"
 	"time"
 
@@ -110,6 +112,16 @@ func (p printer) rangeLabel(id uint64) string { return p.location(id, "" /* keys
 
 func dryRunFlag(c *cobra.Command) *bool {
 	return c.Flags().Bool("dry-run", false, "show the result without changing anything")
+}
+
+// confirm asks a question. Without a terminal, the answer is no.
+func confirm(stdin io.Reader, stderr io.Writer, question string) bool {
+	if _, ok := terminalOf(stdin); !ok {
+		return false
+	}
+	fmt.Fprintf(stderr, "%s [y/N] ", question)
+	answer, _ := bufio.NewReader(stdin).ReadString('\n') // no answer is no
+	return strings.HasPrefix(strings.ToLower(answer), "y")
 }
 
 // runWithTrust is like runWithClient, for the service Trust.

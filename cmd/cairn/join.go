@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -181,21 +180,11 @@ func (in *installer) check(ctx context.Context, more func(context.Context) error
 		return nil
 	}
 	question := fmt.Sprintf("Debian's PostgreSQL cluster %s is empty or down, but has the port 5432", report.Idle)
-	if !in.yes && !in.confirm(question+". Stop and disable it? Its files stay.") {
+	if !in.yes && !confirm(in.stdin, in.env.Err, question+". Stop and disable it? Its files stay.") {
 		return cli.UsageErrorf("ports: %s: add --yes to stop and disable it", question)
 	}
 	in.changed = true
 	return report.Idle.Disable(ctx)
-}
-
-// confirm asks a question. Without a terminal, the answer is no.
-func (in *installer) confirm(question string) bool {
-	if _, ok := terminalOf(in.stdin); !ok {
-		return false
-	}
-	fmt.Fprintf(in.env.Err, "%s [y/N] ", question)
-	answer, _ := bufio.NewReader(in.stdin).ReadString('\n') // no answer is no
-	return strings.HasPrefix(strings.ToLower(answer), "y")
 }
 
 // start writes the files, starts the units, and waits until the node answers. The caller closes in.conn.

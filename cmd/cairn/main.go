@@ -60,7 +60,7 @@ Clients of etcd v3 work with it unchanged.`,
 	addCommands(root, "Database", newApply(e), newExport(e), newShardGroup(e), newShard(e), newConfig(e))
 	addCommands(root, "Key-Value Store", newKeyspace(e), newRange(e))
 	addCommands(root, "Maintenance", newNode(e), newOp(e), newPolicy(e), newRestart(e), newUpgrade(e))
-	addCommands(root, "Backup and Recovery", newSnapshot(e), newRecover(e))
+	addCommands(root, "Backup and Recovery", newDrill(e), newSnapshot(e), newRecover(e))
 	addCommands(root, "Security", newUser(e), newSecret(e), newToken(e), newCA(e), newCert(e))
 	addCommands(root, "Planning and Troubleshooting", newWhatIf(e), newDebug(e))
 	addCommands(root, "Other", newVersion(e))

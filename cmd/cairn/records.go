@@ -27,6 +27,7 @@ var recordKinds = map[string]func() proto.Message{
 	"policy":   func() proto.Message { return &metapb.PolicyRecord{} },
 	"op":       func() proto.Message { return &metapb.Operation{} },
 	"alarm":    func() proto.Message { return &pb.AlarmMember{} },
+	"drill":    func() proto.Message { return &metapb.DrillRecord{} },
 }
 
 func newDebugRecords(e cli.Env) *cobra.Command {
@@ -34,7 +35,7 @@ func newDebugRecords(e cli.Env) *cobra.Command {
 		Use:   "records [KIND]",
 		Short: "Show the cluster's metadata records",
 		Long: `Show the cluster's metadata records, which are stored in the keyspace sys: all of them, or only one
-kind (node, keyspace, policy, op, alarm, dropped or counter). cairn node ls, keyspace ls, policy show and op
+kind (node, keyspace, policy, op, alarm, drill, dropped or counter). cairn node ls, keyspace ls, policy show and op
 ls show the same data in a readable form. Clients can read sys too, with the gRPC metadata cairn-keyspace:
 sys, but cannot write it.`,
 		Example: `  cairn debug records
@@ -42,7 +43,7 @@ sys, but cannot write it.`,
   cairn debug records policy -o json | jq '.[].value'`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	kinds := []string{"node", "keyspace", "policy", "op", "alarm", "dropped", "counter"}
+	kinds := []string{"node", "keyspace", "policy", "op", "alarm", "drill", "dropped", "counter"}
 	c.ValidArgsFunction = cobra.FixedCompletions(kinds, cobra.ShellCompDirectiveNoFileComp)
 	action := func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
@@ -78,10 +79,11 @@ func (p printer) records(kvs []*mvccpb.KeyValue) error {
 	return p.Rows(views, rows)
 }
 
-// recordKey formats a key as in "node/3". Keyspaces and counters are stored by name, other records by 8-byte id.
+// recordKey formats a key as in "node/3". The keys of keyspaces, counters and drills are text. Other records have an
+// 8-byte id.
 func recordKey(key []byte) string {
 	kind, id, _ := strings.Cut(string(key), "/")
-	if kind == "keyspace" || kind == "counter" || len(id) < 8 {
+	if kind == "keyspace" || kind == "counter" || kind == "drill" || len(id) < 8 {
 		return keyString(key)
 	}
 	return fmt.Sprintf("%s/%d%s", kind, binary.BigEndian.Uint64([]byte(id)), keyString([]byte(id[8:])))

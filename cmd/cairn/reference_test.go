@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/start"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/server"
@@ -236,6 +237,7 @@ func metricReference(t *testing.T) string {
 			Peers:       []server.Peer{{}},
 			Groups:      []server.Group{{}},
 			Problems:    map[clusterpb.ProblemKind]int{},
+			Drills:      []diagnosis.LastDrill{{Result: &metapb.DrillResult{}}},
 			GroupShards: map[string]uint32{"orders": 1},
 		},
 	}

@@ -24,7 +24,7 @@ import (
 var databaseName = regexp.MustCompile(`^[a-z][a-z0-9_]{0,62}$`)
 
 // reservedDatabase matches the names that a declaration would refuse for a database or its owner.
-var reservedDatabase = regexp.MustCompile(`^(postgres|cairn|public|none|template[01]|pg_.*)$`)
+var reservedDatabase = regexp.MustCompile(`^(postgres|cairn|cairn_drill|public|none|template[01]|pg_.*)$`)
 
 const setupPostgresHelp = `Set up PostgreSQL on this machine and others, with TLS, backups, a database and its owner.
 

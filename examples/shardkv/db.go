@@ -42,7 +42,7 @@ import (
 )
 
 // DB holds the copies of shards on one node. It implements shard.Storage, shard.Capable, shard.Throttler,
-// shard.Splitter, shard.Replacer, shard.Stamper, shard.Salvager and shard.Configurable.
+// shard.Splitter, shard.Replacer, shard.Stamper, shard.Salvager, shard.Driller and shard.Configurable.
 type DB struct {
 	kvpb.UnimplementedShardKVServer
 	throttle

@@ -3,6 +3,8 @@ package shardkv
 import "time"
 
 const (
+	// drillDeletes is the number of rows that a drill deletes at once. Their keys stay far below maxTxnBytes.
+	drillDeletes = 1000
 	// logKeep is the number of committed records that a log keeps. A follower that is further behind gets a snapshot.
 	logKeep uint64 = 1000 // varies in [16, 1000]
 	// logMax replaces logKeep while a follower is catching up. It bounds the log that a slow observer holds back.

@@ -25,6 +25,7 @@ const (
 	FeatureSalvage     = "salvage"
 	FeatureCredentials = "credentials"
 	FeatureDeclare     = "declare"
+	FeatureDrill       = "drill"
 	FeatureInSync      = string(shard.InSync)
 	FeatureUpstream    = string(shard.Upstream)
 	FeatureRecovery    = string(shard.Recovery)

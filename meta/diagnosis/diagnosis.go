@@ -39,6 +39,7 @@ type Records struct {
 	Policies   []*metapb.PolicyRecord
 	Operations []*metapb.Operation
 	Documents  []*metapb.Document
+	Drills     []*metapb.DrillRecord
 	Ranges     []*metapb.RangeDescriptor // without the ranges of dropped keyspaces
 }
 
@@ -76,6 +77,7 @@ func Problems(cluster *Cluster) []*clusterpb.Problem {
 	c.checkPlacement()
 	c.checkRollouts()
 	c.checkSettings()
+	c.checkDrills()
 	c.checkGaps()
 	c.checkSymptoms()
 	return c.problems

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/backup"
+	"github.com/cairndb/cairn/meta/shards/drill"
 )
 
 var rewrite = flag.Bool("rewrite", false, "rewrite the golden file")
@@ -202,6 +203,15 @@ var faults = []struct {
 	{"settings differ during their rollout", func(c *Cluster) {
 		c.drift()
 		c.rollOut(metapb.OperationState_OPERATION_STATE_RUNNING, "")
+	}},
+	{"drills have failed, also in a dropped group", func(c *Cluster) {
+		results := []*metapb.DrillResult{
+			{Part: drill.Switchover, Outcome: drill.Passed},
+			{Part: drill.Restore, Outcome: drill.Failed, UnixMicros: 1.8e15, Detail: "n2 cannot restore the shard"},
+		}
+		c.Records.Drills = []*metapb.DrillRecord{
+			{KeyspaceId: c.Records.Keyspaces[0].KeyspaceId, Results: results}, {KeyspaceId: 99, Results: results},
+		}
 	}},
 	{"inferred: no fault", func(c *Cluster) { c.infer() }},
 	{"inferred: the leader is down", func(c *Cluster) { c.infer(1) }},

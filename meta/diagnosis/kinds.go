@@ -41,6 +41,7 @@ const (
 	cannotMove        = clusterpb.ProblemKind_PROBLEM_KIND_CANNOT_MOVE
 	rolloutFailed     = clusterpb.ProblemKind_PROBLEM_KIND_ROLLOUT_FAILED
 	settingsDiffer    = clusterpb.ProblemKind_PROBLEM_KIND_SETTINGS_DIFFER
+	drillFailed       = clusterpb.ProblemKind_PROBLEM_KIND_DRILL_FAILED
 )
 
 // Kinds returns all kinds of problems.

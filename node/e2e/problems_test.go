@@ -225,6 +225,14 @@ func TestFaultsOfCopiesAreShownEverywhere(t *testing.T) {
 }
 
 var backupFaults = []problemCase[*backedUp]{
+	{map[string]string{"drill_failed": "the restore drill of orders/0 .* rows are missing"}, func(c *backedUp) func() {
+		repair := c.atStep(shard.DrillRestore, loseRow)
+		c.wantOutput("exit 4", "drill --only restore --yes")
+		return func() {
+			repair()
+			c.wantOutput("exit 0", "drill --only restore --yes")
+		}
+	}},
 	{map[string]string{"archive_failing": "archiving fails: no space left"}, func(c *backedUp) func() {
 		c.locked(func() { c.archive.Failure = "no space left" })
 		return func() { c.locked(func() { c.archive.Failure = "" }) }

@@ -28,6 +28,9 @@ type backedUp struct {
 	backups   []shard.Backup
 	archive   shard.Archive
 	listError error
+
+	archivedRows []uint64   // of a drill
+	drillFault   drillFault // may be nil
 }
 
 type backupAttempt struct {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/diagnosis"
 )
 
 // Counter counts the problems of the cluster for the metric cairn_problems. It is safe for concurrent use.
@@ -18,15 +19,17 @@ import (
 type Counter struct {
 	inspector *Inspector
 	wanted    chan struct{} // capacity 1
-	last      atomic.Pointer[counts]
+	last      atomic.Pointer[Counts]
 	ctx       context.Context
 	cancel    context.CancelFunc
 	running   sync.WaitGroup
 }
 
-type counts struct {
-	byKind map[clusterpb.ProblemKind]int
-	taken  time.Time
+// Counts is what an inspection contributes to the metrics.
+type Counts struct {
+	Problems map[clusterpb.ProblemKind]int
+	Drills   []diagnosis.LastDrill
+	taken    time.Time
 }
 
 // NewCounter returns a counter. It has no counts until Start.
@@ -45,17 +48,17 @@ func (c *Counter) Stop() {
 	c.running.Wait()
 }
 
-// Scrape returns the last number of problems of each kind, and requests a new count. It never blocks. The result must
-// not be modified. It is nil if this node has no recent counts, which does not mean that there are no problems.
-func (c *Counter) Scrape() map[clusterpb.ProblemKind]int {
+// Scrape returns the last counts, and requests new ones. It never blocks. The result must not be modified. Its fields
+// are nil if this node has no recent counts, which does not mean that there are no problems.
+func (c *Counter) Scrape() Counts {
 	select {
 	case c.wanted <- struct{}{}:
 	default:
 	}
 	if last := c.last.Load(); last != nil && time.Since(last.taken) < maxCountAge {
-		return last.byKind
+		return *last
 	}
-	return nil
+	return Counts{}
 }
 
 func (c *Counter) run() {
@@ -76,7 +79,7 @@ func (c *Counter) run() {
 		for _, p := range r.Cluster.Status.Diagnosis.Problems {
 			byKind[p.Kind]++
 		}
-		c.last.Store(&counts{byKind, time.Now()})
+		c.last.Store(&Counts{Problems: byKind, Drills: r.Cluster.Records.LastDrills(), taken: time.Now()})
 		pause := countInterval + time.Duration(len(r.Nodes))*countPerNode +
 			time.Duration(len(r.Cluster.Records.Ranges))*countPerRange
 		select {

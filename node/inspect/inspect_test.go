@@ -81,17 +81,18 @@ func TestScrapesNeitherWaitNorMultiplyRequests(t *testing.T) {
 		time.Sleep(time.Hour)
 		start := time.Now()
 		for range 100 {
-			if got := c.Scrape(); got != nil || time.Since(start) > 0 {
+			if got := c.Scrape().Problems; got != nil || time.Since(start) > 0 {
 				t.Fatalf("first scrapes: got %v after %s, want nothing at once", got, time.Since(start))
 			}
 			synctest.Wait()
 		}
 		time.Sleep(countInterval)
-		if got := c.Scrape(); got[clusterpb.ProblemKind_PROBLEM_KIND_UNCHECKED] != 1 || n.asked.Load() != 1 {
+		got := c.Scrape().Problems
+		if got[clusterpb.ProblemKind_PROBLEM_KIND_UNCHECKED] != 1 || n.asked.Load() != 1 {
 			t.Errorf("got %v after %d requests, want the unread records as a problem after one", got, n.asked.Load())
 		}
 		time.Sleep(time.Hour)
-		if got := c.Scrape(); got != nil {
+		if got := c.Scrape().Problems; got != nil {
 			t.Errorf("after an hour without scrapes: got %v, want nothing", got)
 		}
 	})

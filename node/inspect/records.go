@@ -93,6 +93,10 @@ func (r recordReader) readSys(ctx context.Context, out *diagnosis.Records) (err 
 	if err != nil {
 		return err
 	}
+	out.Drills, err = sysrecords.Drills(ctx, sys)
+	if err != nil {
+		return err
+	}
 	out.Documents, err = sysrecords.Documents(ctx, sys)
 	return err
 }

@@ -67,6 +67,7 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	t.Delete(sysrecords.KeyspaceKey(name))
 	t.Delete(sysrecords.PolicyKey(ks))
 	t.Delete(sysrecords.ShardCounterKey(ks))
+	t.DeleteSpan(sysrecords.DrillSpan(ks))
 	if _, err := t.Commit(ctx, m.cfg.Cluster); err != nil {
 		return len(gone), err
 	}

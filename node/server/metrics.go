@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/internal/memory"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/shards/backup"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/security/authn"
@@ -82,6 +83,7 @@ type Member struct {
 	Peers              []Peer
 
 	Problems map[clusterpb.ProblemKind]int // of the whole cluster; nil: this node has not counted them
+	Drills   []diagnosis.LastDrill         // set together with Problems
 
 	Decided, Done, GivenUp, Held uint64 // this node's placement decisions, by outcome
 	UnderWay, Withheld           int    // placement changes that are in progress, and that are blocked
@@ -163,6 +165,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		s.load(m.Load)
 		s.cluster(m)
 		s.problems(m.Problems)
+		s.drills(m.Drills)
 		s.watches(m)
 		s.shardGroups(m)
 		s.etcd(m)

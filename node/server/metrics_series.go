@@ -3,6 +3,7 @@ package server
 import (
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/shards/backup"
+	"github.com/cairndb/cairn/meta/shards/drill"
 	"github.com/cairndb/cairn/node/security/authn"
 )
 
@@ -100,6 +102,15 @@ func (s *sink) problems(counts map[clusterpb.ProblemKind]int) {
 		s.gauge("cairn_problems",
 			"Problems that cairn status lists. Only the leader of sys reports them, or its replicas if it has none.",
 			float64(counts[kind]), "kind", diagnosis.KindName(kind))
+	}
+}
+
+func (s *sink) drills(all []diagnosis.LastDrill) {
+	for _, d := range all {
+		s.gauge("cairn_last_drill_timestamp_seconds",
+			"When a part of a shard's drill last passed or failed. The nodes that report problems report it.",
+			float64(d.Result.UnixMicros)/1e6, "group", d.Group, "shard", strconv.Itoa(int(d.Shard)),
+			"part", drill.PartName(d.Result.Part), "outcome", drill.OutcomeName(d.Result.Outcome))
 	}
 }
 

@@ -147,6 +147,11 @@ func (s *Shards) Declarer(group string) (shard.Declarer, error) {
 	return storageWith[shard.Declarer](s.host.groups, group, agentwire.FeatureDeclare)
 }
 
+// Driller is like Securable, for a storage that takes part in drills.
+func (s *Shards) Driller(group string) (shard.Driller, error) {
+	return storageWith[shard.Driller](s.host.groups, group, agentwire.FeatureDrill)
+}
+
 // Problem returns why a storage of this node is not healthy, or "".
 func (s *Shards) Problem() (problem string) {
 	for _, g := range s.host.groups {

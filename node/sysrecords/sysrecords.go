@@ -156,9 +156,13 @@ func (t *Txn) PutMessage(key []byte, m proto.Message) {
 }
 
 // Delete deletes a record.
-func (t *Txn) Delete(key []byte) {
+func (t *Txn) Delete(key []byte) { t.DeleteSpan(key, nil /* end */) }
+
+// DeleteSpan deletes the records in [start, end). IsStored does not check more than the key start.
+func (t *Txn) DeleteSpan(start, end []byte) {
+	req := &pb.DeleteRangeRequest{Key: start, RangeEnd: end}
 	t.txn.Success = append(t.txn.Success, &pb.RequestOp{
-		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}},
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: req},
 	})
 }
 

@@ -146,6 +146,8 @@ func hasFeature(s shard.Storage, feature string) (ok bool) {
 		_, ok = s.(shard.Securable)
 	case agentwire.FeatureDeclare:
 		_, ok = s.(shard.Declarer)
+	case agentwire.FeatureDrill:
+		_, ok = s.(shard.Driller)
 	case agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless:
 		ok = shard.Supports(s, shard.Capability(feature))
 	}

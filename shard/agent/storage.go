@@ -282,3 +282,13 @@ func (a *server) Verify(ctx context.Context, req *agentpb.VerifyRequest) (*agent
 	v, err := c.Verify(ctx, agentwire.DecodeConfig(req.Config))
 	return agentwire.EncodeVerification(v), err
 }
+
+// Drill implements agentpb.AgentServer.
+func (a *server) Drill(ctx context.Context, req *agentpb.DrillRequest) (*agentpb.DrillResponse, error) {
+	d, ok := a.storage.(shard.Driller)
+	if !ok {
+		return a.UnimplementedAgentServer.Drill(ctx, req)
+	}
+	answer, err := d.Drill(ctx, agentwire.DecodeDrillCall(req.Call))
+	return &agentpb.DrillResponse{Answer: agentwire.EncodeDrillAnswer(answer)}, err
+}

@@ -38,6 +38,7 @@ type probedDB struct {
 	shard.Replacer
 	shard.Stamper
 	shard.Salvager
+	shard.Driller
 }
 
 var errRestart = errors.New("restart requested")
@@ -81,7 +82,7 @@ func runServe(ctx context.Context, log *slog.Logger, args []string) error {
 	o.node.Logger, o.node.Shards = log, []cairn.ShardGroup{{Name: o.group, Endpoint: o.listen, Storage: db}}
 	if o.owners == "" {
 		probe = splitprobe.New(db, os.Stdout, o.faultFile)
-		probed := probedDB{probe, db, db, db, db, db}
+		probed := probedDB{probe, db, db, db, db, db, db}
 		o.node.Shards[0].Storage = probed
 		if o.repository != "" {
 			o.node.Shards[0].Storage = archivedDB{probed, db, shard.ID(o.archivedShard), o.repository}

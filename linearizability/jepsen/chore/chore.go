@@ -49,7 +49,7 @@ func All() []Chore {
 		{Name: "config", About: "starts, cancels and reverts rollouts of settings", Do: rollOut},
 		{Name: "commands", About: "changes keyspaces, ranges, policies and operations, and checks each command's claim",
 			Needs: []cluster.Capability{cluster.Virtual}, Do: runCommands},
-		{Name: ShardCommands, About: "moves, upgrades, backs up and restores a shard, and checks each command's claim",
+		{Name: ShardCommands, About: "moves, upgrades, backs up, restores and drills a shard, and checks each claim",
 			Needs: needsSpareShard(), Do: replaceShardData},
 		{Name: "users", About: "judges random requests by a model of the permissions", Needs: secure, Do: manageUsers},
 		{Name: "ca", About: "rotates the CA", Needs: secure, Do: rotateCA},

@@ -161,7 +161,18 @@ func accessScript() script {
 	}}
 }
 
-// replaceShardData moves, upgrades, backs up and restores the spare shard. The zero view reads its data.
+// drillScript runs a drill beside another writer. The zero view then checks the keys of that writer.
+func drillScript() script {
+	failures := view{"debug records drill", `"DRILL_OUTCOME_(FAILED)"`, loose}
+	drill := row{line: "drill $shard --only switchover --yes", hasDryRun: true, beside: (*operator).writeLedger,
+		view: failures, want: ""}
+	// cairn status reports a failed drill as a problem until the next one passes.
+	return script{undo: drill, rows: []row{drill}, finish: func(o *operator, ctx context.Context) error {
+		return cluster.OnlyError(o.read(ctx, view{}))
+	}}
+}
+
+// replaceShardData moves, upgrades, backs up, restores and drills the spare shard. The zero view reads its data.
 func replaceShardData(ctx context.Context, c *cluster.Cluster, r *base.Rand) error {
 	copies := view{"shard show $shard", `"copies":\[([\d,]+)`, loose}
 	leader := view{"shard show $shard", `"paused":\w+,"leader":(\d+)`, loose}
@@ -184,7 +195,11 @@ func replaceShardData(ctx context.Context, c *cluster.Cluster, r *base.Rand) err
 	if c.Group == nil { // the cluster is still forming
 		return nil
 	}
-	return s.run(ctx, c, r, cluster.OneOf(r, c.Nodes...))
+	node := cluster.OneOf(r, c.Nodes...)
+	if err := s.run(ctx, c, r, node); err != nil {
+		return err
+	}
+	return drillScript().run(ctx, c, r, node)
 }
 
 // recoverShard loses most copies of the spare shard, and recovers it from the last one. It also pauses the shard, which

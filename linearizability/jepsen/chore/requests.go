@@ -21,7 +21,7 @@ import (
 // publicPackages are the protobuf packages whose services a client can call.
 var publicPackages = []protoreflect.FullName{
 	"etcdserverpb", "v3lockpb", "v3electionpb", "cairn.batch.v1", "cairn.cluster.v1", "cairn.access.v1",
-	"cairn.recovery.v1", "cairn.trust.v1", "cairn.vault.v1", "cairn.declaration.v1",
+	"cairn.recovery.v1", "cairn.trust.v1", "cairn.vault.v1", "cairn.declaration.v1", "cairn.drill.v1",
 }
 
 // sendRandomRequests calls every public method with random arguments, most of which are invalid. The other requests may

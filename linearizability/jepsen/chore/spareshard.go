@@ -120,20 +120,24 @@ func (o *operator) readSpareShard(ctx context.Context) (string, error) {
 	return strings.Join(keys, ","), nil
 }
 
-// writeAndCancel adds keys to the ledger, and calls cancelSometimes. The pauses grow, so that most writes race with the
-// steps of an operation.
+// writeAndCancel calls writeLedger and cancelSometimes at the same time.
 func (o *operator) writeAndCancel(ctx context.Context, r *base.Rand) {
 	written := make(chan struct{})
 	go func() {
 		defer close(written)
-		for pause := time.Millisecond; cluster.Sleep(ctx, pause); pause += pause / 4 {
-			if key := o.cluster.NewName(ledgerPrefix); put(key)(o, ctx) == nil {
-				o.ledger = append(o.ledger, key)
-			}
-		}
+		o.writeLedger(ctx, nil /* rand */)
 	}()
 	o.cancelSometimes(ctx, r)
 	<-written
+}
+
+// writeLedger adds keys to the ledger. The pauses grow, so that most writes race with the steps of an operation.
+func (o *operator) writeLedger(ctx context.Context, _ *base.Rand) {
+	for pause := time.Millisecond; cluster.Sleep(ctx, pause); pause += pause / 4 {
+		if key := o.cluster.NewName(ledgerPrefix); put(key)(o, ctx) == nil {
+			o.ledger = append(o.ledger, key)
+		}
+	}
 }
 
 func (o *operator) cancelSometimes(ctx context.Context, r *base.Rand) {

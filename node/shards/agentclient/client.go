@@ -164,7 +164,7 @@ func (a *Client) attach(ctx context.Context) (*session, error) {
 			agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure, agentwire.FeatureBackup,
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
 			agentwire.FeatureReplace, agentwire.FeatureSplit, agentwire.FeatureStamp, agentwire.FeatureKeep,
-			agentwire.FeatureSalvage, agentwire.FeatureCredentials, agentwire.FeatureDeclare,
+			agentwire.FeatureSalvage, agentwire.FeatureCredentials, agentwire.FeatureDeclare, agentwire.FeatureDrill,
 		},
 	})
 	switch {

@@ -234,3 +234,9 @@ func (a *Client) inSession(
 func (s *session) outgoing(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, agentwire.SessionHeader, strconv.FormatUint(s.id, 10))
 }
+
+// Drill implements shard.Driller.
+func (a *Client) Drill(ctx context.Context, call shard.DrillCall) (shard.DrillAnswer, error) {
+	resp, err := a.client.Drill(ctx, &agentpb.DrillRequest{Call: agentwire.EncodeDrillCall(call)})
+	return agentwire.DecodeDrillAnswer(resp.GetAnswer()), withoutCode(err)
+}

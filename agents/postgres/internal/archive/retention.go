@@ -26,9 +26,14 @@ func walToKeep(unarchived, diskBytes uint64) uint64 {
 	return min(keep, diskBytes/local.SlotDiskDivisor)
 }
 
+// StandbyReserve returns the bytes that a standby keeps free on a disk of the given size.
+func StandbyReserve(size uint64) uint64 {
+	return standbyReserveFactor * max(supervisor.DiskReserve(size), FullDiskBytes)
+}
+
 // StandbyBudget returns the WAL that fits beside a reserve. Receiving or removing WAL does not change that amount.
 func StandbyBudget(s wal.Space) conf.WALBudget {
-	reserve := standbyReserveFactor * max(supervisor.DiskReserve(s.Size), FullDiskBytes)
+	reserve := StandbyReserve(s.Size)
 	step := reserve / walBudgetSteps
 	room := s.Replayed + s.Free - min(reserve, s.Replayed+s.Free)
 	bytes := room - room%step

@@ -17,6 +17,7 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/drill"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
 )
@@ -102,7 +103,7 @@ func parseSpec(o shard.Objects, superuser string) (spec Spec, found problems) {
 		for _, name := range sortedKeys(sections[section]) {
 			path, fields := objectPath(section, name), sections[section][name]
 			if !isName(name) {
-				found.add(path, "want a name of 1 to %d bytes", maxNameBytes)
+				found.add(path, "want a name of 1 to %d bytes, other than %s", maxNameBytes, drill.Name)
 			} else if section == "roles" {
 				spec.Roles[name] = decodeFields[Role](path, fields, roleDefaults, &found)
 				checkRole(name, spec.Roles[name], o.Secrets, superuser, &found)
@@ -186,9 +187,10 @@ func resolvePassword(reference string, secrets map[string]string) (string, error
 	return password, nil
 }
 
-// isName reports whether PostgreSQL would store a name without truncating it.
+// isName reports whether PostgreSQL would store a name without truncating it, and the name is not reserved.
 func isName(name string) bool {
-	return name != "" && len(name) <= maxNameBytes && !strings.ContainsFunc(name, unicode.IsControl)
+	return name != "" && name != drill.Name && len(name) <= maxNameBytes &&
+		!strings.ContainsFunc(name, unicode.IsControl)
 }
 
 func decodeStrictly(text []byte, into any) error {

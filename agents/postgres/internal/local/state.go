@@ -80,10 +80,10 @@ type State struct {
 
 // Staging is the durable state of the staged data.
 type Staging struct {
-	Replacement uint64 // which has built the data
+	Replacement uint64 // which has built the data; 0 for a test restore
 	Complete    bool   `json:",omitempty"` // the data may become a whole copy
 	Linked      bool   `json:",omitempty"` // the data shares files with the present data; see replace/upgrade.go
-	Discarded   bool   `json:",omitempty"` // the data is being deleted
+	Discarded   bool   `json:",omitempty"` // the data will be deleted
 
 	Restore RestorePlan `json:",omitzero"` // set when the files of the backup are complete
 }

@@ -17,6 +17,8 @@ const (
 	// flushArchiveTimeout is how long a restore waits for the primary's archiver. A broken archiver must not prevent a
 	// restore to an earlier target. After a failover, the inherited WAL may wait for server.StopTimeout.
 	flushArchiveTimeout = server.StopTimeout + 15*time.Second
+	// drillPatience is how long a test restore continues after Cairn has last asked for it. shard.DrillRestore sets it.
+	drillPatience = time.Minute
 	// maxReplayRuns limits the starts of a server that replays the archive. It may need one each to meet a new
 	// tablespace, to find the end of the archive, to stop there, and to record its position.
 	maxReplayRuns = 4

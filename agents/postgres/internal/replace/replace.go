@@ -77,9 +77,7 @@ func (r *Replacer) Poll(ctx context.Context, req shard.Replacement) (shard.Progr
 			s.setProgress(result)
 		})
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.progress, nil
+	return s.currentProgress(), nil
 }
 
 // Discard ends a replacement, and gives up the data that it or an earlier one has staged.
@@ -198,4 +196,19 @@ func (s *step) setProgress(p shard.Progress) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.progress = p
+}
+
+func (s *step) currentProgress() shard.Progress {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.progress
+}
+
+func (b *background) isDone() bool {
+	select {
+	case <-b.done:
+		return true
+	default:
+		return false
+	}
 }

@@ -41,11 +41,32 @@ type restore struct {
 	target   restoreTarget
 	takeOver bool
 	plan     local.RestorePlan
+	// reserve returns the bytes that must stay free on a disk of the given size.
+	reserve func(size uint64) uint64
 }
+
+// obstacleError is a failure that says nothing about the backups, such as a lack of space.
+type obstacleError struct{ error }
+
+// advisedError has advice for the operator of a restore, such as to give up commits. A drill reports only the cause,
+// because its database is intact.
+type advisedError struct {
+	cause  error
+	advice string
+}
+
+func (e advisedError) Error() string { return e.cause.Error() + ": " + e.advice }
 
 // newRestore returns a step of a restore.
 func (r *Replacer) newRestore(s *step) *restore {
-	return &restore{local: r.local, archive: r.archive, stage: r.stage, step: s, staged: r.stage.server()}
+	return &restore{
+		local:   r.local,
+		archive: r.archive,
+		stage:   r.stage,
+		step:    s,
+		staged:  r.stage.server(),
+		reserve: supervisor.DiskReserve,
+	}
 }
 
 // run runs the step.

@@ -62,7 +62,10 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 	} else if !r.plan.InPlace {
 		notes = append(notes, "The restored database takes the repository over. No other server may archive to it.")
 	}
-	return notes, r.checkFreeSpace(locations)
+	if err := r.checkFreeSpace(locations); err != nil {
+		return nil, obstacleError{err}
+	}
+	return notes, nil
 }
 
 // makePlan reads the repository, and sets r.plan. Only the source calls it.
@@ -203,7 +206,7 @@ func (r *restore) checkFreeSpace(locations []string) error {
 		}
 		if !counted[uint64(file.Dev)] {
 			counted[uint64(file.Dev)] = true
-			reserve := supervisor.DiskReserve(disk.Blocks * uint64(disk.Bsize))
+			reserve := r.reserve(disk.Blocks * uint64(disk.Bsize))
 			spare += max(0, int64(disk.Bavail)*int64(disk.Bsize)-int64(reserve))
 		}
 	}

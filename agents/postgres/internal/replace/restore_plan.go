@@ -178,8 +178,10 @@ func checkEnd(p local.RestorePlan, lsn uint64) error {
 }
 
 func foreignWALError(after uint64) error {
-	return fmt.Errorf("after %s, the archive has the WAL of another server than the primary: "+
-		"take a new backup, or give up all later commits with --to-lsn %[1]s", wal.FormatLSN(after))
+	return advisedError{
+		fmt.Errorf("after %s, the archive has the WAL of another server than the primary", wal.FormatLSN(after)),
+		"take a new backup, or give up all later commits with --to-lsn " + wal.FormatLSN(after),
+	}
 }
 
 func (f restoreFacts) history(t shard.Epoch) (string, error) {

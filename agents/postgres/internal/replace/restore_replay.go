@@ -15,6 +15,8 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -75,8 +77,7 @@ func (r *restore) replay(ctx context.Context) error {
 		// If the first segment of a timeline is missing, PostgreSQL silently continues on the parent.
 		return gapError(min(fork, end.Offset), fmt.Sprint("timeline ", r.plan.Timeline))
 	case end.Offset < target.lsn:
-		return fmt.Errorf("the archive ends at %s, before the target %s: choose an earlier target, or use --latest",
-			wal.FormatLSN(end.Offset), target)
+		return shortArchiveError(wal.FormatLSN(end.Offset), target)
 	case !r.step.isSource() && end != r.plan.End:
 		return fmt.Errorf("the replay has ended at %s on timeline %d, unlike on the first copy: "+
 			"all nodes must share one repository", wal.FormatLSN(end.Offset), end.Epoch)
@@ -98,8 +99,18 @@ func (r *restore) replay(ctx context.Context) error {
 }
 
 func gapError(after uint64, before string) error {
-	return fmt.Errorf("the archive has a gap between %s and %s: start the nodes that may have the missing WAL, "+
-		"or give up all later commits with --to-lsn %[1]s", wal.FormatLSN(after), before)
+	return advisedError{
+		fmt.Errorf("the archive has a gap between %s and %s", wal.FormatLSN(after), before),
+		"start the nodes that may have the missing WAL, or give up all later commits with --to-lsn " +
+			wal.FormatLSN(after),
+	}
+}
+
+func shortArchiveError(end string, target restoreTarget) error {
+	return advisedError{
+		fmt.Errorf("the archive ends at %s, before the target %s", end, target),
+		"choose an earlier target, or use --latest",
+	}
 }
 
 // replayTo runs the staged server until pg_control has the exact position of the target. A shutdown is sure to record
@@ -146,8 +157,7 @@ func (r *restore) replayTo(ctx context.Context, target restoreTarget) (end shard
 			if commit := loggedLastCommit.FindStringSubmatch(log); commit != nil {
 				where = "the commit of " + commit[1]
 			}
-			return end, fmt.Errorf("the archive ends at %s, before the target %s: "+
-				"choose an earlier target, or use --latest", where, target)
+			return end, shortArchiveError(where, target)
 		case atArchiveEnd:
 			stop = stopAtLSN(wal.ParseLSN(lastRecord[1]), true /* inclusive */)
 		case created != nil:
@@ -182,7 +192,7 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 	if err != nil {
 		return "", false, err
 	}
-	guard, err := spaceGuard(r.staged.Data, before["Bytes per WAL segment"])
+	guard, err := r.spaceGuard(r.staged.Data, before["Bytes per WAL segment"])
 	if err != nil {
 		return "", false, err
 	}
@@ -207,13 +217,13 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 
 // spaceGuard returns the beginning of a restore_command, which stops the server in dir before another segment would
 // take from the reserve of the disk. restore.watch alone can be too late, because the server does not wait for it.
-func spaceGuard(dir, segmentBytes string) (string, error) {
+func (r *restore) spaceGuard(dir, segmentBytes string) (string, error) {
 	var disk syscall.Statfs_t
 	segment, err := strconv.ParseUint(segmentBytes, 10, 64)
 	if err := errors.Join(err, syscall.Statfs(dir, &disk)); err != nil {
 		return "", err
 	}
-	blocks := (supervisor.DiskReserve(disk.Blocks*uint64(disk.Bsize)) + segment) / uint64(disk.Bsize)
+	blocks := (r.reserve(disk.Blocks*uint64(disk.Bsize)) + segment) / uint64(disk.Bsize)
 	const freeBlocks = "stat -f -c %%a ." // PostgreSQL replaces %% with %
 	return fmt.Sprintf(`if [ "$(%s)" -lt %d ]; then exit %d; fi; `, freeBlocks, blocks, exitNoRoom), nil
 }
@@ -255,9 +265,11 @@ func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func
 // record at lsn has tried to create the first one.
 func (r *restore) allowTablespaces(lsn, location string) error {
 	if len(r.local.Server.TablespaceLinks()) > 0 {
-		return fmt.Errorf("the tablespace in %s was created after backup %s, and its replay could overwrite the "+
-			"present data: restore on other machines, or stop before its creation with --to-lsn %s",
-			location, r.plan.Backup, lsn)
+		return advisedError{
+			fmt.Errorf("the tablespace in %s was created after backup %s, and its replay could overwrite the "+
+				"present data", location, r.plan.Backup),
+			"restore on other machines, or stop before its creation with --to-lsn " + lsn,
+		}
 	}
 	if version := r.staged.VersionDir(); !slices.Contains(r.staged.TablespaceDirs(), filepath.Join(location, version)) {
 		if err := r.local.Dirs.CheckPlace("a tablespace in the WAL", location, version); err != nil {
@@ -270,6 +282,20 @@ func (r *restore) allowTablespaces(lsn, location string) error {
 // tryStart starts the staged data as the switch will: as a standby without the archive. It fails if the server exits,
 // or refuses the agent's user. A login without an answer is no failure, because the promotion will release all locks.
 func (r *restore) tryStart(ctx context.Context) error {
+	return r.runAsStandby(ctx, func() error {
+		login, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+		defer cancel()
+		err := session.CloseIfOpen(r.logIn(login, "postgres"))
+		if session.HasCode(err, session.InvalidAuthorization, session.NoPermission) {
+			return fmt.Errorf("the restored database has no superuser %s that may log in (%w): "+
+				"set user in the agent's file as on the original machines", r.local.Account.Superuser, err)
+		}
+		return r.staged.Stop(ctx)
+	})
+}
+
+// runAsStandby starts the staged data without the archive, and calls f when it is consistent.
+func (r *restore) runAsStandby(ctx context.Context, f func() error) error {
 	r.step.report("starting the restored data", 0, 0)
 	control, err := r.staged.ControlData(ctx)
 	if err != nil {
@@ -290,28 +316,19 @@ func (r *restore) tryStart(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if err := r.tryLogin(ctx); session.HasCode(err, session.InvalidAuthorization, session.NoPermission) {
-			return fmt.Errorf("the restored database has no superuser %s that may log in (%w): "+
-				"set user in the agent's file as on the original machines", r.local.Account.Superuser, err)
-		}
-		return r.staged.Stop(ctx)
+		return f()
 	})
 }
 
-func (r *restore) tryLogin(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
-	defer cancel()
+// logIn opens a superuser's session on the staged server.
+func (r *restore) logIn(ctx context.Context, database string) (*pgx.Conn, error) {
 	err := supervisor.Poll(ctx, func() (bool, error) {
 		return r.staged.ReadPIDFile().Status == "ready", nil
 	})
 	if err != nil {
-		return err
+		return nil, err
 	}
 	// Only a superuser may set log_statement.
-	conn, err := r.local.Account.Login(ctx, fmt.Sprintf("host=%s port=%d user=%s dbname=postgres log_statement=none",
-		session.QuoteOption(r.local.Dir), r.local.Port, session.QuoteOption(r.local.Account.Superuser)))
-	if err != nil {
-		return err
-	}
-	return conn.Close(ctx)
+	return r.local.Account.Login(ctx, fmt.Sprintf("host=%s port=%d user=%s dbname=%s log_statement=none",
+		session.QuoteOption(r.local.Dir), r.local.Port, session.QuoteOption(r.local.Account.Superuser), database))
 }

@@ -15,8 +15,8 @@ import (
 
 // diskSpace describes the file system of a directory, in bytes.
 type diskSpace struct {
-	dir        string
-	free, size uint64
+	dir           string
+	free, reserve uint64
 }
 
 // watch runs f, which writes to the staged data, and reports its progress. It cancels f before a disk is full.
@@ -50,7 +50,7 @@ func guardSpace(ctx context.Context, measure func() []diskSpace) error {
 	for {
 		pause := maxDiskWatchInterval
 		for _, d := range measure() {
-			if d.free < supervisor.DiskReserve(d.size) {
+			if d.free < d.reserve {
 				return noRoomError(d.dir)
 			}
 			pause = min(pause, time.Duration(d.free/freeBytesPerMillisecond)*time.Millisecond)
@@ -62,7 +62,7 @@ func guardSpace(ctx context.Context, measure func() []diskSpace) error {
 }
 
 func noRoomError(dir string) error {
-	return fmt.Errorf("the restore would fill the disk of %s: make room, and repeat the restore", dir)
+	return obstacleError{fmt.Errorf("the restore would fill the disk of %s: make room, and repeat the restore", dir)}
 }
 
 // measureDisks omits the directories that the restore has yet to create.
@@ -71,7 +71,7 @@ func (r *restore) measureDisks() (all []diskSpace) {
 		var disk syscall.Statfs_t
 		if syscall.Statfs(dir, &disk) == nil {
 			block := uint64(disk.Bsize)
-			all = append(all, diskSpace{dir: dir, free: disk.Bavail * block, size: disk.Blocks * block})
+			all = append(all, diskSpace{dir: dir, free: disk.Bavail * block, reserve: r.reserve(disk.Blocks * block)})
 		}
 	}
 	return all

@@ -15,7 +15,7 @@ func TestFastRestoreIsStoppedWithHalfOfReserveLeft(t *testing.T) {
 			start, free := time.Now(), size
 			err := guardSpace(t.Context(), func() []diskSpace {
 				free = size - min(size, bytesPerNanosecond*uint64(time.Since(start)))
-				return []diskSpace{{dir: "staged", free: free, size: size}}
+				return []diskSpace{{dir: "staged", free: free, reserve: supervisor.DiskReserve(size)}}
 			})
 			if reserve := supervisor.DiskReserve(size); err == nil || free < reserve/2 || free >= reserve {
 				t.Errorf("disk of %d MiB: got error %v with %d MiB free, want an error with %d to %d MiB",

@@ -48,6 +48,20 @@ func (s stage) remove(ctx context.Context) error {
 	return s.local.Dirs.RemoveSibling(stagedSuffix)
 }
 
+// removeDiscarded deletes staged data that is no longer needed, and then forgets it. It continues after ctx has ended,
+// because any later task, even a dry run, ends ctx.
+func (s stage) removeDiscarded(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), server.StopTimeout)
+	defer cancel()
+	err := s.remove(ctx)
+	if err == nil {
+		err = s.local.State.Update(func(st *local.State) { st.Staged = local.Staging{} })
+	}
+	if err != nil {
+		s.local.Log.Warn("cannot delete the staged data", "path", s.server().Data, "error", err)
+	}
+}
+
 // reclaimData makes the present data a stopped standby again, wherever pg_upgrade has ended. That program runs a
 // primary on the data, and then renames the control file. reclaimData does nothing outside of an upgrade.
 func (s stage) reclaimData(ctx context.Context) error {

@@ -168,18 +168,7 @@ func (r *Replacer) discardStaged(ctx context.Context) error {
 	if err != nil { // the staged data may have filled the disk
 		return errors.Join(err, r.stage.remove(ctx))
 	}
-	r.start(func(ctx context.Context) {
-		// A dry run must not end this task.
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), server.StopTimeout)
-		defer cancel()
-		err := r.stage.remove(ctx)
-		if err == nil {
-			err = r.local.State.Update(func(s *local.State) { s.Staged = local.Staging{} })
-		}
-		if err != nil {
-			r.local.Log.Warn("cannot delete the staged data", "path", r.stage.server().Data, "error", err)
-		}
-	})
+	r.start(r.stage.removeDiscarded)
 	return nil
 }
 

@@ -316,6 +316,13 @@ func (d *Dialer) LoginAsClient(ctx context.Context, conninfo string) error {
 	return CloseIfOpen(d.Account.Login(ctx, conninfo+" "+formatOptions(options)))
 }
 
+// ConnectAsClient opens a session for writes on the local server. The module fences it, and it has the server's own
+// settings and only the privileges of a role.
+func (d *Dialer) ConnectAsClient(ctx context.Context, database, role string) (*pgx.Conn, error) {
+	return d.Connect(ctx, "dbname="+QuoteOption(database), "application_name="+QuoteOption(role),
+		"target_session_attrs=read-write", formatOptions([]string{"role=" + role}))
+}
+
 // ConnectEvictingClients opens a session on a server that is about to lead. If clients have taken all connection slots,
 // it ends their sessions: the agent and the standbys must get in before any client can commit.
 func (d *Dialer) ConnectEvictingClients(ctx context.Context) (*pgx.Conn, error) {
