@@ -12,6 +12,8 @@ import (
 	"slices"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -136,12 +138,7 @@ func (s *postgresSetup) run(ctx context.Context, noWait bool) error {
 	if done, err := s.invite(ctx, s.database.Replicas+s.database.Witnesses, noWait); done || err != nil {
 		return err
 	}
-	if s.recovers {
-		if err := s.restore(ctx, file); err != nil {
-			return err
-		}
-	}
-	if err := s.apply(ctx, file); err != nil {
+	if err := s.createDatabase(ctx, file); err != nil {
 		return err
 	}
 	if err := s.takeFirstBackup(ctx); err != nil {
@@ -297,6 +294,32 @@ func (s *postgresSetup) readOrWriteDeclaration() (*declaration.File, error) {
 	return declaration.Parse(setup.DeclarationFile, string(text))
 }
 
+// createDatabase applies the declaration, unless an earlier run has finished. The operator may have changed the cluster
+// since then, and the file would undo that.
+func (s *postgresSetup) createDatabase(ctx context.Context, file *declaration.File) error {
+	cluster := clusterpb.NewClusterClient(s.conn)
+	_, err := findShardGroup(ctx, cluster, setup.Group)
+	switch hasReported := s.recovery == nil || s.recovery.Connection != ""; {
+	case err == nil && hasReported:
+		s.sayf("the database exists: to change it, use cairn apply -f %s", setup.DeclarationFile)
+		names := cli.FetchDirectory(ctx, cluster)
+		return newShardWait(s.env, cluster, printer{nodes: names}).awaitComplete(ctx, setup.Group)
+	case err != nil && status.Code(err) != codes.NotFound:
+		return err
+	case s.recovery != nil: // the file may be that of an earlier group
+		s.recovery.Connection = ""
+		if _, err := s.recovery.Write(); err != nil {
+			return err
+		}
+	}
+	if s.recovers {
+		if err := s.restore(ctx, file); err != nil {
+			return err
+		}
+	}
+	return s.apply(ctx, file)
+}
+
 // apply applies a declaration, and waits until all copies have caught up.
 func (s *postgresSetup) apply(ctx context.Context, file *declaration.File) error {
 	a := newApplier(s.env, s.conn, cli.FetchDirectory(ctx, clusterpb.NewClusterClient(s.conn)), file)
@@ -385,5 +408,6 @@ func (s *postgresSetup) report(ctx context.Context) error {
 	}
 	jdbc := s.machine.JDBCURL(s.database.Name, endpoints)
 	text += "Clients need a copy of " + setup.RootsFile + ", and connect to:\n\n  " + connection + "\n  " + jdbc + "\n"
+	text += "\nNext, test a switchover and a restore: cairn drill\n"
 	return s.out.Value(map[string]any{"changed": s.changed, "connection": connection, "jdbc": jdbc}, "%s", text)
 }
