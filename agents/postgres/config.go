@@ -1,8 +1,13 @@
 package postgres
 
 import (
+	"fmt"
+	"log/slog"
+
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/shard"
 )
 
 // Config is the agent's configuration file. docs/reference/postgres.md describes it for operators.
@@ -17,3 +22,16 @@ func ReadConfig(path string) (Config, error) { return conf.ReadConfig(path) }
 
 // BinDirs returns the directories with the programs of the installed versions of PostgreSQL, oldest first.
 func BinDirs() []string { return server.BinDirs() }
+
+// LocalSocket returns the directory and the port of the Unix socket of a shard's server. It fails unless that runs.
+func LocalSocket(cfg Config, id shard.ID) (dir string, port int, _ error) {
+	in, err := local.New(local.NewMachine(cfg), id, slog.New(slog.DiscardHandler))
+	if err != nil {
+		return "", 0, err
+	}
+	p := in.Server.ReadPIDFile()
+	if p.SocketDir == "" {
+		return "", 0, fmt.Errorf("this machine runs no server for %s: see cairn shard show %[1]s", in.Name())
+	}
+	return p.SocketDir, p.Port, nil
+}

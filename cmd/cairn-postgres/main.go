@@ -46,7 +46,8 @@ starts the agent. FILE is YAML:
 	}
 	cobra.AddTemplateFunc("plainBooleans", strings.NewReplacer("[=true|false]", "             ").Replace)
 	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsages | plainBooleans"))
-	root.AddCommand(newRun(), newStatus(), newReload(), newStop(), newRelease(), newInstallModule(), newDescribe())
+	root.AddCommand(newRun(), newStatus(), newPsql(), newReload(), newStop(), newRelease())
+	root.AddCommand(newInstallModule(), newDescribe())
 	if err := root.ExecuteContext(ctx); err != nil {
 		daemon.PrintError(os.Stderr, "cairn-postgres", err)
 		os.Exit(code)

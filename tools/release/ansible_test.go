@@ -25,7 +25,7 @@ func (l *lan) runAnsibleRole(t *testing.T) {
 	}
 	deb, _ := artifact(t, "current", "deb")
 	repository := strings.Replace(strings.Trim(bucket, "'"), "shop", "ansible", 1)
-	playbook := string(guidePlaybook.FindSubmatch(readFile(t, "../../docs/how-to/install.md"))[1])
+	playbook := string(guidePlaybook.FindSubmatch(readFile(t, installPage))[1])
 	playbook = strings.NewReplacer("cairn_VERSION_amd64.deb", deb, "s3://bucket/shop", repository).Replace(playbook)
 	must(t, os.WriteFile(l.dir+"/inventory", []byte(inventory), 0o644))
 	must(t, os.WriteFile(l.dir+"/playbook.yml", []byte(playbook), 0o644))
@@ -42,6 +42,7 @@ func (l *lan) runAnsibleRole(t *testing.T) {
 	l.query(all[0], "select 'ok'")
 	must(t, checkOutput(all[0].shell("cairn shard backup ls pg/0"), "full"))
 	l.checkNoSecrets(all)
+	all[1].run("cairn policy set pg 'full_backups=0 4 * * SAT'") // the first host's cluster.yaml has another schedule
 	if out := l.run(play + " 2>&1"); strings.Count(out, "changed=0") != len(all) {
 		t.Errorf("the second run has changed something:\n%s", out)
 	}

@@ -72,6 +72,9 @@ func build(outDir string, platforms []string, version string) error {
 			return fmt.Errorf("%s: %w", platform, err)
 		}
 	}
+	if err := r.writeMetapackages(); err != nil {
+		return err
+	}
 	return writeChecksums(outDir)
 }
 

@@ -103,7 +103,7 @@ func TestUpgradeKeepsOldConfiguration(t *testing.T) {
 // install installs the package of a release, and returns its version.
 func (m *machine) install(manager packageManager, release string) (version string) {
 	m.t.Helper()
-	m.run(manager.install + " /mnt/" + release + "/*." + manager.format)
+	m.run(manager.install + " /mnt/" + release + "/cairn_*." + manager.format)
 	_, version = artifact(m.t, release, manager.format)
 	return version
 }

@@ -9,12 +9,14 @@ import (
 )
 
 const (
+	installPage   = "../../docs/how-to/install.md"
+	packagePage   = "../../docs/reference/package.md"
 	agentUnitFile = "/usr/lib/systemd/system/cairn-postgres.service"
 	// psqlCommand runs a statement as a superuser who connects over the network.
 	psqlCommand = "PGPASSWORD=superuser-password psql -h 127.0.0.1 -U postgres -Atc "
 )
 
-// TestPostgresFromPackage follows the installation guide with each version of PostgreSQL.
+// TestPostgresFromPackage follows the page about the package with each version of PostgreSQL.
 func TestPostgresFromPackage(t *testing.T) {
 	t.Parallel()
 	for _, major := range postgresVersions {
@@ -34,26 +36,27 @@ func TestPostgresFromPackage(t *testing.T) {
 			m.retry("cairn shard-group create pg --storage postgres replicas=1")
 			m.checkModule(fmt.Sprintf("/usr/lib/cairn/%s/cairn-postgres-%d.so", version, major))
 			m.checkAttacks(version, false)
+			m.checkLocalSession()
 			stop()
 			m.run("runuser -u cairn -- sh -c \"$(sed -n 's/^restart-command: //p' /etc/cairn/node.yaml)\"")
 		})
 	}
 }
 
-// configurePostgres runs the commands of the installation guide that write the configuration files.
+// configurePostgres runs the commands of that page that write the configuration files.
 func (m *machine) configurePostgres() {
 	m.run(`rm -f /usr/lib/postgresql/*/lib/cairn.so /opt/postgresql-*/lib/cairn.so
 		cd /tmp
 		echo agent-password >agent.password
 		echo superuser-password >superuser.password
 		` + strings.NewReplacer("db1", "127.0.0.1", "10.0.0.0",
-		"127.0.0.0").Replace(guideBlock(m.t, "With PostgreSQL")))
+		"127.0.0.0").Replace(guideBlock(m.t, packagePage, "With PostgreSQL")))
 }
 
-// guideBlock returns the first sh block below a heading of the installation guide.
-func guideBlock(t *testing.T, heading string) string {
+// guideBlock returns the first sh block below a heading of a page.
+func guideBlock(t *testing.T, page, heading string) string {
 	pattern := regexp.MustCompile("(?s)# " + heading + "\n.*?```sh\n(.*?)```")
-	match := pattern.FindSubmatch(readFile(t, "../../docs/how-to/install.md"))
+	match := pattern.FindSubmatch(readFile(t, page))
 	if match == nil {
 		t.Fatalf("the guide has no commands below %q", heading)
 	}
@@ -74,6 +77,15 @@ func (m *machine) checkModule(want string) {
 	// pg_settings lists the parameter only if a library has defined it.
 	const query = `"select current_setting('shared_preload_libraries') from pg_settings where name = 'cairn.shard'"`
 	must(m.t, checkOutput(m.shell(psqlCommand+query), want))
+}
+
+// checkLocalSession checks that root gets a superuser's session, to which it gives none of its own secrets.
+func (m *machine) checkLocalSession() {
+	got := m.run(`CAIRN_TOKEN=secret cairn-postgres psql -- -At -c 'show is_superuser' \
+		-c '\! echo $CAIRN_TOKEN$(whoami)'`)
+	if want := "on\npostgres"; got != want {
+		m.t.Errorf("cairn-postgres psql: got %q, want %q", got, want)
+	}
 }
 
 // checkAttacks lets a PostgreSQL superuser attack the node. An attack must fail for the expected reason, unless it

@@ -36,10 +36,10 @@ func mount(t *testing.T, dir string, args ...string) {
 	run(t, exec.Command("mount", append(args, dir)...))
 }
 
-// artifact returns the path of the release's only file whose name ends with suffix, and the release's version.
+// artifact returns the path of the release's only file cairn_*suffix, and the release's version.
 func artifact(t *testing.T, release, suffix string) (path, version string) {
 	t.Helper()
-	paths, _ := filepath.Glob(filepath.Join(*releases, release, "*"+suffix)) // the pattern is valid
+	paths, _ := filepath.Glob(filepath.Join(*releases, release, "cairn_*"+suffix)) // the pattern is valid
 	if len(paths) != 1 {
 		t.Fatalf("release %s: got files %v, want one that ends with %s", release, paths, suffix)
 	}

@@ -1,12 +1,15 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
 	"fmt"
 	"os"
 	"os/exec"
 	"regexp"
+	"runtime"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -25,6 +28,7 @@ type lan struct {
 	t        *testing.T
 	dir      string
 	machines int
+	exported string // by the cluster that the guide has created
 }
 
 func newLAN(t *testing.T) *lan {
@@ -63,8 +67,12 @@ func (l *lan) createBucket() {
 // add boots three machines with the package.
 func (l *lan) add() []*machine {
 	all := l.addWithoutPackage()
+	_, version := artifact(l.t, "current", "deb")
 	for _, m := range all {
-		m.install(debManager, "current")
+		actual := strings.NewReplacer("VERSION", version, "amd64", runtime.GOARCH,
+			"postgresql-15", "postgresql-"+m.run("ls /usr/lib/postgresql | tail -1"))
+		// The machines have no way to Debian's servers, but they have the packages on which ours depend.
+		m.run("cd /mnt/current; " + actual.Replace(guideCommands(l.t)[0]) + " --yes --no-install-recommends")
 	}
 	return all
 }
@@ -101,6 +109,14 @@ func (l *lan) query(first *machine, sql string) {
 	await(l.t, func() error { return checkOutput(exec.Command("psql", connection, "-Atc", sql), "ok") })
 }
 
+// guideCommands returns the commands of the installation guide: apt install, cairn setup postgres and cairn drill.
+func guideCommands(t *testing.T) (commands []string) {
+	for _, block := range regexp.MustCompile("```sh\n(.*)\n```").FindAllSubmatch(readFile(t, installPage), 3) {
+		commands = append(commands, strings.Replace(string(block[1]), "s3://bucket/shop", bucket, 1))
+	}
+	return commands
+}
+
 var joinLine = regexp.MustCompile(`CAIRN_TOKEN=.*`)
 
 // runKilled kills a command after ever longer times, until it ends by itself, and returns its last output.
@@ -111,6 +127,36 @@ func (m *machine) runKilled(command string) string {
 		cmd := m.shell(limited + " || { [ $? = 137 ] && echo was killed; }")
 		if out := run(m.t, cmd); !strings.Contains(out, "was killed") {
 			return out
+		}
+	}
+}
+
+// runKilledAtEachStep kills a command whenever it reports a new step, until it succeeds, and returns its last output.
+func (m *machine) runKilledAtEachStep(command string) string {
+	m.t.Helper()
+	seen, variable := map[string]bool{}, regexp.MustCompile(`\d+|^waiting.*|^warning.*|.*  .*`)
+	for kills := 0; ; kills++ {
+		var stdout, progress strings.Builder
+		cmd := m.shell(command)
+		cmd.Stdout = &stdout
+		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+		stderr, err := cmd.StderrPipe()
+		must(m.t, err)
+		must(m.t, cmd.Start())
+		killed := false
+		for lines := bufio.NewScanner(stderr); !killed && lines.Scan(); {
+			fmt.Fprintln(&progress, lines.Text())
+			if step := variable.ReplaceAllString(lines.Text(), ""); !seen[step] && !strings.HasPrefix(step, "cairn:") {
+				seen[step] = true
+				killed = true
+				must(m.t, syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL))
+			}
+		}
+		if err := cmd.Wait(); err == nil {
+			m.t.Logf("killed %d times: %.30s", kills, command[strings.Index(command, "cairn "):])
+			return stdout.String()
+		} else if !killed {
+			m.t.Fatalf("%s: %v:\n%s", command, err, &progress)
 		}
 	}
 }
@@ -130,6 +176,7 @@ func TestSetup(t *testing.T) {
 	l := newLAN(t)
 	l.createBucket()
 	t.Run("guide", l.followGuide)
+	t.Run("killed", l.killAtEachStep)
 	t.Run("ansible", l.runAnsibleRole)
 }
 
@@ -138,8 +185,7 @@ func (l *lan) followGuide(t *testing.T) {
 	l.t = t
 	all := l.add()
 	first := all[0]
-	setup := strings.TrimSpace(guideBlock(t, "PostgreSQL on three machines"))
-	setup = strings.Replace(setup, "s3://bucket/shop", bucket, 1)
+	setup, drill := guideCommands(t)[1], guideCommands(t)[2]
 	first.wantRefusal(setup+" --yes", "AWS_ACCESS_KEY_ID")
 	first.wantRefusal(strings.Replace(withKey, s3Pass, "wrong", 1)+setup+" --yes", "backup: cannot use")
 	first.wantRefusal(withKey+setup, "add --yes")
@@ -153,6 +199,8 @@ func (l *lan) followGuide(t *testing.T) {
 	first.retry("grep -e postgresql:// -e '^cairn: ' /root/out /root/err")
 	t.Logf("the setup took %s, and printed:\n%s", time.Since(began), first.run("cat /root/err /root/out"))
 	first.run("grep -q sslmode=verify-full /root/out")
+	t.Logf("the drill printed:\n%s\nall commands took %s", first.run(drill+" --yes 2>&1"), time.Since(began))
+	l.exported = first.run("cairn export")
 	must(t, checkOutput(first.shell("cairn status"), "No problems found"))
 	must(t, checkOutput(first.shell("cairn shard backup ls pg/0"), "full"))
 	must(t, checkOutput(first.shell(setup+" -o json"), `"changed": false`))
@@ -160,13 +208,14 @@ func (l *lan) followGuide(t *testing.T) {
 	must(t, checkOutput(first.shell("cairn export | cairn apply -f - --dry-run"), "no change"))
 	l.checkNothingInClear(first)
 	l.checkNoSecrets(all)
-	drivers := l.newDrivers(first, setup)
-	drivers.write("psql", "pgx", "JDBC", "node-postgres")
+	drivers := l.startDrivers(first, setup, "psql", "pgx", "JDBC", "node-postgres")
 
 	primary := primaryOf(all)
 	primary.run("ip link set eth0 down")
 	l.query(first, "insert into t values ('after the failover') returning 'ok'")
-	drivers.write("psql", "pgx", "JDBC", "node-postgres")
+	for _, d := range drivers {
+		d.write(t, 2) // the first attempt may use the connection to the former primary
+	}
 	primary.run("ip link set eth0 up")
 	first.retry("cairn shard backup create pg/0 --incremental --wait")
 	recovery := first.run("cat /etc/cairn/recovery.txt")
@@ -186,8 +235,27 @@ func (l *lan) followGuide(t *testing.T) {
 	}
 	first.runKilled(setup)
 	l.query(first, "select 'ok' from t having count(*) = 2")
-	l.newDrivers(first, setup).write("psql", "pgx", "JDBC") // node-postgres takes no list of hosts
+	l.startDrivers(first, setup, "psql", "pgx", "JDBC") // node-postgres takes no list of hosts
 	first.retry("cairn shard backup create pg/0 --wait && cairn status | grep 'No problems found'")
+}
+
+// killAtEachStep must reach the same end as followGuide. The steps of the setup include those of an apply.
+func (l *lan) killAtEachStep(t *testing.T) {
+	l.t = t
+	all := l.add()
+	first := all[0]
+	setup := withKey + strings.Replace(guideCommands(t)[1], "backups/shop", "backups/killed", 1) + " --yes"
+	join := joinLine.FindString(first.runKilledAtEachStep(setup + " --no-wait"))
+	for _, m := range all[1:] {
+		m.runKilledAtEachStep(join + " --yes")
+	}
+	first.runKilledAtEachStep(setup)
+	l.query(first, "select 'ok'")
+	if got := first.run("cairn export"); got != l.exported {
+		t.Errorf("got the declaration\n%s\nwant\n%s", got, l.exported)
+	}
+	must(t, checkOutput(first.shell("cairn shard backup ls pg/0"), "full"))
+	must(t, checkOutput(first.shell("cairn status"), "No problems found"))
 }
 
 func primaryOf(all []*machine) *machine {

@@ -102,7 +102,7 @@ func TestUnderSystemd(t *testing.T) {
 	m.restartNodeAlone()
 	m.run("cairn-postgres reload /etc/cairn/postgres.yaml") // the agent needs its /tmp for that
 
-	m.run(guideBlock(t, "Separate the users of an older installation"))
+	m.run(guideBlock(t, packagePage, "Separate the users of an older installation"))
 	m.checkModule("/usr/lib/cairn/" + current + "/")
 	m.checkAttacks(current, false)
 	m.restartNodeAlone()

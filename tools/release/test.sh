@@ -35,7 +35,7 @@ build_last >/dev/null &
 release current
 wait $!
 
-version=$(dpkg-deb --field "$work"/current/*.deb Version | tr '~' -)
+version=$(dpkg-deb --field "$work"/current/cairn_*.deb Version | tr '~' -)
 release next -arch "$arch" -version "$version+next" >/dev/null &
 (umask 077 && TZ=Asia/Tokyo GOMAXPROCS=1 CAIRN_HOST=elsewhere:1 release again >/dev/null)
 wait $!
@@ -45,4 +45,4 @@ if ! (cd "$work/again" && sha256sum --check --quiet ../current/SHA256SUMS); then
 fi
 echo "a second build has the same bytes"
 
-go test -C tools/release -trimpath -count=1 -timeout 20m -exec "$sandbox" -v . -releases "$work" "$@" | grep -v '^=== '
+go test -C tools/release -trimpath -count=1 -timeout 30m -exec "$sandbox" -v . -releases "$work" "$@" | grep -v '^=== '

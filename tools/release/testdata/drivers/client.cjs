@@ -1,5 +1,8 @@
-// This program runs the statement in its second argument on the database in its first.
-const { Client } = require("pg");
+// This program keeps a connection to the database in its argument, runs each line of its input, and prints the result.
+const { Pool } = require("pg");
 
-const client = new Client({ connectionString: process.argv[2] });
-client.connect().then(() => client.query(process.argv[3])).then(() => client.end());
+const pool = new Pool({ connectionString: process.argv[2], idleTimeoutMillis: 0 });
+pool.on("error", () => {}); // the pool replaces an idle connection that has failed
+require("readline").createInterface({ input: process.stdin }).on("line", (statement) => {
+  pool.query(statement).then(() => console.log("ok"), (error) => console.log(error.message));
+});

@@ -1,20 +1,26 @@
-// This program runs the statement in its second argument on the database in its first.
+// This program keeps a connection to the database in its argument, runs each line of its input, and prints the result.
 package main
 
 import (
+	"bufio"
 	"context"
+	"fmt"
 	"log"
 	"os"
 
-	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 )
 
 func main() {
-	conn, err := pgx.Connect(context.Background(), os.Args[1])
-	if err == nil {
-		_, err = conn.Exec(context.Background(), os.Args[2])
-	}
+	pool, err := pgxpool.New(context.Background(), os.Args[1])
 	if err != nil {
 		log.Fatal(err)
+	}
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		if _, err := pool.Exec(context.Background(), lines.Text()); err != nil {
+			fmt.Printf("%q\n", err)
+		} else {
+			fmt.Println("ok")
+		}
 	}
 }
