@@ -73,13 +73,33 @@ func (in *installer) join(ctx context.Context) error {
 	if err := in.awaitNode(ctx, func() bool { return in.isMember(ctx) }); err != nil {
 		return fmt.Errorf("%w; for a new token, run cairn setup --print-join on a member", err)
 	}
+	if own := identityOf(ctx, in.conn).GetClusterId(); own != 0 && in.cluster != 0 && own != in.cluster {
+		return fmt.Errorf("this machine is a member of another cluster than %s: if that cluster is gone, stop the "+
+			"units, move %s and the data of its database away, and repeat the command", in.machine.Join, cli.UsualStore)
+	}
 	if in.machine.Postgres != 0 {
 		if err := in.writeRoots(ctx); err != nil {
 			return err
 		}
 	}
+	if err := in.testRepository(ctx); err != nil {
+		return fmt.Errorf("this machine has joined, but cannot use %s: %w: remove the cause, and repeat the command",
+			in.machine.Backup, err)
+	}
 	view := map[string]any{"changed": in.changed, "address": in.machine.Endpoint()}
 	return in.out.Value(view, "this machine is a member of the cluster, at %s\n", in.machine.Endpoint())
+}
+
+// testRepository runs after the join, because only a member gets the keys.
+func (in *installer) testRepository(ctx context.Context) error {
+	if in.machine.Backup == nil {
+		return nil
+	}
+	in.sayf("testing the repository")
+	if err := in.awaitNode(ctx, setup.AgentHasRepository); err != nil {
+		return fmt.Errorf("the agent has not received its secrets (see cairn secret ls): %w", err)
+	}
+	return setup.ProbeAgentRepository(ctx)
 }
 
 // machineFlags are the local settings of a machine.
@@ -151,6 +171,7 @@ type installer struct {
 	checkOnly, yes bool
 
 	conn    *grpc.ClientConn // to the admin socket; set by start
+	cluster uint64           // the ID of the cluster to join, or 0; set by check
 	changed bool
 }
 
@@ -160,6 +181,7 @@ func (in *installer) sayf(format string, args ...any) { fmt.Fprintf(in.env.Err, 
 func (in *installer) check(ctx context.Context, more func(context.Context) error) error {
 	in.sayf("checking this machine, which has the address %s", in.machine.Address)
 	report := in.machine.Check(ctx)
+	in.cluster = report.Cluster
 	for _, w := range report.Warnings {
 		in.sayf("warning: %s", w)
 	}
@@ -179,7 +201,7 @@ func (in *installer) check(ctx context.Context, more func(context.Context) error
 	if report.Idle == nil {
 		return nil
 	}
-	question := fmt.Sprintf("Debian's PostgreSQL cluster %s is empty or down, but has the port 5432", report.Idle)
+	question := fmt.Sprintf("Debian's PostgreSQL cluster %s is empty, but has the port 5432", report.Idle)
 	if !in.yes && !confirm(in.stdin, in.env.Err, question+". Stop and disable it? Its files stay.") {
 		return cli.UsageErrorf("ports: %s: add --yes to stop and disable it", question)
 	}
@@ -278,6 +300,9 @@ func (in *installer) writeRoots(ctx context.Context) error {
 func (in *installer) parseClients(text string) (netip.Prefix, error) {
 	if text == "" {
 		subnet, _ := in.machine.Subnet() // the check of the machine reports the error
+		if subnet.IsSingleIP() {
+			return subnet, fmt.Errorf("--clients: the network %s has no other machine: name a larger one", subnet)
+		}
 		return subnet, nil
 	}
 	network, err := netip.ParsePrefix(text)

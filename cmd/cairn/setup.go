@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -55,6 +56,14 @@ func printJoinCommand(ctx context.Context, e cli.Env, output *outputFlag) error 
 	command, err := setup.ReadJoinCommand()
 	if err != nil {
 		return err
+	}
+	keys, err := setup.KeysBeyond(command)
+	if err != nil {
+		return err
+	}
+	if len(keys) > 0 {
+		fmt.Fprintf(e.Err, "warning: the command lacks later changes of %s: give the new machine the same %s\n",
+			setup.AgentFile, strings.Join(keys, ", "))
 	}
 	conn, err := dialLocalNode()
 	if err != nil {

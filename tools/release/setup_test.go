@@ -189,6 +189,14 @@ func (l *lan) followGuide(t *testing.T) {
 	first.wantRefusal(setup+" --yes", "AWS_ACCESS_KEY_ID")
 	first.wantRefusal(strings.Replace(withKey, s3Pass, "wrong", 1)+setup+" --yes", "backup: cannot use")
 	first.wantRefusal(withKey+setup, "add --yes")
+	first.wantRefusal(withKey+strings.Replace(setup, "10.0.0.100", "10.0.0.254", 1), "another machine has 10.0.0.254")
+	first.run("ip address add 10.0.0.99/32 dev lo")
+	first.wantRefusal("cairn setup postgres --address 10.0.0.99", "--clients")
+	first.run("ip address del 10.0.0.99/32 dev lo")
+	const control = "pg_ctlcluster $(ls /usr/lib/postgresql | tail -1) main "
+	first.run("runuser -u postgres createdb precious; " + control + "stop")
+	first.wantRefusal(withKey+setup+" --yes", "may have data")
+	first.run(control + "start; runuser -u postgres dropdb precious; " + control + "stop")
 
 	began := time.Now()
 	first.run(withKey + setup + " --yes >/root/out 2>/root/err </dev/null &")
@@ -256,6 +264,18 @@ func (l *lan) killAtEachStep(t *testing.T) {
 	}
 	must(t, checkOutput(first.shell("cairn shard backup ls pg/0"), "full"))
 	must(t, checkOutput(first.shell("cairn status"), "No problems found"))
+	checkLaterJoins(first, all[1], join)
+}
+
+// checkLaterJoins repeats the join of a member after mistakes of the operator. It destroys the cluster.
+func checkLaterJoins(first, second *machine, join string) {
+	t := first.t
+	first.run("cairn setup --print-join 2>&1 | grep -c . | grep -x 1; echo 'peers: all' >>/etc/cairn/postgres.yaml")
+	must(t, checkOutput(first.shell("cairn setup --print-join 2>&1"), "give the new machine the same peers"))
+	second.run("rm /etc/ssl/s3.crt")
+	must(t, checkOutput(second.shell("! "+join+" 2>&1"), "has joined, but cannot use"))
+	first.run("systemctl stop cairn; rm -r /var/lib/cairn; cairn setup --no-wait")
+	must(t, checkOutput(second.shell("! "+join+" 2>&1"), "a member of another cluster"))
 }
 
 func primaryOf(all []*machine) *machine {

@@ -88,6 +88,16 @@ func VerifyNode(chain []*x509.Certificate, roots *x509.CertPool, cluster uint64,
 	return 0, errors.New("the certificate names no node of this cluster")
 }
 
+// ClusterOf returns the cluster that a node's certificate names, or 0. It does not verify the certificate.
+func ClusterOf(c *x509.Certificate) uint64 {
+	for _, u := range c.URIs {
+		if cluster, err := strconv.ParseUint(u.Host, 16, 64); err == nil && u.Scheme == "cairn" {
+			return cluster
+		}
+	}
+	return 0
+}
+
 // HasExactHosts reports whether a node's certificate names exactly the given hosts, in that order.
 func HasExactHosts(c *x509.Certificate, hosts []string) bool {
 	want := NodeTemplate(0, 0, hosts, time.Time{}, 0)

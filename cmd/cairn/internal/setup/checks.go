@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"os"
 	"os/exec"
 	"os/user"
+	"path"
 	"regexp"
 	"slices"
 	"strconv"
@@ -22,14 +24,17 @@ import (
 type Report struct {
 	Problems []error // any of them stops the command; each starts with the name of its check
 	Warnings []string
-	// Idle is the cluster that Debian's package has created, if it has no data or is down, but would take the port.
+	// Idle is the cluster that Debian's package has created, if it has no data, but would take the port.
 	Idle *DebianCluster
+	// Cluster is the ID of the cluster at Machine.Join, or 0 if it is unknown.
+	Cluster uint64
 }
 
 // DebianCluster is a server that postgresql-common manages.
 type DebianCluster struct {
 	Version, Name string
 	Online        bool
+	dataDir       string
 }
 
 var keepsIPC = regexp.MustCompile(`(?m)^RemoveIPC=(no|false|0|off)\b`)
@@ -67,7 +72,7 @@ func (m *Machine) Check(ctx context.Context) (r Report) {
 	r.refuse("ports", checkPorts(ctx, "cairn", "", membership.DefaultPort))
 	r.refuse("disk", r.checkDisk(ctx, "/var/lib"))
 	if m.Join != "" {
-		r.refuse("cluster", checkReachable(ctx, m.Join))
+		m.checkCluster(ctx, &r)
 	}
 	synchronized, _ := run(ctx, "timedatectl", "show", "--property=NTPSynchronized", "--value")
 	if synchronized != "yes" {
@@ -93,9 +98,8 @@ func (m *Machine) checkPostgres(ctx context.Context, r *Report) {
 	if _, err := exec.LookPath("pgbackrest"); err != nil && m.Backup != nil {
 		r.refuse("backup", errors.New("pgBackRest is not installed: apt install pgbackrest"))
 	}
-	if subnet, err := m.Subnet(); err == nil && m.VirtualIP.IsValid() &&
-		(!subnet.Contains(m.VirtualIP) || m.VirtualIP == m.Address) {
-		r.refuse("virtual IP", fmt.Errorf("want a free address in %s", subnet))
+	if m.VirtualIP.IsValid() {
+		r.refuse("virtual IP", m.checkVirtualIP(ctx))
 	}
 	if m.WALDirectory == "" {
 		return
@@ -129,14 +133,6 @@ func checkPorts(ctx context.Context, unit, host string, ports ...string) (err er
 		}
 	}
 	return err
-}
-
-func checkReachable(ctx context.Context, endpoint string) error {
-	conn, err := (&net.Dialer{Timeout: cli.StatusTimeout}).DialContext(ctx, "tcp", endpoint)
-	if err != nil {
-		return fmt.Errorf("%w: check the address, and the firewall of that machine", err)
-	}
-	return conn.Close()
 }
 
 // checkDisk refuses a directory in memory, and warns of a slow disk.
@@ -182,20 +178,14 @@ func checkRemoveIPC(ctx context.Context) error {
 func findDebianCluster(ctx context.Context) (*DebianCluster, error) {
 	listed, _ := run(ctx, "pg_lsclusters", "--no-header") // other systems lack the program
 	for line := range strings.Lines(listed) {
-		fields := append(strings.Fields(line), "", "", "", "")
+		fields := append(strings.Fields(line), "", "", "", "", "", "")
 		c := &DebianCluster{Version: fields[0], Name: fields[1], Online: strings.HasPrefix(fields[3], "online")}
+		c.dataDir = fields[5]
 		start, _ := readIfExists(c.startFile()) // without the file, the cluster starts at boot
 		if fields[2] != postgresPort || !c.Online && start == manualStart {
 			continue
 		}
-		if !c.Online {
-			return c, nil
-		}
-		// The objects of initdb have IDs below 16384.
-		count, err := run(ctx, "runuser", "-u", "postgres", "--", "psql", "--cluster", c.String(), "-XAtc", `
-			select count(*) from (select oid from pg_database union all select oid from pg_authid
-			                      union all select oid from pg_class) objects where oid >= 16384`)
-		if err != nil || count != "0" {
+		if !c.isEmpty(ctx) {
 			return nil, fmt.Errorf("the PostgreSQL cluster %s uses port %s, and may have data: "+
 				"adopt it (see docs/how-to/postgres/adopt.md), or give it another port", c, postgresPort)
 		}
@@ -209,6 +199,25 @@ const manualStart = "manual # set by Cairn, whose server uses the port\n"
 func (c *DebianCluster) String() string { return c.Version + "/" + c.Name }
 
 func (c *DebianCluster) startFile() string { return "/etc/postgresql/" + c.String() + "/start.conf" }
+
+// isEmpty reports whether the cluster is known to have only what initdb has created.
+func (c *DebianCluster) isEmpty(ctx context.Context) bool {
+	if c.Online {
+		count, err := run(ctx, "runuser", "-u", "postgres", "--", "psql", "--cluster", c.String(), "-XAtc", `
+			select count(*) from (select oid from pg_database union all select oid from pg_authid
+			                      union all select oid from pg_class) objects where oid >= `+strconv.Itoa(firstUserOID))
+		return err == nil && count == "0"
+	}
+	var paths []string
+	for _, pattern := range []string{"base/*", "base/*/*", "pg_tblspc/*"} {
+		matches, _ := fs.Glob(os.DirFS(c.dataDir), pattern) // the pattern is valid
+		paths = append(paths, matches...)
+	}
+	return len(paths) > 0 && !slices.ContainsFunc(paths, func(name string) bool {
+		oid, _ := strconv.Atoi(path.Base(name)) // other files have no data of users
+		return oid >= firstUserOID
+	})
+}
 
 // Disable stops the cluster, and keeps it from starting at boot. Its data stays.
 func (c *DebianCluster) Disable(ctx context.Context) error {

@@ -1,15 +1,18 @@
 package setup
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"net"
 	"os"
 	"os/user"
 	"path/filepath"
 	"reflect"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -180,6 +183,29 @@ func ReadJoinCommand() (string, error) {
 	}
 	return "", errors.Join(err, fmt.Errorf("%s was not written by cairn setup or cairn join", NodeFile))
 }
+
+// KeysBeyond returns the keys of AgentFile that a join command would not write, or would write for another version of
+// PostgreSQL. An operator has added or changed them since the setup.
+func KeysBeyond(command string) ([]string, error) {
+	text, err := readIfExists(AgentFile)
+	var present map[string]any
+	if err := cmp.Or(err, yaml.Unmarshal([]byte(text), &present)); err != nil {
+		return nil, fmt.Errorf("%s: %w", AgentFile, err)
+	}
+	flags := map[string]string{
+		"directory":     "--postgres",
+		"listen":        "--postgres",
+		"bin_dir":       "--postgres " + strings.TrimFunc(fmt.Sprint(present["bin_dir"]), isNoDigit),
+		"wal_directory": "--wal-directory",
+		"virtual_ips":   "--virtual-ip",
+		"backup":        "--backup",
+	}
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(present)), func(key string) bool {
+		return flags[key] != "" && strings.Contains(command, flags[key])
+	}), nil
+}
+
+func isNoDigit(r rune) bool { return r < '0' || r > '9' }
 
 // readNodeFile returns the keys of NodeFile that show an earlier run. The check of the files reports any error.
 func readNodeFile() (node struct{ Advertise, Join any }) {

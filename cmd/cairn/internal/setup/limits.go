@@ -12,4 +12,10 @@ const (
 	firstLoginUID = 1000
 	// bucketTimeout limits the check of a repository. pgBackRest would retry a wrong address for minutes.
 	bucketTimeout = 30 * time.Second
+	// clockTolerance is above the error of a comparison of clocks by HTTP's Date header, which has whole seconds.
+	clockTolerance = 2 * time.Second
+	// neighborTimeout is how long a machine in the same subnet may take to answer. It allows for one lost packet.
+	neighborTimeout = 1500 * time.Millisecond
+	// firstUserOID is the lowest ID of an object that initdb has not created.
+	firstUserOID = 16384
 )

@@ -102,29 +102,53 @@ func (r *Repository) options(secret func(name string) string) map[string]string 
 func (r *Repository) Probe(ctx context.Context, secrets map[string]string) (hasDatabase bool, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	env := []string{"PATH=" + os.Getenv("PATH")} // unlike the arguments, other users cannot see the environment
+	var env []string // unlike the arguments, other users cannot see the environment
 	for name, value := range r.options(func(name string) string { return cmp.Or(secrets[name], "none") }) {
 		env = append(env, "PGBACKREST_"+strings.ToUpper(strings.ReplaceAll(name, "-", "_"))+"="+value)
 	}
-	pgBackRest := func(args ...string) (string, error) {
-		cmd := exec.CommandContext(ctx, "runuser", slices.Concat([]string{"-u", "postgres", "--", "pgbackrest",
-			"--no-config", "--log-level-console=off", "--log-level-stderr=error", "--io-timeout=10"}, args)...)
-		cmd.Env, cmd.WaitDelay = env, slowSync
-		return output(cmd)
-	}
-	name := "cairn-probe-" + rand.Text()
-	if _, err := pgBackRest("repo-put", "--raw", name); err != nil {
-		return false, err
-	}
-	if _, err := pgBackRest("repo-rm", name); err != nil {
+	tool := pgBackRest{config: "--no-config", env: env}
+	if err := tool.writeAndDelete(ctx); err != nil {
 		return false, err
 	}
 	stanza := path.Join("backup", Group+"-0")
-	listed, err := pgBackRest("repo-ls", stanza)
+	listed, err := tool.run(ctx, "repo-ls", stanza)
 	if err == nil && listed != "" && secrets[SecretPassphrase] != "" {
-		if _, err := pgBackRest("repo-get", path.Join(stanza, "backup.info")); err != nil {
+		if _, err := tool.run(ctx, "repo-get", path.Join(stanza, "backup.info")); err != nil {
 			return true, fmt.Errorf("the passphrase does not decrypt the backups: %w", err)
 		}
 	}
 	return listed != "", err
+}
+
+// AgentHasRepository reports whether the agent has configured pgBackRest, for which it needs the group's secrets.
+func AgentHasRepository() bool { return exists(agentBackupFile) }
+
+// ProbeAgentRepository writes and deletes a file in the repository, with the settings and the keys of the agent.
+func ProbeAgentRepository(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	return pgBackRest{config: "--config=" + agentBackupFile}.writeAndDelete(ctx)
+}
+
+// pgBackRest runs that program as the user of the servers.
+type pgBackRest struct {
+	config string // the option that selects its file
+	env    []string
+}
+
+func (p pgBackRest) writeAndDelete(ctx context.Context) error {
+	name := "cairn-probe-" + rand.Text()
+	if _, err := p.run(ctx, "repo-put", "--raw", name); err != nil {
+		return err
+	}
+	_, err := p.run(ctx, "repo-rm", name)
+	return err
+}
+
+func (p pgBackRest) run(ctx context.Context, args ...string) (string, error) {
+	cmd := exec.CommandContext(ctx, "runuser", slices.Concat([]string{"-u", "postgres", "--", "pgbackrest",
+		p.config, "--log-level-console=off", "--log-level-stderr=error", "--io-timeout=10"}, args)...)
+	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH")}, p.env...)
+	cmd.WaitDelay = slowSync
+	return output(cmd)
 }

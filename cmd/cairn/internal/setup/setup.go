@@ -29,6 +29,7 @@ const (
 
 	environmentFile = "/etc/default/cairn"
 	agentDirectory  = "/var/lib/cairn-postgres"
+	agentBackupFile = agentDirectory + "/backup/pgbackrest.conf"
 	dropInSource    = "/usr/share/cairn/virtual-ip.conf"
 	dropInFile      = "/etc/systemd/system/cairn-postgres.service.d/virtual-ip.conf"
 )

@@ -1,11 +1,13 @@
 package setup
 
 import (
+	"crypto/x509"
 	"fmt"
 	"net/netip"
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
 )
@@ -63,5 +65,22 @@ func TestDeclarationAndConnectionStringWithoutVirtualIP(t *testing.T) {
 		"&sslrootcert=/etc/cairn/pg-ca.crt&target_session_attrs=read-write&connect_timeout=5"
 	if got := m.ConnectionString("on", "PW", []string{"10.0.0.1:5432", "[fd00::2]:5432"}); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
+	}
+}
+
+func TestClockIsComparedWithThatOfMember(t *testing.T) {
+	now := time.Now()
+	member := greeting{&x509.Certificate{NotBefore: now.Add(-time.Hour), NotAfter: now.Add(24 * time.Hour)}, now}
+	for offset, want := range map[time.Duration]string{
+		time.Second:    "[] []",
+		time.Minute:    "[] [clock: it differs by 1m0s",
+		-2 * time.Hour: "[clock: it differs by 2h0m0s",
+		25 * time.Hour: "[clock: it differs by 25h0m0s",
+	} {
+		var r Report
+		r.checkClock(member, now.Add(offset))
+		if got := fmt.Sprint(r.Problems, r.Warnings); !strings.HasPrefix(got, want) {
+			t.Errorf("%s: got the problems and warnings %s, want %s", offset, got, want)
+		}
 	}
 }
