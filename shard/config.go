@@ -22,6 +22,9 @@ type Verification struct {
 	// Differences has the present value of each setting that is not as configured: changed by hand, or waiting for a
 	// restart.
 	Differences map[string]string
+	// Computed has the value of each setting that the database has chosen, for example from the size of its machine. A
+	// value may end with a remark in parentheses. cairn config status shows them, and no rollout waits for them.
+	Computed map[string]string
 	// HandOver lists the shards that this node leads, and whose server must restart to apply the settings. While a
 	// rollout changes this node, Cairn moves the leadership of each such shard away as soon as all other voters have
 	// caught up, unless the shard is paused. Outside a rollout, the operator must transfer the leadership.

@@ -229,6 +229,9 @@ type Status struct {
 	Archive *Archive
 	// Database names the kind of database, so that commands can use its terms. They know "postgres". Optional.
 	Database string
+	// Connection tells clients how to reach the shard's leader, for example as a URL. Cairn reads it from the leader,
+	// and shows it to every viewer, so it must not contain a secret. Optional.
+	Connection string
 	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects
 	// its own leaders sets them.
 	Leader uint64

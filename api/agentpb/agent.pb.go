@@ -1402,6 +1402,7 @@ type CopyStatus struct {
 	UpstreamShutDown bool                   `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
 	Archive          *metapb.ShardArchive   `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
 	Database         string                 `protobuf:"bytes,21,opt,name=database,proto3" json:"database,omitempty"`
+	Connection       string                 `protobuf:"bytes,16,opt,name=connection,proto3" json:"connection,omitempty"`
 	Start            []byte                 `protobuf:"bytes,22,opt,name=start,proto3" json:"start,omitempty"` // feature "split": the span of the copy
 	End              []byte                 `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -1553,6 +1554,13 @@ func (x *CopyStatus) GetArchive() *metapb.ShardArchive {
 func (x *CopyStatus) GetDatabase() string {
 	if x != nil {
 		return x.Database
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetConnection() string {
+	if x != nil {
+		return x.Connection
 	}
 	return ""
 }
@@ -3540,6 +3548,7 @@ type VerifyResponse struct {
 	Errors        uint64                 `protobuf:"varint,5,opt,name=errors,proto3" json:"errors,omitempty"`
 	HandOver      []uint32               `protobuf:"varint,6,rep,packed,name=hand_over,json=handOver,proto3" json:"hand_over,omitempty"` // shards
 	Refusal       string                 `protobuf:"bytes,7,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	Computed      map[string]string      `protobuf:"bytes,8,rep,name=computed,proto3" json:"computed,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3621,6 +3630,13 @@ func (x *VerifyResponse) GetRefusal() string {
 		return x.Refusal
 	}
 	return ""
+}
+
+func (x *VerifyResponse) GetComputed() map[string]string {
+	if x != nil {
+		return x.Computed
+	}
+	return nil
 }
 
 type SetCredentialsRequest struct {
@@ -4188,7 +4204,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xdf\x04\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xff\x04\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4209,7 +4225,10 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x10upstream_running\x18\x0e \x01(\bR\x0fupstreamRunning\x12,\n" +
 	"\x12upstream_shut_down\x18\x0f \x01(\bR\x10upstreamShutDown\x125\n" +
 	"\aarchive\x18\x14 \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x12\x1a\n" +
-	"\bdatabase\x18\x15 \x01(\tR\bdatabase\x12\x14\n" +
+	"\bdatabase\x18\x15 \x01(\tR\bdatabase\x12\x1e\n" +
+	"\n" +
+	"connection\x18\x10 \x01(\tR\n" +
+	"connection\x12\x14\n" +
 	"\x05start\x18\x16 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x17 \x01(\fR\x03end\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
@@ -4318,7 +4337,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\x13\n" +
 	"\x11ConfigureResponse\"?\n" +
 	"\rVerifyRequest\x12.\n" +
-	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\xc4\x02\n" +
+	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\xcb\x03\n" +
 	"\x0eVerifyResponse\x12Q\n" +
 	"\vdifferences\x18\x01 \x03(\v2/.cairn.agent.v1.VerifyResponse.DifferencesEntryR\vdifferences\x12\x1a\n" +
 	"\bfeatures\x18\x02 \x03(\tR\bfeatures\x12\x18\n" +
@@ -4326,8 +4345,12 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\brequests\x18\x04 \x01(\x04R\brequests\x12\x16\n" +
 	"\x06errors\x18\x05 \x01(\x04R\x06errors\x12\x1b\n" +
 	"\thand_over\x18\x06 \x03(\rR\bhandOver\x12\x18\n" +
-	"\arefusal\x18\a \x01(\tR\arefusal\x1a>\n" +
+	"\arefusal\x18\a \x01(\tR\arefusal\x12H\n" +
+	"\bcomputed\x18\b \x03(\v2,.cairn.agent.v1.VerifyResponse.ComputedEntryR\bcomputed\x1a>\n" +
 	"\x10DifferencesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a;\n" +
+	"\rComputedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdf\x01\n" +
 	"\x15SetCredentialsRequest\x12\x14\n" +
@@ -4412,7 +4435,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
@@ -4493,135 +4516,137 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	nil,                                // 76: cairn.agent.v1.ReplaceRequest.OptionsEntry
 	nil,                                // 77: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
 	nil,                                // 78: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	nil,                                // 79: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	nil,                                // 80: cairn.agent.v1.Objects.SecretsEntry
-	(metapb.ShardPartition)(0),         // 81: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 82: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 83: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),         // 84: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 85: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 86: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 87: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 88: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 89: cairn.meta.v1.ShardPart
-	(*metapb.Review)(nil),              // 90: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),            // 91: cairn.meta.v1.Declared
-	(*metapb.DrillCall)(nil),           // 92: cairn.meta.v1.DrillCall
-	(*metapb.DrillAnswer)(nil),         // 93: cairn.meta.v1.DrillAnswer
+	nil,                                // 79: cairn.agent.v1.VerifyResponse.ComputedEntry
+	nil,                                // 80: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	nil,                                // 81: cairn.agent.v1.Objects.SecretsEntry
+	(metapb.ShardPartition)(0),         // 82: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 83: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 84: cairn.meta.v1.ShardArchive
+	(*metapb.ShardBackup)(nil),         // 85: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 86: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 87: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 88: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 89: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 90: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 91: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 92: cairn.meta.v1.Declared
+	(*metapb.DrillCall)(nil),           // 93: cairn.meta.v1.DrillCall
+	(*metapb.DrillAnswer)(nil),         // 94: cairn.meta.v1.DrillAnswer
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	81, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	82, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	82, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	82, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	83, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	83, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 7: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	7,  // 8: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 9: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 10: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	6,  // 11: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	82, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	83, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	23, // 13: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	8,  // 14: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	24, // 15: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	83, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	84, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
 	6,  // 17: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	84, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	85, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
 	76, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	85, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	86, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
 	6,  // 21: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
 	6,  // 22: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	86, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	87, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	87, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	87, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	88, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	88, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
 	77, // 26: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	88, // 27: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	89, // 28: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	89, // 27: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	90, // 28: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
 	60, // 29: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
 	62, // 30: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
 	62, // 31: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
 	78, // 32: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	79, // 33: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	80, // 34: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
-	69, // 35: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	90, // 36: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
-	69, // 37: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	91, // 38: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	92, // 39: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
-	93, // 40: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
-	0,  // 41: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 42: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 43: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 44: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 45: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 46: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 47: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 48: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 49: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 50: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 51: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 52: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	31, // 53: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	33, // 54: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	35, // 55: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	37, // 56: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	39, // 57: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	41, // 58: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	43, // 59: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	45, // 60: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	47, // 61: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	49, // 62: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	51, // 63: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	53, // 64: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	55, // 65: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	57, // 66: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	59, // 67: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	63, // 68: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	65, // 69: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	67, // 70: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	70, // 71: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	72, // 72: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	74, // 73: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
-	1,  // 74: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 75: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 76: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 77: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 78: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 79: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 80: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 81: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 82: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 83: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 84: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 85: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	32, // 86: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	34, // 87: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	36, // 88: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	38, // 89: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	40, // 90: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	42, // 91: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	44, // 92: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	46, // 93: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	48, // 94: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	50, // 95: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	52, // 96: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	54, // 97: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	56, // 98: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	58, // 99: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	61, // 100: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	64, // 101: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	66, // 102: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	68, // 103: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	71, // 104: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	73, // 105: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	75, // 106: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
-	74, // [74:107] is the sub-list for method output_type
-	41, // [41:74] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	79, // 33: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
+	80, // 34: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	81, // 35: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	69, // 36: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
+	91, // 37: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	69, // 38: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
+	92, // 39: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	93, // 40: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	94, // 41: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	0,  // 42: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	2,  // 43: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 44: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 45: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 46: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 47: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 48: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 49: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 50: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 51: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 52: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 53: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	31, // 54: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	33, // 55: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	35, // 56: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	37, // 57: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	39, // 58: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	41, // 59: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	43, // 60: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	45, // 61: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	47, // 62: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	49, // 63: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	51, // 64: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	53, // 65: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	55, // 66: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	57, // 67: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	59, // 68: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	63, // 69: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	65, // 70: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	67, // 71: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	70, // 72: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	72, // 73: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	74, // 74: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	1,  // 75: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 76: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 77: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 78: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 79: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 80: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 81: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 82: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 83: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 84: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 85: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 86: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	32, // 87: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	34, // 88: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	36, // 89: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	38, // 90: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	40, // 91: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	42, // 92: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	44, // 93: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	46, // 94: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	48, // 95: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	50, // 96: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	52, // 97: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	54, // 98: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	56, // 99: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	58, // 100: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	61, // 101: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	64, // 102: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	66, // 103: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	68, // 104: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	71, // 105: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	73, // 106: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	75, // 107: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	75, // [75:108] is the sub-list for method output_type
+	42, // [42:75] is the sub-list for method input_type
+	42, // [42:42] is the sub-list for extension type_name
+	42, // [42:42] is the sub-list for extension extendee
+	0,  // [0:42] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -4635,7 +4660,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   81,
+			NumMessages:   82,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -630,8 +630,9 @@ type CopyStatus struct {
 	UpstreamShutDown bool                   `protobuf:"varint,11,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
 	Reshard          *Reshard               `protobuf:"bytes,12,opt,name=reshard,proto3" json:"reshard,omitempty"` // the split or merge that this node runs, or has cancelled in the last ten minutes
 	Archive          *metapb.ShardArchive   `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
-	Backups          *BackupStatus          `protobuf:"bytes,21,opt,name=backups,proto3" json:"backups,omitempty"`   // on the leader only, if it has a repository or a schedule
-	Database         string                 `protobuf:"bytes,22,opt,name=database,proto3" json:"database,omitempty"` // see shard.Status
+	Backups          *BackupStatus          `protobuf:"bytes,21,opt,name=backups,proto3" json:"backups,omitempty"`       // on the leader only, if it has a repository or a schedule
+	Database         string                 `protobuf:"bytes,22,opt,name=database,proto3" json:"database,omitempty"`     // see shard.Status
+	Connection       string                 `protobuf:"bytes,30,opt,name=connection,proto3" json:"connection,omitempty"` // on the leader only; see shard.Status
 	BackupProblems   []*BackupProblem       `protobuf:"bytes,23,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -782,6 +783,13 @@ func (x *CopyStatus) GetBackups() *BackupStatus {
 func (x *CopyStatus) GetDatabase() string {
 	if x != nil {
 		return x.Database
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetConnection() string {
+	if x != nil {
+		return x.Connection
 	}
 	return ""
 }
@@ -2936,7 +2944,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xc0\x05\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xe0\x05\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -2956,7 +2964,10 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\areshard\x18\f \x01(\v2\x19.cairn.cluster.v1.ReshardR\areshard\x125\n" +
 	"\aarchive\x18\x14 \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x128\n" +
 	"\abackups\x18\x15 \x01(\v2\x1e.cairn.cluster.v1.BackupStatusR\abackups\x12\x1a\n" +
-	"\bdatabase\x18\x16 \x01(\tR\bdatabase\x12H\n" +
+	"\bdatabase\x18\x16 \x01(\tR\bdatabase\x12\x1e\n" +
+	"\n" +
+	"connection\x18\x1e \x01(\tR\n" +
+	"connection\x12H\n" +
 	"\x0fbackup_problems\x18\x17 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\"\xae\x01\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +

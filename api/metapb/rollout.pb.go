@@ -1092,6 +1092,7 @@ type DocumentStatus struct {
 	Refusal       string                 `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`                 // why the node has refused its target
 	Pending       string                 `protobuf:"bytes,7,opt,name=pending,proto3" json:"pending,omitempty"`                 // why it has not applied its target yet
 	Features      []string               `protobuf:"bytes,8,rep,name=features,proto3" json:"features,omitempty"`               // that all of its databases with this document support
+	Computed      []string               `protobuf:"bytes,9,rep,name=computed,proto3" json:"computed,omitempty"`               // settings that its databases have chosen, as KEY=VALUE; see shard.Verification
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1178,6 +1179,13 @@ func (x *DocumentStatus) GetPending() string {
 func (x *DocumentStatus) GetFeatures() []string {
 	if x != nil {
 		return x.Features
+	}
+	return nil
+}
+
+func (x *DocumentStatus) GetComputed() []string {
+	if x != nil {
+		return x.Computed
 	}
 	return nil
 }
@@ -1405,7 +1413,7 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\vcan_restart\x18\a \x01(\bR\n" +
 	"canRestart\x12\x1a\n" +
 	"\bbinaries\x18\b \x03(\tR\bbinaries\x12F\n" +
-	"\x0frestart_failure\x18\t \x01(\v2\x1d.cairn.meta.v1.RestartFailureR\x0erestartFailure\"\xeb\x01\n" +
+	"\x0frestart_failure\x18\t \x01(\v2\x1d.cairn.meta.v1.RestartFailureR\x0erestartFailure\"\x87\x02\n" +
 	"\x0eDocumentStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1e\n" +
@@ -1416,7 +1424,8 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\vdifferences\x18\x05 \x03(\tR\vdifferences\x12\x18\n" +
 	"\arefusal\x18\x06 \x01(\tR\arefusal\x12\x18\n" +
 	"\apending\x18\a \x01(\tR\apending\x12\x1a\n" +
-	"\bfeatures\x18\b \x03(\tR\bfeatures\"Y\n" +
+	"\bfeatures\x18\b \x03(\tR\bfeatures\x12\x1a\n" +
+	"\bcomputed\x18\t \x03(\tR\bcomputed\"Y\n" +
 	"\vCheckResult\x12\x14\n" +
 	"\x05check\x18\x01 \x01(\tR\x05check\x12\x1a\n" +
 	"\banswered\x18\x02 \x01(\bR\banswered\x12\x18\n" +

@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/start"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/security/authn"
@@ -235,7 +236,7 @@ func metricReference(t *testing.T) string {
 			Quota:       1,
 			HasReport:   true,
 			Peers:       []server.Peer{{}},
-			Groups:      []server.Group{{}},
+			Groups:      []server.Group{{FollowerLag: map[base.NodeID]int64{2: 0}}},
 			Problems:    map[clusterpb.ProblemKind]int{},
 			Drills:      []diagnosis.LastDrill{{Result: &metapb.DrillResult{}}},
 			GroupShards: map[string]uint32{"orders": 1},

@@ -185,6 +185,7 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		AtRisk:           s.AtRisk,
 		Archive:          EncodeArchive(s.Archive),
 		Database:         s.Database,
+		Connection:       s.Connection,
 		UpstreamRunning:  s.UpstreamRunning,
 		UpstreamShutDown: s.UpstreamShutDown,
 		Followers: ConvertAll(s.Followers, func(f shard.Follower) *agentpb.Follower {
@@ -217,6 +218,7 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 		AtRisk:           s.GetAtRisk(),
 		Archive:          decodeArchive(s.GetArchive()),
 		Database:         s.GetDatabase(),
+		Connection:       s.GetConnection(),
 		UpstreamRunning:  s.GetUpstreamRunning(),
 		UpstreamShutDown: s.GetUpstreamShutDown(),
 		Followers: ConvertAll(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
@@ -251,6 +253,7 @@ func DecodeConfig(c *agentpb.Config) shard.Config {
 func EncodeVerification(v shard.Verification) *agentpb.VerifyResponse {
 	m := &agentpb.VerifyResponse{
 		Differences: v.Differences,
+		Computed:    v.Computed,
 		Refusal:     v.Refusal,
 		Features:    v.Features,
 		Problem:     v.Problem,
@@ -267,6 +270,7 @@ func EncodeVerification(v shard.Verification) *agentpb.VerifyResponse {
 func DecodeVerification(m *agentpb.VerifyResponse) shard.Verification {
 	v := shard.Verification{
 		Differences: m.Differences,
+		Computed:    m.Computed,
 		Refusal:     m.Refusal,
 		Features:    m.Features,
 		Problem:     m.Problem,

@@ -21,7 +21,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/tidy"}},
 	{layer: 0, packages: []string{"internal/dial", "internal/previous"}},
 	{layer: 0, packages: []string{"internal/assert", "internal/base"}},
-	{layer: 0, packages: []string{"internal/memory", "internal/platform"}},
+	{layer: 0, packages: []string{"internal/memory", "internal/pgurl", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/loopdisk"}},
 	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
@@ -37,7 +37,7 @@ var layers = []struct {
 	{
 		layer:    4,
 		packages: []string{"agents/postgres"},
-		sees:     []string{"shard", "internal/base", "internal/memory", "internal/platform"},
+		sees:     []string{"shard", "internal/base", "internal/memory", "internal/pgurl", "internal/platform"},
 	},
 	{
 		layer:    4,

@@ -21,6 +21,8 @@ func (s *sample) addKeyspaces(r *diagnosis.Records, placement *diagnosis.Placeme
 		if desc.PartitionedGroup(group) { // its record has only the initial number of shards
 			entry.Partition, shards = enumName("SHARD_PARTITION_", group.Partition), uint32(len(r.Ranges))
 		}
+		before, _ := s.previous["keyspace/"+name].(keyspaceEntry)
+		entry.Postgres = before.Postgres || s.survey.postgres[name] // it stays a database while no copy answers
 		all[uint64(id)] = name
 		s.maxGroupShards = max(s.maxGroupShards, shards)
 		s.view["keyspace/"+name] = entry

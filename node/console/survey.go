@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/node/inspect"
 )
 
@@ -24,6 +25,8 @@ type survey struct {
 	omitted uint64            // number of events that were left out
 	next    map[uint64]uint64 // by node: the position of the last event that was read
 
+	postgres map[string]bool // by group: PostgreSQL stores it
+
 	problems       []*clusterpb.Problem
 	inferredBefore []*clusterpb.Problem // sample.inferred at the start of the survey, which supersedes them
 	explanations   inspect.Explanations // for the next survey
@@ -38,6 +41,7 @@ func newSurvey(r *inspect.Result, after map[uint64]uint64) *survey {
 		leaders:      map[uint64]uint64{},
 		usage:        map[uint64]usageEntry{},
 		hot:          map[uint64]bool{},
+		postgres:     map[string]bool{},
 		stuck:        r.Cluster.Stuck,
 		problems:     r.Cluster.Status.GetDiagnosis().GetProblems(),
 		explanations: r.Explanations,
@@ -67,10 +71,31 @@ func (s *survey) mergeCopies(answers []inspect.Answer) {
 				if c.Serves {
 					s.serving[id], s.hot[id] = c.NodeId, c.Hot
 				}
-				s.usage[id] = usageEntry{Rate: s.usage[id].Rate, Bytes: max(s.usage[id].Bytes, round(float64(c.Bytes)))}
+				usage := s.usage[id]
+				usage.Bytes = max(usage.Bytes, round(float64(c.Bytes)))
+				if c.Database == "postgres" {
+					s.postgres[shard.Descriptor_.GetShard().GetGroup()] = true
+					if c.Serves {
+						usage.Lag = lagByNode(shard.Descriptor_, c.Followers)
+					}
+				}
+				s.usage[id] = usage
 			}
 		}
 	}
+}
+
+// lagByNode returns usageEntry.Lag. A follower that lacks nothing, but has not caught up either, is not connected.
+func lagByNode(d *metapb.RangeDescriptor, followers []*clusterpb.FollowerStatus) map[uint64]float64 {
+	lag := map[uint64]float64{}
+	for _, r := range d.GetReplicas() {
+		for _, f := range followers {
+			if bytes := f.BytesLeft + f.BytesUnapplied; f.ReplicaId == r.ReplicaId && (f.CaughtUp || bytes > 0) {
+				lag[r.NodeId] = round(float64(bytes))
+			}
+		}
+	}
+	return lag
 }
 
 func (s *survey) mergeEvents(after map[uint64]uint64) {

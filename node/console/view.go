@@ -80,6 +80,7 @@ type loadEntry struct {
 type keyspaceEntry struct {
 	Constraints string `json:"constraints,omitempty"`
 	Partition   string `json:"partition,omitempty"` // key or hash, if it is a group whose shards can split
+	Postgres    bool   `json:"postgres,omitempty"`  // a survey has found that PostgreSQL stores the group
 }
 
 // rangeEntry has the key "range/ID". Its lists and Leader hold node IDs.
@@ -111,6 +112,8 @@ type rangeEntry struct {
 type usageEntry struct {
 	Rate  float64 `json:"rate"`
 	Bytes float64 `json:"bytes,omitempty"` // of a shard's largest copy
+	// Lag has, by node, the bytes that a standby of PostgreSQL has not replayed. It omits a lag that is unknown.
+	Lag map[uint64]float64 `json:"lag,omitempty"`
 }
 
 // operationEntry has the key "operation/ID". See metapb.Operation.

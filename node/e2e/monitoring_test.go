@@ -104,11 +104,11 @@ func readRunbook(t *testing.T, link string) string {
 	return ""
 }
 
-// TestMonitoring lets Prometheus scrape three nodes of the sample database, and one of cairn that has a quota and
-// traces its requests.
+// TestMonitoring lets Prometheus scrape three nodes of the sample database, and one of cairn that has a quota, traces
+// its requests, and manages PostgreSQL with backups.
 func TestMonitoring(t *testing.T) {
 	if !*monitoring {
-		t.Skip("needs prometheus and promtool: run make e2e SUITE=monitoring")
+		t.Skip("needs prometheus, promtool, PostgreSQL and pgBackRest: run make e2e SUITE=monitoring")
 	}
 	for _, args := range [][]string{
 		{"check", "rules", monitoringDir + "alerts.yaml"},
@@ -121,11 +121,14 @@ func TestMonitoring(t *testing.T) {
 	collector := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	t.Cleanup(collector.Close)
 	c := startDatabase(t, "orders", "orders", "orders")
+	agentFile := preparePostgres(t)
 	victim := newProc(t, "victim", freeAddrs(t, 1)[0], "--join", c.procs[0].addr,
-		"--quota-backend-bytes", "10000000000", "--otlp-endpoint", collector.URL)
+		"--quota-backend-bytes", "10000000000", "--otlp-endpoint", collector.URL, "--postgres", agentFile)
 	victim.start()
 	p := startPrometheus(c, append(c.endpoints(), victim.addr))
 	c.awaitOutput("exit 0|exists", "shard-group create orders --shards 6")
+	c.awaitOutput("exit 0|exists", "shard-group create pg --storage postgres replicas=1")
+	c.awaitOutput("exit 0", "policy set pg full_backups=@yearly") // the first backup starts at once
 
 	queries := dashboardQueries(t)
 	for _, r := range alertRules(t) {
@@ -161,6 +164,27 @@ func TestMonitoring(t *testing.T) {
 	victim.kill()
 	p.await(down)
 	p.await(`ALERTS{alertname="CairnNodeUnreachable", alertstate="firing"}`)
+}
+
+// preparePostgres builds the agent, and returns its file. Under root, the agent runs as another user.
+func preparePostgres(t *testing.T) string {
+	agent, addrs := buildProgram(t, "cmd/cairn-postgres"), freeAddrs(t, 2)
+	dir, err := os.MkdirTemp("", "pg") // the path of t.TempDir is private, and too long for sockets
+	mustDo(t, err)
+	file, backups := filepath.Join(dir, "postgres.yaml"), filepath.Join(dir, "backups")
+	t.Cleanup(func() {
+		if out, err := exec.Command(agent, "stop", file).CombinedOutput(); err != nil {
+			t.Errorf("stop the agent: %v: %s", err, out)
+		}
+		mustDo(t, os.RemoveAll(dir))
+	})
+	text := fmt.Sprintf("{directory: pg, listen: %q, http: %q, password_file: password, module: none, "+
+		"backup: {pgbackrest: {repo1-path: %q, repo1-retention-full: 2}}}", addrs[0], addrs[1], backups)
+	mustDo(t, os.WriteFile(file, []byte(text), 0o644))
+	mustDo(t, os.WriteFile(filepath.Join(dir, "password"), []byte("monitoring\n"), 0o644))
+	mustDo(t, os.Mkdir(backups, 0o700))
+	mustDo(t, errors.Join(os.Chmod(filepath.Dir(agent), 0o755), os.Chmod(dir, 0o755), os.Chmod(backups, 0o777)))
+	return file
 }
 
 // prometheus is a Prometheus server.

@@ -118,6 +118,7 @@ type Group struct {
 	Rate                    float64
 	Backups                 backup.Summary
 	Triggers                reshard.LoadSummary
+	FollowerLag             map[base.NodeID]int64 // bytes
 
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32
 	DisconnectedObservers                            uint32

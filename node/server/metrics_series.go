@@ -163,6 +163,16 @@ func (s *sink) shardBackups(group string, b *backup.Summary) {
 	s.gauge("cairn_shard_group_last_backup_timestamp_seconds",
 		"End of the latest backup: the minimum over the shards that this node leads, or 0 if none has a backup.",
 		float64(b.LastBackupMicros)/1e6, "group", group)
+	s.gauge("cairn_shard_group_next_backup_timestamp_seconds",
+		"When the next scheduled backup of a shard that this node leads is due, or 0 if none is waiting.",
+		float64(b.NextBackupMicros)/1e6, "group", group)
+	from, until := b.Window()
+	s.gauge("cairn_shard_group_restorable_from_timestamp_seconds",
+		"Earliest time to which all shards that this node leads can be restored, or 0 if no such time is known.",
+		float64(from)/1e6, "group", group)
+	s.gauge("cairn_shard_group_restorable_until_timestamp_seconds",
+		"Latest time to which all shards that this node leads can be restored, or 0 if no such time is known.",
+		float64(until)/1e6, "group", group)
 }
 
 func (s *sink) shardTriggers(g Group) {
@@ -202,6 +212,11 @@ func (s *sink) shardRoles(g Group) {
 	s.gauge("cairn_shard_group_observer_lag_bytes",
 		"The most data that a connected observer has not received from this node. A replay delay does not count.",
 		float64(g.ObserverLag), "group", g.Group)
+	for node, lag := range g.FollowerLag {
+		s.gauge("cairn_shard_group_follower_lag_bytes",
+			"The most data of a shard led by this node that the peer has not applied. Only connected copies count.",
+			float64(lag), "group", g.Group, "peer", node.String())
+	}
 }
 
 func (s *sink) store(m *Member) {

@@ -27,6 +27,8 @@ type GroupCounts struct {
 	Rate                    float64 // requests per second
 	Backups                 backup.Summary
 	Triggers                reshard.LoadSummary
+	// FollowerLag has, by node, the most bytes that a connected copy has not applied of a shard that this node leads.
+	FollowerLag map[base.NodeID]int64
 
 	// The remaining fields cover the shards whose ranges this node leads. See clusterpb.AgentStatus.
 	Following, OutOfSync, Alone, Blocked, SharedZone uint32
@@ -66,6 +68,9 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 	} else if latest.Leader != 0 { // elected by the database
 		l := c.descriptor().GetShardLeader()
 		out.Serves = problem == "" && l.GetNodeId() == out.NodeId && l.GetReplicaId() == latest.Leader
+	}
+	if out.Serves {
+		out.Connection = latest.Connection
 	}
 	return out
 }
@@ -128,8 +133,7 @@ func (c *localCopy) countFollowers(n *GroupCounts, d *metapb.RangeDescriptor, st
 	var acknowledging uint32
 	for _, r := range d.Replicas {
 		f, node := follower(status, r), base.NodeID(r.NodeId)
-		// A storage may list a follower that it cannot reach as lacking all data.
-		switch connected := f.CaughtUp || f.Replica != 0 && f.BytesLeft > 0 && c.host.store.SupportedBy(node); {
+		switch connected := c.isConnected(f, node); {
 		case r.Kind == desc.Observer && connected:
 			n.ObserverLag = max(n.ObserverLag, f.BytesLeft)
 		case r.Kind == desc.Observer:
@@ -141,4 +145,19 @@ func (c *localCopy) countFollowers(n *GroupCounts, d *metapb.RangeDescriptor, st
 	if desc.HasInSyncSet(d) && acknowledging < d.Shard.MinCopies {
 		n.Blocked++
 	}
+}
+
+// addFollowerLag adds the followers of a shard that this node leads to GroupCounts.FollowerLag.
+func (c *localCopy) addFollowerLag(lag map[base.NodeID]int64, status *shard.Status) {
+	for _, r := range c.descriptor().GetReplicas() {
+		if f, node := follower(status, r), base.NodeID(r.NodeId); c.isConnected(f, node) {
+			lag[node] = max(lag[node], f.BytesLeft+f.BytesUnapplied)
+		}
+	}
+}
+
+// isConnected reports whether a follower on a node replicates from this copy. A storage may list a follower that it
+// cannot reach as lacking all data.
+func (c *localCopy) isConnected(f shard.Follower, node base.NodeID) bool {
+	return f.CaughtUp || f.BytesLeft+f.BytesUnapplied > 0 && c.host.store.SupportedBy(node)
 }

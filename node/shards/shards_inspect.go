@@ -174,6 +174,7 @@ func readStatus(ctx context.Context, g *localGroup, selected map[*localCopy]bool
 func (s *Shards) Counts() (out []GroupCounts) {
 	for _, g := range s.host.groups {
 		n := GroupCounts{Group: g.Name, Attached: g.agent == nil || g.agent.Attached()}
+		n.FollowerLag = map[base.NodeID]int64{}
 		if v, ok := g.Storage.(*service); ok {
 			n.Attached = v.unavailable() == nil
 		}
@@ -185,10 +186,11 @@ func (s *Shards) Counts() (out []GroupCounts) {
 			st := c.inspect(nil /* status */, "" /* problem */)
 			n.Copies, n.Bytes, n.Rate = n.Copies+1, n.Bytes+st.Bytes, n.Rate+st.Rate
 			n.Backups.Add(st)
+			latest := s.registry.latestStatus(c.id)
 			if st.Serves && n.Attached {
 				n.Leaders++
+				c.addFollowerLag(n.FollowerLag, &latest)
 			}
-			latest := s.registry.latestStatus(c.id)
 			if latest.Failure != "" {
 				n.Failed++
 			}

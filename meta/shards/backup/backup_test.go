@@ -232,3 +232,29 @@ func TestSummaryNamesFirstShardOfEachProblem(t *testing.T) {
 		t.Errorf("got %v, want three overdue shards, with the cause and the time of shard 3", s)
 	}
 }
+
+func TestSummaryHasWindowThatAllLeadersShare(t *testing.T) {
+	leader := func(from, until int64) *clusterpb.CopyStatus {
+		return &clusterpb.CopyStatus{Serves: true, Backups: &clusterpb.BackupStatus{
+			Latest:                    &metapb.ShardBackup{FinishedUnixMicros: from},
+			RestorableFromUnixMicros:  from,
+			RestorableUntilUnixMicros: until,
+		}}
+	}
+	for name, tc := range map[string]struct {
+		other       *clusterpb.CopyStatus
+		from, until int64
+	}{
+		"follower":   {&clusterpb.CopyStatus{}, 2, 5},
+		"overlap":    {leader(3, 9), 3, 5},
+		"no overlap": {leader(6, 9), 0, 0},
+		"no backup":  {&clusterpb.CopyStatus{Serves: true}, 0, 0},
+	} {
+		var s Summary
+		s.Add(tc.other)
+		s.Add(leader(2, 5))
+		if from, until := s.Window(); from != tc.from || until != tc.until {
+			t.Errorf("%s: got [%d, %d], want [%d, %d]", name, from, until, tc.from, tc.until)
+		}
+	}
+}

@@ -25,6 +25,11 @@ type Summary struct {
 	// LastBackupMicros is the end of the latest backup of the shard whose latest backup is the oldest, in Unix
 	// microseconds. It is 0 if no shard that the node leads has a backup.
 	LastBackupMicros int64
+	// NextBackupMicros is when the first scheduled backup is due, or 0.
+	NextBackupMicros int64
+
+	from, until int64 // the intersection of the restorable windows so far
+	lacksBackup bool  // a shard that the node leads has no known backup
 }
 
 // Add adds a copy to the summary.
@@ -32,6 +37,13 @@ func (s *Summary) Add(c *clusterpb.CopyStatus) {
 	s.PendingBytes += c.Archive.GetPendingBytes()
 	if at := c.Backups.GetLatest().GetFinishedUnixMicros(); at != 0 {
 		s.LastBackupMicros = min(cmp.Or(s.LastBackupMicros, at), at)
+		s.from = max(s.from, c.Backups.RestorableFromUnixMicros)
+		s.until = min(cmp.Or(s.until, c.Backups.RestorableUntilUnixMicros), c.Backups.RestorableUntilUnixMicros)
+	} else if c.Serves {
+		s.lacksBackup = true
+	}
+	if at := c.Backups.GetNextUnixMicros(); at != 0 {
+		s.NextBackupMicros = min(cmp.Or(s.NextBackupMicros, at), at)
 	}
 	for _, p := range c.BackupProblems {
 		i, ok := s.search(p.Kind)
@@ -44,6 +56,15 @@ func (s *Summary) Add(c *clusterpb.CopyStatus) {
 			sum.Shard, sum.Cause = p.Shard, p.Cause
 		}
 	}
+}
+
+// Window returns the times, in Unix microseconds, between which all shards that the node leads can be restored. Both
+// are 0 if no such time is known.
+func (s *Summary) Window() (from, until int64) {
+	if s.lacksBackup || s.from > s.until {
+		return 0, 0
+	}
+	return s.from, s.until
 }
 
 // Count returns the number of copies that have a kind of problem.

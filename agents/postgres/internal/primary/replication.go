@@ -114,9 +114,11 @@ func (r *replication) reportFollowers(
 		followers = append(followers, f)
 	}
 	r.replays = replays
+	connection := r.local.Cfg.ClientURL(r.local.Settings.Load(), r.local.ID, c.Members)
 	r.local.Observed.Update(func(o *local.Observation) {
 		o.Held.Position = at
 		o.Followers = followers
+		o.Connection = connection
 		o.HealthyAt = time.Now()
 		o.Starts = 0
 	})

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/start"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 
@@ -208,14 +209,12 @@ func (p *postgres) connectionString(ctx context.Context, password string) (strin
 	if err := p.command(ctx, &roots, "ca", "export", "--group", postgresGroup); err != nil {
 		return "", err
 	}
-	var endpoints []string
-	for i := range p.processes {
-		endpoints = append(endpoints, p.processes[i].Endpoint)
-	}
 	file := filepath.Join(p.dir, "pg-ca.crt")
-	options := "sslmode=verify-full&sslrootcert=" + file + "&target_session_attrs=read-write"
-	url := fmt.Sprintf("postgresql://shop:%s@%s/shop?%s", password, strings.Join(endpoints, ","), options)
-	return url, os.WriteFile(file, []byte(roots.String()), 0o644)
+	primary := pgurl.Primary{User: "shop", Database: "shop", Password: password, RootsFile: file}
+	for i := range p.processes {
+		primary.Endpoints = append(primary.Endpoints, p.processes[i].Endpoint)
+	}
+	return primary.URL(), os.WriteFile(file, []byte(roots.String()), 0o644)
 }
 
 // hasServer reports whether the server of a node may be running.

@@ -4,11 +4,12 @@ import (
 	"cmp"
 	"fmt"
 	"net/netip"
-	"net/url"
 	"os"
 	"strings"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/cairndb/cairn/internal/pgurl"
 )
 
 // Database has the settings that only the first machine takes. They go into the declaration.
@@ -57,18 +58,17 @@ groups:
 // ConnectionString returns the URL with which the owner of a database reaches the primary. endpoints are those of the
 // copies. The password may be empty.
 func (m *Machine) ConnectionString(database, password string, endpoints []string) string {
-	u := url.URL{Scheme: "postgresql", User: url.User(database), Path: "/" + database}
-	if password != "" {
-		u.User = url.UserPassword(database, password)
+	p := pgurl.Primary{
+		User:      database,
+		Database:  database,
+		Password:  password,
+		Endpoints: endpoints,
+		RootsFile: RootsFile,
 	}
-	u.RawQuery = "sslmode=verify-full&sslrootcert=" + RootsFile
 	if m.VirtualIP.IsValid() {
-		u.Host = netip.AddrPortFrom(m.VirtualIP, 5432).String()
-	} else {
-		u.Host = strings.Join(endpoints, ",")
-		u.RawQuery += "&target_session_attrs=read-write&connect_timeout=5"
+		p.VirtualAddress = netip.AddrPortFrom(m.VirtualIP, 5432).String()
 	}
-	return u.String()
+	return p.URL()
 }
 
 // JDBCURL is like ConnectionString, for Java's driver, which has its own syntax. The URL has no password.

@@ -52,11 +52,16 @@ export class Timeline {
 
   /** series returns the values of an entry up to the current moment, each with the time at which it was set. */
   series<K extends keyof Entries>(kind: K, id: number) {
+    return this.seriesWithGaps(kind, id).filter((point): point is [number, Entries[K]] => point[1] !== undefined)
+  }
+
+  /** seriesWithGaps is like series, but also has the times at which the entry was deleted. */
+  seriesWithGaps<K extends keyof Entries>(kind: K, id: number) {
     const key = `${kind}/${id}`
-    const values: [time: number, value: Entries[K]][] = []
+    const values: [time: number, value: Entries[K] | undefined][] = []
     for (let i = 0; i < this.applied; i++) {
-      const value = this.steps[i].changes.get(key)?.[1]
-      if (value) values.push([this.steps[i].time, value as Entries[K]])
+      const change = this.steps[i].changes.get(key)
+      if (change) values.push([this.steps[i].time, change[1] as Entries[K] | undefined])
     }
     return values
   }

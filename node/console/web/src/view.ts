@@ -32,7 +32,7 @@ export interface Entries {
     documents?: { name: string; version: number; differences?: string[]; problem?: string }[]
   }
   load: { evidence?: string; rate: number; sync: number; late: number; trip: number; disk: number }
-  keyspace: { constraints?: string; partition?: string }
+  keyspace: { constraints?: string; partition?: string; postgres?: boolean }
   range: {
     keyspace: string
     shard?: number
@@ -54,7 +54,7 @@ export interface Entries {
     sharedZone?: string
     upstream?: string
   }
-  usage: { rate: number; bytes?: number }
+  usage: { rate: number; bytes?: number; lag?: Record<number, number> }
   operation: {
     title: string
     kind: string

@@ -12,7 +12,7 @@ import { promisify } from 'node:util'
 import { chromium } from 'playwright-core'
 
 const TIMEOUT = Number(process.env.CONSOLE_TIMEOUT_MS ?? 300_000) // shorten it to debug a failure
-const bin = name => fileURLToPath(new URL(`../../../../bin/${name}`, import.meta.url))
+export const bin = name => fileURLToPath(new URL(`../../../../bin/${name}`, import.meta.url))
 const env = { ...process.env, CAIRN_TOKEN: '', CAIRN_CERTS: '', CAIRN_HOST: '' }
 
 /** eventually repeats an attempt until it no longer throws. */

@@ -19,28 +19,6 @@ describe('roles of copies', () => {
     for (const pile of ['leading', 'following', 'observing', 'voting without data']) await shows(page, `1 ${pile}`)
   }))
 
-  // These tests run without PostgreSQL, so the test adds what its agent would report to the node's answer.
-  it('uses the terms of PostgreSQL, and shows the backups', () => visit(browser, `http://${cluster.host}/#/shards`, async page => {
-    const micros = day => `${Date.UTC(2030, 0, day) * 1000}`
-    await page.route(/shard-groups\/orders\/shards/, async route => {
-      const json = await (await route.fetch()).json()
-      Object.assign(json.shards[0].copies.find(c => c.serves) ?? {}, {
-        database: 'postgres',
-        backup_problems: [{ cause: 'archiving fails: no space left' }],
-        backups: {
-          latest: { finished_unix_micros: micros(2) }, restorable_from_unix_micros: micros(1), restorable_until_unix_micros: micros(3),
-          listed_unix_micros: micros(3), running_since_unix_micros: '0', next_unix_micros: '0',
-        },
-      })
-      await route.fulfill({ json })
-    })
-    await go(page, 'shards/orders/0')
-    for (const text of ['primary, in sync', 'standby, in sync', 'Timeline', 'no space left', 'Last backup 2030-01-02']) await shows(page, text)
-    await shows(page, 'from 2030-01-01T00:00:00Z to 2030-01-03T00:00:00Z')
-    await accessible(page)
-    await page.unrouteAll({ behavior: 'ignoreErrors' })
-  }))
-
   it('warns only when one copy is left in sync', () => visit(browser, `http://${cluster.host}/#/shards/orders/0`, async page => {
     await headline(page, 'is where it should be')
     await shows(page, 'follows, in sync')

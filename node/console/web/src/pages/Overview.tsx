@@ -1,3 +1,4 @@
+import { useMemo } from 'preact/hooks'
 import { cluster, mainKind, noun, type Kind } from '../cluster'
 import { capital, count, number, word } from '../format'
 import { Command, Item, Page } from '../parts/common'
@@ -6,9 +7,13 @@ import { Picture } from '../picture/Picture'
 import { shownRows } from '../picture/rows'
 import { ProblemItem } from '../problems'
 import { href, isPast, param } from '../state'
+import { Database, isPostgres } from './Database'
+import { Story } from './Events'
+import { Load } from './Load'
 import { Progress } from './Operations'
 
 const MOST_PROBLEMS = 5
+const MOST_DATABASES = 3 // each asks the cluster for its status
 
 /** servedText says how many shards or ranges are served, without a full stop. */
 export function servedText(kind: Kind) {
@@ -26,6 +31,7 @@ export function Overview() {
   const total = info?.problems ?? 0
   const shown = param('problems') ? problems : problems.slice(0, MOST_PROBLEMS)
   const active = operations.filter(op => op.active)
+  const databases = useMemo(() => shards.filter(isPostgres), [shards])
   const needs = `${total === 0 ? 'Nothing' : `${capital(word(total))} thing${total > 1 ? 's' : ''}`} ${verb(total > 1 ? 'need' : 'needs')} you.`
   const known = total > 0 || (info?.surveyed && info.problems === 0) // the history of version 0.3 has no problems
   return (
@@ -48,6 +54,9 @@ export function Overview() {
       )}
       <Picture rows={shownRows()} kind={mainKind()} tools />
       {shards.length === 0 && !info?.partial && !isPast() && total === 0 && <NextSteps missing={3 - nodes.length} address={nodes[0]?.address} />}
+      {databases.slice(0, MOST_DATABASES).map(range => <Database key={range.id} range={range} />)}
+      {databases.length > MOST_DATABASES && <p class="foot"><a href={href('shards')}>{count(databases.length - MOST_DATABASES, 'more shard')} of PostgreSQL</a></p>}
+      <div class="two lead"><Story title="Recent events" about={e => e.kind !== 'called' /* audited calls would crowd out their results */} /><Load /></div>
     </Page>
   )
 }

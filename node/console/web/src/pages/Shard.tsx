@@ -6,7 +6,7 @@ import { Mark } from '../parts/Mark'
 import { Linked, nodeList, verb } from '../parts/text'
 import { href, idsParam, isPast, moment, param, setParams, state, toggleId } from '../state'
 import type { Event } from '../view'
-import { Backups, isPostgres, lagOf, type Cut, type ShardStatus } from './Database'
+import { Backups, Connect, isPostgres, lagOf, Standbys, useShardStatus, type Cut, type ShardStatus } from './Database'
 import { Story } from './Events'
 import { Sieve } from './Sieve'
 
@@ -31,8 +31,7 @@ function Details({ range }: { range: Range }) {
   const usage = usageOf(range)
   const path = `ranges/${range.id}/explain?from_node=${Number(param('from'))}`
   const answer = useAnswer(async () => (isPast() ? undefined : (await call<{ explanation: Explanation }>(path)).explanation), path + isPast(), state.timeline.version)
-  const statusPath = range.kind === 'shards' && !isPast() ? `shard-groups/${range.keyspace}/shards?first=${range.shard}&limit=1` : ''
-  const status = useAnswer(async () => (statusPath ? (await call<{ shards: ShardStatus[] }>(statusPath)).shards[0] : undefined), statusPath, state.timeline.version).value
+  const status = useShardStatus(range)
   return (
     <Page title={range.name} headline={`r${range.id} ${condition(range)}.`} command={`cairn ${range.kind === 'shards' ? 'shard' : 'range'} why ${range.name}`}>
       <Facts facts={{
@@ -42,6 +41,7 @@ function Details({ range }: { range: Range }) {
       <div class="two lead">
         <div>
           <Copies range={range} status={status} explanation={answer.value} />
+          {isPostgres(range) && <><Standbys range={range} /><Connect range={range} status={status} /></>}
           {answer.value ? <Sieve range={range} explanation={answer.value} /> : (
             <section>
               <h2>What does the planner say?</h2>
@@ -51,9 +51,9 @@ function Details({ range }: { range: Range }) {
           )}
         </div>
         <div>
-          <Backups status={status} />
+          <Backups range={range} status={status} />
           {range.span && status && <Splits group={range.keyspace} status={status} />}
-          <IfStopped range={range} leader={isPostgres(status) ? 'primary' : 'leader'} />
+          <IfStopped range={range} leader={isPostgres(range) ? 'primary' : 'leader'} />
           <Story about={e => (e.shard === undefined ? e.range === range.id : involves(e, range.name))} />
         </div>
       </div>
@@ -123,12 +123,12 @@ function describeRole(range: Range, id: number, postgres: boolean) {
 }
 
 function Copies({ range, status, explanation }: { range: Range; status?: ShardStatus; explanation?: Explanation }) {
-  const postgres = isPostgres(status)
+  const postgres = isPostgres(range)
   return (
     <section>
       <h2 class="sr">Copies</h2>
       <table class="own">
-        <thead><tr><th>Copy on</th><th>Role</th>{postgres && <><th>Timeline</th><th>Lag</th></>}<th>Here because</th></tr></thead>
+        <thead><tr><th>Copy on</th><th>Role</th>{postgres && <th>Timeline</th>}<th>Here because</th></tr></thead>
         <tbody>
           {holders(range).map(id => {
             const node = cluster().node.get(id)
@@ -144,7 +144,7 @@ function Copies({ range, status, explanation }: { range: Range; status?: ShardSt
                   {' '}<span class="soft x">{node?.zone}</span>
                 </td>
                 <td>{describeRole(range, id, postgres)}</td>
-                {postgres && <><td>{Number(copy?.position?.epoch) || '–'}</td><td>{lag ?? '–'}</td></>}
+                {postgres && <td>{Number(copy?.position?.epoch) || '–'}</td>}
                 <td><Linked text={remarks.join('; ')} /></td>
               </tr>
             )

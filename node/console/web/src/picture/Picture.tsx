@@ -153,7 +153,7 @@ function PictureRow({ row, piles, grid, stones, share, width, outlined, tip, onP
           onClick={e => (under(e) === tip ? onOpen : onPoint)(under(e)) /* a finger looks first, and opens with the second tap */} />
         {tip >= 0 && <Tip stone={stones[tip]} grid={grid} index={tip} width={width} />}
       </div>
-      <span class="n">{number(held(piles))}<i> copies</i></span>
+      <span class="n">{number(held(piles))}<i> {held(piles) === 1 ? 'copy' : 'copies'}</i></span>
       <span class="n">{number(piles.lead.length)}</span>
       <span class="note">{note && <><Mark kind={note[0]} /><span title={note[1]}>{note[1]}</span></>}</span>
     </div>
