@@ -148,7 +148,7 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 // Verify implements shard.Configurable. It returns an error while a server neither leads nor streams, as during a
 // failover. After unhealthyAfter, it reports that state as a problem.
 func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
-	v := shard.Verification{Differences: map[string]string{}}
+	v := shard.Verification{Differences: map[string]string{}, Computed: map[string]string{}}
 	document, err := conf.ParseDocument(c.Settings)
 	if err != nil {
 		return v, err

@@ -198,6 +198,8 @@ type nodeConfigView struct {
 	Version uint64 `json:"version"`
 	State   string `json:"state"` // in force, delivered, no receiver, none, differs, refused, pending, or unknown
 	Detail  string `json:"detail"`
+	// Computed has the settings that the database has chosen, as KEY=VALUE.
+	Computed []string `json:"computed,omitempty"`
 }
 
 func toNodeConfigView(n *clusterpb.NodeEntry, document, name string) nodeConfigView {
@@ -206,7 +208,7 @@ func toNodeConfigView(n *clusterpb.NodeEntry, document, name string) nodeConfigV
 	if i := slices.IndexFunc(n.Report.GetDocuments(), isDocument); i >= 0 {
 		s = n.Report.Documents[i]
 	}
-	v := nodeConfigView{ID: n.Node.NodeId, Name: name, Version: s.GetVersion()}
+	v := nodeConfigView{ID: n.Node.NodeId, Name: name, Version: s.GetVersion(), Computed: s.GetComputed()}
 	switch {
 	case !n.Reachable:
 		v.State, v.Detail = "unknown", n.Error
@@ -237,7 +239,9 @@ only with the next version or restart.
   in force     the database has confirmed the settings
   delivered    the node has written the file; whether a program has read it is unknown
   no receiver  the node only serves the settings to watchers and by HTTP
-  differs      the database or file has other settings`,
+  differs      the database or file has other settings
+
+A second table lists the values that the databases have computed, such as those of PostgreSQL's "sizing: auto".`,
 		"  cairn config status orders\n"+
 			"  cairn config status orders -o json | jq '.nodes[] | select(.state == \"differs\")'")
 	cli.DescribeExit(c, exitDrift, "A node is unreachable, runs with other settings than it was given, or does not "+
@@ -272,7 +276,10 @@ only with the next version or restart.
 				fmt.Fprintln(out.Writer, out.rolloutLine(op))
 			}
 		}
-		if err := out.Rows(view, rows); err != nil || drifted == 0 {
+		if err := out.Rows(view, rows); err != nil {
+			return err
+		}
+		if err := printComputed(out, view.Nodes); err != nil || drifted == 0 {
 			return err
 		}
 		return cli.ExitErrorf(exitDrift,
@@ -280,4 +287,20 @@ only with the next version or restart.
 	}
 	runWithClient(c, e, cli.StatusTimeout, action)
 	return c
+}
+
+// printComputed prints a table of the settings that the databases have chosen, if there are any.
+func printComputed(out printer, nodes []nodeConfigView) error {
+	rows := [][]string{{"NODE", "COMPUTED", "VALUE"}}
+	for _, n := range nodes {
+		for _, setting := range n.Computed {
+			key, value, _ := strings.Cut(setting, "=")
+			rows = append(rows, []string{n.Name, key, value})
+		}
+	}
+	if out.JSON || len(rows) == 1 {
+		return nil
+	}
+	fmt.Fprintln(out.Writer)
+	return out.Rows(nodes, rows)
 }

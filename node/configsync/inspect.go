@@ -95,6 +95,10 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 		}
 	}
 	status.Differences = clipAll(status.Differences, maxItems)
+	for _, key := range slices.Sorted(maps.Keys(got.Computed)) {
+		status.Computed = append(status.Computed, key+"="+secrets.Hide(got.Computed[key]))
+	}
+	status.Computed = clipAll(status.Computed, maxItems)
 	for _, target := range t.Documents {
 		// Report a refusal only while a rollout tries the version out, because only then can the version be its cause.
 		if target.Name == r.Document && target.Version == v.Number && target.OpId != 0 {

@@ -97,7 +97,20 @@ func (w *Watcher) Verify(ctx context.Context, want *conf.Settings, v *shard.Veri
 			v.HandOver = append(v.HandOver, w.local.ID)
 		}
 	}
-	return errors.Join(w.verifyRules(ctx, conn, want, v), w.verifyCertificate(ctx, want, v))
+	return errors.Join(w.verifyRules(ctx, conn, want, v), w.verifyCertificate(ctx, want, v), w.reportSizing(v))
+}
+
+// reportSizing adds the values of "sizing: auto". If the servers of a node differ, it lists each distinct value.
+func (w *Watcher) reportSizing(v *shard.Verification) error {
+	texts, err := w.local.DescribeSizing()
+	for name, text := range texts {
+		if others := v.Computed[name]; others == "" {
+			v.Computed[name] = text
+		} else if !slices.Contains(strings.Split(others, ", "), text) {
+			v.Computed[name] = others + ", " + text
+		}
+	}
+	return err
 }
 
 // verifyRules checks that pg_hba.conf starts with the wanted rules. If any line is invalid, the server keeps its

@@ -1,6 +1,7 @@
 package conf
 
 import (
+	"cmp"
 	"fmt"
 	"strconv"
 )
@@ -31,4 +32,21 @@ func SizedParameters(r Resources, s *Settings) map[string]string {
 		// A server does not start with less than two segments.
 		"max_wal_size": within(r.WALDiskBytes/8, 5*int64(s.Initdb.SegmentMiB())*mebibyte, 16*gibibyte),
 	}
+}
+
+// DescribeSizing returns a text for each parameter that was sized when a server started, or that its next start would
+// size. server is the name of its shard.
+func DescribeSizing(server string, started, next map[string]string, s *Settings) map[string]string {
+	texts := map[string]string{}
+	for _, sized := range []map[string]string{started, next} {
+		for name := range sized {
+			texts[name] = cmp.Or(started[name], "not sized")
+			if _, overridden := s.Parameters[name]; overridden {
+				texts[name] += " (overridden by parameters)"
+			} else if started[name] != next[name] {
+				texts[name] += fmt.Sprintf(" (%s after %s restarts)", cmp.Or(next[name], "not sized"), server)
+			}
+		}
+	}
+	return texts
 }

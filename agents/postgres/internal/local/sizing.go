@@ -11,22 +11,41 @@ import (
 	"github.com/cairndb/cairn/internal/memory"
 )
 
+// DescribeSizing returns the result of conf.DescribeSizing for the running server.
+func (in *Instance) DescribeSizing() (map[string]string, error) {
+	next, err := in.nextSizing()
+	if err != nil {
+		return nil, err
+	}
+	return conf.DescribeSizing(in.Name(), in.State.Load().sizedParameters(), next, in.Settings.Load()), nil
+}
+
 // resize computes the defaults of "sizing: auto" for a server that is about to start. They are part of the state, so
 // that they change only with a start, and so never cause one.
 func (in *Instance) resize() error {
+	parameters, err := in.nextSizing()
+	if err != nil {
+		return err
+	}
 	var sized []byte
-	if s := in.Settings.Load(); s.Sizing == conf.SizingAuto {
-		resources, err := in.resources()
-		if err != nil {
-			return err
-		}
-		sized, _ = json.Marshal(conf.SizedParameters(resources, s)) // strings always have an encoding
+	if parameters != nil {
+		sized, _ = json.Marshal(parameters) // strings always have an encoding
 	}
 	if string(sized) == in.State.Load().Sized {
 		return nil
 	}
 	in.Log.Info("sizing the server", "defaults", string(sized))
 	return in.State.Update(func(s *State) { s.Sized = string(sized) })
+}
+
+// nextSizing returns the defaults with which the server would start now, or nil if sizing is off.
+func (in *Instance) nextSizing() (map[string]string, error) {
+	s := in.Settings.Load()
+	if s.Sizing != conf.SizingAuto {
+		return nil, nil
+	}
+	resources, err := in.resources()
+	return conf.SizedParameters(resources, s), err
 }
 
 // resources returns this copy's share of the machine. The copies have equal shares of the memory that the Cairn node
