@@ -39,6 +39,9 @@ groups:
         shop: {owner: shop, extensions: [pg_trgm]}
 `
 
+const sqlStandbysWithCertificate = `
+	select count(*) from pg_stat_replication join pg_stat_ssl using (pid) where client_dn like '%CN=cairn'`
+
 // fastGates shorten a rollout.
 var fastGates = []string{"--settle", "1ms", "--bake", "3s", "--stages", "1", "--max-slowdown", "0"}
 
@@ -110,8 +113,7 @@ func TestApplyCreatesSecureDatabase(t *testing.T) {
 	primary := c.healthy()
 	_, err := c.asShop("create table t (v text)", "insert into t values ('a')", "select similarity('a', 'b')")
 	c.must(err)
-	primary.awaitValue(`select count(*) from pg_stat_replication join pg_stat_ssl using (pid)
-		where client_dn like '%CN=cairn'`, "2")
+	c.awaitLoginsByCertificate()
 	primary.awaitValue(`select pg_size_bytes(current_setting('effective_cache_size')) /
 		pg_size_bytes(current_setting('shared_buffers')) || current_setting('wal_segment_size')`, "32MB")
 	c.wantApply(0, "no change", shopDeclaration)
@@ -213,6 +215,16 @@ func (c *cluster) underLoad(f func()) {
 	f()
 	stop()
 	c.must(<-failed)
+	c.Logf("pgbench has committed %s transactions", primary.exec("select count(*) from t where v = 'load'"))
+}
+
+// awaitLoginsByCertificate waits until the primary admits agents only by certificate, and both standbys have shown one.
+func (c *cluster) awaitLoginsByCertificate() {
+	c.Helper()
+	primary := c.primary()
+	primary.awaitValue("select string_agg(auth_method, ',') from pg_hba_file_rules where user_name = '{cairn}'",
+		"cert,reject")
+	primary.awaitValue(sqlStandbysWithCertificate, "2")
 }
 
 func (c *cluster) awaitIssuer(number int) {
@@ -241,8 +253,7 @@ func TestTLSTurnsOnAndRotatesUnderLoad(t *testing.T) {
 		}
 		c.wantApply(0, "waiting: another apply or a drill runs", declaration)
 		c.wantApply(0, "no change", declaration)
-		primary.awaitValue("select string_agg(auth_method, ',') from pg_hba_file_rules where user_name = '{cairn}'",
-			"cert,reject")
+		c.awaitLoginsByCertificate()
 		c.machines[0].write("first.crt", c.cairn("ca", "export", "--group", "pg"))
 		c.cairn("ca", "rotate", "--group", "pg")
 		c.awaitIssuer(2)

@@ -25,7 +25,7 @@ import (
 // The restart command replaces each agent with its node. The new agents first run with the old module, and after the
 // way back, the old agents run with the new module.
 func TestPreviousVersionUpgradesAndGoesBack(t *testing.T) {
-	c := startPreviousVersion(t, true /* restartAgents */)
+	c := startPreviousVersion(t, true /* restartAgents */, false /* secure */)
 	c.upgradeTo(c.release)
 	c.wantAgents(c.release)
 	c.installModule(c.release)
@@ -39,19 +39,32 @@ func TestPreviousVersionUpgradesAndGoesBack(t *testing.T) {
 
 // Without a restart command, the old agents serve a finalized cluster until the operator replaces them.
 func TestPreviousVersionOfAgentOutlastsUpgrade(t *testing.T) {
-	c := startPreviousVersion(t, false /* restartAgents */)
+	c := startPreviousVersion(t, false /* restartAgents */, false /* secure */)
 	c.upgradeTo(c.release)
 	c.finalize()
 	c.wantAgents(previous.Release)
 	for _, m := range c.machines {
-		c.awaitOutput("node safe-to-stop " + m.name)
-		m.stopCairn(syscall.SIGTERM)
-		_, err := m.agent("stop")
-		c.must(err)
+		m.stopNodeAndAgent()
 		m.start()
 		c.awaitCommits()
 	}
 	c.wantAgents(c.release)
+	c.verify()
+}
+
+func TestPreviousVersionTurnsTLSOnAfterUpgrade(t *testing.T) {
+	c := startPreviousVersion(t, true /* restartAgents */, true /* secure */)
+	c.upgradeTo(c.release)
+	c.wantAgents(c.release)
+	c.finalize()
+	c.cairn("policy", "set", "balance=off")
+	c.underLoad(func() {
+		c.wantApply(0, "applied", "version: 1\ngroups: {pg: {settings: {tls: on}}}")
+		c.awaitIssuer(1)
+		c.awaitLoginsByCertificate()
+	})
+	c.transfer(c.others(c.primary())[0])
+	c.awaitLoginsByCertificate()
 	c.verify()
 }
 
@@ -82,9 +95,10 @@ const logSwitchover, logClone, logRewind = "handing over", "cloning the leader",
 
 const sqlTimelineNumber = "select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 
-func startPreviousVersion(t *testing.T, restartAgents bool) *upgradingCluster {
+func startPreviousVersion(t *testing.T, restartAgents, secure bool) *upgradingCluster {
 	t.Parallel()
 	c := &upgradingCluster{cluster: newCluster(t, 3)}
+	c.secure, c.tls = c.secure || secure, "" // the previous version lacks that setting
 	banner, err := run(exec.Command(filepath.Join(tools, "cairn"), "version"))
 	c.must(err)
 	c.release = strings.TrimSuffix(strings.Fields(banner)[1], ",")
@@ -119,6 +133,14 @@ func startPreviousVersion(t *testing.T, restartAgents bool) *upgradingCluster {
 	}
 	c.awaitCommits()
 	return c
+}
+
+// stopNodeAndAgent stops a machine's processes as soon as that is safe.
+func (m *machine) stopNodeAndAgent() {
+	m.cluster.awaitOutput("node safe-to-stop " + m.name)
+	m.stopCairn(syscall.SIGTERM)
+	_, err := m.agent("stop")
+	m.cluster.must(err)
 }
 
 // installModule builds the module of a release, and returns its path. Each server loads it at its next start.
