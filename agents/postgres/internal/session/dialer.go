@@ -337,6 +337,10 @@ func (d *Dialer) ConnectEvictingClients(ctx context.Context) (*pgx.Conn, error) 
 // Answers reports whether a server accepts or refuses a login. An open port is not enough, since it may be a proxy's.
 func (d *Dialer) Answers(ctx context.Context, endpoint string) bool {
 	conn, err := pgconn.Connect(ctx, d.PeerConninfo(endpoint, d.Password()))
+	if _, refused := errors.AsType[*pgconn.PgError](err); err != nil && !refused && !pgconn.Timeout(err) {
+		// TLS may have failed, and a server that cannot be verified still takes writes. It must not get the password.
+		conn, err = pgconn.Connect(ctx, d.PeerConninfo(endpoint, "" /* password */)+" sslmode=disable sslrootcert=''")
+	}
 	if err == nil {
 		_ = conn.Close(ctx) // only the login was being tested
 	}
