@@ -1,5 +1,6 @@
-// Package backup runs the tool that keeps the backups and the WAL archive of a PostgreSQL cluster: pgBackRest, or any
-// other tool through shell commands. The tool moves all data, and its repository is the only record of the backups.
+// Package backup runs the tool that keeps the backups and the WAL archive of a PostgreSQL cluster: pgBackRest, Barman,
+// or any other tool through shell commands. The tool moves all data, and its repository is the only record of the
+// backups.
 package backup
 
 import (
@@ -20,8 +21,10 @@ type Repository interface {
 	Create(ctx context.Context) error
 	// Upgrade makes the repository accept the server's database instead of the previous one, as after pg_upgrade.
 	Upgrade(ctx context.Context) error
-	// BackUp takes a backup of the server, which must be a primary.
+	// BackUp takes a backup of the server, which must be a primary unless Config.BacksUpStandbys.
 	BackUp(ctx context.Context, incremental bool) error
+	// Expire deletes old backups and their WAL, unless BackUp does that. Call it only after a successful backup.
+	Expire(ctx context.Context) error
 }
 
 // Reader is the part of a Repository that a restore needs. None of its methods changes the repository.
@@ -92,8 +95,11 @@ type Backup struct {
 // LSN is a position in the WAL.
 type LSN uint64
 
-// UnmarshalJSON accepts a number, or a string in PostgreSQL's notation.
+// UnmarshalJSON accepts a number, or a string in PostgreSQL's notation. It ignores null.
 func (l *LSN) UnmarshalJSON(text []byte) error {
+	if string(text) == "null" {
+		return nil
+	}
 	var high, low uint32
 	if _, err := fmt.Sscanf(string(text), `"%X/%X"`, &high, &low); err == nil {
 		*l = LSN(high)<<32 | LSN(low)

@@ -18,7 +18,7 @@ func TestValidateNamesTheMistake(t *testing.T) {
 		`{pgbackrest: {repo1-path: /r, repo1-retention-full: 2}}`:    "<nil>",
 		`{pgbackrest: {config: /etc/pgbackrest.conf, stanza: main}}`: "<nil>",
 		`{commands: {archive: a %p, fetch: f %p}}`:                   "<nil>",
-		`{}`:                             "either pgbackrest or commands",
+		`{}`:                             "one of pgbackrest, barman and commands",
 		`{wal-g: {}}`:                    "key wal-g is unknown",
 		`{pgbackrest: {repo1-path: r}}`:  "absolute path",
 		`{pgbackrest: {process-max: 2}}`: "repo1-path is required",
@@ -26,6 +26,13 @@ func TestValidateNamesTheMistake(t *testing.T) {
 		`{pgbackrest: {config: /c, repo1-path: /r}}`:        "move repo1-path to /c",
 		`{commands: {archive: a %p}}`:                       "archive and fetch",
 		`{commands: {archive: a %p, fetch: f %p, list: l}}`: "all of backup, list and restore",
+
+		`{barman: {url: "s3://b/p", retention: REDUNDANCY 2}}`: "<nil>",
+		`{barman: {url: "s3://b/p", retention: REDUNDANCY 0}}`: "retention must",
+		`{barman: {url: "s3://key:secret@b/p"}}`:               "url must",
+		`{barman: {url: "s3://b", access_key_id: k}}`:          "set both",
+		`{barman: {url: "s3://b", ca_file: "/${secret:a}"}}`:   "only the two keys",
+		`{barman: {url: "s3://b"}, commands: {}}`:              "one of",
 	} {
 		var c Config
 		if err := errors.Join(yaml.Unmarshal([]byte(text), &c),
@@ -97,5 +104,31 @@ func TestEarlyMessagesAreNotOutput(t *testing.T) {
 	_, err = run(t.Context(), "backup", "/", "sh", "-c", `echo "$0"; exit 37`, failure)
 	if !strings.Contains(fmt.Sprint(err), "requires option") {
 		t.Errorf("got %v, want the tool's message", err)
+	}
+}
+
+func TestBrokenBarmanIsNotTheEndOfTheArchive(t *testing.T) {
+	if _, err := exec.LookPath("barman-cloud-wal-restore"); err != nil {
+		t.Skip("SKIPPED: run apt-get install barman-cli-cloud")
+	}
+	dir := t.TempDir()
+	t.Setenv("PYTHONHOME", dir) // Python exits with 1, as Barman does for a missing file
+	c := Config{Barman: &Barman{URL: "s3://b", EndpointURL: "http://127.0.0.1:1"}}
+	if err := c.Install(dir, nil); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := c.Open(dir, Server{}).History(t.Context(), 2); !strings.Contains(fmt.Sprint(err), "Python") {
+		t.Errorf("got %v, want the error of Python", err)
+	}
+}
+
+func TestBarmanGetsNoPartialSegment(t *testing.T) {
+	dir := t.TempDir() // it lacks the file of Install, so each attempt to run Barman fails
+	tool := (&Barman{}).open(dir, Server{})
+	for suffix, wantAttempt := range map[string]bool{"": true, ".partial": false} {
+		err := tool.Push(t.Context(), filepath.Join(dir, "000000010000000000000001"+suffix))
+		if (err != nil) != wantAttempt {
+			t.Errorf("suffix %q: got %v, want a failed attempt: %t", suffix, err, wantAttempt)
+		}
 	}
 }

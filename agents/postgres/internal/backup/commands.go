@@ -13,7 +13,7 @@ import (
 	"strings"
 )
 
-// Commands are shell commands that run a tool such as WAL-G or Barman. Each gets CAIRN_GROUP and CAIRN_SHARD in its
+// Commands are shell commands that run a tool such as WAL-G. Each gets CAIRN_GROUP and CAIRN_SHARD in its
 // environment. The last three may be left out together, and the repository is then only an archive.
 type Commands struct {
 	// Archive is an archive_command, with the placeholders %p and %f.
@@ -91,6 +91,8 @@ func (t commandTool) Create(context.Context) error { return nil }
 
 func (t commandTool) Upgrade(context.Context) error { return nil }
 
+func (t commandTool) Expire(context.Context) error { return nil }
+
 func (t commandTool) Info(ctx context.Context) (info Info, err error) {
 	if t.commands.List == "" {
 		return info, nil
@@ -142,10 +144,15 @@ func (t commandTool) Restore(ctx context.Context, name, dir string, _ map[uint32
 	if _, err := t.Tablespaces(ctx, name); err != nil {
 		return err
 	}
+	return t.restoreWith(ctx, t.commands.Restore, name, dir)
+}
+
+// restoreWith runs a command that restores a backup, checks the result, and makes it durable.
+func (t commandTool) restoreWith(ctx context.Context, command, name, dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	if _, err := t.run(ctx, "restore", t.commands.Restore, "/", "CAIRN_BACKUP="+name, "PGDATA="+dir); err != nil {
+	if _, err := t.run(ctx, "restore", command, "/", "CAIRN_BACKUP="+name, "PGDATA="+dir); err != nil {
 		return err
 	}
 	if _, err := os.Stat(filepath.Join(dir, "backup_label")); err != nil {
@@ -158,7 +165,12 @@ func (t commandTool) Restore(ctx context.Context, name, dir string, _ map[uint32
 	if err := removeSignalFiles(dir); err != nil {
 		return err
 	}
-	_, err := run(ctx, "sync", "/", "sync", "-f", dir) // tools such as tar leave their files in the cache
+	return syncFileSystem(ctx, dir)
+}
+
+// syncFileSystem makes restored files durable. Tools such as tar leave them in the cache.
+func syncFileSystem(ctx context.Context, dir string) error {
+	_, err := run(ctx, "sync", "/", "sync", "-f", dir)
 	return err
 }
 

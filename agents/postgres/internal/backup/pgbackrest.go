@@ -8,14 +8,11 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/cairndb/cairn/internal/platform"
 )
 
 // pgBackRest is a stanza of pgBackRest. The operator's options are in a file, because they may be secret. The options
@@ -212,6 +209,8 @@ func (p pgBackRest) BackUp(ctx context.Context, incremental bool) error {
 	return err
 }
 
+func (p pgBackRest) Expire(context.Context) error { return nil }
+
 func (p pgBackRest) Tablespaces(ctx context.Context, name string) (map[uint32]string, error) {
 	stanza, err := p.readInfo(ctx, "--set="+name)
 	if err != nil {
@@ -255,19 +254,13 @@ func (p pgBackRest) install() error {
 		"compress-type":  "zst", // gzip is too slow for the WAL of a busy server
 	}
 	maps.Copy(options, p.options)
-	text := "# Written by cairn-postgres. Change the agent's configuration file instead.\n[global]\n"
+	text := "[global]\n"
 	for _, name := range slices.Sorted(maps.Keys(options)) {
 		if !slices.Contains(invocationOptions, name) {
 			text += name + "=" + options[name] + "\n"
 		}
 	}
-	if old, _ := os.ReadFile(p.configFile()); string(old) == text { // the agent must also start on a full disk
-		return nil
-	}
-	if err := os.MkdirAll(p.dir, 0o700); err != nil {
-		return err
-	}
-	return platform.WriteFile(p.configFile(), []byte(text), 0o600)
+	return installFile(p.configFile(), text)
 }
 
 func (p pgBackRest) readInfo(ctx context.Context, args ...string) (stanzaInfo, error) {

@@ -12,11 +12,11 @@ import (
 )
 
 var (
-	// secretOption matches a secret option of pgBackRest, in YAML or in pgBackRest's own format. A reference
-	// to a secret of the cluster does not match.
+	// secretOption matches a secret option of Barman or pgBackRest, in YAML or in pgBackRest's own format. A
+	// reference to a secret of the cluster does not match.
 	secretOption = regexp.MustCompile(
-		`(?m)^[^#\n]*\brepo\d*-(s3-key|s3-key-secret|s3-token|s3-sse-customer-key|azure-key|cipher-pass|` +
-			`sftp-private-key-passphrase)["']?\s*[:=]\s*["']?[^$"'\s]`)
+		`(?m)^[^#\n]*\b(repo\d*-(s3-key|s3-key-secret|s3-token|s3-sse-customer-key|azure-key|cipher-pass|` +
+			`sftp-private-key-passphrase)|secret_access_key)["']?\s*[:=]\s*["']?[^$"'\s]`)
 	// secretVariable matches a literal value for a variable such as AWS_SECRET_ACCESS_KEY, in a shell command.
 	secretVariable = regexp.MustCompile(
 		`\b[A-Z0-9_]*(SECRET|ACCESS_KEY|STORAGE_KEY|SODIUM_KEY|PASSWORD|PASSPHRASE|_PASS|TOKEN)=["']?[\w+/]`)
