@@ -39,6 +39,16 @@ func withCommands(m *machine) {
 	m.config["backup"] = map[string]any{"commands": commands}
 }
 
+// withTablespaceVolume gives each machine its own directory "fast" below the same m.mount.
+func withTablespaceVolume(m *machine) {
+	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
+		m.cluster.Skip("needs the right to mount:", err)
+	}
+	m.mount = filepath.Join(m.cluster.dir, "mnt")
+	m.cluster.must(os.MkdirAll(m.mount, 0o755))
+	m.byHand("mkdir", m.ownDir("volume")+"/fast")
+}
+
 // breakRepository makes the repository unreachable until the result is called.
 func (c *cluster) breakRepository() (repair func()) {
 	c.must(os.Chmod(c.repository(), 0))
@@ -246,9 +256,6 @@ func TestStandbysUseRepository(t *testing.T) {
 
 // The machines also have their own files for pgBackRest.
 func TestCloneFromBackupWithTablespace(t *testing.T) {
-	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
-		t.Skip("needs the right to mount:", err)
-	}
 	c := startCluster(t, func(m *machine) {
 		withRepository(m)
 		m.write("own.conf", fmt.Sprintf("[global]\nrepo1-path=%s\nrepo1-bundle=y\nlock-path=%s\nlog-level-file=off\n"+
@@ -256,9 +263,7 @@ func TestCloneFromBackupWithTablespace(t *testing.T) {
 		m.config["backup"] = map[string]any{
 			"pgbackrest": map[string]any{"config": m.path("own.conf"), "stanza": "main"},
 		}
-		m.mount = filepath.Join(m.cluster.dir, "mnt")
-		m.cluster.must(os.MkdirAll(m.mount, 0o755))
-		m.byHand("mkdir", m.ownDir("volume")+"/fast")
+		withTablespaceVolume(m)
 	})
 	p := c.primary()
 	standby := c.others(p)[0]

@@ -288,8 +288,10 @@ func TestFailingCloneSparesThePrimary(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
 	standby := c.others(p)[0]
-	p.write("pg/0/data/notes", "")
-	c.must(os.Chmod(p.path("pg/0/data/notes"), 0))
+	for _, m := range c.others(standby) { // or else the other standby would supply the clone
+		m.write("pg/0/data/notes", "")
+		c.must(os.Chmod(m.path("pg/0/data/notes"), 0))
+	}
 	c.await("the deletion", func() error { return os.RemoveAll(standby.path("pg/0/data")) }) // files may appear
 	c.awaitOutput("shard show pg/0", `could not open file "./notes"`)
 	c.await("the back-off", func() error { return standby.reports("the next attempt") })

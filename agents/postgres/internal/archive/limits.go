@@ -26,6 +26,9 @@ const (
 	repositoryCheckInterval = time.Minute
 	// ArchiveRetryInterval is the pause after a failure of the archive. The server logs three errors for each attempt.
 	ArchiveRetryInterval = 5 * time.Second
+	// acceptBackupTimeout is how long the primary waits for a standby to start a backup. The standby looks once a
+	// second, unless it has another tool or is of version 0.3.
+	acceptBackupTimeout = 10 * time.Second
 	// MaxTimelineGap is the number of missing history files in a row after which a restore stops looking for a newer
 	// timeline. A timeline has no file if its leader failed before it had archived anything.
 	MaxTimelineGap = 10

@@ -20,7 +20,7 @@ import (
 // ErrNoRepository means that the agent cannot take or read backups.
 var ErrNoRepository = errors.New("the agent's configuration file selects no backup tool: add the section backup")
 
-// BackUp takes a backup of the primary of epoch e.
+// BackUp takes a backup of the primary of epoch e, or of one of its standbys.
 func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) error {
 	if !k.local.Cfg.Backup.TakesBackups() {
 		return ErrNoRepository
@@ -37,6 +37,26 @@ func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) er
 	if _, err := k.prepareRepository(ctx); err != nil {
 		return err
 	}
+	if k.state.Load().archiver.Mode == "off" { // Barman would list a backup whose WAL is never archived
+		return errors.New("archive_mode is off until the primary restarts: see cairn status")
+	}
+	start := time.Now()
+	if err := k.backUpAnyCopy(ctx, *term.Members.Load(), incremental); err != nil {
+		return err
+	}
+	k.local.Log.Info("the backup is complete", "took", time.Since(start).Round(time.Second))
+	return k.local.Repository().Expire(ctx)
+}
+
+// backUpAnyCopy backs up a standby if it can, and otherwise the primary c.
+func (k *Keeper) backUpAnyCopy(ctx context.Context, c shard.Copy, incremental bool) error {
+	if k.local.Cfg.Backup.BacksUpStandbys() {
+		err := k.backUpStandby(ctx, c)
+		if err == nil || ctx.Err() != nil {
+			return err
+		}
+		k.local.Log.Info("not backing up a standby", "reason", err)
+	}
 	conn, err := k.local.Dialer.Connect(ctx)
 	if err != nil {
 		return err
@@ -46,12 +66,7 @@ func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) er
 		return err
 	}
 	k.local.Log.Info("taking a backup", "incremental", incremental)
-	start := time.Now()
-	if err := k.local.Repository().BackUp(ctx, incremental); err != nil {
-		return err
-	}
-	k.local.Log.Info("the backup is complete", "took", time.Since(start).Round(time.Second))
-	return nil
+	return k.local.Repository().BackUp(ctx, incremental)
 }
 
 // ListBackups returns the backups in the repository, and marks those that do not lead to the copy's data.
@@ -171,7 +186,7 @@ func (k *Keeper) checkArchiveOwner(ctx context.Context, backups []backup.Backup)
 	err = k.FindArchived(ctx, k.local.Repository(), b.Segment(lsn))
 	other, _ := errors.AsType[wal.OtherDatabase](err)
 	if err != nil && !isAbsent(err) && !k.local.Server.WasUpgradedFrom(other.Found) {
-		return fmt.Errorf("%w: correct the commands under backup", err)
+		return fmt.Errorf("%w: correct the section backup", err)
 	}
 	return nil
 }

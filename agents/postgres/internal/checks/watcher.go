@@ -68,6 +68,7 @@ func (w *Watcher) runWithChecks(ctx context.Context, c shard.Copy, f func(contex
 	defer cancel()
 	go w.inspectRegularly(ctx, c)
 	go w.archive.Run(ctx, c)
+	go w.archive.ServeBackups(ctx, c)
 	go w.measure(ctx)
 	go w.watchPostmaster(ctx)
 	go loginProbe{w.local}.run(ctx, c)

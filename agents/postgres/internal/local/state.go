@@ -41,6 +41,7 @@ type State struct {
 	Rewinds  int // the number of rewinds since the copy was last cloned or whole
 
 	FromBackup   bool   `json:",omitempty"` // the copy was cloned from a backup, and has not been whole since
+	FromStandby  bool   `json:",omitempty"` // the same for a clone of another standby
 	KeepWALBytes uint64 `json:",omitempty"` // the wal_keep_size that covers the unarchived WAL
 	// ArchivedTimeline is the highest timeline that the agent has found in the archive. The next leader gets a higher
 	// one, because another server may have written it.

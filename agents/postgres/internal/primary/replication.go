@@ -102,7 +102,14 @@ func (r *replication) reportFollowers(
 				replays[s.PID] = replay
 			}
 		} else if s := session.FindNonVoter(senders, c, m.Replica); s.PID == 0 {
-			continue
+			if m.Replica == c.Replica {
+				continue
+			}
+			// A locked catalog may hide the progress of a clone, but must not hide that a standby has gone.
+			f.BytesLeft, _ = session.CloneRunning.Read(ctx, conn, m.Replica)
+			if f.BytesLeft == 0 {
+				continue
+			}
 		} else if s.Replayed > 0 { // a clone or a rewind has ended, and the server catches up
 			f.BytesLeft = max(0, int64(at.Offset-s.Replayed))
 		} else if err := conn.QueryRow(ctx, `

@@ -21,6 +21,7 @@ type CloneAttempts struct {
 	leader     string // the endpoint that was cloned; a new leader resets the backoff
 	cause      error  // why the next attempt has to wait
 	unreadable string // the primary's file at which the last attempt has failed
+	usedDonor  bool   // an attempt has copied a standby
 }
 
 var unreadableFile = regexp.MustCompile(`ERROR: could not open (?:file|directory) "(.+?)": Permission denied`)

@@ -198,21 +198,14 @@ func (r *Rebuilder) stageBackupTablespaces(
 
 // whileGrowing runs f, and cancels it if the size of the directories is the same after a cloneStallTimeout.
 func whileGrowing(ctx context.Context, dirs []string, f func(context.Context) error) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	done := make(chan error, 1)
-	go func() { done <- f(ctx) }()
-	for before := int64(0); ; {
-		select {
-		case err := <-done:
-			return err
-		case <-time.After(cloneStallTimeout):
-		}
+	var before int64
+	checkGrowth := func() error {
 		size := server.TotalSize(ctx, dirs)
 		if size == before {
-			cancel()
-			return errors.Join(fmt.Errorf("nothing was written for %s", cloneStallTimeout), <-done)
+			return fmt.Errorf("nothing was written for %s", cloneStallTimeout)
 		}
 		before = size
+		return nil
 	}
+	return supervisor.RunWatched(ctx, cloneStallTimeout, checkGrowth, f)
 }

@@ -10,14 +10,16 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 )
 
-// Clone copies the leader's data from a backup, or with pg_basebackup. The copy's present data stays in use until that
-// has succeeded.
+// Clone copies the leader's data from a backup, from another standby, or else from the leader itself. The copy's
+// present data stays in use until that has succeeded.
 func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	floor, err := r.Freeze(ctx)
 	if err != nil {
@@ -51,8 +53,9 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	next.Bin = version.Bin
 	r.FollowArchive(ctx)
 	fromBackup := r.cloneBackup(ctx, next, tablespaces)
-	if !fromBackup {
-		err = r.baseBackup(ctx, next, tablespaces, rate)
+	fromStandby := !fromBackup && r.cloneStandby(ctx, next, tablespaces, rate)
+	if !fromBackup && !fromStandby {
+		err = r.clonePrimary(ctx, next, tablespaces, rate)
 	}
 	if err := r.onCloneEnded(ctx, err); err != nil {
 		return errors.Join(err, r.local.Dirs.RemoveNewData())
@@ -64,6 +67,7 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 		s.Phase = local.Partial
 		s.Floor = floor
 		s.FromBackup = fromBackup
+		s.FromStandby = fromStandby
 	})
 	if err != nil {
 		return supervisor.AsRefusal(err)
@@ -122,21 +126,26 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 	return nil
 }
 
-func (r *Rebuilder) baseBackup(
-	ctx context.Context, to server.Server, tablespaces []local.Tablespace, bytesPerSecond int64,
-) error {
-	args, err := r.local.Dirs.StageTablespaces(tablespaces)
-	if err != nil {
-		return err
-	}
-	args = append(args, "--pgdata", to.Data, "--dbname", r.leader.toolConninfo(), "--no-password", "--checkpoint=fast",
-		"--no-manifest", "--wal-method=stream", "--slot", r.leader.Slot(),
-		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
+func (r *Rebuilder) clonePrimary(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) error {
 	r.leader.advanceOwnSlot(ctx)
-	if err := r.leader.RunTool(ctx, to, "pg_basebackup", args...); err != nil {
+	if err := r.baseBackup(ctx, r.copy.Leader.Endpoint, to, all, rate, "--slot", r.leader.Slot()); err != nil {
 		return err
 	}
 	return r.leader.fetchConfig(ctx, to)
+}
+
+// baseBackup copies the server at an endpoint with pg_basebackup.
+func (r *Rebuilder) baseBackup(
+	ctx context.Context, from string, to server.Server, all []local.Tablespace, bytesPerSecond int64, options ...string,
+) error {
+	args, err := r.local.Dirs.StageTablespaces(all)
+	if err != nil {
+		return err
+	}
+	args = append(args, "--pgdata", to.Data, "--dbname", r.leader.toolConninfo(from), "--no-password",
+		"--checkpoint=fast", "--no-manifest", "--wal-method=stream",
+		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
+	return r.leader.RunTool(ctx, to, "pg_basebackup", append(args, options...)...)
 }
 
 // awaitCopyRate returns the limit for a clone, in bytes per second. An agent that has just started waits for its node
@@ -152,11 +161,7 @@ func (r *Rebuilder) awaitCopyRate(ctx context.Context) (rate int64, _ error) {
 
 // placeTablespaces returns the leader's tablespaces, or refuses if this machine has no place for one of them.
 func (r *Rebuilder) placeTablespaces(ctx context.Context) ([]local.Tablespace, error) {
-	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
-	defer cancel()
-	all, err := session.QueryAll[local.Tablespace](ctx, r.leader.Session.Conn, `
-		select oid, spcname, pg_tablespace_location(oid), `+server.SQLVersionDir+` from pg_tablespace
-		where pg_tablespace_location(oid) like '/%' order by oid`)
+	all, err := queryTablespaces(ctx, r.leader.Session.Conn)
 	for i := range all {
 		t := &all[i]
 		t.Local = t.Location
@@ -170,4 +175,12 @@ func (r *Rebuilder) placeTablespaces(ctx context.Context) ([]local.Tablespace, e
 		}
 	}
 	return all, err
+}
+
+func queryTablespaces(ctx context.Context, conn *pgx.Conn) ([]local.Tablespace, error) {
+	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+	defer cancel()
+	return session.QueryAll[local.Tablespace](ctx, conn, `
+		select oid, spcname, pg_tablespace_location(oid), `+server.SQLVersionDir+` from pg_tablespace
+		where pg_tablespace_location(oid) like '/%' order by oid`)
 }

@@ -55,7 +55,7 @@ func (l *Leader) cannotRead(ctx context.Context, path string) bool {
 	return session.HasCode(err, session.NoPermission)
 }
 
-// refreshConfig replaces the configuration files of a backup, which may admit clients that the leader now rejects.
+// refreshConfig replaces the configuration files of a backup or a donor, which may admit more than the leader.
 func (l *Leader) refreshConfig(ctx context.Context, to server.Server) error {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
@@ -84,8 +84,8 @@ func (l *Leader) RunTool(ctx context.Context, target server.Server, program stri
 	return err
 }
 
-func (l *Leader) toolConninfo() string {
-	return l.local.Dialer.ToolConninfo(l.copy.Leader.Endpoint, conf.NonVoterName(l.copy.Replica)) +
+func (l *Leader) toolConninfo(endpoint string) string {
+	return l.local.Dialer.ToolConninfo(endpoint, conf.NonVoterName(l.copy.Replica)) +
 		" dbname=" + session.QuoteOption(l.Session.Conn.Config().Database) + ToolTimeouts
 }
 

@@ -51,7 +51,8 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	files := conf.ReadFiles(r.local.Server)
 	if err = r.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
 		err = r.leader.RunTool(ctx, r.local.Server, "pg_rewind", "--target-pgdata", r.local.Server.Data,
-			"--source-server", r.leader.toolConninfo()+" "+r.local.Dialer.SessionOptions(), "--no-ensure-shutdown")
+			"--source-server", r.leader.toolConninfo(r.copy.Leader.Endpoint)+" "+r.local.Dialer.SessionOptions(),
+			"--no-ensure-shutdown")
 	}
 	r.local.ForgetWritten()
 	if err := errors.Join(err, conf.WriteFiles(r.local.Server, files), r.leader.fetchConfig(ctx, r.local.Server),

@@ -4,6 +4,11 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// NoticeTimeout is how long a notice outlasts an agent that hangs or is cut off. It is generous, because hours of
+	// copying end with the notice.
+	NoticeTimeout = 30 * time.Second
+	// donorReplayTimeout is how long a standby may take to replay a checkpoint before it counts as behind.
+	donorReplayTimeout = 5 * time.Second
 	// QueryTimeout limits connections and queries that take milliseconds on a healthy server.
 	QueryTimeout = 3 * time.Second
 	// LockTimeout is the lock_timeout of the sessions that monitor a server. A blocked query then fails, but the

@@ -129,8 +129,9 @@ func (s *task) runServer(ctx context.Context, st *local.State) error {
 			return supervisor.AsRefusal(err)
 		}
 	}
-	if (st.Rewinds > 0 || st.FromBackup) && !s.local.StartedAt().IsZero() && !s.local.Server.Running() {
-		s.local.Log.Warn("the server has failed after a rewind or on a backup",
+	if (st.Rewinds > 0 || st.FromBackup || st.FromStandby) &&
+		!s.local.StartedAt().IsZero() && !s.local.Server.Running() {
+		s.local.Log.Warn("the server has failed after a rewind, or on the files of a backup or a standby",
 			"error", s.local.Server.ExitError(server.StartFailure))
 		err := s.local.State.Update(func(s *local.State) { s.Phase = local.Partial })
 		return errors.Join(rebuild.InProgress("cloning"), err)
@@ -249,6 +250,7 @@ func (s *task) onStreaming(ctx context.Context) error {
 			st.Floor = shard.Position{}
 			st.Rewinds = 0
 			st.FromBackup = false
+			st.FromStandby = false
 			s.recordName(st)
 		})
 		return errors.Join(rebuild.InProgress("connecting"), err, s.local.Dirs.RemoveOldData())

@@ -2,6 +2,7 @@ package supervisor
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -51,4 +52,24 @@ func Wait(ctx context.Context, d time.Duration) error {
 	case <-ctx.Done():
 	}
 	return ctx.Err()
+}
+
+// RunWatched runs work, and calls check after each interval. If check fails, RunWatched cancels the work and waits for
+// it to return.
+func RunWatched(ctx context.Context, every time.Duration, check func() error, work func(context.Context) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- work(ctx) }()
+	for {
+		select {
+		case err := <-done:
+			return err
+		case <-time.After(every):
+		}
+		if err := check(); err != nil {
+			cancel()
+			return errors.Join(err, <-done)
+		}
+	}
 }
