@@ -300,26 +300,65 @@ func TestReceiverCannotLogInToFormerPrimary(t *testing.T) {
 	c.must(contains(fmt.Sprint(logIn()), "requires a valid client certificate"))
 }
 
+func withWALDirectory(m *machine) { m.config["wal_directory"] = m.ownDir("wal") }
+
+// wantWAL checks that the server's WAL is in the WAL directory, and how many data directories have theirs there.
+func (m *machine) wantWAL(directories int) {
+	m.cluster.Helper()
+	target, err := os.Readlink(m.path("pg/0/data/pg_wal"))
+	found, _ := filepath.Glob(m.path("wal/cairn-wal-*")) // the pattern is valid
+	if err != nil || filepath.Dir(target) != m.path("wal") || len(found) != directories {
+		m.cluster.Fatalf("%s: got the link %q, the error %v and %v, want %d directories", m.name, target, err, found,
+			directories)
+	}
+}
+
+func TestWALDirectorySurvivesRestore(t *testing.T) {
+	c := startCluster(t, func(m *machine) { withWALDirectory(m); withRepository(m) })
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.primary().exec("insert into t values ('a')")
+	target := present()
+	c.primary().exec("insert into t values ('b')")
+	c.restore("--to-time", target)
+	c.primary().exec("insert into t values ('c')")
+	c.awaitRows("a,c")
+	for _, m := range c.machines {
+		m.wantWAL(2)
+		m.awaitFiles("pg/0/data.cairn-kept-*/pg_wal/archive_status", 1) // the former data keeps its WAL
+	}
+	c.restore("--latest") // needs the WAL that was archived from the new directory
+	c.awaitRows("a,c")
+}
+
+func TestWALDirectorySurvivesUpgrade(t *testing.T) {
+	needLaterVersion(t)
+	c := startCluster(t, func(m *machine) { withWALDirectory(m); withOldVersion(m) })
+	c.primary().exec("insert into t values ('a')")
+	clones := c.countClones()
+	c.cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
+	c.primary().exec("insert into t values ('b')")
+	c.awaitRows("a,b")
+	wantVersion(targetBinDir(), c.machines...)
+	for _, m := range c.machines {
+		m.awaitFiles("pg/0/data.*", 0)
+		m.wantWAL(1)
+	}
+	if got := c.countClones(); got != clones {
+		t.Errorf("the upgrade has caused %d clones, want none", got-clones)
+	}
+}
+
 func TestWALDirectorySurvivesClones(t *testing.T) {
-	c := startCluster(t, func(m *machine) { m.config["wal_directory"] = m.ownDir("wal") })
+	c := startCluster(t, withWALDirectory)
 	primary := c.healthy()
 	primary.exec("insert into t values ('a')")
-	wantWAL := func(m *machine, directories int) {
-		t.Helper()
-		target, err := os.Readlink(m.path("pg/0/data/pg_wal"))
-		found, _ := filepath.Glob(m.path("wal/cairn-wal-*")) // the pattern is valid
-		if err != nil || filepath.Dir(target) != m.path("wal") || len(found) != directories {
-			t.Fatalf("%s: got the link %q, the error %v and %v, want %d directories", m.name, target, err, found,
-				directories)
-		}
-	}
 	for _, m := range c.machines {
-		wantWAL(m, 1)
+		m.wantWAL(1)
 	}
 	standby := c.others(primary)[0]
 	c.cairn("shard", "rebuild", "pg/0", "--node", standby.name, "--wait")
 	c.awaitRows("a")
-	wantWAL(standby, 2) // the data that was set aside keeps its WAL
+	standby.wantWAL(2) // the data that was set aside keeps its WAL
 
 	primary.diverge()
 	primary.kill()
@@ -330,7 +369,7 @@ func TestWALDirectorySurvivesClones(t *testing.T) {
 	c.awaitOutput("shard show pg/0", "mount its disk")
 	c.must(errors.Join(os.Remove(primary.path("wal")), os.Rename(primary.path("unmounted"), primary.path("wal"))))
 	c.awaitRows("a")
-	wantWAL(primary, 1)
+	primary.wantWAL(1)
 
 	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
 	c.await("the deletion of the WAL", func() error {

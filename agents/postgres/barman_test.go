@@ -1,0 +1,231 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+const (
+	weed     = "/opt/seaweedfs/bin/weed"
+	s3Key    = "key-of-the-bucket"
+	s3Secret = "secret/of+the'$bucket"
+
+	logOwnBackup = `msg="taking a backup"`
+)
+
+// startS3 starts an S3 server with the bucket "backups", and returns the section of an agent's file for it.
+func (c *cluster) startS3() map[string]any {
+	_, barmanErr := exec.LookPath("barman-cloud-backup")
+	if _, err := os.Stat(weed); err != nil || barmanErr != nil {
+		c.Skip("SKIPPED: run apt-get install barman-cli-cloud, " +
+			"and micromamba create -p /opt/seaweedfs -c conda-forge seaweedfs")
+	}
+	s3 := &machine{cluster: c, ip: c.subnet + "200", dir: filepath.Join(c.dir, "s3")}
+	s3.ownDir("data")
+	s3.write("s3.json", fmt.Sprintf(`{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
+		"credentials": [{"accessKey": %q, "secretKey": %q}]}]}`, s3Key, s3Secret))
+	shell := func(script string) *exec.Cmd {
+		cmd := exec.Command("sh", "-ec", strings.ReplaceAll(script, "ADDRESS", s3.ip))
+		cmd.Dir = s3.dir
+		return cmd
+	}
+	_, err := run(shell("openssl req -x509 -newkey rsa:2048 -nodes -keyout s3.key -out s3.crt -subj /CN=s3 " +
+		"-addext subjectAltName=IP:ADDRESS"))
+	c.must(err)
+	server := shell("exec " + weed + " server -ip ADDRESS -ip.bind ADDRESS -dir data " +
+		"-master.volumeSizeLimitMB 256 -volume.max 16 -volume.minFreeSpace 0 " +
+		"-s3 -s3.config s3.json -s3.key.file s3.key -s3.cert.file s3.crt")
+	c.must(server.Start())
+	c.Cleanup(func() {
+		_ = server.Process.Kill()
+		_ = server.Wait()
+	})
+	c.await("the bucket", func() error {
+		out, err := run(shell("curl -s --cacert s3.crt https://ADDRESS:8333; " +
+			"echo 's3.bucket.create -name backups' | timeout 20 " + weed + " shell -master ADDRESS:9333"))
+		return errors.Join(err, contains(out, "AccessDenied", "created bucket"))
+	})
+	return map[string]any{"barman": map[string]any{
+		"url":               "s3://backups/shop",
+		"endpoint_url":      "https://" + s3.ip + ":8333",
+		"ca_file":           s3.path("s3.crt"),
+		"access_key_id":     "${secret:s3-key}",
+		"secret_access_key": "${secret:s3-secret}",
+		"retention":         "REDUNDANCY 2",
+	}}
+}
+
+// startBarmanCluster is like startCluster, with TLS and a bucket. It does not run in parallel with other tests, because
+// two servers of SeaweedFS would share their Unix sockets.
+func startBarmanCluster(t *testing.T, configure func(*machine)) *cluster {
+	c := newCluster(t, 3)
+	c.secure, c.tls = true, "on"
+	section := c.startS3()
+	for _, m := range c.machines {
+		m.config["backup"] = section
+		configure(m)
+		m.start()
+	}
+	c.setSecret("s3-key", s3Key)
+	c.setSecret("s3-secret", s3Secret)
+	c.create()
+	c.healthy().exec("create table t (v text)")
+	return c
+}
+
+func (c *cluster) setSecret(name, value string) {
+	c.await("the secret", func() error {
+		_, err := run(c.command(value, "secret", "set", "pg/"+name))
+		return err
+	})
+}
+
+func (c *cluster) wantBackups(n int) {
+	c.Helper()
+	if out := c.cairn("shard", "backup", "ls", "pg/0"); strings.Count(out, " full ") != n {
+		c.Fatalf("got\n%s\nwant %d backups", out, n)
+	}
+}
+
+// suspendBackup starts a backup, and suspends the tool on the standby that takes it.
+func (c *cluster) suspendBackup() (donor *machine, awaitBackup func()) {
+	c.Helper()
+	standbys := c.others(c.healthy())
+	create := c.command("", "shard", "backup", "create", "pg/0", "--wait")
+	c.must(create.Start())
+	c.await("a backup on a standby", func() error {
+		for _, donor = range standbys {
+			if donor.signal("bin/barman-cloud-backup\x00", syscall.SIGSTOP) > 0 {
+				return nil
+			}
+		}
+		return errors.New("none runs")
+	})
+	return donor, func() { c.must(create.Wait()) }
+}
+
+// awaitNoProcess waits until no process of the machine has a word in its command line.
+func (m *machine) awaitNoProcess(word string) {
+	m.cluster.Helper()
+	m.cluster.await("the end of "+word, func() error {
+		if n := m.signal(word, 0); n > 0 {
+			return fmt.Errorf("%d processes run on %s", n, m.name)
+		}
+		return nil
+	})
+}
+
+// wantKeysHidden searches the logs, the servers' settings and the arguments of all processes.
+func (c *cluster) wantKeysHidden() {
+	c.Helper()
+	for _, pattern := range []string{
+		"/proc/*/cmdline", c.dir + "/db*/*.log", c.dir + "/db*/pg/*.log", c.dir + "/db*/pg/0/*.log",
+		c.dir + "/db*/pg/0/data/pg_replslot/*.conf",
+	} {
+		paths, _ := filepath.Glob(pattern) // the pattern is valid
+		if len(paths) == 0 {
+			c.Errorf("no file matches %s", pattern)
+		}
+		for _, path := range paths {
+			text, _ := os.ReadFile(path)                 // a process may have ended
+			unquoted, _, _ := strings.Cut(s3Secret, "'") // the part that no quoting changes
+			if strings.Contains(string(text), s3Key) || strings.Contains(string(text), unquoted) {
+				c.Errorf("%s has a key of the bucket", path)
+			}
+		}
+	}
+}
+
+func TestBarmanRestoresAcrossFailover(t *testing.T) {
+	c := startBarmanCluster(t, func(m *machine) {
+		withWALDirectory(m)
+		withTablespaceVolume(m)
+		m.parameters["timezone"] = "Asia/Tokyo"
+	})
+	old := c.primary()
+	old.awaitValue("create tablespace fast location '"+old.mount+"/fast'", "")
+	old.exec("alter table t set tablespace fast", "insert into t values ('a')")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	old.wantLog(logOwnBackup, 0)
+	c.wantBackups(1)
+
+	// The primary dies with a segment that it could not archive.
+	c.setSecret("s3-secret", s3Secret+"wrong")
+	c.await("the wrong key", func() error { return contains(old.read("pg/backup/barman.env"), "wrong") })
+	old.writeSegments(1)
+	c.awaitProblem("Forbidden")
+	old.kill()
+	p := c.successor(old)
+	c.setSecret("s3-secret", s3Secret)
+	p.exec("insert into t values ('b')")
+	target := present()
+	p.exec("insert into t values ('c')")
+	p.archiveAll()
+
+	old.reclone()
+	c.must(contains(old.read("pg/0/data/backup_label.old"), "Barman", "BACKUP FROM: standby"))
+	c.awaitRows("a,b,c,s")
+	c.restore("--to-time", target)
+	c.awaitRows("a,b,s")
+	c.wantKeysHidden()
+}
+
+func TestStandbyTakesBackupOnlyWhileThatIsSafe(t *testing.T) {
+	c := startBarmanCluster(t, func(*machine) {})
+	p := c.primary()
+	p.exec("insert into t values ('a')")
+	p.archiveAll()
+
+	t.Log("A backup does not count before its WAL is archived.")
+	p.signal("archiver", syscall.SIGSTOP)
+	donor, awaitBackup := c.suspendBackup()
+	c.wantKeysHidden()
+	donor.signal("barman-cloud-backup", syscall.SIGCONT)
+	donor.awaitNoProcess("barman-cloud-backup\x00")
+	c.wantBackups(0)
+	p.signal("archiver", syscall.SIGCONT)
+	awaitBackup()
+	c.wantBackups(1)
+	p.wantLog(logOwnBackup, 0)
+
+	t.Log("The primary takes over from a standby that fails.")
+	donor, awaitBackup = c.suspendBackup()
+	donor.signal("barman-cloud-backup", syscall.SIGKILL)
+	awaitBackup()
+	p.wantLog(logOwnBackup, 1)
+
+	t.Log("Standbys that do not replay are not asked.")
+	for _, m := range c.others(p) {
+		m.exec("select pg_wal_replay_pause()")
+	}
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	p.wantLog(logOwnBackup, 2)
+	p.wantLog("asking a standby", 2)
+	for _, m := range c.others(p) {
+		m.exec("select pg_wal_replay_resume()")
+	}
+
+	t.Log("A promotion abandons the backup, and the new primary asks another standby.")
+	donor, awaitBackup = c.suspendBackup()
+	c.transfer(donor)
+	donor.awaitNoProcess("barman-cloud-backup\x00")
+	awaitBackup()
+	donor.wantLog(logOwnBackup, 0)
+	c.wantBackups(2) // the retention has deleted the others
+	donor.exec("insert into t values ('b')")
+	c.restore("--latest")
+	c.awaitRows("a,b")
+}
+
+func TestBarmanContinuesAfterUpgrade(t *testing.T) {
+	needLaterVersion(t)
+	startBarmanCluster(t, withOldVersion).backUpAroundUpgrade()
+}
