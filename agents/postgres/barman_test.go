@@ -90,7 +90,12 @@ func (c *cluster) setSecret(name, value string) {
 
 func (c *cluster) wantBackups(n int) {
 	c.Helper()
-	if out := c.cairn("shard", "backup", "ls", "pg/0"); strings.Count(out, " full ") != n {
+	var out string
+	c.await("the list of backups", func() (err error) { // on a busy machine, Barman can outlast a request
+		out, err = c.try("shard", "backup", "ls", "pg/0")
+		return err
+	})
+	if strings.Count(out, " full ") != n {
 		c.Fatalf("got\n%s\nwant %d backups", out, n)
 	}
 }
@@ -221,7 +226,8 @@ func TestStandbyTakesBackupOnlyWhileThatIsSafe(t *testing.T) {
 	donor.wantLog(logOwnBackup, 0)
 	c.wantBackups(2) // the retention has deleted the others
 	donor.exec("insert into t values ('b')")
-	c.restore("--latest")
+	p.reclone() // the retention has left the last backup and its WAL
+	c.must(contains(p.read("pg/0/data/backup_label.old"), "Barman", "BACKUP FROM: standby"))
 	c.awaitRows("a,b")
 }
 

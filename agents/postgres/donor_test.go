@@ -33,6 +33,7 @@ func TestCloneComesFromStandbyOverTLS(t *testing.T) {
 	p.exec("create table t (v text) tablespace fast", "insert into t values ('a')")
 	p.write(hbaFile, p.read(hbaFile)+"host all guest all reject\n")
 	clone, donor := c.others(p)[0], c.others(p)[1]
+	c.await("the record of the tablespace", func() error { return contains(clone.read("pg/0/state.json"), "/fast") })
 	clone.startSlowClone(donor)
 
 	// The primary shows the progress, and does not keep the WAL that the clone has.
