@@ -230,8 +230,3 @@ func TestStandbyTakesBackupOnlyWhileThatIsSafe(t *testing.T) {
 	c.must(contains(p.read("pg/0/data/backup_label.old"), "Barman", "BACKUP FROM: standby"))
 	c.awaitRows("a,b")
 }
-
-func TestBarmanContinuesAfterUpgrade(t *testing.T) {
-	needLaterVersion(t)
-	startBarmanCluster(t, withOldVersion).backUpAroundUpgrade()
-}

@@ -3,7 +3,9 @@
 package postgres_test
 
 import (
+	"errors"
 	"os"
+	"regexp"
 	"syscall"
 	"testing"
 )
@@ -37,7 +39,13 @@ func TestCloneComesFromStandbyOverTLS(t *testing.T) {
 	clone.startSlowClone(donor)
 
 	// The primary shows the progress, and does not keep the WAL that the clone has.
-	c.awaitOutput("shard show pg/0", "behind")
+	lagAndReplay := regexp.MustCompile(clone.name + ` +standby +rebuilding .* MiB +\d+ MiB`)
+	c.await("the progress", func() error {
+		if out, err := c.try("shard", "show", "pg/0"); !lagAndReplay.MatchString(out) {
+			return errors.Join(err, errors.New(out))
+		}
+		return nil
+	})
 	lsn := p.exec("insert into t values ('b')", "select pg_switch_wal()")
 	p.awaitValue("select count(*) from pg_replication_slots where not active and restart_lsn >= '"+lsn+"'", "1")
 	c.awaitRows("a,b")

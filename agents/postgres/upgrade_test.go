@@ -489,10 +489,7 @@ func TestNewerDefaultVersionDoesNoHarm(t *testing.T) {
 
 func TestBackupsContinueAfterUpgrade(t *testing.T) {
 	needLaterVersion(t)
-	startCluster(t, func(m *machine) { withOldVersion(m); withCommands(m) }).backUpAroundUpgrade()
-}
-
-func (c *cluster) backUpAroundUpgrade() {
+	c := startCluster(t, func(m *machine) { withOldVersion(m); withCommands(m) })
 	c.cairn("shard", "backup", "create", "pg/0", "--wait") // on timeline 1, with which the upgraded data starts too
 	c.transfer(c.others(c.primary())[0])
 	c.cairn("shard", "backup", "create", "pg/0", "--wait")
