@@ -11,6 +11,9 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 )
 
 const (
@@ -229,4 +232,33 @@ func TestStandbyTakesBackupOnlyWhileThatIsSafe(t *testing.T) {
 	p.reclone() // the retention has left the last backup and its WAL
 	c.must(contains(p.read("pg/0/data/backup_label.old"), "Barman", "BACKUP FROM: standby"))
 	c.awaitRows("a,b")
+}
+
+func TestBarmanDoesNotOverwriteArchive(t *testing.T) {
+	c := newCluster(t, 1)
+	m := c.machines[0]
+	m.config["backup"] = c.startS3()
+	m.writeConfig()
+	cfg, err := postgres.ReadConfig(m.path("postgres.yaml"))
+	c.must(err)
+	c.must(cfg.Backup.Install(m.dir, map[string]string{"s3-key": s3Key, "s3-secret": s3Secret}))
+	archive := cfg.Backup.Open(m.dir, backup.Server{Group: "pg", DataDir: m.dir})
+	const name = "000000020000000000000003"
+	for _, content := range []string{"ours", "ours", "theirs"} {
+		m.write(name, content)
+		if err := archive.Push(t.Context(), m.path(name)); (err == nil) != (content == "ours") {
+			t.Errorf("push %q: got the error %v", content, err)
+		}
+	}
+	c.must(archive.Fetch(t.Context(), name, m.path("fetched")))
+	c.must(contains(m.read("fetched"), "ours"))
+}
+
+func TestBarmanPassesDrillAndRestoresLatest(t *testing.T) {
+	c := startBarmanCluster(t, func(*machine) {})
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.wantDrill("", 0, "restore +passed")
+	c.healthy().exec("insert into t values ('a')")
+	c.restore("--latest")
+	c.awaitRows("a")
 }

@@ -45,7 +45,10 @@ func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) er
 		return err
 	}
 	k.local.Log.Info("the backup is complete", "took", time.Since(start).Round(time.Second))
-	return k.local.Repository().Expire(ctx)
+	if err := k.local.Repository().Expire(ctx); err != nil {
+		return fmt.Errorf("the backup is complete, but older ones cannot be deleted: %w", err)
+	}
+	return nil
 }
 
 // backUpAnyCopy backs up a standby if it can, and otherwise the primary c.

@@ -111,12 +111,13 @@ func (b *Barman) install(dir string, secrets map[string]string) error {
 
 func (b *Barman) open(dir string, s Server) barmanTool {
 	t := barmanTool{commandTool: commandTool{server: s}, config: b, dir: dir}
+	t.commands.Fetch = t.fetchCommand("%p")
 	// Barman would return NAME.partial in place of a missing segment NAME, and so hide a gap. No recovery needs it.
+	// Barman also overwrites silently, so two servers with the same timeline would mix their WAL.
 	t.commands.Archive = "case %f in *.partial) exit 0;; esac; " +
-		escapePercent(t.command("wal-archive", "--gzip")) + " %p"
-	// Barman also exits with 1 if the bucket is missing, or if Python fails. Only its message tells the cases apart.
-	t.commands.Fetch = "out=$(" + escapePercent(t.command("wal-restore", "--verbose")) + " %f %p 2>&1) || " +
-		`case $out in *"WAL file %f "*"does not exist"*) exit 1;; *) echo "$out" >&2; exit 2;; esac`
+		`archived=$(mktemp) || exit 2; trap 'rm -f "$archived"' EXIT; (` + t.fetchCommand(`"$archived"`) + "); " +
+		`case $? in 0) cmp %p "$archived" >&2; exit;; 1) ;; *) exit 2;; esac; ` +
+		"(" + escapePercent(t.command("wal-archive", "--gzip")) + " %p)"
 	return t
 }
 
@@ -258,6 +259,13 @@ func (t barmanTool) findLastSegment(ctx context.Context, b barmanBackup) error {
 	}
 	t.config.archived.Store(b.key(), true)
 	return nil
+}
+
+// fetchCommand returns a Commands.Fetch that writes to a path. Barman also exits with 1 if the bucket is missing, or if
+// Python fails. Only its message tells the cases apart.
+func (t barmanTool) fetchCommand(path string) string {
+	return "out=$(" + escapePercent(t.command("wal-restore", "--verbose")) + " %f " + path + " 2>&1) || " +
+		`case $out in *"WAL file %f "*"does not exist"*) exit 1;; *) echo "$out" >&2; exit 2;; esac`
 }
 
 // command returns a shell command that runs one of Barman's programs. The caller may append further operands.
