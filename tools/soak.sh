@@ -36,6 +36,8 @@ setup test-packages PACKAGES_FLAGS=-systemd
 previous-postgres test-servers RUN=TestPreviousVersion
 servers test-servers
 servers-tls test-servers TLS=on RUN=Failover|Rewind|Clone|Restore|Upgrade|Observer|Witness
+servers-tls-serve test-servers TLS=serve RUN=Failover|Rewind|Woken|Acknowledge
+servers-tls-verify test-servers TLS=verify RUN=Failover|Rewind|Woken|Acknowledge
 newest-postgres test-servers POSTGRES=newest
 failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick

@@ -216,7 +216,7 @@ func exitCodeReference(root *cobra.Command) string {
 // metricSections assigns each metric to the first section whose pattern matches its name.
 var metricSections = []struct{ title, pattern string }{
 	{"This node", `^cairn_(build|node|certificates?|clock|cpu|memory|timer|log|events)_`},
-	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases|problems)`},
+	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases|problems|last_drill)`},
 	{"Shards of your database", `^cairn_shard_`},
 	{"Requests and client leases", `^cairn_(keyspace|put|requests|responses?|client)_|^grpc_`},
 	{"Watches", `^cairn_watch`},

@@ -2,6 +2,7 @@ package console
 
 import (
 	"cmp"
+	"fmt"
 	"strconv"
 
 	"github.com/cairndb/cairn/allocator"
@@ -10,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/shards/drill"
 )
 
 // addKeyspaces adds the keyspaces, and returns their names by id.
@@ -36,11 +38,23 @@ func (s *sample) addKeyspaces(r *diagnosis.Records, placement *diagnosis.Placeme
 	return all
 }
 
+func (s *sample) addDrills(r *diagnosis.Records) {
+	for _, d := range r.LastDrills() {
+		s.view[fmt.Sprintf("drill/%s/%d/%s", d.Group, d.Shard, drill.PartName(d.Result.Part))] = drillEntry{
+			Passed:  d.Result.Outcome == drill.Passed,
+			Ended:   d.Result.UnixMicros / 1000,
+			Seconds: float64(d.Result.DurationMicros) / 1e6,
+			Detail:  d.Result.Detail,
+		}
+	}
+}
+
 // addRanges adds keyspaces and their ranges. A range keeps the usage figures of the previous view, unless refreshUsage
 // is set.
 func (s *sample) addRanges(r *diagnosis.Records, refreshUsage bool) {
 	placement := diagnosis.NewPlacement(s.members, *r)
 	keyspaces := s.addKeyspaces(r, placement)
+	s.addDrills(r)
 	var nodes []*metapb.NodeRecord
 	for _, n := range s.members.Nodes {
 		nodes = append(nodes, n.Record)

@@ -116,6 +116,14 @@ type usageEntry struct {
 	Lag map[uint64]float64 `json:"lag,omitempty"`
 }
 
+// drillEntry has the key "drill/GROUP/SHARD/PART". See metapb.DrillResult.
+type drillEntry struct {
+	Passed  bool    `json:"passed"`
+	Ended   int64   `json:"ended"` // Unix milliseconds
+	Seconds float64 `json:"seconds"`
+	Detail  string  `json:"detail"`
+}
+
 // operationEntry has the key "operation/ID". See metapb.Operation.
 type operationEntry struct {
 	Title          string        `json:"title"`

@@ -129,6 +129,7 @@ func TestMonitoring(t *testing.T) {
 	c.awaitOutput("exit 0|exists", "shard-group create orders --shards 6")
 	c.awaitOutput("exit 0|exists", "shard-group create pg --storage postgres replicas=1")
 	c.awaitOutput("exit 0", "policy set pg full_backups=@yearly") // the first backup starts at once
+	c.awaitOutput("exit 0", "drill orders/0 --only switchover --yes")
 
 	queries := dashboardQueries(t)
 	for _, r := range alertRules(t) {

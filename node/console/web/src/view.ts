@@ -33,6 +33,7 @@ export interface Entries {
   }
   load: { evidence?: string; rate: number; sync: number; late: number; trip: number; disk: number }
   keyspace: { constraints?: string; partition?: string; postgres?: boolean }
+  drill: { passed: boolean; ended: number; seconds: number; detail: string }
   range: {
     keyspace: string
     shard?: number

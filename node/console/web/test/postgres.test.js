@@ -62,6 +62,12 @@ describe('PostgreSQL', { skip: !installed && 'needs PostgreSQL and pgBackRest' }
     await page.locator('.backups', { hasText: 'known only for the present' }).waitFor()
   }))
 
+  it('shows the last drill', () => visit(browser, url, async page => {
+    await shows(page, 'No restore has been tested')
+    await shell('cairn drill --only restore --yes')
+    for (const text of [/A restore passed at \S+Z. It took/, 'No switchover has been tested']) await shows(page, text)
+  }))
+
   it('draws the lag of a standby, until it is unknown', () => visit(browser, url, async page => {
     const name = await page.locator('.standbys figure', { hasText: /lag \d/ }).last().locator('a').innerText()
     const figure = page.locator('.standbys figure', { hasText: name })

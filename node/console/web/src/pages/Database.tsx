@@ -74,7 +74,7 @@ export function Database({ range }: { range: Range }) {
   return (
     <div class="two lead">
       <div><Standbys range={range} /><Connect range={range} status={status} /></div>
-      <Backups range={range} status={status} />
+      <div><Backups range={range} status={status} /><Drills range={range} /></div>
     </div>
   )
 }
@@ -114,7 +114,8 @@ function Unreported() {
 }
 
 export function Connect({ range, status }: { range: Range; status?: ShardStatus }) {
-  const url = leaderOf(status)?.connection
+  // The database reports the URL, and an operator pastes it into a shell. So it must not pass for an option of psql.
+  const url = leaderOf(status)?.connection.match(/^postgresql:\/\/[!-~]+$/)?.[0]
   const roots = `${range.keyspace}-ca.crt`
   return (
     <section class="connect">
@@ -155,6 +156,28 @@ export function Backups({ range, status }: { range: Range; status?: ShardStatus 
       {leader?.backups && <Facts facts={{ ...backupFacts(leader.backups), Repository: leader.archive?.repository }} />}
       {leader?.position ? <RestorableWindow backups={leader.backups} /> : <Unreported />}
       {problems.map(text => <Verdict mark="dead" text={sentence(text)} />)}
+    </section>
+  )
+}
+
+const DRILL_TIMES = { switchover: 'Writes paused for', restore: 'It took' }
+
+/** Drills shows the last result of each part of a drill. */
+export function Drills({ range }: { range: Range }) {
+  const shard = `${range.keyspace}/${range.shard}`
+  const verdicts = Object.entries(DRILL_TIMES).map(([part, time]) => {
+    const last = state.timeline.get('drill', `${shard}/${part}`)
+    if (!last) return <Verdict mark="gone" text={`No ${part} has been tested.`} />
+    const ended = utc(`${last.ended * 1000}`)
+    return last.passed
+      ? <Verdict mark="lead" text={`A ${part} passed at ${ended}. ${time} ${last.seconds.toFixed(1)} s.`} />
+      : <Verdict mark="dead" text={`A ${part} failed at ${ended}: ${last.detail}.`} />
+  })
+  return (
+    <section class="drills">
+      <h2>Last drill</h2>
+      {verdicts}
+      <p class="acts"><Command text={`cairn drill ${quote(shard)}`} /></p>
     </section>
   )
 }

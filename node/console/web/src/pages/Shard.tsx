@@ -6,7 +6,7 @@ import { Mark } from '../parts/Mark'
 import { Linked, nodeList, verb } from '../parts/text'
 import { href, idsParam, isPast, moment, param, setParams, state, toggleId } from '../state'
 import type { Event } from '../view'
-import { Backups, Connect, isPostgres, lagOf, Standbys, useShardStatus, type Cut, type ShardStatus } from './Database'
+import { Backups, Connect, Drills, isPostgres, lagOf, Standbys, useShardStatus, type Cut, type ShardStatus } from './Database'
 import { Story } from './Events'
 import { Sieve } from './Sieve'
 
@@ -52,6 +52,7 @@ function Details({ range }: { range: Range }) {
         </div>
         <div>
           <Backups range={range} status={status} />
+          {isPostgres(range) && <Drills range={range} />}
           {range.span && status && <Splits group={range.keyspace} status={status} />}
           <IfStopped range={range} leader={isPostgres(range) ? 'primary' : 'leader'} />
           <Story about={e => (e.shard === undefined ? e.range === range.id : involves(e, range.name))} />
