@@ -22,8 +22,9 @@ import (
 
 var (
 	// machineParameter matches the parameters that name programs, files or addresses, or set the permissions of files.
+	// Those of PL/Perl contain code, which the server runs without any restriction.
 	machineParameter = regexp.MustCompile(
-		`(command|library|file|filename|file_mode|[_.]dir|directory|_path)$|` +
+		`(command|library|file|filename|file_mode|dir|directory|_path)$|^plperl\.on_|` +
 			`^(unix_socket_.*|listen_addresses|jit_provider|oauth_validator_libraries)$`)
 	// installedLibraries matches a list of libraries without directories.
 	installedLibraries = regexp.MustCompile(`^[\w, -]*$`)

@@ -23,6 +23,8 @@ func TestParseDocument(t *testing.T) {
 		`{"parameters": {"Archive_Command": "s3cret"}}`:            machine,
 		`{"parameters": {"archive_library": "s3cret"}}`:            machine,
 		`{"parameters": {"dynamic_library_path": "s3cret"}}`:       machine,
+		`{"parameters": {"extension_destdir": "s3cret"}}`:          machine,
+		`{"parameters": {"plperl.on_init": "s3cret"}}`:             machine,
 		`{"parameters": {"log_directory": "s3cret"}}`:              machine,
 		`{"parameters": {"log_filename": "s3cret"}}`:               machine,
 		`{"parameters": {"ssl_ca_file": "s3cret"}}`:                machine,

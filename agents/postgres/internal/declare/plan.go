@@ -172,6 +172,11 @@ func (p *planner) planExtensions(name string, want Database) {
 		switch exists := slices.Contains(d.Extensions, e.Name); {
 		case exists && e.Absent:
 			p.add(path, e.Name, "", "drop extension "+quote(e.Name)).database = name
+		case !exists && !e.Absent && e.Name == "dblink":
+			// dblink refuses a login by the agent's peer rule only after the superuser's session has started, with
+			// options that the caller has chosen, such as session_preload_libraries.
+			p.problems.add(path, "dblink lets every role make the server load any library on the machine: "+
+				"create it with SQL, in a schema that only trusted roles can use")
 		case !exists && !e.Absent && d.HasUserCode && !slices.Contains(p.present.trusted, e.Name):
 			p.problems.add(path, "the script of %s would run as the superuser, and could call a function that a user "+
 				"has created in this database: check those functions, and create the extension with SQL", e.Name)

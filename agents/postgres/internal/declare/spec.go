@@ -58,8 +58,11 @@ var roleDefaults = map[string]string{
 	"replication": "false",
 }
 
-// serverRoles are predefined, and can read files, write files or run programs on the machine.
-var serverRoles = []string{"pg_read_server_files", "pg_write_server_files", "pg_execute_server_program"}
+// serverRoles are predefined, and can read files, write files or run programs on the machine. pg_write_all_data can
+// write to pg_authid through the view pg_group, and so give one of the others a name that a declaration may grant.
+var serverRoles = []string{
+	"pg_read_server_files", "pg_write_server_files", "pg_execute_server_program", "pg_write_all_data",
+}
 
 var (
 	secretReference = regexp.MustCompile(`^\$\{secret:([\w.-]+)\}$`)

@@ -43,8 +43,10 @@ var sessionSettings = []string{
 	// Other values could make a query fail or slow, or change its meaning.
 	"work_mem=4MB", "temp_file_limit=-1", "jit=off", "max_parallel_workers_per_gather=0", "search_path=pg_catalog",
 	"client_encoding=UTF8", "standard_conforming_strings=on", "datestyle=ISO", "intervalstyle=postgres",
-	// Other values could log thousands of queries a minute.
-	"log_statement=none", "log_duration=off", "log_min_duration_statement=-1",
+	// Other values could log thousands of queries a minute, or record the verifier of a password.
+	"log_statement=none", "log_duration=off", "log_min_duration_statement=-1", "log_min_duration_sample=-1",
+	"log_transaction_sample_rate=0", "debug_print_parse=off", "debug_print_rewritten=off",
+	"pg_stat_statements.track_utility=off",
 }
 
 // Dialer opens sessions on the servers of one shard, and keeps the password files of the local copy. It is safe for
