@@ -254,11 +254,25 @@ func TestBarmanDoesNotOverwriteArchive(t *testing.T) {
 	c.must(contains(m.read("fetched"), "ours"))
 }
 
-func TestBarmanPassesDrillAndRestoresLatest(t *testing.T) {
+func TestBarmanPassesDrill(t *testing.T) {
 	c := startBarmanCluster(t, func(*machine) {})
 	c.cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.wantDrill("", 0, "restore +passed")
-	c.healthy().exec("insert into t values ('a')")
+}
+
+// The test has one copy, because Barman takes a second of CPU time for each file, and each copy replays several times.
+func TestBarmanRestoresLatest(t *testing.T) {
+	c := newCluster(t, 1)
+	c.secure = true
+	m := c.machines[0]
+	m.config["backup"] = c.startS3()
+	m.start()
+	c.setSecret("s3-key", s3Key)
+	c.setSecret("s3-secret", s3Secret)
+	c.create("replicas=1")
+	c.primary().exec("create table t (v text)")
+	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	m.exec("insert into t values ('a')")
 	c.restore("--latest")
-	c.awaitRows("a")
+	m.awaitValue("select v from t", "a")
 }
