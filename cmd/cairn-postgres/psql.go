@@ -23,8 +23,8 @@ func newPsql() *cobra.Command {
 		Use:   "psql [FILE] [-- ARGUMENT...]",
 		Short: "Open a superuser's session on this machine's server",
 		Long: `Run psql on this machine's server, as a superuser who needs no password. Run it
-as root or as the user of the servers. FILE is /etc/cairn/postgres.yaml by
-default, and psql gets the arguments after --.
+as root. FILE is /etc/cairn/postgres.yaml by default, and psql gets the
+arguments after --.
 
 On a standby, the session can only read. "cairn shard show" names the primary.
 psql runs as the user of the servers, and ignores that user's .psqlrc.`,

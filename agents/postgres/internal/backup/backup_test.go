@@ -132,3 +132,12 @@ func TestBarmanGetsNoPartialSegment(t *testing.T) {
 		}
 	}
 }
+
+// pgBackRest prints the whole response of the object store, and the agent shows its errors to viewers.
+func TestSummaryOmitsCredentialsThatS3Quotes(t *testing.T) {
+	got := Summarize("<Error><Code>SignatureDoesNotMatch</Code><AWSAccessKeyId>hunter2</AWSAccessKeyId>" +
+		"<CanonicalRequest>GET\nx-amz-security-token:hunter2</CanonicalRequest><Token-0>hunter2</Token-0></Error>")
+	if strings.Contains(got, "hunter2") || !strings.Contains(got, "SignatureDoesNotMatch") {
+		t.Errorf("got %q, want the code and no credentials", got)
+	}
+}

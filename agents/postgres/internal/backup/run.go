@@ -27,6 +27,8 @@ var (
 	// earlyMessages matches what pgBackRest logs while it reads its options. Newer versions write that to the standard
 	// output, whatever those options say.
 	earlyMessages = regexp.MustCompile(`^(P00 +(WARN|ERROR): .*\n)+`)
+	// quotedCredentials matches the elements in which an error of S3 repeats the access key or the session token.
+	quotedCredentials = regexp.MustCompile(`<(AWSAccessKeyId|Token-\d+|CanonicalRequest\w*)>[^<]*</[\w-]+>`)
 )
 
 // run runs a program, and returns its standard output. An error starts with title, and never has the arguments, which
@@ -56,6 +58,7 @@ func runWithStderr(ctx context.Context, stderr *bytes.Buffer, title, dir string,
 
 // Summarize returns the end of a tool's messages on one line.
 func Summarize(output string) string {
+	output = quotedCredentials.ReplaceAllString(output, "")
 	line := strings.Join(strings.Fields(hintLine.ReplaceAllString(output, "")), " ")
 	if len(line) > maxMessageBytes {
 		line = "..." + line[len(line)-maxMessageBytes:]
