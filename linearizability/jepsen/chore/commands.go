@@ -2,6 +2,7 @@ package chore
 
 import (
 	"context"
+	"errors"
 	"os"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -164,8 +165,8 @@ func accessScript() script {
 // drillScript runs a drill beside another writer. The zero view then checks the keys of that writer.
 func drillScript() script {
 	failures := view{"debug records drill", `"DRILL_OUTCOME_(FAILED)"`, loose}
-	drill := row{line: "drill $shard --only switchover --yes", hasDryRun: true, beside: (*operator).writeLedger,
-		view: failures, want: ""}
+	drill := row{line: "drill $shard --only switchover --yes", hasDryRun: true, prepare: (*operator).takeSpareShard,
+		beside: (*operator).writeLedger, view: failures, want: ""}
 	// cairn status reports a failed drill as a problem until the next one passes.
 	return script{undo: drill, rows: []row{drill}, finish: func(o *operator, ctx context.Context) error {
 		return cluster.OnlyError(o.read(ctx, view{}))
@@ -196,10 +197,11 @@ func replaceShardData(ctx context.Context, c *cluster.Cluster, r *base.Rand) err
 		return nil
 	}
 	node := cluster.OneOf(r, c.Nodes...)
-	if err := s.run(ctx, c, r, node); err != nil {
+	err := s.run(ctx, c, r, node)
+	if _, wrong := errors.AsType[*wrongResult](err); wrong || ctx.Err() != nil {
 		return err
 	}
-	return drillScript().run(ctx, c, r, node)
+	return errors.Join(err, drillScript().run(ctx, c, r, node)) // also after a fault has ended the first script
 }
 
 // recoverShard loses most copies of the spare shard, and recovers it from the last one. It also pauses the shard, which
