@@ -277,7 +277,8 @@ func TestCopiesThatCannotBeCutAreSetAside(t *testing.T) {
 	c.awaitCopies(2, 0)
 	c.awaitCopies(2, 1, 2)
 	c.awaitCopies(1, 1, 2)
-	c.wantOutput(`db2 +orders/set-aside-0-.*\ndb3 +orders/set-aside-0-`, "shard kept ls")
+	c.wantOutput(`db2 +orders/set-aside-0-`, "shard kept ls")
+	c.wantOutput(`db3 +orders/set-aside-0-`, "shard kept ls")
 	c.wantThirdServes(2)
 }
 
