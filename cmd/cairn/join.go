@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/security/pki"
 )
@@ -145,7 +146,7 @@ func (f *machineFlags) installer(c *cobra.Command, e cli.Env, join string) (*ins
 	parse("address", f.address, func() error { return m.Address.UnmarshalText([]byte(f.address)) })
 	parse("virtual-ip", f.virtualIP, func() error { return m.VirtualIP.UnmarshalText([]byte(f.virtualIP)) })
 	parse("backup", f.backup, func() (err error) {
-		m.Backup, err = setup.ParseRepository(f.backup)
+		m.Backup, err = pgurl.ParseRepository(f.backup)
 		return err
 	})
 	if f.walDirectory != "" && !filepath.IsAbs(f.walDirectory) {

@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+	"github.com/cairndb/cairn/internal/pgurl"
 )
 
 // databaseName admits the names that need no quotes in SQL, in a URL, or in a reference to a secret.
@@ -170,7 +171,7 @@ func (s *postgresSetup) readKeys() error {
 	}
 	keys := map[string]string{}
 	for _, key := range [][2]string{
-		{setup.SecretS3Key, "AWS_ACCESS_KEY_ID"}, {setup.SecretS3Secret, "AWS_SECRET_ACCESS_KEY"},
+		{pgurl.SecretS3Key, "AWS_ACCESS_KEY_ID"}, {pgurl.SecretS3Secret, "AWS_SECRET_ACCESS_KEY"},
 	} {
 		value := s.env.Getenv(key[1])
 		if _, ok := terminalOf(s.stdin); value == "" && ok {
@@ -193,12 +194,12 @@ func (s *postgresSetup) checkRepository(ctx context.Context) error {
 	if err := s.readKeys(); err != nil {
 		return err
 	}
-	secrets := map[string]string{setup.SecretS3Key: s.keys[setup.SecretS3Key]}
-	secrets[setup.SecretS3Secret] = s.keys[setup.SecretS3Secret]
+	secrets := map[string]string{pgurl.SecretS3Key: s.keys[pgurl.SecretS3Key]}
+	secrets[pgurl.SecretS3Secret] = s.keys[pgurl.SecretS3Secret]
 	if s.recovers {
-		secrets[setup.SecretPassphrase] = s.recovery.Passphrase
+		secrets[pgurl.SecretPassphrase] = s.recovery.Passphrase
 	}
-	switch hasDatabase, err := s.machine.Backup.Probe(ctx, secrets); {
+	switch hasDatabase, err := setup.ProbeRepository(ctx, s.machine.Backup, secrets); {
 	case err != nil:
 		return fmt.Errorf("backup: cannot use %s: %w", s.machine.Backup, err)
 	case hasDatabase && !s.recovers:
@@ -221,20 +222,20 @@ func (s *postgresSetup) storeSecrets(ctx context.Context) error {
 	isMissing := func(name string) bool {
 		return !slices.ContainsFunc(listed.Secrets, func(s *clusterpb.SecretInfo) bool { return s.Name == name })
 	}
-	if err := s.loadRecovery(isMissing(s.database.Name), !isMissing(setup.SecretPassphrase)); err != nil {
+	if err := s.loadRecovery(isMissing(s.database.Name), !isMissing(pgurl.SecretPassphrase)); err != nil {
 		return err
 	}
 	var secrets [][2]string // the owner's password is last, so that it shows that all are stored
-	if isMissing(setup.SecretS3Key) || isMissing(setup.SecretS3Secret) {
+	if isMissing(pgurl.SecretS3Key) || isMissing(pgurl.SecretS3Secret) {
 		if err := s.readKeys(); err != nil {
 			return err
 		}
 		secrets = [][2]string{
-			{setup.SecretS3Key, s.keys[setup.SecretS3Key]}, {setup.SecretS3Secret, s.keys[setup.SecretS3Secret]},
+			{pgurl.SecretS3Key, s.keys[pgurl.SecretS3Key]}, {pgurl.SecretS3Secret, s.keys[pgurl.SecretS3Secret]},
 		}
 	}
 	if r := s.recovery; r != nil {
-		secrets = append(secrets, [2]string{setup.SecretPassphrase, r.Passphrase}, [2]string{r.Database, r.Password})
+		secrets = append(secrets, [2]string{pgurl.SecretPassphrase, r.Passphrase}, [2]string{r.Database, r.Password})
 	}
 	for _, secret := range secrets {
 		if secret[1] == "" || !isMissing(secret[0]) {

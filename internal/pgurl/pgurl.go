@@ -1,4 +1,4 @@
-// Package pgurl builds the URLs with which clients reach the primary of PostgreSQL.
+// Package pgurl handles the URLs of a PostgreSQL cluster: that of its primary, and that of its backup repository.
 package pgurl
 
 import (

@@ -57,7 +57,7 @@ func (m *Machine) agentEntries() []entry {
 		entries = append(entries, entry{"virtual_ips", map[int][]string{0: {m.VirtualIP.String()}}})
 	}
 	if m.Backup != nil {
-		options := m.Backup.options(func(name string) string { return "${secret:" + name + "}" })
+		options := m.Backup.Options(func(name string) string { return "${secret:" + name + "}" })
 		entries = append(entries, entry{"backup", map[string]any{"pgbackrest": options}})
 	}
 	return entries

@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -48,7 +49,7 @@ type Machine struct {
 	Token   string     // for Join
 
 	Postgres     int // the major version; 0: the machine runs no database
-	Backup       *Repository
+	Backup       *pgurl.Repository
 	VirtualIP    netip.Addr // optional
 	WALDirectory string     // optional
 }

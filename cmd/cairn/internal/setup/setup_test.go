@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
+	"github.com/cairndb/cairn/internal/pgurl"
 )
 
 func TestEntriesKeepWhatTheOperatorHasWritten(t *testing.T) {
@@ -42,7 +43,7 @@ func TestParseRepository(t *testing.T) {
 		"s3://b/p?secret=hunter2":                  "unknown parameter",
 		"backups":                                  "want s3://",
 	} {
-		r, err := ParseRepository(text)
+		r, err := pgurl.ParseRepository(text)
 		got := fmt.Sprint(err)
 		if err == nil {
 			got = (&Machine{Backup: r}).JoinCommand()
