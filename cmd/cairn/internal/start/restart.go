@@ -184,7 +184,8 @@ func (p *process) restart(ctx context.Context) error {
 	if p.command != "" {
 		limited, cancel := context.WithTimeout(ctx, restartCommandTimeout)
 		defer cancel()
-		cmd := exec.CommandContext(limited, "/bin/sh", "-c", p.command)
+		args := commandLine("/bin/sh", p.command)
+		cmd := exec.CommandContext(limited, args[0], args[1:]...)
 		cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = os.Stderr, os.Stderr, platform.OwnGroup()
 		cmd.Cancel = func() error { return platform.Kill(-cmd.Process.Pid) }
 		if err := cmd.Run(); err != nil && ctx.Err() == nil {
@@ -205,6 +206,15 @@ func (p *process) restart(ctx context.Context) error {
 	}
 	daemon.Flush(p.log)
 	return syscall.Exec(self, os.Args, p.systemd.environ())
+}
+
+// commandLine returns the arguments that run a command in a shell. Without that shell, as in Cairn's image, they are the
+// words of the command.
+func commandLine(shell, command string) []string {
+	if _, err := os.Stat(shell); errors.Is(err, fs.ErrNotExist) && strings.TrimSpace(command) != "" {
+		return strings.Fields(command)
+	}
+	return []string{shell, "-c", command}
 }
 
 // exitPermanent is the exit code of a node that would fail again if it were restarted unchanged, so that a supervisor
