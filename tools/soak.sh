@@ -33,6 +33,7 @@ fuzz fuzz FUZZTIME=5s
 sim sim N=3000 FIRST=$seed
 rollouts e2e SUITE=rollouts
 setup test-packages PACKAGES_FLAGS=-systemd
+publish test-packages PACKAGES_FLAGS=-publish
 previous-postgres test-servers RUN=TestPreviousVersion
 servers test-servers
 servers-tls test-servers TLS=on RUN=Failover|Rewind|Clone|Restore|Upgrade|Observer|Witness

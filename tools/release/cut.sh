@@ -30,4 +30,4 @@ echo "$notes" >out/release/NOTES.md
 
 echo "$version $(git rev-parse HEAD)" >tools/release/last
 git commit --quiet --message "release: check compatibility with $version from now on" tools/release/last
-echo "tagged v$version; to publish it, run git push --follow-tags, and upload out/release"
+echo "tagged v$version; to publish it, run git push --follow-tags"
