@@ -208,8 +208,8 @@ func (p *process) restart(ctx context.Context) error {
 	return syscall.Exec(self, os.Args, p.systemd.environ())
 }
 
-// commandLine returns the arguments that run a command in a shell. Without that shell, as in Cairn's image, they are the
-// words of the command.
+// commandLine returns the arguments that run a command in a shell. Without that shell, as in Cairn's image, they are
+// the words of the command.
 func commandLine(shell, command string) []string {
 	if _, err := os.Stat(shell); errors.Is(err, fs.ErrNotExist) && strings.TrimSpace(command) != "" {
 		return strings.Fields(command)
