@@ -55,6 +55,7 @@ generate: ## regenerate all generated files that are committed (the last step, t
 	$(BUF) generate
 	go test ./cmd/cairn -run TestReferenceIsCurrent -rewrite
 	go test ./cmd/cairn/internal/declaration -run TestSchemaIsCurrent -rewrite
+	go test ./cmd/cairn-kube -run TestGeneratedFilesOfChartAreCurrent -rewrite
 	go test . ./node/rest -run 'TestLinkedPackagesAreListed|TestDocsPageIsUpToDate' -rewrite
 	go test ./linearizability/mutants -rewrite
 	$(MAKE) $(WEB)/node_modules
@@ -151,9 +152,12 @@ test-console: ## check that the built console is up to date, and test it (needs 
 test-site: site ## test the documentation site in a browser (needs Node.js 20 and Chromium)
 	cd tools/site && node --test --test-reporter=spec site.test.js
 
+test-packages.default    = tools/release/test.sh $(PACKAGES_FLAGS)
+test-packages.kubernetes = tools/release/kubernetes-test.sh $(PACKAGES_FLAGS)
+
 .PHONY: test-packages
-test-packages: ## test the packages, the image, the Kubernetes manifests, and reproducibility (needs root)
-	tools/release/test.sh $(PACKAGES_FLAGS)
+test-packages: ## test the packages, the image and reproducibility; SUITE=kubernetes tests the Helm chart (needs root)
+	$(suite)
 
 .PHONY: test-servers
 test-servers: ## test the agents with real PostgreSQL and etcd servers (30 minutes; select with RUN, POSTGRES=18, TLS=on)

@@ -33,6 +33,7 @@ fuzz fuzz FUZZTIME=5s
 sim sim N=3000 FIRST=$seed
 rollouts e2e SUITE=rollouts
 setup test-packages PACKAGES_FLAGS=-systemd
+kubernetes test-packages SUITE=kubernetes
 publish test-packages PACKAGES_FLAGS=-publish
 previous-postgres test-servers RUN=TestPreviousVersion
 servers test-servers

@@ -119,6 +119,8 @@ var foreign = []struct {
 		"use node/tracing, which costs nothing while tracing is off"},
 	{"github.com/spf13", nil, []string{"cmd", "examples/shardkv/cmd", "linearizability/cmd"},
 		"cmd/cairn parses the flags, and passes a Config"},
+	{"k8s.io", nil, []string{"cmd/cairn-kube"},
+		"the sidecar is a separate program, so that neither cairn nor an embedded node links Kubernetes' client"},
 	{"go.etcd.io/raft/v3", raftValues, []string{"raftgroup", "examples"},
 		"only raftgroup steps Raft; others may use its messages (raftpb) and pure functions"},
 }

@@ -16,11 +16,12 @@ import (
 
 // TestArchivesMatchSBOMs compares the bill of materials and the licences with the binaries in each archive.
 func TestArchivesMatchSBOMs(t *testing.T) {
+	linuxPrograms := []string{"cairn", "cairn-postgres", "cairn-etcd", "cairn-kube"}
 	for _, c := range []struct {
 		os, platform, extension, unpack string
 		executables                     []string
 	}{
-		{"linux", runtime.GOARCH, ".tar.gz", "tar -xzf", []string{"cairn", "cairn-postgres", "cairn-etcd"}},
+		{"linux", runtime.GOARCH, ".tar.gz", "tar -xzf", linuxPrograms},
 		{"darwin", "darwin_arm64", ".tar.gz", "tar -xzf", []string{"cairn"}},
 		{"windows", "windows_amd64", ".zip", "unzip", []string{"cairn.exe"}},
 	} {

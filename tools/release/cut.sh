@@ -19,8 +19,7 @@ tools/install-postgres.sh 15 16 17 18
 # The sample output in the documentation shows the version too. Spaces keep the columns of its tables aligned.
 git ls-files -z 'docs/*.md' | xargs -0 sed -i -e "s/$version-dev  /$version      /g" -e "s/$version-dev/$version/g"
 sed -i "s/^const Release = .*/const Release = \"$version\"/" internal/base/version.go
-sed -i -E "s/(cairn:|cairn-postgres:)[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" \
-	deploy/kubernetes/{cairn,postgres/postgres}.yaml
+sed -i -E "s/^(version|appVersion): .*/\1: $version/" deploy/chart/Chart.yaml
 sed -i "s/^## Unreleased$/&\n\n## $version - $(date -u +%F)/" CHANGELOG.md
 git commit --quiet --all --message "release: $version"
 git tag --cleanup=whitespace --annotate "v$version" --message "Cairn $version" --message "$notes"

@@ -19,11 +19,12 @@ import (
 const imageUser = 65532
 
 // writeImage writes the container image in the format of docker save. The image omits cairn-postgres and cairn-etcd,
-// because it does not contain the databases that they manage.
+// because it does not contain the databases that they manage. It has cairn-kube for the Helm chart.
 func (t *target) writeImage(w io.Writer) error {
 	writableDir := &file{Mode: fs.ModeDir | 0o700, Sys: &tar.Header{Uid: imageUser, Gid: imageUser}}
 	files := tree{
 		"usr/bin/cairn":                 {Data: t.binaries["cairn"], Mode: 0o755},
+		"usr/bin/cairn-kube":            {Data: t.binaries["cairn-kube"], Mode: 0o755},
 		"usr/share/doc/cairn/copyright": {Data: t.licences, Mode: 0o644},
 		"var/lib/cairn":                 writableDir, // a new volume inherits the owner
 		"tmp":                           writableDir,

@@ -3,8 +3,8 @@
 #
 # Builds deploy/postgres-image from the Debian package in RELEASE_DIR, and writes it as a docker-archive for the test
 # cluster of kubernetes.sh. The build needs no image registry, because the base image is a minimal Debian that comes
-# from this machine's Debian mirror. The variable SUITE chooses the release of Debian, and the image gets the version
-# of PostgreSQL that this release has.
+# from this machine's Debian mirror. The variable DEBIAN_SUITE chooses the release of Debian, and the image gets the
+# version of PostgreSQL that this release has.
 #
 # The script needs root, the network, and Debian's mmdebstrap and buildah. Run it outside the test cluster.
 set -euo pipefail
@@ -13,7 +13,7 @@ if [ $# != 2 ]; then
 	echo "usage: $0 RELEASE_DIR IMAGE.tar" >&2
 	exit 2
 fi
-release=$1 archive=$2 suite=${SUITE:-trixie}
+release=$1 archive=$2 suite=${DEBIAN_SUITE:-trixie}
 containerfile=$(dirname "$0")/../../deploy/postgres-image/Containerfile
 
 work=$(mktemp -d)

@@ -35,7 +35,7 @@ PATH=/opt/kubernetes/bin:$PATH
 
 # Machine N has the address $lan.N, and its pods are in $pods.N.0/24. The control plane and COMMAND share $control.
 readonly lan=192.0.2 control=192.0.2.254 pods=10.244 services=10.96.0.0/16 api_service=10.96.0.1
-readonly zones=([1]=a b c d) volumes_per_machine=16
+readonly zones=([1]=a b c d) volumes_per_machine=32
 readonly s3_key=test-key s3_secret=test-secret-of-the-bucket
 # Inside the cluster, CLUSTER_DIR is also mounted here.
 readonly state=/run/test-cluster

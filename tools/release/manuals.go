@@ -43,6 +43,7 @@ func (r *release) generateManuals(dir string) (tree, error) {
 		"cairn":          "Cluster manager for distributed databases",
 		"cairn-postgres": "Run PostgreSQL under Cairn",
 		"cairn-etcd":     "Run etcd under Cairn",
+		"cairn-kube":     "Run Cairn on Kubernetes",
 	} {
 		if err := r.addPages(files, dir, []string{program}, summary); err != nil {
 			return nil, err

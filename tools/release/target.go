@@ -25,14 +25,14 @@ type target struct {
 	licences []byte            // the licences of Cairn and of every linked library
 }
 
-// newTarget returns the target for a platform of the form [OS/]ARCH. Only Linux gets the agents.
+// newTarget returns the target for a platform of the form [OS/]ARCH. Only Linux gets the agents and the sidecar.
 func newTarget(platform, workDir string) *target {
 	t := &target{os: "linux", arch: platform, programs: []string{"cairn"}}
 	if system, arch, ok := strings.Cut(platform, "/"); ok {
 		t.os, t.arch = system, arch
 	}
 	if t.os == "linux" {
-		t.programs = append(t.programs, "cairn-postgres", "cairn-etcd")
+		t.programs = append(t.programs, "cairn-postgres", "cairn-etcd", "cairn-kube")
 	}
 	t.dir = filepath.Join(workDir, t.os, t.arch)
 	return t

@@ -1,0 +1,127 @@
+package main
+
+import (
+	"bytes"
+	"encoding/json"
+	"flag"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v3"
+	apps "k8s.io/api/apps/v1"
+	core "k8s.io/api/core/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// These tests read the golden files of the chart. .ci/chart checks that Helm produces those files.
+
+var rewrite = flag.Bool("rewrite", false, "write the generated files of the chart")
+
+const (
+	deployDir = "../../deploy/"
+	chartDir  = deployDir + "chart/"
+)
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func readFile(t *testing.T, path string) []byte {
+	t.Helper()
+	data, err := os.ReadFile(path)
+	must(t, err)
+	return data
+}
+
+// A chart can read only its own files, so it has copies.
+func TestGeneratedFilesOfChartAreCurrent(t *testing.T) {
+	var schema, declaration fields
+	must(t, json.Unmarshal(readFile(t, chartDir+"values.schema.json"), &schema))
+	must(t, json.Unmarshal(readFile(t, deployDir+"declaration.schema.json"), &declaration))
+	delete(declaration, "$schema")
+	schema["properties"].(fields)["cluster"] = declaration
+	encoded, err := json.MarshalIndent(schema, "", "  ")
+	must(t, err)
+	for path, want := range map[string][]byte{
+		chartDir + "values.schema.json": append(encoded, '\n'),
+		chartDir + "files/alerts.yaml":  readFile(t, deployDir+"monitoring/alerts.yaml"),
+	} {
+		if *rewrite {
+			must(t, os.WriteFile(path, want, 0o644))
+		}
+		if !bytes.Equal(readFile(t, path), want) {
+			t.Errorf("%s is outdated: run make generate", path)
+		}
+	}
+}
+
+func TestChartHasVersionOfRelease(t *testing.T) {
+	var chart map[string]any
+	must(t, readYAML(chartDir+"Chart.yaml", &chart))
+	if chart["version"] != base.Release || chart["appVersion"] != base.Release {
+		t.Errorf("got the versions %v and %v, want %s", chart["version"], chart["appVersion"], base.Release)
+	}
+}
+
+// goldenObjects returns the objects of a kind in all golden files. It decodes them as strictly as Kubernetes does.
+func goldenObjects[T any](t *testing.T, kind string) (all []T) {
+	paths, _ := filepath.Glob("testdata/*.golden") // the pattern is valid
+	for _, path := range paths {
+		for document := range strings.SplitSeq(string(readFile(t, path)), "\n---\n") {
+			var object fields
+			must(t, yaml.Unmarshal([]byte(document), &object))
+			if object["kind"] != kind {
+				continue
+			}
+			var typed T
+			must(t, runtime.DefaultUnstructuredConverter.FromUnstructuredWithValidation(object, &typed, true))
+			all = append(all, typed)
+		}
+	}
+	if len(all) == 0 {
+		t.Fatalf("the golden files have no %s", kind)
+	}
+	return all
+}
+
+func TestValuesOfChartAreUnderstood(t *testing.T) {
+	for _, c := range goldenObjects[core.ConfigMap](t, "ConfigMap") {
+		decoder := yaml.NewDecoder(strings.NewReader(c.Data[valuesKey]))
+		decoder.KnownFields(true)
+		var v values
+		must(t, decoder.Decode(&v))
+		if v.Database != "" && !slices.Contains(v.Passwords, v.Database) {
+			t.Errorf("got the passwords %v, want one for the owner of %s", v.Passwords, v.Database)
+		}
+		empty, err := withoutObjects(c.Data[declarationKey])
+		must(t, err)
+		if strings.Contains(empty, "roles") || !strings.Contains(empty, "version: 1") {
+			t.Errorf("got the declaration\n%s\nwant one without roles", empty)
+		}
+	}
+}
+
+func TestOnlySidecarAndInitHaveTokenAndDatabaseHasNoStore(t *testing.T) {
+	forbidden := map[string][]string{"cairn": {"account"}, "postgres": {"account", "store", "run"}, "sidecar": {"data"}}
+	for _, set := range goldenObjects[apps.StatefulSet](t, "StatefulSet") {
+		spec := set.Spec.Template.Spec
+		if *spec.AutomountServiceAccountToken || spec.ShareProcessNamespace != nil {
+			t.Error("the containers are not separated")
+		}
+		for _, c := range spec.Containers {
+			for _, m := range c.VolumeMounts {
+				if slices.Contains(forbidden[c.Name], m.Name) {
+					t.Errorf("the container %s mounts the volume %s", c.Name, m.Name)
+				}
+			}
+		}
+	}
+}

@@ -1,0 +1,238 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/cobra"
+	"go.yaml.in/yaml/v3"
+	core "k8s.io/api/core/v1"
+
+	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
+	"github.com/cairndb/cairn/internal/pgurl"
+	"github.com/cairndb/cairn/internal/platform"
+)
+
+const (
+	// memberFile has the decide.Member of the store. The sidecar writes it when the node has joined.
+	memberFile = storeDir + "/kubernetes.yaml"
+	// walMarker is a file on the volumes of both the data and the WAL, which tells a new WAL volume from the old one.
+	walMarker = ".has-wal-volume"
+)
+
+// nodeSettings are the settings of cairn start that the chart cannot know.
+type nodeSettings struct {
+	Locality        string `yaml:"locality,omitempty"`
+	Token           string `yaml:"token,omitempty"`
+	BootstrapExpect int    `yaml:"bootstrap-expect,omitempty"`
+	ReplaceLost     bool   `yaml:"replace-lost,omitempty"`
+}
+
+// podInit is one run of the init container.
+type podInit struct {
+	*release
+	machine  string // of which the zone is read; empty: the node has no locality
+	host     string // the DNS name of this pod
+	postgres bool
+	backup   string
+	backupCA string
+	hasWAL   bool
+
+	began     time.Time
+	requested bool
+	settings  nodeSettings
+}
+
+func newInit() *cobra.Command {
+	c := &cobra.Command{Use: "init", Short: "Prepare the volumes and the settings of a pod"}
+	p := &podInit{began: time.Now()}
+	c.Flags().StringVar(&p.machine, "zone-of", "", "give the node the zone of the Kubernetes node `NAME`")
+	c.Flags().StringVar(&p.host, "host", "", "the DNS `NAME` of this pod")
+	c.Flags().BoolVar(&p.postgres, "postgres", false, "write the file of the PostgreSQL agent")
+	c.Flags().StringVar(&p.backup, "backup", "", "keep the backups at `URL`")
+	c.Flags().StringVar(&p.backupCA, "backup-ca", "", "verify the object store with the CAs in `FILE`")
+	c.Flags().BoolVar(&p.hasWAL, "wal", false, "keep the WAL on its own volume")
+	return withRelease(c, func(ctx context.Context, r *release) error {
+		p.release = r
+		return p.run(ctx)
+	})
+}
+
+func (p *podInit) run(ctx context.Context) error {
+	if err := poll(ctx, refreshInterval, p.readZone); err != nil {
+		return err
+	}
+	if err := poll(ctx, time.Second, p.prepareNode); err != nil {
+		return err
+	}
+	if err := writeYAML(nodeFile, p.settings); err != nil || !p.postgres {
+		return err
+	}
+	if err := p.checkWALVolume(); err != nil {
+		return err
+	}
+	return p.writeAgentFile()
+}
+
+func (p *podInit) readZone(ctx context.Context) error {
+	if p.machine == "" {
+		return nil
+	}
+	machine, err := p.machines.get(ctx, p.machine)
+	if err == nil && machine.Labels[core.LabelTopologyZone] != "" {
+		p.settings.Locality = "zone=" + machine.Labels[core.LabelTopologyZone]
+	}
+	return err
+}
+
+// prepareNode chooses the settings with which the node becomes a member. It fails while the pod has to wait.
+func (p *podInit) prepareNode(ctx context.Context) error {
+	start, member, state, err := p.howToStart(ctx)
+	if err != nil || start == decide.Resume {
+		return err
+	}
+	tokens, err := p.secrets.get(ctx, p.name+joinSuffix)
+	if err != nil {
+		return err
+	}
+	isUnknown := member == nil && exists(storeDir) // the pod has ended before its sidecar could write memberFile
+	switch {
+	case start == decide.Bootstrap:
+		p.settings.Token = string(tokens.Data[bootstrapKey])
+		p.settings.BootstrapExpect = decide.Founders
+	case string(tokens.Data[podUIDKey]) == os.Getenv("POD_UID"):
+		p.settings.Token = string(tokens.Data[tokenKey])
+		p.settings.ReplaceLost = true
+	case isUnknown && time.Since(p.began) > unknownStoreWait:
+		p.settings.Token = string(tokens.Data[bootstrapKey]) // a member ignores it, and another node waits
+	default:
+		return p.requestToken(ctx, state)
+	}
+	// The request ends before the node starts, so that a pod with a running node never counts as empty.
+	if err := p.setRequest(ctx, decide.Joining); err != nil || isUnknown {
+		return err
+	}
+	// The database goes first, because the store is the evidence that it belongs to a former node.
+	if err := setAside(agentDir); err != nil {
+		return err
+	}
+	return setAside(storeDir)
+}
+
+// howToStart also returns the facts of its decision.
+func (r *release) howToStart(ctx context.Context) (_ decide.Start, m *decide.Member, s storedState, err error) {
+	s, err = r.readState(ctx)
+	if err != nil {
+		return 0, nil, s, err
+	}
+	if err := readYAML(memberFile, &m); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return 0, nil, s, err
+	}
+	ordinal, _ := decide.Ordinal(r.name, r.pod) // the StatefulSet has named the pod
+	return decide.HowToStart(ordinal, m, s.State), m, s, nil
+}
+
+// requestToken asks the manager for a token, and returns the reason for waiting.
+func (p *podInit) requestToken(ctx context.Context, s storedState) error {
+	if !p.requested {
+		request := decide.Empty
+		if exists(storeDir) || exists(agentDir) {
+			request = decide.HasFiles
+		}
+		if err := p.setRequest(ctx, request); err != nil {
+			return err
+		}
+		p.requested = true
+	}
+	switch ordinal, _ := decide.Ordinal(p.name, p.pod); {
+	case ordinal >= s.Replicas:
+		return fmt.Errorf("the release has %d pods: change that with helm upgrade --set replicas=N", s.Replicas)
+	case s.Admission != "":
+		return errors.New(s.Admission)
+	}
+	return errors.New("this pod needs a join token, which only a majority of the members can create")
+}
+
+// checkWALVolume sets the database aside if its WAL is gone. It is then cloned again.
+func (p *podInit) checkWALVolume() error {
+	ofData, ofWAL := filepath.Join(dataVolume, walMarker), filepath.Join(walVolume, walMarker)
+	if !p.hasWAL || exists(ofData) && exists(ofWAL) {
+		return nil
+	}
+	if exists(ofData) {
+		if err := setAside(agentDir); err != nil {
+			return err
+		}
+	}
+	if err := platform.WriteFile(ofWAL, nil, 0o644); err != nil {
+		return err
+	}
+	return platform.WriteFile(ofData, nil, 0o644)
+}
+
+func (p *podInit) writeAgentFile() error {
+	file := fields{
+		"directory":  agentDir,
+		"listen":     net.JoinHostPort(p.host, "5432"),
+		"http":       ":8008",
+		"parameters": fields{"listen_addresses": "*"}, // kubectl port-forward connects to localhost
+	}
+	if p.hasWAL {
+		file["wal_directory"] = walVolume
+	}
+	if p.backup != "" {
+		repository, err := pgurl.ParseRepository(p.backup)
+		if err != nil {
+			return fmt.Errorf("backup.url: %w", err)
+		}
+		options := repository.Options(func(name string) string { return "${secret:" + name + "}" })
+		if p.backupCA != "" {
+			options["repo1-storage-ca-file"] = p.backupCA
+		}
+		file["backup"] = fields{"pgbackrest": options}
+	}
+	return writeYAML(agentFile, file)
+}
+
+// setAside renames a directory, if it exists. Only an operator deletes the result.
+func setAside(dir string) error {
+	if !exists(dir) {
+		return nil
+	}
+	aside := dir + ".set-aside-" + time.Now().UTC().Format("20060102T150405Z")
+	slog.Warn("setting a directory aside, because its node or its WAL is gone", "path", aside)
+	if err := os.Rename(dir, aside); err != nil {
+		return err
+	}
+	return platform.SyncDir(filepath.Dir(dir))
+}
+
+// exists reports false only if a path is known to be absent.
+func exists(path string) bool {
+	_, err := os.Lstat(path)
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+func readYAML(path string, value any) error {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	return yaml.Unmarshal(text, value)
+}
+
+// writeYAML writes a file that the other containers of the pod can read if they mount its volume.
+func writeYAML(path string, value any) error {
+	text, err := yaml.Marshal(value)
+	if err != nil {
+		return err
+	}
+	return platform.WriteFile(path, text, 0o640)
+}

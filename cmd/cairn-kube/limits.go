@@ -1,0 +1,30 @@
+package main
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// roleInterval is how often a sidecar asks its agent for the role. It adds to the pause of a switchover.
+	roleInterval = 100 * time.Millisecond
+	// refreshInterval is how often a program reads Kubernetes' objects again, if nothing tells it of a change.
+	refreshInterval = 2 * time.Second
+	// requestTimeout limits a request to the API server. A primary must soon try again after a request that hangs.
+	requestTimeout = 5 * time.Second
+	// requestRate limits the requests per second. The manager reads about ten objects in each step, and the Service of
+	// the primary must not queue behind them.
+	requestRate = 100
+	// probeTimeout limits the checks of one readiness probe. The chart gives the probe one more second.
+	probeTimeout = 4 * time.Second
+	// stepTimeout limits one step of a sidecar's loop. Calls that wait for a dead node take several seconds each.
+	stepTimeout = time.Minute
+	// joinTime is the lifetime of a join token, and the time after which a pod that could not join starts again.
+	joinTime = 2 * time.Minute
+	// unknownStoreWait is how long a pod waits for a token if its store may belong to a member, who would need none.
+	unknownStoreWait = 20 * time.Second
+	// restartWait is how long a stopped node waits for the deletion of its pod. After that it serves again, because the
+	// API server may stay down.
+	restartWait = time.Minute
+	// The declaration has failed after declareAttempts attempts. With the pause between them, they outlast a failover.
+	declareAttempts = 5
+	declarePause    = 5 * time.Second
+)

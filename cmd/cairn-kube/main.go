@@ -1,0 +1,123 @@
+// Command cairn-kube connects Cairn with Kubernetes. The Helm chart in deploy/chart runs it, and
+// docs/rfc/0049-kubernetes.md describes its design. The package internal/decide makes the decisions.
+//
+//	init.go      the init container, which prepares the volumes and the settings of a pod
+//	sidecar.go   the sidecar: readiness, and the replacement of its pod
+//	routing.go   the sidecar: the Service of the primary, and the label of the pod
+//	manager.go   the sidecar beside the leader of sys: joins, scaling and rollouts
+//	declare.go   that sidecar: the declaration, the restore and the first backup
+//	publish.go   that sidecar: the Secrets of clients
+//	prepare.go   the Job before a Helm command
+//	wait.go      the Job after a Helm command
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/signal"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/daemon"
+)
+
+// version is the version of this binary. The linker can replace it: -X main.version=0.2.1.
+var version = base.Release
+
+// The paths in a pod, which the chart mounts.
+const (
+	storeDir    = "/var/lib/cairn/store"
+	dataVolume  = "/var/lib/cairn-data"
+	agentDir    = dataVolume + "/postgres"
+	walVolume   = "/var/lib/cairn-wal"
+	runDir      = "/run/cairn" // in memory, and hidden from the database
+	nodeFile    = runDir + "/node.yaml"
+	restartFile = runDir + "/restart"
+	agentFile   = "/etc/cairn/postgres.yaml"
+)
+
+// group is the name of the shard group of PostgreSQL.
+const group = "pg"
+
+func main() {
+	daemon.RouteGRPCLog()
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	context.AfterFunc(ctx, stop) // a second signal kills the process
+	root := &cobra.Command{
+		Use:   "cairn-kube",
+		Short: "Run Cairn on Kubernetes",
+		Long: `cairn-kube is the init container, the sidecar and the hooks of Cairn's Helm chart.
+It reads the name of the release from $RELEASE, and that of its pod from $POD.`,
+		Version: version, SilenceErrors: true, SilenceUsage: true,
+	}
+	root.CompletionOptions.DisableDefaultCmd = true
+	root.AddCommand(newInit(), newSidecar(), newRestart(), newPrepare(), newWait())
+	if err := root.ExecuteContext(ctx); err != nil {
+		daemon.PrintError(os.Stderr, "cairn-kube", err)
+		os.Exit(1)
+	}
+}
+
+// withRelease completes a command that uses the API server.
+func withRelease(c *cobra.Command, run func(context.Context, *release) error) *cobra.Command {
+	c.Args = cobra.NoArgs
+	c.RunE = func(c *cobra.Command, _ []string) error {
+		r, err := openRelease()
+		if err != nil {
+			return err
+		}
+		return run(c.Context(), r)
+	}
+	return c
+}
+
+// refusal is an error that a retry would not end.
+type refusal struct{ error }
+
+func refusef(format string, args ...any) error { return refusal{fmt.Errorf(format, args...)} }
+
+// poll calls step at an interval, until it succeeds, returns a refusal, or ctx ends. It logs each new error.
+func poll(ctx context.Context, interval time.Duration, step func(context.Context) error) error {
+	var logged string
+	for ticks := time.Tick(interval); ; {
+		err := step(ctx)
+		if _, refused := errors.AsType[refusal](err); refused || err == nil {
+			return err
+		}
+		if err.Error() != logged && ctx.Err() == nil {
+			logged = err.Error()
+			slog.Info("waiting", "reason", logged)
+		}
+		select {
+		case <-ticks:
+		case <-ctx.Done():
+			return errors.Join(ctx.Err(), err)
+		}
+	}
+}
+
+// repeat calls step at an interval until ctx ends. It logs each new error.
+func repeat(ctx context.Context, task string, interval time.Duration, step func(context.Context) error) {
+	var logged string
+	for ticks := time.Tick(interval); ctx.Err() == nil; {
+		limited, cancel := context.WithTimeout(ctx, stepTimeout)
+		err := step(limited)
+		cancel()
+		if err == nil {
+			logged = ""
+		} else if err.Error() != logged && ctx.Err() == nil {
+			logged = err.Error()
+			slog.Warn("step failed", "task", task, "error", logged)
+		}
+		select {
+		case <-ticks:
+		case <-ctx.Done():
+		}
+	}
+}

@@ -1,0 +1,266 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"strconv"
+
+	"github.com/spf13/cobra"
+	"go.yaml.in/yaml/v3"
+	apps "k8s.io/api/apps/v1"
+	core "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	quantity "k8s.io/apimachinery/pkg/api/resource"
+	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
+	"github.com/cairndb/cairn/internal/pgurl"
+	"github.com/cairndb/cairn/node/security/pki"
+)
+
+// preparation is one run of the Job that precedes an installation, an upgrade or a rollback. The objects that it
+// creates do not belong to Helm, so neither helm uninstall nor a GitOps tool deletes them.
+type preparation struct {
+	*release
+	values
+	set   *apps.StatefulSet // nil: there is none
+	state decide.State      // before this Helm command
+}
+
+func newPrepare() *cobra.Command {
+	c := &cobra.Command{Use: "prepare", Short: "Create the secrets, decommission nodes and grow volumes for $VALUES"}
+	return withRelease(c, func(ctx context.Context, r *release) error {
+		p := &preparation{release: r}
+		if err := yaml.Unmarshal([]byte(os.Getenv("VALUES")), &p.values); err != nil {
+			return fmt.Errorf("$VALUES: %w", err)
+		}
+		for _, step := range []func(context.Context) error{
+			p.check, p.generateSecrets, p.createJoinSecret, p.growClaims,
+			p.recordReplicas, p.awaitScaleIn, p.releaseStatefulSet,
+		} {
+			if err := poll(ctx, refreshInterval, step); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// check refuses the values that could never work, before anything has changed.
+func (p *preparation) check(ctx context.Context) (err error) {
+	p.set, err = p.statefulSets.get(ctx, p.name)
+	if ignoreNotFound(err) != nil {
+		return err
+	}
+	stored, err := p.readState(ctx)
+	if ignoreNotFound(err) != nil {
+		return err
+	}
+	p.state = stored.State
+	switch isKept := p.state.Cluster != ""; {
+	case p.set == nil && p.Replicas < decide.Founders:
+		return refusef("replicas: a cluster needs at least %d pods", decide.Founders)
+	case p.set == nil && isKept && p.Replicas < p.state.Replicas:
+		return refusef("replicas: the cluster has %d pods: install it with all of them, and then scale it in",
+			p.state.Replicas)
+	case stored.object != nil && (isKept || p.set != nil) && !slices.Equal(p.volumeNames(), p.state.Volumes):
+		return refusef("storage: the pods have the volumes %v, and can neither gain nor lose one", p.state.Volumes)
+	case p.Restore && p.Backup == "":
+		return refusef("backup.restore is set, but backup.url is empty")
+	}
+	return nil
+}
+
+func (p *preparation) volumeNames() []string { return slices.Sorted(maps.Keys(p.Volumes)) }
+
+// generateSecrets generates the passwords that neither Secret has.
+func (p *preparation) generateSecrets(ctx context.Context) error {
+	if p.Database == "" {
+		return nil
+	}
+	users := &core.Secret{}
+	if p.ExistingSecret != "" {
+		var err error
+		users, err = p.secrets.get(ctx, p.ExistingSecret)
+		if apierrors.IsNotFound(err) {
+			return refusef("existingSecret: there is no Secret %s in the namespace %s", p.ExistingSecret, p.namespace)
+		} else if err != nil {
+			return err
+		}
+	}
+	return p.changeSecret(ctx, p.name+secretsSuffix, func(own map[string][]byte, isNew bool) error {
+		for _, name := range p.Passwords {
+			if users.Data[name] == nil && own[name] == nil {
+				own[name] = []byte(rand.Text())
+			}
+		}
+		if p.Backup == "" {
+			return nil
+		}
+		repository, err := pgurl.ParseRepository(p.Backup)
+		if err != nil {
+			return refusef("backup.url: %w", err)
+		}
+		if repository.NeedsKeys() && (users.Data[pgurl.SecretS3Key] == nil || users.Data[pgurl.SecretS3Secret] == nil) {
+			return refusef("backup.url: existingSecret must have the keys %s and %s",
+				pgurl.SecretS3Key, pgurl.SecretS3Secret)
+		}
+		return p.choosePassphrase(own, bytes.TrimRight(users.Data[pgurl.SecretPassphrase], "\r\n"), isNew)
+	})
+}
+
+// choosePassphrase puts the passphrase of the repository into the release's own Secret, which is the only one that the
+// manager reads it from. given is the user's. Another passphrase would make all backups unreadable, so it cannot change
+// once the database exists.
+func (p *preparation) choosePassphrase(own map[string][]byte, given []byte, isNew bool) error {
+	const key = pgurl.SecretPassphrase
+	switch present := own[key]; {
+	case present != nil && (len(given) == 0 || bytes.Equal(given, present)):
+	case present != nil && p.state.Provisioned:
+		return refusef("existingSecret: its %s differs from that of the backups, which is in the Secret %s",
+			key, p.name+secretsSuffix)
+	case len(given) > 0:
+		own[key] = given
+		if present != nil {
+			own["former-"+key] = present
+		}
+	case p.Restore || isNew && p.state.Provisioned:
+		return refusef("existingSecret must have the key %s of the earlier backups", key)
+	default:
+		own[key] = []byte(rand.Text() + rand.Text())
+	}
+	return nil
+}
+
+func (p *preparation) createJoinSecret(ctx context.Context) error {
+	return p.changeSecret(ctx, p.name+joinSuffix, func(data map[string][]byte, _ bool) error {
+		if data[bootstrapKey] == nil {
+			data[bootstrapKey] = []byte(pki.NewToken().Text())
+		}
+		return nil
+	})
+}
+
+// changeSecret lets a function add or change keys of a Secret, and creates the Secret if it is new.
+func (p *preparation) changeSecret(
+	ctx context.Context, name string, change func(data map[string][]byte, isNew bool) error,
+) error {
+	secret, err := p.secrets.get(ctx, name)
+	if ignoreNotFound(err) != nil {
+		return err
+	}
+	data := map[string][]byte{}
+	if secret != nil {
+		maps.Copy(data, secret.Data)
+	}
+	if err := change(data, secret == nil); err != nil {
+		return err
+	} else if secret != nil {
+		return p.secrets.patchIfUnchanged(ctx, secret, "data", data)
+	}
+	kind := meta.TypeMeta{APIVersion: "v1", Kind: "Secret"}
+	return p.secrets.create(ctx, &core.Secret{TypeMeta: kind, ObjectMeta: p.metadata(name), Data: data})
+}
+
+// metadata has the labels of the claims, so that one selector finds all that helm uninstall leaves behind.
+func (p *preparation) metadata(name string) meta.ObjectMeta {
+	return meta.ObjectMeta{Name: name, Labels: map[string]string{"cairndb.github.io/release": p.name}}
+}
+
+func (p *preparation) recordReplicas(ctx context.Context) error {
+	return p.setReplicas(ctx, p.Replicas)
+}
+
+func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
+	s, err := p.readState(ctx)
+	if apierrors.IsNotFound(err) {
+		text, _ := yaml.Marshal(decide.State{Replicas: replicas, Volumes: p.volumeNames()}) // this type cannot fail
+		return p.configMaps.create(ctx, &core.ConfigMap{
+			TypeMeta:   meta.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},
+			ObjectMeta: p.metadata(p.name + stateSuffix),
+			Data:       map[string]string{stateKey: string(text)},
+		})
+	} else if err != nil {
+		return err
+	}
+	s.Replicas = replicas
+	s.Volumes = p.volumeNames()
+	s.ScaleIn = decide.Outcome{}
+	return p.writeState(ctx, s)
+}
+
+// awaitScaleIn waits until the pods that Helm is about to delete have left the cluster.
+func (p *preparation) awaitScaleIn(ctx context.Context) error {
+	if p.set == nil || p.Replicas >= int(*p.set.Spec.Replicas) {
+		return nil
+	}
+	s, err := p.readState(ctx)
+	switch about := strconv.Itoa(p.Replicas); {
+	case err != nil:
+		return err
+	case s.ScaleIn.Is(about, decide.Done), s.Cluster == "" && p.Replicas >= decide.Founders:
+		return nil
+	case s.ScaleIn.Is(about, decide.Waiting):
+		return errors.New(s.ScaleIn.Reason)
+	case !s.ScaleIn.Is(about, decide.Failed):
+		return errors.New("the manager has not reported yet")
+	}
+	if err := p.setReplicas(ctx, int(*p.set.Spec.Replicas)); err != nil {
+		return err
+	}
+	return refusef("replicas: %s", s.ScaleIn.Reason)
+}
+
+// releaseStatefulSet deletes the StatefulSet without its pods if the size of a volume has changed, because Kubernetes
+// cannot change claim templates. Helm then creates it again.
+func (p *preparation) releaseStatefulSet(ctx context.Context) error {
+	isChanged := func(template core.PersistentVolumeClaim) bool {
+		size, err := quantity.ParseQuantity(p.Volumes[template.Name])
+		return err == nil && !size.Equal(*template.Spec.Resources.Requests.Storage())
+	}
+	if p.set == nil || !slices.ContainsFunc(p.set.Spec.VolumeClaimTemplates, isChanged) {
+		return nil
+	}
+	err := p.statefulSets.Delete(ctx, p.name, meta.DeleteOptions{PropagationPolicy: new(meta.DeletePropagationOrphan)})
+	if err == nil {
+		return errors.New("the StatefulSet is being deleted, without its pods")
+	}
+	return ignoreNotFound(err)
+}
+
+// growClaims enlarges the claims, also those that earlier pods have left. None shrinks, so that a rollback works too.
+func (p *preparation) growClaims(ctx context.Context) error {
+	for _, volume := range p.volumeNames() {
+		size, err := quantity.ParseQuantity(p.Volumes[volume])
+		if err != nil {
+			return refusef("storage.%s: %w", volume, err)
+		}
+		for ordinal := range p.Replicas {
+			if err := p.growClaim(ctx, volume+"-"+p.podName(ordinal), size); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (p *preparation) growClaim(ctx context.Context, name string, size quantity.Quantity) error {
+	claim, err := p.claims.get(ctx, name)
+	if err != nil || claim.Status.Phase != core.ClaimBound || claim.Spec.Resources.Requests.Storage().Cmp(size) >= 0 {
+		return ignoreNotFound(err)
+	}
+	slog.Info("growing a claim", "claim", name, "size", size.String())
+	spec := fields{"resources": fields{"requests": fields{"storage": size}}}
+	err = p.claims.patchIfUnchanged(ctx, claim, "spec", spec)
+	if apierrors.IsForbidden(err) || apierrors.IsInvalid(err) {
+		return refusef("storage: %w", err)
+	}
+	return err
+}

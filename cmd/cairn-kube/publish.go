@@ -1,0 +1,154 @@
+package main
+
+import (
+	"archive/tar"
+	"bytes"
+	"context"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/pgurl"
+	"github.com/cairndb/cairn/node/security/pki"
+)
+
+// The keys of a client's Secret that have certificates.
+const (
+	rootsKey       = "ca.crt"
+	certificateKey = "client.crt"
+	privateKey     = "client.key"
+)
+
+// clientRootsFile is where an application finds the roots if it mounts its Secret as the documentation does.
+const clientRootsFile = "/etc/cairn/" + rootsKey
+
+// client is a user of Cairn, whose certificate the manager keeps in a Secret.
+type client struct {
+	Secret string `yaml:"secret"`
+	User   string `yaml:"user"`
+	Role   string `yaml:"role"`
+}
+
+// publish keeps the Secrets of the clients up to date.
+func (m *manager) publish(ctx context.Context, s *snapshot, w *wanted) error {
+	var errs []error
+	if w.Database != "" && s.state.Provisioned {
+		errs = append(errs, m.publishConnection(ctx, w, s.state.Applied == w.digest))
+	}
+	for _, c := range w.Clients {
+		errs = append(errs, m.publishCertificate(ctx, c))
+	}
+	return errors.Join(errs...)
+}
+
+// publishConnection writes the Secret of PostgreSQL's application. The keys are libpq's variables. A password is
+// published only when it is applied, but new roots are published in any case.
+func (m *manager) publishConnection(ctx context.Context, w *wanted, isApplied bool) error {
+	resp, err := m.node.vault.GetGroupAuthority(ctx, &clusterpb.GetGroupAuthorityRequest{Group: group})
+	if !isApplied && status.Code(err) == codes.NotFound {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	data := map[string]string{rootsKey: string(encodeRoots(resp.Authorities))}
+	if isApplied {
+		host := func(suffix string) string { return fmt.Sprintf("%s%s.%s.svc", m.name, suffix, m.namespace) }
+		url := func(suffix string) string {
+			return pgurl.Primary{
+				User:           w.Database,
+				Database:       w.Database,
+				Password:       w.secret(w.Database),
+				VirtualAddress: net.JoinHostPort(host(suffix), "5432"),
+				RootsFile:      clientRootsFile,
+			}.URL()
+		}
+		data["PGHOST"] = host(primarySuffix)
+		data["PGDATABASE"] = w.Database
+		data["PGUSER"] = w.Database
+		data["PGPASSWORD"] = w.secret(w.Database)
+		data["PGSSLMODE"] = "verify-full"
+		data["PGSSLROOTCERT"] = clientRootsFile
+		data["DATABASE_URL"] = url(primarySuffix)
+		data["STANDBY_URL"] = url(standbySuffix)
+	}
+	secret, err := m.secrets.get(ctx, m.name+appSuffix)
+	if err != nil {
+		return err
+	}
+	for key, value := range data {
+		if string(secret.Data[key]) != value {
+			slog.Info("publishing the connection", "secret", secret.Name)
+			return m.secrets.patchIfUnchanged(ctx, secret, "stringData", data)
+		}
+	}
+	return nil
+}
+
+// publishCertificate issues a certificate for a client if it has none, if the CA has changed, or if half of its
+// lifetime is over.
+func (m *manager) publishCertificate(ctx context.Context, c client) error {
+	secret, err := m.secrets.get(ctx, c.Secret)
+	if err != nil {
+		return err
+	}
+	resp, err := m.node.trust.GetAuthority(ctx, &clusterpb.GetAuthorityRequest{})
+	if err != nil {
+		return err
+	}
+	if bytes.Equal(secret.Data[rootsKey], encodeRoots(resp.Authorities)) && isFresh(secret.Data[certificateKey]) {
+		return nil
+	}
+	slog.Info("issuing a certificate", "secret", c.Secret, "user", c.User)
+	archive, err := runCairn(ctx, func(string) {}, "user", "add", c.User, "--role", c.Role, "--out", "-")
+	if err != nil {
+		return err
+	}
+	files, err := readTar(archive)
+	if err != nil {
+		return err
+	}
+	data := fields{rootsKey: files[rootsKey], certificateKey: files[certificateKey], privateKey: files[privateKey]}
+	return m.secrets.patchIfUnchanged(ctx, secret, "data", data)
+}
+
+func encodeRoots(authorities []*clusterpb.Authority) (roots []byte) {
+	for _, a := range authorities {
+		roots = append(roots, pki.EncodeCertificates(a.Certificate)...)
+	}
+	return roots
+}
+
+// isFresh reports whether the first certificate in a PEM file is in the first half of its lifetime.
+func isFresh(file []byte) bool {
+	block, _ := pem.Decode(file)
+	if block == nil {
+		return false
+	}
+	c, err := x509.ParseCertificate(block.Bytes)
+	return err == nil && time.Since(c.NotBefore) < time.Until(c.NotAfter)
+}
+
+func readTar(archive []byte) (map[string][]byte, error) {
+	files := map[string][]byte{}
+	for r := tar.NewReader(bytes.NewReader(archive)); ; {
+		header, err := r.Next()
+		if err == io.EOF {
+			return files, nil
+		} else if err != nil {
+			return nil, err
+		}
+		files[header.Name], err = io.ReadAll(r)
+		if err != nil {
+			return nil, err
+		}
+	}
+}

@@ -1,0 +1,249 @@
+package main
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+	apps "k8s.io/api/apps/v1"
+	core "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/client-go/dynamic"
+	"k8s.io/client-go/rest"
+
+	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
+	"github.com/cairndb/cairn/internal/pgurl"
+)
+
+// The label and the annotation that a pod sets on itself.
+const (
+	roleLabel         = "cairndb.github.io/role" // decide.Pod.Role
+	requestAnnotation = "cairndb.github.io/join" // decide.Pod.Request
+)
+
+// The suffixes of the release's objects. The StatefulSet and the ConfigMap with the values have none.
+const (
+	stateSuffix   = "-state"   // the ConfigMap with decide.State
+	joinSuffix    = "-join"    // the Secret with the join tokens
+	secretsSuffix = "-secrets" // the Secret with the generated passwords
+	appSuffix     = "-app"     // the Secret for the application
+	primarySuffix = "-rw"      // the Service of the primary
+	standbySuffix = "-ro"      // the Service of the standbys
+)
+
+// The keys of the ConfigMaps, and of the Secret with the join tokens.
+const (
+	valuesKey      = "values.yaml"
+	declarationKey = "cluster.yaml"
+	stateKey       = "state.yaml"
+
+	bootstrapKey = "bootstrap" // the token of the founders
+	tokenKey     = "token"     // the token of the pod whose turn it is
+	podUIDKey    = "pod-uid"   // that pod
+)
+
+// values is what the chart derives from its values for this program. See cairn.values in its templates.
+type values struct {
+	Replicas int               `yaml:"replicas"`
+	Volumes  map[string]string `yaml:"volumes"` // the size of each claim template
+
+	Database       string   `yaml:"database"` // of the application; empty: the cluster has no PostgreSQL
+	Backup         string   `yaml:"backup"`   // the URL of the repository; empty: none
+	Restore        bool     `yaml:"restore"`
+	ExistingSecret string   `yaml:"existingSecret"`
+	Passwords      []string `yaml:"passwords"` // the names of the secrets that the roles refer to
+
+	Clients []client `yaml:"clients"`
+
+	Bake     time.Duration `yaml:"bake"`
+	Deadline time.Duration `yaml:"deadline"`
+}
+
+// release gives access to the objects of one Helm release. It is safe for concurrent use.
+type release struct {
+	name, namespace string
+	pod             string // in which this process runs
+
+	configMaps   resource[core.ConfigMap]
+	secrets      resource[core.Secret]
+	services     resource[core.Service]
+	pods         resource[core.Pod]
+	claims       resource[core.PersistentVolumeClaim]
+	machines     resource[core.Node]
+	statefulSets resource[apps.StatefulSet]
+}
+
+func openRelease() (*release, error) {
+	r := &release{name: os.Getenv("RELEASE"), namespace: os.Getenv("NAMESPACE"), pod: os.Getenv("POD")}
+	if r.name == "" || r.namespace == "" || r.pod == "" {
+		return nil, errors.New("$RELEASE, $NAMESPACE or $POD is missing: run this program through the Helm chart")
+	}
+	cfg, err := rest.InClusterConfig()
+	if err != nil {
+		return nil, err
+	}
+	cfg.Timeout = requestTimeout
+	cfg.QPS = requestRate
+	cfg.Burst = requestRate
+	api, err := dynamic.NewForConfig(cfg)
+	if err != nil {
+		return nil, err
+	}
+	ofCore := func(name string) dynamic.NamespaceableResourceInterface {
+		return api.Resource(core.SchemeGroupVersion.WithResource(name))
+	}
+	r.configMaps.ResourceInterface = ofCore("configmaps").Namespace(r.namespace)
+	r.secrets.ResourceInterface = ofCore("secrets").Namespace(r.namespace)
+	r.services.ResourceInterface = ofCore("services").Namespace(r.namespace)
+	r.pods.ResourceInterface = ofCore("pods").Namespace(r.namespace)
+	r.claims.ResourceInterface = ofCore("persistentvolumeclaims").Namespace(r.namespace)
+	r.machines.ResourceInterface = ofCore("nodes")
+	sets := api.Resource(apps.SchemeGroupVersion.WithResource("statefulsets"))
+	r.statefulSets.ResourceInterface = sets.Namespace(r.namespace)
+	return r, nil
+}
+
+func (r *release) podName(ordinal int) string { return fmt.Sprint(r.name, "-", ordinal) }
+
+// storedState is the state, with the object from which it was read.
+type storedState struct {
+	decide.State
+	object *core.ConfigMap
+}
+
+func (r *release) readState(ctx context.Context) (s storedState, err error) {
+	s.object, err = r.configMaps.get(ctx, r.name+stateSuffix)
+	if err != nil {
+		return s, err
+	}
+	if err := yaml.Unmarshal([]byte(s.object.Data[stateKey]), &s.State); err != nil || s.Replicas < 1 {
+		return s, errors.Join(fmt.Errorf("the ConfigMap %s has no valid %s", s.object.Name, stateKey), err)
+	}
+	return s, nil
+}
+
+// writeState stores a changed state. It fails if another program has written the state since s was read.
+func (r *release) writeState(ctx context.Context, s storedState) error {
+	text, err := yaml.Marshal(s.State)
+	if err != nil || string(text) == s.object.Data[stateKey] {
+		return err
+	}
+	return r.configMaps.patchIfUnchanged(ctx, s.object, "data", fields{stateKey: string(text)})
+}
+
+// readPods returns the pods that the StatefulSet should have.
+func (r *release) readPods(ctx context.Context) (decide.Pods, error) {
+	set, err := r.statefulSets.get(ctx, r.name)
+	if err != nil {
+		return decide.Pods{}, err
+	}
+	if set.Status.ObservedGeneration < set.Generation {
+		return decide.Pods{}, errors.New("the controller has not seen the new StatefulSet yet")
+	}
+	pods := decide.Pods{Revision: set.Status.UpdateRevision}
+	for ordinal := range int(*set.Spec.Replicas) {
+		name := r.podName(ordinal)
+		switch p, err := r.pods.get(ctx, name); {
+		case apierrors.IsNotFound(err):
+			pods.All = append(pods.All, decide.Pod{Name: name, Problem: "it does not exist"})
+		case err != nil:
+			return decide.Pods{}, err
+		case p.DeletionTimestamp != nil:
+			pods.All = append(pods.All, decide.Pod{Name: name, Problem: "it is terminating"})
+		default:
+			pods.All = append(pods.All, describePod(p))
+		}
+	}
+	return pods, nil
+}
+
+func describePod(p *core.Pod) decide.Pod {
+	pod := decide.Pod{
+		Name:         p.Name,
+		UID:          string(p.UID),
+		Revision:     p.Labels[apps.StatefulSetRevisionLabel],
+		Role:         p.Labels[roleLabel],
+		Request:      decide.Request(p.Annotations[requestAnnotation]),
+		UnreadySince: p.CreationTimestamp.Time,
+	}
+	for _, c := range p.Status.Conditions {
+		switch {
+		case c.Type == core.PodReady:
+			pod.Ready = c.Status == core.ConditionTrue
+			pod.UnreadySince = c.LastTransitionTime.Time
+		case c.Type == core.PodScheduled && c.Status != core.ConditionTrue:
+			pod.Problem = c.Message
+		}
+	}
+	for _, c := range append(p.Status.InitContainerStatuses, p.Status.ContainerStatuses...) {
+		if w := c.State.Waiting; w != nil && w.Reason != "PodInitializing" && pod.Problem == "" {
+			pod.Problem = fmt.Sprintf("its container %s is in the state %s", c.Name, w.Reason)
+		}
+	}
+	return pod
+}
+
+// setRequest sets the annotation of this pod. The empty request removes it.
+func (r *release) setRequest(ctx context.Context, request decide.Request) error {
+	annotations := fields{requestAnnotation: orNull(string(request))}
+	return r.pods.patch(ctx, r.pod, fields{"metadata": fields{"annotations": annotations}})
+}
+
+// orNull returns the value with which a merge patch sets a key to a text, or removes it if the text is empty.
+func orNull(text string) any {
+	if text == "" {
+		return nil
+	}
+	return text
+}
+
+// deletePod deletes a pod, but not a later one with the same name.
+func (r *release) deletePod(ctx context.Context, name, uid string) error {
+	return r.pods.Delete(ctx, name, meta.DeleteOptions{Preconditions: &meta.Preconditions{UID: new(types.UID(uid))}})
+}
+
+// wanted is all that the manager applies.
+type wanted struct {
+	values
+	declaration string
+	secrets     map[string][]byte
+	digest      string // changes with any of the above, and with the revision of the pods
+}
+
+// readWanted reads what Helm and the user have stored. revision is that of the pods.
+func (r *release) readWanted(ctx context.Context, revision string) (*wanted, error) {
+	stored, err := r.configMaps.get(ctx, r.name)
+	if err != nil {
+		return nil, err
+	}
+	w := &wanted{declaration: stored.Data[declarationKey], secrets: map[string][]byte{}}
+	if err := yaml.Unmarshal([]byte(stored.Data[valuesKey]), &w.values); err != nil {
+		return nil, fmt.Errorf("the ConfigMap %s: %w", r.name, err)
+	}
+	inputs := []string{stored.Data[valuesKey], w.declaration, revision}
+	for _, name := range []string{r.name + secretsSuffix, w.ExistingSecret} {
+		if name == "" || w.Database == "" {
+			continue
+		}
+		secret, err := r.secrets.get(ctx, name)
+		if err != nil {
+			return nil, err
+		}
+		if name == w.ExistingSecret { // only the first Job may take the passphrase from there: see choosePassphrase
+			delete(secret.Data, pgurl.SecretPassphrase)
+		}
+		maps.Copy(w.secrets, secret.Data)
+		inputs = append(inputs, secret.ResourceVersion) // a digest of the values would let a reader test guesses
+	}
+	sum := sha256.Sum256([]byte(strings.Join(inputs, "\x00")))
+	w.digest = fmt.Sprintf("%x", sum[:8])
+	return w, nil
+}

@@ -1,0 +1,77 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"log/slog"
+	"net/http"
+	"time"
+
+	apps "k8s.io/api/apps/v1"
+
+	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
+)
+
+// routing leads the Services to this pod, as its role demands. Fencing does not depend on it: a former primary refuses
+// the clients that a stale Service still sends to it.
+type routing struct {
+	*release
+	role      string    // as published
+	refreshed time.Time // when the role was published, or the Service was last checked; zero: the label is unknown
+}
+
+func (r *routing) step(ctx context.Context) error {
+	role, _ := readRole(ctx) // without an agent the pod has no role, and the readiness probe reports the error
+	isNew := role != r.role || r.refreshed.IsZero()
+	// Kubernetes applies a claim while the promotion runs. Only a primary repeats it, because a promotion can be stale.
+	if isNew && decide.Leads(role) || role == decide.RolePrimary && time.Since(r.refreshed) > refreshInterval {
+		if err := r.claimService(ctx); err != nil {
+			return err
+		}
+		r.refreshed = time.Now()
+	}
+	if !isNew {
+		return nil
+	}
+	r.refreshed = time.Time{} // a request that fails may still take effect
+	labels := fields{roleLabel: orNull(role)}
+	if err := r.pods.patch(ctx, r.pod, fields{"metadata": fields{"labels": labels}}); err != nil {
+		return err
+	}
+	r.role = role
+	r.refreshed = time.Now()
+	return nil
+}
+
+// claimService points the Service of the primary to this pod. Its selector names one pod, so it never has two
+// endpoints, and a primary that is cut off has nothing to undo.
+//
+// The role is confirmed between the read and the conditional write. So once a later primary has written the Service,
+// a late request of this one fails.
+func (r *routing) claimService(ctx context.Context) error {
+	service, err := r.services.get(ctx, r.name+primarySuffix)
+	if err != nil || service.Spec.Selector[apps.StatefulSetPodNameLabel] == r.pod {
+		return err
+	}
+	if role, err := readRole(ctx); !decide.Leads(role) {
+		return err
+	}
+	slog.Info("pointing the Service to this pod", "service", service.Name)
+	selector := fields{apps.StatefulSetPodNameLabel: r.pod}
+	return r.services.patchIfUnchanged(ctx, service, "spec", fields{"selector": selector})
+}
+
+// readRole returns the state of this pod's database, or "" if the pod has no copy.
+func readRole(ctx context.Context) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	body, err := httpGet(ctx, http.DefaultClient, "http://127.0.0.1:8008/status")
+	if err != nil {
+		return "", err
+	}
+	var servers []struct{ State string }
+	if err := json.Unmarshal(body, &servers); err != nil || len(servers) == 0 {
+		return "", err
+	}
+	return servers[0].State, nil
+}

@@ -1,0 +1,19 @@
+# What the manager applies.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "cairn.metadata" (list . "") | nindent 2 }}
+data:
+  cluster.yaml: |
+    {{- include "cairn.declaration" . | nindent 4 }}
+  values.yaml: |
+    {{- include "cairn.values" . | nindent 4 }}
+  {{- with .Values.backup.ca }}
+  backup-ca.crt: {{ quote . }}
+  {{- end }}
+---
+# What an application needs to connect. The manager fills it in.
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "cairn.metadata" (list . "-app") | nindent 2 }}

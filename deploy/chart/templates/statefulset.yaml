@@ -1,0 +1,215 @@
+{{- $domain := include "cairn.domain" . -}}
+{{- $postgres := .Values.postgres.enabled -}}
+{{- $annotations := .Values.podAnnotations | default dict -}}
+{{- $wal := and $postgres .Values.storage.wal -}}
+{{- if gt (len .Release.Name) 40 }}{{ fail "the name of the release may have at most 40 characters" }}{{ end -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "cairn.metadata" (list . "") | nindent 2 }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ .Release.Name }}-nodes
+  # No node is ready without a quorum, so none may wait for another.
+  podManagementPolicy: Parallel
+  # Cairn replaces the pods, in its own order and under its gates.
+  updateStrategy: {type: OnDelete}
+  selector:
+    matchLabels:
+      {{- include "cairn.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "cairn.labels" . | nindent 8 }}
+        {{- include "cairn.selector" . | nindent 8 }}
+      annotations:
+        {{- merge (dict "kubectl.kubernetes.io/default-container" "cairn") $annotations | toYaml | nindent 8 }}
+    spec:
+      {{- include "cairn.pod" . | nindent 6 }}
+      serviceAccountName: {{ quote .Release.Name }}
+      automountServiceAccountToken: false
+      # A node hands over its leaders and stops within 60 seconds.
+      terminationGracePeriodSeconds: 70
+      {{- if .Values.separateMachines }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  {{- include "cairn.selector" . | nindent 18 }}
+      {{- end }}
+      {{- if .Values.zones }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- include "cairn.selector" . | nindent 14 }}
+      {{- end }}
+      initContainers:
+        - name: init
+          {{- include "cairn.kube" . | nindent 10 }}
+            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          command:
+            - cairn-kube
+            - init
+            - --host=$(POD).{{ $domain }}
+            {{- if .Values.zones }}
+            - --zone-of=$(MACHINE)
+            {{- end }}
+            {{- if $postgres }}
+            - --postgres
+            {{- with .Values.backup.url }}
+            - {{ print "--backup=" . | quote }}
+            {{- end }}
+            {{- if .Values.backup.ca }}
+            - --backup-ca=/etc/cairn-backup/ca.crt
+            {{- end }}
+            {{- end }}
+            {{- if $wal }}
+            - --wal
+            {{- end }}
+          volumeMounts:
+            - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount}
+            - {name: store, mountPath: /var/lib/cairn}
+            - {name: run, mountPath: /run/cairn}
+            {{- if $postgres }}
+            - {name: data, mountPath: /var/lib/cairn-data}
+            - {name: agent-file, mountPath: /etc/cairn}
+            {{- end }}
+            {{- if $wal }}
+            - {name: wal, mountPath: /var/lib/cairn-wal}
+            {{- end }}
+      containers:
+        - name: cairn
+          {{- include "cairn.image" . | nindent 10 }}
+          command:
+            - cairn
+            - start
+            - --settings=/run/cairn/node.yaml
+            - --store=/var/lib/cairn/store
+            - --name=$(POD)
+            - --advertise=$(POD).{{ $domain }}:7400
+            - --san={{ include "cairn.hosts" (list . "") }}
+            - --join={{ range until 3 }}{{ if . }},{{ end }}{{ $.Release.Name }}-{{ . }}.{{ $domain }}:7400{{ end }}
+            - --restart-command=cairn-kube restart
+            {{- if $postgres }}
+            - --agent=group=pg,socket=/var/lib/cairn-data/postgres/agent.sock,endpoint=$(POD).{{ $domain }}:5432
+            {{- end }}
+            {{- range $flag, $value := .Values.node.settings }}
+            - {{ printf "--%s=%s" $flag (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
+            {{- end }}
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            # Commands of kubectl exec connect as admin.
+            - {name: CAIRN_HOST, value: /var/lib/cairn/store}
+            - {name: GOMEMLIMIT, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
+          ports:
+            - {name: cairn, containerPort: 7400}
+          # /livez does not depend on other nodes, so the loss of a quorum restarts no pod.
+          startupProbe:
+            httpGet: {scheme: HTTPS, port: cairn, path: /livez}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {scheme: HTTPS, port: cairn, path: /livez}
+            timeoutSeconds: 5
+            # A node does not answer while it waits up to a minute for its pod to be replaced.
+            failureThreshold: 12
+          # There is no limit for the CPU, because a throttled node misses its heartbeats.
+          resources:
+            requests: {cpu: {{ .Values.node.cpu | quote }}, memory: {{ .Values.node.memory }}}
+          securityContext:
+            {{- include "cairn.restricted" . | nindent 12 }}
+          volumeMounts:
+            - {name: store, mountPath: /var/lib/cairn}
+            - {name: run, mountPath: /run/cairn}
+            {{- if $postgres }}
+            - {name: data, mountPath: /var/lib/cairn-data, readOnly: true}
+            {{- end }}
+        {{- if $postgres }}
+        # A PostgreSQL superuser can run any program in this container. It must therefore see neither the node's store,
+        # nor a join token, nor the token for Kubernetes. It has no liveness probe, because the agent knows better than
+        # the kubelet when a server must restart.
+        - name: postgres
+          {{- include "cairn.image" . | nindent 10 }}
+          ports:
+            - {name: postgres, containerPort: 5432}
+            - {name: agent, containerPort: 8008}
+          resources:
+            requests: {cpu: {{ .Values.postgres.cpu | quote }}, memory: {{ .Values.postgres.memory }}}
+            limits: {memory: {{ .Values.postgres.memory }}}
+          securityContext:
+            runAsUser: 999
+            runAsGroup: 999
+            {{- include "cairn.restricted" . | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/cairn-data}
+            {{- if $wal }}
+            - {name: wal, mountPath: /var/lib/cairn-wal}
+            {{- end }}
+            - {name: agent-file, mountPath: /etc/cairn, readOnly: true}
+            {{- if .Values.backup.ca }}
+            - {name: backup-ca, mountPath: /etc/cairn-backup}
+            {{- end }}
+            - {name: tmp, mountPath: /tmp}
+            - {name: shared-memory, mountPath: /dev/shm}
+        {{- end }}
+        - name: sidecar
+          {{- include "cairn.kube" . | nindent 10 }}
+          command: [cairn-kube, sidecar{{ if $postgres }}, --postgres{{ end }}]
+          ports:
+            - {name: sidecar, containerPort: 7401}
+          readinessProbe:
+            httpGet: {port: sidecar, path: /readyz}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          volumeMounts:
+            - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount}
+            - {name: store, mountPath: /var/lib/cairn}
+            - {name: run, mountPath: /run/cairn}
+      volumes:
+        - {name: run, emptyDir: {medium: Memory}}
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        {{- if $postgres }}
+        - {name: agent-file, emptyDir: {}}
+        - {name: tmp, emptyDir: {}}
+        # Parallel queries need more than the default of 64 MiB.
+        - {name: shared-memory, emptyDir: {medium: Memory}}
+        {{- if .Values.backup.ca }}
+        - name: backup-ca
+          configMap:
+            name: {{ quote .Release.Name }}
+            items: [{key: backup-ca.crt, path: ca.crt}]
+        {{- end }}
+        {{- end }}
+  # The store has its own volume, so that a full database does not stop the node.
+  volumeClaimTemplates:
+    {{- range $name, $size := include "cairn.volumes" . | fromYaml }}
+    - metadata: {name: {{ $name }}}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $.Values.storage.class }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ $size }}}
+    {{- end }}
+---
+# A range has three replicas, however many pods there are, and can spare one.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "cairn.metadata" (list . "") | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "cairn.selector" . | nindent 6 }}
