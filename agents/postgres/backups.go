@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // BackUp implements shard.Archiver.

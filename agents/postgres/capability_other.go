@@ -2,7 +2,7 @@
 
 package postgres
 
-import "github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+import "github.com/cairndb/cairn/shard/supervisor"
 
 // SetUID fails on this system.
 func SetUID(int) error { return supervisor.CheckCapability() }

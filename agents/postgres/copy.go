@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/standby"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // managedCopy has the parts that manage the copy of one shard. Each part knows only parts that are listed above it.

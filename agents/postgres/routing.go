@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // routedCopy shows a copy to its router.

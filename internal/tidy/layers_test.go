@@ -33,14 +33,15 @@ var layers = []struct {
 	{layer: 3, packages: []string{"client"}, sees: []string{"internal", "api", "meta/route", "shard"}},
 	{layer: 3, packages: []string{"linearizability", "linearizability/growth"}, sees: []string{"internal", "api"}},
 	{layer: 3, packages: []string{"node/recorder"}},
+	{layer: 6, packages: []string{"shard/supervisor"}, sees: []string{"api", "shard", "internal"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
 	{
-		layer:    4,
+		layer:    7,
 		packages: []string{"agents/postgres"},
 		sees:     []string{"shard", "internal/base", "internal/memory", "internal/pgurl", "internal/platform"},
 	},
 	{
-		layer:    4,
+		layer:    7,
 		packages: []string{"agents/etcd"},
 		sees:     []string{"api", "client", "shard", "internal/base", "internal/platform"},
 	},
@@ -113,7 +114,7 @@ var foreign = []struct {
 }{
 	{"github.com/cockroachdb/pebble", nil, []string{"kv/engine", "examples"},
 		"use the Engine interface of kv/engine"},
-	{"github.com/prometheus", nil, []string{"node/server", "agents"},
+	{"github.com/prometheus", nil, []string{"node/server", "agents", "shard/supervisor"},
 		"use plain counters, which node/server exports"},
 	{"go.opentelemetry.io/otel", nil, []string{"node/tracing"},
 		"use node/tracing, which costs nothing while tracing is off"},
@@ -191,7 +192,7 @@ func ruleLayers(t *tree) (found []finding) {
 
 // postgresLayers lists the packages of the PostgreSQL agent, lowest first. Those in one row do not import each other.
 var postgresLayers = [][]string{
-	{"supervisor", "backup"},
+	{"backup"},
 	{"server"},
 	{"wal", "conf"},
 	{"session"},

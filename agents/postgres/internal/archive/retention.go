@@ -3,8 +3,8 @@ package archive
 import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // How much WAL a copy keeps

@@ -7,8 +7,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // measure runs until ctx ends. It regularly measures the size of the copy, updates the warnings about its files and

@@ -6,7 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // watchPostmaster keeps local.Instance.HungPID up to date until ctx ends. The agent's sessions cannot show that the

@@ -4,7 +4,7 @@ import (
 	"os"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // LocalFiles belong to a node, but clones and rewinds replace them with those of the primary.

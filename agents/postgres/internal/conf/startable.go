@@ -14,8 +14,8 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // FileSettings are the parameters with which a server would start now. They may differ from the running ones.

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Fence refuses all epochs below e, and returns what the copy holds.

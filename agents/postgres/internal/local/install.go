@@ -10,8 +10,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Suffixes of the directories beside the data directory: new data while it is written, and the previous data until the

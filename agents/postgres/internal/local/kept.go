@@ -13,9 +13,9 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Kept data

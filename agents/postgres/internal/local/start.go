@@ -12,8 +12,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // EnsureRunning starts the server as a standby, unless it is already running.

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Observation is what the agent has last seen of a copy.

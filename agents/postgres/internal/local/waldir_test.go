@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // A backup tool that keeps symbolic links restores a pg_wal that leads to the WAL of the running server.

@@ -15,8 +15,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // replication sets the rule by which a primary waits for its standbys, and reports their progress. An adoption needs

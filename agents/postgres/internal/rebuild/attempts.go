@@ -10,7 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // CloneAttempts tracks the attempts to clone since the copy was last whole. Each attempt costs the primary a

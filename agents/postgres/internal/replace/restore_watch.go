@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // This file keeps a restore from filling the disks, which the running server needs too.

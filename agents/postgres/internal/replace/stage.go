@@ -11,8 +11,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // stage is the place beside a copy's present data in which a replacement builds new data.

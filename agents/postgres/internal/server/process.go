@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Process is what the kernel knows about one of a server's processes. Unlike a query, reading it needs no session.

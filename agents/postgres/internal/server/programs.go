@@ -16,8 +16,8 @@ import (
 	"github.com/google/renameio/v2"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Programs

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // installVersion returns a directory whose program postgres only prints its version.

@@ -19,8 +19,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Server is the set of PostgreSQL processes on one data directory. It has no state, because the processes outlive the

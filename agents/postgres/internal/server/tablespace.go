@@ -12,8 +12,8 @@ import (
 
 	"github.com/google/renameio/v2"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // TablespaceLink is an entry of pg_tblspc.

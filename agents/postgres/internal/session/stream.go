@@ -10,8 +10,8 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // walStream is the receiving end of physical replication. It reads only the positions, and discards the WAL. The

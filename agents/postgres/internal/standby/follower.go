@@ -12,8 +12,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Follower makes a copy follow its leaders. It keeps what must outlast the task of one epoch. Its methods run within

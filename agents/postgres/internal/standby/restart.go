@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // restartFacts decide when a standby applies the parameters that need a restart.

@@ -10,8 +10,8 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/supervisor"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Branch is the WAL that leads to a timeline: the segments that a recovery to that timeline reads.
