@@ -54,14 +54,7 @@ type Copy struct {
 	ID      ID
 	Replica uint64 // Member.Replica of the local copy
 	Epoch   Epoch
-	History uint64 // numbers the leaders like Epoch, but usually in steps of one: for example, PostgreSQL's timeline
 	Leader  Member
-	// Partition is the way in which the group assigns keys to shards. Unless it is Modulo, the shard owns each key for
-	// which Span contains Partition.RoutingKey(key).
-	Partition Partition
-	Span      Span
-	// Slot is the index of the copy's lease in the lease file of an agent. In a Modulo group it equals ID.
-	Slot uint32
 	// Members lists all copies, including the local one. A member's Endpoint is empty until this node has learned it.
 	// Leader.Endpoint is always set.
 	Members []Member
@@ -74,8 +67,6 @@ type Copy struct {
 	// with Whole unset until the copy has reached it. A Fence that fails for this reason may accept its epoch, but does
 	// not have to, because Cairn does not count the copy as fenced.
 	Lost bool
-	// Stamp is set only with Lost. It is the stamp with which the new copy starts (see Stamper).
-	Stamp Stamp
 	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it
 	// before each write, and before and after each read. Cairn counts the calls to measure the shard's load. Leads
 	// returns false until Lead has returned, and on a follower.
@@ -87,9 +78,16 @@ type Copy struct {
 	// true again within about that time: delay clients instead of failing them, and add this duration to every time-out
 	// after which the storage reports a Failure. An operator can change it at any time.
 	FailoverAfter func() time.Duration
-	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and
-	// Confirm still wait for a majority. A follower sets aside the records that a new leader lacks, and reports them in
-	// Status.SetAside.
+	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, AtRisk or Leader
+	// changes, and when a follower catches up, falls behind or stalls. It does not block.
+	Notify func()
+
+	// Every database needs the fields above. Each of the following matters only to a storage with the named feature.
+
+	// Other modes of replication (see Description and Capable):
+
+	// Async is set if the leader acknowledges a write alone, so that a failover may lose the latest writes. The package
+	// comment lists the rules that this relaxes.
 	Async bool
 	// All is set if a write needs every voter instead of a majority, as in a group with witnesses. The voters are then
 	// the shard's in-sync set, which may consist of the leader alone. Members does not list witnesses.
@@ -104,9 +102,24 @@ type Copy struct {
 	// leader. The copy must report the primary's records with an epoch of at most Held.History. It requires the
 	// capability Upstream.
 	Upstream string
-	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, AtRisk or Leader
-	// changes, and when a follower catches up, falls behind or stalls. It does not block.
-	Notify func()
+
+	// Splits and merges (see Splitter):
+
+	// Partition is the way in which the group assigns keys to shards. Unless it is Modulo, the shard owns each key for
+	// which Span contains Partition.RoutingKey(key).
+	Partition Partition
+	Span      Span
+
+	// Servers in other processes, and logs with a format of their own:
+
+	// Slot is the index of the copy's lease in the lease file of an agent. In a Modulo group it equals ID.
+	Slot    uint32
+	History uint64 // numbers the leaders like Epoch, but usually in steps of one: for example, PostgreSQL's timeline
+
+	// Stamps (see Stamper):
+
+	// Stamp is set only with Lost. It is the stamp with which the new copy starts (see Stamper).
+	Stamp Stamp
 }
 
 // Committed returns the highest offset that enough members have acknowledged. synced returns the offset up to which a
@@ -174,20 +187,35 @@ type Held struct {
 	// Missing reports that the node has no copy, although it may have stored an accepted epoch. The storage need not
 	// remember whether the node ever had a copy, because Cairn knows that.
 	Missing bool
-	// CannotCreate is set with Missing if the shard's data exists elsewhere, so that this copy must not become its
-	// first leader.
-	CannotCreate bool
+
+	// Every database needs the fields above. The following are optional.
+
+	// Asynchronous groups (see Copy.Async):
+
 	// Heard is the latest position that the copy knows its leader to have reached. Cairn uses it only to report lost
 	// writes in an asynchronous group (see Copy.Async).
 	Heard Position
+	// RolledBack reports that the copy may lack records that it has once held, because its server has crashed and
+	// Position describes an older file. Set it until the copy has reached a position that a leader had after the crash,
+	// or has led. Only a volatile copy sets it (see Guarantees). If too few other copies remain, it may still lead.
+	RolledBack bool
+
+	// Databases that existed before their group:
+
+	// CannotCreate is set with Missing if the shard's data exists elsewhere, so that this copy must not become its
+	// first leader.
+	CannotCreate bool
 	// History is the highest Copy.History that the copy knows, or 0 if the database does not use it. A primary that was
 	// running before its group was created reports its own history number minus one. Cairn adds one for the first
 	// leader, so the primary keeps its number.
 	History uint64
-	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Optional,
-	// and only read in the answer to Fence. Among the copies that have every acknowledged write, the quickest leads.
+
+	// Only in the answer to Fence:
+
+	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Among the
+	// copies that have every acknowledged write, the quickest leads.
 	LeadDelay time.Duration
-	// Stamp is the stamp in the copy's data. Only a Stamper sets it, and it is only read in the answer to Fence.
+	// Stamp is the stamp in the copy's data. Only a Stamper sets it.
 	Stamp Stamp
 }
 
@@ -196,14 +224,6 @@ type Status struct {
 	ID    ID
 	Held  Held
 	Bytes int64
-	// Span is Copy.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
-	Span Span
-	// Requests counts the requests that the copy has served without a call of Copy.Leads. The count is cumulative, and
-	// it does not matter when counting started. Optional.
-	Requests uint64
-	// CopyTime estimates how long it takes to build another copy. Optional. To balance the cluster, Cairn prefers to
-	// move shards that are quick to copy. It also allows more time for moving a shard that is slow to copy.
-	CopyTime time.Duration
 	// Followers is set on the leader: what each other member still lacks. Copies move, and leaders hand over, only to
 	// members that have caught up.
 	Followers []Follower
@@ -211,27 +231,48 @@ type Status struct {
 	// Fence, Follow or Lead clears it. Cairn ends the epoch of a failed leader, and calls Follow again on a failed
 	// follower.
 	Failure string
-	// SetAside describes the latest records that the copy has set aside (see Copy.Async), and where to find them. Cairn
-	// records each new text as an event.
-	SetAside string
+	// Guarantees are those that the copy keeps now, or would keep as the leader. cairn shard show prints them.
+	Guarantees Guarantees
+
+	// Every database needs the fields above. The following are optional.
+
+	// For operators:
+
 	// Warnings describe what an operator should know about the copy, such as a guarantee that does not hold. cairn
 	// shard show prints them.
 	Warnings []string
 	// Obstacle is the reason why the copy could not take over now, or not follow a new leader, although it may have
 	// caught up: for example, its server would not start again. Cairn hands over only if the new leader and a majority
-	// of the copies have no obstacle. A failover ignores obstacles. Repeat the text in Warnings. Optional.
+	// of the copies have no obstacle. A failover ignores obstacles. Repeat the text in Warnings.
 	Obstacle string
 	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
-	// alert, but it prevents nothing. Optional.
+	// alert, but it prevents nothing.
 	AtRisk bool
+	// SetAside describes the latest records that the copy has set aside (see Copy.Async), and where to find them. Cairn
+	// records each new text as an event.
+	SetAside string
+	// Connection tells clients how to reach the shard's leader, for example as a URL. Cairn reads it from the leader,
+	// and shows it to every viewer, so it must not contain a secret.
+	Connection string
+	// Database is the same as Description.Name, for a storage that is no Describer.
+	Database string
+
+	// For placement:
+
+	// Requests counts the requests that the copy has served without a call of Copy.Leads. The count is cumulative, and
+	// it does not matter when counting started.
+	Requests uint64
+	// CopyTime estimates how long it takes to build another copy. To balance the cluster, Cairn prefers to
+	// move shards that are quick to copy. It also allows more time for moving a shard that is slow to copy.
+	CopyTime time.Duration
+
+	// For the features that their comments name:
+
+	// Span is Copy.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
+	Span Span
 	// Archive is set if the copy archives its log, or has a repository for backups (see Archiver). Cairn keeps the
 	// pointer, so the value must not change afterwards.
 	Archive *Archive
-	// Database names the kind of database, so that commands can use its terms. They know "postgres". Optional.
-	Database string
-	// Connection tells clients how to reach the shard's leader, for example as a URL. Cairn reads it from the leader,
-	// and shows it to every viewer, so it must not contain a secret. Optional.
-	Connection string
 	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects
 	// its own leaders sets them.
 	Leader uint64

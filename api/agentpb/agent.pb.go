@@ -102,9 +102,10 @@ func (x *AttachRequest) GetFeatures() []string {
 
 type AttachResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Now           uint64                 `protobuf:"varint,1,opt,name=now,proto3" json:"now,omitempty"`          // the agent's clock, which must be the node's
-	Version       uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`  // chosen from the request
-	Features      []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"` // those of the request that the agent supports
+	Now           uint64                 `protobuf:"varint,1,opt,name=now,proto3" json:"now,omitempty"`                // the agent's clock, which must be the node's
+	Version       uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`        // chosen from the request
+	Features      []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"`       // those of the request that the agent supports
+	Description   *Description           `protobuf:"bytes,4,opt,name=description,proto3" json:"description,omitempty"` // optional
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -160,6 +161,74 @@ func (x *AttachResponse) GetFeatures() []string {
 	return nil
 }
 
+func (x *AttachResponse) GetDescription() *Description {
+	if x != nil {
+		return x.Description
+	}
+	return nil
+}
+
+// Description is what a storage declares about itself. See shard.Description.
+type Description struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Acks          []metapb.ShardAcks     `protobuf:"varint,2,rep,packed,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"` // MAJORITY, ASYNC or both; the first is the default
+	SelfElecting  bool                   `protobuf:"varint,3,opt,name=self_electing,json=selfElecting,proto3" json:"self_electing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Description) Reset() {
+	*x = Description{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Description) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Description) ProtoMessage() {}
+
+func (x *Description) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Description.ProtoReflect.Descriptor instead.
+func (*Description) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Description) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Description) GetAcks() []metapb.ShardAcks {
+	if x != nil {
+		return x.Acks
+	}
+	return nil
+}
+
+func (x *Description) GetSelfElecting() bool {
+	if x != nil {
+		return x.SelfElecting
+	}
+	return false
+}
+
 type LendRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`                                    // counts the calls of a session, from 1
@@ -174,7 +243,7 @@ type LendRequest struct {
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[2]
+	mi := &file_api_agentpb_agent_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -186,7 +255,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[2]
+	mi := &file_api_agentpb_agent_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -199,7 +268,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{2}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *LendRequest) GetNumber() uint64 {
@@ -255,7 +324,7 @@ type Right struct {
 
 func (x *Right) Reset() {
 	*x = Right{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[3]
+	mi := &file_api_agentpb_agent_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -267,7 +336,7 @@ func (x *Right) String() string {
 func (*Right) ProtoMessage() {}
 
 func (x *Right) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[3]
+	mi := &file_api_agentpb_agent_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -280,7 +349,7 @@ func (x *Right) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Right.ProtoReflect.Descriptor instead.
 func (*Right) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{3}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Right) GetShard() uint32 {
@@ -307,7 +376,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[4]
+	mi := &file_api_agentpb_agent_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -319,7 +388,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[4]
+	mi := &file_api_agentpb_agent_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -332,7 +401,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{4}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *LendResponse) GetLoads() []*Load {
@@ -360,7 +429,7 @@ type Load struct {
 
 func (x *Load) Reset() {
 	*x = Load{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[5]
+	mi := &file_api_agentpb_agent_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -372,7 +441,7 @@ func (x *Load) String() string {
 func (*Load) ProtoMessage() {}
 
 func (x *Load) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[5]
+	mi := &file_api_agentpb_agent_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -385,7 +454,7 @@ func (x *Load) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Load.ProtoReflect.Descriptor instead.
 func (*Load) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{5}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Load) GetShard() uint32 {
@@ -417,7 +486,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[6]
+	mi := &file_api_agentpb_agent_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -429,7 +498,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[6]
+	mi := &file_api_agentpb_agent_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -442,7 +511,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{6}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Member) GetReplica() uint64 {
@@ -521,7 +590,7 @@ type Copy struct {
 
 func (x *Copy) Reset() {
 	*x = Copy{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[7]
+	mi := &file_api_agentpb_agent_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -533,7 +602,7 @@ func (x *Copy) String() string {
 func (*Copy) ProtoMessage() {}
 
 func (x *Copy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[7]
+	mi := &file_api_agentpb_agent_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -546,7 +615,7 @@ func (x *Copy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copy.ProtoReflect.Descriptor instead.
 func (*Copy) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{7}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Copy) GetGroup() string {
@@ -685,13 +754,14 @@ type Held struct {
 	CannotCreate    bool                   `protobuf:"varint,6,opt,name=cannot_create,json=cannotCreate,proto3" json:"cannot_create,omitempty"`
 	LeadDelayMicros int64                  `protobuf:"varint,7,opt,name=lead_delay_micros,json=leadDelayMicros,proto3" json:"lead_delay_micros,omitempty"`
 	Stamp           uint64                 `protobuf:"fixed64,8,opt,name=stamp,proto3" json:"stamp,omitempty"` // feature "stamp"
+	RolledBack      bool                   `protobuf:"varint,9,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Held) Reset() {
 	*x = Held{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[8]
+	mi := &file_api_agentpb_agent_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -703,7 +773,7 @@ func (x *Held) String() string {
 func (*Held) ProtoMessage() {}
 
 func (x *Held) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[8]
+	mi := &file_api_agentpb_agent_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -716,7 +786,7 @@ func (x *Held) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Held.ProtoReflect.Descriptor instead.
 func (*Held) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{8}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Held) GetPosition() *metapb.ShardPosition {
@@ -775,6 +845,13 @@ func (x *Held) GetStamp() uint64 {
 	return 0
 }
 
+func (x *Held) GetRolledBack() bool {
+	if x != nil {
+		return x.RolledBack
+	}
+	return false
+}
+
 type FenceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -785,7 +862,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[9]
+	mi := &file_api_agentpb_agent_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -797,7 +874,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[9]
+	mi := &file_api_agentpb_agent_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -810,7 +887,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{9}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FenceRequest) GetShard() uint32 {
@@ -836,7 +913,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[10]
+	mi := &file_api_agentpb_agent_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -848,7 +925,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[10]
+	mi := &file_api_agentpb_agent_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -861,7 +938,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{10}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FenceResponse) GetHeld() *Held {
@@ -880,7 +957,7 @@ type FollowRequest struct {
 
 func (x *FollowRequest) Reset() {
 	*x = FollowRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[11]
+	mi := &file_api_agentpb_agent_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -892,7 +969,7 @@ func (x *FollowRequest) String() string {
 func (*FollowRequest) ProtoMessage() {}
 
 func (x *FollowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[11]
+	mi := &file_api_agentpb_agent_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -905,7 +982,7 @@ func (x *FollowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowRequest.ProtoReflect.Descriptor instead.
 func (*FollowRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{11}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FollowRequest) GetCopy() *Copy {
@@ -923,7 +1000,7 @@ type FollowResponse struct {
 
 func (x *FollowResponse) Reset() {
 	*x = FollowResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[12]
+	mi := &file_api_agentpb_agent_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -935,7 +1012,7 @@ func (x *FollowResponse) String() string {
 func (*FollowResponse) ProtoMessage() {}
 
 func (x *FollowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[12]
+	mi := &file_api_agentpb_agent_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -948,7 +1025,7 @@ func (x *FollowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowResponse.ProtoReflect.Descriptor instead.
 func (*FollowResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{12}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{13}
 }
 
 type LeadRequest struct {
@@ -960,7 +1037,7 @@ type LeadRequest struct {
 
 func (x *LeadRequest) Reset() {
 	*x = LeadRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[13]
+	mi := &file_api_agentpb_agent_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -972,7 +1049,7 @@ func (x *LeadRequest) String() string {
 func (*LeadRequest) ProtoMessage() {}
 
 func (x *LeadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[13]
+	mi := &file_api_agentpb_agent_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -985,7 +1062,7 @@ func (x *LeadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeadRequest.ProtoReflect.Descriptor instead.
 func (*LeadRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{13}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LeadRequest) GetCopy() *Copy {
@@ -1003,7 +1080,7 @@ type LeadResponse struct {
 
 func (x *LeadResponse) Reset() {
 	*x = LeadResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[14]
+	mi := &file_api_agentpb_agent_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1015,7 +1092,7 @@ func (x *LeadResponse) String() string {
 func (*LeadResponse) ProtoMessage() {}
 
 func (x *LeadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[14]
+	mi := &file_api_agentpb_agent_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1028,7 +1105,7 @@ func (x *LeadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeadResponse.ProtoReflect.Descriptor instead.
 func (*LeadResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{14}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{15}
 }
 
 type ConfirmRequest struct {
@@ -1040,7 +1117,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[15]
+	mi := &file_api_agentpb_agent_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1052,7 +1129,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[15]
+	mi := &file_api_agentpb_agent_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1065,7 +1142,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{15}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ConfirmRequest) GetCopy() *Copy {
@@ -1083,7 +1160,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[16]
+	mi := &file_api_agentpb_agent_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1095,7 +1172,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[16]
+	mi := &file_api_agentpb_agent_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1108,7 +1185,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{16}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{17}
 }
 
 type YieldRequest struct {
@@ -1122,7 +1199,7 @@ type YieldRequest struct {
 
 func (x *YieldRequest) Reset() {
 	*x = YieldRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[17]
+	mi := &file_api_agentpb_agent_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +1211,7 @@ func (x *YieldRequest) String() string {
 func (*YieldRequest) ProtoMessage() {}
 
 func (x *YieldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[17]
+	mi := &file_api_agentpb_agent_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,7 +1224,7 @@ func (x *YieldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use YieldRequest.ProtoReflect.Descriptor instead.
 func (*YieldRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{17}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *YieldRequest) GetShard() uint32 {
@@ -1180,7 +1257,7 @@ type YieldResponse struct {
 
 func (x *YieldResponse) Reset() {
 	*x = YieldResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[18]
+	mi := &file_api_agentpb_agent_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1269,7 @@ func (x *YieldResponse) String() string {
 func (*YieldResponse) ProtoMessage() {}
 
 func (x *YieldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[18]
+	mi := &file_api_agentpb_agent_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1282,7 @@ func (x *YieldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use YieldResponse.ProtoReflect.Descriptor instead.
 func (*YieldResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{18}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *YieldResponse) GetPosition() *metapb.ShardPosition {
@@ -1224,7 +1301,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[19]
+	mi := &file_api_agentpb_agent_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1313,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[19]
+	mi := &file_api_agentpb_agent_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1326,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{19}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DropRequest) GetShard() uint32 {
@@ -1267,7 +1344,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[20]
+	mi := &file_api_agentpb_agent_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1279,7 +1356,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[20]
+	mi := &file_api_agentpb_agent_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1292,7 +1369,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{20}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{21}
 }
 
 type StatusRequest struct {
@@ -1304,7 +1381,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[21]
+	mi := &file_api_agentpb_agent_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1316,7 +1393,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[21]
+	mi := &file_api_agentpb_agent_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1329,7 +1406,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{21}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StatusRequest) GetShards() []uint32 {
@@ -1348,7 +1425,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[22]
+	mi := &file_api_agentpb_agent_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1360,7 +1437,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[22]
+	mi := &file_api_agentpb_agent_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1373,7 +1450,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{22}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *StatusResponse) GetCopies() []*CopyStatus {
@@ -1384,34 +1461,35 @@ func (x *StatusResponse) GetCopies() []*CopyStatus {
 }
 
 type CopyStatus struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	Shard            uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	Held             *Held                  `protobuf:"bytes,2,opt,name=held,proto3" json:"held,omitempty"`
-	Bytes            int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Followers        []*Follower            `protobuf:"bytes,4,rep,name=followers,proto3" json:"followers,omitempty"`
-	Requests         uint64                 `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
-	CopyMicros       int64                  `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
-	Failure          string                 `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
-	SetAside         string                 `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
-	Leader           uint64                 `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
-	Term             uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
-	Warnings         []string               `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	Obstacle         string                 `protobuf:"bytes,12,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
-	AtRisk           bool                   `protobuf:"varint,13,opt,name=at_risk,json=atRisk,proto3" json:"at_risk,omitempty"`
-	UpstreamRunning  bool                   `protobuf:"varint,14,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"`
-	UpstreamShutDown bool                   `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
-	Archive          *metapb.ShardArchive   `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
-	Database         string                 `protobuf:"bytes,21,opt,name=database,proto3" json:"database,omitempty"`
-	Connection       string                 `protobuf:"bytes,16,opt,name=connection,proto3" json:"connection,omitempty"`
-	Start            []byte                 `protobuf:"bytes,22,opt,name=start,proto3" json:"start,omitempty"` // feature "split": the span of the copy
-	End              []byte                 `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
+	state            protoimpl.MessageState  `protogen:"open.v1"`
+	Shard            uint32                  `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Held             *Held                   `protobuf:"bytes,2,opt,name=held,proto3" json:"held,omitempty"`
+	Bytes            int64                   `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Followers        []*Follower             `protobuf:"bytes,4,rep,name=followers,proto3" json:"followers,omitempty"`
+	Requests         uint64                  `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
+	CopyMicros       int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
+	Failure          string                  `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
+	SetAside         string                  `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	Leader           uint64                  `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
+	Term             uint64                  `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
+	Warnings         []string                `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Obstacle         string                  `protobuf:"bytes,12,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
+	AtRisk           bool                    `protobuf:"varint,13,opt,name=at_risk,json=atRisk,proto3" json:"at_risk,omitempty"`
+	UpstreamRunning  bool                    `protobuf:"varint,14,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"`
+	UpstreamShutDown bool                    `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
+	Archive          *metapb.ShardArchive    `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
+	Database         string                  `protobuf:"bytes,21,opt,name=database,proto3" json:"database,omitempty"`
+	Connection       string                  `protobuf:"bytes,16,opt,name=connection,proto3" json:"connection,omitempty"`
+	Start            []byte                  `protobuf:"bytes,22,opt,name=start,proto3" json:"start,omitempty"` // feature "split": the span of the copy
+	End              []byte                  `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
+	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CopyStatus) Reset() {
 	*x = CopyStatus{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[23]
+	mi := &file_api_agentpb_agent_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1423,7 +1501,7 @@ func (x *CopyStatus) String() string {
 func (*CopyStatus) ProtoMessage() {}
 
 func (x *CopyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[23]
+	mi := &file_api_agentpb_agent_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1436,7 +1514,7 @@ func (x *CopyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyStatus.ProtoReflect.Descriptor instead.
 func (*CopyStatus) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{23}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CopyStatus) GetShard() uint32 {
@@ -1579,6 +1657,13 @@ func (x *CopyStatus) GetEnd() []byte {
 	return nil
 }
 
+func (x *CopyStatus) GetGuarantees() *metapb.ShardGuarantees {
+	if x != nil {
+		return x.Guarantees
+	}
+	return nil
+}
+
 type Follower struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Replica        uint64                 `protobuf:"varint,1,opt,name=replica,proto3" json:"replica,omitempty"`
@@ -1592,7 +1677,7 @@ type Follower struct {
 
 func (x *Follower) Reset() {
 	*x = Follower{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[24]
+	mi := &file_api_agentpb_agent_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1604,7 +1689,7 @@ func (x *Follower) String() string {
 func (*Follower) ProtoMessage() {}
 
 func (x *Follower) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[24]
+	mi := &file_api_agentpb_agent_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1617,7 +1702,7 @@ func (x *Follower) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Follower.ProtoReflect.Descriptor instead.
 func (*Follower) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{24}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Follower) GetReplica() uint64 {
@@ -1663,7 +1748,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[25]
+	mi := &file_api_agentpb_agent_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1675,7 +1760,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[25]
+	mi := &file_api_agentpb_agent_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1688,7 +1773,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{25}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{26}
 }
 
 type WatchResponse struct {
@@ -1700,7 +1785,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1712,7 +1797,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1725,7 +1810,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{26}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *WatchResponse) GetShards() []uint32 {
@@ -1743,7 +1828,7 @@ type LatencyRequest struct {
 
 func (x *LatencyRequest) Reset() {
 	*x = LatencyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1755,7 +1840,7 @@ func (x *LatencyRequest) String() string {
 func (*LatencyRequest) ProtoMessage() {}
 
 func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1768,7 +1853,7 @@ func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyRequest.ProtoReflect.Descriptor instead.
 func (*LatencyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
 }
 
 type LatencyResponse struct {
@@ -1780,7 +1865,7 @@ type LatencyResponse struct {
 
 func (x *LatencyResponse) Reset() {
 	*x = LatencyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1792,7 +1877,7 @@ func (x *LatencyResponse) String() string {
 func (*LatencyResponse) ProtoMessage() {}
 
 func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1805,7 +1890,7 @@ func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyResponse.ProtoReflect.Descriptor instead.
 func (*LatencyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LatencyResponse) GetMicros() int64 {
@@ -1824,7 +1909,7 @@ type LimitCopyingRequest struct {
 
 func (x *LimitCopyingRequest) Reset() {
 	*x = LimitCopyingRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1836,7 +1921,7 @@ func (x *LimitCopyingRequest) String() string {
 func (*LimitCopyingRequest) ProtoMessage() {}
 
 func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1849,7 +1934,7 @@ func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingRequest.ProtoReflect.Descriptor instead.
 func (*LimitCopyingRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LimitCopyingRequest) GetBytesPerSecond() int64 {
@@ -1867,7 +1952,7 @@ type LimitCopyingResponse struct {
 
 func (x *LimitCopyingResponse) Reset() {
 	*x = LimitCopyingResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1879,7 +1964,7 @@ func (x *LimitCopyingResponse) String() string {
 func (*LimitCopyingResponse) ProtoMessage() {}
 
 func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1892,7 +1977,7 @@ func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingResponse.ProtoReflect.Descriptor instead.
 func (*LimitCopyingResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
 }
 
 type PrepareYieldRequest struct {
@@ -1906,7 +1991,7 @@ type PrepareYieldRequest struct {
 
 func (x *PrepareYieldRequest) Reset() {
 	*x = PrepareYieldRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1918,7 +2003,7 @@ func (x *PrepareYieldRequest) String() string {
 func (*PrepareYieldRequest) ProtoMessage() {}
 
 func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1931,7 +2016,7 @@ func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareYieldRequest.ProtoReflect.Descriptor instead.
 func (*PrepareYieldRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PrepareYieldRequest) GetShard() uint32 {
@@ -1963,7 +2048,7 @@ type PrepareYieldResponse struct {
 
 func (x *PrepareYieldResponse) Reset() {
 	*x = PrepareYieldResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1975,7 +2060,7 @@ func (x *PrepareYieldResponse) String() string {
 func (*PrepareYieldResponse) ProtoMessage() {}
 
 func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1988,7 +2073,7 @@ func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareYieldResponse.ProtoReflect.Descriptor instead.
 func (*PrepareYieldResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
 }
 
 type SetPausedRequest struct {
@@ -2001,7 +2086,7 @@ type SetPausedRequest struct {
 
 func (x *SetPausedRequest) Reset() {
 	*x = SetPausedRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2013,7 +2098,7 @@ func (x *SetPausedRequest) String() string {
 func (*SetPausedRequest) ProtoMessage() {}
 
 func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2026,7 +2111,7 @@ func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPausedRequest.ProtoReflect.Descriptor instead.
 func (*SetPausedRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SetPausedRequest) GetShard() uint32 {
@@ -2051,7 +2136,7 @@ type SetPausedResponse struct {
 
 func (x *SetPausedResponse) Reset() {
 	*x = SetPausedResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2063,7 +2148,7 @@ func (x *SetPausedResponse) String() string {
 func (*SetPausedResponse) ProtoMessage() {}
 
 func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2076,7 +2161,7 @@ func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPausedResponse.ProtoReflect.Descriptor instead.
 func (*SetPausedResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
 }
 
 type BackUpRequest struct {
@@ -2090,7 +2175,7 @@ type BackUpRequest struct {
 
 func (x *BackUpRequest) Reset() {
 	*x = BackUpRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2102,7 +2187,7 @@ func (x *BackUpRequest) String() string {
 func (*BackUpRequest) ProtoMessage() {}
 
 func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2115,7 +2200,7 @@ func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpRequest.ProtoReflect.Descriptor instead.
 func (*BackUpRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *BackUpRequest) GetShard() uint32 {
@@ -2147,7 +2232,7 @@ type BackUpResponse struct {
 
 func (x *BackUpResponse) Reset() {
 	*x = BackUpResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2159,7 +2244,7 @@ func (x *BackUpResponse) String() string {
 func (*BackUpResponse) ProtoMessage() {}
 
 func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2172,7 +2257,7 @@ func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpResponse.ProtoReflect.Descriptor instead.
 func (*BackUpResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
 }
 
 type ListBackupsRequest struct {
@@ -2184,7 +2269,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2196,7 +2281,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2209,7 +2294,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListBackupsRequest) GetShard() uint32 {
@@ -2228,7 +2313,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2240,7 +2325,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2253,7 +2338,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -2282,7 +2367,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2294,7 +2379,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2307,7 +2392,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ReplaceRequest) GetId() uint64 {
@@ -2396,7 +2481,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2408,7 +2493,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2421,7 +2506,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2441,7 +2526,7 @@ type DiscardRequest struct {
 
 func (x *DiscardRequest) Reset() {
 	*x = DiscardRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2453,7 +2538,7 @@ func (x *DiscardRequest) String() string {
 func (*DiscardRequest) ProtoMessage() {}
 
 func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2466,7 +2551,7 @@ func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardRequest.ProtoReflect.Descriptor instead.
 func (*DiscardRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DiscardRequest) GetShard() uint32 {
@@ -2491,7 +2576,7 @@ type DiscardResponse struct {
 
 func (x *DiscardResponse) Reset() {
 	*x = DiscardResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2503,7 +2588,7 @@ func (x *DiscardResponse) String() string {
 func (*DiscardResponse) ProtoMessage() {}
 
 func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2516,7 +2601,7 @@ func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardResponse.ProtoReflect.Descriptor instead.
 func (*DiscardResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
 }
 
 type SwitchRequest struct {
@@ -2531,7 +2616,7 @@ type SwitchRequest struct {
 
 func (x *SwitchRequest) Reset() {
 	*x = SwitchRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2543,7 +2628,7 @@ func (x *SwitchRequest) String() string {
 func (*SwitchRequest) ProtoMessage() {}
 
 func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2556,7 +2641,7 @@ func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchRequest.ProtoReflect.Descriptor instead.
 func (*SwitchRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SwitchRequest) GetShard() uint32 {
@@ -2595,7 +2680,7 @@ type SwitchResponse struct {
 
 func (x *SwitchResponse) Reset() {
 	*x = SwitchResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +2692,7 @@ func (x *SwitchResponse) String() string {
 func (*SwitchResponse) ProtoMessage() {}
 
 func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2705,7 @@ func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchResponse.ProtoReflect.Descriptor instead.
 func (*SwitchResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
 }
 
 type SplitKeyRequest struct {
@@ -2633,7 +2718,7 @@ type SplitKeyRequest struct {
 
 func (x *SplitKeyRequest) Reset() {
 	*x = SplitKeyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2645,7 +2730,7 @@ func (x *SplitKeyRequest) String() string {
 func (*SplitKeyRequest) ProtoMessage() {}
 
 func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2658,7 +2743,7 @@ func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitKeyRequest.ProtoReflect.Descriptor instead.
 func (*SplitKeyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SplitKeyRequest) GetShard() uint32 {
@@ -2684,7 +2769,7 @@ type SplitKeyResponse struct {
 
 func (x *SplitKeyResponse) Reset() {
 	*x = SplitKeyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2696,7 +2781,7 @@ func (x *SplitKeyResponse) String() string {
 func (*SplitKeyResponse) ProtoMessage() {}
 
 func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2709,7 +2794,7 @@ func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitKeyResponse.ProtoReflect.Descriptor instead.
 func (*SplitKeyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SplitKeyResponse) GetKey() []byte {
@@ -2728,7 +2813,7 @@ type PrepareCutRequest struct {
 
 func (x *PrepareCutRequest) Reset() {
 	*x = PrepareCutRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2740,7 +2825,7 @@ func (x *PrepareCutRequest) String() string {
 func (*PrepareCutRequest) ProtoMessage() {}
 
 func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2753,7 +2838,7 @@ func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
 func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PrepareCutRequest) GetCut() *metapb.ShardCut {
@@ -2771,7 +2856,7 @@ type PrepareCutResponse struct {
 
 func (x *PrepareCutResponse) Reset() {
 	*x = PrepareCutResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2783,7 +2868,7 @@ func (x *PrepareCutResponse) String() string {
 func (*PrepareCutResponse) ProtoMessage() {}
 
 func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2796,7 +2881,7 @@ func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
 func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
 }
 
 type CutRequest struct {
@@ -2808,7 +2893,7 @@ type CutRequest struct {
 
 func (x *CutRequest) Reset() {
 	*x = CutRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2820,7 +2905,7 @@ func (x *CutRequest) String() string {
 func (*CutRequest) ProtoMessage() {}
 
 func (x *CutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2833,7 +2918,7 @@ func (x *CutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutRequest.ProtoReflect.Descriptor instead.
 func (*CutRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *CutRequest) GetCut() *metapb.ShardCut {
@@ -2851,7 +2936,7 @@ type CutResponse struct {
 
 func (x *CutResponse) Reset() {
 	*x = CutResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2863,7 +2948,7 @@ func (x *CutResponse) String() string {
 func (*CutResponse) ProtoMessage() {}
 
 func (x *CutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2876,7 +2961,7 @@ func (x *CutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutResponse.ProtoReflect.Descriptor instead.
 func (*CutResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
 }
 
 type AdvanceStampsRequest struct {
@@ -2887,7 +2972,7 @@ type AdvanceStampsRequest struct {
 
 func (x *AdvanceStampsRequest) Reset() {
 	*x = AdvanceStampsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[51]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2899,7 +2984,7 @@ func (x *AdvanceStampsRequest) String() string {
 func (*AdvanceStampsRequest) ProtoMessage() {}
 
 func (x *AdvanceStampsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[51]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2912,7 +2997,7 @@ func (x *AdvanceStampsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStampsRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceStampsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
 }
 
 type AdvanceStampsResponse struct {
@@ -2924,7 +3009,7 @@ type AdvanceStampsResponse struct {
 
 func (x *AdvanceStampsResponse) Reset() {
 	*x = AdvanceStampsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[52]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2936,7 +3021,7 @@ func (x *AdvanceStampsResponse) String() string {
 func (*AdvanceStampsResponse) ProtoMessage() {}
 
 func (x *AdvanceStampsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[52]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2949,7 +3034,7 @@ func (x *AdvanceStampsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStampsResponse.ProtoReflect.Descriptor instead.
 func (*AdvanceStampsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *AdvanceStampsResponse) GetStamps() map[uint32]uint64 {
@@ -2969,7 +3054,7 @@ type SetAsideRequest struct {
 
 func (x *SetAsideRequest) Reset() {
 	*x = SetAsideRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2981,7 +3066,7 @@ func (x *SetAsideRequest) String() string {
 func (*SetAsideRequest) ProtoMessage() {}
 
 func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2994,7 +3079,7 @@ func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideRequest.ProtoReflect.Descriptor instead.
 func (*SetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SetAsideRequest) GetShard() uint32 {
@@ -3019,7 +3104,7 @@ type SetAsideResponse struct {
 
 func (x *SetAsideResponse) Reset() {
 	*x = SetAsideResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3031,7 +3116,7 @@ func (x *SetAsideResponse) String() string {
 func (*SetAsideResponse) ProtoMessage() {}
 
 func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3044,7 +3129,7 @@ func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideResponse.ProtoReflect.Descriptor instead.
 func (*SetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
 }
 
 type ListKeptRequest struct {
@@ -3055,7 +3140,7 @@ type ListKeptRequest struct {
 
 func (x *ListKeptRequest) Reset() {
 	*x = ListKeptRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3067,7 +3152,7 @@ func (x *ListKeptRequest) String() string {
 func (*ListKeptRequest) ProtoMessage() {}
 
 func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3080,7 +3165,7 @@ func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
 func (*ListKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
 }
 
 type ListKeptResponse struct {
@@ -3092,7 +3177,7 @@ type ListKeptResponse struct {
 
 func (x *ListKeptResponse) Reset() {
 	*x = ListKeptResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3104,7 +3189,7 @@ func (x *ListKeptResponse) String() string {
 func (*ListKeptResponse) ProtoMessage() {}
 
 func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3117,7 +3202,7 @@ func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
 func (*ListKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListKeptResponse) GetKept() []*metapb.KeptData {
@@ -3136,7 +3221,7 @@ type DeleteKeptRequest struct {
 
 func (x *DeleteKeptRequest) Reset() {
 	*x = DeleteKeptRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3148,7 +3233,7 @@ func (x *DeleteKeptRequest) String() string {
 func (*DeleteKeptRequest) ProtoMessage() {}
 
 func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3161,7 +3246,7 @@ func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
 func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *DeleteKeptRequest) GetName() string {
@@ -3179,7 +3264,7 @@ type DeleteKeptResponse struct {
 
 func (x *DeleteKeptResponse) Reset() {
 	*x = DeleteKeptResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3191,7 +3276,7 @@ func (x *DeleteKeptResponse) String() string {
 func (*DeleteKeptResponse) ProtoMessage() {}
 
 func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3204,7 +3289,7 @@ func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
 func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
 }
 
 type SalvageRequest struct {
@@ -3217,7 +3302,7 @@ type SalvageRequest struct {
 
 func (x *SalvageRequest) Reset() {
 	*x = SalvageRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3229,7 +3314,7 @@ func (x *SalvageRequest) String() string {
 func (*SalvageRequest) ProtoMessage() {}
 
 func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3242,7 +3327,7 @@ func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SalvageRequest.ProtoReflect.Descriptor instead.
 func (*SalvageRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SalvageRequest) GetTo() *metapb.ShardPart {
@@ -3270,7 +3355,7 @@ type KeptSpan struct {
 
 func (x *KeptSpan) Reset() {
 	*x = KeptSpan{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3282,7 +3367,7 @@ func (x *KeptSpan) String() string {
 func (*KeptSpan) ProtoMessage() {}
 
 func (x *KeptSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3295,7 +3380,7 @@ func (x *KeptSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptSpan.ProtoReflect.Descriptor instead.
 func (*KeptSpan) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *KeptSpan) GetName() string {
@@ -3327,7 +3412,7 @@ type SalvageResponse struct {
 
 func (x *SalvageResponse) Reset() {
 	*x = SalvageResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3339,7 +3424,7 @@ func (x *SalvageResponse) String() string {
 func (*SalvageResponse) ProtoMessage() {}
 
 func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3352,7 +3437,7 @@ func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SalvageResponse.ProtoReflect.Descriptor instead.
 func (*SalvageResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
 }
 
 type Config struct {
@@ -3366,7 +3451,7 @@ type Config struct {
 
 func (x *Config) Reset() {
 	*x = Config{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[62]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3378,7 +3463,7 @@ func (x *Config) String() string {
 func (*Config) ProtoMessage() {}
 
 func (x *Config) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[62]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3391,7 +3476,7 @@ func (x *Config) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Config.ProtoReflect.Descriptor instead.
 func (*Config) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Config) GetVersion() uint64 {
@@ -3424,7 +3509,7 @@ type ConfigureRequest struct {
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[63]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3436,7 +3521,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[63]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3449,7 +3534,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ConfigureRequest) GetConfig() *Config {
@@ -3467,7 +3552,7 @@ type ConfigureResponse struct {
 
 func (x *ConfigureResponse) Reset() {
 	*x = ConfigureResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[64]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3479,7 +3564,7 @@ func (x *ConfigureResponse) String() string {
 func (*ConfigureResponse) ProtoMessage() {}
 
 func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[64]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3492,7 +3577,7 @@ func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureResponse.ProtoReflect.Descriptor instead.
 func (*ConfigureResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
 }
 
 type VerifyRequest struct {
@@ -3504,7 +3589,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[65]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3516,7 +3601,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[65]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3529,7 +3614,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *VerifyRequest) GetConfig() *Config {
@@ -3555,7 +3640,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[66]
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3567,7 +3652,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[66]
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3580,7 +3665,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *VerifyResponse) GetDifferences() map[string]string {
@@ -3651,7 +3736,7 @@ type SetCredentialsRequest struct {
 
 func (x *SetCredentialsRequest) Reset() {
 	*x = SetCredentialsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3663,7 +3748,7 @@ func (x *SetCredentialsRequest) String() string {
 func (*SetCredentialsRequest) ProtoMessage() {}
 
 func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3676,7 +3761,7 @@ func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetCredentialsRequest.ProtoReflect.Descriptor instead.
 func (*SetCredentialsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *SetCredentialsRequest) GetChain() []byte {
@@ -3715,7 +3800,7 @@ type SetCredentialsResponse struct {
 
 func (x *SetCredentialsResponse) Reset() {
 	*x = SetCredentialsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3727,7 +3812,7 @@ func (x *SetCredentialsResponse) String() string {
 func (*SetCredentialsResponse) ProtoMessage() {}
 
 func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3740,7 +3825,7 @@ func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetCredentialsResponse.ProtoReflect.Descriptor instead.
 func (*SetCredentialsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
 }
 
 type Objects struct {
@@ -3755,7 +3840,7 @@ type Objects struct {
 
 func (x *Objects) Reset() {
 	*x = Objects{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3767,7 +3852,7 @@ func (x *Objects) String() string {
 func (*Objects) ProtoMessage() {}
 
 func (x *Objects) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3780,7 +3865,7 @@ func (x *Objects) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Objects.ProtoReflect.Descriptor instead.
 func (*Objects) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *Objects) GetSpec() []byte {
@@ -3823,7 +3908,7 @@ type ReviewRequest struct {
 
 func (x *ReviewRequest) Reset() {
 	*x = ReviewRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3835,7 +3920,7 @@ func (x *ReviewRequest) String() string {
 func (*ReviewRequest) ProtoMessage() {}
 
 func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3848,7 +3933,7 @@ func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewRequest.ProtoReflect.Descriptor instead.
 func (*ReviewRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ReviewRequest) GetSettings() []byte {
@@ -3888,7 +3973,7 @@ type ReviewResponse struct {
 
 func (x *ReviewResponse) Reset() {
 	*x = ReviewResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3900,7 +3985,7 @@ func (x *ReviewResponse) String() string {
 func (*ReviewResponse) ProtoMessage() {}
 
 func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3913,7 +3998,7 @@ func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewResponse.ProtoReflect.Descriptor instead.
 func (*ReviewResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ReviewResponse) GetReview() *metapb.Review {
@@ -3933,7 +4018,7 @@ type DeclareRequest struct {
 
 func (x *DeclareRequest) Reset() {
 	*x = DeclareRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3945,7 +4030,7 @@ func (x *DeclareRequest) String() string {
 func (*DeclareRequest) ProtoMessage() {}
 
 func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3958,7 +4043,7 @@ func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareRequest.ProtoReflect.Descriptor instead.
 func (*DeclareRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *DeclareRequest) GetShard() uint32 {
@@ -3984,7 +4069,7 @@ type DeclareResponse struct {
 
 func (x *DeclareResponse) Reset() {
 	*x = DeclareResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3996,7 +4081,7 @@ func (x *DeclareResponse) String() string {
 func (*DeclareResponse) ProtoMessage() {}
 
 func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4009,7 +4094,7 @@ func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareResponse.ProtoReflect.Descriptor instead.
 func (*DeclareResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *DeclareResponse) GetResult() *metapb.Declared {
@@ -4028,7 +4113,7 @@ type DrillRequest struct {
 
 func (x *DrillRequest) Reset() {
 	*x = DrillRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +4125,7 @@ func (x *DrillRequest) String() string {
 func (*DrillRequest) ProtoMessage() {}
 
 func (x *DrillRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +4138,7 @@ func (x *DrillRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrillRequest.ProtoReflect.Descriptor instead.
 func (*DrillRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *DrillRequest) GetCall() *metapb.DrillCall {
@@ -4072,7 +4157,7 @@ type DrillResponse struct {
 
 func (x *DrillResponse) Reset() {
 	*x = DrillResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	mi := &file_api_agentpb_agent_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4084,7 +4169,7 @@ func (x *DrillResponse) String() string {
 func (*DrillResponse) ProtoMessage() {}
 
 func (x *DrillResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	mi := &file_api_agentpb_agent_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4097,7 +4182,7 @@ func (x *DrillResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrillResponse.ProtoReflect.Descriptor instead.
 func (*DrillResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *DrillResponse) GetAnswer() *metapb.DrillAnswer {
@@ -4117,11 +4202,16 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x03 \x01(\tR\x05group\x12\x1a\n" +
 	"\bversions\x18\x04 \x03(\rR\bversions\x12\x1a\n" +
-	"\bfeatures\x18\x05 \x03(\tR\bfeatures\"X\n" +
+	"\bfeatures\x18\x05 \x03(\tR\bfeatures\"\x97\x01\n" +
 	"\x0eAttachResponse\x12\x10\n" +
 	"\x03now\x18\x01 \x01(\x04R\x03now\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x1a\n" +
-	"\bfeatures\x18\x03 \x03(\tR\bfeatures\"\xce\x01\n" +
+	"\bfeatures\x18\x03 \x03(\tR\bfeatures\x12=\n" +
+	"\vdescription\x18\x04 \x01(\v2\x1b.cairn.agent.v1.DescriptionR\vdescription\"t\n" +
+	"\vDescription\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
+	"\x04acks\x18\x02 \x03(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12#\n" +
+	"\rself_electing\x18\x03 \x01(\bR\fselfElecting\"\xce\x01\n" +
 	"\vLendRequest\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05until\x18\x02 \x01(\x04R\x05until\x12/\n" +
@@ -4168,7 +4258,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x05start\x18\x0f \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x10 \x01(\fR\x03end\x12\x12\n" +
 	"\x04slot\x18\x11 \x01(\rR\x04slot\x12\x14\n" +
-	"\x05stamp\x18\x12 \x01(\x06R\x05stamp\"\xa5\x02\n" +
+	"\x05stamp\x18\x12 \x01(\x06R\x05stamp\"\xc6\x02\n" +
 	"\x04Held\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
@@ -4177,7 +4267,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\ahistory\x18\x05 \x01(\x04R\ahistory\x12#\n" +
 	"\rcannot_create\x18\x06 \x01(\bR\fcannotCreate\x12*\n" +
 	"\x11lead_delay_micros\x18\a \x01(\x03R\x0fleadDelayMicros\x12\x14\n" +
-	"\x05stamp\x18\b \x01(\x06R\x05stamp\":\n" +
+	"\x05stamp\x18\b \x01(\x06R\x05stamp\x12\x1f\n" +
+	"\vrolled_back\x18\t \x01(\bR\n" +
+	"rolledBack\":\n" +
 	"\fFenceRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"9\n" +
@@ -4204,7 +4296,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xff\x04\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xbf\x05\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4230,7 +4322,10 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"connection\x18\x10 \x01(\tR\n" +
 	"connection\x12\x14\n" +
 	"\x05start\x18\x16 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x17 \x01(\fR\x03end\"\xa3\x01\n" +
+	"\x03end\x18\x17 \x01(\fR\x03end\x12>\n" +
+	"\n" +
+	"guarantees\x18\x18 \x01(\v2\x1e.cairn.meta.v1.ShardGuaranteesR\n" +
+	"guarantees\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
@@ -4435,218 +4530,224 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 83)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
-	(*LendRequest)(nil),                // 2: cairn.agent.v1.LendRequest
-	(*Right)(nil),                      // 3: cairn.agent.v1.Right
-	(*LendResponse)(nil),               // 4: cairn.agent.v1.LendResponse
-	(*Load)(nil),                       // 5: cairn.agent.v1.Load
-	(*Member)(nil),                     // 6: cairn.agent.v1.Member
-	(*Copy)(nil),                       // 7: cairn.agent.v1.Copy
-	(*Held)(nil),                       // 8: cairn.agent.v1.Held
-	(*FenceRequest)(nil),               // 9: cairn.agent.v1.FenceRequest
-	(*FenceResponse)(nil),              // 10: cairn.agent.v1.FenceResponse
-	(*FollowRequest)(nil),              // 11: cairn.agent.v1.FollowRequest
-	(*FollowResponse)(nil),             // 12: cairn.agent.v1.FollowResponse
-	(*LeadRequest)(nil),                // 13: cairn.agent.v1.LeadRequest
-	(*LeadResponse)(nil),               // 14: cairn.agent.v1.LeadResponse
-	(*ConfirmRequest)(nil),             // 15: cairn.agent.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),            // 16: cairn.agent.v1.ConfirmResponse
-	(*YieldRequest)(nil),               // 17: cairn.agent.v1.YieldRequest
-	(*YieldResponse)(nil),              // 18: cairn.agent.v1.YieldResponse
-	(*DropRequest)(nil),                // 19: cairn.agent.v1.DropRequest
-	(*DropResponse)(nil),               // 20: cairn.agent.v1.DropResponse
-	(*StatusRequest)(nil),              // 21: cairn.agent.v1.StatusRequest
-	(*StatusResponse)(nil),             // 22: cairn.agent.v1.StatusResponse
-	(*CopyStatus)(nil),                 // 23: cairn.agent.v1.CopyStatus
-	(*Follower)(nil),                   // 24: cairn.agent.v1.Follower
-	(*WatchRequest)(nil),               // 25: cairn.agent.v1.WatchRequest
-	(*WatchResponse)(nil),              // 26: cairn.agent.v1.WatchResponse
-	(*LatencyRequest)(nil),             // 27: cairn.agent.v1.LatencyRequest
-	(*LatencyResponse)(nil),            // 28: cairn.agent.v1.LatencyResponse
-	(*LimitCopyingRequest)(nil),        // 29: cairn.agent.v1.LimitCopyingRequest
-	(*LimitCopyingResponse)(nil),       // 30: cairn.agent.v1.LimitCopyingResponse
-	(*PrepareYieldRequest)(nil),        // 31: cairn.agent.v1.PrepareYieldRequest
-	(*PrepareYieldResponse)(nil),       // 32: cairn.agent.v1.PrepareYieldResponse
-	(*SetPausedRequest)(nil),           // 33: cairn.agent.v1.SetPausedRequest
-	(*SetPausedResponse)(nil),          // 34: cairn.agent.v1.SetPausedResponse
-	(*BackUpRequest)(nil),              // 35: cairn.agent.v1.BackUpRequest
-	(*BackUpResponse)(nil),             // 36: cairn.agent.v1.BackUpResponse
-	(*ListBackupsRequest)(nil),         // 37: cairn.agent.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),        // 38: cairn.agent.v1.ListBackupsResponse
-	(*ReplaceRequest)(nil),             // 39: cairn.agent.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),            // 40: cairn.agent.v1.ReplaceResponse
-	(*DiscardRequest)(nil),             // 41: cairn.agent.v1.DiscardRequest
-	(*DiscardResponse)(nil),            // 42: cairn.agent.v1.DiscardResponse
-	(*SwitchRequest)(nil),              // 43: cairn.agent.v1.SwitchRequest
-	(*SwitchResponse)(nil),             // 44: cairn.agent.v1.SwitchResponse
-	(*SplitKeyRequest)(nil),            // 45: cairn.agent.v1.SplitKeyRequest
-	(*SplitKeyResponse)(nil),           // 46: cairn.agent.v1.SplitKeyResponse
-	(*PrepareCutRequest)(nil),          // 47: cairn.agent.v1.PrepareCutRequest
-	(*PrepareCutResponse)(nil),         // 48: cairn.agent.v1.PrepareCutResponse
-	(*CutRequest)(nil),                 // 49: cairn.agent.v1.CutRequest
-	(*CutResponse)(nil),                // 50: cairn.agent.v1.CutResponse
-	(*AdvanceStampsRequest)(nil),       // 51: cairn.agent.v1.AdvanceStampsRequest
-	(*AdvanceStampsResponse)(nil),      // 52: cairn.agent.v1.AdvanceStampsResponse
-	(*SetAsideRequest)(nil),            // 53: cairn.agent.v1.SetAsideRequest
-	(*SetAsideResponse)(nil),           // 54: cairn.agent.v1.SetAsideResponse
-	(*ListKeptRequest)(nil),            // 55: cairn.agent.v1.ListKeptRequest
-	(*ListKeptResponse)(nil),           // 56: cairn.agent.v1.ListKeptResponse
-	(*DeleteKeptRequest)(nil),          // 57: cairn.agent.v1.DeleteKeptRequest
-	(*DeleteKeptResponse)(nil),         // 58: cairn.agent.v1.DeleteKeptResponse
-	(*SalvageRequest)(nil),             // 59: cairn.agent.v1.SalvageRequest
-	(*KeptSpan)(nil),                   // 60: cairn.agent.v1.KeptSpan
-	(*SalvageResponse)(nil),            // 61: cairn.agent.v1.SalvageResponse
-	(*Config)(nil),                     // 62: cairn.agent.v1.Config
-	(*ConfigureRequest)(nil),           // 63: cairn.agent.v1.ConfigureRequest
-	(*ConfigureResponse)(nil),          // 64: cairn.agent.v1.ConfigureResponse
-	(*VerifyRequest)(nil),              // 65: cairn.agent.v1.VerifyRequest
-	(*VerifyResponse)(nil),             // 66: cairn.agent.v1.VerifyResponse
-	(*SetCredentialsRequest)(nil),      // 67: cairn.agent.v1.SetCredentialsRequest
-	(*SetCredentialsResponse)(nil),     // 68: cairn.agent.v1.SetCredentialsResponse
-	(*Objects)(nil),                    // 69: cairn.agent.v1.Objects
-	(*ReviewRequest)(nil),              // 70: cairn.agent.v1.ReviewRequest
-	(*ReviewResponse)(nil),             // 71: cairn.agent.v1.ReviewResponse
-	(*DeclareRequest)(nil),             // 72: cairn.agent.v1.DeclareRequest
-	(*DeclareResponse)(nil),            // 73: cairn.agent.v1.DeclareResponse
-	(*DrillRequest)(nil),               // 74: cairn.agent.v1.DrillRequest
-	(*DrillResponse)(nil),              // 75: cairn.agent.v1.DrillResponse
-	nil,                                // 76: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 77: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	nil,                                // 78: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	nil,                                // 79: cairn.agent.v1.VerifyResponse.ComputedEntry
-	nil,                                // 80: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	nil,                                // 81: cairn.agent.v1.Objects.SecretsEntry
-	(metapb.ShardPartition)(0),         // 82: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 83: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 84: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),         // 85: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 86: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 87: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 88: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 89: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 90: cairn.meta.v1.ShardPart
-	(*metapb.Review)(nil),              // 91: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),            // 92: cairn.meta.v1.Declared
-	(*metapb.DrillCall)(nil),           // 93: cairn.meta.v1.DrillCall
-	(*metapb.DrillAnswer)(nil),         // 94: cairn.meta.v1.DrillAnswer
+	(*Description)(nil),                // 2: cairn.agent.v1.Description
+	(*LendRequest)(nil),                // 3: cairn.agent.v1.LendRequest
+	(*Right)(nil),                      // 4: cairn.agent.v1.Right
+	(*LendResponse)(nil),               // 5: cairn.agent.v1.LendResponse
+	(*Load)(nil),                       // 6: cairn.agent.v1.Load
+	(*Member)(nil),                     // 7: cairn.agent.v1.Member
+	(*Copy)(nil),                       // 8: cairn.agent.v1.Copy
+	(*Held)(nil),                       // 9: cairn.agent.v1.Held
+	(*FenceRequest)(nil),               // 10: cairn.agent.v1.FenceRequest
+	(*FenceResponse)(nil),              // 11: cairn.agent.v1.FenceResponse
+	(*FollowRequest)(nil),              // 12: cairn.agent.v1.FollowRequest
+	(*FollowResponse)(nil),             // 13: cairn.agent.v1.FollowResponse
+	(*LeadRequest)(nil),                // 14: cairn.agent.v1.LeadRequest
+	(*LeadResponse)(nil),               // 15: cairn.agent.v1.LeadResponse
+	(*ConfirmRequest)(nil),             // 16: cairn.agent.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),            // 17: cairn.agent.v1.ConfirmResponse
+	(*YieldRequest)(nil),               // 18: cairn.agent.v1.YieldRequest
+	(*YieldResponse)(nil),              // 19: cairn.agent.v1.YieldResponse
+	(*DropRequest)(nil),                // 20: cairn.agent.v1.DropRequest
+	(*DropResponse)(nil),               // 21: cairn.agent.v1.DropResponse
+	(*StatusRequest)(nil),              // 22: cairn.agent.v1.StatusRequest
+	(*StatusResponse)(nil),             // 23: cairn.agent.v1.StatusResponse
+	(*CopyStatus)(nil),                 // 24: cairn.agent.v1.CopyStatus
+	(*Follower)(nil),                   // 25: cairn.agent.v1.Follower
+	(*WatchRequest)(nil),               // 26: cairn.agent.v1.WatchRequest
+	(*WatchResponse)(nil),              // 27: cairn.agent.v1.WatchResponse
+	(*LatencyRequest)(nil),             // 28: cairn.agent.v1.LatencyRequest
+	(*LatencyResponse)(nil),            // 29: cairn.agent.v1.LatencyResponse
+	(*LimitCopyingRequest)(nil),        // 30: cairn.agent.v1.LimitCopyingRequest
+	(*LimitCopyingResponse)(nil),       // 31: cairn.agent.v1.LimitCopyingResponse
+	(*PrepareYieldRequest)(nil),        // 32: cairn.agent.v1.PrepareYieldRequest
+	(*PrepareYieldResponse)(nil),       // 33: cairn.agent.v1.PrepareYieldResponse
+	(*SetPausedRequest)(nil),           // 34: cairn.agent.v1.SetPausedRequest
+	(*SetPausedResponse)(nil),          // 35: cairn.agent.v1.SetPausedResponse
+	(*BackUpRequest)(nil),              // 36: cairn.agent.v1.BackUpRequest
+	(*BackUpResponse)(nil),             // 37: cairn.agent.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),         // 38: cairn.agent.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),        // 39: cairn.agent.v1.ListBackupsResponse
+	(*ReplaceRequest)(nil),             // 40: cairn.agent.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),            // 41: cairn.agent.v1.ReplaceResponse
+	(*DiscardRequest)(nil),             // 42: cairn.agent.v1.DiscardRequest
+	(*DiscardResponse)(nil),            // 43: cairn.agent.v1.DiscardResponse
+	(*SwitchRequest)(nil),              // 44: cairn.agent.v1.SwitchRequest
+	(*SwitchResponse)(nil),             // 45: cairn.agent.v1.SwitchResponse
+	(*SplitKeyRequest)(nil),            // 46: cairn.agent.v1.SplitKeyRequest
+	(*SplitKeyResponse)(nil),           // 47: cairn.agent.v1.SplitKeyResponse
+	(*PrepareCutRequest)(nil),          // 48: cairn.agent.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),         // 49: cairn.agent.v1.PrepareCutResponse
+	(*CutRequest)(nil),                 // 50: cairn.agent.v1.CutRequest
+	(*CutResponse)(nil),                // 51: cairn.agent.v1.CutResponse
+	(*AdvanceStampsRequest)(nil),       // 52: cairn.agent.v1.AdvanceStampsRequest
+	(*AdvanceStampsResponse)(nil),      // 53: cairn.agent.v1.AdvanceStampsResponse
+	(*SetAsideRequest)(nil),            // 54: cairn.agent.v1.SetAsideRequest
+	(*SetAsideResponse)(nil),           // 55: cairn.agent.v1.SetAsideResponse
+	(*ListKeptRequest)(nil),            // 56: cairn.agent.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),           // 57: cairn.agent.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),          // 58: cairn.agent.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),         // 59: cairn.agent.v1.DeleteKeptResponse
+	(*SalvageRequest)(nil),             // 60: cairn.agent.v1.SalvageRequest
+	(*KeptSpan)(nil),                   // 61: cairn.agent.v1.KeptSpan
+	(*SalvageResponse)(nil),            // 62: cairn.agent.v1.SalvageResponse
+	(*Config)(nil),                     // 63: cairn.agent.v1.Config
+	(*ConfigureRequest)(nil),           // 64: cairn.agent.v1.ConfigureRequest
+	(*ConfigureResponse)(nil),          // 65: cairn.agent.v1.ConfigureResponse
+	(*VerifyRequest)(nil),              // 66: cairn.agent.v1.VerifyRequest
+	(*VerifyResponse)(nil),             // 67: cairn.agent.v1.VerifyResponse
+	(*SetCredentialsRequest)(nil),      // 68: cairn.agent.v1.SetCredentialsRequest
+	(*SetCredentialsResponse)(nil),     // 69: cairn.agent.v1.SetCredentialsResponse
+	(*Objects)(nil),                    // 70: cairn.agent.v1.Objects
+	(*ReviewRequest)(nil),              // 71: cairn.agent.v1.ReviewRequest
+	(*ReviewResponse)(nil),             // 72: cairn.agent.v1.ReviewResponse
+	(*DeclareRequest)(nil),             // 73: cairn.agent.v1.DeclareRequest
+	(*DeclareResponse)(nil),            // 74: cairn.agent.v1.DeclareResponse
+	(*DrillRequest)(nil),               // 75: cairn.agent.v1.DrillRequest
+	(*DrillResponse)(nil),              // 76: cairn.agent.v1.DrillResponse
+	nil,                                // 77: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 78: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	nil,                                // 79: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	nil,                                // 80: cairn.agent.v1.VerifyResponse.ComputedEntry
+	nil,                                // 81: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	nil,                                // 82: cairn.agent.v1.Objects.SecretsEntry
+	(metapb.ShardAcks)(0),              // 83: cairn.meta.v1.ShardAcks
+	(metapb.ShardPartition)(0),         // 84: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 85: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 86: cairn.meta.v1.ShardArchive
+	(*metapb.ShardGuarantees)(nil),     // 87: cairn.meta.v1.ShardGuarantees
+	(*metapb.ShardBackup)(nil),         // 88: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 89: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 90: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 91: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 92: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 93: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 94: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 95: cairn.meta.v1.Declared
+	(*metapb.DrillCall)(nil),           // 96: cairn.meta.v1.DrillCall
+	(*metapb.DrillAnswer)(nil),         // 97: cairn.meta.v1.DrillAnswer
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
-	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
-	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
-	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
-	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	82, // 4: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	83, // 5: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	83, // 6: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
-	8,  // 7: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
-	7,  // 8: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
-	7,  // 9: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
-	7,  // 10: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
-	6,  // 11: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	83, // 12: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	23, // 13: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
-	8,  // 14: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
-	24, // 15: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	84, // 16: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	6,  // 17: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	85, // 18: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	76, // 19: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	86, // 20: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
-	6,  // 21: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
-	6,  // 22: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	87, // 23: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	88, // 24: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	88, // 25: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	77, // 26: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	89, // 27: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	90, // 28: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
-	60, // 29: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
-	62, // 30: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	62, // 31: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	78, // 32: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	79, // 33: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
-	80, // 34: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	81, // 35: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
-	69, // 36: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	91, // 37: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
-	69, // 38: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	92, // 39: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	93, // 40: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
-	94, // 41: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
-	0,  // 42: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 43: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 44: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 45: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 46: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 47: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 48: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 49: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 50: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 51: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 52: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 53: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	31, // 54: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	33, // 55: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	35, // 56: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	37, // 57: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	39, // 58: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	41, // 59: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	43, // 60: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	45, // 61: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	47, // 62: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	49, // 63: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	51, // 64: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	53, // 65: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	55, // 66: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	57, // 67: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	59, // 68: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	63, // 69: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	65, // 70: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	67, // 71: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	70, // 72: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	72, // 73: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	74, // 74: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
-	1,  // 75: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 76: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 77: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 78: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 79: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 80: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 81: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 82: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 83: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 84: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 85: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 86: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	32, // 87: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	34, // 88: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	36, // 89: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	38, // 90: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	40, // 91: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	42, // 92: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	44, // 93: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	46, // 94: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	48, // 95: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	50, // 96: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	52, // 97: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	54, // 98: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	56, // 99: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	58, // 100: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	61, // 101: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	64, // 102: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	66, // 103: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	68, // 104: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	71, // 105: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	73, // 106: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	75, // 107: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
-	75, // [75:108] is the sub-list for method output_type
-	42, // [42:75] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	2,  // 0: cairn.agent.v1.AttachResponse.description:type_name -> cairn.agent.v1.Description
+	83, // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
+	4,  // 2: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
+	6,  // 3: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
+	7,  // 4: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
+	7,  // 5: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
+	84, // 6: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	85, // 7: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	85, // 8: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	9,  // 9: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
+	8,  // 10: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
+	8,  // 11: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
+	8,  // 12: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
+	7,  // 13: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
+	85, // 14: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	24, // 15: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
+	9,  // 16: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
+	25, // 17: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
+	86, // 18: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	87, // 19: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
+	7,  // 20: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
+	88, // 21: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	77, // 22: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	89, // 23: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	7,  // 24: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
+	7,  // 25: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
+	90, // 26: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	91, // 27: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	91, // 28: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	78, // 29: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	92, // 30: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	93, // 31: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	61, // 32: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
+	63, // 33: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	63, // 34: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	79, // 35: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	80, // 36: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
+	81, // 37: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	82, // 38: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	70, // 39: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
+	94, // 40: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	70, // 41: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
+	95, // 42: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	96, // 43: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	97, // 44: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	0,  // 45: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	3,  // 46: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	10, // 47: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	12, // 48: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	14, // 49: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	16, // 50: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	18, // 51: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	20, // 52: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	22, // 53: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	26, // 54: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	28, // 55: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	30, // 56: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	32, // 57: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	34, // 58: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	36, // 59: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	38, // 60: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	40, // 61: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	42, // 62: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	44, // 63: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	46, // 64: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	48, // 65: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	50, // 66: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	52, // 67: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	54, // 68: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	56, // 69: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	58, // 70: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	60, // 71: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	64, // 72: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	66, // 73: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	68, // 74: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	71, // 75: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	73, // 76: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	75, // 77: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	1,  // 78: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	5,  // 79: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	11, // 80: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	13, // 81: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	15, // 82: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	17, // 83: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	19, // 84: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	21, // 85: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	23, // 86: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	27, // 87: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	29, // 88: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	31, // 89: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	33, // 90: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	35, // 91: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	37, // 92: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	39, // 93: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	41, // 94: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	43, // 95: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	45, // 96: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	47, // 97: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	49, // 98: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	51, // 99: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	53, // 100: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	55, // 101: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	57, // 102: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	59, // 103: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	62, // 104: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	65, // 105: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	67, // 106: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	69, // 107: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	72, // 108: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	74, // 109: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	76, // 110: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	78, // [78:111] is the sub-list for method output_type
+	45, // [45:78] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -4660,7 +4761,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   82,
+			NumMessages:   83,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -670,6 +670,59 @@ func (ShardAcks) EnumDescriptor() ([]byte, []int) {
 	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
+// ShardFencing is the way in which a leader is kept from serving after its lease has ended. A higher value is stronger.
+type ShardFencing int32
+
+const (
+	ShardFencing_SHARD_FENCING_UNSPECIFIED ShardFencing = 0 // not reported
+	ShardFencing_SHARD_FENCING_WATCHDOG    ShardFencing = 1 // the agent stops the server
+	ShardFencing_SHARD_FENCING_MODULE      ShardFencing = 2 // a module inside the server reads the lease file
+	ShardFencing_SHARD_FENCING_BUILT_IN    ShardFencing = 3 // the database checks the lease, or fences its own leaders
+)
+
+// Enum value maps for ShardFencing.
+var (
+	ShardFencing_name = map[int32]string{
+		0: "SHARD_FENCING_UNSPECIFIED",
+		1: "SHARD_FENCING_WATCHDOG",
+		2: "SHARD_FENCING_MODULE",
+		3: "SHARD_FENCING_BUILT_IN",
+	}
+	ShardFencing_value = map[string]int32{
+		"SHARD_FENCING_UNSPECIFIED": 0,
+		"SHARD_FENCING_WATCHDOG":    1,
+		"SHARD_FENCING_MODULE":      2,
+		"SHARD_FENCING_BUILT_IN":    3,
+	}
+)
+
+func (x ShardFencing) Enum() *ShardFencing {
+	p := new(ShardFencing)
+	*p = x
+	return p
+}
+
+func (x ShardFencing) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ShardFencing) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_metapb_meta_proto_enumTypes[12].Descriptor()
+}
+
+func (ShardFencing) Type() protoreflect.EnumType {
+	return &file_api_metapb_meta_proto_enumTypes[12]
+}
+
+func (x ShardFencing) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ShardFencing.Descriptor instead.
+func (ShardFencing) EnumDescriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
+}
+
 // Replica is a replica of a range on a node. A range never uses a replica_id twice.
 type Replica struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4224,6 +4277,59 @@ func (x *ShardArchive) GetFailure() string {
 	return ""
 }
 
+// ShardGuarantees says how much of the contract a copy keeps. See shard.Guarantees.
+type ShardGuarantees struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Fencing       ShardFencing           `protobuf:"varint,1,opt,name=fencing,proto3,enum=cairn.meta.v1.ShardFencing" json:"fencing,omitempty"`
+	Volatile      bool                   `protobuf:"varint,2,opt,name=volatile,proto3" json:"volatile,omitempty"` // positions describe memory, and the leader does not sync before it acknowledges
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardGuarantees) Reset() {
+	*x = ShardGuarantees{}
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardGuarantees) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardGuarantees) ProtoMessage() {}
+
+func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardGuarantees.ProtoReflect.Descriptor instead.
+func (*ShardGuarantees) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *ShardGuarantees) GetFencing() ShardFencing {
+	if x != nil {
+		return x.Fencing
+	}
+	return ShardFencing_SHARD_FENCING_UNSPECIFIED
+}
+
+func (x *ShardGuarantees) GetVolatile() bool {
+	if x != nil {
+		return x.Volatile
+	}
+	return false
+}
+
 // StoreIdentity is the first record of a store (engine key 0x01).
 type StoreIdentity struct {
 	state                    protoimpl.MessageState `protogen:"open.v1"`
@@ -4240,7 +4346,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4252,7 +4358,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4265,7 +4371,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -4328,7 +4434,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4340,7 +4446,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4353,7 +4459,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -4382,7 +4488,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4394,7 +4500,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4407,7 +4513,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -4832,7 +4938,10 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x11until_unix_micros\x18\x02 \x01(\x03R\x0funtilUnixMicros\x12#\n" +
 	"\rpending_bytes\x18\x03 \x01(\x04R\fpendingBytes\x129\n" +
 	"\x19pending_since_unix_micros\x18\x04 \x01(\x03R\x16pendingSinceUnixMicros\x12\x18\n" +
-	"\afailure\x18\x05 \x01(\tR\afailure\"\xfc\x01\n" +
+	"\afailure\x18\x05 \x01(\tR\afailure\"d\n" +
+	"\x0fShardGuarantees\x125\n" +
+	"\afencing\x18\x01 \x01(\x0e2\x1b.cairn.meta.v1.ShardFencingR\afencing\x12\x1a\n" +
+	"\bvolatile\x18\x02 \x01(\bR\bvolatile\"\xfc\x01\n" +
 	"\rStoreIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
@@ -4915,7 +5024,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x16SHARD_ACKS_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13SHARD_ACKS_MAJORITY\x10\x01\x12\x14\n" +
 	"\x10SHARD_ACKS_ASYNC\x10\x02\x12\x16\n" +
-	"\x12SHARD_ACKS_IN_SYNC\x10\x03B%Z#github.com/cairndb/cairn/api/metapbb\x06proto3"
+	"\x12SHARD_ACKS_IN_SYNC\x10\x03*\x7f\n" +
+	"\fShardFencing\x12\x1d\n" +
+	"\x19SHARD_FENCING_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16SHARD_FENCING_WATCHDOG\x10\x01\x12\x18\n" +
+	"\x14SHARD_FENCING_MODULE\x10\x02\x12\x1a\n" +
+	"\x16SHARD_FENCING_BUILT_IN\x10\x03B%Z#github.com/cairndb/cairn/api/metapbb\x06proto3"
 
 var (
 	file_api_metapb_meta_proto_rawDescOnce sync.Once
@@ -4929,8 +5043,8 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 	return file_api_metapb_meta_proto_rawDescData
 }
 
-var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
+var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),          // 1: cairn.meta.v1.ReplicaKind
@@ -4944,117 +5058,120 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(KeyspaceState)(0),        // 9: cairn.meta.v1.KeyspaceState
 	(ShardElection)(0),        // 10: cairn.meta.v1.ShardElection
 	(ShardAcks)(0),            // 11: cairn.meta.v1.ShardAcks
-	(*Replica)(nil),           // 12: cairn.meta.v1.Replica
-	(*RangeDescriptor)(nil),   // 13: cairn.meta.v1.RangeDescriptor
-	(*ShardSettings)(nil),     // 14: cairn.meta.v1.ShardSettings
-	(*ShardCut)(nil),          // 15: cairn.meta.v1.ShardCut
-	(*ShardPart)(nil),         // 16: cairn.meta.v1.ShardPart
-	(*ShardCopy)(nil),         // 17: cairn.meta.v1.ShardCopy
-	(*KeptData)(nil),          // 18: cairn.meta.v1.KeptData
-	(*ShardLeader)(nil),       // 19: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),     // 20: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),            // 21: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),      // 22: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),        // 23: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),      // 24: cairn.meta.v1.StorageAgent
-	(*Start)(nil),             // 25: cairn.meta.v1.Start
-	(*Lineage)(nil),           // 26: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),          // 27: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),  // 28: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),        // 29: cairn.meta.v1.PeerReport
-	(*Failover)(nil),          // 30: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil), // 31: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),        // 32: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),        // 33: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),   // 34: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),     // 35: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),      // 36: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),       // 37: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),         // 38: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 39: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),         // 40: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),         // 41: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 42: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 43: cairn.meta.v1.ShardGroup
-	(*ShardBackup)(nil),       // 44: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),      // 45: cairn.meta.v1.ShardArchive
-	(*StoreIdentity)(nil),     // 46: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 47: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 48: cairn.meta.v1.NodeAddress
-	(*ReplacementMark)(nil),   // 49: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),      // 50: cairn.meta.v1.ShardLineage
-	(*NodeReport)(nil),        // 51: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 52: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 53: cairn.meta.v1.Rollout
-	(*Replacement)(nil),       // 54: cairn.meta.v1.Replacement
+	(ShardFencing)(0),         // 12: cairn.meta.v1.ShardFencing
+	(*Replica)(nil),           // 13: cairn.meta.v1.Replica
+	(*RangeDescriptor)(nil),   // 14: cairn.meta.v1.RangeDescriptor
+	(*ShardSettings)(nil),     // 15: cairn.meta.v1.ShardSettings
+	(*ShardCut)(nil),          // 16: cairn.meta.v1.ShardCut
+	(*ShardPart)(nil),         // 17: cairn.meta.v1.ShardPart
+	(*ShardCopy)(nil),         // 18: cairn.meta.v1.ShardCopy
+	(*KeptData)(nil),          // 19: cairn.meta.v1.KeptData
+	(*ShardLeader)(nil),       // 20: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),     // 21: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),            // 22: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),      // 23: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),        // 24: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),      // 25: cairn.meta.v1.StorageAgent
+	(*Start)(nil),             // 26: cairn.meta.v1.Start
+	(*Lineage)(nil),           // 27: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),          // 28: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),  // 29: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),        // 30: cairn.meta.v1.PeerReport
+	(*Failover)(nil),          // 31: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil), // 32: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),        // 33: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),        // 34: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),   // 35: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),     // 36: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),      // 37: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),       // 38: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),         // 39: cairn.meta.v1.Operation
+	(*Explanation)(nil),       // 40: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),         // 41: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),         // 42: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),    // 43: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),        // 44: cairn.meta.v1.ShardGroup
+	(*ShardBackup)(nil),       // 45: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),      // 46: cairn.meta.v1.ShardArchive
+	(*ShardGuarantees)(nil),   // 47: cairn.meta.v1.ShardGuarantees
+	(*StoreIdentity)(nil),     // 48: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 49: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 50: cairn.meta.v1.NodeAddress
+	(*ReplacementMark)(nil),   // 51: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),      // 52: cairn.meta.v1.ShardLineage
+	(*NodeReport)(nil),        // 53: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 54: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 55: cairn.meta.v1.Rollout
+	(*Replacement)(nil),       // 56: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
 	1,  // 1: cairn.meta.v1.Replica.kind:type_name -> cairn.meta.v1.ReplicaKind
 	2,  // 2: cairn.meta.v1.Replica.sync:type_name -> cairn.meta.v1.SyncState
-	12, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	21, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	19, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
-	14, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
+	13, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
+	22, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	20, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	15, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
 	3,  // 7: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	20, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	49, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	50, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	21, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	51, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	52, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
 	4,  // 13: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
-	15, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
-	16, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
-	16, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
-	20, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	49, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	20, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	20, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	22, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	16, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
+	17, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
+	17, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
+	21, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
+	51, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	21, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	21, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	23, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
 	5,  // 22: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	25, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	24, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	27, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	29, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	51, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	30, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	23, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	32, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	52, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	27, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	29, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	30, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	26, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	28, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	30, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	53, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	31, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	24, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	33, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	54, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	28, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	30, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	31, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
 	6,  // 35: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	33, // 36: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	33, // 37: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	33, // 38: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	33, // 39: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	33, // 40: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	34, // 41: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	35, // 42: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	37, // 43: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	34, // 44: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	16, // 45: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	34, // 36: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 37: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	34, // 38: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 39: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 40: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	35, // 41: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	36, // 42: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	38, // 43: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	35, // 44: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	17, // 45: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
 	7,  // 46: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
 	8,  // 47: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	53, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	54, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	13, // 50: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	41, // 51: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	40, // 52: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	55, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	56, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	14, // 50: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 51: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	41, // 52: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
 	9,  // 53: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	13, // 54: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	43, // 55: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	14, // 54: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 55: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
 	11, // 56: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 57: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
 	4,  // 58: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	23, // 59: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	48, // 60: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	61, // [61:61] is the sub-list for method output_type
-	61, // [61:61] is the sub-list for method input_type
-	61, // [61:61] is the sub-list for extension type_name
-	61, // [61:61] is the sub-list for extension extendee
-	0,  // [0:61] is the sub-list for field type_name
+	12, // 59: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	24, // 60: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	50, // 61: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	62, // [62:62] is the sub-list for method output_type
+	62, // [62:62] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5070,8 +5187,8 @@ func file_api_metapb_meta_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
-			NumEnums:      12,
-			NumMessages:   37,
+			NumEnums:      13,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -54,6 +54,7 @@ func EncodeHeld(h shard.Held) *agentpb.Held {
 		History:         h.History,
 		LeadDelayMicros: h.LeadDelay.Microseconds(),
 		Stamp:           uint64(h.Stamp),
+		RolledBack:      h.RolledBack,
 	}
 }
 
@@ -68,6 +69,7 @@ func DecodeHeld(h *agentpb.Held) shard.Held {
 		History:      h.GetHistory(),
 		LeadDelay:    time.Duration(h.GetLeadDelayMicros()) * time.Microsecond,
 		Stamp:        shard.Stamp(h.GetStamp()),
+		RolledBack:   h.GetRolledBack(),
 	}
 }
 
@@ -177,6 +179,7 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		Requests:         s.Requests,
 		CopyMicros:       s.CopyTime.Microseconds(),
 		Failure:          s.Failure,
+		Guarantees:       EncodeGuarantees(s.Guarantees),
 		SetAside:         s.SetAside,
 		Warnings:         s.Warnings,
 		Leader:           s.Leader,
@@ -210,6 +213,7 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 		Requests:         s.GetRequests(),
 		CopyTime:         time.Duration(s.GetCopyMicros()) * time.Microsecond,
 		Failure:          s.GetFailure(),
+		Guarantees:       decodeGuarantees(s.GetGuarantees()),
 		SetAside:         s.GetSetAside(),
 		Warnings:         s.GetWarnings(),
 		Leader:           s.GetLeader(),

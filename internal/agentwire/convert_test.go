@@ -47,6 +47,7 @@ func TestAllFieldsAreEncoded(t *testing.T) {
 		Replacement shard.Replacement
 		Progress    shard.Progress
 		Cut         shard.Cut
+		Description shard.Description
 	}
 	var want values
 	fill(reflect.ValueOf(&want).Elem(), new(int))
@@ -54,7 +55,7 @@ func TestAllFieldsAreEncoded(t *testing.T) {
 		DecodeCopy(EncodeCopy(want.Copy)), DecodeStatus(EncodeStatus(want.Status)),
 		DecodeBackup(EncodeBackup(want.Backup)),
 		DecodeReplacement(EncodeReplacement(want.Replacement)), DecodeProgress(EncodeProgress(want.Progress)),
-		DecodeCut(EncodeCut(want.Cut)),
+		DecodeCut(EncodeCut(want.Cut)), DecodeDescription(EncodeDescription(want.Description)),
 	}); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

@@ -60,7 +60,7 @@ var errSessionEnded = status.Error(codes.FailedPrecondition, "the session has en
 //
 //	cairn start --agent group=orders,socket=/run/orders.sock,endpoint=10.0.0.1:7500 ...
 //
-// Serve also creates the file socket+".lease". When ctx ends, it waits up to 10 seconds for the node to hand over the
+// Serve also creates the file LeasePath(socket). When ctx ends, it waits up to 10 seconds for the node to hand over the
 // shards that s leads. No copy leads after it returns. Either process may restart without the other.
 // Only this process's Unix user and root can connect to the socket.
 func Serve(ctx context.Context, socket string, s shard.Storage) error {
@@ -70,7 +70,7 @@ func Serve(ctx context.Context, socket string, s shard.Storage) error {
 // ServeShared is like Serve, for a node that runs as another Unix user. The members of the Unix group gid can connect
 // too, and so control the storage. This process must be a member. As in os.Chown, -1 stands for no group.
 func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (err error) {
-	file, err := openLeaseFile(socket + ".lease")
+	file, err := openLeaseFile(LeasePath(socket))
 	if err != nil {
 		return err
 	}
@@ -117,6 +117,9 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 		if hasFeature(a.storage, feature) {
 			resp.Features = append(resp.Features, feature)
 		}
+	}
+	if d, ok := a.storage.(shard.Describer); ok {
+		resp.Description = agentwire.EncodeDescription(d.Describe())
 	}
 	return resp, nil
 }

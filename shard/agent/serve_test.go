@@ -129,9 +129,16 @@ func (n *node) want(code codes.Code, err error) {
 	}
 }
 
-// leads checks Copy.Leads, and the lease file as docs/how-to/agents.md describes it.
+// leads checks Copy.Leads, Leases, and the lease file as docs/how-to/agents.md describes it.
 func (n *node) leads(want bool) {
 	n.t.Helper()
+	leases, err := OpenLeases(LeasePath(n.socket))
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	if leases.Holds(3, 5) != want || leases.Holds(4, 5) || leases.Holds(maxShards, 5) {
+		n.t.Errorf("got Leases.Holds %t, want %t, and only for slot 3", leases.Holds(3, 5), want)
+	}
 	raw, err := os.ReadFile(n.socket + ".lease")
 	n.want(codes.OK, err)
 	word := func(i int) uint64 { return binary.NativeEndian.Uint64(raw[8*i:]) }

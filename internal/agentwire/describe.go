@@ -1,0 +1,37 @@
+package agentwire
+
+import (
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/shard"
+)
+
+// EncodeDescription encodes what a storage declares about itself.
+func EncodeDescription(d shard.Description) *agentpb.Description {
+	return &agentpb.Description{
+		Name:         d.Name,
+		Acks:         ConvertAll(d.Acks, func(a shard.Acks) metapb.ShardAcks { return metapb.ShardAcks(a) }),
+		SelfElecting: d.SelfElecting,
+	}
+}
+
+// DecodeDescription reverses EncodeDescription.
+func DecodeDescription(d *agentpb.Description) shard.Description {
+	return shard.Description{
+		Name:         d.GetName(),
+		Acks:         ConvertAll(d.GetAcks(), func(a metapb.ShardAcks) shard.Acks { return shard.Acks(a) }),
+		SelfElecting: d.GetSelfElecting(),
+	}
+}
+
+// EncodeGuarantees encodes the guarantees of a copy. It returns nil if the copy reports none.
+func EncodeGuarantees(g shard.Guarantees) *metapb.ShardGuarantees {
+	if g == (shard.Guarantees{}) {
+		return nil
+	}
+	return &metapb.ShardGuarantees{Fencing: metapb.ShardFencing(g.Fencing), Volatile: g.Volatile}
+}
+
+func decodeGuarantees(g *metapb.ShardGuarantees) shard.Guarantees {
+	return shard.Guarantees{Fencing: shard.Fencing(g.GetFencing()), Volatile: g.GetVolatile()}
+}

@@ -1,0 +1,54 @@
+package shard
+
+// Describer is an optional interface of a Storage that declares its name, and the groups that it can run. The flag
+// --storage NAME takes its defaults from that declaration, and Cairn refuses a group whose guarantees the storage
+// cannot keep. A storage that is no Describer is trusted with every group for which it has the capabilities (see
+// Capable).
+type Describer interface {
+	// Describe must not block, and must always give the same answer.
+	Describe() Description
+}
+
+// Description is what a storage declares about itself.
+type Description struct {
+	// Name is the kind of database in lower case, such as "postgres".
+	Name string
+	// Acks lists the ways in which the storage can acknowledge a write. The first is the default of a new group. An
+	// empty list stands for AcksMajority alone. Groups with witnesses also need the capability InSync.
+	Acks []Acks
+	// SelfElecting is set if the database elects its own leaders. Acks is then ignored.
+	SelfElecting bool
+}
+
+// Acks is the condition under which a leader acknowledges a write.
+type Acks int
+
+// The ways to acknowledge a write.
+const (
+	AcksMajority Acks = iota + 1 // when Copy.Committed has reached the write
+	AcksAsync                    // when the leader has the write (see Copy.Async)
+)
+
+// Guarantees says how much of the contract a copy keeps, where the contract leaves a choice.
+type Guarantees struct {
+	Fencing Fencing
+	// Volatile is set if positions describe memory, and the leader does not sync a write before it acknowledges it.
+	// Only an asynchronous group allows that. After a crash, such a copy reports Held.RolledBack.
+	Volatile bool
+}
+
+// Fencing is the way in which a leader is kept from serving after its lease has ended. A higher level is stronger. The
+// zero value means that the storage does not report a level.
+type Fencing int
+
+// The levels of fencing.
+const (
+	// FencingWatchdog means that the agent stops the server. So a former leader can continue to serve while its agent
+	// is stopped. Cairn raises a warning for this level.
+	FencingWatchdog Fencing = iota + 1
+	// FencingModule means that a module inside the server reads the lease file before each request. So a former leader
+	// stops serving, even if its agent is stopped.
+	FencingModule
+	// FencingBuiltIn means that the database calls Copy.Leads, or elects and fences its own leaders.
+	FencingBuiltIn
+)
