@@ -12,7 +12,7 @@
 // server loads, and that keeps clients out of a primary without a lease. A hand-over is a switchover.
 //
 // This package only receives Cairn's calls (agent.go; start here), connects the parts of each copy (copy.go), and
-// serves health checks and metrics (http.go). The packages below internal do the work, and
+// describes the servers to the kit (report.go). The packages below internal do the work, and
 // docs/explanation/architecture.md lists them. module/ has the part of fencing that runs inside the server.
 package postgres
 
@@ -42,7 +42,7 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// Agent runs the PostgreSQL servers of one node. Pass it to agent.Serve. It is safe for concurrent use.
+// Agent runs the PostgreSQL servers of one node. It is a supervisor.Agent. It is safe for concurrent use.
 type Agent struct {
 	machine  *local.Machine
 	cfg      *Config            // the machine's
@@ -78,11 +78,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	if err := errors.Join(a.inspectMachine(ctx), documentErr); err != nil {
 		return nil, err
 	}
-	if len(a.cfg.VirtualIPs) > 0 { // not part of Check, which the node runs without the agent's capabilities
-		if err := supervisor.CheckCapability(); err != nil {
-			return nil, fmt.Errorf("virtual_ips: %w", err)
-		}
-	}
+	log.Info("using PostgreSQL", "bin_dir", cfg.BinDir)
 	for _, path := range []string{cfg.PasswordFile, cfg.SuperuserPasswordFile} {
 		// Only logged, because that is usual for a secret that is mounted into a container.
 		if supervisor.IsPublic(path) {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 func TestNextAgentLayersStoredDocumentOverFile(t *testing.T) {
@@ -17,7 +18,7 @@ func TestNextAgentLayersStoredDocumentOverFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	cfg := Config{
-		Directory: t.TempDir(),
+		Config: supervisor.Config{Directory: t.TempDir()},
 		Settings: Settings{
 			Parameters: map[string]string{"Work_Mem": "1MB", "lock_timeout": "3s"},
 			HBA:        []string{"local all all peer"},
@@ -41,7 +42,7 @@ func TestNextAgentLayersStoredDocumentOverFile(t *testing.T) {
 }
 
 func TestCopyAfterADropHasTimeToBecomeHealthy(t *testing.T) {
-	cfg := Config{Directory: t.TempDir(), Listen: "db1:5432"}
+	cfg := Config{Config: supervisor.Config{Directory: t.TempDir(), Listen: "db1:5432"}}
 	in, err := local.New(local.NewMachine(cfg), 0, slog.New(slog.DiscardHandler))
 	if err == nil {
 		err = manage(in).drop(t.Context())

@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Config is the agent's configuration file. docs/reference/postgres.md describes it for operators.
@@ -18,7 +19,10 @@ type Settings = conf.Settings
 
 // ReadConfig reads, completes and validates a configuration file. Relative paths are resolved against the file's
 // directory.
-func ReadConfig(path string) (Config, error) { return conf.ReadConfig(path) }
+func ReadConfig(path string) (Config, error) { return supervisor.ReadConfig[Config](path) }
+
+// Database returns the names and defaults of the agent.
+func Database() supervisor.Database { return conf.Database() }
 
 // BinDirs returns the directories with the programs of the installed versions of PostgreSQL, oldest first.
 func BinDirs() []string { return server.BinDirs() }

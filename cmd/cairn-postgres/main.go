@@ -4,92 +4,80 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
-	"os/signal"
 	"strings"
-	"syscall"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/agents/postgres"
-	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/daemon"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// version is the version of this binary. The linker can replace it: -X main.version=0.2.1.
-var version = base.Release
+// version is empty, and thus that of Cairn, unless the linker sets it: -X main.version=0.2.1.
+var version string
 
 func main() {
-	daemon.RouteGRPCLog()
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // a second signal kills the process
-	code := 2                    // the exit code of an error: 2 until the command line is parsed, then 1
-	root := &cobra.Command{
-		Use:   "cairn-postgres",
-		Short: "Run PostgreSQL under Cairn",
-		Long: `cairn-postgres is the agent that creates, promotes, fences and repairs the
-PostgreSQL servers of one node, as Cairn decides. "cairn start --postgres FILE"
-starts the agent. FILE is YAML:
+	supervisor.Main(supervisor.Program[postgres.Config, *postgres.Agent]{
+		Database: postgres.Database(),
+		Version:  version,
+		Example: `password_file: /etc/cairn/postgres.password
+parameters:
+  shared_buffers: 1GB
+pg_hba:
+  - host all all 10.0.0.0/8 scram-sha-256`,
+		Help: map[string]string{
+			"run": `A PostgreSQL superuser can make a server run a program. If the agent is killed,
+its standbys keep running.`,
+			"reload": `Settings from "cairn config rollout" still take precedence. If PostgreSQL
+rejects the new settings, nothing changes.
 
-  directory: /var/lib/cairn-postgres
-  listen: db1:5432
-  password_file: /etc/cairn/postgres.password
-  parameters:
-    shared_buffers: 1GB
-  pg_hba:
-    - host all all 10.0.0.0/8 scram-sha-256`,
-		Version: version, SilenceErrors: true, SilenceUsage: true,
-		PersistentPreRun: func(*cobra.Command, []string) { code = 1 },
-	}
-	cobra.AddTemplateFunc("plainBooleans", strings.NewReplacer("[=true|false]", "             ").Replace)
-	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsages | plainBooleans"))
-	root.AddCommand(newRun(), newStatus(), newPsql(), newReload(), newStop(), newRelease())
-	root.AddCommand(newInstallModule(), newDescribe())
-	if err := root.ExecuteContext(ctx); err != nil {
-		daemon.PrintError(os.Stderr, "cairn-postgres", err)
-		os.Exit(code)
-	}
+If a parameter needs a restart, the standbys restart one at a time. A primary
+restarts at its next hand-over, which you can start with "cairn shard transfer".`,
+		},
+		Open:  open,
+		Check: postgres.Check,
+		Reload: func(ctx context.Context, a *postgres.Agent, cfg postgres.Config) error {
+			return a.Reload(ctx, cfg.Settings)
+		},
+		Reloads:  "parameters and pg_hba",
+		Columns:  []string{"timeline", "lsn"},
+		Commands: []*cobra.Command{newPsql(), newRelease(), newInstallModule()},
+		Controls: map[string]func(context.Context, *postgres.Agent) error{
+			"release": func(ctx context.Context, a *postgres.Agent) error { return a.Release(ctx) },
+		},
+	})
 }
 
-// withConfig completes a command whose only argument is the configuration file.
-func withConfig(c *cobra.Command, run func(context.Context, postgres.Config) error) *cobra.Command {
-	c.Args = cobra.ExactArgs(1)
-	if c.Example == "" {
-		c.Example = "  cairn-postgres " + c.Name() + " /etc/cairn/postgres.yaml"
+func open(ctx context.Context, cfg postgres.Config, log *slog.Logger) (*postgres.Agent, error) {
+	for _, v := range os.Environ() { // libpq's variables would override the agent's password and the choice of servers
+		if name, _, _ := strings.Cut(v, "="); strings.HasPrefix(name, "PG") {
+			_ = os.Unsetenv(name) // the name is valid
+		}
 	}
-	c.RunE = func(c *cobra.Command, args []string) error {
-		cfg, err := postgres.ReadConfig(args[0])
-		if err != nil {
+	return postgres.Open(ctx, cfg, log)
+}
+
+func newRelease() *cobra.Command {
+	return supervisor.WithConfig(&cobra.Command{
+		Use:   "release FILE",
+		Short: "Hand this node's servers back, without a restart",
+		Long: `Hand this node's servers back to you, without a restart. Replication continues,
+but Cairn no longer fences the servers or fails over.
+
+Pause the shards first, release them on every node, and then drop the group.
+Dropping a group does not delete the data of released servers.`,
+		Example: `  cairn shard pause pg/0
+  cairn-postgres release /etc/cairn/postgres.yaml    # on every node
+  cairn shard-group drop pg --yes-delete-all-of pg --force`,
+	}, func(ctx context.Context, cfg postgres.Config) error {
+		if err := cfg.Control(ctx, "release"); err != nil {
 			return err
 		}
-		return run(c.Context(), cfg)
-	}
-	return c
-}
-
-// newDescribe returns the hidden command that "cairn start" runs to check the configuration file, and to learn the
-// agent's group, socket and endpoint, and whether the node has to start the agent.
-func newDescribe() *cobra.Command {
-	c := &cobra.Command{Use: "describe FILE", Hidden: true}
-	return withConfig(c, func(ctx context.Context, cfg postgres.Config) error {
-		separate := runsSeparately(cfg)
-		if !separate { // otherwise this user cannot read the agent's files
-			if err := becomeUser(cfg); err != nil {
-				return err
-			}
-			if err := postgres.Check(ctx, cfg); err != nil {
-				return err
-			}
-		}
-		return json.NewEncoder(os.Stdout).Encode(map[string]any{
-			"Separate": separate,
-			"Name":     cfg.Group,
-			"Socket":   cfg.Socket(),
-			"Endpoint": cfg.Listen,
-		})
+		fmt.Println("released the servers of", cfg.Group)
+		return nil
 	})
 }
 

@@ -59,7 +59,7 @@ func argsBeforeDash(c *cobra.Command, args []string) []string {
 func execPsql(cfg postgres.Config, id shard.ID, args []string) error {
 	workDir, _ := os.Getwd() // without it, psql starts in the agent's directory
 	cfg.VirtualIPs = nil     // so that psql gets no capability
-	if err := becomeUser(cfg); err != nil {
+	if err := cfg.BecomeUser(); err != nil {
 		return err
 	}
 	_ = os.Chdir(workDir) // the user of the servers may have no access to it

@@ -118,7 +118,7 @@ var foreign = []struct {
 		"use plain counters, which node/server exports"},
 	{"go.opentelemetry.io/otel", nil, []string{"node/tracing"},
 		"use node/tracing, which costs nothing while tracing is off"},
-	{"github.com/spf13", nil, []string{"cmd", "examples/shardkv/cmd", "linearizability/cmd"},
+	{"github.com/spf13", nil, []string{"cmd", "examples/shardkv/cmd", "linearizability/cmd", "shard/supervisor"},
 		"cmd/cairn parses the flags, and passes a Config"},
 	{"k8s.io", nil, []string{"cmd/cairn-kube"},
 		"the sidecar is a separate program, so that neither cairn nor an embedded node links Kubernetes' client"},

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -211,7 +210,7 @@ func (a *archiveTask) predecessorMayRun(ctx context.Context, p *local.Leadership
 	c, followers := p.Members.Load(), a.local.Observed.Load().Followers
 	return time.Since(a.started) < server.StopTimeout && slices.ContainsFunc(c.Members, func(m shard.Member) bool {
 		follows := slices.ContainsFunc(followers, func(f shard.Follower) bool { return f.Replica == m.Replica })
-		host, port, err := conf.Address(m.Endpoint, a.local.ID)
+		host, port, err := supervisor.Address(m.Endpoint, a.local.ID)
 		if follows || m.Replica == c.Replica || m.Observer || err != nil {
 			return false
 		}

@@ -171,7 +171,7 @@ func (k *Keeper) readyBacklog(stats archiverStats) (b backlog) {
 	}
 	if b.bytes > 0 && (stats.Fails || min(time.Since(b.since), time.Since(stats.LastSuccess)) > archiveOverdue) {
 		b.failure = "archive_command fails or hangs: see " + k.local.Server.LogFile
-		tail, _ := k.local.Server.ReadLogTail() // the reason is optional
+		tail, _ := supervisor.ReadLogTail(k.local.Server.LogFile) // the reason is optional
 		if all := archiveFailure.FindAllSubmatch(tail, -1); len(all) > 0 && stats.Fails {
 			b.failure = fmt.Sprintf("archive_command fails: %s (see %s)",
 				backup.Summarize(string(all[len(all)-1][1])), k.local.Server.LogFile)

@@ -41,7 +41,7 @@ func (w *Watcher) measure(ctx context.Context) {
 		}
 		w.local.Warnings.Set(local.TopicSecrets, w.local.Cfg.ExposedSecrets())
 		w.local.Warnings.Set(local.TopicStopped, w.local.Server.CheckProcesses())
-		if err := w.local.Server.RotateLog(); err != nil {
+		if err := supervisor.RotateLog(w.local.Server.LogFile); err != nil {
 			w.local.Log.Warn("cannot rotate the server's log", "error", err)
 		}
 		// The end of a clone ends the pause, so that a new standby does not report the size of an empty directory.

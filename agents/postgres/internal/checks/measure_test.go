@@ -49,7 +49,8 @@ func TestCopyIsMeasuredWhenItsCloneEnds(t *testing.T) {
 // testInstance returns a copy in the given state, with an empty data directory and no server.
 func testInstance(t *testing.T, st local.State) *local.Instance {
 	t.Helper()
-	m := local.NewMachine(conf.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second})
+	cfg := supervisor.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second}
+	m := local.NewMachine(conf.Config{Config: cfg})
 	m.Settings.Store(&conf.Settings{})
 	in, err := local.New(m, 0, slog.New(slog.DiscardHandler))
 	if err == nil {

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 const validConfig = "directory: pg\nlisten: db1:5432\npassword_file: password\nbin_dir: /opt/pg\n"
@@ -22,7 +24,7 @@ func TestConfigErrorsNameTheKey(t *testing.T) {
 		"parameters: {include: x}":   "is not a name",
 		"parameters: {a: \"1\\n2\"}": "on one line",
 	} {
-		if _, err := parseConfig([]byte(config), "/etc"); (err == nil) != (want == "") ||
+		if _, err := supervisor.ParseConfig[Config]([]byte(config), "/etc/pg.yaml"); (err == nil) != (want == "") ||
 			!strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%q: got error %v, want %q", config, err, want)
 		}
@@ -33,7 +35,7 @@ func TestConfigErrorsNameTheKey(t *testing.T) {
 func FuzzConfig(f *testing.F) {
 	f.Add(`parameters: {work_mem: 4MB, archive_command: 'cp "%p" ''a b'' \ # x'}`)
 	f.Fuzz(func(t *testing.T, rest string) {
-		c, err := parseConfig([]byte(validConfig+rest), "/etc")
+		c, err := supervisor.ParseConfig[Config]([]byte(validConfig+rest), "/etc/pg.yaml")
 		if err != nil {
 			return
 		}
@@ -56,7 +58,8 @@ func TestRoutingKeysAreValidated(t *testing.T) {
 		"virtual_ips: {0: [10.0.0.100/24]}":               `"/24"`,
 		"on_role_change_timeout: -1s":                     "not positive",
 	} {
-		if _, err := parseConfig([]byte(rest+line), "/etc"); !strings.Contains(fmt.Sprint(err), want) {
+		_, err := supervisor.ParseConfig[Config]([]byte(rest+line), "/etc/pg.yaml")
+		if !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: got %v, want %s", line, err, want)
 		}
 	}

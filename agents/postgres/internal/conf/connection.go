@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // ClientURL returns the URL with which applications reach the primary of a shard, also after a failover. It has
@@ -21,12 +22,12 @@ func (c *Config) ClientURL(s *Settings, id shard.ID, members []shard.Member) str
 		p.RootsFile = cmp.Or(c.ServerCAFile, c.Group+"-ca.crt")
 	}
 	for _, m := range members {
-		if host, port, err := Address(m.Endpoint, id); err == nil && !m.Observer {
+		if host, port, err := supervisor.Address(m.Endpoint, id); err == nil && !m.Observer {
 			p.Endpoints = append(p.Endpoints, net.JoinHostPort(host, strconv.Itoa(port)))
 		}
 	}
 	slices.Sort(p.Endpoints)
-	_, port, _ := Address(c.Listen, id) // the server listens there
+	_, port, _ := supervisor.Address(c.Listen, id) // the server listens there
 	for _, ip := range c.VirtualIPs[id] {
 		if p.RootsFile == "" || s.certifies(ip) {
 			p.VirtualAddress = net.JoinHostPort(ip.String(), strconv.Itoa(port))

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 func TestClientURLUsesOnlyAddressesThatClientsCanVerify(t *testing.T) {
@@ -16,6 +17,7 @@ func TestClientURLUsesOnlyAddressesThatClientsCanVerify(t *testing.T) {
 	)
 	members := []shard.Member{{Endpoint: "db1:5432"}, {Endpoint: "[fd00::2]:5432"}, {Endpoint: "o:1", Observer: true}}
 	ips := map[shard.ID][]netip.Addr{1: {netip.MustParseAddr("10.0.0.100")}}
+	routed := supervisor.Config{VirtualIPs: ips}
 	names := []string{"read-only.example.com", "10.0.0.100"}
 	for name, tc := range map[string]struct {
 		config   Config
@@ -25,11 +27,11 @@ func TestClientURLUsesOnlyAddressesThatClientsCanVerify(t *testing.T) {
 		"off":                 {Config{}, Settings{}, hosts + search},
 		"serve":               {Config{}, Settings{TLS: TLSServe}, hosts + search},
 		"names alone":         {Config{}, Settings{TLS: TLSOn, Names: names}, hosts + verify + "&" + search},
-		"address without TLS": {Config{VirtualIPs: ips}, Settings{}, virtual},
-		"address in names":    {Config{VirtualIPs: ips}, Settings{TLS: TLSOn, Names: names}, virtual + "?" + verify},
-		"address not named":   {Config{VirtualIPs: ips}, Settings{TLS: TLSOn}, hosts + verify + "&" + search},
+		"address without TLS": {Config{Config: routed}, Settings{}, virtual},
+		"address in names":    {Config{Config: routed}, Settings{TLS: TLSOn, Names: names}, virtual + "?" + verify},
+		"address not named":   {Config{Config: routed}, Settings{TLS: TLSOn}, hosts + verify + "&" + search},
 		"own certificate": {
-			Config{VirtualIPs: ips, ServerCAFile: "/etc/r&d ca.crt"},
+			Config{Config: routed, ServerCAFile: "/etc/r&d ca.crt"},
 			Settings{TLS: TLSOn, Names: names, Parameters: map[string]string{"ssl_cert_file": "own.crt"}},
 			hosts + "sslmode=verify-full&sslrootcert=/etc/r%26d%20ca.crt&" + search,
 		},

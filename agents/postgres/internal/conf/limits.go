@@ -4,12 +4,8 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// defaultUnresponsiveAfter is longer than the stalls of a busy machine. A needless failover ends all sessions.
-	defaultUnresponsiveAfter = 5 * time.Second
 	// maxReplayDelay is the longest recovery_min_apply_delay that PostgreSQL accepts, in whole days.
 	maxReplayDelay = 24 * 24 * time.Hour
-	// defaultHookTimeout is long enough for a call of a cloud provider's API.
-	defaultHookTimeout = 30 * time.Second
 	// MinKeepWALBytes is the least wal_keep_size of a server with an archive. It covers a second of a busy primary.
 	MinKeepWALBytes = 128 << 20
 	// alterSystemWait is how long an urgent change of the parameters waits for an ALTER SYSTEM before it ends the
@@ -19,6 +15,4 @@ const (
 	minSizedMemory = 64 << 20
 	// maxParallelWorkers is the highest max_parallel_workers that PostgreSQL accepts.
 	maxParallelWorkers = 1024
-	// maxSocketPath is the limit of Linux for the path of a Unix socket.
-	maxSocketPath = 107
 )

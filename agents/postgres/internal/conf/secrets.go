@@ -24,7 +24,7 @@ var (
 
 // ExposedSecrets describes the secrets of the backup tool or the hook that every account can read, or returns "".
 func (c *Config) ExposedSecrets() string {
-	files, commands := []string{c.file}, []string{c.OnRoleChange, c.Parameters["archive_command"]}
+	files, commands := []string{c.File()}, []string{c.OnRoleChange, c.Parameters["archive_command"]}
 	for _, tool := range []*backup.Config{c.Backup, c.RestoreFrom} {
 		if tool == nil {
 			continue

@@ -75,7 +75,7 @@ var ErrPaused = errors.New("the shard is paused, so the agent leaves the server 
 // New reads the state of a shard's copy, which may be absent. It changes nothing.
 func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 	dir := filepath.Join(m.Cfg.Directory, fmt.Sprint(id))
-	host, port, err := conf.Address(m.Cfg.Listen, id)
+	host, port, err := supervisor.Address(m.Cfg.Listen, id)
 	if err != nil {
 		return nil, err
 	}

@@ -143,7 +143,7 @@ func (in *Instance) Parameters(r Role, st *State) map[string]string {
 		p["shared_preload_libraries"] = version.WithModule(p["shared_preload_libraries"])
 	}
 	p[conf.ObserversParameter], p[conf.GroupNamesParameter] = r.Observers, "on"
-	p["cairn.lease_file"] = in.Cfg.Socket() + ".lease"
+	p["cairn.lease_file"] = in.Cfg.LeaseFile()
 	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.ID), fmt.Sprint(st.Unverified)
 	p[conf.TablespaceParameter] = in.ModuleSocket()
 	return conf.WithManagedList(p)

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 func TestUpkeepKeepsConcurrentEditsOfHBA(t *testing.T) {
@@ -64,7 +65,8 @@ func TestUnarchivedWALNeverLowersWALKeepSize(t *testing.T) {
 // testInstance returns a copy in the given state, with an empty data directory and no server.
 func testInstance(t *testing.T, st State) *Instance {
 	t.Helper()
-	m := NewMachine(conf.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second})
+	cfg := supervisor.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second}
+	m := NewMachine(conf.Config{Config: cfg})
 	m.Settings.Store(&conf.Settings{})
 	in, err := New(m, 0, slog.New(slog.DiscardHandler))
 	if err == nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
@@ -41,7 +42,8 @@ func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
 // testInstance returns a copy in the given state, with an empty data directory and no server.
 func testInstance(t *testing.T, st local.State) *local.Instance {
 	t.Helper()
-	m := local.NewMachine(conf.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second})
+	cfg := supervisor.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second}
+	m := local.NewMachine(conf.Config{Config: cfg})
 	m.Settings.Store(&conf.Settings{})
 	in, err := local.New(m, 0, slog.New(slog.DiscardHandler))
 	if err == nil {

@@ -23,7 +23,8 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 		}
 	}
 	for taken := 0; ; taken++ {
-		cfg, location := conf.Config{Directory: t.TempDir(), Listen: "localhost:5432"}, t.TempDir()
+		cfg := conf.Config{Config: supervisor.Config{Directory: t.TempDir(), Listen: "localhost:5432"}}
+		location := t.TempDir()
 		open := func() *local.Instance {
 			in, err := local.New(local.NewMachine(cfg), 0, slog.New(slog.DiscardHandler))
 			must(err)
@@ -103,7 +104,7 @@ func TestDiscardAfterLaterCheck(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	cfg := conf.Config{Directory: t.TempDir(), Listen: "localhost:5432"}
+	cfg := conf.Config{Config: supervisor.Config{Directory: t.TempDir(), Listen: "localhost:5432"}}
 	in, err := local.New(local.NewMachine(cfg), 0, slog.New(slog.DiscardHandler))
 	must(err)
 	r := New(in, archive.NewKeeper(in))

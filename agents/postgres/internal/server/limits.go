@@ -8,11 +8,6 @@ const (
 	outputWait = 3 * time.Second
 	// StopTimeout is how long a fast shutdown may make no progress. After that the server is killed.
 	StopTimeout = 30 * time.Second
-	// maxLogBytes is the size at which a server's log is rotated. One previous file is kept.
-	maxLogBytes = 32 << 20
-	// logTailBytes is how much of the end of a server's log is searched for the cause of an exit. It leaves room for a
-	// line from each session after that cause.
-	logTailBytes = 16 << 10
 	// InspectTimeout limits one round of the checks for a takeover, and the check of a new tablespace. Both log in to
 	// several standbys.
 	InspectTimeout = 15 * time.Second

@@ -1,7 +1,6 @@
 package server
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"os"
@@ -17,12 +16,7 @@ import (
 )
 
 // Process is what the kernel knows about one of a server's processes. Unlike a query, reading it needs no session.
-type Process struct {
-	PID   int
-	Title string
-	State string // as ps shows it
-	Work  uint64 // page faults and CPU time; only its changes have a meaning
-}
+type Process supervisor.ProcessState
 
 // These patterns match process titles, as ps shows them. The optional group after "postgres: " matches cluster_name.
 var (
@@ -40,20 +34,7 @@ var (
 const AgentRole = "cairn"
 
 // ReadProcess reads a process from /proc. The state is empty if the process has exited.
-func ReadProcess(pid int) Process {
-	title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
-	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	p := Process{PID: pid, Title: strings.TrimRight(string(title), "\x00 ")}
-	const minorFaults, majorFaults, userTime, systemTime = 7, 9, 11, 12 // counted from the state; see proc_pid_stat(5)
-	if fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:])); len(fields) > systemTime {
-		p.State = fields[0]
-		for _, i := range []int{minorFaults, majorFaults, userTime, systemTime} {
-			n, _ := strconv.ParseUint(fields[i], 10, 64) // the kernel writes numbers
-			p.Work += n
-		}
-	}
-	return p
-}
+func ReadProcess(pid int) Process { return Process(supervisor.ReadProcess(pid)) }
 
 // ReadProcesses returns the processes of the server.
 func (s Server) ReadProcesses() (all []Process) {
@@ -134,10 +115,10 @@ func (p Process) IsSession() bool {
 func (p Process) IsCheckpointer() bool { return checkpointerTitle.MatchString(p.Title) }
 
 // IsSuspended reports whether a signal or a debugger has suspended the process.
-func (p Process) IsSuspended() bool { return p.State == "T" || p.State == "t" }
+func (p Process) IsSuspended() bool { return supervisor.ProcessState(p).IsSuspended() }
 
 // IsActive reports whether the process runs, or waits for a CPU or for the disk.
-func (p Process) IsActive() bool { return p.State == "R" || p.State == "D" }
+func (p Process) IsActive() bool { return supervisor.ProcessState(p).IsActive() }
 
 // Terminate asks the process to exit, even if it is suspended.
 func (p Process) Terminate() {

@@ -8,7 +8,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -217,7 +216,7 @@ var (
 
 // ExitError describes why the server is not running, according to the last line of its log that matches.
 func (s Server) ExitError(lines *regexp.Regexp) error {
-	tail, err := s.ReadLogTail()
+	tail, err := supervisor.ReadLogTail(s.LogFile)
 	if err != nil {
 		return ErrNotRunning
 	}
@@ -233,25 +232,6 @@ func (s Server) ExitError(lines *regexp.Regexp) error {
 		}
 	}
 	return fmt.Errorf("%w%s (see %s)", ErrNotRunning, reason, s.LogFile)
-}
-
-// ReadLogTail returns the last logTailBytes of the server's log.
-func (s Server) ReadLogTail() ([]byte, error) {
-	f, err := os.Open(s.LogFile)
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
-	_, _ = f.Seek(-logTailBytes, io.SeekEnd) // a shorter log is read from its start
-	return io.ReadAll(f)
-}
-
-// RotateLog copies and truncates the log, because the processes keep it open.
-func (s Server) RotateLog() error {
-	if info, err := os.Stat(s.LogFile); err != nil || info.Size() < maxLogBytes {
-		return nil
-	}
-	return errors.Join(supervisor.CopyFile(s.LogFile, s.LogFile+".1"), os.Truncate(s.LogFile, 0))
 }
 
 // programError reports that one of PostgreSQL's programs has failed.

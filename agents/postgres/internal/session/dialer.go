@@ -191,7 +191,7 @@ func (d *Dialer) ToolConninfo(endpoint, name string) string {
 
 // conninfo returns the connection string for this shard's server on another node.
 func (d *Dialer) conninfo(endpoint, name, passfile, certificateFile string) string {
-	host, port, _ := conf.Address(endpoint, d.ID) // the other node has validated its endpoint
+	host, port, _ := supervisor.Address(endpoint, d.ID) // the other node has validated its endpoint
 	return fmt.Sprintf("host=%s port=%d user=%s passfile=%s application_name=%s connect_timeout=%.0f%s",
 		QuoteOption(host), port, server.AgentRole, QuoteOption(passfile), name, QueryTimeout.Seconds(),
 		d.tlsOptions(endpoint, certificateFile))
@@ -245,7 +245,7 @@ func (d *Dialer) RemoveFiles() error {
 func (d *Dialer) writePassfileLocked(primary string) error {
 	content := ""
 	if primary != "" {
-		host, port, _ := conf.Address(primary, d.ID)
+		host, port, _ := supervisor.Address(primary, d.ID)
 		content = PassfileLine(host, fmt.Sprint(port), d.Password())
 	}
 	_, err := supervisor.WriteFile(d.Passfile(), content)

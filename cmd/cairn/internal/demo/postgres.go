@@ -88,7 +88,7 @@ func newPostgres(count int, cairn Runner) (*postgres, error) {
 	if err != nil {
 		return nil, err
 	}
-	agent, err := start.FindPostgresAgent(self)
+	agent, err := start.FindAgent(self, "cairn-postgres")
 	if err != nil {
 		return nil, err
 	}

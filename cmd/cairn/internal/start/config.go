@@ -64,7 +64,7 @@ func (f *startFlags) config(e cli.Env) (node.Config, error) {
 	problems = append(problems, cli.Flatten(err)...)
 	locality, err := node.ParseLocality(f.locality)
 	problems = append(problems, cli.Flatten(err)...)
-	agents, err := parseAgents(f.agents)
+	agents, _, err := parseAgents(f.agents)
 	problems = append(problems, cli.Flatten(err)...)
 	owners, err := parseOwners(f.owners)
 	problems = append(problems, cli.Flatten(err)...)
@@ -143,11 +143,11 @@ func newLogger(e cli.Env, level, format string) (*slog.Logger, error) {
 	return slog.New(h), nil
 }
 
-// parseAgents parses group=NAME,socket=PATH,endpoint=HOST:PORT.
-func parseAgents(all []string) (out []shards.Group, err error) {
+// parseAgents parses group=NAME,socket=PATH,endpoint=HOST:PORT, and program=NAME,file=FILE.
+func parseAgents(all []string) (out []shards.Group, programs []agentProgram, err error) {
 	var errs []error
 	for _, s := range all {
-		g := shards.Group{}
+		g, p := shards.Group{}, agentProgram{setting: "agent"}
 		for part := range strings.SplitSeq(s, ",") {
 			key, value, _ := strings.Cut(part, "=")
 			to, ok := map[string]*string{
@@ -155,6 +155,8 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 				"socket":   &g.Socket,
 				"endpoint": &g.Endpoint,
 				"document": &g.Document,
+				"program":  &p.name,
+				"file":     &p.file,
 			}[key]
 			if !ok || value == "" {
 				errs = append(errs, base.Settings{"agent"}.Errorf(
@@ -163,9 +165,17 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 			}
 			*to = value
 		}
-		out = append(out, g)
+		switch {
+		case p.name == "" && p.file == "":
+			out = append(out, g)
+		case p.name == "" || p.file == "" || g.Name+g.Socket+g.Endpoint+g.Document != "":
+			errs = append(errs, base.Settings{"agent"}.Errorf(
+				"{agent} %s: want program=NAME,file=FILE and nothing else, because the file has the rest", s))
+		default:
+			programs = append(programs, p)
+		}
 	}
-	return out, errors.Join(errs...)
+	return out, programs, errors.Join(errs...)
 }
 
 // parseOwners parses group=NAME,shards=N,endpoint=HOST:PORT,partition=KIND.

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"path/filepath"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -109,15 +110,15 @@ func (f *startFlags) run(ctx context.Context, e cli.Env) error {
 	systemd := takeNotifier(e, cfg.Logger)
 	running, stopped := context.WithCancel(ctx)
 	defer stopped()
-	if f.postgres != "" {
-		agent, err := findPostgresAgent(f.postgres)
-		if err != nil {
-			return f.invalid(base.Settings{"postgres"}.Wrap(err))
-		}
+	agents, err := f.findAgents("" /* binary */, f.agentPrograms())
+	if err != nil {
+		return err
+	}
+	for _, agent := range agents {
 		cfg.Shards = append(cfg.Shards, agent.group)
 		go agent.supervise(running, cfg.Logger)
 	}
-	cfg.Memory = limitMemory(e, f.postgres != "")
+	cfg.Memory = limitMemory(e, len(agents) > 0)
 	p := &process{
 		store:      f.store,
 		binaries:   f.binaries,
@@ -145,9 +146,9 @@ func (f *startFlags) launch(ctx context.Context, log *slog.Logger) error {
 	}
 	// On its first start, the launcher writes to the store before the node can check this setting.
 	binary, err := filepath.EvalSymlinks(binaryPath(f.binaries, cli.Version))
-	if err == nil && l.Binary == "" && f.postgres != "" {
-		if _, err := findPostgresAgentOf(binary, f.postgres); err != nil {
-			return f.invalid(base.Settings{"postgres"}.Wrap(err))
+	if err == nil && l.Binary == "" {
+		if _, err := f.findAgents(binary, f.agentPrograms()); err != nil {
+			return err
 		}
 	}
 	return runLauncher(ctx, f.store, f.binaries, log)
@@ -163,10 +164,11 @@ func (f *startFlags) checkRestart(e cli.Env, release string) error {
 	if next.store != f.store || next.binaries != f.binaries {
 		return fmt.Errorf("%s: a rolling restart cannot change the keys store and binaries", f.settingsFile)
 	}
-	if next.postgres != "" && next.postgres != f.postgres {
-		if _, err := findPostgresAgent(next.postgres); err != nil {
-			return next.invalid(base.Settings{"postgres"}.Wrap(err))
-		}
+	added := slices.DeleteFunc(next.agentPrograms(), func(p agentProgram) bool {
+		return slices.Contains(f.agentPrograms(), p)
+	})
+	if _, err := next.findAgents("" /* binary */, added); err != nil {
+		return err
 	}
 	return next.sources.checkReadBy(release)
 }

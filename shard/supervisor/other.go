@@ -3,6 +3,7 @@
 package supervisor
 
 import (
+	"context"
 	"errors"
 	"net"
 	"net/netip"
@@ -13,8 +14,11 @@ var errNotLinux = errors.New("virtual IP addresses work only on Linux")
 // CheckAddress fails on this system.
 func CheckAddress(netip.Addr) error { return errNotLinux }
 
-// CheckCapability fails on this system.
-func CheckCapability() error { return errNotLinux }
+func checkCapability() error         { return errNotLinux }
+func setUIDWithCapability(int) error { return errNotLinux }
+func withholdCapability() error      { return nil }
+
+func awaitPidfd(context.Context, int, func() bool) bool { return false }
 
 type binding struct{}
 

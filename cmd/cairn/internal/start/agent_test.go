@@ -1,0 +1,38 @@
+package start
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestDescribeReportsCause(t *testing.T) {
+	for script, want := range map[string]string{
+		"exit 7": "cairn-postgres describe /pg.yaml: exit status 7",
+		"echo 'cairn-postgres: unknown key' >&2; exit 1": "--postgres: unknown key",
+	} {
+		dir := t.TempDir()
+		t.Setenv("PATH", dir)
+		if err := os.WriteFile(filepath.Join(dir, "cairn-postgres"), []byte("#!/bin/sh\n"+script), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		p := agentProgram{setting: "postgres", name: "cairn-postgres", file: "/pg.yaml"}
+		if _, err := p.describe(filepath.Join(dir, "cairn")); err == nil || !strings.HasSuffix(err.Error(), want) {
+			t.Errorf("%s: got error %v, want %q", script, err, want)
+		}
+	}
+}
+
+func TestAgentFlagNamesSocketOrProgram(t *testing.T) {
+	groups, programs, err := parseAgents([]string{"group=a,socket=/a,endpoint=h:1", "program=cairn-b,file=b.yaml"})
+	want := agentProgram{setting: "agent", name: "cairn-b", file: "b.yaml"}
+	if err != nil || len(groups) != 1 || groups[0].Name != "a" || len(programs) != 1 || programs[0] != want {
+		t.Errorf("got %+v, %+v and error %v, want the group a and %+v", groups, programs, err, want)
+	}
+	for _, flag := range []string{"program=cairn-b", "file=b.yaml", "program=cairn-b,file=b.yaml,group=b"} {
+		if _, _, err := parseAgents([]string{flag}); err == nil {
+			t.Errorf("--agent %s was accepted", flag)
+		}
+	}
+}

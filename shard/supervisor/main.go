@@ -1,0 +1,183 @@
+package supervisor
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/signal"
+	"strings"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/daemon"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Agent manages the servers of one node. It may also implement the optional interfaces of package shard.
+type Agent interface {
+	shard.Storage
+	// Reports describes the servers of this node. It must not wait for a server or its disk.
+	Reports() []Report
+	// Close stops the servers. Main calls it once, after the shards that this node leads have been handed over.
+	Close(context.Context) error
+}
+
+// Program describes the command of an agent with the configuration C. Only Database and Open are required.
+type Program[C any, A Agent] struct {
+	// Database must be the value that the configuration passes to Config.SetDefaults.
+	Database Database
+	// Version is the version of the program. The default is that of Cairn.
+	Version string
+	// Example has the lines of an example file that follow the keys directory and listen. The help shows it.
+	Example string
+	// Help adds a paragraph to the help of a command, such as "run" or "reload".
+	Help map[string]string
+
+	// Open returns the agent. The process runs as Config.User, and has locked Config.Directory. ctx ends when the
+	// process is asked to exit, which is before the hand-over, so background work must not use it.
+	Open func(ctx context.Context, cfg C, log *slog.Logger) (A, error)
+	// Check returns the error that Open would return for the programs and files in cfg, and changes nothing. A node
+	// calls it before it starts the agent, so that "cairn start" can fail with that error. An agent may be running.
+	Check func(ctx context.Context, cfg C) error
+
+	// Reload applies the keys in Reloads to a running agent. cfg is what the command reload has read, and has passed
+	// through encoding/json. Without Reload, the program has no such command.
+	Reload  func(ctx context.Context, agent A, cfg C) error
+	Reloads string // such as "parameters and pg_hba"
+
+	// Columns lists the keys of the Report.Fields that the command status shows. The default is "position".
+	Columns []string
+
+	// Commands are additional commands. WithConfig helps to write them.
+	Commands []*cobra.Command
+	// Controls are requests that these commands can send to the running agent with Config.Control, by name.
+	Controls map[string]func(context.Context, A) error
+}
+
+// program adds the type of the pointer to the configuration, which callers of Main need not spell out.
+type program[C any, P Configuration[C], A Agent] struct{ Program[C, A] }
+
+// Main runs the command line of an agent. It provides the commands run, status, reload, stop and unit, and what "cairn
+// start" needs to start the agent. After an error, it ends the process: with the code 2 if the command line is wrong,
+// and otherwise with 1.
+func Main[C any, P Configuration[C], A Agent](p Program[C, A]) {
+	p.Version = cmp.Or(p.Version, base.Release)
+	code := 2
+	root := program[C, P, A]{p}.newRoot()
+	root.PersistentPreRun = func(*cobra.Command, []string) { code = 1 }
+	if err := root.ExecuteContext(startProcess()); err != nil {
+		daemon.PrintError(os.Stderr, root.Name(), err)
+		os.Exit(code)
+	}
+}
+
+// RunDaemon is for a program that serves an agent without a configuration file, and so without Main. It calls run with
+// a logger that never blocks, and a context that ends at SIGINT or SIGTERM. After an error, it ends the process.
+func RunDaemon(name string, run func(context.Context, *slog.Logger) error) {
+	ctx := startProcess()
+	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
+	err := run(ctx, log)
+	stopLog()
+	if err != nil {
+		daemon.PrintError(os.Stderr, name, err)
+		os.Exit(1)
+	}
+}
+
+// WithConfig completes a command whose only argument is the configuration file, and returns that command.
+func WithConfig[C any, P Configuration[C]](c *cobra.Command, run func(context.Context, C) error) *cobra.Command {
+	c.Args = cobra.ExactArgs(1)
+	c.RunE = func(c *cobra.Command, args []string) error {
+		cfg, err := ReadConfig[C, P](args[0])
+		if err != nil {
+			return err
+		}
+		return run(c.Context(), cfg)
+	}
+	return c
+}
+
+// startProcess returns a context that ends at the first SIGINT or SIGTERM. A second signal kills the process.
+func startProcess() context.Context {
+	daemon.RouteGRPCLog()
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	context.AfterFunc(ctx, stop)
+	return ctx
+}
+
+func (p program[C, P, A]) newRoot() *cobra.Command {
+	example := fmt.Sprintf("directory: /var/lib/{program}\nlisten: db1:%d\n%s", p.Database.Port, p.Example)
+	root := &cobra.Command{
+		Use:   p.Database.program(),
+		Short: p.expand("Run {title} under Cairn"),
+		Long: p.expand(`{program} is the agent that runs and repairs the {title} servers of one
+node, as Cairn decides. This command starts a node with the agent:
+
+  cairn start {flag}
+
+FILE is YAML:
+
+  ` + strings.ReplaceAll(strings.TrimSpace(example), "\n", "\n  ")),
+		Version:       p.Version,
+		SilenceErrors: true,
+		SilenceUsage:  true,
+	}
+	cobra.AddTemplateFunc("plainBooleans", strings.NewReplacer("[=true|false]", "             ").Replace)
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsages | plainBooleans"))
+	root.AddCommand(p.newRun(), p.newStatus(), p.newStop(), p.newUnit(), p.newDescribe())
+	if p.Reload != nil {
+		root.AddCommand(p.newReload())
+	}
+	root.AddCommand(p.Commands...)
+	for _, c := range root.Commands() {
+		if text := p.Help[c.Name()]; text != "" {
+			c.Long = strings.TrimSpace(c.Long + "\n\n" + text)
+		}
+		if c.Example == "" && strings.HasSuffix(c.Use, " FILE") {
+			c.Example = p.expand("  {program} " + c.Name() + " {file}")
+		}
+	}
+	return root
+}
+
+// expand fills in the placeholders of a help text.
+func (p program[C, P, A]) expand(text string) string {
+	db := p.Database
+	flag := "--agent program=" + db.program() + ",file=FILE"
+	if db.Name == "postgres" || db.Name == "valkey" { // cairn start has a shorthand for these
+		flag = "--" + db.Name + " FILE"
+	}
+	return strings.NewReplacer("{program}", db.program(), "{title}", db.Title, "{flag}", flag,
+		"{file}", "/etc/cairn/"+db.Name+".yaml").Replace(text)
+}
+
+// newDescribe returns the hidden command that "cairn start" runs to check the configuration file, and to learn the
+// agent's group, socket and endpoint, and whether the node has to start the agent.
+func (p program[C, P, A]) newDescribe() *cobra.Command {
+	c := &cobra.Command{Use: "describe FILE", Hidden: true}
+	return WithConfig[C, P](c, func(ctx context.Context, own C) error {
+		cfg := P(&own).shared()
+		separate := cfg.runsSeparately()
+		if !separate { // otherwise this user cannot read the agent's files
+			if err := cfg.BecomeUser(); err != nil {
+				return err
+			}
+		}
+		if !separate && p.Check != nil {
+			if err := p.Check(ctx, own); err != nil {
+				return err
+			}
+		}
+		return json.NewEncoder(os.Stdout).Encode(map[string]any{
+			"Separate": separate,
+			"Name":     cfg.Group,
+			"Socket":   cfg.Socket(),
+			"Endpoint": cfg.Listen,
+		})
+	})
+}

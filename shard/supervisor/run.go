@@ -1,0 +1,109 @@
+package supervisor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/internal/daemon"
+	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/agent"
+)
+
+func (p program[C, P, A]) newRun() *cobra.Command {
+	c := &cobra.Command{
+		Use:   "run FILE",
+		Short: "Run the agent",
+		Long: p.expand(`Run the agent until it receives SIGTERM. The agent then hands over the shards
+that it leads, and stops its servers.
+
+A node that was started with "{flag}"
+runs this command whenever no agent is running, unless it cannot become the
+agent's user. In production, let systemd or a container run the agent as another
+user than the node, with --socket-group. Otherwise anyone who can make a server
+run a program is also an admin of the Cairn cluster.`),
+	}
+	group := c.Flags().String("socket-group", "",
+		"let the members of the Unix `GROUP` (a name or number) control the agent")
+	return WithConfig[C, P](c, func(ctx context.Context, own C) error {
+		gid, err := lookupGroup(*group)
+		if err != nil {
+			return err
+		}
+		return p.run(ctx, own, gid)
+	})
+}
+
+func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int) error {
+	cfg := P(&own).shared()
+	if err := cfg.BecomeUser(); err != nil {
+		return err
+	}
+	lock, err := cfg.lockDirectory()
+	if err != nil {
+		return err
+	}
+	defer lock.Close()
+	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
+	defer stopLog()
+	// Open comes before all that can fail for other reasons, because it may have to stop the servers of a former agent.
+	a, err := p.Open(ctx, own, log)
+	if err != nil {
+		return err
+	}
+	if len(cfg.VirtualIPs) > 0 { // not part of describe, which the node runs without the agent's capabilities
+		if err := checkCapability(); err != nil {
+			return fmt.Errorf("virtual_ips: %w", err)
+		}
+	}
+	public, err := net.Listen("tcp", cfg.HTTP)
+	if err != nil {
+		return fmt.Errorf("http: %w", err)
+	}
+	private, err := cfg.listenForControl(socketGroup)
+	if err != nil {
+		return err
+	}
+	r := cfg.newReporter(a.Reports)
+	for l, handler := range map[net.Listener]http.Handler{public: r.handler(), private: p.controlHandler(a, r)} {
+		s := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
+		go func() { _ = s.Serve(platform.LimitListener(l, log)) }() // returns when the server is closed
+		defer s.Close()
+	}
+	log.Info("agent started", "version", p.Version, "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP)
+	if err := agent.ServeShared(ctx, cfg.Socket(), socketGroup, a); err != nil {
+		return err
+	}
+	log.Info("stopping the servers")
+	return a.Close(context.WithoutCancel(ctx))
+}
+
+// lockDirectory excludes a second agent, until the file is closed. The file contains the process id.
+func (c *Config) lockDirectory() (*os.File, error) {
+	f, err := os.OpenFile(c.pidFile(), os.O_RDWR|os.O_CREATE, 0o644)
+	if err != nil {
+		return nil, err
+	}
+	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
+		return nil, errors.Join(fmt.Errorf("another agent is running in %s", c.Directory), f.Close())
+	}
+	if err := overwrite(f, fmt.Sprintln(os.Getpid())); err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, nil
+}
+
+// overwrite replaces the content of a small file in place, which works even on a full disk.
+func overwrite(f *os.File, content string) error {
+	if _, err := f.WriteAt([]byte(content), 0); err != nil {
+		return err
+	}
+	return f.Truncate(int64(len(content)))
+}

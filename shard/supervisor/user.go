@@ -1,0 +1,86 @@
+package supervisor
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/user"
+	"strconv"
+	"syscall"
+)
+
+// The administrator of a database can often run any program as the agent's Unix user. The node therefore runs as
+// another user, and reaches the agent's sockets through a Unix group that both share.
+
+// noGroup is the group id for sockets that only their owner may use.
+const noGroup = -1
+
+// BecomeUser creates the agent's directory, and makes it the working directory. As root, it then switches to
+// Config.User, and keeps only the capability that virtual IP addresses need. No child process inherits that capability.
+// Main calls BecomeUser for its own commands.
+func (c *Config) BecomeUser() error {
+	if err := os.MkdirAll(c.Directory, 0o755); err != nil {
+		return fmt.Errorf("directory: %w: create it, or start the unit %s first", err, c.database.program())
+	}
+	if os.Geteuid() == 0 {
+		if err := c.leaveRoot(); err != nil {
+			return err
+		}
+	}
+	if err := withholdCapability(); err != nil {
+		return fmt.Errorf("keep CAP_NET_ADMIN from the servers: %w", err)
+	}
+	syscall.Umask(0o077)
+	return os.Chdir(c.Directory)
+}
+
+func (c *Config) leaveRoot() error {
+	u, err := user.Lookup(c.User)
+	if err != nil {
+		return fmt.Errorf("user: %w", err)
+	}
+	names, err := u.GroupIds() // ssl-cert, for example
+	if err != nil {
+		return err
+	}
+	number := func(id string) int { n, _ := strconv.Atoi(id); return n } // always decimal on Linux
+	var groups []int
+	for _, id := range names {
+		groups = append(groups, number(id))
+	}
+	uid, gid := number(u.Uid), number(u.Gid)
+	setUID := syscall.Setuid
+	if len(c.VirtualIPs) > 0 && uid != 0 {
+		setUID = setUIDWithCapability
+	}
+	if err := errors.Join(os.Chown(c.Directory, uid, gid), syscall.Setgroups(groups), syscall.Setgid(gid),
+		setUID(uid), os.Setenv("HOME", u.HomeDir)); err != nil {
+		return fmt.Errorf("switch to user %s: %w", c.User, err)
+	}
+	return nil
+}
+
+// runsSeparately reports whether the agent's directory belongs to a user that this process cannot become. A service
+// manager must then start the agent.
+func (c *Config) runsSeparately() bool {
+	var dir syscall.Stat_t
+	if os.Geteuid() == 0 || syscall.Stat(c.Directory, &dir) != nil || int(dir.Uid) == os.Geteuid() {
+		return false
+	}
+	u, err := user.Lookup(c.User)
+	return err == nil && u.Uid == fmt.Sprint(dir.Uid)
+}
+
+// lookupGroup returns the id of a Unix group that is given by its name or number, or noGroup for "".
+func lookupGroup(name string) (int, error) {
+	if name == "" {
+		return noGroup, nil
+	} else if gid, err := strconv.Atoi(name); err == nil {
+		return gid, nil
+	}
+	g, err := user.LookupGroup(name)
+	if err != nil {
+		return 0, fmt.Errorf("--socket-group: %w", err)
+	}
+	return strconv.Atoi(g.Gid)
+}
