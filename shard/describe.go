@@ -11,7 +11,7 @@ type Describer interface {
 
 // Description is what a storage declares about itself.
 type Description struct {
-	// Name is the kind of database in lower case, such as "postgres".
+	// Name is the kind of database in lower case, such as "postgres". Cairn ignores a description without a name.
 	Name string
 	// Acks lists the ways in which the storage can acknowledge a write. The first is the default of a new group. An
 	// empty list stands for AcksMajority alone. Groups with witnesses also need the capability InSync.

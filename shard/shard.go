@@ -115,6 +115,9 @@ type Copy struct {
 	// Slot is the index of the copy's lease in the lease file of an agent. In a Modulo group it equals ID.
 	Slot    uint32
 	History uint64 // numbers the leaders like Epoch, but usually in steps of one: for example, PostgreSQL's timeline
+	// HandingOver reports that Leads has become false because of a hand-over, so that Yield is on its way, or has been
+	// called. A watchdog should then not take the missing lease for a failure. It must still keep clients out.
+	HandingOver func() bool
 
 	// Stamps (see Stamper):
 

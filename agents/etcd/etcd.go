@@ -186,6 +186,11 @@ func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 	return os.RemoveAll(s.dir(id))
 }
 
+// Describe implements shard.Describer.
+func (s *Storage) Describe() shard.Description {
+	return shard.Description{Name: "etcd", SelfElecting: true}
+}
+
 // Status implements shard.Storage.
 func (s *Storage) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ error) {
 	s.mu.Lock()
@@ -208,7 +213,7 @@ func (s *Storage) newServer(id shard.ID) *server {
 		dir:     s.dir(id),
 		command: s.cfg.Command,
 		log:     s.cfg.Logger.With("shard", id),
-		status:  shard.Status{ID: id},
+		status:  shard.Status{ID: id, Guarantees: shard.Guarantees{Fencing: shard.FencingBuiltIn}},
 		notify:  func() {},
 	}
 }

@@ -177,6 +177,11 @@ func (a *Agent) Close(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
+// Describe implements shard.Describer.
+func (a *Agent) Describe() shard.Description {
+	return shard.Description{Name: "postgres", Acks: []shard.Acks{shard.AcksMajority, shard.AcksAsync}}
+}
+
 // Supports implements shard.Capable.
 func (a *Agent) Supports(c shard.Capability) bool {
 	return c == shard.InSync || c == shard.Upstream || c == shard.Recovery

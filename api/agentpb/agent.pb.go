@@ -105,7 +105,7 @@ type AttachResponse struct {
 	Now           uint64                 `protobuf:"varint,1,opt,name=now,proto3" json:"now,omitempty"`                // the agent's clock, which must be the node's
 	Version       uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`        // chosen from the request
 	Features      []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"`       // those of the request that the agent supports
-	Description   *Description           `protobuf:"bytes,4,opt,name=description,proto3" json:"description,omitempty"` // optional
+	Description   *Description           `protobuf:"bytes,4,opt,name=description,proto3" json:"description,omitempty"` // feature "describe"
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -316,8 +316,9 @@ func (x *LendRequest) GetLeading() bool {
 // Right is the right of a shard's copy to serve clients.
 type Right struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"` // in a partitioned group: Copy.slot
-	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"` // 0: it has ended
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`                                // in a partitioned group: Copy.slot
+	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`                                // 0: it has ended
+	HandingOver   bool                   `protobuf:"varint,3,opt,name=handing_over,json=handingOver,proto3" json:"handing_over,omitempty"` // it has ended because Yield is about to be called, and not because of a fault
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -364,6 +365,13 @@ func (x *Right) GetEpoch() uint64 {
 		return x.Epoch
 	}
 	return 0
+}
+
+func (x *Right) GetHandingOver() bool {
+	if x != nil {
+		return x.HandingOver
+	}
+	return false
 }
 
 type LendResponse struct {
@@ -753,8 +761,8 @@ type Held struct {
 	History         uint64                 `protobuf:"varint,5,opt,name=history,proto3" json:"history,omitempty"`
 	CannotCreate    bool                   `protobuf:"varint,6,opt,name=cannot_create,json=cannotCreate,proto3" json:"cannot_create,omitempty"`
 	LeadDelayMicros int64                  `protobuf:"varint,7,opt,name=lead_delay_micros,json=leadDelayMicros,proto3" json:"lead_delay_micros,omitempty"`
-	Stamp           uint64                 `protobuf:"fixed64,8,opt,name=stamp,proto3" json:"stamp,omitempty"` // feature "stamp"
-	RolledBack      bool                   `protobuf:"varint,9,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`
+	Stamp           uint64                 `protobuf:"fixed64,8,opt,name=stamp,proto3" json:"stamp,omitempty"`                            // feature "stamp"
+	RolledBack      bool                   `protobuf:"varint,9,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // only a node that offers the feature "describe" knows this field
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -4219,10 +4227,11 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\vhanded_over\x18\x04 \x01(\bR\n" +
 	"handedOver\x12%\n" +
 	"\x0efailover_after\x18\x05 \x01(\x04R\rfailoverAfter\x12\x18\n" +
-	"\aleading\x18\x06 \x01(\bR\aleading\"3\n" +
+	"\aleading\x18\x06 \x01(\bR\aleading\"V\n" +
 	"\x05Right\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"V\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12!\n" +
+	"\fhanding_over\x18\x03 \x01(\bR\vhandingOver\"V\n" +
 	"\fLendResponse\x12*\n" +
 	"\x05loads\x18\x01 \x03(\v2\x14.cairn.agent.v1.LoadR\x05loads\x12\x1a\n" +
 	"\bstopping\x18\x02 \x01(\bR\bstopping\"8\n" +

@@ -2129,6 +2129,7 @@ type CreateKeyspaceRequest struct {
 	ShardGroup    *metapb.ShardGroup      `protobuf:"bytes,3,opt,name=shard_group,json=shardGroup,proto3" json:"shard_group,omitempty"` // creates a managed keyspace: its ranges hold no keys, but stand for the shards of a database
 	Placement     *metapb.PlacementPolicy `protobuf:"bytes,4,opt,name=placement,proto3" json:"placement,omitempty"`                     // policy of the keyspace; unset: that of the cluster. A shard group is refused if the nodes cannot satisfy it
 	DryRun        bool                    `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`            // only check the request
+	Storage       string                  `protobuf:"bytes,6,opt,name=storage,proto3" json:"storage,omitempty"`                         // the name that the agents of the shard group must declare; their default applies unless shard_group has a mode
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2196,6 +2197,13 @@ func (x *CreateKeyspaceRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *CreateKeyspaceRequest) GetStorage() string {
+	if x != nil {
+		return x.Storage
+	}
+	return ""
 }
 
 // ChangeShardRequest changes the given fields of cairn.meta.v1.ShardSettings.
@@ -5261,14 +5269,15 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06micros\x18\t \x01(\x04R\x06micros\x12\x1a\n" +
 	"\bfindings\x18\n" +
 	" \x01(\x04R\bfindings\x12\x16\n" +
-	"\x06unseen\x18\v \x01(\x04R\x06unseen\"\xd6\x01\n" +
+	"\x06unseen\x18\v \x01(\x04R\x06unseen\"\xf0\x01\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06single\x18\x02 \x01(\bR\x06single\x12:\n" +
 	"\vshard_group\x18\x03 \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
 	"shardGroup\x12<\n" +
 	"\tplacement\x18\x04 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\xd1\x01\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12\x18\n" +
+	"\astorage\x18\x06 \x01(\tR\astorage\"\xd1\x01\n" +
 	"\x12ChangeShardRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x1b\n" +

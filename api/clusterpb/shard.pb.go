@@ -331,12 +331,13 @@ type AgentStatus struct {
 	HotShards []uint32               `protobuf:"varint,40,rep,packed,name=hot_shards,json=hotShards,proto3" json:"hot_shards,omitempty"` // the shards that this node leads and that are hot (see CopyStatus), in ascending order
 	Following uint32                 `protobuf:"varint,15,opt,name=following,proto3" json:"following,omitempty"`                         // shards that follow a foreign primary, and whose range this node leads
 	// The next four fields count shards whose range this node leads, so their sums over all nodes count each shard once.
-	OutOfSync      uint32           `protobuf:"varint,10,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`             // a voting copy is not in sync
-	Alone          uint32           `protobuf:"varint,11,opt,name=alone,proto3" json:"alone,omitempty"`                                        // only one copy is in sync
-	Blocked        uint32           `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                                    // writes wait, because fewer than min_copies copies acknowledge them
-	SharedZone     uint32           `protobuf:"varint,13,opt,name=shared_zone,json=sharedZone,proto3" json:"shared_zone,omitempty"`            // a witness is in the zone of a copy
-	BackupProblems []*BackupProblem `protobuf:"bytes,20,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"` // at most one of each kind
-	Warnings       []*Warning       `protobuf:"bytes,21,rep,name=warnings,proto3" json:"warnings,omitempty"`                                   // about this node's copies; the last one may only count those that were left out
+	OutOfSync      uint32                     `protobuf:"varint,10,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`             // a voting copy is not in sync
+	Alone          uint32                     `protobuf:"varint,11,opt,name=alone,proto3" json:"alone,omitempty"`                                        // only one copy is in sync
+	Blocked        uint32                     `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                                    // writes wait, because fewer than min_copies copies acknowledge them
+	SharedZone     uint32                     `protobuf:"varint,13,opt,name=shared_zone,json=sharedZone,proto3" json:"shared_zone,omitempty"`            // a witness is in the zone of a copy
+	BackupProblems []*BackupProblem           `protobuf:"bytes,20,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"` // at most one of each kind
+	Warnings       []*Warning                 `protobuf:"bytes,21,rep,name=warnings,proto3" json:"warnings,omitempty"`                                   // about this node's copies; the last one may only count those that were left out
+	Storage        *metapb.StorageDescription `protobuf:"bytes,22,opt,name=storage,proto3" json:"storage,omitempty"`                                     // unset: the storage declares nothing, or its agent is not attached
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -483,6 +484,13 @@ func (x *AgentStatus) GetWarnings() []*Warning {
 	return nil
 }
 
+func (x *AgentStatus) GetStorage() *metapb.StorageDescription {
+	if x != nil {
+		return x.Storage
+	}
+	return nil
+}
+
 // Warning is a problem that a node has found, and that needs an operator. The texts are for people, and may change.
 type Warning struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -614,26 +622,27 @@ func (x *ShardStatus) GetCopies() []*CopyStatus {
 
 // CopyStatus is the state of a copy according to its node.
 type CopyStatus struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	NodeId           uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Serves           bool                   `protobuf:"varint,2,opt,name=serves,proto3" json:"serves,omitempty"`
-	Position         *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"` // unset: the storage has no copy, or does not answer
-	Whole            bool                   `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
-	Bytes            uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Rate             float64                `protobuf:"fixed64,6,opt,name=rate,proto3" json:"rate,omitempty"`
-	Waiting          string                 `protobuf:"bytes,7,opt,name=waiting,proto3" json:"waiting,omitempty"`                                          // why its next step is delayed
-	Followers        []*FollowerStatus      `protobuf:"bytes,8,rep,name=followers,proto3" json:"followers,omitempty"`                                      // on the leader only
-	Warnings         []string               `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`                                        // from the storage
-	Triggers         string                 `protobuf:"bytes,40,opt,name=triggers,proto3" json:"triggers,omitempty"`                                       // on the leader of a partitioned shard: why the shard will split or merge automatically, or why not
-	Hot              bool                   `protobuf:"varint,41,opt,name=hot,proto3" json:"hot,omitempty"`                                                // likewise: the load is above split_load, and splits cannot spread it
-	UpstreamRunning  bool                   `protobuf:"varint,10,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"` // see shard.Status
-	UpstreamShutDown bool                   `protobuf:"varint,11,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
-	Reshard          *Reshard               `protobuf:"bytes,12,opt,name=reshard,proto3" json:"reshard,omitempty"` // the split or merge that this node runs, or has cancelled in the last ten minutes
-	Archive          *metapb.ShardArchive   `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
-	Backups          *BackupStatus          `protobuf:"bytes,21,opt,name=backups,proto3" json:"backups,omitempty"`       // on the leader only, if it has a repository or a schedule
-	Database         string                 `protobuf:"bytes,22,opt,name=database,proto3" json:"database,omitempty"`     // see shard.Status
-	Connection       string                 `protobuf:"bytes,30,opt,name=connection,proto3" json:"connection,omitempty"` // on the leader only; see shard.Status
-	BackupProblems   []*BackupProblem       `protobuf:"bytes,23,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"`
+	state            protoimpl.MessageState  `protogen:"open.v1"`
+	NodeId           uint64                  `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Serves           bool                    `protobuf:"varint,2,opt,name=serves,proto3" json:"serves,omitempty"`
+	Position         *metapb.ShardPosition   `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"` // unset: the storage has no copy, or does not answer
+	Whole            bool                    `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
+	Bytes            uint64                  `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Rate             float64                 `protobuf:"fixed64,6,opt,name=rate,proto3" json:"rate,omitempty"`
+	Waiting          string                  `protobuf:"bytes,7,opt,name=waiting,proto3" json:"waiting,omitempty"`                                          // why its next step is delayed
+	Followers        []*FollowerStatus       `protobuf:"bytes,8,rep,name=followers,proto3" json:"followers,omitempty"`                                      // on the leader only
+	Warnings         []string                `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`                                        // from the storage
+	Triggers         string                  `protobuf:"bytes,40,opt,name=triggers,proto3" json:"triggers,omitempty"`                                       // on the leader of a partitioned shard: why the shard will split or merge automatically, or why not
+	Hot              bool                    `protobuf:"varint,41,opt,name=hot,proto3" json:"hot,omitempty"`                                                // likewise: the load is above split_load, and splits cannot spread it
+	UpstreamRunning  bool                    `protobuf:"varint,10,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"` // see shard.Status
+	UpstreamShutDown bool                    `protobuf:"varint,11,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
+	Reshard          *Reshard                `protobuf:"bytes,12,opt,name=reshard,proto3" json:"reshard,omitempty"` // the split or merge that this node runs, or has cancelled in the last ten minutes
+	Archive          *metapb.ShardArchive    `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
+	Backups          *BackupStatus           `protobuf:"bytes,21,opt,name=backups,proto3" json:"backups,omitempty"`       // on the leader only, if it has a repository or a schedule
+	Database         string                  `protobuf:"bytes,22,opt,name=database,proto3" json:"database,omitempty"`     // see shard.Description.Name
+	Connection       string                  `protobuf:"bytes,30,opt,name=connection,proto3" json:"connection,omitempty"` // on the leader only; see shard.Status
+	BackupProblems   []*BackupProblem        `protobuf:"bytes,23,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"`
+	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"` // unset: the storage reports none
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -797,6 +806,13 @@ func (x *CopyStatus) GetConnection() string {
 func (x *CopyStatus) GetBackupProblems() []*BackupProblem {
 	if x != nil {
 		return x.BackupProblems
+	}
+	return nil
+}
+
+func (x *CopyStatus) GetGuarantees() *metapb.ShardGuarantees {
+	if x != nil {
+		return x.Guarantees
 	}
 	return nil
 }
@@ -2913,7 +2929,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
 	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\x12\x16\n" +
-	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xfd\x03\n" +
+	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xba\x04\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
@@ -2933,7 +2949,8 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\vshared_zone\x18\r \x01(\rR\n" +
 	"sharedZone\x12H\n" +
 	"\x0fbackup_problems\x18\x14 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\x125\n" +
-	"\bwarnings\x18\x15 \x03(\v2\x19.cairn.cluster.v1.WarningR\bwarnings\"a\n" +
+	"\bwarnings\x18\x15 \x03(\v2\x19.cairn.cluster.v1.WarningR\bwarnings\x12;\n" +
+	"\astorage\x18\x16 \x01(\v2!.cairn.meta.v1.StorageDescriptionR\astorage\"a\n" +
 	"\aWarning\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x14\n" +
@@ -2944,7 +2961,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xe0\x05\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xa0\x06\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -2968,7 +2985,10 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"connection\x18\x1e \x01(\tR\n" +
 	"connection\x12H\n" +
-	"\x0fbackup_problems\x18\x17 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\"\xae\x01\n" +
+	"\x0fbackup_problems\x18\x17 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\x12>\n" +
+	"\n" +
+	"guarantees\x18\x18 \x01(\v2\x1e.cairn.meta.v1.ShardGuaranteesR\n" +
+	"guarantees\"\xae\x01\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x1b\n" +
@@ -3190,68 +3210,70 @@ func file_api_clusterpb_shard_proto_rawDescGZIP() []byte {
 var file_api_clusterpb_shard_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_api_clusterpb_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_api_clusterpb_shard_proto_goTypes = []any{
-	(BackupProblemKind)(0),           // 0: cairn.cluster.v1.BackupProblemKind
-	(ReshardState)(0),                // 1: cairn.cluster.v1.ReshardState
-	(*ListShardsRequest)(nil),        // 2: cairn.cluster.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),       // 3: cairn.cluster.v1.ListShardsResponse
-	(*ShardGroupStatus)(nil),         // 4: cairn.cluster.v1.ShardGroupStatus
-	(*AgentStatus)(nil),              // 5: cairn.cluster.v1.AgentStatus
-	(*Warning)(nil),                  // 6: cairn.cluster.v1.Warning
-	(*ShardStatus)(nil),              // 7: cairn.cluster.v1.ShardStatus
-	(*CopyStatus)(nil),               // 8: cairn.cluster.v1.CopyStatus
-	(*FollowerStatus)(nil),           // 9: cairn.cluster.v1.FollowerStatus
-	(*BackupStatus)(nil),             // 10: cairn.cluster.v1.BackupStatus
-	(*BackupProblem)(nil),            // 11: cairn.cluster.v1.BackupProblem
-	(*SplitShardRequest)(nil),        // 12: cairn.cluster.v1.SplitShardRequest
-	(*SplitShardResponse)(nil),       // 13: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsRequest)(nil),       // 14: cairn.cluster.v1.MergeShardsRequest
-	(*MergeShardsResponse)(nil),      // 15: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardRequest)(nil),      // 16: cairn.cluster.v1.AwaitReshardRequest
-	(*AwaitReshardResponse)(nil),     // 17: cairn.cluster.v1.AwaitReshardResponse
-	(*Reshard)(nil),                  // 18: cairn.cluster.v1.Reshard
-	(*BackUpShardRequest)(nil),       // 19: cairn.cluster.v1.BackUpShardRequest
-	(*BackUpShardResponse)(nil),      // 20: cairn.cluster.v1.BackUpShardResponse
-	(*ListBackupsRequest)(nil),       // 21: cairn.cluster.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),      // 22: cairn.cluster.v1.ListBackupsResponse
-	(*RebuildCopyRequest)(nil),       // 23: cairn.cluster.v1.RebuildCopyRequest
-	(*RebuildCopyResponse)(nil),      // 24: cairn.cluster.v1.RebuildCopyResponse
-	(*Kept)(nil),                     // 25: cairn.cluster.v1.Kept
-	(*ListKeptRequest)(nil),          // 26: cairn.cluster.v1.ListKeptRequest
-	(*ListKeptResponse)(nil),         // 27: cairn.cluster.v1.ListKeptResponse
-	(*DeleteKeptRequest)(nil),        // 28: cairn.cluster.v1.DeleteKeptRequest
-	(*DeleteKeptResponse)(nil),       // 29: cairn.cluster.v1.DeleteKeptResponse
-	(*ShardCopying)(nil),             // 30: cairn.cluster.v1.ShardCopying
-	(*ReplaceShardDataRequest)(nil),  // 31: cairn.cluster.v1.ReplaceShardDataRequest
-	(*ReplaceShardDataResponse)(nil), // 32: cairn.cluster.v1.ReplaceShardDataResponse
-	(*OwnRequest)(nil),               // 33: cairn.cluster.v1.OwnRequest
-	(*OwnResponse)(nil),              // 34: cairn.cluster.v1.OwnResponse
-	(*OwnedSpan)(nil),                // 35: cairn.cluster.v1.OwnedSpan
-	(*ListShardLoadRequest)(nil),     // 36: cairn.cluster.v1.ListShardLoadRequest
-	(*ListShardLoadResponse)(nil),    // 37: cairn.cluster.v1.ListShardLoadResponse
-	(*LoadBand)(nil),                 // 38: cairn.cluster.v1.LoadBand
-	(*LoadQuery)(nil),                // 39: cairn.cluster.v1.LoadQuery
-	(*ListEventsRequest)(nil),        // 40: cairn.cluster.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),       // 41: cairn.cluster.v1.ListEventsResponse
-	nil,                              // 42: cairn.cluster.v1.ListKeptResponse.UnlistedEntry
-	nil,                              // 43: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	nil,                              // 44: cairn.cluster.v1.OwnRequest.RunningEntry
-	nil,                              // 45: cairn.cluster.v1.OwnRequest.LoadEntry
-	nil,                              // 46: cairn.cluster.v1.OwnRequest.FailuresEntry
-	nil,                              // 47: cairn.cluster.v1.OwnResponse.OwnedEntry
-	nil,                              // 48: cairn.cluster.v1.OwnResponse.LeasedEntry
-	nil,                              // 49: cairn.cluster.v1.OwnResponse.SpansEntry
-	nil,                              // 50: cairn.cluster.v1.ListEventsRequest.AfterEntry
-	nil,                              // 51: cairn.cluster.v1.ListEventsResponse.NextEntry
-	(*metapb.KeyspaceRecord)(nil),    // 52: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),   // 53: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardPosition)(nil),     // 54: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),      // 55: cairn.meta.v1.ShardArchive
-	(*metapb.ShardBackup)(nil),       // 56: cairn.meta.v1.ShardBackup
-	(*metapb.ShardCut)(nil),          // 57: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),          // 58: cairn.meta.v1.KeptData
-	(*metapb.Operation)(nil),         // 59: cairn.meta.v1.Operation
-	(*Filter)(nil),                   // 60: cairn.event.v1.Filter
-	(*Event)(nil),                    // 61: cairn.event.v1.Event
+	(BackupProblemKind)(0),            // 0: cairn.cluster.v1.BackupProblemKind
+	(ReshardState)(0),                 // 1: cairn.cluster.v1.ReshardState
+	(*ListShardsRequest)(nil),         // 2: cairn.cluster.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),        // 3: cairn.cluster.v1.ListShardsResponse
+	(*ShardGroupStatus)(nil),          // 4: cairn.cluster.v1.ShardGroupStatus
+	(*AgentStatus)(nil),               // 5: cairn.cluster.v1.AgentStatus
+	(*Warning)(nil),                   // 6: cairn.cluster.v1.Warning
+	(*ShardStatus)(nil),               // 7: cairn.cluster.v1.ShardStatus
+	(*CopyStatus)(nil),                // 8: cairn.cluster.v1.CopyStatus
+	(*FollowerStatus)(nil),            // 9: cairn.cluster.v1.FollowerStatus
+	(*BackupStatus)(nil),              // 10: cairn.cluster.v1.BackupStatus
+	(*BackupProblem)(nil),             // 11: cairn.cluster.v1.BackupProblem
+	(*SplitShardRequest)(nil),         // 12: cairn.cluster.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),        // 13: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsRequest)(nil),        // 14: cairn.cluster.v1.MergeShardsRequest
+	(*MergeShardsResponse)(nil),       // 15: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardRequest)(nil),       // 16: cairn.cluster.v1.AwaitReshardRequest
+	(*AwaitReshardResponse)(nil),      // 17: cairn.cluster.v1.AwaitReshardResponse
+	(*Reshard)(nil),                   // 18: cairn.cluster.v1.Reshard
+	(*BackUpShardRequest)(nil),        // 19: cairn.cluster.v1.BackUpShardRequest
+	(*BackUpShardResponse)(nil),       // 20: cairn.cluster.v1.BackUpShardResponse
+	(*ListBackupsRequest)(nil),        // 21: cairn.cluster.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),       // 22: cairn.cluster.v1.ListBackupsResponse
+	(*RebuildCopyRequest)(nil),        // 23: cairn.cluster.v1.RebuildCopyRequest
+	(*RebuildCopyResponse)(nil),       // 24: cairn.cluster.v1.RebuildCopyResponse
+	(*Kept)(nil),                      // 25: cairn.cluster.v1.Kept
+	(*ListKeptRequest)(nil),           // 26: cairn.cluster.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),          // 27: cairn.cluster.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),         // 28: cairn.cluster.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),        // 29: cairn.cluster.v1.DeleteKeptResponse
+	(*ShardCopying)(nil),              // 30: cairn.cluster.v1.ShardCopying
+	(*ReplaceShardDataRequest)(nil),   // 31: cairn.cluster.v1.ReplaceShardDataRequest
+	(*ReplaceShardDataResponse)(nil),  // 32: cairn.cluster.v1.ReplaceShardDataResponse
+	(*OwnRequest)(nil),                // 33: cairn.cluster.v1.OwnRequest
+	(*OwnResponse)(nil),               // 34: cairn.cluster.v1.OwnResponse
+	(*OwnedSpan)(nil),                 // 35: cairn.cluster.v1.OwnedSpan
+	(*ListShardLoadRequest)(nil),      // 36: cairn.cluster.v1.ListShardLoadRequest
+	(*ListShardLoadResponse)(nil),     // 37: cairn.cluster.v1.ListShardLoadResponse
+	(*LoadBand)(nil),                  // 38: cairn.cluster.v1.LoadBand
+	(*LoadQuery)(nil),                 // 39: cairn.cluster.v1.LoadQuery
+	(*ListEventsRequest)(nil),         // 40: cairn.cluster.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),        // 41: cairn.cluster.v1.ListEventsResponse
+	nil,                               // 42: cairn.cluster.v1.ListKeptResponse.UnlistedEntry
+	nil,                               // 43: cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	nil,                               // 44: cairn.cluster.v1.OwnRequest.RunningEntry
+	nil,                               // 45: cairn.cluster.v1.OwnRequest.LoadEntry
+	nil,                               // 46: cairn.cluster.v1.OwnRequest.FailuresEntry
+	nil,                               // 47: cairn.cluster.v1.OwnResponse.OwnedEntry
+	nil,                               // 48: cairn.cluster.v1.OwnResponse.LeasedEntry
+	nil,                               // 49: cairn.cluster.v1.OwnResponse.SpansEntry
+	nil,                               // 50: cairn.cluster.v1.ListEventsRequest.AfterEntry
+	nil,                               // 51: cairn.cluster.v1.ListEventsResponse.NextEntry
+	(*metapb.KeyspaceRecord)(nil),     // 52: cairn.meta.v1.KeyspaceRecord
+	(*metapb.StorageDescription)(nil), // 53: cairn.meta.v1.StorageDescription
+	(*metapb.RangeDescriptor)(nil),    // 54: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardPosition)(nil),      // 55: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),       // 56: cairn.meta.v1.ShardArchive
+	(*metapb.ShardGuarantees)(nil),    // 57: cairn.meta.v1.ShardGuarantees
+	(*metapb.ShardBackup)(nil),        // 58: cairn.meta.v1.ShardBackup
+	(*metapb.ShardCut)(nil),           // 59: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),           // 60: cairn.meta.v1.KeptData
+	(*metapb.Operation)(nil),          // 61: cairn.meta.v1.Operation
+	(*Filter)(nil),                    // 62: cairn.event.v1.Filter
+	(*Event)(nil),                     // 63: cairn.event.v1.Event
 }
 var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	4,  // 0: cairn.cluster.v1.ListShardsResponse.group:type_name -> cairn.cluster.v1.ShardGroupStatus
@@ -3260,48 +3282,50 @@ var file_api_clusterpb_shard_proto_depIdxs = []int32{
 	5,  // 3: cairn.cluster.v1.ShardGroupStatus.agents:type_name -> cairn.cluster.v1.AgentStatus
 	11, // 4: cairn.cluster.v1.AgentStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
 	6,  // 5: cairn.cluster.v1.AgentStatus.warnings:type_name -> cairn.cluster.v1.Warning
-	53, // 6: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	8,  // 7: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
-	54, // 8: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
-	9,  // 9: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
-	18, // 10: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
-	55, // 11: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	10, // 12: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
-	11, // 13: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
-	56, // 14: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
-	0,  // 15: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
-	18, // 16: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	18, // 17: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	18, // 18: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
-	18, // 19: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	57, // 20: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
-	1,  // 21: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
-	56, // 22: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
-	56, // 23: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	58, // 24: cairn.cluster.v1.Kept.data:type_name -> cairn.meta.v1.KeptData
-	25, // 25: cairn.cluster.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
-	42, // 26: cairn.cluster.v1.ListKeptResponse.unlisted:type_name -> cairn.cluster.v1.ListKeptResponse.UnlistedEntry
-	25, // 27: cairn.cluster.v1.DeleteKeptResponse.deleted:type_name -> cairn.cluster.v1.Kept
-	53, // 28: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	43, // 29: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
-	59, // 30: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
-	44, // 31: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
-	45, // 32: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
-	46, // 33: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
-	47, // 34: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
-	48, // 35: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
-	49, // 36: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
-	38, // 37: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
-	60, // 38: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
-	50, // 39: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
-	61, // 40: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
-	51, // 41: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
-	35, // 42: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
-	43, // [43:43] is the sub-list for method output_type
-	43, // [43:43] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	53, // 6: cairn.cluster.v1.AgentStatus.storage:type_name -> cairn.meta.v1.StorageDescription
+	54, // 7: cairn.cluster.v1.ShardStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	8,  // 8: cairn.cluster.v1.ShardStatus.copies:type_name -> cairn.cluster.v1.CopyStatus
+	55, // 9: cairn.cluster.v1.CopyStatus.position:type_name -> cairn.meta.v1.ShardPosition
+	9,  // 10: cairn.cluster.v1.CopyStatus.followers:type_name -> cairn.cluster.v1.FollowerStatus
+	18, // 11: cairn.cluster.v1.CopyStatus.reshard:type_name -> cairn.cluster.v1.Reshard
+	56, // 12: cairn.cluster.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	10, // 13: cairn.cluster.v1.CopyStatus.backups:type_name -> cairn.cluster.v1.BackupStatus
+	11, // 14: cairn.cluster.v1.CopyStatus.backup_problems:type_name -> cairn.cluster.v1.BackupProblem
+	57, // 15: cairn.cluster.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
+	58, // 16: cairn.cluster.v1.BackupStatus.latest:type_name -> cairn.meta.v1.ShardBackup
+	0,  // 17: cairn.cluster.v1.BackupProblem.kind:type_name -> cairn.cluster.v1.BackupProblemKind
+	18, // 18: cairn.cluster.v1.SplitShardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	18, // 19: cairn.cluster.v1.MergeShardsResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	18, // 20: cairn.cluster.v1.AwaitReshardRequest.reshard:type_name -> cairn.cluster.v1.Reshard
+	18, // 21: cairn.cluster.v1.AwaitReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	59, // 22: cairn.cluster.v1.Reshard.cut:type_name -> cairn.meta.v1.ShardCut
+	1,  // 23: cairn.cluster.v1.Reshard.state:type_name -> cairn.cluster.v1.ReshardState
+	58, // 24: cairn.cluster.v1.BackUpShardResponse.backup:type_name -> cairn.meta.v1.ShardBackup
+	58, // 25: cairn.cluster.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	60, // 26: cairn.cluster.v1.Kept.data:type_name -> cairn.meta.v1.KeptData
+	25, // 27: cairn.cluster.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	42, // 28: cairn.cluster.v1.ListKeptResponse.unlisted:type_name -> cairn.cluster.v1.ListKeptResponse.UnlistedEntry
+	25, // 29: cairn.cluster.v1.DeleteKeptResponse.deleted:type_name -> cairn.cluster.v1.Kept
+	54, // 30: cairn.cluster.v1.ShardCopying.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	43, // 31: cairn.cluster.v1.ReplaceShardDataRequest.options:type_name -> cairn.cluster.v1.ReplaceShardDataRequest.OptionsEntry
+	61, // 32: cairn.cluster.v1.ReplaceShardDataResponse.operation:type_name -> cairn.meta.v1.Operation
+	44, // 33: cairn.cluster.v1.OwnRequest.running:type_name -> cairn.cluster.v1.OwnRequest.RunningEntry
+	45, // 34: cairn.cluster.v1.OwnRequest.load:type_name -> cairn.cluster.v1.OwnRequest.LoadEntry
+	46, // 35: cairn.cluster.v1.OwnRequest.failures:type_name -> cairn.cluster.v1.OwnRequest.FailuresEntry
+	47, // 36: cairn.cluster.v1.OwnResponse.owned:type_name -> cairn.cluster.v1.OwnResponse.OwnedEntry
+	48, // 37: cairn.cluster.v1.OwnResponse.leased:type_name -> cairn.cluster.v1.OwnResponse.LeasedEntry
+	49, // 38: cairn.cluster.v1.OwnResponse.spans:type_name -> cairn.cluster.v1.OwnResponse.SpansEntry
+	38, // 39: cairn.cluster.v1.ListShardLoadResponse.bands:type_name -> cairn.cluster.v1.LoadBand
+	62, // 40: cairn.cluster.v1.ListEventsRequest.filter:type_name -> cairn.event.v1.Filter
+	50, // 41: cairn.cluster.v1.ListEventsRequest.after:type_name -> cairn.cluster.v1.ListEventsRequest.AfterEntry
+	63, // 42: cairn.cluster.v1.ListEventsResponse.events:type_name -> cairn.event.v1.Event
+	51, // 43: cairn.cluster.v1.ListEventsResponse.next:type_name -> cairn.cluster.v1.ListEventsResponse.NextEntry
+	35, // 44: cairn.cluster.v1.OwnResponse.SpansEntry.value:type_name -> cairn.cluster.v1.OwnedSpan
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_shard_proto_init() }

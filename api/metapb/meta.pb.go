@@ -4277,6 +4277,75 @@ func (x *ShardArchive) GetFailure() string {
 	return ""
 }
 
+// StorageDescription is what the storage of a node declares about itself. See shard.Describer.
+type StorageDescription struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Modes         []string               `protobuf:"bytes,2,rep,name=modes,proto3" json:"modes,omitempty"`      // the values of --replication that it supports; the first is the default
+	Splits        bool                   `protobuf:"varint,3,opt,name=splits,proto3" json:"splits,omitempty"`   // it can run a partitioned group
+	Follows       bool                   `protobuf:"varint,4,opt,name=follows,proto3" json:"follows,omitempty"` // it can follow a foreign primary
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StorageDescription) Reset() {
+	*x = StorageDescription{}
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StorageDescription) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StorageDescription) ProtoMessage() {}
+
+func (x *StorageDescription) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StorageDescription.ProtoReflect.Descriptor instead.
+func (*StorageDescription) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *StorageDescription) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StorageDescription) GetModes() []string {
+	if x != nil {
+		return x.Modes
+	}
+	return nil
+}
+
+func (x *StorageDescription) GetSplits() bool {
+	if x != nil {
+		return x.Splits
+	}
+	return false
+}
+
+func (x *StorageDescription) GetFollows() bool {
+	if x != nil {
+		return x.Follows
+	}
+	return false
+}
+
 // ShardGuarantees says how much of the contract a copy keeps. See shard.Guarantees.
 type ShardGuarantees struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4288,7 +4357,7 @@ type ShardGuarantees struct {
 
 func (x *ShardGuarantees) Reset() {
 	*x = ShardGuarantees{}
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4300,7 +4369,7 @@ func (x *ShardGuarantees) String() string {
 func (*ShardGuarantees) ProtoMessage() {}
 
 func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4313,7 +4382,7 @@ func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGuarantees.ProtoReflect.Descriptor instead.
 func (*ShardGuarantees) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ShardGuarantees) GetFencing() ShardFencing {
@@ -4346,7 +4415,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4358,7 +4427,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4371,7 +4440,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -4434,7 +4503,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4446,7 +4515,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4459,7 +4528,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -4488,7 +4557,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4500,7 +4569,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4513,7 +4582,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -4938,7 +5007,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x11until_unix_micros\x18\x02 \x01(\x03R\x0funtilUnixMicros\x12#\n" +
 	"\rpending_bytes\x18\x03 \x01(\x04R\fpendingBytes\x129\n" +
 	"\x19pending_since_unix_micros\x18\x04 \x01(\x03R\x16pendingSinceUnixMicros\x12\x18\n" +
-	"\afailure\x18\x05 \x01(\tR\afailure\"d\n" +
+	"\afailure\x18\x05 \x01(\tR\afailure\"p\n" +
+	"\x12StorageDescription\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05modes\x18\x02 \x03(\tR\x05modes\x12\x16\n" +
+	"\x06splits\x18\x03 \x01(\bR\x06splits\x12\x18\n" +
+	"\afollows\x18\x04 \x01(\bR\afollows\"d\n" +
 	"\x0fShardGuarantees\x125\n" +
 	"\afencing\x18\x01 \x01(\x0e2\x1b.cairn.meta.v1.ShardFencingR\afencing\x12\x1a\n" +
 	"\bvolatile\x18\x02 \x01(\bR\bvolatile\"\xfc\x01\n" +
@@ -5044,65 +5118,66 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_api_metapb_meta_proto_goTypes = []any{
-	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
-	(ReplicaKind)(0),          // 1: cairn.meta.v1.ReplicaKind
-	(SyncState)(0),            // 2: cairn.meta.v1.SyncState
-	(Conversion)(0),           // 3: cairn.meta.v1.Conversion
-	(ShardPartition)(0),       // 4: cairn.meta.v1.ShardPartition
-	(NodeState)(0),            // 5: cairn.meta.v1.NodeState
-	(ConstraintKind)(0),       // 6: cairn.meta.v1.ConstraintKind
-	(OperationKind)(0),        // 7: cairn.meta.v1.OperationKind
-	(OperationState)(0),       // 8: cairn.meta.v1.OperationState
-	(KeyspaceState)(0),        // 9: cairn.meta.v1.KeyspaceState
-	(ShardElection)(0),        // 10: cairn.meta.v1.ShardElection
-	(ShardAcks)(0),            // 11: cairn.meta.v1.ShardAcks
-	(ShardFencing)(0),         // 12: cairn.meta.v1.ShardFencing
-	(*Replica)(nil),           // 13: cairn.meta.v1.Replica
-	(*RangeDescriptor)(nil),   // 14: cairn.meta.v1.RangeDescriptor
-	(*ShardSettings)(nil),     // 15: cairn.meta.v1.ShardSettings
-	(*ShardCut)(nil),          // 16: cairn.meta.v1.ShardCut
-	(*ShardPart)(nil),         // 17: cairn.meta.v1.ShardPart
-	(*ShardCopy)(nil),         // 18: cairn.meta.v1.ShardCopy
-	(*KeptData)(nil),          // 19: cairn.meta.v1.KeptData
-	(*ShardLeader)(nil),       // 20: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),     // 21: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),            // 22: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),      // 23: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),        // 24: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),      // 25: cairn.meta.v1.StorageAgent
-	(*Start)(nil),             // 26: cairn.meta.v1.Start
-	(*Lineage)(nil),           // 27: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),          // 28: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),  // 29: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),        // 30: cairn.meta.v1.PeerReport
-	(*Failover)(nil),          // 31: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil), // 32: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),        // 33: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),        // 34: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),   // 35: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),     // 36: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),      // 37: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),       // 38: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),         // 39: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 40: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),         // 41: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),         // 42: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 43: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 44: cairn.meta.v1.ShardGroup
-	(*ShardBackup)(nil),       // 45: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),      // 46: cairn.meta.v1.ShardArchive
-	(*ShardGuarantees)(nil),   // 47: cairn.meta.v1.ShardGuarantees
-	(*StoreIdentity)(nil),     // 48: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 49: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 50: cairn.meta.v1.NodeAddress
-	(*ReplacementMark)(nil),   // 51: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),      // 52: cairn.meta.v1.ShardLineage
-	(*NodeReport)(nil),        // 53: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 54: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 55: cairn.meta.v1.Rollout
-	(*Replacement)(nil),       // 56: cairn.meta.v1.Replacement
+	(ReplicaRole)(0),           // 0: cairn.meta.v1.ReplicaRole
+	(ReplicaKind)(0),           // 1: cairn.meta.v1.ReplicaKind
+	(SyncState)(0),             // 2: cairn.meta.v1.SyncState
+	(Conversion)(0),            // 3: cairn.meta.v1.Conversion
+	(ShardPartition)(0),        // 4: cairn.meta.v1.ShardPartition
+	(NodeState)(0),             // 5: cairn.meta.v1.NodeState
+	(ConstraintKind)(0),        // 6: cairn.meta.v1.ConstraintKind
+	(OperationKind)(0),         // 7: cairn.meta.v1.OperationKind
+	(OperationState)(0),        // 8: cairn.meta.v1.OperationState
+	(KeyspaceState)(0),         // 9: cairn.meta.v1.KeyspaceState
+	(ShardElection)(0),         // 10: cairn.meta.v1.ShardElection
+	(ShardAcks)(0),             // 11: cairn.meta.v1.ShardAcks
+	(ShardFencing)(0),          // 12: cairn.meta.v1.ShardFencing
+	(*Replica)(nil),            // 13: cairn.meta.v1.Replica
+	(*RangeDescriptor)(nil),    // 14: cairn.meta.v1.RangeDescriptor
+	(*ShardSettings)(nil),      // 15: cairn.meta.v1.ShardSettings
+	(*ShardCut)(nil),           // 16: cairn.meta.v1.ShardCut
+	(*ShardPart)(nil),          // 17: cairn.meta.v1.ShardPart
+	(*ShardCopy)(nil),          // 18: cairn.meta.v1.ShardCopy
+	(*KeptData)(nil),           // 19: cairn.meta.v1.KeptData
+	(*ShardLeader)(nil),        // 20: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),      // 21: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),             // 22: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),       // 23: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),         // 24: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),       // 25: cairn.meta.v1.StorageAgent
+	(*Start)(nil),              // 26: cairn.meta.v1.Start
+	(*Lineage)(nil),            // 27: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),           // 28: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),   // 29: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),         // 30: cairn.meta.v1.PeerReport
+	(*Failover)(nil),           // 31: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil),  // 32: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),         // 33: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),         // 34: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),    // 35: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),      // 36: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),       // 37: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),        // 38: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),          // 39: cairn.meta.v1.Operation
+	(*Explanation)(nil),        // 40: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),          // 41: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),          // 42: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),     // 43: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),         // 44: cairn.meta.v1.ShardGroup
+	(*ShardBackup)(nil),        // 45: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),       // 46: cairn.meta.v1.ShardArchive
+	(*StorageDescription)(nil), // 47: cairn.meta.v1.StorageDescription
+	(*ShardGuarantees)(nil),    // 48: cairn.meta.v1.ShardGuarantees
+	(*StoreIdentity)(nil),      // 49: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),        // 50: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),        // 51: cairn.meta.v1.NodeAddress
+	(*ReplacementMark)(nil),    // 52: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),       // 53: cairn.meta.v1.ShardLineage
+	(*NodeReport)(nil),         // 54: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 55: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 56: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 57: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -5116,14 +5191,14 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
 	21, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	51, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	52, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	52, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	53, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
 	4,  // 13: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
 	16, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
 	17, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
 	17, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
 	21, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	51, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	52, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
 	21, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
 	21, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
 	23, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
@@ -5132,11 +5207,11 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
 	28, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
 	30, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	53, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	54, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
 	31, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
 	24, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
 	33, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	54, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	55, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
 	28, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
 	30, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
 	31, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
@@ -5153,8 +5228,8 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	17, // 45: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
 	7,  // 46: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
 	8,  // 47: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	55, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	56, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	56, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	57, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
 	14, // 50: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
 	42, // 51: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
 	41, // 52: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
@@ -5166,7 +5241,7 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	4,  // 58: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
 	12, // 59: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
 	24, // 60: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	50, // 61: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	51, // 61: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
 	62, // [62:62] is the sub-list for method output_type
 	62, // [62:62] is the sub-list for method input_type
 	62, // [62:62] is the sub-list for extension type_name
@@ -5188,7 +5263,7 @@ func file_api_metapb_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   38,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

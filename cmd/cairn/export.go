@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -110,8 +111,8 @@ func describeGroup(
 	}
 	resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: name, Limit: 2})
 	for _, st := range resp.GetShards() {
-		if isPostgres(st) {
-			g.Storage = "postgres"
+		for _, c := range st.Copies {
+			g.Storage = cmp.Or(g.Storage, c.Database)
 		}
 		if toShardView(st).Upstream != "" {
 			g.Follow = record.Upstream

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -38,6 +37,8 @@ The most important ones are:
   async          when the leader has it, so a failover may lose writes
   self-electing  the database runs a consensus protocol such as Raft, and elects its own leaders
   dataless       a shard has an owner, but no data
+
+With --storage, the default is the one that the agents declare. A mode that their database cannot keep is refused.
 
 --partition decides which shard owns a key, and cannot be changed later:
   modulo  the number of shards is fixed, and the database assigns the keys
@@ -94,6 +95,7 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 			ShardGroup: group,
 			Placement:  placement,
 			DryRun:     *dry,
+			Storage:    flags.storage,
 		})
 		if err != nil {
 			return err
@@ -119,23 +121,26 @@ func (f *groupFlags) register(c *cobra.Command) {
 		"create `N` shards, from 1 to 100000 (required without --storage or --partition)")
 	set.StringVar(&f.partition, "partition", "modulo", "assign keys to shards by `SCHEME`: modulo, key or hash")
 	set.StringVar(&f.storage, "storage", "",
-		"use the defaults for a `DATABASE`: postgres or etcd, where each shard is one cluster of that database; "+
-			"or none, where a shard has an owner but no data")
+		"use the defaults of the `DATABASE` that the group's agents declare, such as postgres; "+
+			"with none, a shard has an owner but no data")
 	set.StringVar(&f.replication, "replication", "", "replicate in `MODE`: "+strings.Join(desc.ModeNames(), ", "))
 	set.StringVar(&f.follow, "follow", "",
 		"replicate from the primary at `HOST:PORT`, which Cairn does not manage, until cairn shard promote")
 	c.MarkFlagsOneRequired("shards", "storage", "partition")
-	cli.CompleteValues(c, "storage", "postgres", "etcd", "none")
+	cli.CompleteValues(c, "storage", "none")
 	cli.CompleteValues(c, "partition", "modulo", "key", "hash")
 	cli.CompleteValues(c, "replication", desc.ModeNames()...)
 }
 
+// group returns the settings of the group. It leaves the mode open if the cluster has to choose it.
 func (f *groupFlags) group() (g *metapb.ShardGroup, problems []error) {
 	g = &metapb.ShardGroup{Shards: f.shards, Upstream: f.follow, Election: metapb.ShardElection_SHARD_ELECTION_CAIRN}
-	mode, err := f.mode()
-	problems = append(problems, err)
-	if mode != desc.ModeNone {
-		desc.SetGroupMode(g, mode)
+	if f.replication != "" {
+		if mode, err := desc.ParseMode(f.replication); err != nil {
+			problems = append(problems, fmt.Errorf("--replication: %w", err))
+		} else {
+			desc.SetGroupMode(g, mode)
+		}
 	}
 	switch f.partition {
 	case "modulo":
@@ -146,40 +151,13 @@ func (f *groupFlags) group() (g *metapb.ShardGroup, problems []error) {
 	default:
 		problems = append(problems, fmt.Errorf("--partition: unknown value %q (valid: modulo, key, hash)", f.partition))
 	}
-	if f.partition != "modulo" && (f.storage == "postgres" || f.storage == "etcd") {
-		problems = append(problems, fmt.Errorf("--storage %s cannot split its shards: omit --partition", f.storage))
-	}
+	implied := desc.ImpliedStorage(f.storage) // a node of version 0.3 would ignore the name of the storage
+	desc.SetDefaultMode(g, implied)
+	problems = append(problems, desc.CheckStorage(implied, g, 0 /* witnesses */))
 	if f.storage != "" || f.partition != "modulo" {
 		g.Shards = max(g.Shards, 1)
 	}
 	return g, problems
-}
-
-// mode returns the mode that --replication and --storage select. It returns desc.ModeNone if they leave the choice to
-// the cluster, which then looks at the number of witnesses.
-func (f *groupFlags) mode() (desc.Mode, error) {
-	supported, known := map[string][]desc.Mode{
-		"postgres": {desc.ModeMajority, desc.ModeInSync, desc.ModeAsync},
-		"etcd":     {desc.ModeSelfElecting},
-		"none":     {desc.ModeDataless},
-	}[f.storage]
-	switch {
-	case f.storage != "" && !known:
-		return desc.ModeNone, fmt.Errorf("--storage: unknown value %q (valid: postgres, etcd, none)", f.storage)
-	case f.replication == "" && len(supported) == 1:
-		return supported[0], nil
-	case f.replication == "":
-		return desc.ModeNone, nil
-	}
-	mode, err := desc.ParseMode(f.replication)
-	switch {
-	case err != nil:
-		return desc.ModeNone, fmt.Errorf("--replication: %w", err)
-	case known && !slices.Contains(supported, mode):
-		return desc.ModeNone, fmt.Errorf("--storage %s does not support the mode %s: omit --replication",
-			f.storage, mode)
-	}
-	return mode, nil
 }
 
 // firstPlacement returns the policy of a new group, from assignments of the form KEY=VALUE.

@@ -85,6 +85,8 @@ func newShardShow(e cli.Env) *cobra.Command {
 For PostgreSQL, the table uses that database's terms. The leader is the primary, the other voters are standbys, a
 standby that has caught up is streaming, and the position is a TIMELINE and an LSN. The JSON is the same for all.
 
+The table of guarantees has the weakest level of fencing among the voters, and what an acknowledged write means.
+
 If the storage has a repository, the command also prints the last backup and the times that can be restored. In a
 partitioned group, it prints the split or merge that created the shard, and whether another one is due.`,
 		Example: `  cairn shard show orders/112
@@ -153,6 +155,7 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterpb.ListEventsResponse) error {
 	v := toShardView(st)
 	v.Warnings = p.roleWarnings(st.Descriptor_)
+	v.Guarantees = toGuaranteesView(st)
 	v.Backups = toBackupStatusView(copyOn(st, v.Leader))
 	for _, r := range st.Descriptor_.GetReplicas() {
 		c := toCopyView(st.Descriptor_, r, copyOn(st, r.NodeId), copyOn(st, v.Leader))
@@ -169,7 +172,8 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 	for _, e := range events.Events {
 		v.Events = append(v.Events, p.eventView(e))
 	}
-	rows := slices.Concat(p.summaryRows(group, st, v), p.copyRows(st, v.Members), v.Backups.rows())
+	rows := slices.Concat(p.summaryRows(group, st, v), p.copyRows(st, v.Members),
+		p.guaranteeRows(v.Guarantees), v.Backups.rows())
 	if splits := p.splitRows(v.splitsView); len(splits) > 0 {
 		rows = slices.Concat(rows, [][]string{nil}, splits)
 	}

@@ -30,10 +30,11 @@ type shardView struct {
 	splitsView
 
 	// Only in cairn shard show.
-	Members  []copyView        `json:"members,omitempty"`
-	Backups  *backupStatusView `json:"backups,omitempty"`
-	Warnings []string          `json:"warnings,omitempty"`
-	Events   []eventView       `json:"events,omitempty"`
+	Members    []copyView        `json:"members,omitempty"`
+	Guarantees *guaranteesView   `json:"guarantees,omitempty"`
+	Backups    *backupStatusView `json:"backups,omitempty"`
+	Warnings   []string          `json:"warnings,omitempty"`
+	Events     []eventView       `json:"events,omitempty"`
 }
 
 type copyView struct {

@@ -28,6 +28,7 @@ type faults struct {
 	report    func(*shard.Status)
 	latency   time.Duration
 	incapable bool // like a storage that was written for version 0.2
+	declared  shard.Description
 
 	// The following fields record Cairn's calls.
 	latest   shard.Copy
@@ -55,6 +56,8 @@ func (f *faulty) call(ctx context.Context, name string, do func() error) error {
 }
 
 func (f *faulty) Supports(c shard.Capability) bool { return !f.with(nil).incapable && f.DB.Supports(c) }
+
+func (f *faulty) Describe() shard.Description { return f.with(nil).declared }
 
 // fail makes one kind of call fail.
 func (f *faulty) fail(name, reason string) {
@@ -84,6 +87,11 @@ func (f *faulty) Follow(ctx context.Context, c shard.Copy) error {
 func (f *faulty) Lead(ctx context.Context, c shard.Copy) error {
 	f.with(func(f *faults) { f.latest = c })
 	return f.call(ctx, "Lead", func() error { return f.DB.Lead(ctx, c) })
+}
+
+func (f *faulty) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (at shard.Position, _ error) {
+	err := f.call(ctx, "Yield", func() (err error) { at, err = f.DB.Yield(ctx, id, e, to); return err })
+	return at, err
 }
 
 func (f *faulty) Drop(ctx context.Context, id shard.ID) error {

@@ -150,7 +150,7 @@ func (d *DB) drop(id shard.ID) error {
 func (d *DB) status(ids []shard.ID) (out []shard.Status) {
 	for r := range d.eachLocked(ids...) {
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
-		s.Span = r.span()
+		s.Span, s.Guarantees = r.span(), shard.Guarantees{Fencing: shard.FencingBuiltIn}
 		for _, m := range r.assignment.Members {
 			if r.leader != nil && m.Replica != r.assignment.Replica {
 				missingShare := 1 - float64(r.syncedOffset(m))/float64(r.meta.Last.Offset)

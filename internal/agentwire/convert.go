@@ -26,6 +26,7 @@ const (
 	FeatureCredentials = "credentials"
 	FeatureDeclare     = "declare"
 	FeatureDrill       = "drill"
+	FeatureDescribe    = "describe"
 	FeatureInSync      = string(shard.InSync)
 	FeatureUpstream    = string(shard.Upstream)
 	FeatureRecovery    = string(shard.Recovery)

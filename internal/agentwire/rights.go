@@ -34,6 +34,9 @@ func (r Rights) Clear() {
 	}
 }
 
+// Epoch returns the epoch of the right in a slot, or 0.
+func (r Rights) Epoch(slot uint32) uint64 { return r[1+slot].Load() }
+
 // Holds reports whether a copy may serve at an epoch. It reads the epoch twice, because Apply may run concurrently.
 func (r Rights) Holds(shard uint32, epoch, now uint64) bool {
 	return epoch != 0 && r[1+shard].Load() == epoch && now < r[0].Load() && r[1+shard].Load() == epoch

@@ -2443,6 +2443,7 @@ type FenceResponse struct {
 	Failure         string                 `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`                                           // why the storage has not answered, if an operator has accepted a loss; the other fields are unset
 	RolledBack      bool                   `protobuf:"varint,7,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`                  // the copy may lack writes that it has acknowledged
 	NotServed       bool                   `protobuf:"varint,8,opt,name=not_served,json=notServed,proto3" json:"not_served,omitempty"`                     // the shard has been recovered, and the copy has neither served nor followed since
+	Crashed         bool                   `protobuf:"varint,9,opt,name=crashed,proto3" json:"crashed,omitempty"`                                          // see leadership.Held.Crashed
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2529,6 +2530,13 @@ func (x *FenceResponse) GetRolledBack() bool {
 func (x *FenceResponse) GetNotServed() bool {
 	if x != nil {
 		return x.NotServed
+	}
+	return false
+}
+
+func (x *FenceResponse) GetCrashed() bool {
+	if x != nil {
+		return x.Crashed
 	}
 	return false
 }
@@ -2791,7 +2799,7 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
 	"\alineage\x18\x04 \x01(\x04R\alineage\x12\x14\n" +
-	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xb3\x02\n" +
+	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xcd\x02\n" +
 	"\rFenceResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
@@ -2802,7 +2810,8 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\vrolled_back\x18\a \x01(\bR\n" +
 	"rolledBack\x12\x1d\n" +
 	"\n" +
-	"not_served\x18\b \x01(\bR\tnotServed\"\x88\x01\n" +
+	"not_served\x18\b \x01(\bR\tnotServed\x12\x18\n" +
+	"\acrashed\x18\t \x01(\bR\acrashed\"\x88\x01\n" +
 	"\x0eReplaceRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +

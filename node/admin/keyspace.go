@@ -17,6 +17,9 @@ func (s *Cluster) CreateKeyspace(
 		if err := s.node.Parts().Operations.CheckShardGroup(ctx, req); err != nil {
 			return nil, err
 		}
+		if err := s.fitGroupToStorage(ctx, req); err != nil {
+			return nil, err
+		}
 	}
 	rec, err := s.node.Parts().Keyspaces.Create(ctx, req)
 	return &clusterpb.CreateKeyspaceResponse{Keyspace: rec}, err

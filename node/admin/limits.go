@@ -17,3 +17,10 @@ const (
 	promotionGrace = 3 * time.Second
 	promotionPoll  = 100 * time.Millisecond // varies in [20 * time.Millisecond, time.Second]
 )
+
+// declarationWait is how long the creation of a group waits for an agent to declare the storage that the request names.
+// It allows for an agent that has started together with its node. declarationPoll is the interval between questions.
+const (
+	declarationWait = 3 * time.Second
+	declarationPoll = 200 * time.Millisecond
+)

@@ -114,6 +114,9 @@ func (s *Cluster) GetPolicy(
 func (s *Cluster) SetPolicy(
 	ctx context.Context, req *clusterpb.SetPolicyRequest,
 ) (*clusterpb.SetPolicyResponse, error) {
+	if err := s.checkFirstWitness(ctx, req); err != nil {
+		return nil, err
+	}
 	m := s.node.Parts().Operations
 	p, warnings, err := m.SetPolicy(ctx, req)
 	return &clusterpb.SetPolicyResponse{Policy: p, Warnings: warnings}, err

@@ -14,7 +14,8 @@ import (
 var errNoReplacer = errors.New("the storage can neither restore nor upgrade a shard: upgrade the database or its agent")
 
 // checkCapabilities returns an error if the local storage must not run a copy of the shard, because it would ignore
-// a field of shard.Copy. Fence and Follow check it, and a copy leads only after Fence.
+// a field of shard.Copy, or cannot keep the guarantees of its mode. Fence and Follow check it, and a copy leads only
+// after Fence.
 func (c *copyState) checkCapabilities(d *metapb.RangeDescriptor) error {
 	if err := c.checkDataless(d); err != nil {
 		return err
@@ -30,9 +31,14 @@ func (c *copyState) checkCapabilities(d *metapb.RangeDescriptor) error {
 		}
 	}
 	if d.Shard.Upstream != "" {
-		return c.require(shard.Upstream)
+		if err := c.require(shard.Upstream); err != nil {
+			return err
+		}
 	}
-	return nil
+	if a := c.group.agent; a != nil && !a.Attached() {
+		return agentclient.ErrDetached
+	}
+	return desc.CheckStorageMode(c.group.description(), desc.ModeOf(d))
 }
 
 // checkDataless returns an error unless the storage and the shard agree on whether there is data.

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
@@ -55,7 +56,7 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 		}
 	}
 	if status != nil {
-		out.Warnings = status.Warnings
+		out.Warnings, out.Guarantees = warningsOf(status), agentwire.EncodeGuarantees(status.Guarantees)
 		latest.Archive, latest.Database, readAt = status.Archive, status.Database, time.Now()
 		out.UpstreamRunning, out.UpstreamShutDown = status.UpstreamRunning, status.UpstreamShutDown
 	}
@@ -94,7 +95,7 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 	if obstacle := c.prober.obstacle(); obstacle != "" {
 		add("copy-failed", obstacle)
 	}
-	for _, warning := range status.Warnings {
+	for _, warning := range warningsOf(status) {
 		add(base.WarningStorage, warning)
 	}
 	return all

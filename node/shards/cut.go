@@ -106,7 +106,7 @@ func (ct *cutter) stop(ctx context.Context, f leadership.Facts) {
 		o.stopped <- errors.New("the copies or the leader of " + c.String() + " have just changed")
 		return
 	}
-	c.setServing(nil)
+	c.stopServingForYield(f.Descriptor.ShardLeader.Epoch)
 	at, err := ct.yieldToAll(ctx, o)
 	if err == nil {
 		o.term, o.position = f.Term, *at

@@ -128,7 +128,7 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 	if !h.acquireSlot(ctx) || desc.ModeOf(f.Descriptor) == desc.ModeDataless && !h.askSuccessor(f, step.To) {
 		return nil
 	}
-	c.setServing(nil)
+	c.stopServingForYield(uint64(epoch))
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
 	if c.group.IsDataless() {

@@ -23,6 +23,7 @@ func (s *Shards) Inspect(
 			continue
 		}
 		a := &clusterpb.AgentStatus{NodeId: uint64(s.host.node), Group: g.Name, Endpoint: g.Endpoint}
+		a.Storage = g.description()
 		requested, err := readStatus(ctx, g, selected)
 		if err != nil {
 			a.Problem = reasonOf(err)
@@ -44,6 +45,7 @@ func (s *Shards) Inspect(
 				a.Leaders++
 			}
 			if selected[c] {
+				st.Database = cmp.Or(a.Storage.GetName(), st.Database)
 				st.Reshard = s.resharder.attempts.inspect(c.id, c.shard)
 				st.Triggers, st.Hot = s.monitors[g].resizer.explain(c.shard)
 				shards = append(shards, &clusterpb.ShardStatus{
@@ -194,7 +196,8 @@ func (s *Shards) Counts() (out []GroupCounts) {
 			if latest.Failure != "" {
 				n.Failed++
 			}
-			if (latest.AtRisk || latest.Obstacle != "" || c.rolledBack.Load()) && c.kind() != desc.Observer {
+			rolledBack := c.rolledBack.Load() || latest.Held.RolledBack
+			if (latest.AtRisk || latest.Obstacle != "" || rolledBack) && c.kind() != desc.Observer {
 				n.AtRisk++
 			}
 		}

@@ -35,7 +35,8 @@ type copyState struct {
 	host    *host
 	driver  driver
 
-	rolledBack atomic.Bool // as in the claim, but readable without its lock; see rollback.go
+	rolledBack atomic.Bool   // as in the claim, but readable without its lock; see rollback.go
+	handedOver atomic.Uint64 // the epoch whose right to serve has ended for a hand-over, or 0
 
 	// mu guards the fields below, and most fields of the features.
 	mu         sync.Mutex
@@ -208,12 +209,23 @@ func (c *copyState) setServing(v *servingRight) {
 	}
 	if v == nil {
 		c.driver.onServingEnded()
+	} else {
+		c.handedOver.Store(0)
 	}
 	if a := c.group.agent; a != nil && v == nil {
 		a.Lender().Revoke(c.id)
 	} else if a != nil {
 		a.Lender().Grant(c.id, leadership.Right{Shard: c.slot.Load(), Epoch: v.epoch, Term: v.term})
 	}
+}
+
+// stopServingForYield revokes the right to serve, and lets the storage know that Yield follows.
+func (c *copyState) stopServingForYield(epoch uint64) {
+	c.handedOver.Store(epoch)
+	if a := c.group.agent; a != nil {
+		a.Lender().RevokeForHandOver(c.id)
+	}
+	c.setServing(nil)
 }
 
 // flushLoans must precede the Drop or Cut that frees a copy's slot. Otherwise the next copy in that slot could find a

@@ -37,6 +37,7 @@ func (c *copyState) desiredCopy(f leadership.Facts) (shard.Copy, error) {
 		Notify:        func() { c.group.monitor.notify(c.shard) },
 		Leads:         func() bool { return c.leads(leader.GetEpoch()) },
 		HasLease:      func() bool { return c.lease(leader.GetEpoch()) != nil },
+		HandingOver:   func() bool { return leader != nil && c.handedOver.Load() == leader.Epoch },
 		FailoverAfter: func() time.Duration { return c.host.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
 	}
 	for _, r := range d.Replicas {

@@ -60,6 +60,11 @@ func (l *Lender) Grant(id base.RangeID, right leadership.Right) {
 // Revoke ends a Grant.
 func (l *Lender) Revoke(id base.RangeID) { l.update(func() { l.core.Revoke(id) }) }
 
+// RevokeForHandOver is like Revoke, and tells the agent that no fault has ended the right.
+func (l *Lender) RevokeForHandOver(id base.RangeID) {
+	l.update(func() { l.core.RevokeForHandOver(id) })
+}
+
 // Next returns the next request to send to the agent, with a deadline on the store's clock, and the time until the
 // following renewal.
 func (l *Lender) Next() (req *agentpb.LendRequest, renewIn time.Duration) {

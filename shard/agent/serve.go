@@ -52,6 +52,8 @@ type session struct {
 	ctx      context.Context
 	end      context.CancelFunc
 	notify   chan struct{} // capacity 1
+	// handingOver has, by slot, the epoch whose right has ended for a hand-over. server.mu guards it.
+	handingOver map[uint32]uint64
 }
 
 var errSessionEnded = status.Error(codes.FailedPrecondition, "the session has ended: attach again")
@@ -151,10 +153,19 @@ func hasFeature(s shard.Storage, feature string) (ok bool) {
 		_, ok = s.(shard.Declarer)
 	case agentwire.FeatureDrill:
 		_, ok = s.(shard.Driller)
+	case agentwire.FeatureDescribe:
+		_, ok = s.(shard.Describer)
 	case agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless:
 		ok = shard.Supports(s, shard.Capability(feature))
 	}
 	return ok
+}
+
+// needsDescription reports whether a storage would lose writes with a node that ignores its description. Such a node
+// would also ignore shard.Held.RolledBack.
+func needsDescription(s shard.Storage) bool {
+	d, ok := s.(shard.Describer)
+	return ok && slices.Equal(d.Describe().Acks, []shard.Acks{shard.AcksAsync})
 }
 
 // Lend implements agentpb.AgentServer. The node calls it to grant, extend and revoke the rights of copies to serve (see
@@ -174,6 +185,7 @@ func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.L
 	}
 	s.lastLend++
 	assert.Debug(s == a.session && req.Number == s.lastLend, "the rights to serve are changed out of order")
+	a.recordHandOvers(req.Changes)
 	a.file.rights.Apply(req)
 	a.publishFailoverAfter(req)
 	if req.HandedOver {
@@ -185,6 +197,16 @@ func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.L
 	}
 	clear(a.requests)
 	return resp, nil
+}
+
+// recordHandOvers records why rights end, before the database can see that they have ended. The caller holds a.mu.
+func (a *server) recordHandOvers(changes []*agentpb.Right) {
+	for _, r := range changes {
+		delete(a.session.handingOver, r.Shard)
+		if r.HandingOver {
+			a.session.handingOver[r.Shard] = a.file.rights.Epoch(r.Shard)
+		}
+	}
 }
 
 // Watch implements agentpb.AgentServer.
@@ -254,6 +276,9 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 	case !slices.Contains(req.Versions, agentwire.Version):
 		return status.Errorf(codes.Unimplemented, "the agent supports protocol version %d, the node %v",
 			agentwire.Version, req.Versions)
+	case needsDescription(a.storage) && !slices.Contains(req.Features, agentwire.FeatureDescribe):
+		return status.Error(codes.Unimplemented,
+			"the storage supports only asynchronous groups, which needs a node of version 0.4 or later")
 	case owner != 0 && owner != req.NodeId:
 		return status.Errorf(codes.PermissionDenied,
 			"the storage belongs to node %d, not %d: use another socket, or stop the database and delete its data and %s",
@@ -274,6 +299,7 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 	a.file.rights.Clear()
 	a.file.node.Store(req.NodeId)
 	a.session = &session{id: req.Session, group: req.Group, notify: make(chan struct{}, 1)}
+	a.session.handingOver = map[uint32]uint64{}
 	a.session.ctx, a.session.end = context.WithCancel(context.Background())
 	return nil
 }

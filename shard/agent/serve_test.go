@@ -263,3 +263,43 @@ func TestPartitionedCopyReadsItsSlot(t *testing.T) {
 		}
 	}
 }
+
+func TestCopyLearnsWhyItsRightHasEnded(t *testing.T) {
+	n, _ := leading(t)
+	for _, planned := range []bool{true, false} {
+		n.number++
+		ended := []*agentpb.Right{{Shard: 3, HandingOver: planned}}
+		_, err := n.Lend(n.session, &agentpb.LendRequest{Number: n.number, Until: future, Changes: ended})
+		n.want(codes.OK, err)
+		n.leads(false)
+		if got := n.db.led.Load().HandingOver(); got != planned {
+			t.Errorf("got HandingOver %t, want %t", got, planned)
+		}
+		n.lend(future, 5)
+		if n.db.led.Load().HandingOver() {
+			t.Error("the copy is handing over although its right has returned")
+		}
+	}
+}
+
+type cache struct{ shard.Storage }
+
+func (cache) Describe() shard.Description {
+	return shard.Description{Name: "cache", Acks: []shard.Acks{shard.AcksAsync}}
+}
+
+func TestCacheRefusesNodeThatIgnoresItsDescription(t *testing.T) {
+	file, err := openLeaseFile(filepath.Join(t.TempDir(), "lease"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.close()
+	a, req := &server{storage: cache{}, file: file}, &agentpb.AttachRequest{NodeId: 1, Versions: []uint32{1}}
+	if _, err := a.Attach(t.Context(), req); status.Code(err) != codes.Unimplemented {
+		t.Errorf("node of version 0.3: got %v, want a refusal", err)
+	}
+	req.Features = []string{agentwire.FeatureDescribe}
+	if resp, err := a.Attach(t.Context(), req); resp.GetDescription().GetName() != "cache" {
+		t.Errorf("got %v and error %v, want the description", resp, err)
+	}
+}

@@ -238,6 +238,11 @@ func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	c := agentwire.DecodeCopy(m)
 	var requests atomic.Uint64
 	c.HasLease = func() bool { return c.Slot < maxShards && a.file.holds(c.Slot, uint64(c.Epoch)) }
+	c.HandingOver = func() bool {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		return c.Epoch != 0 && a.session.ctx.Err() == nil && a.session.handingOver[c.Slot] == uint64(c.Epoch)
+	}
 	c.FailoverAfter = func() time.Duration { return time.Duration(a.failoverAfter.Load()) }
 	c.Leads = func() bool {
 		leads := c.HasLease()

@@ -91,6 +91,7 @@ func (r *remote) attach(socket string) (err error) {
 		Group:    "shardtest",
 		Versions: []uint32{agentwire.Version},
 		Features: []string{
+			agentwire.FeatureDescribe,
 			agentwire.FeatureInSync, agentwire.FeatureSplit, agentwire.FeatureStamp, agentwire.FeatureKeep,
 			agentwire.FeatureSalvage,
 		},

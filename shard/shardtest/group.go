@@ -149,6 +149,7 @@ func (g *group) copyFor(n *node) shard.Copy {
 	if g.partition != shard.Modulo {
 		c.Slot-- // so that an agent cannot pass by using the ID
 	}
+	c.HandingOver = func() bool { return false }
 	c.HasLease, c.FailoverAfter = c.Leads, func() time.Duration { return 0 }
 	for _, m := range g.members {
 		c.Members = append(c.Members, m.Member)

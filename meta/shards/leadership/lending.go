@@ -40,10 +40,11 @@ type Lender struct {
 
 // loan is the state of one range's lease that is lent to the agent.
 type loan struct {
-	Right             // Epoch is 0 after Revoke
-	cohort    *cohort // nil without a lease
-	sentEpoch uint64  // epoch that the agent was told last
-	sentShard uint32  // where the agent stores sentEpoch; the range may stand for another shard since
+	Right               // Epoch is 0 after Revoke
+	cohort      *cohort // nil without a lease
+	sentEpoch   uint64  // epoch that the agent was told last
+	sentShard   uint32  // where the agent stores sentEpoch; the range may stand for another shard since
+	handingOver bool    // the right ends for a hand-over
 }
 
 // cohort is a set of loans whose leases have the same basis.
@@ -68,7 +69,7 @@ func (l *Lender) Grant(id base.RangeID, r Right) {
 	if l.loans[id] == nil {
 		l.loans[id] = &loan{}
 	}
-	l.loans[id].Right = r
+	l.loans[id].Right, l.loans[id].handingOver = r, false
 }
 
 // Revoke ends a Grant, if there is one.
@@ -77,6 +78,14 @@ func (l *Lender) Revoke(id base.RangeID) {
 		o.Right = Right{}
 		l.OnLease(id, 0 /* term */, nil /* lease */)
 	}
+}
+
+// RevokeForHandOver is like Revoke, and tells the agent that no fault has ended the right.
+func (l *Lender) RevokeForHandOver(id base.RangeID) {
+	if o := l.loans[id]; o != nil {
+		o.handingOver = true
+	}
+	l.Revoke(id)
 }
 
 // OnLease records the present lease of a range, or nil if it has none.
@@ -168,7 +177,7 @@ func (l *Lender) changes() []*agentpb.Right {
 		if ends := o.sentEpoch != 0 && (epoch == 0 || o.Shard != o.sentShard); ends || epoch != o.sentEpoch {
 			l.recalled[id] = l.LentUntil(id)
 			if ends {
-				ended = append(ended, &agentpb.Right{Shard: o.sentShard})
+				ended = append(ended, &agentpb.Right{Shard: o.sentShard, HandingOver: o.handingOver})
 			}
 			o.sentShard, o.sentEpoch = o.Shard, epoch
 			if epoch != 0 {

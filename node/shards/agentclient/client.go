@@ -81,9 +81,10 @@ type Client struct {
 
 // session lasts from an Attach call until a Lend call or the Watch stream fails.
 type session struct {
-	id       uint64
-	ctx      context.Context
-	features []string // the optional features that the agent supports
+	id          uint64
+	ctx         context.Context
+	features    []string // the optional features that the agent supports
+	description shard.Description
 }
 
 // New returns the client of a group's agent. Run attaches it. The store must not have started.
@@ -165,6 +166,7 @@ func (a *Client) attach(ctx context.Context) (*session, error) {
 			agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless,
 			agentwire.FeatureReplace, agentwire.FeatureSplit, agentwire.FeatureStamp, agentwire.FeatureKeep,
 			agentwire.FeatureSalvage, agentwire.FeatureCredentials, agentwire.FeatureDeclare, agentwire.FeatureDrill,
+			agentwire.FeatureDescribe,
 		},
 	})
 	switch {
@@ -177,7 +179,7 @@ func (a *Client) attach(ctx context.Context) (*session, error) {
 		return nil, errors.New(
 			"the agent's CLOCK_BOOTTIME differs from this node's: run both in the same time namespace")
 	}
-	return &session{id: sent, features: resp.Features}, nil
+	return &session{id: sent, features: resp.Features, description: agentwire.DecodeDescription(resp.Description)}, nil
 }
 
 // serve runs a session, and returns the reason for its end. When the session ends, the agent's copies stop leading and

@@ -202,6 +202,14 @@ func (a *Client) Supports(c shard.Capability) bool {
 	return s != nil && slices.Contains(s.features, string(c))
 }
 
+// Describe implements shard.Describer. It returns the zero value if no agent is attached, or if it declares nothing.
+func (a *Client) Describe() shard.Description {
+	if s := a.session.Load(); s != nil {
+		return s.description
+	}
+	return shard.Description{}
+}
+
 // LacksFeature reports whether the agent is attached, and does not support a feature.
 func (a *Client) LacksFeature(feature string) bool {
 	s := a.session.Load()

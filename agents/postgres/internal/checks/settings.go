@@ -167,7 +167,11 @@ func (w *Watcher) InspectSettings(
 	} else {
 		w.local.Warnings.Clear(local.TopicSettings)
 	}
-	w.local.Observed.Update(func(o *local.Observation) { o.Requests = requests })
+	fencing := shard.FencingWatchdog
+	if hasModule {
+		fencing = shard.FencingModule
+	}
+	w.local.Observed.Update(func(o *local.Observation) { o.Requests, o.Guarantees.Fencing = requests, fencing })
 	const risks = "without the module, a former primary can serve stale reads, " +
 		"and a cancelled commit can become visible before a standby has it"
 	switch {

@@ -70,7 +70,7 @@ func postgresSchema(t *testing.T) *schema {
 
 func declarationSchema(t *testing.T) *schema {
 	group := closedObject(map[string]*schema{
-		"storage":     oneOf("The database.", "postgres", "etcd", "none"),
+		"storage":     {Type: "string", Description: "The name that the agents declare, such as postgres, or none."},
 		"shards":      {Type: "integer", Minimum: new(1.0), Description: "The number of shards at first."},
 		"replication": oneOf("When a write is acknowledged.", desc.ModeNames()...),
 		"partition":   oneOf("Which shard owns a key.", "modulo", "key", "hash"),

@@ -1,0 +1,68 @@
+package shards
+
+import (
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/shard"
+)
+
+// description returns what the storage declares about itself. It returns nil if the storage declares nothing, or if its
+// agent is not attached.
+func (g *localGroup) description() *metapb.StorageDescription {
+	describer, ok := g.Storage.(shard.Describer)
+	if !ok {
+		return nil
+	}
+	declared := describer.Describe()
+	if declared.Name == "" {
+		return nil
+	}
+	_, splits := g.Storage.(shard.Splitter)
+	out := &metapb.StorageDescription{
+		Name:    declared.Name,
+		Splits:  splits && (g.agent == nil || g.agent.Supports(agentwire.FeatureSplit)),
+		Follows: shard.Supports(g.Storage, shard.Upstream),
+	}
+	for _, mode := range modesOf(declared, shard.Supports(g.Storage, shard.InSync)) {
+		out.Modes = append(out.Modes, mode.String())
+	}
+	return out
+}
+
+// modesOf returns the modes that a storage supports, with its default first. hasInSync is its capability shard.InSync.
+func modesOf(d shard.Description, hasInSync bool) (modes []desc.Mode) {
+	if d.SelfElecting {
+		return []desc.Mode{desc.ModeSelfElecting}
+	}
+	if len(d.Acks) == 0 {
+		d.Acks = []shard.Acks{shard.AcksMajority}
+	}
+	for _, acks := range d.Acks {
+		switch acks {
+		case shard.AcksMajority:
+			modes = append(modes, desc.ModeMajority)
+		case shard.AcksAsync:
+			modes = append(modes, desc.ModeAsync)
+		}
+	}
+	if hasInSync && slices.Contains(modes, desc.ModeMajority) {
+		modes = append(modes, desc.ModeInSync)
+	}
+	return modes
+}
+
+// warningsOf returns the warnings of a copy's storage, and those that follow from the rest of its status.
+func warningsOf(st *shard.Status) []string {
+	warnings := slices.Clone(st.Warnings)
+	if st.Guarantees.Fencing == shard.FencingWatchdog {
+		warnings = append(warnings,
+			"only a watchdog fences the server, so a former leader can continue to serve while its agent is stopped")
+	}
+	if st.Held.RolledBack {
+		warnings = append(warnings, "the server has crashed, and may lack writes until it has caught up with a leader")
+	}
+	return warnings
+}
