@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -27,6 +28,11 @@ func (e Epoch) Recoveries() uint64 {
 type Position struct {
 	Epoch  Epoch
 	Offset uint64
+}
+
+// Compare returns -1, 0 or +1 as p is before, at or after q. It compares the epochs first.
+func (p Position) Compare(q Position) int {
+	return cmp.Or(cmp.Compare(p.Epoch, q.Epoch), cmp.Compare(p.Offset, q.Offset))
 }
 
 // Member is a copy of a shard, as the others see it.

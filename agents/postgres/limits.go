@@ -18,6 +18,4 @@ const (
 	// stampWait is how long the agent waits for the stamps of its copies. It is well below the time after which the
 	// node would take the disk for hung (see shard.Stamper).
 	stampWait = 2 * time.Second
-	// peerLookupTimeout keeps a slow resolver from delaying the renewal of virtual IP addresses.
-	peerLookupTimeout = 100 * time.Millisecond
 )

@@ -1,8 +1,6 @@
 package postgres
 
 import (
-	"context"
-	"net"
 	"net/netip"
 	"time"
 
@@ -63,16 +61,9 @@ func (r routedCopy) Patience() time.Duration {
 	return 0
 }
 
-// Peers returns the addresses of the shard's members. If one is missing, the holder only waits a little longer.
-func (r routedCopy) Peers() (all []netip.Addr) {
-	ctx, cancel := context.WithTimeout(context.Background(), peerLookupTimeout)
-	defer cancel()
+func (r routedCopy) Peers() []netip.Addr {
 	if c := r.local.LatestCopy.Load(); c != nil {
-		for _, m := range c.Members {
-			host, _, _ := net.SplitHostPort(m.Endpoint)
-			addresses, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
-			all = append(all, addresses...)
-		}
+		return supervisor.PeerAddresses(c.Members)
 	}
-	return all
+	return nil
 }

@@ -99,3 +99,34 @@ const (
 	exitLines = 3
 	exitBytes = 600
 )
+
+// Limits of a Storage.
+const (
+	// followInterval is how often a follower asks its leader for its position. After leaderSeenWithin without an
+	// answer, it no longer names that leader to clients.
+	followInterval   = 500 * time.Millisecond
+	leaderSeenWithin = 2 * time.Second
+	// caughtUpWithin is the lag up to which a follower has caught up. It allows for replicas that acknowledge only once
+	// a second.
+	caughtUpWithin = 2 * time.Second
+	// detachTimeout is how long a server may take to answer if nothing depends on the answer, or the server can be
+	// killed.
+	detachTimeout = time.Second
+	// watchdogInterval is how often the kit checks the lease for a server without a module. It is a fraction of a
+	// lease.
+	watchdogInterval = 50 * time.Millisecond
+	// firstLeaseTimeout is how long the watchdog waits for a new leader's first lease.
+	firstLeaseTimeout = 5 * time.Second
+	// yieldWait is how long a leader whose lease has ended waits for Yield, before it reports a failure.
+	yieldWait = 500 * time.Millisecond
+	// minSilence keeps a very short failover_after from replacing a primary that only waits for a fork or a sync.
+	minSilence = time.Second
+	// maxFailedStarts is the number of servers in a row that may exit before Cairn hears of it.
+	maxFailedStarts = 3
+	// shutdownTimeout is how long an agent that exits waits for its servers, which may have to save all their data.
+	shutdownTimeout = 10 * time.Minute
+	// neverKill is the limit of Process.Stop for a server that must not be killed.
+	neverKill = time.Duration(1<<63 - 1)
+	// peerLookupTimeout keeps a slow resolver from delaying the renewal of virtual IP addresses.
+	peerLookupTimeout = 100 * time.Millisecond
+)

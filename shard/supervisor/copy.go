@@ -1,0 +1,485 @@
+package supervisor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard"
+)
+
+// managedCopy is the copy of one shard in a Storage. This file runs its server, leader.go and follower.go have its
+// roles, and status.go reports on it.
+type managedCopy struct {
+	cfg    *Config
+	opts   *Options
+	id     shard.ID
+	name   string // such as cache/0
+	server Server
+	log    *slog.Logger
+
+	calls    *Calls
+	store    *Store[ledger]
+	view     Guarded[view]
+	warnings *Warnings
+	disks    DiskWatch
+	router   *Router
+
+	// These fields belong to the task, or to the running call if there is no task.
+	launcher   Launcher
+	detachedAt shard.Epoch    // the present server was detached when this was the accepted epoch
+	answered   shard.Epoch    // of the latest answer to Fence
+	answer     shard.Position // in that answer
+	ledAt      shard.Epoch    // of the latest promotion
+}
+
+// view is the state of a copy in memory. Reading it never waits for the server or the disk.
+type view struct {
+	ledger  ledger
+	process *Process // nil before the first start
+	driver  Driver   // of process
+
+	seen        Observation
+	seenAt      time.Time // when the request for seen was sent; zero if process has never answered
+	silentSince time.Time // when the first request was sent that process has not answered
+
+	role       role
+	assignment shard.Copy // of the latest Lead, Confirm or Follow
+	failure    string     // see shard.Status.Failure
+	resigned   bool       // the copy has resigned because of seen.Fault, which still lasts
+
+	followers    []shard.Follower // of a leader
+	leaderAt     shard.Position   // of a follower's leader
+	leaderSeenAt time.Time        // when the leader has last answered; zero if the latest request has failed
+}
+
+type role int
+
+const (
+	fenced role = iota
+	following
+	leading
+)
+
+// The topics of a copy's warnings.
+const (
+	topicFollow Topic = iota
+	topicSpace
+	topicState
+	topicAddress
+	topicHook
+)
+
+var errPaused = errors.New("the server is stopped, and the shard is paused: run cairn shard resume")
+
+func openCopy(cfg *Config, opts *Options, id shard.ID, log *slog.Logger) (*managedCopy, error) {
+	host, port, err := Address(cfg.Listen, id)
+	if err != nil {
+		return nil, err
+	}
+	dir := filepath.Join(cfg.Directory, strconv.FormatUint(uint64(id), 10))
+	store, err := OpenStore[ledger](dir, new(sync.Mutex))
+	if err != nil {
+		return nil, err
+	}
+	m := &managedCopy{
+		cfg:      cfg,
+		opts:     opts,
+		id:       id,
+		name:     fmt.Sprintf("%s/%d", cfg.Group, id),
+		calls:    NewCalls(),
+		store:    store,
+		launcher: Launcher{LogFile: filepath.Join(dir, "server.log"), PIDFile: filepath.Join(dir, "server.pid")},
+	}
+	m.log = log.With("shard", m.name)
+	m.warnings = NewWarnings(m.log)
+	m.server = Server{
+		Shard:    id,
+		Host:     host,
+		Port:     port,
+		Dir:      dir,
+		DataDir:  filepath.Join(dir, "data"),
+		Log:      m.log,
+		SetAside: m.setRecordsAside,
+	}
+	m.view.Update(func(v *view) { v.ledger = *store.Load() })
+	m.disks.Start(DiskConfig{
+		Essential:    func() []string { return []string{dir} },
+		Tablespaces:  func() []string { return nil },
+		HasFiles:     func() bool { return m.view.Load().ledger.Exists },
+		OverdueAfter: cfg.UnresponsiveAfter,
+		Notify:       m.notify,
+		Log:          m.log,
+	})
+	m.router = StartRouter(RouterConfig{
+		Copy:         routedCopy{m},
+		Name:         m.name,
+		Addresses:    cfg.VirtualIPs[id],
+		Hook:         cfg.OnRoleChange,
+		HookTimeout:  cfg.OnRoleChangeTimeout,
+		Warnings:     m.warnings,
+		AddressTopic: topicAddress,
+		HookTopic:    topicHook,
+		Log:          m.log,
+	})
+	return m, nil
+}
+
+// resume continues with the server of a former agent, if that still runs. The epoch of a primary has ended with that
+// agent. A follower keeps streaming until Cairn calls the copy.
+func (m *managedCopy) resume() error {
+	p, err := m.launcher.Find()
+	if p == nil {
+		return err
+	}
+	driver, err := m.opts.NewDriver(m.server)
+	if err != nil {
+		return err
+	}
+	m.log.Info("found the server of a former agent", "pid", p.PID())
+	m.attach(p, driver)
+	m.calls.StartTask(0 /* epoch */, func(ctx context.Context) error {
+		asking, cancel := context.WithTimeout(ctx, detachTimeout)
+		defer cancel()
+		if o, err := m.observe(asking); err != nil || o.Primary {
+			m.stopServing(ctx)
+		}
+		return nil
+	}, m.fail)
+	return nil
+}
+
+// fence is shard.Storage.Fence. A call that arrives after the Lead or Follow of its epoch changes nothing.
+func (m *managedCopy) fence(ctx context.Context, e shard.Epoch) (shard.Held, error) {
+	if v := m.view.Load(); v.role != fenced && m.calls.TaskRuns(e) {
+		return v.ledger.held()
+	}
+	m.endRole()
+	if err := m.record(func(l *ledger) { l.accept(e) }); err != nil {
+		return shard.Held{}, err
+	}
+	if m.view.Load().ledger.Exists {
+		if err := m.awaitDetached(ctx); err != nil {
+			return shard.Held{}, err
+		}
+	}
+	v := m.view.Load()
+	if v.resigned { // otherwise this copy would be elected again, because it has the most data
+		return shard.Held{}, errors.New(v.seen.Fault)
+	}
+	m.answered, m.answer = e, v.ledger.Reached
+	if m.ledAt != e { // a late call must not hide the failure of this epoch's leader
+		m.view.Update(func(v *view) { v.failure = "" })
+	}
+	return v.ledger.held()
+}
+
+// drop is shard.Storage.Drop.
+func (m *managedCopy) drop(ctx context.Context) error {
+	m.endRole()
+	if m.view.Load().ledger.Unverified {
+		m.log.Warn("keeping the data of a dropped copy, because it may have writes that no other copy has")
+		if err := m.setAside(ctx); err != nil {
+			return err
+		}
+	}
+	if err := m.kill(ctx); err != nil {
+		return err
+	}
+	m.log.Info("deleting the copy", "path", m.server.Dir)
+	if err := os.RemoveAll(m.server.DataDir); err != nil { // first, so that no later copy can find it after a crash
+		return err
+	}
+	if err := m.forget(ledger{}); err != nil {
+		return err
+	}
+	return os.RemoveAll(m.server.Dir)
+}
+
+// close stops the copy because the agent exits.
+func (m *managedCopy) close(ctx context.Context) error {
+	defer m.disks.Stop()
+	defer m.router.Close()
+	return m.calls.RunExclusive(ctx, func() error {
+		before := m.view.Load()
+		m.endRole()
+		if before.ledger.Paused && before.role != leading {
+			return nil
+		}
+		if err := m.stop(ctx); err != nil {
+			return fmt.Errorf("%s: the server has not exited, see %s: %w", m.name, m.launcher.LogFile, err)
+		}
+		return nil
+	})
+}
+
+// startRole starts the task of a leader or a follower. The task stores the ledger about once a second, in a goroutine
+// that nothing waits for, because the disk may hang.
+func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) error) {
+	m.view.Update(func(v *view) {
+		v.role = r
+		v.assignment = c
+		v.failure = ""
+	})
+	m.calls.StartTask(c.Epoch, func(ctx context.Context) error {
+		go func() {
+			for Wait(ctx, UpkeepInterval) == nil {
+				m.warnings.Set(topicSpace, CheckDisk(m.server.Dir))
+				if err := m.save(); err != nil {
+					m.warnings.Setf(topicState, "cannot store the state of the copy: %v", err)
+				} else {
+					m.warnings.Clear(topicState)
+				}
+			}
+		}()
+		if err := run(ctx); ctx.Err() == nil {
+			return err
+		}
+		return nil
+	}, m.fail)
+}
+
+// endRole ends the task, and leaves the server as it is.
+func (m *managedCopy) endRole() {
+	m.calls.StopTask()
+	m.warnings.Clear(topicFollow)
+	m.view.Update(func(v *view) {
+		v.role = fenced
+		v.followers = nil
+		v.leaderAt = shard.Position{}
+		v.leaderSeenAt = time.Time{}
+	})
+}
+
+// fail reports that the copy no longer leads or follows.
+func (m *managedCopy) fail(err error) {
+	m.log.Warn("the copy has failed", "error", err)
+	m.view.Update(func(v *view) { v.failure = err.Error() })
+	m.notify()
+}
+
+func (m *managedCopy) notify() {
+	if notify := m.view.Load().assignment.Notify; notify != nil {
+		notify()
+	}
+}
+
+// record changes the ledger durably.
+func (m *managedCopy) record(change func(*ledger)) error {
+	m.view.Update(func(v *view) { change(&v.ledger) })
+	return m.save()
+}
+
+func (m *managedCopy) save() error {
+	return m.store.Update(func(stored *ledger) { *stored = m.view.Load().ledger })
+}
+
+// forget replaces all that is known about a copy whose server has exited.
+func (m *managedCopy) forget(next ledger) error {
+	m.attach(nil /* process */, nil /* driver */)
+	m.view.Update(func(v *view) { *v = view{ledger: next} })
+	m.warnings.ClearAll()
+	m.answered = 0
+	m.ledAt = 0
+	return m.save()
+}
+
+// awaitDetached returns when the server runs, has been detached in the accepted epoch, and has been observed since. It
+// starts at most one server, and fails if that exits.
+func (m *managedCopy) awaitDetached(ctx context.Context) error {
+	if err := m.ensureRunning(ctx); err != nil {
+		return err
+	}
+	var last error
+	err := Poll(ctx, func() (bool, error) {
+		last = m.ensureDetached(ctx)
+		if last == nil {
+			_, last = m.observe(ctx)
+		}
+		return last == nil, m.exitError()
+	})
+	if err != nil && last != nil && m.exitError() == nil {
+		return fmt.Errorf("the server does not answer yet: %w", last)
+	}
+	return err
+}
+
+// ensureRunning starts a server unless one runs. It does not wait until the server answers.
+func (m *managedCopy) ensureRunning(ctx context.Context) error {
+	v := m.view.Load()
+	switch {
+	case v.running():
+		return nil
+	case v.ledger.Paused && v.ledger.hasRecords():
+		return errPaused
+	}
+	if err := platform.MkdirAll(m.server.DataDir, 0o700); err != nil {
+		return err
+	}
+	driver, err := m.opts.NewDriver(m.server)
+	if err != nil {
+		return err
+	}
+	p, err := m.launch(ctx, driver, v.ledger.Orderly)
+	if err != nil {
+		driver.Close()
+		return fmt.Errorf("start the server: %w", err)
+	}
+	m.log.Info("started the server", "pid", p.PID())
+	m.attach(p, driver)
+	return nil
+}
+
+func (m *managedCopy) launch(ctx context.Context, driver Driver, orderly bool) (*Process, error) {
+	cmd, err := driver.Command(orderly)
+	if err != nil {
+		return nil, err
+	}
+	if err := Wait(ctx, m.launcher.Delay()); err != nil {
+		return nil, err
+	}
+	if err := m.record(func(l *ledger) { l.start(m.opts.Guarantees.Volatile) }); err != nil {
+		return nil, err
+	}
+	return m.launcher.Start(context.WithoutCancel(ctx), cmd)
+}
+
+// attach replaces the process and its driver.
+func (m *managedCopy) attach(p *Process, driver Driver) {
+	if previous := m.view.Load().driver; previous != nil {
+		previous.Close()
+	}
+	m.detachedAt = 0
+	m.view.Update(func(v *view) {
+		v.process = p
+		v.driver = driver
+		v.seen = Observation{}
+		v.seenAt = time.Time{}
+		v.silentSince = time.Time{}
+	})
+}
+
+// ensureDetached detaches the server, unless it was detached since the copy has accepted its epoch.
+func (m *managedCopy) ensureDetached(ctx context.Context) error {
+	v := m.view.Load()
+	if m.detachedAt == v.ledger.Epoch {
+		return nil
+	}
+	if err := m.ask(func() error { return v.driver.Detach(ctx) }); err != nil {
+		return err
+	}
+	m.detachedAt = v.ledger.Epoch
+	return nil
+}
+
+// observe asks the server for its state, and publishes the answer. The result has the position that the ledger keeps.
+func (m *managedCopy) observe(ctx context.Context) (o Observation, err error) {
+	sentAt := time.Now()
+	err = m.ask(func() (err error) {
+		o, err = m.view.Load().driver.Observe(ctx)
+		return err
+	})
+	if err != nil {
+		return o, err
+	}
+	m.view.Update(func(v *view) {
+		v.ledger.observe(o)
+		o.Position = v.ledger.Reached
+		v.seen = o
+		v.seenAt = sentAt
+		v.resigned = v.resigned && o.Fault != ""
+	})
+	return o, nil
+}
+
+// ask runs a request, and keeps track of how long the server has been silent.
+func (m *managedCopy) ask(request func() error) error {
+	m.view.Update(func(v *view) {
+		if v.silentSince.IsZero() {
+			v.silentSince = time.Now()
+		}
+	})
+	err := request()
+	if err == nil {
+		m.view.Update(func(v *view) { v.silentSince = time.Time{} })
+	}
+	return err
+}
+
+// stopServing detaches a primary whose role has ended. If the server does not answer and cannot fence itself, it is
+// killed. Otherwise it is left alone, because it may have writes that no other copy has.
+func (m *managedCopy) stopServing(ctx context.Context) {
+	v := m.view.Load()
+	if !v.running() {
+		return
+	}
+	detaching, cancel := context.WithTimeout(context.WithoutCancel(ctx), detachTimeout)
+	defer cancel()
+	if m.opts.Guarantees.Fencing != shard.FencingWatchdog {
+		defer context.AfterFunc(ctx, cancel)()
+		_ = v.driver.Detach(detaching) // the next call repeats it
+	} else if err := v.driver.Detach(detaching); err != nil {
+		m.log.Warn("killing a former primary that cannot be detached", "error", err)
+		v.process.Kill()
+	}
+}
+
+// stop asks the server to exit, and waits for that. It stores the final position, so that the next server can show
+// that it has all the data. If ctx ends first, the server is left running.
+func (m *managedCopy) stop(ctx context.Context) error {
+	v := m.view.Load()
+	if !v.running() {
+		return nil
+	}
+	asking, cancel := context.WithTimeout(ctx, m.cfg.UnresponsiveAfter)
+	defer cancel()
+	m.detachedAt = 0
+	unknown := m.ensureDetached(asking)
+	if unknown == nil {
+		_, unknown = m.observe(asking)
+	}
+	m.log.Info("stopping the server", "pid", v.process.PID())
+	if err := v.process.Stop(ctx, neverKill); err != nil {
+		return err
+	}
+	return m.record(func(l *ledger) { l.Orderly = unknown == nil })
+}
+
+func (m *managedCopy) kill(ctx context.Context) error {
+	p := m.view.Load().process
+	if p == nil {
+		return nil
+	}
+	return p.Stop(ctx, 0 /* limit */)
+}
+
+// exitError returns why the server has exited, or nil if it runs.
+func (m *managedCopy) exitError() error {
+	if err := m.view.Load().process.Err(); err != nil {
+		return fmt.Errorf("the server has exited: %w", err)
+	}
+	return nil
+}
+
+// pause waits for a duration. It returns early if the server exits, and with an error if ctx ends.
+func (m *managedCopy) pause(ctx context.Context, d time.Duration) error {
+	var exited <-chan struct{}
+	if v := m.view.Load(); v.running() {
+		exited = v.process.Exited()
+	}
+	select {
+	case <-time.After(d):
+	case <-exited:
+	case <-ctx.Done():
+	}
+	return ctx.Err()
+}
+
+func (v view) running() bool { return v.process != nil && v.process.Running() }

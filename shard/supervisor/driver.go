@@ -1,0 +1,105 @@
+package supervisor
+
+import (
+	"context"
+	"log/slog"
+	"os/exec"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Driver speaks to one server process of a database with a primary and replicas. OpenStorage turns it into a
+// shard.Storage: the kit stores the epochs, orders the calls, runs the process, and decides when a server has failed.
+//
+// The kit creates a driver for each process that it starts or finds, and closes it after that process has exited. It
+// calls one method at a time, except that PositionOf may run beside the others. A method must return soon after its
+// context has ended. The kit repeats each method after an error, except Lead.
+type Driver interface {
+	// Command writes the server's files, and returns the command that runs it in the foreground. The server must accept
+	// no writes, and must replicate from no other server, until Lead or Follow is called. orderly reports that the
+	// previous server was ended by SIGTERM, or that there was none.
+	Command(orderly bool) (*exec.Cmd, error)
+	// Observe asks the server for its state. It must fail while the server starts, or loads its data.
+	Observe(context.Context) (Observation, error)
+	// Detach ends writes and replication, so that the position of the server no longer changes. A former primary must
+	// continue to send its log to the replicas that are connected.
+	Detach(context.Context) error
+	// Follow makes the server replicate from c.Leader at c.Epoch, or from c.Upstream, and returns the present position
+	// of that server. It must fail unless that server leads at this epoch. at is the local position. If the leader
+	// lacks some of the local records, Follow first saves them with Server.SetAside.
+	//
+	// The kit calls Follow twice a second for as long as the copy follows, so it must do nothing if all is in place.
+	// If it returns the result of Refuse, Cairn hears of the failure, and may place the copy elsewhere.
+	Follow(ctx context.Context, c shard.Copy, at shard.Position) (leader shard.Position, _ error)
+	// Lead promotes the server, whose position is at. From now on, its records belong to c.Epoch, and only the
+	// followers of that epoch may replicate from it.
+	Lead(ctx context.Context, c shard.Copy, at shard.Position) error
+	// PositionOf asks the server of another member for its position. The kit calls it on the leader, for a hand-over.
+	PositionOf(context.Context, shard.Member) (shard.Position, error)
+	// Close releases the driver's connections.
+	Close()
+}
+
+// Observation is the state of a server.
+type Observation struct {
+	// Position is the last record that the server holds. Unless the storage is volatile, that record is synced.
+	Position shard.Position
+	// Primary reports that the server is not a replica. Streaming reports that it receives the log of a primary.
+	Primary, Streaming bool
+	// Acked has the offset that each connected replica of a primary has acknowledged, by its address: the HOST:PORT
+	// that Address returns for the replica's member. It omits a replica that is silent, or still receives all data.
+	Acked map[string]uint64
+	// Bytes is the size of the data.
+	Bytes int64
+
+	// The remaining fields are optional.
+
+	// Cloning reports that the server receives all data.
+	Cloning bool
+	// PositionLost reports that the server has loaded a file that does not record a position. The kit then uses the
+	// last position that it has stored, and takes the copy for rolled back.
+	PositionLost bool
+	// NeedsRestart reports that only a restart can put the server's settings in force. The kit restarts a follower when
+	// it has caught up. It never restarts a leader.
+	NeedsRestart bool
+	// Fault is the reason why the server cannot accept writes, such as a full disk. A leader with a fault resigns if
+	// the other copies can do without it.
+	Fault string
+	// Warnings, Requests and the state of a foreign primary are as in shard.Status.
+	Warnings                          []string
+	Requests                          uint64
+	UpstreamRunning, UpstreamShutDown bool
+}
+
+// Server tells a driver where its server runs.
+type Server struct {
+	Shard shard.ID
+	// Host and Port are the address at which the server must listen.
+	Host string
+	Port int
+	// Dir exists, and is for files that the driver can write again, such as the server's configuration.
+	Dir string
+	// DataDir exists, and is for the data and for all that describes it. The kit deletes it, or sets it aside, as a
+	// whole.
+	DataDir string
+	Log     *slog.Logger
+	// SetAside keeps records that the copy is about to discard. It calls save with an empty directory on the disk of
+	// DataDir. When save has synced its files there, SetAside reports them to Cairn, with what as their description.
+	// Only an operator deletes them.
+	SetAside func(what string, save func(dir string) error) error
+}
+
+// Options describes the storage that OpenStorage returns.
+type Options struct {
+	// Acks lists the ways in which the database can acknowledge a write (see shard.Description).
+	Acks []shard.Acks
+	// Guarantees must have a level of fencing. With shard.FencingWatchdog, the kit detaches a primary as soon as its
+	// lease is late, and kills it if that fails. At the higher levels, the server reads the lease file.
+	Guarantees shard.Guarantees
+	// Capabilities may list shard.Upstream, and shard.Recovery if Follow sets records aside.
+	Capabilities []shard.Capability
+	// NewDriver returns the driver for a server. It must not talk to that server, which may not run yet.
+	NewDriver func(Server) (Driver, error)
+	// Connection returns shard.Status.Connection for a leader. It is optional, and must not block.
+	Connection func(shard.Copy) string
+}

@@ -1,0 +1,138 @@
+package supervisor
+
+import (
+	"context"
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// follow is shard.Storage.Follow.
+func (m *managedCopy) follow(ctx context.Context, c shard.Copy) error {
+	if v := m.view.Load(); v.role == following && m.calls.TaskRuns(c.Epoch) {
+		m.view.Update(func(v *view) { v.assignment = c })
+		return nil
+	}
+	m.endRole()
+	if err := m.record(func(l *ledger) { l.follow(c, m.opts.Guarantees.Volatile) }); err != nil {
+		return err
+	}
+	if m.view.Load().running() {
+		// A server that loads its data may not answer for minutes. The task detaches it before it does anything else.
+		detaching, cancel := context.WithTimeout(ctx, detachTimeout)
+		defer cancel()
+		_ = m.ensureDetached(detaching)
+	}
+	m.startRole(following, c, (&follower{copy: m}).run)
+	return nil
+}
+
+// follower is the task of a copy that follows. It restarts a server that has exited, but never kills one that hangs,
+// because no client waits for it, and it may have the last copy of some writes.
+type follower struct {
+	copy *managedCopy
+	// goal is the first position that the leader has reported since the server's data has last changed unexpectedly.
+	goal         *shard.Position
+	failedStarts int // servers in a row that have exited without an answer
+}
+
+func (f *follower) run(ctx context.Context) error {
+	m := f.copy
+	for healthyAt := time.Now(); ; {
+		streaming, err := f.step(ctx)
+		if IsRefusal(err) {
+			return err
+		}
+		if err != nil {
+			m.view.Update(func(v *view) { v.leaderSeenAt = time.Time{} })
+		}
+		pause := followInterval
+		switch {
+		case ctx.Err() != nil:
+		case streaming:
+			healthyAt = time.Now()
+			m.warnings.Clear(topicFollow)
+		case err != nil && time.Since(healthyAt) > m.cfg.UnresponsiveAfter:
+			m.warnings.Setf(topicFollow, "the copy does not follow its leader: %v", err)
+		default:
+			pause = PollInterval(healthyAt)
+			m.warnings.Clear(topicFollow)
+		}
+		if err := m.pause(ctx, pause); err != nil {
+			return err
+		}
+	}
+}
+
+// step makes the server follow the leader, and reports whether it streams.
+func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
+	m := f.copy
+	if err := f.ensureRunning(ctx); err != nil {
+		return false, err
+	}
+	before := m.view.Load()
+	o, err := f.observe(ctx)
+	if err != nil {
+		return false, err
+	}
+	if !before.ledger.RolledBack && m.view.Load().ledger.RolledBack {
+		f.goal = nil
+	}
+	if o.UpstreamRunning != before.seen.UpstreamRunning || o.Fault != before.seen.Fault {
+		m.notify()
+	}
+	leaderAt, err := before.driver.Follow(ctx, before.assignment, o.Position)
+	if err != nil {
+		return false, err
+	}
+	if f.goal == nil {
+		f.goal = &leaderAt
+	}
+	caughtUp := o.Streaming && !o.PositionLost && o.Position.Compare(*f.goal) >= 0
+	m.view.Update(func(v *view) {
+		if caughtUp {
+			v.ledger.catchUp()
+		}
+		v.ledger.hear(leaderAt)
+		v.leaderAt = leaderAt
+		v.leaderSeenAt = time.Now()
+	})
+	if caughtUp && (before.ledger.New || before.ledger.RolledBack) {
+		m.log.Info("the copy has caught up", "epoch", before.assignment.Epoch)
+		m.notify()
+	}
+	if caughtUp && o.NeedsRestart && !before.ledger.Paused {
+		m.log.Info("restarting the server, to put its settings in force")
+		return false, m.stop(ctx)
+	}
+	return caughtUp, nil
+}
+
+func (f *follower) ensureRunning(ctx context.Context) error {
+	m := f.copy
+	v := m.view.Load()
+	if v.running() {
+		return nil
+	}
+	f.goal = nil
+	if v.process != nil && !v.ledger.Orderly && !v.ledger.Paused {
+		m.log.Warn("restarting the server", "reason", m.exitError())
+		f.failedStarts++
+		if !v.seenAt.IsZero() {
+			f.failedStarts = 0
+		}
+	}
+	if f.failedStarts > maxFailedStarts {
+		return Refuse("the server does not start: %w", v.process.Err())
+	}
+	return m.ensureRunning(ctx)
+}
+
+func (f *follower) observe(ctx context.Context) (Observation, error) {
+	ctx, cancel := context.WithTimeout(ctx, f.copy.cfg.UnresponsiveAfter)
+	defer cancel()
+	if err := f.copy.ensureDetached(ctx); err != nil {
+		return Observation{}, err
+	}
+	return f.copy.observe(ctx)
+}

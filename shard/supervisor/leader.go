@@ -1,0 +1,311 @@
+package supervisor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// errLeaseEnded ends the role of a leader that no longer serves. The right to serve also ends just before Yield.
+var errLeaseEnded = errors.New("the server has become a replica: its lease was late, or it was demoted by hand")
+
+// lead is the first half of shard.Storage.Lead: it promotes the server.
+func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
+	if m.ledAt == c.Epoch { // a second promotion would give two histories the same epoch
+		return m.setMembers(c)
+	}
+	m.endRole()
+	err := m.record(func(l *ledger) {
+		l.create()
+		l.accept(c.Epoch)
+	})
+	if err != nil {
+		return err
+	}
+	if err := m.awaitDetached(ctx); err != nil {
+		return err
+	}
+	v := m.view.Load()
+	held, err := v.ledger.held()
+	switch {
+	case err != nil:
+		return err
+	case m.answered == c.Epoch && held.Position.Compare(m.answer) < 0, m.answered != c.Epoch && held.RolledBack:
+		return errors.New("the server has restarted, and lacks data that it had when it was elected")
+	}
+	m.ledAt = c.Epoch
+	m.detachedAt = 0
+	if err := v.driver.Lead(ctx, c, held.Position); err != nil {
+		m.stopServing(ctx)
+		return fmt.Errorf("promote the server: %w", err)
+	}
+	m.log.Info("promoted the server", "epoch", c.Epoch, "offset", held.Position.Offset)
+	m.view.Update(func(v *view) { v.ledger.catchUp() })
+	m.startRole(leading, c, m.runLeader)
+	return nil
+}
+
+// setMembers passes a later generation of the members to the leader's task.
+func (m *managedCopy) setMembers(c shard.Copy) error {
+	if err := m.checkLeads(c.Epoch); err != nil {
+		return err
+	}
+	m.view.Update(func(v *view) {
+		if c.Generation >= v.assignment.Generation {
+			v.assignment = c
+		}
+	})
+	return nil
+}
+
+// awaitCommit returns when enough of c.Members have acknowledged all that the leader holds now.
+func (m *managedCopy) awaitCommit(ctx context.Context, c shard.Copy) error {
+	calledAt := time.Now()
+	var target *uint64
+	return Poll(ctx, func() (bool, error) {
+		if err := m.checkLeads(c.Epoch); err != nil {
+			return false, err
+		}
+		v := m.view.Load()
+		if v.seenAt.Before(calledAt) {
+			return false, nil
+		}
+		if target == nil {
+			target = &v.seen.Position.Offset
+		}
+		// Each offset is raised by one, so that a follower that is not connected does not count even for an empty log.
+		committed := c.Committed(func(member shard.Member) uint64 {
+			if member.Replica == c.Replica {
+				return *target + 1
+			} else if acked, ok := v.seen.Acked[addressOf(member, m.id)]; ok {
+				return acked + 1
+			}
+			return 0
+		})
+		return committed > *target, nil
+	})
+}
+
+// checkSuccessor returns an error if a hand-over would stop the leader for a server that does not answer.
+func (m *managedCopy) checkSuccessor(ctx context.Context, e shard.Epoch, to shard.Member) error {
+	if err := m.checkLeads(e); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, detachTimeout)
+	defer cancel()
+	if _, err := m.view.Load().driver.PositionOf(ctx, to); err != nil {
+		return fmt.Errorf("the server at %s cannot take over: %w", addressOf(to, m.id), err)
+	}
+	return nil
+}
+
+// yield is shard.Storage.Yield. It may be repeated.
+func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member) (shard.Position, error) {
+	if v := m.view.Load(); m.ledAt != e || !v.running() || v.ledger.RolledBack {
+		return shard.Position{}, m.notLeading(e)
+	}
+	m.endRole()
+	if err := m.ensureDetached(ctx); err != nil {
+		return shard.Position{}, err
+	}
+	o, err := m.observe(ctx)
+	if err != nil {
+		return shard.Position{}, err
+	}
+	var last error
+	err = Poll(ctx, func() (bool, error) {
+		var at shard.Position
+		at, last = m.view.Load().driver.PositionOf(ctx, to)
+		return last == nil && at == o.Position, nil
+	})
+	if err != nil {
+		return shard.Position{}, fmt.Errorf("the server at %s has not received offset %d: %w",
+			addressOf(to, m.id), o.Position.Offset, errors.Join(err, last))
+	}
+	return o.Position, nil
+}
+
+func (m *managedCopy) checkLeads(e shard.Epoch) error {
+	if v := m.view.Load(); !v.leads() || v.assignment.Epoch != e {
+		return m.notLeading(e)
+	}
+	return nil
+}
+
+func (m *managedCopy) notLeading(e shard.Epoch) error {
+	if failure := m.view.Load().failure; failure != "" {
+		return errors.New(failure)
+	}
+	return fmt.Errorf("%s does not lead at epoch %d", m.name, e)
+}
+
+// runLeader is the task of a leader. It reports a failure before it cleans up, because the lease does the fencing, and
+// a server that hangs must not delay the failover.
+func (m *managedCopy) runLeader(ctx context.Context) error {
+	err := m.watchLeader(ctx)
+	if ctx.Err() != nil {
+		return nil
+	}
+	if !errors.Is(err, errLeaseEnded) {
+		m.fail(err)
+		m.stopServing(ctx)
+		return nil
+	}
+	m.stopServing(ctx)
+	if Wait(ctx, yieldWait) != nil {
+		return nil
+	}
+	return err
+}
+
+// watchLeader returns the reason why the copy can no longer lead.
+func (m *managedCopy) watchLeader(ctx context.Context) error {
+	interval := Tick
+	if m.opts.Guarantees.Fencing == shard.FencingWatchdog {
+		interval = watchdogInterval
+	}
+	var progress progress
+	lease := leaseWatch{promotedAt: time.Now()}
+	for {
+		var o Observation
+		var last error
+		var silence silence
+		check := func() error {
+			v := m.view.Load()
+			if m.opts.Guarantees.Fencing == shard.FencingWatchdog && lease.hasEnded(v.assignment) {
+				return errLeaseEnded
+			}
+			return silence.extend(interval, v.process.State(), v.assignment.FailoverAfter(), m.cfg.UnresponsiveAfter)
+		}
+		err := RunWatched(ctx, interval, check, func(ctx context.Context) error {
+			return Poll(ctx, func() (bool, error) {
+				o, last = m.observe(ctx)
+				return last == nil, m.exitError()
+			})
+		})
+		c := m.view.Load().assignment
+		switch {
+		case m.exitError() != nil:
+			return m.exitError()
+		case errors.Is(err, errSilent):
+			return fmt.Errorf("%w: %w", errSilent, last)
+		case err != nil:
+			return err
+		case !o.Primary, m.opts.Guarantees.Fencing == shard.FencingWatchdog && lease.hasEnded(c):
+			return errLeaseEnded
+		}
+		followers := progress.update(time.Now(), c, o)
+		m.publishFollowers(followers)
+		if o.Fault != "" && canDoWithoutLeader(c, followers) {
+			m.view.Update(func(v *view) { v.resigned = true })
+			return errors.New(o.Fault)
+		}
+		if err := m.pause(ctx, interval); err != nil {
+			return err
+		}
+	}
+}
+
+func (m *managedCopy) publishFollowers(followers []shard.Follower) {
+	before := m.view.Load().followers
+	m.view.Update(func(v *view) { v.followers = followers })
+	if !slices.EqualFunc(before, followers, func(x, y shard.Follower) bool { return x.CaughtUp == y.CaughtUp }) {
+		m.notify()
+	}
+}
+
+// leaseWatch is the watchdog's view of the lease, which arrives only after Lead has returned.
+type leaseWatch struct {
+	promotedAt time.Time
+	arrived    bool
+}
+
+func (w *leaseWatch) hasEnded(c shard.Copy) bool {
+	if c.HasLease() {
+		w.arrived = true
+		return false
+	}
+	return w.arrived || time.Since(w.promotedAt) > firstLeaseTimeout
+}
+
+// silence measures for how long a primary has not answered. It counts the checks instead of reading the clock, so that
+// a pause of the whole machine is ignored.
+type silence struct {
+	total   time.Duration
+	stalled time.Duration // since the process has last done any work
+	work    uint64
+}
+
+var errSilent = errors.New("the server does not answer")
+
+// extend adds an interval without an answer, and returns errSilent if the primary must be replaced. A process that does
+// no work gets as much time as a silent node. One that is busy, as with a slow command, gets unresponsiveAfter more.
+func (s *silence) extend(interval time.Duration, p ProcessState, failoverAfter, unresponsiveAfter time.Duration) error {
+	s.stalled += interval
+	if s.total > 0 && (p.Work != s.work || p.State == "R") {
+		s.stalled = 0
+	}
+	s.total += interval
+	s.work = p.Work
+	if s.stalled >= max(failoverAfter, minSilence) || s.total >= failoverAfter+unresponsiveAfter {
+		return errSilent
+	}
+	return nil
+}
+
+// progress has the offsets that the leader has had within caughtUpWithin, oldest first.
+type progress []offsetAt
+
+type offsetAt struct {
+	offset uint64
+	at     time.Time
+}
+
+// update adds an observation, and returns the state of the other members. A follower has caught up if it has
+// acknowledged what the leader had caughtUpWithin ago.
+func (p *progress) update(now time.Time, c shard.Copy, o Observation) (followers []shard.Follower) {
+	*p = slices.DeleteFunc(*p, func(old offsetAt) bool { return now.Sub(old.at) > caughtUpWithin })
+	*p = append(*p, offsetAt{o.Position.Offset, now})
+	for _, member := range c.Members {
+		if member.Replica == c.Replica {
+			continue
+		}
+		f := shard.Follower{Replica: member.Replica, BytesLeft: o.Bytes}
+		if acked, ok := o.Acked[addressOf(member, c.ID)]; ok {
+			f.CaughtUp = acked >= (*p)[0].offset
+			f.BytesLeft = int64(o.Position.Offset - min(acked, o.Position.Offset))
+		}
+		followers = append(followers, f)
+	}
+	return followers
+}
+
+// canDoWithoutLeader reports whether the followers that have caught up are a majority of the voters.
+func canDoWithoutLeader(c shard.Copy, followers []shard.Follower) bool {
+	return c.Committed(func(member shard.Member) uint64 {
+		i := slices.IndexFunc(followers, func(f shard.Follower) bool { return f.Replica == member.Replica })
+		if i >= 0 && followers[i].CaughtUp {
+			return 1
+		}
+		return 0
+	}) > 0
+}
+
+// addressOf returns the HOST:PORT of a member's server, or "" if the member's endpoint is not known yet.
+func addressOf(member shard.Member, id shard.ID) string {
+	host, port, err := Address(member.Endpoint, id)
+	if err != nil {
+		return ""
+	}
+	return net.JoinHostPort(host, strconv.Itoa(port))
+}
+
+func (v view) leads() bool { return v.role == leading && v.failure == "" && v.running() }
+
+func (v view) serves() bool { return v.leads() && v.assignment.HasLease() }

@@ -1,0 +1,185 @@
+package supervisor
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Route is what a copy knows about the servers of its shard. An agent can use it to lead clients to the primary. All
+// addresses have the form HOST:PORT.
+type Route struct {
+	Shard shard.ID
+	Epoch shard.Epoch
+	// Primary is the local server if it holds the lease, or a leader that has just answered this copy. Otherwise it is
+	// empty, so a machine that is cut off names no primary.
+	Primary string
+	// Voters has the servers that can become the primary, including the present one, whether they run or not.
+	Voters []string
+}
+
+func (m *managedCopy) status() shard.Status {
+	v := m.view.Load()
+	held, _ := v.ledger.held() // a lost copy holds nothing
+	held.Whole = held.Whole && !v.ledger.New && !v.seen.Cloning
+	if m.opts.Guarantees.Volatile && !v.running() && !v.ledger.Orderly {
+		held.RolledBack = true
+	}
+	st := shard.Status{
+		ID:               m.id,
+		Held:             held,
+		Bytes:            v.seen.Bytes,
+		Followers:        v.followers,
+		Failure:          v.failure,
+		Guarantees:       m.opts.Guarantees,
+		Warnings:         m.allWarnings(v),
+		Obstacle:         m.obstacle(v),
+		SetAside:         v.ledger.SetAside,
+		Requests:         v.seen.Requests,
+		UpstreamRunning:  v.seen.UpstreamRunning || v.assignment.Upstream != "" && (v.seenAt.IsZero() || !v.running()),
+		UpstreamShutDown: v.seen.UpstreamShutDown,
+	}
+	if v.leads() && m.opts.Connection != nil {
+		st.Connection = m.opts.Connection(v.assignment)
+	}
+	return st
+}
+
+func (m *managedCopy) report() Report {
+	v := m.view.Load()
+	r := Report{
+		Shard:    m.id,
+		Port:     m.server.Port,
+		State:    m.state(v),
+		Epoch:    uint64(v.ledger.Epoch),
+		Paused:   v.ledger.Paused,
+		Warnings: m.allWarnings(v),
+		Fields:   []Field{PositionField(v.ledger.Reached.Offset)},
+	}
+	if v.role == following {
+		r.LagBytes = int64(v.leaderAt.Offset - min(v.leaderAt.Offset, v.ledger.Reached.Offset))
+	}
+	return r
+}
+
+func (m *managedCopy) route() Route {
+	v := m.view.Load()
+	r := Route{Shard: m.id, Epoch: v.ledger.Epoch}
+	for _, member := range v.assignment.Members {
+		if address := addressOf(member, m.id); member.Voter && address != "" {
+			r.Voters = append(r.Voters, address)
+		}
+	}
+	if v.serves() || v.reachesLeader() {
+		r.Primary = cmp.Or(v.assignment.Upstream, addressOf(v.assignment.Leader, m.id))
+	}
+	return r
+}
+
+func (m *managedCopy) state(v view) string {
+	switch {
+	case !v.running():
+		return StateStopped
+	case v.seen.Cloning: // the server may be silent while it loads the data
+		return StateCloning
+	case m.isUnresponsive(v):
+		return StateUnresponsive
+	case v.serves():
+		return StatePrimary
+	case v.leads():
+		return StatePromoting
+	case v.role != following || v.failure != "":
+		return StateFenced
+	case !v.seen.Streaming || !v.reachesLeader():
+		return StateConnecting
+	case v.isObserver():
+		return StateObserver
+	}
+	return StateStandby
+}
+
+// obstacle returns why the copy could not take over now, or "".
+func (m *managedCopy) obstacle(v view) string {
+	if m.isUnresponsive(v) && !v.seen.Cloning {
+		return fmt.Sprintf("the server (pid %d) does not answer: see %s", v.process.PID(), m.launcher.LogFile)
+	}
+	return cmp.Or(v.seen.Fault, m.disks.Warning())
+}
+
+func (m *managedCopy) allWarnings(v view) []string {
+	byTopic := m.warnings.ByTopic()
+	var all []string
+	for _, topic := range slices.Sorted(maps.Keys(byTopic)) {
+		all = append(all, byTopic[topic])
+	}
+	if obstacle := m.obstacle(v); obstacle != "" {
+		all = append(all, obstacle)
+	}
+	return append(all, v.seen.Warnings...)
+}
+
+func (m *managedCopy) isUnresponsive(v view) bool {
+	return v.running() && !v.silentSince.IsZero() && time.Since(v.silentSince) > m.cfg.UnresponsiveAfter
+}
+
+func (v view) reachesLeader() bool {
+	return v.role == following && time.Since(v.leaderSeenAt) < leaderSeenWithin
+}
+
+func (v view) isObserver() bool {
+	return slices.ContainsFunc(v.assignment.Members, func(member shard.Member) bool {
+		return member.Replica == v.assignment.Replica && member.Observer
+	})
+}
+
+// routedCopy shows a copy to its router.
+type routedCopy struct{ copy *managedCopy }
+
+func (r routedCopy) Epoch() shard.Epoch { return r.copy.view.Load().ledger.Epoch }
+
+func (r routedCopy) HasLease() bool { return r.copy.view.Load().serves() }
+
+func (r routedCopy) ObserveRole(last Role) Role {
+	v := r.copy.view.Load()
+	switch state := r.copy.state(v); {
+	case state == StatePrimary:
+		return RolePrimary
+	case state == StateStandby:
+		return RoleStandby
+	case state == StateObserver:
+		return RoleObserver
+	case v.ledger.Exists && (last == RoleStandby || last == RoleObserver):
+		return last // it reconnects, restarts or is being promoted
+	}
+	return RoleNone
+}
+
+// Patience keeps the addresses for as long as a module lets clients wait for the lease.
+func (r routedCopy) Patience() time.Duration {
+	if v := r.copy.view.Load(); v.leads() {
+		return max(v.assignment.FailoverAfter(), Tick)
+	}
+	return 0
+}
+
+func (r routedCopy) Peers() []netip.Addr { return PeerAddresses(r.copy.view.Load().assignment.Members) }
+
+// PeerAddresses resolves the hosts of a shard's members, for Routable.Peers. It omits those that it cannot resolve
+// quickly, and the holder of an address then only waits a little longer.
+func PeerAddresses(members []shard.Member) (all []netip.Addr) {
+	ctx, cancel := context.WithTimeout(context.Background(), peerLookupTimeout)
+	defer cancel()
+	for _, member := range members {
+		host, _, _ := net.SplitHostPort(member.Endpoint)
+		addresses, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+		all = append(all, addresses...)
+	}
+	return all
+}
