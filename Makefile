@@ -43,8 +43,9 @@ demo: ## run a small sharded database in three processes; SUITE=splits adds a ho
 ##@ Build
 
 .PHONY: build
-build: ## build cairn, its agents for PostgreSQL and etcd, and the sample database shardkv into bin/
-	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-etcd ./examples/shardkv/cmd/shardkv
+build: ## build cairn, its agents for PostgreSQL, Valkey and etcd, and the sample database shardkv into bin/
+	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-valkey ./cmd/cairn-etcd \
+		./examples/shardkv/cmd/shardkv
 
 .PHONY: etcdctl
 etcdctl: ## build the unmodified etcdctl into bin/

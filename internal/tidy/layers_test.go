@@ -45,6 +45,7 @@ var layers = []struct {
 		packages: []string{"agents/etcd"},
 		sees:     []string{"api", "client", "shard", "internal/base", "internal/platform"},
 	},
+	{layer: 7, packages: []string{"agents/valkey"}, sees: []string{"shard"}},
 	{layer: 4, packages: []string{"internal/periodic"}, sees: []string{"internal/base"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/sysrecords"}},

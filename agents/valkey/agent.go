@@ -1,0 +1,101 @@
+// Package valkey lets Cairn manage Valkey 9 and later. Each shard is one primary with its replicas, which use Valkey's
+// own asynchronous replication. The binary is cmd/cairn-valkey. docs/reference/valkey.md states the promises, and
+// docs/rfc/0050-agent-kit.md has the argument for them.
+//
+// Package supervisor stores the epochs, runs the servers and decides when one has failed. This package adds:
+//
+//   - The driver, which speaks to one server (driver.go; start here). history.go turns its offsets into positions.
+//   - The module, which keeps clients out of a primary without a lease (module/cairn.c).
+//   - The settings, users and certificates of the servers (settings.go).
+//   - Answers to the discovery commands of Sentinel, so that applications need no change (sentinel.go).
+package valkey
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"strings"
+
+	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+// Agent runs the Valkey servers of one node. Pass it to supervisor.Main. It is safe for concurrent use.
+type Agent struct {
+	*supervisor.Storage
+	machine  *machine
+	sentinel *sentinel
+	drivers  supervisor.Guarded[map[shard.ID]*driver] // of the latest server of each shard
+}
+
+// Open returns the agent for cfg.Directory, which must exist. No other agent may use that directory. The servers of a
+// former agent keep running, and keep their data.
+func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
+	m, err := inspectMachine(ctx, cfg)
+	if err != nil {
+		return nil, err
+	}
+	listener, err := net.Listen("tcp", cfg.Sentinel)
+	if err != nil {
+		return nil, fmt.Errorf("sentinel: %w", err)
+	}
+	a := &Agent{machine: m}
+	a.drivers.Update(func(all *map[shard.ID]*driver) { *all = map[shard.ID]*driver{} })
+	a.Storage, err = supervisor.OpenStorage(cfg.Config, supervisor.Options{
+		Acks:         []shard.Acks{shard.AcksAsync},
+		Guarantees:   shard.Guarantees{Fencing: shard.FencingModule, Volatile: true},
+		Capabilities: []shard.Capability{shard.Upstream, shard.Recovery},
+		NewDriver:    a.newDriver,
+		Connection:   a.connection,
+	}, log)
+	if err != nil {
+		return nil, errors.Join(err, listener.Close())
+	}
+	a.sentinel = startSentinel(listener, m, a.Routes)
+	return a, nil
+}
+
+// Check returns the error that Open would return for the programs, files and settings in cfg. It changes nothing.
+func Check(ctx context.Context, cfg Config) error {
+	_, err := inspectMachine(ctx, cfg)
+	return err
+}
+
+// Close stops the servers, each of which first saves its data. Call it after the hand-over of the primaries.
+func (a *Agent) Close(ctx context.Context) error {
+	a.sentinel.close()
+	return a.Storage.Close(ctx)
+}
+
+func (a *Agent) newDriver(s supervisor.Server) (supervisor.Driver, error) {
+	d, err := newDriver(a.machine, s)
+	if err != nil {
+		return nil, err
+	}
+	a.drivers.Update(func(all *map[shard.ID]*driver) { (*all)[s.Shard] = d })
+	return d, nil
+}
+
+func (a *Agent) driverOf(id shard.ID) (d *driver) {
+	a.drivers.Update(func(all *map[shard.ID]*driver) { d = (*all)[id] })
+	return d
+}
+
+// connection returns the URL by which clients find a shard's primary, in the form that Lettuce and Spring accept.
+func (a *Agent) connection(c shard.Copy) string {
+	var sentinels []string
+	for _, member := range c.Members {
+		if member.Voter && member.Endpoint != "" {
+			sentinels = append(sentinels, a.machine.cfg.sentinelBeside(member.Endpoint))
+		}
+	}
+	scheme := "redis"
+	if a.machine.settings.Load().TLS.isServed() {
+		scheme = "rediss"
+	}
+	name := cmp.Or(a.machine.cfg.sentinelNames(c.ID)...)
+	return fmt.Sprintf("%s-sentinel://%s#%s", scheme, strings.Join(sentinels, ","), name)
+}

@@ -1,0 +1,339 @@
+package valkey
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+
+	"github.com/gomodule/redigo/redis"
+
+	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+// The files in supervisor.Server.Dir.
+const (
+	configFile   = "valkey.conf"
+	socketFile   = "valkey.sock"
+	passwordFile = "password" // of agentUser
+)
+
+// The files in supervisor.Server.DataDir.
+const (
+	recordFile   = "cairn.json"
+	snapshotFile = "dump.rdb"
+)
+
+// driver implements supervisor.Driver for one Valkey server.
+type driver struct {
+	machine  *machine
+	server   supervisor.Server
+	password string
+	local    *connection
+	record   supervisor.Guarded[record]
+	load     loadCounter
+	follower follower
+
+	needsRestart atomic.Bool
+
+	updating        sync.Mutex   // guards the fields below
+	settings        *settings    // that are in force; nil before the first update
+	certificate     *certificate // likewise
+	replicationUser string       // that the server has, or ""
+}
+
+// record describes the data of a copy. It is stored beside that data.
+type record struct {
+	History history `json:"history"`
+	// Journaled reports that the append-only file was complete when the server was last observed.
+	Journaled bool `json:"journaled,omitempty"`
+	// SetAsideAt is the position of the latest snapshot that was set aside.
+	SetAsideAt *shard.Position `json:"set_aside_at,omitempty"`
+}
+
+// announcement is what a leader stores in its module, for the agents of its followers.
+type announcement struct {
+	GroupID uint64  `json:"group_id"`
+	History history `json:"history"` // ends with the leader's own branch
+}
+
+func newDriver(m *machine, s supervisor.Server) (*driver, error) {
+	path := filepath.Join(s.Dir, passwordFile)
+	password, err := readPassword(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		password = rand.Text()
+		_, err = supervisor.WriteFile(path, password)
+	}
+	if err != nil {
+		return nil, err
+	}
+	local := connectLocally(filepath.Join(s.Dir, socketFile), password)
+	d := &driver{machine: m, server: s, password: password, local: local}
+	path = filepath.Join(s.DataDir, recordFile)
+	text, err := os.ReadFile(path)
+	if err == nil {
+		d.record.Update(func(r *record) { err = json.Unmarshal(text, r) })
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("read %s: %w", path, err)
+	}
+	return d, nil
+}
+
+// Command implements supervisor.Driver. After an orderly stop, the server loads its snapshot, because only that has a
+// position. After a crash, it loads its append-only file if that is complete. update then sets appendonly.
+func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
+	s, cfg := d.machine.settings.Load(), &d.machine.cfg
+	listening, err := d.listening(s)
+	if err != nil {
+		return nil, err
+	}
+	directives := slices.Concat(d.machine.modules(cfg.LeaseFile(), fmt.Sprint(d.server.Shard)), listening, []directive{
+		{"dir", d.server.DataDir},
+		{"unixsocket", d.local.address},
+		{"replica-announce-ip", d.server.Host},
+		{"replica-announce-port", strconv.Itoa(d.server.Port)},
+		{"appendonly", yesOrNo(d.record.Load().Journaled && !orderly)},
+	})
+	if _, ok := s.parameters["bind"]; !ok && len(cfg.VirtualIPs[d.server.Shard]) > 0 {
+		directives = append(directives, directive{"bind", "*", "-::*"}) // the address does not exist yet
+	} else if !ok {
+		directives = append(directives, directive{"bind", d.server.Host})
+	}
+	path := filepath.Join(d.server.Dir, configFile)
+	if _, err := supervisor.WriteFile(path, s.render(d.password, directives)); err != nil {
+		return nil, err
+	}
+	return exec.Command(cfg.program("valkey-server"), path), nil
+}
+
+// Observe implements supervisor.Driver.
+func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
+	i, err := d.local.info(ctx, "replication", "persistence", "memory", "stats", "keyspace")
+	if err != nil {
+		return supervisor.Observation{}, err
+	}
+	if i["loading"] != "0" {
+		return supervisor.Observation{}, errors.New("the server loads its data")
+	}
+	position, known := d.record.Load().History.positionOf(i)
+	o := supervisor.Observation{
+		Position:     position,
+		PositionLost: !known && i.hasKeys(),
+		Primary:      i.isPrimary(),
+		Streaming:    i.isStreaming(),
+		Cloning:      i["master_sync_in_progress"] == "1",
+		Acked:        i.acked(),
+		Bytes:        int64(i.number("used_memory_dataset")),
+		NeedsRestart: d.needsRestart.Load(),
+		Requests:     d.load.update(i),
+	}
+	d.follower.observe(i, &o)
+	if err := d.trackJournal(i); err != nil {
+		o.Warnings = append(o.Warnings, err.Error())
+	}
+	const advice = ": check the disk, and the server's log"
+	refusesWithoutSnapshot := d.machine.settings.Load().normal.parameters["stop-writes-on-bgsave-error"] == "yes"
+	switch snapshotFailed := i["rdb_last_bgsave_status"] != "ok"; {
+	case i["aof_enabled"] == "1" && i["aof_last_write_status"] != "ok":
+		o.Fault = "the server refuses writes, because it cannot write its append-only file" + advice
+	case snapshotFailed && refusesWithoutSnapshot:
+		o.Fault = "the server refuses writes, because it cannot save a snapshot" + advice
+	case snapshotFailed:
+		o.Warnings = append(o.Warnings, "the server's last snapshot has failed"+advice)
+	case i["aof_enabled"] == "1" && i["aof_last_bgrewrite_status"] != "ok":
+		o.Warnings = append(o.Warnings, "the last rewrite of the append-only file has failed"+advice)
+	}
+	return o, nil
+}
+
+// Detach implements supervisor.Driver. A replica of port 0 refuses clients and new replicas, and keeps its offset.
+func (d *driver) Detach(ctx context.Context) error {
+	d.follower.source = source{}
+	_, err := d.local.do(ctx, "REPLICAOF", "127.0.0.1", 0)
+	return err
+}
+
+// Lead implements supervisor.Driver. The module holds all clients, including new replicas, until the lease arrives.
+func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) error {
+	d.follower.close()
+	if d.machine.settings.Load().password == "" && len(c.Members) > 1 {
+		return errNoPassword
+	}
+	if err := errors.Join(d.update(ctx), d.setReplicationUser(ctx, replicationUser(c))); err != nil {
+		return err
+	}
+	before, err := d.local.info(ctx, "replication")
+	if err != nil {
+		return err
+	}
+	after, err := d.promote(ctx, c.Epoch, before["repl_backlog_active"] == "1")
+	if err != nil {
+		return err
+	}
+	own := branch{ID: after["master_replid"], Epoch: c.Epoch, Start: before.number("master_repl_offset"), After: at}
+	if err := d.store(func(r *record) { r.History = r.History.extend(at, own) }); err != nil {
+		return err
+	}
+	ancestry := append(d.record.Load().History.ancestry(at), own)
+	text, err := json.Marshal(announcement{GroupID: c.GroupID, History: ancestry})
+	if err != nil {
+		return err
+	}
+	_, err = d.local.do(ctx, "CAIRN.SETHISTORY", text)
+	return err
+}
+
+// PositionOf implements supervisor.Driver.
+func (d *driver) PositionOf(ctx context.Context, member shard.Member) (shard.Position, error) {
+	address, err := addressOf(member, d.server.Shard)
+	if err != nil {
+		return shard.Position{}, err
+	}
+	peer := connect(address, d.machine.peerLogins)
+	defer peer.close()
+	i, err := peer.info(ctx, "replication")
+	if err != nil {
+		return shard.Position{}, err
+	}
+	position, known := d.record.Load().History.positionOf(i)
+	if !known {
+		return shard.Position{}, errors.New("it does not replicate from this server")
+	}
+	return position, nil
+}
+
+// Close implements supervisor.Driver.
+func (d *driver) Close() {
+	d.local.close()
+	d.follower.close()
+}
+
+// promote makes the server a primary with a backlog, and returns its state.
+//
+// A server has no backlog before its first replica or primary. Until then it counts no offsets, and the first replica
+// changes its replication ID. So in that case, the agent asks for an empty copy in the same packet as the promotion.
+func (d *driver) promote(ctx context.Context, e shard.Epoch, hasBacklog bool) (i info, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, promoteTimeout)
+	defer cancel()
+	if hasBacklog {
+		if _, err := d.local.do(ctx, "CAIRN.LEAD", uint64(e)); err != nil {
+			return nil, err
+		}
+	} else {
+		replica, _, err := d.local.dial(ctx)
+		if err != nil {
+			return nil, err
+		}
+		defer replica.Close()
+		err = errors.Join(
+			replica.Send("CLIENT", "REPLY", "OFF"), // PSYNC fails if a reply is pending
+			replica.Send("REPLCONF", "capa", "eof", "rdb-only", 1, "rdb-filter-only", ""),
+			replica.Send("CAIRN.LEAD", uint64(e)),
+			replica.Send("PSYNC", "?", -1),
+			replica.Flush())
+		if err != nil {
+			return nil, err
+		}
+	}
+	err := supervisor.Poll(ctx, func() (_ bool, err error) {
+		i, err = d.local.info(ctx, "replication")
+		return i.isPrimary() && i["repl_backlog_active"] == "1", err
+	})
+	return i, err
+}
+
+// setReplicationUser lets only one user replicate from the server, or none if name is empty. It disconnects the
+// replicas of all earlier epochs.
+func (d *driver) setReplicationUser(ctx context.Context, name string) error {
+	d.updating.Lock()
+	defer d.updating.Unlock()
+	users, err := redis.Strings(d.local.do(ctx, "ACL", "USERS"))
+	if err != nil {
+		return err
+	}
+	d.replicationUser = name
+	for _, user := range users {
+		if isReplicationUser(user) {
+			_, failed := d.local.do(ctx, "ACL", "DELUSER", user)
+			err = errors.Join(err, failed)
+		}
+	}
+	if err != nil || name == "" {
+		return err
+	}
+	return d.admitReplicas(ctx, d.machine.settings.Load())
+}
+
+// admitReplicas creates the replication user, or changes its password. The caller holds d.updating.
+func (d *driver) admitReplicas(ctx context.Context, s *settings) error {
+	rules := append(passwordRules(s.password), "on", "+psync", "+replconf", "+ping")
+	_, err := d.local.do(ctx, "ACL", redis.Args{"SETUSER", d.replicationUser, "reset"}.AddFlat(rules)...)
+	return err
+}
+
+// trackJournal records whether the append-only file is complete. It is not while appendonly is off, or before the
+// first rewrite after that has ended.
+func (d *driver) trackJournal(i info) error {
+	was := d.record.Load().Journaled
+	rewritten := i["aof_rewrite_in_progress"] == "0" && i["aof_rewrite_scheduled"] == "0" &&
+		i["aof_last_bgrewrite_status"] == "ok"
+	if is := i["aof_enabled"] == "1" && (was || rewritten); is != was && i["master_sync_in_progress"] != "1" {
+		return d.store(func(r *record) { r.Journaled = is })
+	}
+	return nil
+}
+
+// store changes the record durably.
+func (d *driver) store(change func(*record)) error {
+	next := d.record.Load()
+	change(&next)
+	text, err := json.MarshalIndent(next, "", "  ")
+	if err != nil {
+		return err
+	}
+	if _, err := supervisor.WriteFile(filepath.Join(d.server.DataDir, recordFile), string(text)+"\n"); err != nil {
+		return err
+	}
+	d.record.Update(func(r *record) { *r = next })
+	return nil
+}
+
+// listening is machine.listening for this server. A replica of a foreign primary trusts that primary's CA instead.
+func (d *driver) listening(s *settings) ([]directive, error) {
+	all, err := d.machine.listening(s.TLS, d.server.Port)
+	for _, line := range all {
+		if line[0] == "tls-ca-cert-file" && d.follower.trustsUpstream.Load() {
+			line[1] = d.machine.cfg.UpstreamCAFile
+		}
+	}
+	return all, err
+}
+
+// loadCounter counts the keys that clients have read or changed. The count of commands would include those of the agent
+// and the replicas.
+type loadCounter struct{ changes, unsaved uint64 }
+
+func (c *loadCounter) update(i info) uint64 {
+	unsaved := i.number("rdb_changes_since_last_save")
+	c.changes += unsaved - min(c.unsaved, unsaved)
+	c.unsaved = unsaved
+	return c.changes + i.number("keyspace_hits") + i.number("keyspace_misses")
+}
+
+// addressOf returns the HOST:PORT of a member's server.
+func addressOf(member shard.Member, id shard.ID) (string, error) {
+	host, port, err := supervisor.Address(member.Endpoint, id)
+	return net.JoinHostPort(host, strconv.Itoa(port)), err
+}

@@ -1,0 +1,274 @@
+package valkey
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+
+	"github.com/gomodule/redigo/redis"
+
+	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+// follower is the state of a driver whose server follows.
+type follower struct {
+	leader *connection // to the leader or the foreign primary; nil before the first Follow
+	source source      // from which the server replicates; zero if it is detached
+	seen   info        // the server's latest state
+	lost   bool        // see supervisor.Observation.PositionLost
+	saving supervisor.Pacer
+
+	upstream       upstreamState
+	trustsUpstream atomic.Bool // the server has the CA of the foreign primary
+}
+
+// source is a primary, and the way in which the server logs in to it.
+type source struct {
+	address, user, password string
+	tls                     bool
+}
+
+// upstreamState is what the agent knows about a foreign primary.
+type upstreamState int
+
+const (
+	noUpstream       upstreamState = iota
+	upstreamRunning                // it may accept writes
+	upstreamSilent                 // it does not answer, and may have accepted writes that the copy lacks
+	upstreamRetiring               // it accepts no more writes, and the copy lacks some
+	upstreamRetired                // it accepts no more writes, and the copy has them all
+)
+
+// Follow implements supervisor.Driver.
+func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (shard.Position, error) {
+	asking, cancel := context.WithTimeout(ctx, peerTimeout)
+	defer cancel()
+	if c.Upstream != "" {
+		return d.followUpstream(asking, c, at)
+	}
+	f := &d.follower
+	f.upstream = noUpstream
+	address, err := addressOf(c.Leader, c.ID)
+	if err != nil {
+		return shard.Position{}, err
+	}
+	if err := d.update(asking); err != nil {
+		return shard.Position{}, err
+	}
+	leader, err := f.connectTo(address, d.machine.peerLogins).info(asking, "replication")
+	if err != nil {
+		return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
+	}
+	if !leader.isPrimary() {
+		return shard.Position{}, fmt.Errorf("%s is not a primary", address)
+	}
+	want := source{address: address, user: replicationUser(c), password: d.machine.settings.Load().password}
+	want.tls, err = f.expectsTLS(asking, d.machine.settings.Load().TLS)
+	if err != nil {
+		return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
+	}
+	if b, _ := d.record.Load().History.withID(leader["master_replid"]); b.Epoch != c.Epoch || f.source != want {
+		theirs, err := f.readHistory(asking, c, leader)
+		if err != nil {
+			return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
+		}
+		// Without a position, the data may go beyond at. That matters only if its leader has been replaced.
+		if !theirs.includes(at) || f.lost && at.Epoch != c.Epoch {
+			if err := d.setAside(ctx, at); err != nil {
+				return shard.Position{}, err
+			}
+		}
+		if err := d.replicate(ctx, want, at, theirs...); err != nil {
+			return shard.Position{}, err
+		}
+	}
+	position, _ := d.record.Load().History.positionOf(leader)
+	return position, nil
+}
+
+// followUpstream is Follow for a foreign primary. Valkey's log has no record of a shutdown. Instead, an operator
+// retires the primary in the way of Detach, after which its offset is final.
+func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Position) (shard.Position, error) {
+	f, l := &d.follower, d.machine.upstream
+	f.upstream = cmp.Or(f.upstream, upstreamRunning)
+	if err := d.update(ctx); err != nil {
+		return shard.Position{}, err
+	}
+	primary, err := f.connectTo(c.Upstream, func() ([]login, error) { return []login{l}, nil }).info(ctx, "replication")
+	_, unreachable := errors.AsType[*net.OpError](err)
+	switch {
+	case unreachable || errors.Is(err, context.DeadlineExceeded):
+		if f.upstream != upstreamRetired {
+			f.upstream = upstreamSilent
+		}
+		return shard.Position{}, fmt.Errorf("ask %s: %w", c.Upstream, err)
+	case err != nil:
+		f.upstream = upstreamRunning
+		return shard.Position{}, fmt.Errorf("ask %s: %w: check the keys that start with upstream_", c.Upstream, err)
+	case primary["master_port"] == "0":
+		f.upstream = upstreamRetiring
+		if primary["master_replid"] == f.seen["master_replid"] && primary.offset() == f.seen.offset() {
+			f.upstream = upstreamRetired
+		}
+		return shard.Position{}, fmt.Errorf("%s has been retired: run cairn shard promote", c.Upstream)
+	}
+	f.upstream = upstreamRunning
+	want := source{address: c.Upstream, user: l.user, password: l.password, tls: l.tls != nil}
+	if want.tls && d.machine.certificate.Load() == nil {
+		return shard.Position{}, fmt.Errorf("upstream_ca_file: %w", errNoCertificate)
+	}
+	foreign := branch{ID: primary["master_replid"], Epoch: c.Epoch}
+	if _, known := d.record.Load().History.withID(foreign.ID); !known || f.source != want {
+		if err := d.replicate(ctx, want, at, foreign); err != nil {
+			return shard.Position{}, err
+		}
+	}
+	if !primary.isPrimary() {
+		return shard.Position{}, fmt.Errorf("%s has become a replica of %s", c.Upstream, primary.primary())
+	}
+	position, _ := d.record.Load().History.positionOf(primary)
+	return position, nil
+}
+
+// replicate connects the server to a primary. It first stores that primary's branches, because the server adopts their
+// ID at once, and its position would be unknown without them.
+func (d *driver) replicate(ctx context.Context, from source, at shard.Position, theirs ...branch) error {
+	ctx, cancel := context.WithTimeout(ctx, updateTimeout)
+	defer cancel()
+	if err := d.store(func(r *record) { r.History = r.History.extend(at, theirs...) }); err != nil {
+		return err
+	}
+	if err := d.setReplicationUser(ctx, ""); err != nil {
+		return err
+	}
+	if trusts := from.tls && d.follower.upstream != noUpstream; d.follower.trustsUpstream.Swap(trusts) != trusts {
+		if err := d.updateListener(ctx, d.machine.settings.Load()); err != nil {
+			d.follower.trustsUpstream.Store(!trusts)
+			return err
+		}
+	}
+	_, err := d.local.do(ctx, "CONFIG", "SET",
+		"primaryuser", from.user, "primaryauth", from.password, "tls-replication", yesOrNo(from.tls))
+	if err != nil {
+		return err
+	}
+	host, port, err := net.SplitHostPort(from.address)
+	if err != nil {
+		return err
+	}
+	if _, err := d.local.do(ctx, "REPLICAOF", host, port); err != nil {
+		return err
+	}
+	d.server.Log.Info("replicating", "primary", from.address, "offset", at.Offset)
+	d.follower.source = from
+	return nil
+}
+
+// setAside saves a snapshot of a server that has writes which its leader lacks. The full copy would discard them.
+func (d *driver) setAside(ctx context.Context, at shard.Position) error {
+	saved := d.record.Load().SetAsideAt
+	if d.machine.settings.Load().Diverged == divergedDiscard || saved != nil && *saved == at {
+		return nil
+	}
+	const advice = "the server has writes that its leader lacks, and cannot save them: " +
+		"make room on its disk, or set diverged: discard"
+	if d.follower.saving.IsWaiting() {
+		return errors.New(advice)
+	}
+	what := fmt.Sprintf("a snapshot at %d:%d, with writes that the leader may lack", at.Epoch, at.Offset)
+	err := d.server.SetAside(what, func(dir string) error {
+		if err := d.saveSnapshot(ctx); err != nil {
+			return err
+		}
+		// The server never changes a snapshot, but replaces it.
+		return os.Link(filepath.Join(d.server.DataDir, snapshotFile), filepath.Join(dir, snapshotFile))
+	})
+	if err != nil {
+		if ctx.Err() == nil {
+			d.follower.saving.Extend()
+		}
+		return fmt.Errorf("%s: %w", advice, err)
+	}
+	return d.store(func(r *record) { r.SetAsideAt = &at })
+}
+
+// saveSnapshot saves the data in the background, so that the server continues to answer, and waits for the result.
+func (d *driver) saveSnapshot(ctx context.Context) error {
+	var i info
+	isIdle := func() (_ bool, err error) {
+		i, err = d.local.info(ctx, "persistence")
+		return i["rdb_bgsave_in_progress"] == "0" && i["aof_rewrite_in_progress"] == "0", err
+	}
+	if err := supervisor.Poll(ctx, isIdle); err != nil {
+		return err
+	}
+	if _, err := d.local.do(ctx, "BGSAVE"); err != nil {
+		return err
+	}
+	if err := supervisor.Poll(ctx, isIdle); err != nil {
+		return err
+	}
+	if i["rdb_last_bgsave_status"] != "ok" || i["rdb_changes_since_last_save"] != "0" {
+		return errors.New("the snapshot has failed")
+	}
+	return nil
+}
+
+// observe records the server's state, and adds that of a foreign primary to o.
+func (f *follower) observe(i info, o *supervisor.Observation) {
+	f.seen = i
+	f.lost = o.PositionLost
+	if i.primary() != f.source.address { // it was changed by hand
+		f.source = source{}
+	}
+	o.UpstreamRunning = f.upstream == upstreamRunning
+	o.UpstreamShutDown = f.upstream == upstreamRetired
+}
+
+func (f *follower) connectTo(address string, logins func() ([]login, error)) *connection {
+	if f.leader != nil && f.leader.address != address {
+		f.close()
+	}
+	if f.leader == nil {
+		f.leader = connect(address, logins)
+	}
+	return f.leader
+}
+
+// expectsTLS reports whether the server must use TLS when it connects to the leader.
+func (f *follower) expectsTLS(ctx context.Context, mode TLSMode) (bool, error) {
+	if mode == TLSOff || mode == TLSOn {
+		return mode == TLSOn, nil
+	}
+	return f.leader.reconnect(ctx) // an open connection outlasts a change of the leader's mode
+}
+
+// readHistory returns the branches of the leader, whose state is i. It fails unless that server leads at c.Epoch.
+func (f *follower) readHistory(ctx context.Context, c shard.Copy, i info) (history, error) {
+	text, err := redis.Bytes(f.leader.do(ctx, "CAIRN.HISTORY"))
+	if err != nil {
+		return nil, err
+	}
+	var a announcement
+	if json.Unmarshal(text, &a) == nil && a.GroupID == c.GroupID && len(a.History) > 0 {
+		if last := a.History[len(a.History)-1]; last.Epoch == c.Epoch && last.ID == i["master_replid"] {
+			return a.History, nil
+		}
+	}
+	return nil, fmt.Errorf("it does not lead at epoch %d", c.Epoch)
+}
+
+func (f *follower) close() {
+	if f.leader != nil {
+		f.leader.close()
+	}
+	f.leader = nil
+	f.upstream = noUpstream
+}

@@ -1,0 +1,46 @@
+package valkey
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// minMajorVersion is the oldest Valkey with which the module was tested.
+	minMajorVersion = 9
+	// maxDirectoryPath leaves room for the socket of a trial server within the 107 bytes that Linux allows.
+	maxDirectoryPath = 107 - len("/.t4294967295/"+socketFile)
+	// trialTimeout limits a trial server, which has no data. It is below the 30 s that Cairn allows for Configure.
+	trialTimeout = 20 * time.Second
+	// updateTimeout limits a change of a server's settings. It outlasts a hold of the usual length.
+	updateTimeout = 8 * time.Second
+	// promoteTimeout limits the promotion itself, which does not wait for the disk or the network.
+	promoteTimeout = 5 * time.Second
+	// peerTimeout limits a request to the leader. Each attempt to follow a leader that is cut off takes this long.
+	peerTimeout = 2 * time.Second
+	// maxAckAge is the number of seconds after which a replica counts as silent. It acknowledges once a second.
+	maxAckAge = 2
+	// maxBranches limits the leaders that a copy remembers. A copy that has missed more of them saves a snapshot before
+	// it follows, because it cannot tell whether it has diverged.
+	maxBranches = 64
+)
+
+// Limits of the answers to Sentinel's commands.
+const (
+	defaultSentinelPort = "26379"
+	// maxSessions is the default of Sentinel's maxclients.
+	maxSessions = 10_000
+	// maxArguments and maxArgumentBytes limit a command. Clients send only names and passwords.
+	maxArguments     = 32
+	maxArgumentBytes = 1024
+	// maxPendingReplies leaves room for a pipeline, and for the messages about many shards that switch at once.
+	maxPendingReplies = 256
+	// writeTimeout disconnects a client that does not read.
+	writeTimeout = 10 * time.Second
+	// primaryWait is longer than a usual switchover. An agent that is cut off delays each question by this much.
+	primaryWait = 250 * time.Millisecond
+	// announceInterval is how often the agent looks for a new primary to announce. Clients that ask need not wait for
+	// it.
+	announceInterval = 100 * time.Millisecond
+	// probeInterval and probeTimeout limit the work and the delay that a question about replicas can cause.
+	probeInterval = time.Second
+	probeTimeout  = 250 * time.Millisecond
+)

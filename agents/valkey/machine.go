@@ -1,0 +1,228 @@
+package valkey
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+// machine has what all servers of one agent share. It is safe for concurrent use.
+type machine struct {
+	cfg          Config
+	filePassword string // from cfg.PasswordFile
+	upstream     login  // to a foreign primary
+
+	changing    sync.Mutex // held while settings or certificate are replaced; guards cfg.Parameters
+	settings    atomic.Pointer[settings]
+	certificate atomic.Pointer[certificate] // nil until the node has sent one
+}
+
+// certificate is the identity of the servers, and the CAs that vouch for the other servers of the group.
+type certificate struct {
+	pair  tls.Certificate
+	roots *x509.CertPool
+}
+
+// inspectMachine reads the files that cfg names, and the stored document and certificate. It lets Valkey check the
+// settings and the module.
+func inspectMachine(ctx context.Context, cfg Config) (_ *machine, err error) {
+	m := &machine{cfg: cfg, upstream: login{user: cfg.UpstreamUser}}
+	if _, err := exec.LookPath(cfg.program("valkey-server")); err != nil {
+		return nil, fmt.Errorf("%w: install Valkey %d or later, or set bin_dir", err, minMajorVersion)
+	}
+	if !supervisor.Exists(cfg.Module) {
+		return nil, fmt.Errorf("module: %s does not exist: run cairn-valkey install-module", cfg.Module)
+	}
+	m.filePassword, err = readPassword(cfg.PasswordFile)
+	if err != nil {
+		return nil, fmt.Errorf("password_file: %w", err)
+	}
+	m.upstream.password, err = readPassword(cfg.UpstreamPasswordFile)
+	if err != nil {
+		return nil, fmt.Errorf("upstream_password_file: %w", err)
+	}
+	if cfg.UpstreamCAFile != "" {
+		roots, err := readRoots(cfg.UpstreamCAFile)
+		if err != nil {
+			return nil, fmt.Errorf("upstream_ca_file: %w", err)
+		}
+		m.upstream.tls = &tls.Config{RootCAs: roots}
+	}
+	_ = m.loadCertificate() // the node sends it again
+	stored, err := os.ReadFile(m.documentFile())
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, err
+	}
+	doc, problems := parseDocument(stored)
+	if err := errorOf(problems); err != nil {
+		return nil, fmt.Errorf("%s: %w", m.documentFile(), err)
+	}
+	s, err := m.resolve(ctx, cfg.Parameters, doc)
+	m.settings.Store(s)
+	return m, err
+}
+
+// resolve merges settings, and lets a trial server check them and spell them out.
+func (m *machine) resolve(ctx context.Context, file map[string]string, doc Document) (*settings, error) {
+	s := merge(file, m.filePassword, doc)
+	return s, m.withTrialServer(ctx, s, func(c *connection) (err error) {
+		s.normal, err = readSettings(ctx, c, s)
+		return err
+	})
+}
+
+// withTrialServer starts a server without data and without a port, and calls f with a connection to it. So the agent
+// needs no list of Valkey's parameters, their units and their defaults.
+func (m *machine) withTrialServer(ctx context.Context, s *settings, f func(*connection) error) error {
+	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
+	defer cancel()
+	dir, err := os.MkdirTemp(m.cfg.Directory, ".t")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	password, file, socket := rand.Text(), filepath.Join(dir, configFile), filepath.Join(dir, socketFile)
+	directives := append(m.modules(), directive{"dir", dir}, directive{"port", "0"}, directive{"unixsocket", socket})
+	if err := os.WriteFile(file, []byte(s.render(password, directives)), 0o600); err != nil {
+		return err
+	}
+	launcher := supervisor.Launcher{LogFile: filepath.Join(dir, "log")}
+	server, err := launcher.Start(ctx, exec.Command(m.cfg.program("valkey-server"), file))
+	if err != nil {
+		return err
+	}
+	defer func() { _ = server.Stop(ctx, 0 /* limit */) }()
+	c := connectLocally(socket, password)
+	defer c.close()
+	var about info
+	err = supervisor.Poll(ctx, func() (bool, error) {
+		if !server.Running() {
+			return false, fmt.Errorf("valkey-server refuses the settings: %s", explainRefusal(launcher.LogFile))
+		}
+		about, err = c.info(ctx, "server", "persistence")
+		return err == nil && about["loading"] == "0", nil
+	})
+	if err != nil {
+		return err
+	}
+	major, _, _ := strings.Cut(about["valkey_version"], ".")
+	if n, _ := strconv.Atoi(major); n < minMajorVersion {
+		return fmt.Errorf("found Valkey %s, but need version %d or later", about["valkey_version"], minMajorVersion)
+	}
+	return f(c)
+}
+
+// explainRefusal returns the end of a trial server's log, where Valkey quotes a bad line and says what is wrong.
+func explainRefusal(logFile string) string {
+	text, err := os.ReadFile(logFile)
+	if err != nil {
+		return err.Error()
+	}
+	lines := strings.Split(strings.TrimSpace(string(text)), "\n")
+	return strings.TrimPrefix(strings.Join(lines[max(0, len(lines)-2):], ": "), ">>> ")
+}
+
+// modules returns the directives that load the modules. The arguments are for the fencing module.
+func (m *machine) modules(arguments ...string) []directive {
+	all := []directive{append(directive{"loadmodule", m.cfg.Module}, arguments...)}
+	for _, module := range m.cfg.Modules {
+		all = append(all, append(directive{"loadmodule"}, module...))
+	}
+	return all
+}
+
+// listening returns the parameters that make a server listen on a port, in the order in which a running server must
+// change them.
+func (m *machine) listening(mode TLSMode, port int) (all []directive, _ error) {
+	if m.certificate.Load() != nil {
+		all = []directive{{"tls-cert-file", m.keyFile()}, {"tls-key-file", m.keyFile()}, {"tls-auth-clients", "no"}}
+		all = append(all, directive{"tls-ca-cert-file", m.rootsFile()})
+	} else if mode != TLSOff {
+		return nil, errNoCertificate
+	}
+	if mode.isServed() {
+		return append(all, directive{"port", "0"}, directive{"tls-port", strconv.Itoa(port)}), nil
+	}
+	return append(all, directive{"tls-port", "0"}, directive{"port", strconv.Itoa(port)}), nil
+}
+
+var errNoCertificate = errors.New("tls needs a certificate, which only the node of a secure cluster provides")
+
+// peerLogins returns the ways in which the agent tries to log in to the server of another member, in order.
+func (m *machine) peerLogins() (all []login, _ error) {
+	s, c := m.settings.Load(), m.certificate.Load()
+	if s.password == "" {
+		return nil, errNoPassword
+	}
+	if s.TLS != TLSOn { // first, because a server without TLS would wait for the end of a line
+		all = append(all, login{user: peerUser, password: s.password})
+	}
+	if s.TLS != TLSOff && c == nil {
+		return nil, errNoCertificate
+	} else if s.TLS != TLSOff {
+		all = append(all, login{user: peerUser, password: s.password, tls: &tls.Config{RootCAs: c.roots}})
+	}
+	return all, nil
+}
+
+var errNoPassword = errors.New("the agents have no password: " +
+	"set password_file in their files, or agent_password in the group's document")
+
+func (m *machine) loadCertificate() error {
+	pair, err := tls.LoadX509KeyPair(m.keyFile(), m.keyFile())
+	if err != nil {
+		return err
+	}
+	roots, err := readRoots(m.rootsFile())
+	if err != nil {
+		return err
+	}
+	m.certificate.Store(&certificate{pair: pair, roots: roots})
+	return nil
+}
+
+// documentFile has the document, because the agent may have to start a server before Cairn has sent it again.
+func (m *machine) documentFile() string { return filepath.Join(m.cfg.Directory, "document.json") }
+
+// keyFile has both the key and the certificate, so that a crash cannot separate them.
+func (m *machine) keyFile() string { return filepath.Join(m.cfg.Directory, "server.pem") }
+
+func (m *machine) rootsFile() string { return filepath.Join(m.cfg.Directory, "ca.pem") }
+
+// readPassword returns the first line of a file, or "" if path is empty.
+func readPassword(path string) (string, error) {
+	if path == "" {
+		return "", nil
+	}
+	text, err := os.ReadFile(path)
+	line, _, _ := strings.Cut(string(text), "\n")
+	if password := strings.TrimSuffix(line, "\r"); password != "" || err != nil {
+		return password, err
+	}
+	return "", fmt.Errorf("%s is empty", path)
+}
+
+func readRoots(path string) (*x509.CertPool, error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM(text) {
+		return nil, fmt.Errorf("%s has no certificate", path)
+	}
+	return roots, nil
+}

@@ -1,0 +1,298 @@
+/*
+ * A Valkey module that lets a primary serve only while it holds its lease.
+ *
+ *	loadmodule cairn-valkey.so LEASE_FILE SLOT
+ *
+ * The module rewrites no command, because that could cut a script or a transaction in half. Instead it changes the
+ * state of the whole server, and only between two commands of clients:
+ *
+ *	serve   The lease holds. The filter reads it before each command.
+ *	hold    The lease is late. All clients are paused, and continue if it returns.
+ *	refuse  The lease is over. The server is a detached replica, which refuses clients by itself.
+ *
+ * A read needs only the check before it, because its request has arrived before that check, and one thread runs all
+ * commands. A write that began under the lease may be acknowledged after it, and is then like any other write that no
+ * replica has.
+ *
+ * The server must have "replica-serve-stale-data no". Clients must be denied the commands in deniedCommands (conf.go).
+ * Without arguments, the module never sees a lease.
+ */
+#include <stddef.h>
+#include <stdlib.h>
+#include <string.h>
+#include <strings.h>
+
+#include "cairn_lease.h"
+
+/* The part of Valkey's module API that this file uses. The server resolves the functions by name. */
+
+typedef struct Context Context;
+typedef struct String String;
+typedef struct Reply Reply;
+typedef struct Command Command;
+typedef struct { uint64_t id, version; } Event;
+typedef int (*Handler)(Context *, String **, int);
+typedef void (*Listener)(Context *, Event, uint64_t, void *);
+
+enum { OK = 0, FAILED = 1 };
+enum { API_VERSION = 1 };
+enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2 };
+enum { FILTER_NOT_OWN_COMMANDS = 1 << 0 };
+enum { EVENT_ROLE_CHANGED = 0, NOW_PRIMARY = 0 };
+enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
+
+#define API(X) \
+	X(void, SetModuleAttribs, (Context *, const char *, int, int)) \
+	X(int, CreateCommand, (Context *, const char *, Handler, const char *, int, int, int)) \
+	X(int, SubscribeToServerEvent, (Context *, Event, Listener)) \
+	X(void *, RegisterCommandFilter, (Context *, void (*)(Command *), int)) \
+	X(uint64_t, CreateTimer, (Context *, long long, void (*)(Context *, void *), void *)) \
+	X(Context *, GetDetachedThreadSafeContext, (Context *)) \
+	X(int, GetContextFlags, (Context *)) \
+	X(unsigned long long, GetClientId, (Context *)) \
+	X(int, GetClientInfoById, (void *, uint64_t)) \
+	X(unsigned long long, CommandFilterGetClientId, (Command *)) \
+	X(String *, CommandFilterArgGet, (Command *, int)) \
+	X(const char *, StringPtrLen, (const String *, size_t *)) \
+	X(int, StringToULongLong, (const String *, unsigned long long *)) \
+	X(Reply *, Call, (Context *, const char *, const char *, ...)) \
+	X(void, FreeCallReply, (Reply *)) \
+	X(int, ReplyWithCallReply, (Context *, Reply *)) \
+	X(int, ReplyWithSimpleString, (Context *, const char *)) \
+	X(int, ReplyWithCString, (Context *, const char *)) \
+	X(int, ReplyWithError, (Context *, const char *)) \
+	X(int, WrongArity, (Context *)) \
+	X(void, Log, (Context *, const char *, const char *, ...))
+
+#define DECLARE(result, name, parameters) static result (*name) parameters;
+API(DECLARE)
+
+/* GRACE_NS is how long a late lease is awaited even if the lease file asks for no patience. */
+#define GRACE_NS (250 * 1000 * 1000ull)
+/* HOLD_POLL_MS is how often the module looks for a late lease. */
+#define HOLD_POLL_MS 2
+/* DISCONNECT_DELAY_MS lets the clients that were held receive their errors before they are disconnected. */
+#define DISCONNECT_DELAY_MS 20
+
+static Context *self;
+static cairn_lease lease;
+static unsigned long long slot;
+
+static bool is_primary;
+static uint64_t epoch;        /* at which the server may serve; 0 unless CAIRN.LEAD has promoted it */
+static uint64_t last_epoch;   /* of the latest CAIRN.LEAD */
+static uint64_t leased_until; /* the latest deadline of this epoch, or the time of the promotion */
+static char *history;         /* see CAIRN.SETHISTORY */
+
+static bool holding;      /* clients are paused */
+static bool served;       /* a command was admitted in this turn of the event loop */
+static uint64_t agent;    /* the client that has last run CAIRN.DO */
+static uint64_t promoter; /* the client that has run CAIRN.LEAD in this turn of the event loop */
+
+#define RUN(...) run(Call(self, __VA_ARGS__))
+
+static void run(Reply *reply)
+{
+	if (reply != NULL)
+		FreeCallReply(reply);
+}
+
+/* has_lease reports whether the server may serve now, and updates leased_until. */
+static inline bool has_lease(void)
+{
+	uint64_t deadline = cairn_lease_deadline(&lease, slot, epoch);
+
+	if (deadline == 0)
+		return false;
+	leased_until = deadline;
+	return cairn_lease_now() < deadline;
+}
+
+static bool is_overdue(void)
+{
+	return cairn_lease_now() > leased_until + GRACE_NS + cairn_lease_patience(&lease);
+}
+
+/* pause_clients starts a pause that never ends by itself, because a paused command does not pass the filter again. */
+static void pause_clients(void)
+{
+	RUN("CLIENT", "ccc", "PAUSE", "31536000000", "ALL");
+}
+
+/* close_connections disconnects the clients, but not the replicas. */
+static void close_connections(void)
+{
+	RUN("CLIENT", "ccc", "KILL", "TYPE", "normal");
+	RUN("CLIENT", "ccc", "KILL", "TYPE", "pubsub");
+}
+
+/* keep_turning makes the event loop turn during a hold, so that on_event_loop runs. */
+static void keep_turning(Context *ctx, void *unused)
+{
+	if (holding)
+		CreateTimer(ctx, HOLD_POLL_MS, keep_turning, NULL);
+}
+
+/* settle makes the server serve, hold or refuse, as the lease demands. */
+static void settle(void)
+{
+	bool hold = is_primary && !has_lease();
+
+	if (hold && (epoch == 0 || is_overdue())) {
+		Log(self, "warning", "becoming a detached replica, because this server has no lease");
+		RUN("REPLICAOF", "cc", "127.0.0.1", "0");
+		hold = is_primary; /* if the demotion has failed, the clients stay paused until it succeeds */
+	}
+	if (hold == holding)
+		return;
+	holding = hold;
+	if (hold) {
+		pause_clients();
+		keep_turning(self, NULL);
+	} else {
+		RUN("CLIENT", "c", "UNPAUSE");
+	}
+}
+
+static bool is_named(Command *command, const char *name)
+{
+	return strcasecmp(StringPtrLen(CommandFilterArgGet(command, 0), NULL), name) == 0;
+}
+
+/* filter runs before the server decides whether to postpone or refuse a command. */
+static void filter(Command *command)
+{
+	if (!holding && !is_primary)
+		return;
+	if (!holding && has_lease()) {
+		served = true;
+		return;
+	}
+	/* A demotion would keep the rest of a script from the replicas. Other clients are refused with BUSY meanwhile. */
+	if (GetContextFlags(NULL) & FLAG_SCRIPT)
+		return;
+	uint64_t client = CommandFilterGetClientId(command);
+	if (GetClientInfoById(NULL, client) != OK) /* it is no connection, but another module in the middle of its work */
+		return;
+	if (!holding && client == promoter && is_named(command, "psync")) /* see promote in driver.go */
+		return;
+	settle();
+	/* do_command pauses the clients again before any of them can run. No check of the server rejects that command. */
+	if (holding && client == agent && is_named(command, "cairn.do"))
+		RUN("CLIENT", "c", "UNPAUSE");
+}
+
+/* on_event_loop runs before the replies of a turn are sent. It drops them if a slow command has outlasted the lease. */
+static void on_event_loop(Context *ctx, Event event, uint64_t subevent, void *data)
+{
+	if (subevent != BEFORE_SLEEP)
+		return;
+	promoter = 0;
+	if (!holding && (!is_primary || has_lease())) {
+		served = false;
+		return;
+	}
+	if (served && is_overdue())
+		close_connections();
+	served = false;
+	settle();
+}
+
+static void disconnect_clients(Context *ctx, void *unused)
+{
+	if (!is_primary)
+		close_connections();
+}
+
+/* on_role_change disconnects the clients of a former primary, because some look for the new one only then. */
+static void on_role_change(Context *ctx, Event event, uint64_t subevent, void *data)
+{
+	bool was_primary = is_primary;
+
+	is_primary = subevent == NOW_PRIMARY;
+	epoch = 0;
+	if (was_primary && !is_primary)
+		CreateTimer(ctx, DISCONNECT_DELAY_MS, disconnect_clients, NULL);
+}
+
+/* CAIRN.DO COMMAND [ARGUMENT...] runs a command for the agent, even during a hold. The command must not write. */
+static int do_command(Context *ctx, String **argv, int argc)
+{
+	if (holding)
+		pause_clients();
+	if (argc < 2)
+		return WrongArity(ctx);
+	agent = GetClientId(ctx);
+	Reply *reply = Call(ctx, StringPtrLen(argv[1], NULL), "Ev", argv + 2, (size_t) argc - 2);
+	if (reply == NULL)
+		return ReplyWithError(ctx, "ERR the command has no reply");
+	ReplyWithCallReply(ctx, reply);
+	FreeCallReply(reply);
+	return OK;
+}
+
+/* CAIRN.LEAD EPOCH promotes the server, at most once in an epoch. Clients are held until that epoch's lease arrives. */
+static int lead_command(Context *ctx, String **argv, int argc)
+{
+	unsigned long long wanted;
+
+	if (argc != 2 || StringToULongLong(argv[1], &wanted) != OK)
+		return WrongArity(ctx);
+	if (wanted != 0 && wanted == epoch)
+		return ReplyWithSimpleString(ctx, "OK");
+	if (wanted <= last_epoch || is_primary)
+		return ReplyWithError(ctx, "ERR the epoch has ended, or the server is a primary");
+	RUN("REPLICAOF", "cc", "NO", "ONE");
+	if (!is_primary)
+		return ReplyWithError(ctx, "ERR the server cannot become a primary now");
+	epoch = wanted;
+	last_epoch = wanted;
+	leased_until = cairn_lease_now();
+	promoter = GetClientId(ctx);
+	return ReplyWithSimpleString(ctx, "OK");
+}
+
+/* CAIRN.SETHISTORY TEXT stores a text in memory, for the agents of the followers. */
+static int set_history_command(Context *ctx, String **argv, int argc)
+{
+	if (argc != 2)
+		return WrongArity(ctx);
+	free(history);
+	history = strdup(StringPtrLen(argv[1], NULL));
+	return ReplyWithSimpleString(ctx, "OK");
+}
+
+/* CAIRN.HISTORY returns that text. */
+static int history_command(Context *ctx, String **argv, int argc)
+{
+	return ReplyWithCString(ctx, history == NULL ? "" : history);
+}
+
+int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
+{
+	int (*resolve)(const char *, void *) = *(void **) ctx; /* the first field of the context */
+	const char *flags = "admin deny-script allow-stale allow-loading";
+
+#define RESOLVE(result, name, parameters) \
+	if (resolve("ValkeyModule_" #name, &name) != OK) \
+		return FAILED;
+	API(RESOLVE)
+
+	SetModuleAttribs(ctx, "cairn", 1, API_VERSION);
+	if (argc != 0 && (argc != 2 || StringToULongLong(argv[1], &slot) != OK ||
+	                  !cairn_lease_open(&lease, StringPtrLen(argv[0], NULL)))) {
+		Log(ctx, "warning", "want the path of a lease file that exists, and the number of a slot");
+		return FAILED;
+	}
+	self = GetDetachedThreadSafeContext(ctx);
+	is_primary = GetContextFlags(NULL) & FLAG_PRIMARY;
+	if (CreateCommand(ctx, "cairn.do", do_command, flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.lead", lead_command, flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.sethistory", set_history_command, flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.history", history_command, flags, 0, 0, 0) != OK ||
+	    SubscribeToServerEvent(ctx, (Event) {EVENT_ROLE_CHANGED, 1}, on_role_change) != OK ||
+	    SubscribeToServerEvent(ctx, (Event) {EVENT_LOOP, 1}, on_event_loop) != OK ||
+	    RegisterCommandFilter(ctx, filter, FILTER_NOT_OWN_COMMANDS) == NULL)
+		return FAILED;
+	return OK;
+}

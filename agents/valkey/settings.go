@@ -1,0 +1,304 @@
+package valkey
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/gomodule/redigo/redis"
+
+	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+// Reload replaces the parameters of the agent's file. Those of the document still take precedence. If Valkey refuses
+// the result, nothing changes.
+func (a *Agent) Reload(ctx context.Context, parameters map[string]string) error {
+	m := a.machine
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	s, err := m.resolve(ctx, parameters, m.settings.Load().Document)
+	if err != nil {
+		return err
+	}
+	m.cfg.Parameters = parameters
+	m.settings.Store(s)
+	return a.updateServers(ctx)
+}
+
+// Configure implements shard.Configurable. A server that does not answer gets the settings when it leads or follows.
+func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
+	if len(c.Features) > 0 {
+		return fmt.Errorf("unknown feature %s: the Valkey agent has none", c.Features[0])
+	}
+	doc, problems := parseDocument(c.Settings)
+	if err := errorOf(problems); err != nil {
+		return err
+	}
+	m := a.machine
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	if !reflect.DeepEqual(doc, m.settings.Load().Document) {
+		if doc.TLS != TLSOff && m.certificate.Load() == nil {
+			return errors.Join(shard.ErrBusy, errNoCertificate)
+		}
+		s, err := m.resolve(ctx, m.cfg.Parameters, doc)
+		switch {
+		case errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil:
+			return errors.Join(shard.ErrBusy, err)
+		case err != nil:
+			return err
+		case s.password == "" && m.settings.Load().password != "" && len(a.Reports()) > 0:
+			return errNoPassword
+		}
+		if _, err := supervisor.WriteFile(m.documentFile(), string(c.Settings)); err != nil {
+			return err
+		}
+		m.settings.Store(s)
+	}
+	if err := a.updateServers(ctx); err != nil {
+		return errors.Join(shard.ErrBusy, err)
+	}
+	return nil
+}
+
+// Verify implements shard.Configurable. It returns an error while a server neither leads nor streams, as during a
+// failover or a restart.
+func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
+	v := shard.Verification{Differences: map[string]string{}}
+	want := a.machine.settings.Load()
+	if doc, _ := parseDocument(c.Settings); !reflect.DeepEqual(doc, want.Document) {
+		v.Differences["document"] = "another version"
+	}
+	for _, r := range a.Reports() {
+		if !isHealthy(r) {
+			return v, fmt.Errorf("%s/%d is %s", a.machine.cfg.Group, r.Shard, r.State)
+		}
+		d := a.driverOf(r.Shard)
+		if err := d.verify(ctx, want, v.Differences); err != nil {
+			return v, fmt.Errorf("%s/%d: %w", a.machine.cfg.Group, r.Shard, err)
+		}
+		if r.State == supervisor.StatePrimary && d.needsRestart.Load() {
+			v.HandOver = append(v.HandOver, r.Shard)
+		}
+	}
+	return v, nil
+}
+
+// SetCredentials implements shard.Securable.
+func (a *Agent) SetCredentials(ctx context.Context, c shard.Credentials) error {
+	m := a.machine
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	newRoots, err := supervisor.WriteFile(m.rootsFile(), string(c.Roots))
+	if err != nil {
+		return err
+	}
+	newKey, err := supervisor.WriteFile(m.keyFile(), string(c.Key)+"\n"+string(c.Chain))
+	if newRoots || newKey || m.certificate.Load() == nil {
+		err = errors.Join(err, m.loadCertificate())
+	}
+	return errors.Join(err, a.updateServers(ctx))
+}
+
+// Review implements shard.Declarer.
+func (a *Agent) Review(ctx context.Context, p shard.Proposal) (r shard.Review, _ error) {
+	problem := func(text string, path ...string) {
+		r.Problems = append(r.Problems, shard.Remark{Path: path, Text: text})
+	}
+	doc, problems := parseDocument(p.Settings)
+	for _, remark := range problems {
+		problem(remark.Text, append([]string{"settings"}, remark.Path...)...)
+	}
+	if hasObjects(p.Objects) {
+		problem(noObjects, "objects")
+	}
+	if len(r.Problems) > 0 {
+		return r, nil
+	}
+	m := a.machine
+	m.changing.Lock()
+	previous, _ := parseDocument(p.Previous)
+	before, after := merge(m.cfg.Parameters, m.filePassword, previous), merge(m.cfg.Parameters, m.filePassword, doc)
+	m.changing.Unlock()
+	if after.password == "" {
+		problem(errNoPassword.Error(), "settings")
+	}
+	r.Uniform = []shard.Remark{{Path: []string{"settings", "tls"}, Text: string(doc.TLS)}}
+	if p.Exists && previous.TLS != doc.TLS {
+		r.Costs = append(r.Costs, shard.Remark{Path: []string{"settings", "tls"}, Text: "new connections must change"})
+		for _, mode := range previous.TLS.stepsTo(doc.TLS) {
+			r.Steps = append(r.Steps, json.RawMessage(fmt.Sprintf(`{"tls":%q}`, mode)))
+		}
+	}
+	err := m.withTrialServer(ctx, after, func(c *connection) error {
+		normal, err := readSettings(ctx, c, after)
+		if err != nil || !p.Exists {
+			return err
+		}
+		r.Uniform = append(r.Uniform, shard.Remark{
+			Path: []string{"settings", "parameters", "databases"},
+			Text: normal.parameters["databases"],
+		})
+		for _, name := range differences(before.parameters, after.parameters) {
+			if _, err := c.do(ctx, "CONFIG", "SET", name, normal.parameters[name]); isReply(err) {
+				path := []string{"settings", "parameters", name}
+				r.Costs = append(r.Costs, shard.Remark{Path: path, Text: "restart and switchover"})
+			}
+		}
+		return nil
+	})
+	if errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
+		return r, err
+	} else if err != nil {
+		problem(err.Error(), "settings")
+	}
+	return r, nil
+}
+
+// Declare implements shard.Declarer. Valkey replicates no users, so they are settings, and a group has no objects.
+func (a *Agent) Declare(_ context.Context, _ shard.ID, o shard.Objects) (shard.Declared, error) {
+	if hasObjects(o) {
+		return shard.Declared{Problems: []shard.Remark{{Path: []string{"objects"}, Text: noObjects}}}, nil
+	}
+	return shard.Declared{}, nil
+}
+
+const noObjects = "Valkey has no objects: declare its users in settings.users"
+
+func hasObjects(o shard.Objects) bool {
+	var keys map[string]json.RawMessage
+	return len(o.Spec) > 0 && (json.Unmarshal(o.Spec, &keys) != nil || len(keys) > 0)
+}
+
+// updateServers puts the present settings and certificate in force on the servers that answer.
+func (a *Agent) updateServers(ctx context.Context) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, updateTimeout)
+	defer cancel()
+	for _, r := range a.Reports() {
+		// A follower that does not stream updates itself before each attempt.
+		if isHealthy(r) || r.State == supervisor.StatePromoting {
+			err = errors.Join(err, a.driverOf(r.Shard).update(ctx))
+		}
+	}
+	return err
+}
+
+func isHealthy(r supervisor.Report) bool {
+	healthy := []string{supervisor.StatePrimary, supervisor.StateStandby, supervisor.StateObserver}
+	return slices.Contains(healthy, r.State)
+}
+
+// update puts the present settings and certificate in force on the server, unless that has been done.
+func (d *driver) update(ctx context.Context) error {
+	d.updating.Lock()
+	defer d.updating.Unlock()
+	want, certificate := d.machine.settings.Load(), d.machine.certificate.Load()
+	if want == d.settings && certificate == d.certificate {
+		return nil
+	}
+	got, err := readSettings(ctx, d.local, want)
+	if err != nil {
+		return err
+	}
+	needsRestart := false
+	for _, name := range differences(got.parameters, want.normal.parameters) {
+		// A trial server has started with this value, so a refusal means that a running server cannot change it.
+		if _, err := d.local.do(ctx, "CONFIG", "SET", name, want.normal.parameters[name]); isReply(err) {
+			d.server.Log.Info("a parameter needs a restart", "name", name, "reason", err)
+			needsRestart = true
+		} else if err != nil {
+			return err
+		}
+	}
+	d.needsRestart.Store(needsRestart)
+	if err := errors.Join(d.updateUsers(ctx, got, want), d.updateListener(ctx, want)); err != nil {
+		return err
+	}
+	d.settings, d.certificate = want, certificate
+	return nil
+}
+
+func (d *driver) updateUsers(ctx context.Context, got readBack, want *settings) error {
+	for _, name := range differences(got.users, want.normal.users) {
+		command := redis.Args{"DELUSER", name}
+		if rules, ok := want.users[name]; ok {
+			command = redis.Args{"SETUSER", name, "reset"}.AddFlat(rules)
+		}
+		if _, err := d.local.do(ctx, "ACL", command...); err != nil {
+			return fmt.Errorf("user %s: %w", name, err)
+		}
+	}
+	if d.replicationUser == "" {
+		return nil
+	}
+	return d.admitReplicas(ctx, want)
+}
+
+// updateListener makes the server read its certificate again, and serve TLS or plain text. Open connections remain.
+func (d *driver) updateListener(ctx context.Context, want *settings) error {
+	directives, err := d.listening(want)
+	if err != nil {
+		return err
+	}
+	_, err = d.local.do(ctx, "CONFIG", redis.Args{"SET"}.AddFlat(slices.Concat(directives...))...)
+	return err
+}
+
+// verify adds each setting of the server that differs from want, with its present value.
+func (d *driver) verify(ctx context.Context, want *settings, found map[string]string) error {
+	got, err := readSettings(ctx, d.local, want)
+	if err != nil {
+		return err
+	}
+	for _, name := range differences(got.parameters, want.normal.parameters) {
+		found["parameters."+name] = got.parameters[name]
+	}
+	for _, name := range differences(got.users, want.normal.users) {
+		found["users."+name] = "other rules or passwords"
+	}
+	ports, err := redis.StringMap(d.local.do(ctx, "CONFIG", "GET", "tls-port"))
+	if served := ports["tls-port"] != "0"; served != want.TLS.isServed() {
+		found["tls"] = yesOrNo(served)
+	}
+	return err
+}
+
+// secondName matches the aliases that Valkey lists beside the present names of parameters.
+var secondName = regexp.MustCompile(`slave|master|ziplist|_|^lua-time-limit$`)
+
+// readSettings returns the parameters and users of a server. It omits what the agent sets for each server.
+func readSettings(ctx context.Context, c *connection, s *settings) (readBack, error) {
+	names := slices.Sorted(maps.Keys(s.parameters)) // some parameters are listed only by name
+	parameters, err := redis.StringMap(c.do(ctx, "CONFIG", redis.Args{"GET", "*"}.AddFlat(names)...))
+	if err != nil {
+		return readBack{}, err
+	}
+	maps.DeleteFunc(parameters, func(name, _ string) bool {
+		_, isSet := s.parameters[name]
+		return !isSet && (agentParameter.MatchString(name) || secondName.MatchString(name) || name == "bind")
+	})
+	lines, err := redis.Strings(c.do(ctx, "ACL", "LIST"))
+	users := map[string]string{}
+	for _, line := range lines {
+		name, rules, _ := strings.Cut(strings.TrimPrefix(line, "user "), " ")
+		if name != agentUser && !isReplicationUser(name) {
+			users[name] = rules
+		}
+	}
+	return readBack{parameters: parameters, users: users}, err
+}
+
+// errorOf returns the problems of a document as one error.
+func errorOf(problems []shard.Remark) (err error) {
+	for _, p := range problems {
+		err = errors.Join(err, fmt.Errorf("%s: %s", strings.Join(p.Path, "."), p.Text))
+	}
+	return err
+}
