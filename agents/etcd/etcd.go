@@ -18,25 +18,19 @@ import (
 	"log/slog"
 	"maps"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"sync"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// Config configures a Storage.
-type Config struct {
-	Dir     string   // has a subdirectory for each shard
-	Command []string // the etcd program, and flags in addition to the agent's
-	Logger  *slog.Logger
-}
-
-// Storage implements shard.Storage. It runs one etcd server for each copy.
+// Storage implements supervisor.Agent. It runs one etcd server for each copy.
 type Storage struct {
 	cfg       Config
+	log       *slog.Logger
 	following sync.Mutex // serializes Follow, and the deletion in Drop
 
 	mu      sync.Mutex // never held during I/O, so that Status answers while a disk hangs
@@ -45,19 +39,20 @@ type Storage struct {
 
 var errElection = errors.New("etcd elects its own leaders: create the group with --replication self-electing")
 
-// Open starts a server for each shard in cfg.Dir, without waiting for a call from Cairn.
-func Open(cfg Config) (*Storage, error) {
-	if _, err := exec.LookPath(cfg.Command[0]); err != nil {
+// Open starts a server for each shard in cfg.Directory, without waiting for a call from Cairn.
+func Open(cfg Config, log *slog.Logger) (*Storage, error) {
+	cfg.EnsureDefaults()
+	if err := cfg.CheckProgram(); err != nil {
 		return nil, err
 	}
-	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
+	if err := os.MkdirAll(cfg.Directory, 0o700); err != nil {
 		return nil, err
 	}
-	dirs, err := os.ReadDir(cfg.Dir)
+	dirs, err := os.ReadDir(cfg.Directory)
 	if err != nil {
 		return nil, err
 	}
-	s := &Storage{cfg: cfg, servers: map[shard.ID]*server{}}
+	s := &Storage{cfg: cfg, log: log, servers: map[shard.ID]*server{}}
 	for _, d := range dirs {
 		id, err := strconv.ParseUint(d.Name(), 10, 32)
 		if err != nil {
@@ -67,8 +62,7 @@ func Open(cfg Config) (*Storage, error) {
 		if err := srv.load(); errors.Is(err, os.ErrNotExist) {
 			continue
 		} else if err != nil {
-			s.Close()
-			return nil, fmt.Errorf("shard %d: %w", id, err)
+			return nil, errors.Join(fmt.Errorf("shard %d: %w", id, err), s.Close(context.Background()))
 		}
 		srv.status.Held.Missing = !srv.hasData()
 		s.servers[shard.ID(id)] = srv
@@ -77,16 +71,14 @@ func Open(cfg Config) (*Storage, error) {
 	return s, nil
 }
 
-// Close stops the servers.
-func (s *Storage) Close() {
-	s.mu.Lock()
-	all := slices.Collect(maps.Values(s.servers))
-	s.mu.Unlock()
+// Close implements supervisor.Agent.
+func (s *Storage) Close(context.Context) error {
 	var wg sync.WaitGroup
-	for _, srv := range all {
+	for _, srv := range s.allServers() {
 		wg.Go(srv.stop) // a server that hangs must not keep the others from passing on their leadership
 	}
 	wg.Wait()
+	return nil
 }
 
 // Fence implements shard.Storage.
@@ -200,22 +192,32 @@ func (s *Storage) Status(_ context.Context, ids ...shard.ID) (out []shard.Status
 	}
 	for _, id := range ids {
 		if srv := s.servers[id]; srv != nil {
-			srv.mu.Lock()
-			out = append(out, srv.status)
-			srv.mu.Unlock()
+			out = append(out, srv.currentStatus())
 		}
 	}
 	return out, nil
 }
 
 func (s *Storage) newServer(id shard.ID) *server {
+	log := s.log.With("shard", id)
 	return &server{
-		dir:     s.dir(id),
-		command: s.cfg.Command,
-		log:     s.cfg.Logger.With("shard", id),
-		status:  shard.Status{ID: id, Guarantees: shard.Guarantees{Fencing: shard.FencingBuiltIn}},
-		notify:  func() {},
+		cfg:        &s.cfg,
+		name:       fmt.Sprint(s.cfg.Group, "/", id),
+		dir:        s.dir(id),
+		virtualIPs: s.cfg.VirtualIPs[id],
+		log:        log,
+		warnings:   supervisor.NewWarnings(log),
+		launcher:   supervisor.Launcher{LogFile: filepath.Join(s.dir(id), "etcd.log")},
+		state:      supervisor.StateStopped,
+		status:     shard.Status{ID: id, Guarantees: shard.Guarantees{Fencing: shard.FencingBuiltIn}},
+		notify:     func() {},
 	}
+}
+
+func (s *Storage) allServers() []*server {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Values(s.servers))
 }
 
 func (s *Storage) server(id shard.ID) (*server, error) {
@@ -227,4 +229,4 @@ func (s *Storage) server(id shard.ID) (*server, error) {
 	return nil, fmt.Errorf("this node has no member of shard %d", id)
 }
 
-func (s *Storage) dir(id shard.ID) string { return filepath.Join(s.cfg.Dir, fmt.Sprint(id)) }
+func (s *Storage) dir(id shard.ID) string { return filepath.Join(s.cfg.Directory, fmt.Sprint(id)) }

@@ -8,7 +8,10 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net/http"
 	"os"
+	"os/exec"
+	"os/user"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -19,6 +22,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/etcd"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 func TestCairnManagesMembers(t *testing.T) {
@@ -93,8 +97,8 @@ func TestDropBeforeConfirmKeepsQuorum(t *testing.T) {
 	h := newHarness(t)
 	members := h.members(4)
 	all := h.bootstrap(1, members, members)
-	all[1].Close()
-	all[2].Close()
+	h.check(all[1].Close(h.ctx))
+	h.check(all[2].Close(h.ctx))
 	if err := all[3].Drop(h.ctx, 0); err == nil {
 		t.Fatal("Drop succeeded while only one of the other three members was up")
 	}
@@ -157,7 +161,7 @@ func TestMemberThatMissedDropOfGroup(t *testing.T) {
 	h := newHarness(t)
 	members := h.members(5)
 	all := h.bootstrap(1, members, members)
-	all[4].Close()
+	h.check(all[4].Close(h.ctx))
 	for i, s := range all[:4] {
 		h.await("Drop succeeds", func() error { return s.Drop(h.ctx, 0) })
 		if i < 2 { // the last two do not remove themselves
@@ -193,7 +197,7 @@ func TestBootstrapIsRepeatedOnlyIfEtcdNeverStarted(t *testing.T) {
 	h.check(s.Follow(h.ctx, shard.Copy{GroupID: 1, Replica: 1, Members: members, Generation: 1, Notify: func() {}}))
 	h.await("etcd has failed", func() error { return unless(s.logged("etcd has stopped"), "it has not") })
 	restart := func(deleted string) (started bool) {
-		s.Close()
+		h.check(s.Close(h.ctx))
 		if deleted != "" {
 			h.check(os.RemoveAll(filepath.Join(s.dir, deleted)))
 		}
@@ -226,9 +230,9 @@ func (h harness) open(dir string, flags ...string) storage {
 	h.check(err)
 	h.t.Cleanup(func() { _ = log.Close() })
 	logger := slog.New(slog.NewTextHandler(io.MultiWriter(h.t.Output(), log), nil)).With("dir", dir)
-	s, err := etcd.Open(etcd.Config{Dir: dir, Command: append([]string{"etcd"}, flags...), Logger: logger})
+	s, err := etcd.Open(etcd.Config{Config: supervisor.Config{Directory: dir}, Flags: flags}, logger)
 	h.check(err)
-	h.t.Cleanup(s.Close)
+	h.t.Cleanup(func() { h.check(s.Close(context.Background())) })
 	return storage{s, dir, func(text string) bool {
 		all, err := os.ReadFile(log.Name())
 		h.check(err)
@@ -301,5 +305,51 @@ func (h harness) checkKeys(endpoint string, want []string) {
 	}
 	if lost := slices.DeleteFunc(slices.Clone(want), func(key string) bool { return has[key] }); len(lost) > 0 {
 		h.t.Errorf("%s lacks %d of %d acknowledged writes: %q", endpoint, len(lost), len(want), lost)
+	}
+}
+
+func TestNodeStartsAgentWhoseChecksAndHookFollowLeader(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	self, err := user.Current()
+	c.check(err)
+	c.config = "user: " + self.Username + "\non_role_change: echo $CAIRN_SHARD $CAIRN_ROLE > role\n"
+	for range 3 {
+		c.add()
+	}
+	c.cairn("policy set balance=off")
+	c.cairn("shard-group create kv --storage etcd")
+	defer c.write()()
+	// shows returns an error unless the health check, the metrics, the command and the hook agree on a state.
+	shows := func(n *node, state, path string) error {
+		got, _ := os.ReadFile(n.dir + "/etcd/role")
+		table, err := exec.Command(c.dir+"/cairn-etcd", "status", n.dir+"/etcd.yaml").Output()
+		for _, path := range []string{path, "/metrics"} {
+			resp, err := http.Get("http://" + strings.Replace(n.endpoint, "17500", "8007", 1) + path)
+			if err != nil {
+				return err
+			}
+			body, err := io.ReadAll(resp.Body)
+			err = errors.Join(err, resp.Body.Close(), unless(resp.StatusCode == http.StatusOK, "%s", body))
+			if err != nil {
+				return err
+			}
+			got = append(got, body...)
+		}
+		for _, want := range []string{
+			"kv/0 " + state, `cairn_etcd_state{group="kv",shard="0",state="` + state + `"} 1`, "17500  " + state,
+		} {
+			err = errors.Join(err, unless(strings.Contains(string(got)+string(table), want), "no %s", want))
+		}
+		return err
+	}
+	_, followers := c.settle("the cluster runs")
+	for _, next := range followers {
+		c.await("the new leader is shown", func() error {
+			c.cairn("shard transfer kv/0 --to " + next.name)
+			leader, others := c.settle("the leader is published")
+			return errors.Join(unless(leader == next, "%s leads", leader.name), shows(leader, "primary", "/primary"),
+				shows(others[0], "standby", "/replica"), shows(others[1], "standby", "/replica"))
+		})
 	}
 }

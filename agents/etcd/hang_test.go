@@ -1,7 +1,7 @@
 package etcd
 
 import (
-	"io"
+	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -10,20 +10,21 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // The server never answers, and a named pipe makes the agent's next write block as it would on a hung disk.
 func TestStatusReportsHungServerWhileWriteHangs(t *testing.T) {
 	dir := t.TempDir()
 	s, err := Open(Config{
-		Dir:     dir,
-		Command: []string{"sh", "-c", "echo started; exec sleep 600"},
-		Logger:  slog.New(slog.DiscardHandler),
-	})
+		Config:  supervisor.Config{Directory: dir},
+		Program: "sh",
+		Flags:   []string{"-c", "echo started; exec sleep 600"},
+	}, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer s.Close()
+	defer s.Close(t.Context())
 	self := shard.Member{Replica: 1, Voter: true, Endpoint: "127.77.0.2:23790"}
 	c := shard.Copy{Replica: 1, Members: []shard.Member{self}, Notify: func() {}}
 	if err := s.Follow(t.Context(), c); err != nil {
@@ -49,29 +50,27 @@ func TestStatusReportsHungServerWhileWriteHangs(t *testing.T) {
 		return len(log) > 0
 	})
 
-	pipe := filepath.Join(dir, "0/placement.tmp")
-	if err := syscall.Mkfifo(pipe, 0o600); err != nil {
+	pipe := filepath.Join(dir, "0/placement.json")
+	if err := errors.Join(os.Remove(pipe), syscall.Mkfifo(pipe, 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	full, err := os.OpenFile(pipe, os.O_RDWR, 0)
+	silent, err := os.OpenFile(pipe, os.O_RDWR, 0)
 	if err != nil {
-		t.Fatal(err)
-	}
-	defer full.Close()
-	const moreThanFits = 4 << 20
-	go func() { _, _ = full.Write(make([]byte, moreThanFits)) }()
-	if _, err := full.Read(make([]byte, 1)); err != nil {
 		t.Fatal(err)
 	}
 	followed := make(chan error, 1)
 	go func() { followed <- s.Follow(t.Context(), c) }()
-	defer func() { _, _ = io.CopyN(io.Discard, full, moreThanFits-1) }()
+	defer func() {
+		_ = silent.Close()
+		<-followed
+	}()
 
 	await("a warning", func() bool {
 		all, _ := s.Status(t.Context())
 		return len(all[0].Warnings) > 0
 	})
+	await("the state", func() bool { return s.Reports()[0].State == supervisor.StateUnresponsive })
 	if len(followed) > 0 {
-		t.Errorf("Follow has returned %v, want it to hang", <-followed)
+		t.Error("Follow has returned, want it to hang")
 	}
 }

@@ -83,6 +83,8 @@ type cluster struct {
 	dir   string
 	nodes []*node // the running nodes
 	added int
+	// config is optional. With it, each node starts its agent with a file that has these lines.
+	config string
 
 	mu    sync.Mutex
 	acked []string // the keys whose writes were acknowledged
@@ -129,9 +131,16 @@ func (c *cluster) add() *node {
 	if c.added > 3 {
 		join = []string{"--join=" + c.nodes[0].address}
 	}
+	agent := "group=kv,socket=" + n.dir + "/socket,endpoint=" + n.endpoint
+	if c.config != "" {
+		file := n.dir + "/etcd.yaml"
+		agent = "program=cairn-etcd,file=" + file
+		c.check(os.WriteFile(file, []byte("group: kv\ndirectory: etcd\nlisten: "+n.endpoint+"\n"+c.config), 0o600))
+		c.t.Cleanup(func() { _ = exec.Command(c.dir+"/cairn-etcd", "stop", file).Run() }) // after the node has ended
+	}
 	n.cairn = c.start(n,
 		"cairn", append([]string{"start", "--name", n.name, "--store", n.dir + "/cairn", "--listen", n.address,
-			"--agent", "group=kv,socket=" + n.dir + "/socket,endpoint=" + n.endpoint}, join...)...)
+			"--agent", agent}, join...)...)
 	conn, err := grpc.NewClient(n.address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	c.check(err)
 	c.t.Cleanup(func() { _ = conn.Close() })

@@ -9,10 +9,6 @@ const (
 	pollInterval = 250 * time.Millisecond
 	// retryInterval is the pause before a server is started again, or tries again to join.
 	retryInterval = 500 * time.Millisecond
-	// maxBackoff limits the additional pause before restarting a server that keeps failing. The pause is reset once the
-	// server has run for stableAfter.
-	maxBackoff  = 10 * time.Second
-	stableAfter = 10 * time.Second
 	// statusTimeout is how long a server may take to report its status before it counts as down. The timeout is short,
 	// because etcd serves the status from memory.
 	statusTimeout = time.Second

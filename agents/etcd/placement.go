@@ -27,6 +27,7 @@ type replica struct {
 	ID                 uint64
 	ClientURL, PeerURL string
 	Voter, Leaving     bool
+	Observer           bool
 }
 
 func placementOf(c shard.Copy) (placement, error) {
@@ -55,7 +56,14 @@ func replicaOf(id shard.ID, m shard.Member) (replica, error) {
 			m.Endpoint)
 	}
 	url := func(port int) string { return "http://" + netip.AddrPortFrom(endpoint.Addr(), uint16(port)).String() }
-	return replica{ID: m.Replica, ClientURL: url(port), PeerURL: url(port + 1), Voter: m.Voter, Leaving: m.Leaving}, nil
+	return replica{
+		ID:        m.Replica,
+		ClientURL: url(port),
+		PeerURL:   url(port + 1),
+		Voter:     m.Voter,
+		Leaving:   m.Leaving,
+		Observer:  m.Observer,
+	}, nil
 }
 
 // replicaAt returns the replica with a peer URL, or nil.
@@ -93,6 +101,11 @@ func groupOf(members []*pb.Member) uint64 {
 		}
 	}
 	return 0
+}
+
+func (r replica) clientAddress() netip.AddrPort {
+	address, _ := netip.ParseAddrPort(strings.TrimPrefix(r.ClientURL, "http://")) // replicaOf has built the URL
+	return address
 }
 
 // checkPorts returns an error if a port is in use, so that Cairn can choose another node.

@@ -6,32 +6,35 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // server keeps the local member of one cluster running. Its directory has etcd's data and log, and the latest
 // placement.
 type server struct {
-	dir     string
-	command []string
-	log     *slog.Logger
-	stop    func()
+	cfg        *Config
+	name       string // of the shard
+	dir        string
+	virtualIPs []netip.Addr
+	log        *slog.Logger
+	warnings   *supervisor.Warnings // of the router
+	stop       func()
+	launcher   supervisor.Launcher // without a pid file, so no server outlives its agent
 	// memberUnused is true if no process can have voted with the member id that the cluster lists for this address: the
 	// address was seen without a member, and the local etcd has not run since. Only the goroutine that start launches
-	// uses this field.
+	// uses this field and launcher.
 	memberUnused bool
 
 	membershipMu sync.Mutex // held while the leader changes members
@@ -43,6 +46,8 @@ type server struct {
 	silentPolls int        // the polls in a row that the running etcd has not answered
 	placement   placement  // from the last call of Follow
 	voters      int        // the number of voters that the local member last reported, or 0 if unknown
+	state       string     // as in supervisor.Report
+	answeredAt  time.Time  // when the running etcd last answered, or was started
 	status      shard.Status
 	failure     string // why etcd last exited
 	notify      func()
@@ -59,22 +64,20 @@ const bootstrapMarker = "data/member/wal.tmp/bootstrap"
 func (s *server) start() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
-	s.stop = func() { cancel(); wg.Wait() }
+	router := s.startRouter()
+	s.stop = func() {
+		cancel()
+		wg.Wait()
+		router.Close()
+	}
 	wg.Go(func() {
 		if s.hasData() {
 			s.run(ctx, nil /* flags */)
 		}
-		backoff := base.Backoff{Min: retryInterval, Max: retryInterval + maxBackoff}
-		failures := 0
 		for lastReason := ""; ctx.Err() == nil; pause(ctx, retryInterval) {
 			if flags, err := s.prepare(ctx); err == nil {
-				started := time.Now()
 				s.run(ctx, flags)
-				if time.Since(started) > stableAfter {
-					failures = 0
-				}
-				failures++
-				s.backOff(ctx, backoff.After(failures)-retryInterval) // the loop itself waits for retryInterval
+				s.backOff(ctx, s.launcher.Delay()-retryInterval) // the loop itself waits for retryInterval
 			} else if err.Error() != lastReason && ctx.Err() == nil {
 				lastReason = err.Error()
 				s.log.Info("waiting to join", "reason", err)
@@ -138,8 +141,34 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 func (s *server) run(ctx context.Context, flags []string) {
 	s.memberUnused = false
 	s.log.Info("starting etcd", "flags", flags)
+	err := s.supervise(ctx, flags)
+	s.update(func(st *shard.Status) {
+		s.failure, s.silentPolls, st.Warnings = "", 0, nil
+		s.state = supervisor.StateStopped
+		st.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
+		if !errors.Is(err, context.Canceled) && !s.placement.Self.Leaving { // a member exits when it is removed
+			s.log.Warn("etcd has stopped", "reason", err)
+			st.Failure = fmt.Sprint("etcd has stopped: ", err)
+			s.failure = st.Failure
+		}
+	})
+}
+
+// supervise starts etcd, and polls it until it exits or must stop. It returns the reason.
+func (s *server) supervise(ctx context.Context, flags []string) error {
+	// Save the placement again, because the whole directory may have disappeared.
+	if err := s.save(); err != nil {
+		return err
+	}
+	process, err := s.launcher.Start(ctx, s.command(flags))
+	if err != nil {
+		return err
+	}
+	s.update(func(*shard.Status) { s.state, s.answeredAt = supervisor.StateConnecting, time.Now() })
 	running, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
 	var wg sync.WaitGroup
+	defer wg.Wait()
 	wg.Go(func() {
 		for ; running.Err() == nil; pause(running, pollInterval) {
 			if err := s.poll(running); err != nil {
@@ -147,35 +176,24 @@ func (s *server) run(ctx context.Context, flags []string) {
 			}
 		}
 	})
-	stop(s.exec(running, flags))
-	wg.Wait()
-	err := context.Cause(running)
-	s.update(func(st *shard.Status) {
-		s.failure, s.silentPolls, st.Warnings = "", 0, nil
-		st.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
-		if !errors.Is(err, context.Canceled) && !s.placement.Self.Leaving { // a member exits when it is removed
-			s.log.Warn("etcd has stopped", "reason", err)
-			st.Failure = fmt.Sprintf("etcd has stopped: %v (see %s)", err, s.path("etcd.log"))
-			s.failure = st.Failure
-		}
-	})
+	select {
+	case <-process.Exited():
+		stop(process.Err())
+	case <-running.Done():
+		_ = process.Stop(context.WithoutCancel(ctx), stopTimeout) // it fails only if its context ends
+	}
+	return context.Cause(running)
 }
 
-func (s *server) exec(ctx context.Context, flags []string) error {
+func (s *server) command(flags []string) *exec.Cmd {
 	p := s.currentPlacement()
-	self, name := p.Self, p.name()
-	// Save the placement again, because the whole directory may have disappeared.
-	if err := s.save(); err != nil {
-		return err
+	self, name, listen := p.Self, p.name(), p.Self.ClientURL
+	if len(s.virtualIPs) > 0 { // a follower cannot bind to an address that it does not have yet
+		listen = fmt.Sprint("http://0.0.0.0:", self.clientAddress().Port())
 	}
-	log, err := os.OpenFile(s.path("etcd.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
-	if err != nil {
-		return err
-	}
-	defer log.Close()
-	cmd := exec.CommandContext(ctx, s.command[0], slices.Concat(s.command[1:], []string{
+	cmd := exec.Command(s.cfg.Program, slices.Concat(s.cfg.Flags, []string{
 		"--name=" + name, "--data-dir=" + s.path("data"), "--pre-vote",
-		"--listen-client-urls=" + self.ClientURL, "--advertise-client-urls=" + self.ClientURL,
+		"--listen-client-urls=" + listen, "--advertise-client-urls=" + self.ClientURL,
 		"--listen-peer-urls=" + self.PeerURL, "--initial-advertise-peer-urls=" + self.PeerURL,
 		// etcd must not create a new cluster if its data has just disappeared. A bootstrap overrides this flag.
 		"--initial-cluster-state=existing",
@@ -183,12 +201,7 @@ func (s *server) exec(ctx context.Context, flags []string) error {
 		"--strict-reconfig-check=false",
 	}, flags)...)
 	cmd.Env = append(os.Environ(), "NO_PROXY=*") // the members must reach each other directly
-	cmd.Stdout, cmd.Stderr = log, log
-	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, stopTimeout
-	cmd.SysProcAttr = platform.DependentChild() // no server outlives its agent
-	runtime.LockOSThread()                      // Linux signals the child when the thread that started it ends
-	defer runtime.UnlockOSThread()
-	return cmd.Run()
+	return cmd
 }
 
 // poll reads the status of etcd. On the leader it also continues the change of members. It returns an error if etcd
@@ -199,6 +212,7 @@ func (s *server) poll(ctx context.Context) error {
 	if err != nil {
 		s.update(func(st *shard.Status) {
 			st.Leader, st.Followers = 0, nil
+			s.state = supervisor.StateConnecting
 			s.silentPolls++
 			if s.silentPolls >= maxSilentPolls {
 				st.Warnings = []string{"etcd runs, but does not answer: check its disk, and " + s.path("etcd.log")}
@@ -217,6 +231,7 @@ func (s *server) poll(ctx context.Context) error {
 	s.update(func(st *shard.Status) {
 		st.Leader, st.Term, st.Bytes = 0, shard.Epoch(own.RaftTerm), own.DbSize
 		s.silentPolls = 0
+		s.state, s.answeredAt = stateOf(own, p.Self), time.Now()
 		st.Warnings = own.Errors // such as the alarm NOSPACE, during which etcd answers but refuses all writes
 		st.Held = shard.Held{Position: shard.Position{Epoch: st.Term, Offset: own.RaftAppliedIndex}, Whole: true}
 		for _, m := range members {
@@ -237,6 +252,21 @@ func (s *server) poll(ctx context.Context) error {
 		s.lead(ctx, p)
 	}
 	return nil
+}
+
+// stateOf returns the supervisor.Report.State of a member that has answered.
+func stateOf(own *clientv3.StatusResponse, self replica) string {
+	switch {
+	case own.Leader == own.Header.MemberId:
+		return supervisor.StatePrimary
+	case own.Leader == 0:
+		return supervisor.StateConnecting
+	case self.Observer:
+		return supervisor.StateObserver
+	case own.IsLearner:
+		return supervisor.StateCloning
+	}
+	return supervisor.StateStandby
 }
 
 // lead reports the progress of the followers, and adds and promotes those that join after Confirm has returned.
@@ -321,20 +351,12 @@ func (s *server) update(f func(*shard.Status)) {
 func (s *server) save() error {
 	s.saving.Lock()
 	defer s.saving.Unlock()
-	if err := platform.MkdirAll(s.dir, 0o700); err != nil {
+	text, err := json.Marshal(s.currentPlacement())
+	if err := errors.Join(err, supervisor.MkdirAll(s.dir)); err != nil {
 		return err
 	}
-	f, err := os.Create(s.path("placement.tmp")) // with a fixed name, a test can make this write hang
-	if err != nil {
-		return err
-	}
-	if err := errors.Join(json.NewEncoder(f).Encode(s.currentPlacement()), f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	if err := os.Rename(f.Name(), s.path("placement.json")); err != nil {
-		return err
-	}
-	return platform.SyncDir(s.dir)
+	_, err = supervisor.WriteFile(s.path("placement.json"), string(text)+"\n")
+	return err
 }
 
 func (s *server) load() error {
@@ -353,9 +375,4 @@ func (s *server) hasData() bool {
 
 func (s *server) path(name string) string { return filepath.Join(s.dir, name) }
 
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-}
+func pause(ctx context.Context, d time.Duration) { _ = supervisor.Wait(ctx, d) }

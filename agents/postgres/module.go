@@ -1,8 +1,6 @@
 package postgres
 
 import (
-	"bytes"
-	"cmp"
 	"context"
 	_ "embed" // for the module's source
 	"fmt"
@@ -10,6 +8,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 //go:embed module/cairn.c
@@ -38,13 +38,9 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	if err := os.WriteFile(filepath.Join(fallback, "xlocale.h"), nil, 0o644); err != nil {
 		return "", err
 	}
-	cc := exec.CommandContext(ctx, cmp.Or(os.Getenv("CC"), "cc"), "-O2", "-Wall", "-D_GNU_SOURCE", "-fPIC", "-shared",
-		"-I", dirs[0], "-I", dirs[1], "-idirafter", fallback, "-o", output+".new", "-x", "c", "-")
-	cc.Stdin = bytes.NewReader(moduleSource)
-	if out, err := cc.CombinedOutput(); err != nil {
-		return "", fmt.Errorf(
-			"compile %s: %w\n%s\nOn Debian: apt-get install gcc libkrb5-dev postgresql-server-dev-all",
-			output, err, bytes.TrimSpace(out))
+	err = supervisor.CompileModule(ctx, moduleSource, output, "-I", dirs[0], "-I", dirs[1], "-idirafter", fallback)
+	if err != nil {
+		return "", fmt.Errorf("%w\nOn Debian: apt-get install gcc libkrb5-dev postgresql-server-dev-all", err)
 	}
-	return output, os.Rename(output+".new", output)
+	return output, nil
 }

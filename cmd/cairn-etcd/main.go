@@ -3,55 +3,60 @@ package main
 
 import (
 	"context"
+	"errors"
 	"flag"
-	"fmt"
 	"log/slog"
 	"os"
-	"os/signal"
-	"syscall"
+	"regexp"
 
 	"github.com/cairndb/cairn/agents/etcd"
-	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/shard/agent"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-const usage = `cairn-etcd runs the etcd servers that the Cairn node of this machine asks for.
+// version is empty, and thus that of Cairn, unless the linker sets it: -X main.version=0.2.1.
+var version string
 
-  cairn-etcd --dir DIR --socket PATH [-- ETCD FLAGS]
-  cairn start --agent group=NAME,socket=PATH,endpoint=IP:PORT ...
-  cairn shard-group create NAME --shards 1 --replication self-electing
-
-Each shard is one etcd cluster. Shard n serves clients on PORT+2n, and its peers on the next port.
-
-`
+// formerFlag matches the first argument of a command line of version 0.3, which had no configuration file.
+var formerFlag = regexp.MustCompile(`^--?(dir|socket|etcd)(=|$)`)
 
 func main() {
-	dir := flag.String("dir", "", "keep the data of the servers in `DIR` (required)")
+	if len(os.Args) > 1 && formerFlag.MatchString(os.Args[1]) {
+		runWithFlags()
+		return
+	}
+	supervisor.Main(supervisor.Program[etcd.Config, *etcd.Storage]{
+		Database: etcd.Database(),
+		Version:  version,
+		Example:  "flags: [--quota-backend-bytes=8000000000]",
+		Help: map[string]string{
+			"run": `Each shard is one etcd cluster. Shard n serves clients on the port of listen
+plus 2n, and its peers on the next port.`,
+		},
+		Open: func(_ context.Context, cfg etcd.Config, log *slog.Logger) (*etcd.Storage, error) {
+			return etcd.Open(cfg, log)
+		},
+		Check: func(_ context.Context, cfg etcd.Config) error { return cfg.CheckProgram() },
+	})
+}
+
+// runWithFlags serves only the node, without health checks, metrics or a control socket.
+func runWithFlags() {
+	var cfg etcd.Config
+	flag.StringVar(&cfg.Directory, "dir", "", "keep the data of the servers in `DIR` (required)")
+	flag.StringVar(&cfg.Program, "etcd", "etcd", "the etcd `PROGRAM`")
 	socket := flag.String("socket", "", "serve the Cairn node on the Unix socket `PATH` (required)")
-	program := flag.String("etcd", "etcd", "the etcd `PROGRAM`")
-	flag.Usage = func() { fmt.Fprint(os.Stderr, usage); flag.PrintDefaults() }
 	flag.Parse()
-	if *dir == "" || *socket == "" {
+	if cfg.Directory == "" || *socket == "" {
 		flag.Usage()
 		os.Exit(2)
 	}
-	daemon.RouteGRPCLog()
-	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
-	err := run(etcd.Config{Dir: *dir, Command: append([]string{*program}, flag.Args()...), Logger: log}, *socket)
-	stopLog()
-	if err != nil {
-		daemon.PrintError(os.Stderr, "cairn-etcd", err)
-		os.Exit(1)
-	}
-}
-
-func run(cfg etcd.Config, socket string) error {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
-	s, err := etcd.Open(cfg)
-	if err != nil {
-		return err
-	}
-	defer s.Close()
-	return agent.Serve(ctx, socket, s)
+	cfg.Flags = flag.Args()
+	supervisor.RunDaemon("cairn-etcd", func(ctx context.Context, log *slog.Logger) error {
+		s, err := etcd.Open(cfg, log)
+		if err != nil {
+			return err
+		}
+		return errors.Join(agent.Serve(ctx, *socket, s), s.Close(context.WithoutCancel(ctx)))
+	})
 }

@@ -15,8 +15,8 @@ import (
 	"go.yaml.in/yaml/v3"
 	core "k8s.io/api/core/v1"
 
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
-	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/internal/platform"
 )
 

@@ -20,8 +20,8 @@ import (
 	quantity "k8s.io/apimachinery/pkg/api/resource"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
-	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 

@@ -3,7 +3,7 @@ package main
 import (
 	"testing"
 
-	"github.com/cairndb/cairn/internal/pgurl"
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 )
 
 func TestPassphraseOfExistingBackupsNeverChanges(t *testing.T) {

@@ -16,8 +16,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 

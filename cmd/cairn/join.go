@@ -14,10 +14,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
-	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/security/pki"
 )

@@ -15,12 +15,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
-	"github.com/cairndb/cairn/internal/pgurl"
 )
 
 // databaseName admits the names that need no quotes in SQL, in a URL, or in a reference to a secret.

@@ -24,6 +24,3 @@ func KnownSameFile(string, os.FileInfo) bool { return false }
 
 // Allocate is not supported.
 func Allocate(*os.File, int64) error { return errors.ErrUnsupported }
-
-// Exchange is not supported.
-func Exchange(string, string) error { return errors.ErrUnsupported }

@@ -41,8 +41,3 @@ func Allocate(f *os.File, size int64) error {
 		}
 	}
 }
-
-// Exchange atomically swaps two paths, of which one may be a directory and the other not.
-func Exchange(a, b string) error {
-	return os.NewSyscallError("renameat2", unix.Renameat2(unix.AT_FDCWD, a, unix.AT_FDCWD, b, unix.RENAME_EXCHANGE))
-}

@@ -21,7 +21,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/tidy"}},
 	{layer: 0, packages: []string{"internal/dial", "internal/previous"}},
 	{layer: 0, packages: []string{"internal/assert", "internal/base"}},
-	{layer: 0, packages: []string{"internal/memory", "internal/pgurl", "internal/platform"}},
+	{layer: 0, packages: []string{"internal/memory", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/loopdisk"}},
 	{layer: 1, packages: []string{"internal/batch", "internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
@@ -38,12 +38,12 @@ var layers = []struct {
 	{
 		layer:    7,
 		packages: []string{"agents/postgres"},
-		sees:     []string{"shard", "internal/base", "internal/memory", "internal/pgurl", "internal/platform"},
+		sees:     []string{"shard", "internal/base"}, // ruleAgents leaves internal/base to the tests
 	},
 	{
 		layer:    7,
 		packages: []string{"agents/etcd"},
-		sees:     []string{"api", "client", "shard", "internal/base", "internal/platform"},
+		sees:     []string{"api", "client", "shard"},
 	},
 	{layer: 7, packages: []string{"agents/valkey"}, sees: []string{"shard"}},
 	{layer: 4, packages: []string{"internal/periodic"}, sees: []string{"internal/base"}},
@@ -191,9 +191,27 @@ func ruleLayers(t *tree) (found []finding) {
 	return found
 }
 
+// ruleAgents: the shipped agents and their commands import nothing that an agent in another module could not import.
+func ruleAgents(t *tree) (found []finding) {
+	t.written(func(s *source) {
+		command, isCommand := strings.CutPrefix(s.dir, "cmd/cairn-")
+		database, _, _ := strings.Cut(command, "/")
+		hasAgent := func(other *source) bool { return other.dir == "agents/"+database }
+		if !under(s.dir, "agents") && !(isCommand && slices.ContainsFunc(t.source, hasAgent)) {
+			return
+		}
+		s.imports(func(p string, spec *ast.ImportSpec) {
+			if under(p, modulePath+"/internal") {
+				found = append(found, t.at(spec.Pos(), "an agent imports %s: use or extend shard/supervisor", p))
+			}
+		})
+	})
+	return found
+}
+
 // postgresLayers lists the packages of the PostgreSQL agent, lowest first. Those in one row do not import each other.
 var postgresLayers = [][]string{
-	{"backup"},
+	{"backup", "pgurl"},
 	{"server"},
 	{"wal", "conf"},
 	{"session"},

@@ -14,6 +14,7 @@ var rules = []struct {
 }{
 	{"layers", textOnly(ruleLayers)},
 	{"layer table", textOnly(ruleLayerTable)},
+	{"agents", textOnly(ruleAgents)},
 	{"postgres layers", textOnly(rulePostgresLayers)},
 	{"foreign imports", textOnly(ruleForeign)},
 	{"packages", textOnly(rulePackages)},

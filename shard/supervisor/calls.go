@@ -28,8 +28,7 @@ type task struct {
 	onStop func() // may be nil
 }
 
-// refusal wraps an error that ends a standby's task. The task retries after all other errors. Cairn records the
-// refusal, and then calls Follow again or places the copy elsewhere.
+// refusal is the error that Refuse returns.
 type refusal struct{ error }
 
 // NewCalls returns the calls of a copy that has no task yet.
@@ -98,7 +97,8 @@ func (c *Calls) StopTask() {
 	c.task = nil
 }
 
-// Refuse formats a refusal.
+// Refuse formats a refusal: an error that a task should not retry. Cairn records the refusal, and then calls Follow
+// again or places the copy elsewhere.
 func Refuse(format string, args ...any) error { return refusal{fmt.Errorf(format, args...)} }
 
 // AsRefusal turns an error into a refusal.

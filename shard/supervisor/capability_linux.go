@@ -13,7 +13,7 @@ func checkCapability() error {
 		return err
 	}
 	return errors.New("a virtual IP address needs the capability CAP_NET_ADMIN: " +
-		"under systemd, install the drop-in /usr/share/cairn/virtual-ip.conf")
+		"under systemd, install the drop-in /usr/share/cairn/virtual-ip.conf, or print the unit again")
 }
 
 // setUIDWithCapability switches all threads from root to another user, and drops every capability except CAP_NET_ADMIN.

@@ -21,24 +21,29 @@ import (
 
 // DiskWatch tests the disks of one copy. The zero value reports no stall. It is safe for concurrent use.
 type DiskWatch struct {
-	started sync.Once
-	cancel  context.CancelFunc
-	// Essential covers the agent's files, the data directory and the WAL. A stall of a tablespace only causes a
-	// warning, because the server may do without it, and all machines may mount it from one file server.
-	Essential, tablespaces DiskProbe
+	started              sync.Once
+	cancel               context.CancelFunc
+	essential, secondary diskProbe
 }
 
 // DiskConfig describes the copy whose disks are tested.
 type DiskConfig struct {
-	Essential, Tablespaces func() []string // return the directories to test
-	HasFiles               func() bool     // nothing is tested while it returns false
-	OverdueAfter           time.Duration   // unresponsive_after
-	Notify                 func()          // is called when a write becomes overdue, and when such a write ends
-	Log                    *slog.Logger
+	// Essential returns the directories without which the copy cannot work: the agent's files, the data and the log.
+	Essential func() []string
+	// Secondary is optional. A stall of its directories only causes a warning, because the server may do without them,
+	// and all machines may mount them from one file server.
+	Secondary func() []string
+	// HasFiles reports whether the copy exists. Nothing is tested while it returns false.
+	HasFiles func() bool
+	// OverdueAfter is Config.UnresponsiveAfter.
+	OverdueAfter time.Duration
+	// Notify is called when a write becomes overdue, and when such a write ends.
+	Notify func()
+	Log    *slog.Logger
 }
 
-// DiskProbe times one test write after another.
-type DiskProbe struct{ stall Guarded[DiskStall] }
+// diskProbe times one test write after another.
+type diskProbe struct{ stall Guarded[DiskStall] }
 
 // DiskStall describes the test write that is in progress.
 type DiskStall struct {
@@ -50,6 +55,7 @@ type DiskStall struct {
 // HungDiskError names a directory whose disk does not answer.
 type HungDiskError struct{ Dir string }
 
+// Error implements error.
 func (e HungDiskError) Error() string {
 	return fmt.Sprintf("the disk of %s has not completed a write for too long: check the device, and dmesg", e.Dir)
 }
@@ -59,8 +65,10 @@ func (w *DiskWatch) Start(cfg DiskConfig) {
 	w.started.Do(func() {
 		ctx, cancel := context.WithCancel(context.Background())
 		w.cancel = cancel
-		go w.Essential.run(ctx, cfg, cfg.Essential)
-		go w.tablespaces.run(ctx, cfg, cfg.Tablespaces)
+		go w.essential.run(ctx, cfg, cfg.Essential)
+		if cfg.Secondary != nil {
+			go w.secondary.run(ctx, cfg, cfg.Secondary)
+		}
 	})
 }
 
@@ -71,11 +79,11 @@ func (w *DiskWatch) Stop() {
 }
 
 // Stall describes the test write to an essential disk that is in progress.
-func (w *DiskWatch) Stall() DiskStall { return w.Essential.stall.Load() }
+func (w *DiskWatch) Stall() DiskStall { return w.essential.stall.Load() }
 
 // Check returns an error if a write to an essential disk is overdue.
 func (w *DiskWatch) Check() error {
-	if stall := w.Essential.stall.Load(); stall.overdue {
+	if stall := w.essential.stall.Load(); stall.overdue {
 		return HungDiskError{Dir: stall.Dir}
 	}
 	return nil
@@ -83,7 +91,7 @@ func (w *DiskWatch) Check() error {
 
 // Warning describes an overdue write to any disk, or returns "".
 func (w *DiskWatch) Warning() string {
-	for _, stall := range []DiskStall{w.Essential.stall.Load(), w.tablespaces.stall.Load()} {
+	for _, stall := range []DiskStall{w.essential.stall.Load(), w.secondary.stall.Load()} {
 		if stall.overdue {
 			return HungDiskError{Dir: stall.Dir}.Error()
 		}
@@ -104,27 +112,33 @@ func (w *DiskWatch) AbandonAfter(ctx context.Context, limit time.Duration, f fun
 			return err
 		case <-time.After(Tick):
 		}
-		if stall := w.Essential.stall.Load(); stall.overdue && stall.Waited >= limit {
+		if stall := w.essential.stall.Load(); stall.overdue && stall.Waited >= limit {
 			return HungDiskError{Dir: stall.Dir}
 		}
 	}
 }
 
-func (p *DiskProbe) run(ctx context.Context, cfg DiskConfig, dirs func() []string) {
+// TimeWrite runs a write to an essential disk as if it were the test write. Use it only in place of Start, for example
+// to test how an agent reacts to a stall.
+func (w *DiskWatch) TimeWrite(cfg DiskConfig, dir string, write func()) {
+	w.essential.timeWrite(cfg, dir, write)
+}
+
+func (p *diskProbe) run(ctx context.Context, cfg DiskConfig, dirs func() []string) {
 	for Wait(ctx, DiskProbeInterval) == nil {
 		if !cfg.HasFiles() {
 			continue
 		}
 		tested := map[uint64]bool{}
 		for _, dir := range dirs() {
-			p.TimeWrite(cfg, dir, func() { touchDevice(dir, tested) })
+			p.timeWrite(cfg, dir, func() { touchDevice(dir, tested) })
 		}
 	}
 }
 
-// TimeWrite publishes for how long a write has lasted, until the write ends. It counts ticks instead of reading the
+// timeWrite publishes for how long a write has lasted, until the write ends. It counts ticks instead of reading the
 // clock, so that a pause of the whole machine is ignored.
-func (p *DiskProbe) TimeWrite(cfg DiskConfig, dir string, write func()) {
+func (p *diskProbe) timeWrite(cfg DiskConfig, dir string, write func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -143,7 +157,7 @@ func (p *DiskProbe) TimeWrite(cfg DiskConfig, dir string, write func()) {
 	}
 }
 
-func (p *DiskProbe) publish(cfg DiskConfig, stall DiskStall) {
+func (p *diskProbe) publish(cfg DiskConfig, stall DiskStall) {
 	previous := p.stall.Load()
 	p.stall.Update(func(s *DiskStall) { *s = stall })
 	switch {

@@ -6,11 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"os/exec"
-	"syscall"
 	"time"
-
-	"github.com/cairndb/cairn/internal/platform"
 )
 
 // The role hook
@@ -85,10 +81,8 @@ func (q *hookQueue) run(ctx context.Context, e hookEvent) {
 	ctx, cancel := context.WithTimeout(ctx, q.cfg.Timeout)
 	defer cancel()
 	defer context.AfterFunc(e.ctx, cancel)()
-	cmd := exec.CommandContext(ctx, "/bin/sh", "-c", q.cfg.Command)
+	cmd := Command(ctx, "/bin/sh", "-c", q.cfg.Command)
 	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), e.env...), os.Stderr, os.Stderr
-	cmd.SysProcAttr = platform.DependentChild()
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	start := time.Now()
 	err := cmd.Run()
 	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {

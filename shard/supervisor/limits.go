@@ -6,12 +6,8 @@ import "time"
 const (
 	// Tick is the interval at which the agent looks at a healthy server. The death of a primary is noticed at once.
 	Tick = 250 * time.Millisecond
-	// UpkeepInterval is the interval of work that is not urgent: settings, slots and restarts.
+	// UpkeepInterval is the interval of work that is not urgent, such as settings and restarts.
 	UpkeepInterval = time.Second
-	// otherWriterWait is how long a change of a configuration file waits for a writer such as ALTER SYSTEM.
-	// A failover may depend on that change. A temporary file older than otherWriterAge was left by a crash.
-	otherWriterWait = time.Second
-	otherWriterAge  = 10 * time.Second
 	// pollMin is the shortest interval at which the agent polls a server for a change. The interval grows to a tenth of
 	// the time waited, and at most to Tick.
 	pollMin = 2 * time.Millisecond
@@ -25,15 +21,15 @@ const (
 	switchoverHookWait = 5 * time.Second
 	// switchoverAbandonedAfter adds the 5 s within which Cairn calls Yield. Cairn does not report that it has given up.
 	switchoverAbandonedAfter = switchoverHookWait + 5*time.Second
-	// A disk is almost full if free < min(lowDiskBytes, size/lowDiskDivisor). lowDiskBytes is the default of
-	// max_wal_size.
+	// A disk is almost full if free < min(lowDiskBytes, size/lowDiskDivisor). A database
+	// may well write lowDiskBytes of log between two checkpoints.
 	lowDiskBytes   = 1 << 30
 	lowDiskDivisor = 10
 	// EventWarningTTL is how long the status shows a warning about a past event. Afterwards, only the log has the
 	// warning.
 	EventWarningTTL = time.Hour
-	// minBackoff and maxBackoff limit the pause between clones or restarts that do not help. At maxBackoff, failing
-	// clones cost an idle primary 16 MiB of WAL a minute.
+	// minBackoff and maxBackoff limit the pause between clones or restarts that do not help. Each clone
+	// costs the primary a checkpoint or a snapshot.
 	minBackoff = 5 * time.Second
 	maxBackoff = 2 * time.Minute
 )

@@ -111,7 +111,7 @@ func startProcess() context.Context {
 }
 
 func (p program[C, P, A]) newRoot() *cobra.Command {
-	example := fmt.Sprintf("directory: /var/lib/{program}\nlisten: db1:%d\n%s", p.Database.Port, p.Example)
+	example := fmt.Sprintf("directory: /var/lib/{program}\nlisten: 10.0.0.1:%d\n%s", p.Database.Port, p.Example)
 	root := &cobra.Command{
 		Use:   p.Database.program(),
 		Short: p.expand("Run {title} under Cairn"),

@@ -14,7 +14,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 )
 
@@ -49,6 +48,15 @@ type Process struct {
 // the pid file, the script exits instead. So there is never a server that the next agent cannot find.
 const gate = `read -r line && exec "$@" </dev/null`
 
+// Command is like exec.CommandContext, for a tool that the agent runs to its end. The tool and its children are killed
+// when ctx ends, and on Linux the tool is also killed when the agent exits.
+func Command(ctx context.Context, program string, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(ctx, program, args...)
+	cmd.SysProcAttr = platform.DependentChild()
+	cmd.Cancel = func() error { return platform.Kill(-cmd.Process.Pid) }
+	return cmd
+}
+
 // Delay returns how long Start would wait now. There is no delay after a server that was ended by Stop, or has run for
 // 10 s. After each other exit in a row, the delay doubles from 0.5 s to 10 s.
 func (l *Launcher) Delay() time.Duration {
@@ -77,11 +85,13 @@ func (l *Launcher) Start(ctx context.Context, cmd *exec.Cmd) (*Process, error) {
 	if l.PIDFile != "" {
 		start = l.startIndependent
 	}
+	l.pause = l.nextPause()
 	p, err := start(cmd)
-	if err != nil {
+	if err != nil { // it counts as a server that has exited at once
+		l.last = &Process{startedAt: time.Now(), exitedAt: time.Now(), exited: make(chan struct{})}
+		close(l.last.exited)
 		return nil, err
 	}
-	l.pause = l.nextPause()
 	l.last = p
 	return p, nil
 }
@@ -191,7 +201,7 @@ func (l *Launcher) nextPause() time.Duration {
 	if p == nil || p.Running() || p.stopped.Load() || p.exitedAt.Sub(p.startedAt) >= stableAfter {
 		return 0
 	}
-	return base.Backoff{Min: minRestartPause, Max: maxRestartPause}.Next(l.pause)
+	return NextPause(l.pause, minRestartPause, maxRestartPause)
 }
 
 func (l *Launcher) startDependent(cmd *exec.Cmd) (*Process, error) {

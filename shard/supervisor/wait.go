@@ -23,12 +23,17 @@ func (p *Pacer) WaitBriefly() { p.until = time.Now().Add(minBackoff) }
 
 // Extend starts the next pause, which is twice as long as the previous one, and returns its length.
 func (p *Pacer) Extend() time.Duration {
-	p.pause = base.Backoff{Min: minBackoff, Max: maxBackoff}.Next(p.pause)
+	p.pause = NextPause(p.pause, minBackoff, maxBackoff)
 	p.until = time.Now().Add(p.pause)
 	return p.pause
 }
 
-// Poll calls f until it returns true or an error, or until ctx ends.
+// NextPause returns twice the previous pause, but at least shortest and at most longest.
+func NextPause(previous, shortest, longest time.Duration) time.Duration {
+	return base.Backoff{Min: shortest, Max: longest}.Next(previous)
+}
+
+// Poll calls f until it returns true or an error, or until ctx ends. The pauses grow from 2 ms to Tick.
 func Poll(ctx context.Context, f func() (bool, error)) error {
 	for start := time.Now(); ; {
 		if done, err := f(); done || err != nil {

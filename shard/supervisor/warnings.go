@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 )
@@ -52,6 +53,15 @@ func (w *Warnings) ClearAll() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	clear(w.texts)
+}
+
+// All returns the warnings in the order of their topics.
+func (w *Warnings) All() (all []string) {
+	texts := w.ByTopic()
+	for _, t := range slices.Sorted(maps.Keys(texts)) {
+		all = append(all, texts[t])
+	}
+	return all
 }
 
 // ByTopic returns a copy of the warnings.

@@ -10,11 +10,8 @@
 
 #include <fcntl.h>
 #include <signal.h>
-#include <stdatomic.h>
-#include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/un.h>
-#include <time.h>
 #include <unistd.h>
 
 #include "access/parallel.h"
@@ -44,16 +41,13 @@
 #include "utils/snapmgr.h"
 #include "utils/syscache.h"
 
+#include "cairn_lease.h"
+
 PG_MODULE_MAGIC;
 
 void _PG_init(void);
 
-/* Words of the lease file. */
-#define DEADLINE 2
-#define EPOCHS 3
-#define WAIT (EPOCHS + 131072) /* in the shorter file of an older agent, the rest of the last page reads as 0 */
-
-/* A lease that is renewed late on a busy machine should delay clients, not fail them. The word WAIT adds to this. */
+/* A lease that is renewed late on a busy machine should delay clients, not fail them. cairn_lease_patience adds to this. */
 #define LEASE_WAIT_MS 250
 
 /* Logical decoding polls for the standbys' answer: first at the latency of a LAN, and rarely if they are gone. */
@@ -74,7 +68,7 @@ static char *managed;
 static char *epoch; /* only read by agents */
 static bool guards_workers; /* only read by agents, which warn of subscriptions if an older module lacks it */
 
-static const _Atomic uint64_t *words;
+static cairn_lease lease;
 static bool is_client;  /* this process serves a session other than an agent's or a standby's */
 static bool committing; /* cancellation and termination are postponed */
 static bool poll_is_replicated; /* the standbys have all WAL that the present poll of a logical slot will read */
@@ -111,33 +105,11 @@ commits_need_standbys(void)
 	return GetConfigOption("synchronous_standby_names", false, false)[0] != '\0';
 }
 
-static bool
-map_lease(void)
-{
-	int fd = open(lease_file, O_RDONLY | O_CLOEXEC);
-	void *mem;
-
-	if (fd < 0)
-		return false;
-	mem = mmap(NULL, (WAIT + 1) * sizeof(uint64_t), PROT_READ, MAP_SHARED, fd, 0);
-	close(fd);
-	if (mem != MAP_FAILED)
-		words = mem;
-	return words != NULL;
-}
-
 /* A server is promoted at most once per start, and only then does its copy get a right to serve. So any epoch in the file is its own. */
 static bool
 has_lease(void)
 {
-	struct timespec t;
-	uint64_t e;
-
-	if (words == NULL && !map_lease())
-		return false;
-	clock_gettime(CLOCK_BOOTTIME, &t);
-	e = words[EPOCHS + shard];
-	return e != 0 && t.tv_sec * 1000000000ull + t.tv_nsec < words[DEADLINE] && words[EPOCHS + shard] == e;
+	return cairn_lease_open(&lease, lease_file) && cairn_lease_holds(&lease, shard, CAIRN_ANY_EPOCH);
 }
 
 /* A worker with its own handler for SIGTERM would not notice a shutdown while it waits, and would delay a hand-over. */
@@ -160,7 +132,7 @@ static bool
 keep_waiting(uint64_t *ms)
 {
 	int pause = *ms < LEASE_WAIT_MS ? 1 : 20; /* hundreds of sessions may wait on a machine that is short of CPU */
-	uint64_t patience = words == NULL || RecoveryInProgress() ? 0 : words[WAIT] / 1000000;
+	uint64_t patience = RecoveryInProgress() ? 0 : cairn_lease_patience(&lease) / 1000000;
 
 	if (*ms >= LEASE_WAIT_MS + patience || (!is_client && server_is_stopping()))
 		return false;

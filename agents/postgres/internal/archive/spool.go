@@ -8,9 +8,9 @@ import (
 	"path/filepath"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -43,12 +43,12 @@ func (k *Keeper) SpoolBeforeDrop() error {
 // Spool copies or moves a segment to the spool. A hard link would not do, because the server recycles its files.
 func (k *Keeper) Spool(name string, move bool) error {
 	from, to := k.local.Server.Path("pg_wal", name), filepath.Join(k.spoolDir(), name)
-	err := errors.Join(os.MkdirAll(k.spoolDir(), 0o700), platform.SyncDir(k.local.Dir))
+	err := errors.Join(os.MkdirAll(k.spoolDir(), 0o700), supervisor.SyncDir(k.local.Dir))
 	if err != nil || supervisor.Exists(to) {
 		return err
 	}
 	if !move || os.Rename(from, to) != nil { // pg_wal may be on another file system
-		if full := supervisor.CheckDisk(k.local.Dir); full != "" {
+		if full := server.CheckDisk(k.local.Dir); full != "" {
 			return errors.New(full)
 		}
 		if err := supervisor.CopyFile(from, to); err != nil {
@@ -56,7 +56,7 @@ func (k *Keeper) Spool(name string, move bool) error {
 		}
 	}
 	k.local.Log.Info("keeping a segment until it is archived", "path", to)
-	return platform.SyncDir(k.spoolDir())
+	return supervisor.SyncDir(k.spoolDir())
 }
 
 // DrainSpool archives the spooled segments, and records what is left for the status.

@@ -11,7 +11,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // ErrNoSecret means that an option refers to a secret that the node has not sent.
@@ -123,7 +123,8 @@ func installFile(path, text string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
-	return platform.WriteFile(path, []byte(text), 0o600)
+	_, err := supervisor.WriteFile(path, text)
+	return err
 }
 
 func rejectKeys(unknown map[string]any) (err error) {

@@ -10,9 +10,8 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"syscall"
 
-	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Exit codes with which a tool reports that the archive lacks a file.
@@ -39,9 +38,8 @@ func run(ctx context.Context, title, dir string, argv ...string) ([]byte, error)
 
 // runWithStderr is like run, and leaves the program's messages in a buffer.
 func runWithStderr(ctx context.Context, stderr *bytes.Buffer, title, dir string, argv ...string) ([]byte, error) {
-	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
-	cmd.Dir, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = dir, stderr, platform.DependentChild(), outputWait
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	cmd := supervisor.Command(ctx, argv[0], argv[1:]...)
+	cmd.Dir, cmd.Stderr, cmd.WaitDelay = dir, stderr, outputWait
 	out, err := cmd.Output()
 	messages := earlyMessages.Find(out)
 	stderr.Write(messages)

@@ -7,22 +7,21 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // measure runs until ctx ends. It regularly measures the size of the copy, updates the warnings about its files and
 // processes, and rotates the server's log.
 func (w *Watcher) measure(ctx context.Context) {
-	pauses := base.Backoff{Min: supervisor.Tick, Max: measureInterval} // a new copy grows at first
-	for interval := pauses.Min; ; interval = pauses.Next(interval) {
+	// The first pauses are short, because a new copy grows.
+	for interval := supervisor.Tick; ; interval = supervisor.NextPause(interval, supervisor.Tick, measureInterval) {
 		hadData := w.local.State.Load().HasData()
 		bytes, unreadable, full := int64(0), "", ""
 		for _, dir := range append([]string{w.local.Server.RealPath()}, w.local.Server.TablespaceDirs()...) {
 			n, path := server.WalkFiles(ctx, dir)
 			bytes += n
 			unreadable = cmp.Or(unreadable, path)
-			full = cmp.Or(full, supervisor.CheckDisk(dir))
+			full = cmp.Or(full, server.CheckDisk(dir))
 		}
 		if ctx.Err() != nil {
 			return
@@ -31,7 +30,7 @@ func (w *Watcher) measure(ctx context.Context) {
 			o.Bytes = bytes
 			o.CopyTime = w.local.Machine.CloneTime(bytes)
 		})
-		w.local.Warnings.Set(local.TopicDisk, cmp.Or(full, supervisor.CheckDisk(w.local.Server.Path("pg_wal"))))
+		w.local.Warnings.Set(local.TopicDisk, cmp.Or(full, server.CheckDisk(w.local.Server.Path("pg_wal"))))
 		if unreadable == "" {
 			w.local.Warnings.Clear(local.TopicUnreadable)
 		} else {

@@ -94,7 +94,7 @@ func (in *Instance) ObserveLocalReplay() {
 func (in *Instance) WatchDisks() {
 	in.Disks.Start(supervisor.DiskConfig{
 		Essential: func() []string { return []string{in.Server.Data, in.Server.Path("pg_wal"), in.Dir} },
-		Tablespaces: func() (dirs []string) {
+		Secondary: func() (dirs []string) {
 			for _, l := range in.Server.TablespaceLinks() {
 				dirs = append(dirs, l.Location)
 			}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -70,7 +69,7 @@ func (in *Instance) Install(next server.Server, p Phase) error {
 	if err := os.Rename(dir, dir+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if err := errors.Join(os.Rename(next.Data, dir), platform.SyncDir(filepath.Dir(dir))); err != nil {
+	if err := errors.Join(os.Rename(next.Data, dir), supervisor.SyncDir(filepath.Dir(dir))); err != nil {
 		return err
 	}
 	in.ForgetWritten()

@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -53,7 +52,7 @@ func (in *Instance) MoveAside(suffix string) error {
 		return err
 	}
 	dir := in.Server.RealPath()
-	return errors.Join(os.Rename(dir, dir+suffix), platform.SyncDir(filepath.Dir(dir)))
+	return errors.Join(os.Rename(dir, dir+suffix), supervisor.SyncDir(filepath.Dir(dir)))
 }
 
 // SetAside stops the server, and keeps its data. The copy then counts as lost. No task may be running.

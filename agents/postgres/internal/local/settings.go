@@ -165,7 +165,7 @@ func (in *Instance) writeHBA(path string) (changed bool, err error) {
 	}
 	withRules := func(old string) string { return rules + hbaBlock.ReplaceAllString(old, "") }
 	if withRules(string(old)) != string(old) {
-		changed, err = supervisor.EditFile(path, true /* urgent */, withRules)
+		changed, err = conf.EditFile(path, true /* urgent */, withRules)
 	}
 	if err == nil {
 		in.writtenRules = rules
@@ -209,7 +209,7 @@ func (in *Instance) writeParameters(p map[string]string) (changed bool, err erro
 	if changed, err = supervisor.WriteFile(in.Server.Path(conf.PrivateFile), conf.FormatParameters(p)); err != nil {
 		return false, err
 	}
-	autoChanged, err := supervisor.EditFile(in.Server.Path(conf.AutoFile), urgent, withOurs)
+	autoChanged, err := conf.EditFile(in.Server.Path(conf.AutoFile), urgent, withOurs)
 	if err != nil {
 		return changed, err
 	}

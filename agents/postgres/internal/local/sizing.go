@@ -8,7 +8,7 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
-	"github.com/cairndb/cairn/internal/memory"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // DescribeSizing returns the result of conf.DescribeSizing for the running server.
@@ -62,9 +62,8 @@ func (in *Instance) resources() (conf.Resources, error) {
 			copies++
 		}
 	}
-	limits := memory.OfProcess()
 	return conf.Resources{
-		MemoryBytes:  int64(min(limits.Machine, limits.Cgroup)-limits.Shared()) / max(copies, 1),
+		MemoryBytes:  supervisor.ServerMemory() / max(copies, 1),
 		Cores:        runtime.GOMAXPROCS(0), // respects the affinity, and the quota of the cgroup
 		WALDiskBytes: int64(disk.Blocks) * int64(disk.Bsize),
 	}, err

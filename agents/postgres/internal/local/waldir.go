@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -49,13 +48,13 @@ func (in *Instance) placeWAL() error {
 	}
 	target := filepath.Join(in.Cfg.WALDirectory, fmt.Sprintf("%s%d-%s", walDirPrefix, in.ID, rand.Text()[:8]))
 	in.Log.Info("moving the WAL", "to", target)
-	if err := errors.Join(os.Symlink(target, moving), platform.SyncDir(in.Server.Data)); err != nil {
+	if err := errors.Join(os.Symlink(target, moving), supervisor.SyncDir(in.Server.Data)); err != nil {
 		return err
 	}
-	if err := errors.Join(copyTree(path, target), platform.SyncDir(in.Cfg.WALDirectory)); err != nil {
+	if err := errors.Join(copyTree(path, target), supervisor.SyncDir(in.Cfg.WALDirectory)); err != nil {
 		return errors.Join(err, removeWithWAL(moving, moving))
 	}
-	if err := errors.Join(platform.Exchange(moving, path), platform.SyncDir(in.Server.Data)); err != nil {
+	if err := errors.Join(exchange(moving, path), supervisor.SyncDir(in.Server.Data)); err != nil {
 		return err
 	}
 	return os.RemoveAll(moving)
@@ -71,7 +70,7 @@ func (in *Instance) checkWALDisk() error {
 		}
 		return nil
 	}
-	if err := platform.WriteFile(marker, nil, 0o600); err != nil {
+	if _, err := supervisor.WriteFile(marker, ""); err != nil {
 		return fmt.Errorf("wal_directory: %w: create or mount it, for the user %s", err, in.Account.Superuser)
 	}
 	return errors.Join(os.RemoveAll(link), os.Symlink(marker, link))
@@ -89,7 +88,7 @@ func copyTree(from, to string) error {
 		if err != nil {
 			return err
 		}
-		return platform.SyncDir(path) // which syncs a file as well
+		return supervisor.SyncDir(path) // which syncs a file as well
 	})
 }
 

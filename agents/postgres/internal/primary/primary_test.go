@@ -76,7 +76,7 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 			}()
 			disks := supervisor.DiskConfig{OverdueAfter: in.Cfg.UnresponsiveAfter, Notify: func() {}, Log: in.Log}
 			for range 3 {
-				in.Disks.Essential.TimeWrite(disks, "data", func() { _ = supervisor.Wait(ctx, tc.writeTakes) })
+				in.Disks.TimeWrite(disks, "data", func() { _ = supervisor.Wait(ctx, tc.writeTakes) })
 			}
 			if got := len(ended) > 0; got != tc.ends {
 				t.Errorf("%s: got ended=%t, want %t", name, got, tc.ends)
@@ -89,7 +89,7 @@ func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
 	in := testInstance(t, local.State{Primary: true})
 	overdue := make(chan struct{})
 	disks := supervisor.DiskConfig{Notify: func() { close(overdue) }, Log: in.Log}
-	go in.Disks.Essential.TimeWrite(disks, "data", func() { select {} })
+	go in.Disks.TimeWrite(disks, "data", func() { select {} })
 	<-overdue
 	if err := syscall.Mkfifo(in.Server.Path("postmaster.pid"), 0o600); err != nil { // a read blocks for good
 		t.Fatal(err)

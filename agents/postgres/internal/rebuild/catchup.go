@@ -16,7 +16,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -86,7 +85,7 @@ func (r *Rebuilder) fetchSegment(ctx context.Context, to server.Server, name str
 	if err := errors.Join(f.Sync(), f.Close(), wal.CheckSegment(path, r.leader.Source.SystemID)); err != nil {
 		return err
 	}
-	return errors.Join(os.Rename(path, to.Path("pg_wal", name)), platform.SyncDir(to.Path("pg_wal")))
+	return errors.Join(os.Rename(path, to.Path("pg_wal", name)), supervisor.SyncDir(to.Path("pg_wal")))
 }
 
 // MayUseRepository reports whether the leader can commit without this copy. If not, the database is down, and must not

@@ -11,7 +11,6 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -76,7 +75,7 @@ func (s stage) reclaimData(ctx context.Context) error {
 			return err
 		}
 	}
-	return errors.Join(platform.SyncDir(s.local.Server.Path("global")), s.local.Server.MarkStandby())
+	return errors.Join(supervisor.SyncDir(s.local.Server.Path("global")), s.local.Server.MarkStandby())
 }
 
 // removeCheckData deletes the database of a check, even if ctx has ended.

@@ -9,7 +9,6 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -139,7 +138,7 @@ func (r *Replacer) installStaged(staged server.Server) error {
 	}
 	dir := r.local.Server.RealPath()
 	_ = os.Remove(dir) // succeeds only if it is empty
-	return errors.Join(os.Rename(staged.Data, dir), platform.SyncDir(filepath.Dir(dir)))
+	return errors.Join(os.Rename(staged.Data, dir), supervisor.SyncDir(filepath.Dir(dir)))
 }
 
 // forgetServer clears what the agent has observed of the former data, and reports where that data is.

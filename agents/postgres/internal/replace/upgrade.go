@@ -18,7 +18,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -261,7 +260,7 @@ func (u *upgrade) convertStandby(ctx context.Context) error {
 	if _, err := staged.Run(ctx, "initdb", "--sync-only", "-D", staged.Data); err != nil {
 		return err
 	}
-	return errors.Join(platform.SyncDir(filepath.Dir(staged.Data)), u.startTrial(ctx, staged), staged.Stop(ctx))
+	return errors.Join(supervisor.SyncDir(filepath.Dir(staged.Data)), u.startTrial(ctx, staged), staged.Stop(ctx))
 }
 
 func (u *upgrade) buildFromSkeleton(ctx context.Context, staged server.Server) error {

@@ -16,7 +16,6 @@ import (
 	"github.com/google/renameio/v2"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -117,7 +116,8 @@ func (all *Installations) Find(major int) (Programs, error) {
 func (all *Installations) Remember(p Programs) error {
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	if err := errors.Join(renameio.Symlink(p.Bin, all.link(p.Major)), platform.SyncDir(all.cfg.Directory)); err != nil {
+	linkErr := renameio.Symlink(p.Bin, all.link(p.Major))
+	if err := errors.Join(linkErr, supervisor.SyncDir(all.cfg.Directory)); err != nil {
 		return err
 	}
 	all.found[p.Major] = p

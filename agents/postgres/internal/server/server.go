@@ -18,7 +18,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -261,13 +260,11 @@ func (s Server) Run(ctx context.Context, program string, args ...string) (string
 
 // RunIn is run with a working directory.
 func (s Server) RunIn(ctx context.Context, dir, program string, args ...string) (string, error) {
-	cmd := exec.CommandContext(ctx, s.program(program), args...)
+	cmd := supervisor.Command(ctx, s.program(program), args...)
 	var stderr bytes.Buffer
 	cmd.Dir = dir
 	cmd.Env = environment()
 	cmd.Stderr = &stderr
-	cmd.SysProcAttr = platform.DependentChild()
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = outputWait
 	out, err := cmd.Output()
 	if err != nil {

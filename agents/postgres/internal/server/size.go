@@ -6,6 +6,8 @@ import (
 	"io/fs"
 	"path/filepath"
 	"syscall"
+
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // WalkFiles returns the size of a directory without the WAL, and an entry that the agent's user cannot read, if any.
@@ -36,4 +38,12 @@ func TotalSize(ctx context.Context, dirs []string) (total int64) {
 		total += bytes
 	}
 	return total
+}
+
+// CheckDisk returns a warning if the disk of a directory is almost full, or "".
+func CheckDisk(dir string) string {
+	if warning := supervisor.CheckDisk(dir); warning != "" {
+		return warning + ", but delete nothing in pg_wal"
+	}
+	return ""
 }

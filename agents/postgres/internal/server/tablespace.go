@@ -12,7 +12,6 @@ import (
 
 	"github.com/google/renameio/v2"
 
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -81,6 +80,6 @@ func (l TablespaceLink) Move(version, location string) error {
 			return err
 		}
 	}
-	return errors.Join(platform.SyncDir(location), renameio.Symlink(location, l.Path),
-		platform.SyncDir(filepath.Dir(l.Path)))
+	return errors.Join(supervisor.SyncDir(location), renameio.Symlink(location, l.Path),
+		supervisor.SyncDir(filepath.Dir(l.Path)))
 }

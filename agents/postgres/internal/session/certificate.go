@@ -17,7 +17,6 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -58,7 +57,7 @@ func (a *Account) LoadCertificate(cfg *conf.Config) error {
 // StoreCertificate writes the certificate and the roots, and reports whether a file has changed, even after an error.
 func (a *Account) StoreCertificate(cfg *conf.Config, c shard.Credentials) (changed bool, _ error) {
 	pair, err := tls.X509KeyPair(c.Chain, c.Key) // a server with an invalid file would not start
-	if err := errors.Join(err, platform.MkdirAll(filepath.Dir(cfg.RootsFile()), 0o700)); err != nil {
+	if err := errors.Join(err, supervisor.MkdirAll(filepath.Dir(cfg.RootsFile()))); err != nil {
 		return false, err
 	}
 	rootsChanged, err := supervisor.WriteFile(cfg.RootsFile(), string(c.Roots))
@@ -109,7 +108,7 @@ func (d *Dialer) writeReceiverFile(primary string) error {
 		return !strings.HasPrefix(e.Name(), receiverFilePrefix) || e.Name() == filepath.Base(keep)
 	})
 	for _, e := range entries {
-		if err := errors.Join(os.Remove(filepath.Join(d.Dir, e.Name())), platform.SyncDir(d.Dir)); err != nil {
+		if err := errors.Join(os.Remove(filepath.Join(d.Dir, e.Name())), supervisor.SyncDir(d.Dir)); err != nil {
 			return err
 		}
 	}

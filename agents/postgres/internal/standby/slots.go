@@ -13,7 +13,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -156,7 +155,7 @@ func (s *task) installSlots(files map[string][]byte) error {
 		if _, err := supervisor.WriteFile(dir+".tmp/state", string(content)); err != nil {
 			return err
 		}
-		err := errors.Join(os.Rename(dir+".tmp", dir), platform.SyncDir(s.local.Server.Path("pg_replslot")))
+		err := errors.Join(os.Rename(dir+".tmp", dir), supervisor.SyncDir(s.local.Server.Path("pg_replslot")))
 		if err != nil {
 			return err
 		}

@@ -11,7 +11,6 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -82,7 +81,7 @@ func (d Dir) Cut(end shard.Position) error {
 		return err
 	}
 	_, err = supervisor.WriteFile(d.server.Path("pg_wal", name), string(segment))
-	return errors.Join(err, platform.SyncDir(d.server.Path("pg_wal")))
+	return errors.Join(err, supervisor.SyncDir(d.server.Path("pg_wal")))
 }
 
 // Measure returns the space of a standby that has replayed up to an LSN, and the start of its oldest segment.

@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -35,7 +34,7 @@ func (d Dir) ResetIncoming(end shard.Position) error {
 		return err
 	}
 	dir, last := d.server.Path("pg_wal", IncomingDir), end.Offset-1
-	err = errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), platform.SyncDir(d.server.Path("pg_wal")))
+	err = errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), supervisor.SyncDir(d.server.Path("pg_wal")))
 	if err != nil {
 		return err
 	}
@@ -89,7 +88,7 @@ func (d Dir) linkIncomingFile(name string) error {
 	if err := errors.Join(os.RemoveAll(link), os.Link(from, link)); err != nil {
 		return err
 	}
-	return errors.Join(os.Rename(link, to), platform.SyncDir(d.server.Path("pg_wal")))
+	return errors.Join(os.Rename(link, to), supervisor.SyncDir(d.server.Path("pg_wal")))
 }
 
 // ReceivedEnd returns the end of a delayed server's WAL, while pg_receivewal does not run.

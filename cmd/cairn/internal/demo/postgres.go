@@ -13,11 +13,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/start"
 	"github.com/cairndb/cairn/internal/freeport"
-	"github.com/cairndb/cairn/internal/pgurl"
 	"github.com/cairndb/cairn/node/security/pki"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/cairndb/cairn/internal/pgurl"
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 )
 
 // Database has the settings that only the first machine takes. They go into the declaration.

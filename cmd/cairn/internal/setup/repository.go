@@ -11,7 +11,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/internal/pgurl"
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 )
 
 // ProbeRepository writes and deletes a file in a repository, as the user of the servers, and reports whether it has the

@@ -16,7 +16,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/cairndb/cairn/internal/pgurl"
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/node/membership"
 )
 

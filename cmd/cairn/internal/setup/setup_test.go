@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
-	"github.com/cairndb/cairn/internal/pgurl"
 )
 
 func TestEntriesKeepWhatTheOperatorHasWritten(t *testing.T) {
