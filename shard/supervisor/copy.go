@@ -112,7 +112,6 @@ func openCopy(cfg *Config, opts *Options, id shard.ID, log *slog.Logger) (*manag
 	m.view.Update(func(v *view) { v.ledger = *store.Load() })
 	m.disks.Start(DiskConfig{
 		Essential:    func() []string { return []string{dir} },
-		Tablespaces:  func() []string { return nil },
 		HasFiles:     func() bool { return m.view.Load().ledger.Exists },
 		OverdueAfter: cfg.UnresponsiveAfter,
 		Notify:       m.notify,
