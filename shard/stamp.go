@@ -36,8 +36,9 @@ type Stamper interface {
 	// result omits the other copies, and those that cannot be stamped now.
 	//
 	// Cairn calls it about once a second, and never concurrently. If a call lasts five seconds longer than
-	// Copy.FailoverAfter, Cairn takes the disk for hung, and replaces the leaders on this node. A storage that watches
-	// its disks itself should return an error before that. If ten calls in a row take over 200 ms, and ten times as
-	// long as on a leader's node, the copy leaves that leader's in-sync set.
+	// Copy.FailoverAfter, Cairn takes the disk for hung, and replaces the leaders on this node. In an asynchronous
+	// group, it waits for a minute if no voter has caught up, and keeps a volatile leader. A storage that watches its
+	// disks itself should return an error before that. If ten calls in a row take over 200 ms, and ten times as long as
+	// on a leader's node, the copy leaves that leader's in-sync set.
 	AdvanceStamps(ctx context.Context) (map[ID]Stamp, error)
 }

@@ -44,6 +44,9 @@ var (
 	// VersionSlowDisks lets a follower report a slow disk. An older leader would remove the copy from the in-sync set,
 	// even if its own disk were as slow.
 	VersionSlowDisks = Version{0, 4}
+	// VersionCrashedCopies lets a copy that has lost its memory answer Fence. An older leader would count that answer
+	// like any other.
+	VersionCrashedCopies = Version{0, 4}
 	// VersionGroupIDs gives a new shard group an ID that no other cluster uses. An older node would tell its storage
 	// another ID, so that the copies would ignore each other.
 	VersionGroupIDs = Version{0, 4}

@@ -99,6 +99,9 @@ func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r r
 		NeverLeads: c.host.neverLeads(d),
 		Now:        c.host.store.Now(),
 	}
+	if r.leads && (desc.HasInSyncSet(d) || desc.ModeOf(d) == desc.ModeAsync) {
+		f.FailoverAfter = c.host.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId))
+	}
 	if desc.HasInSyncSet(d) {
 		c.inSync.addFacts(&f)
 		f.Probing = c.prober.isRunning()

@@ -43,6 +43,9 @@ func (c *localCopy) propose(ctx context.Context, f leadership.Facts, step leader
 		}
 	}
 	cmd := &kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: body}}
+	if !l.Closed {
+		c.succession.onProposing(f.Descriptor, step)
+	}
 	if !f.Leads { // the database has elected this copy
 		c.host.router.Learn(f.Descriptor)
 		keyspace, key := base.KeyspaceID(f.Descriptor.KeyspaceId), desc.ShardKey(uint32(c.shard))
@@ -57,7 +60,7 @@ func (c *localCopy) propose(ctx context.Context, f leadership.Facts, step leader
 		return err
 	}
 	if !l.Closed {
-		c.succession.recordLeader(f.Descriptor, l)
+		c.succession.recordLeader(l.Epoch)
 		c.inSync.recordChange(step)
 	}
 	return nil
@@ -141,6 +144,7 @@ func (c *localCopy) callFollow(ctx context.Context, f leadership.Facts) error {
 
 // lead opens the copy for clients. If the storage fails, the epoch ends, and another copy gets the chance to lead.
 func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
+	c.succession.recordLeader(f.Descriptor.ShardLeader.GetEpoch()) // the proposal may have committed after its time-out
 	goal, err := c.desiredCopy(f)
 	if err == nil {
 		err = errors.Join(c.host.awaitSettings(ctx, c.group), c.succession.checkObserversReached(f.Descriptor))

@@ -59,7 +59,7 @@ func (fe *fencer) fenceAll(ctx context.Context, f leadership.Facts, step leaders
 	assert.Debug(c.serving.Load() == nil, "a copy looks for a leader while it may serve")
 	answers := make(chan fenceAnswer, len(step.Replicas))
 	for _, id := range step.Replicas {
-		c.host.wg.Go(func() { answers <- fe.fenceReplica(f, desc.Replica(f.Descriptor, id)) })
+		c.host.wg.Go(func() { answers <- fe.fenceInsisting(ctx, f, desc.Replica(f.Descriptor, id)) })
 	}
 	next, pending := step, slices.Clone(step.Replicas)
 	isUp := func(id base.ReplicaID) bool { return !slices.Contains(f.Down, id) }
@@ -114,6 +114,24 @@ func (fe *fencer) fenceAll(ctx context.Context, f leadership.Facts, step leaders
 	return fmt.Errorf("%s (%s)", next.Reason, strings.Join(problems, "; "))
 }
 
+// fenceInsisting is fenceReplica, and repeats a call that fails at once if the shard is asynchronous. A replica refuses
+// until it has heard of the new term. The next round would ask again, but only after a crashed server has answered or
+// timed out.
+func (fe *fencer) fenceInsisting(ctx context.Context, f leadership.Facts, r *metapb.Replica) fenceAnswer {
+	insists := desc.ModeOf(f.Descriptor) == desc.ModeAsync && base.ReplicaID(r.ReplicaId) != f.Replica
+	for began := time.Now(); ; {
+		a := fe.fenceReplica(f, r)
+		if a.err == nil || !insists || time.Since(began) >= fenceInsistence {
+			return a
+		}
+		select {
+		case <-time.After(base.RetryMin):
+		case <-ctx.Done():
+			return a
+		}
+	}
+}
+
 // fenceReplica fences one replica. The call is not cancelled with the current step, because the copy should refuse the
 // former leader in any case.
 func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswer {
@@ -140,6 +158,7 @@ func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswe
 		Failure:  resp.Failure,
 
 		RolledBack: resp.RolledBack,
+		Crashed:    resp.Crashed,
 		NotServed:  resp.NotServed,
 	}
 	held.LeadDelay = max(0, time.Duration(resp.LeadDelayMicros)*time.Microsecond)
@@ -210,6 +229,9 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 	if err != nil {
 		return nil, err
 	}
+	crashed := held.RolledBack && desc.ModeOf(d) == desc.ModeAsync &&
+		!fe.copy.host.store.ClusterVersion().Less(base.VersionCrashedCopies)
+	rolledBack = rolledBack || held.RolledBack && !crashed
 	answer := leadership.Held{Position: positionOf(held.Position), RolledBack: rolledBack}
 	if err := answer.CheckRolledBack(d); err != nil {
 		return nil, err
@@ -221,6 +243,7 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 		Heard:           positionOf(held.Heard).Proto(),
 		LeadDelayMicros: (held.LeadDelay + fe.prober.leadDelay()).Microseconds(),
 		RolledBack:      rolledBack,
+		Crashed:         crashed,
 		NotServed:       fe.claim.isDurable() && fe.claim.stored().GetRecovery() < d.Recovery,
 	}, nil
 }

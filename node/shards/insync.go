@@ -86,7 +86,6 @@ func (set *inSyncSet) addFacts(f *leadership.Facts) {
 	}
 	lease, ok := c.host.store.Lease(c.id)
 	f.HasLease = ok && lease.Term() == f.Term
-	f.FailoverAfter = c.host.store.FailoverAfter(base.KeyspaceID(f.Descriptor.KeyspaceId))
 	f.Peers = map[base.ReplicaID]leadership.Peer{}
 	for _, r := range f.Descriptor.Replicas {
 		silence, silent := c.host.store.SilenceOf(base.NodeID(r.NodeId))

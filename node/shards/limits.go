@@ -9,6 +9,8 @@ const (
 	observerContactWait = 5 * time.Second
 	// fenceTimeout limits one call of Fence on another node. A copy answers after one sync.
 	fenceTimeout = 2 * time.Second
+	// fenceInsistence is how long one round of an election repeats a call of Fence that fails. It allows for a sync.
+	fenceInsistence = 250 * time.Millisecond
 	// ownFenceGrace is how long a new leader waits for its own storage once the other answers suffice to choose another
 	// copy. The local copy usually holds as much data, and choosing it saves a transfer of leadership.
 	ownFenceGrace = 250 * time.Millisecond
@@ -51,6 +53,9 @@ const (
 	// hungDiskTimeout, plus failover_after, is how long a storage may take to store its stamps before its leaders are
 	// replaced. As for the node's own store, it is so long that a disk that is merely busy causes no failover.
 	hungDiskTimeout = 5 * time.Second
+	// lossyHungDiskTimeout replaces hungDiskTimeout if the failover is known to lose acknowledged writes. It outlasts
+	// the usual stalls of network storage, and still ends the outage without an operator.
+	lossyHungDiskTimeout = time.Minute
 	// resizerMemory is how long a node remembers the triggers of a shard that it no longer leads. It covers the time
 	// until the shard's successors lead, or until the next epoch after a failed attempt.
 	resizerMemory = time.Minute // varies in [10 * time.Second, time.Minute]

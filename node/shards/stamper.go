@@ -83,7 +83,7 @@ func (s *stamper) advance() map[shard.ID]shard.Stamp {
 		}
 		if waited >= hungDiskTimeout+s.host.failoverAfter(s.group) {
 			s.hung.Store(true)
-			s.replaceLeaders()
+			s.replaceLeaders(waited - s.host.failoverAfter(s.group))
 		}
 	}
 }
@@ -130,13 +130,16 @@ func (s *stamper) problem() string {
 }
 
 // replaceLeaders ends the epochs of the local leaders. It keeps a leader that has no successor, or whose shard is
-// paused, because that leader may still serve reads.
-func (s *stamper) replaceLeaders() {
+// paused, because that leader may still serve reads. hung is the duration of the call, less failover_after.
+func (s *stamper) replaceLeaders(hung time.Duration) {
 	for _, c := range s.registry.ofGroup(s.group) {
 		if !c.holdsEpoch() {
 			continue
 		}
 		d := c.descriptor()
+		if desc.ModeOf(d) == desc.ModeAsync && keepsAsyncLeader(d, c.latestStatus(), hung) {
+			continue
+		}
 		maySucceed := func(r *metapb.Replica) bool {
 			node := base.NodeID(r.NodeId)
 			return node != s.host.node && desc.CanLead(d, r) && s.host.store.SupportedBy(node)
@@ -145,4 +148,12 @@ func (s *stamper) replaceLeaders() {
 			c.onFailed(s.problem())
 		}
 	}
+}
+
+// keepsAsyncLeader reports whether the failover of an asynchronous shard would do more harm than the disk that hangs. A
+// volatile leader still acknowledges writes. Any other leader has acknowledged none since the disk hangs, so a voter
+// that has caught up lacks none. Without such a voter, the disk gets more time.
+func keepsAsyncLeader(d *metapb.RangeDescriptor, st shard.Status, hung time.Duration) bool {
+	hasAllWrites := func(r *metapb.Replica) bool { return desc.CanLead(d, r) && follower(&st, r).CaughtUp }
+	return st.Guarantees.Volatile || hung < lossyHungDiskTimeout && !slices.ContainsFunc(d.Replicas, hasAllWrites)
 }

@@ -24,6 +24,14 @@ type succession struct {
 	// These two fields are for checkObserversReached.
 	heardTerm  uint64 // the latest term from whose leader, on another node, this process has heard
 	handedOver bool   // such a leader has ended its epoch in a planned hand-over
+
+	proposed *opening // until its events are recorded; only the copy's steps use it
+}
+
+// opening is the proposal of a new epoch.
+type opening struct {
+	before *metapb.RangeDescriptor // it still has the previous epoch
+	step   leadership.Step
 }
 
 // onReplicaChanged records what a change of the replica shows about the shard's leaders. copy.mu is held.
@@ -42,10 +50,18 @@ func (su *succession) onReplicaChanged(ch *raftgroup.StateChange) {
 	}
 }
 
-// recordLeader records a new epoch, and the writes that it may have lost. The given descriptor still has the previous
-// epoch.
-func (su *succession) recordLeader(before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
-	c := su.copy
+// onProposing remembers a step that opens an epoch.
+func (su *succession) onProposing(before *metapb.RangeDescriptor, step leadership.Step) {
+	su.proposed = &opening{before, step}
+}
+
+// recordLeader records that a proposed epoch has begun, and the writes that it may have lost. It does so only once.
+func (su *succession) recordLeader(epoch uint64) {
+	if su.proposed == nil || su.proposed.step.Leader.Epoch != epoch {
+		return
+	}
+	c, before, l, afterCrashes := su.copy, su.proposed.before, su.proposed.step.Leader, su.proposed.step.AfterCrashes
+	su.proposed = nil
 	c.mu.Lock()
 	failover := su.failover
 	su.failover = raftgroup.Failover{}
@@ -80,6 +96,9 @@ func (su *succession) recordLeader(before *metapb.RangeDescriptor, l *metapb.Sha
 	loss := leadership.PossibleLoss(before, l)
 	if loss == "" && c.rolledBack.Load() && previous != nil && !previous.Closed {
 		loss = "an operator accepted the loss of copies, and " + leadership.RolledBack
+	}
+	if loss != "" && afterCrashes {
+		loss += "; too few copies had kept their memory, so even replicated writes may be missing"
 	}
 	if loss != "" {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{

@@ -62,6 +62,12 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 			return c.openEpoch(f, own)
 		}
 	}
+	if step, ok := c.awaitResuming(f, last); ok {
+		return step
+	}
+	if step, ok := c.admitCrashed(f); ok {
+		return step
+	}
 	mostAdvanced, wait := c.choose(f)
 	best := c.prefer(f, mostAdvanced)
 	if best == 0 {
@@ -86,11 +92,9 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	case best != 0:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}
 	}
-	var missing []base.ReplicaID
-	for _, r := range f.Descriptor.Replicas {
-		if _, ok := c.answers[base.ReplicaID(r.ReplicaId)]; !ok && isVoter(r) {
-			missing = append(missing, base.ReplicaID(r.ReplicaId))
-		}
+	missing := c.unanswered(f)
+	if c.crashes.waitsSince != 0 && !c.crashes.admitted {
+		wait = "too many copies have crashed, so the election waits a limited time for all others"
 	}
 	if len(missing) == 0 {
 		return Step{Reason: wait}
@@ -98,10 +102,20 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: wait}
 }
 
+// unanswered returns the voters that have not answered Fence.
+func (c *Copy) unanswered(f Facts) (missing []base.ReplicaID) {
+	for _, r := range f.Descriptor.Replicas {
+		if _, ok := c.answers[idOf(r)]; !ok && isVoter(r) {
+			missing = append(missing, idOf(r))
+		}
+	}
+	return missing
+}
+
 // choose returns the replica whose copy may lead. That is the most advanced complete copy, provided that it covers a
 // majority of the voters. A voter is covered if it has reported a position at or below the copy's position. The local
 // copy wins a tie. An outgoing voter may lead too, because it may be the only copy with some writes. If no copy
-// qualifies, best is 0 and wait has the reason.
+// qualifies, best is 0 and wait has the reason. The answer of a copy that has crashed does not count.
 //
 // In a joint configuration, a majority of the old voters is enough. A storage does without that majority only after
 // the range has left the joint configuration, and a leader of the range knows whether it has. The new voters alone are
@@ -111,6 +125,9 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	for _, r := range f.Descriptor.Replicas { // in the order of their ids
 		id := base.ReplicaID(r.ReplicaId)
 		h := c.answers[id]
+		if h.Crashed {
+			continue
+		}
 		if order := h.Position.Compare(highest); c.voterHasAnswered(f, id) && isComplete(f.Descriptor, h) &&
 			(best == 0 || order > 0 || order == 0 && id == f.Replica) {
 			best, highest = id, h.Position
@@ -128,7 +145,7 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 				continue
 			}
 			voters++
-			if h, ok := c.answers[base.ReplicaID(r.ReplicaId)]; ok {
+			if h, ok := c.answers[base.ReplicaID(r.ReplicaId)]; ok && !h.Crashed {
 				answers++
 				if h.Position.Compare(highest) <= 0 {
 					covered++
@@ -196,6 +213,7 @@ func (c *Copy) openEpoch(f Facts, own Held) Step {
 	c.chosen = true // a storage that restarts from now on may no longer hold what it answered
 	l.Heard = heard.Proto()
 	step := c.propose(f, l)
+	step.AfterCrashes = c.crashes.admitted
 	if desc.HasInSyncSet(f.Descriptor) {
 		step.Replicas, step.Reason = c.outAtOpening(f)
 	}

@@ -21,6 +21,8 @@
 // In a shard with witnesses, a majority of the voters says nothing about the data. Its descriptor lists the copies that
 // are in sync instead (insync.go), and that list replaces the comparison of positions (choose_insync.go).
 //
+// An asynchronous shard relaxes steps 2 and 4 (async.go).
+//
 // A Copy is the state machine of one local copy. It derives the next step from the descriptor and the replica's role,
 // so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps.
 //
@@ -71,12 +73,13 @@ type Facts struct {
 	NeverLeads map[base.ReplicaID]bool
 	Now        base.Instant
 
+	FailoverAfter time.Duration // only needed if Leads is set, for a shard that is asynchronous or has an in-sync set
+
 	// The remaining fields are only needed for a shard with an in-sync set.
-	LeaveReason   string // why writes should not wait for the local copy, or ""
-	HasLease      bool
-	Probing       bool // a Probe may yet show that the local copy is cut off, and not its followers
-	FailoverAfter time.Duration
-	Peers         map[base.ReplicaID]Peer
+	LeaveReason string // why writes should not wait for the local copy, or ""
+	HasLease    bool
+	Probing     bool // a Probe may yet show that the local copy is cut off, and not its followers
+	Peers       map[base.ReplicaID]Peer
 }
 
 // Action is what a Step asks for.
@@ -115,6 +118,8 @@ type Step struct {
 	Reason string
 
 	Descriptor *metapb.RangeDescriptor // only in a Promote step
+	// AfterCrashes is set in a Propose step whose leader may lack even writes that a majority had received (async.go).
+	AfterCrashes bool
 }
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
@@ -131,8 +136,10 @@ type Copy struct {
 	avoidBannedUntil    base.Instant            // see banPatience
 	compareUntil        base.Instant            // see comparePatience
 	retryFailedUntil    base.Instant            // see lossPatience
-	yieldedAt           *Position               // where the copy stopped for a hand-over, or nil
-	transfers           int                     // transfer attempts since the epoch ended
+	resumeUntil         base.Instant            // see resumePatience
+	crashes             crashes
+	yieldedAt           *Position // where the copy stopped for a hand-over, or nil
+	transfers           int       // transfer attempts since the epoch ended
 	peers               map[base.ReplicaID]*peerHistory
 	reviewAt            base.Instant // see ReviewAt
 	chosen              bool         // the copy was chosen to lead at epoch
@@ -146,6 +153,8 @@ type Copy struct {
 	trust      trust
 
 	returnedAfter uint64 // see shouldReturn
+	failedYield   uint64 // the epoch whose Yield has failed, until the copy leads again; see resumes
+	async         bool   // the shard is asynchronous
 }
 
 // duty is the part of a follower's own membership whose change repeats Follow within an epoch.
@@ -204,10 +213,14 @@ func (c *Copy) OnOwnFenceFailed(epoch uint64) {
 }
 
 // OnLeading records that the local copy serves clients, and that a majority of the members of the given generation has
-// all of its data.
+// all of its data. In an asynchronous shard, only Confirm shows the latter.
 func (c *Copy) OnLeading(epoch, generation uint64) {
-	if epoch == c.epoch {
-		c.leading, c.confirmedGeneration, c.yieldedAt = true, generation, nil
+	if epoch != c.epoch {
+		return
+	}
+	c.leading, c.yieldedAt, c.failedYield = true, nil, 0
+	if !c.async {
+		c.confirmedGeneration = generation
 	}
 }
 
@@ -222,8 +235,12 @@ func (c *Copy) OnConfirmed(epoch, generation uint64) {
 // OnYielded records that the local copy has stopped at the given position, which the successor has reached. If the copy
 // could not stop, p is nil, and it has to lead again.
 func (c *Copy) OnYielded(epoch uint64, p *Position) {
-	if epoch == c.epoch {
-		c.yieldedAt, c.leading = p, p != nil
+	if epoch != c.epoch {
+		return
+	}
+	c.yieldedAt, c.leading = p, p != nil
+	if p == nil {
+		c.failedYield = epoch
 	}
 }
 
@@ -238,7 +255,7 @@ func (c *Copy) OnRestarted() {
 	if c.chosen {
 		ended = c.epoch
 	}
-	*c = Copy{endedEpoch: ended, relay: c.relay}
+	*c = Copy{endedEpoch: ended, relay: c.relay, failedYield: c.failedYield}
 }
 
 // Serves reports whether the local copy may serve clients at its epoch, as long as the replica holds its lease.

@@ -21,6 +21,16 @@ const (
 	// lossPatience is how long an election after an accepted loss keeps asking a storage that returns errors, before it
 	// continues without that copy. It outlasts the restart of a storage agent.
 	lossPatience = 10 * time.Second
+	// If only crashed copies complete a majority, an election waits for the other voters for failover_after plus
+	// absentVoterPatience, which allows for machines that start at different speeds. A server whose node is up may
+	// still be loading its data, and gets loadingVoterPatience. crashedTransferDelay lets the usual answers arrive
+	// before the leadership moves.
+	absentVoterPatience  = 10 * time.Second
+	loadingVoterPatience = 30 * time.Second
+	crashedTransferDelay = time.Second
+	// resumePatience is how long an election waits for a leader whose hand-over has failed. It outlasts the back-off
+	// after that failure.
+	resumePatience = 2 * base.RetryMax
 	// lostLeaders is how many numbers of ShardLeader.History a recovery skips. The lost nodes may have elected leaders
 	// that no survivor has heard of, and an archive still has their logs. It is small, because PostgreSQL needs a file
 	// for each skipped timeline.

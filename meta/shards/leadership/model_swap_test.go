@@ -1,6 +1,9 @@
 package leadership
 
 import (
+	"fmt"
+	"time"
+
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/change"
@@ -53,7 +56,7 @@ func (w *model) partitionDuringSwap(leader *modelNode) {
 func (w *model) lose(n *modelNode) {
 	id := base.ReplicaID(desc.ReplicaOn(w.committed, n.id).GetReplicaId())
 	c := n.copies[id]
-	if c == nil || !c.exists {
+	if c == nil || !c.exists || w.singleFaults {
 		return
 	}
 	delete(n.copies, id)
@@ -91,6 +94,7 @@ func (w *model) awaitLeader() {
 	}
 	w.elect(0)
 	for range 500 {
+		w.passTime(time.Second)
 		for _, n := range w.nodes[1:] {
 			w.learn(n)
 			w.take(n)
@@ -111,4 +115,27 @@ func (w *model) awaitLeader() {
 		}
 	}
 	w.fail("no copy serves after the faults: %s", desc.Format(w.committed))
+}
+
+// checkChange checks the two conditions for a change of members directly, because breaking them only rarely loses a
+// write.
+func (w *model) checkChange(leader *modelCopy, from, to *metapb.RangeDescriptor) {
+	if leader.members.GetGeneration() != from.Generation {
+		w.fail("generation %d changes while the storage uses generation %d",
+			from.Generation, leader.members.GetGeneration())
+	}
+	if own := desc.ReplicaOn(from, w.leader); leader.committed(idOf(own)) < leader.first {
+		w.fail("generation %d changes before a majority has the leader's first record", from.Generation)
+	}
+	for _, r := range to.Replicas {
+		if id := base.ReplicaID(r.ReplicaId); isVoter(r) && !isVoter(desc.Replica(from, id)) &&
+			leader.synced[id] < len(leader.log)-1 {
+			w.fail("replica %d becomes a voter with %d of %d records", id, leader.synced[id], len(leader.log))
+		}
+	}
+}
+
+func describe(s Step) string {
+	name := [...]string{"rest", "fence", "propose", "lead", "confirm", "yield", "transfer", "follow"}[s.Action]
+	return fmt.Sprintf("%s at epoch %d, to %d, replicas %v, %v %s", name, s.Epoch, s.To, s.Replicas, s.Leader, s.Reason)
 }

@@ -77,6 +77,8 @@ type model struct {
 	side       [nodes + 1]bool // the copies reach each other only on the same side of a partition
 	onlySwaps  bool            // the shard keeps three voters, and completes each move
 	endsFaults bool            // the run has reached a rare state, and now only has to get a leader
+
+	volatility
 }
 
 // modelNode is a node: what its replica knows, its Copy, and its storage.
@@ -92,9 +94,10 @@ type modelNode struct {
 	restarts  int
 	copies    map[base.ReplicaID]*modelCopy
 	hadCopy   map[base.ReplicaID]bool
+	now       base.Instant
 }
 
-// modelCopy is a copy of the shard in the database of a node. Its log is always synced.
+// modelCopy is a copy of the shard in the database of a node. Its log is synced, unless the model is volatile.
 type modelCopy struct {
 	epoch    uint64 // the highest epoch that the copy has accepted
 	exists   bool
@@ -108,6 +111,8 @@ type modelCopy struct {
 	synced   map[base.ReplicaID]int
 	members  *metapb.RangeDescriptor
 	answered int // everything up to here was acknowledged to clients
+
+	volatileCopy
 }
 
 type modelRecord struct{ epoch, write uint64 }
@@ -167,6 +172,8 @@ func (w *model) step() {
 		w.restart(n)
 	case at < 5:
 		w.lose(n)
+	case at < 8 && w.volatile:
+		w.crash(n)
 	case at < 6:
 		w.restartStorage(w.nodes[max(w.leader, 1)])
 	case at < 12:
@@ -289,6 +296,7 @@ func (n *modelNode) facts() Facts {
 	return Facts{
 		Descriptor: n.applied, Replica: base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()),
 		Term: n.term, Leads: leads, Campaigns: campaigns, Successor: n.successor, Version: base.VersionRepairs,
+		Now: n.now,
 	}
 }
 
@@ -365,6 +373,7 @@ func (w *model) take(n *modelNode) {
 			l := next.Leader
 			if w.term == f.Term && !w.lost() && l.Epoch >= last.GetEpoch() &&
 				(l.Epoch > last.GetEpoch() || !last.Closed && l.ReplicaId == last.ReplicaId) {
+				w.onOpening(n.copy(f.Replica), next)
 				w.committed = desc.WithShardLeader(w.committed, l)
 				w.note("n%d commits gen %d: %v", n.id, w.committed.Generation, l)
 			}
@@ -416,6 +425,11 @@ func (w *model) storage(n *modelNode, f Facts, next Step, life int, done func(fu
 		}
 		switch next.Action {
 		case Lead:
+			if c.demotedAt == next.Epoch {
+				done(n.core.OnRestarted)
+				return
+			}
+			c.crashed = false
 			c.exists, n.hadCopy[f.Replica] = true, true
 			if !c.leads {
 				c.leads, c.follows, c.synced = true, 0, map[base.ReplicaID]int{}
@@ -426,7 +440,7 @@ func (w *model) storage(n *modelNode, f Facts, next Step, life int, done func(fu
 				c.first = len(c.log)
 			}
 			c.members = f.Descriptor
-			w.until(n, life, c, done, func() bool { return c.committed(f.Replica) >= c.first }, func() {
+			w.until(n, life, c, done, func() bool { return w.volatile || c.committed(f.Replica) >= c.first }, func() {
 				done(func() {
 					n.core.OnLeading(next.Epoch, f.Descriptor.Generation)
 					if n.core.Serves(n.facts()) {
@@ -437,12 +451,15 @@ func (w *model) storage(n *modelNode, f Facts, next Step, life int, done func(fu
 			})
 		case Confirm:
 			c.members = f.Descriptor
-			before := c.answered
+			before := max(c.answered, c.first)
 			w.until(n, life, c, done, func() bool { return c.committed(f.Replica) >= before }, func() {
 				done(func() { n.core.OnConfirmed(next.Epoch, f.Descriptor.Generation) })
 			})
 		case Yield:
 			c.open = false
+			if w.volatile {
+				c.demotedAt = next.Epoch
+			}
 			if w.rand.IntN(4) == 0 {
 				w.seen["yield failed"]++
 				done(func() { n.core.OnYielded(next.Epoch, nil); n.successor = 0 })
@@ -485,7 +502,7 @@ func (w *model) served(n *modelNode, c *modelCopy) {
 	w.seen["served after "+what]++
 	w.note("n%d serves at epoch %d", n.id, c.epoch)
 	for _, id := range w.acked {
-		if !slices.ContainsFunc(c.log, func(r modelRecord) bool { return r.write == id }) {
+		if !hasWrite(c.log, id) && !w.isReportedLost(id) {
 			w.fail("n%d leads at epoch %d without write %d, which was acknowledged", n.id, c.epoch, id)
 		}
 	}
@@ -525,7 +542,7 @@ func (n *modelNode) fence(id base.ReplicaID, term, epoch uint64) (Held, bool) {
 		return Held{Position: *c.floor}, true
 	}
 	delay := time.Duration(uint64(id)*uint64(len(c.log)+1)%3) * time.Second // arbitrary, but the same for each caller
-	return Held{Position: c.position(), Whole: true, LeadDelay: delay}, true
+	return Held{Position: c.position(), Whole: true, LeadDelay: delay, Crashed: c.crashed}, true
 }
 
 // committed returns how much of the leader's log enough members have.
@@ -597,6 +614,7 @@ func (w *model) replicate(n *modelNode) {
 	if c.lost && c.position().Compare(*c.floor) >= 0 {
 		c.lost, c.floor = false, nil
 	}
+	c.onReplicated(l)
 	synced, epoch := len(c.log), c.epoch
 	w.later(func() {
 		if l.leads && l.epoch == epoch && !w.lost() {
@@ -656,24 +674,4 @@ func (w *model) move() {
 			}
 		})
 	}
-}
-
-// checkChange checks the two conditions for a change of members directly, because breaking them only rarely loses a
-// write.
-func (w *model) checkChange(leader *modelCopy, from, to *metapb.RangeDescriptor) {
-	if leader.members.GetGeneration() != from.Generation {
-		w.fail("generation %d changes while the storage uses generation %d",
-			from.Generation, leader.members.GetGeneration())
-	}
-	for _, r := range to.Replicas {
-		if id := base.ReplicaID(r.ReplicaId); isVoter(r) && !isVoter(desc.Replica(from, id)) &&
-			leader.synced[id] < len(leader.log)-1 {
-			w.fail("replica %d becomes a voter with %d of %d records", id, leader.synced[id], len(leader.log))
-		}
-	}
-}
-
-func describe(s Step) string {
-	name := [...]string{"rest", "fence", "propose", "lead", "confirm", "yield", "transfer", "follow"}[s.Action]
-	return fmt.Sprintf("%s at epoch %d, to %d, replicas %v, %v %s", name, s.Epoch, s.To, s.Replicas, s.Leader, s.Reason)
 }

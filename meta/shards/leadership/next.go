@@ -49,6 +49,7 @@ func (c *Copy) observe(f Facts) {
 			relay:            c.relay,
 			trust:            c.trust,
 			returnedAfter:    c.returnedAfter,
+			failedYield:      c.failedYield,
 			answers:          map[base.ReplicaID]Held{},
 		}
 	}
@@ -56,6 +57,7 @@ func (c *Copy) observe(f Facts) {
 		c.acceptLoss = accept
 		clear(c.answers) // ask again: the setting changes what a copy that lost its data answers
 	}
+	c.async = desc.ModeOf(f.Descriptor) == desc.ModeAsync
 	c.trust.observe(f)
 	c.disqualifyUncut(f.Descriptor)
 }
@@ -95,6 +97,9 @@ func (c *Copy) whileHandingOver(f Facts, last *metapb.ShardLeader) Step {
 	if last.Closed {
 		return c.handOver(f, "planned hand-over")
 	}
+	if c.resumes(c.epoch) && c.transfers == 0 {
+		return Step{Action: Transfer, Epoch: c.epoch, To: f.Replica, Reason: "the hand-over has failed"}
+	}
 	return c.handOver(f, "the copy has stopped leading")
 }
 
@@ -118,6 +123,8 @@ func (c *Copy) whileLeading(f Facts, last *metapb.ShardLeader) Step {
 func (c *Copy) whileServing(f Facts) Step {
 	assert.Debug(c.leading && c.yieldedAt == nil && c.epoch > c.endedEpoch, "a copy serves that has stopped leading")
 	switch {
+	case c.async && c.confirmedGeneration == 0: // Lead may not have waited for a majority
+		return Step{Action: Confirm, Epoch: c.epoch}
 	case f.Descriptor.Shard.GetUnsettled(): // only now has Lead shown that enough copies hold the data
 		return Step{Action: Settle, Epoch: c.epoch}
 	case desc.ConvertingAcks(f.Descriptor):

@@ -53,6 +53,9 @@ type Held struct {
 	// acknowledged. See CheckRolledBack.
 	RolledBack bool
 
+	// Crashed is set instead of RolledBack if the copy of an asynchronous shard has lost its memory. See async.go.
+	Crashed bool
+
 	// NotServed is set if the shard has been recovered, and the copy has neither served nor followed since.
 	NotServed bool
 

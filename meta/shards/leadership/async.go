@@ -1,0 +1,99 @@
+package leadership
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Asynchronous shards
+//
+// Their leader acknowledges a write alone, so a failover may lose it. But a write that a majority of the voters has
+// received must survive, even if those copies hold it only in memory, and some of them crash:
+//
+//   - A copy that has crashed may lack such a write (Held.Crashed), so choose does not count it. Each majority of the
+//     other copies still includes one with the write.
+//   - After a power failure there is no such majority. The election then waits for all voters, but only for a limited
+//     time, and takes the most advanced copy. It reports that even replicated writes may be lost (Step.AfterCrashes).
+//   - Lead need not wait for a majority. So the members change only after a Confirm (see OnLeading).
+//
+// TestVolatileModel checks these rules.
+
+// crashes is the state of an election in which some copies have crashed.
+type crashes struct {
+	waitsSince base.Instant // since when only the crashed copies complete a majority; 0: not yet
+	admitted   bool         // the election has stopped waiting, and counts them
+}
+
+// admitCrashed lets the answers of crashed copies count, if the election cannot do without them. While it waits for the
+// other voters, it may return a step that moves the leadership to the most advanced copy. Otherwise that copy's replica
+// would only begin its own wait afterwards.
+func (c *Copy) admitCrashed(f Facts) (_ Step, ok bool) {
+	if c.crashes.admitted {
+		c.answers = admitted(c.answers)
+		return Step{}, false
+	}
+	anyCrashed := slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
+		return isVoter(r) && c.answers[idOf(r)].Crashed
+	})
+	if intact, _ := c.choose(f); !anyCrashed || intact != 0 && !c.acceptLoss {
+		return Step{}, false
+	}
+	all := Copy{answers: admitted(c.answers)}
+	best, _ := all.choose(f)
+	if best == 0 {
+		return Step{}, false
+	}
+	if c.crashes.waitsSince == 0 {
+		c.crashes.waitsSince = f.Now
+	}
+	missing, waited := c.unanswered(f), f.Now.Sub(c.crashes.waitsSince)
+	patience := absentVoterPatience
+	if slices.ContainsFunc(missing, f.reaches) {
+		patience = loadingVoterPatience
+	}
+	switch {
+	case len(missing) == 0 || c.acceptLoss || waited >= patience+f.FailoverAfter:
+		c.answers, c.crashes.admitted = all.answers, true
+	case best != f.Replica && f.reaches(best) && waited >= crashedTransferDelay && pinnedLeader(f.Descriptor) == 0:
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}, true
+	}
+	return Step{}, false
+}
+
+// admitted returns the answers as they count when no majority vouches for the data. An incomplete copy then no longer
+// holds up the election with its source's position, because that source may have lost the data.
+func admitted(answers map[base.ReplicaID]Held) map[base.ReplicaID]Held {
+	answers = maps.Clone(answers)
+	for id, h := range answers {
+		if h.Position.Compare(h.Heard) > 0 {
+			h.Heard = h.Position
+		}
+		if !h.Whole {
+			h.Position = Position{}
+		}
+		h.Crashed = false
+		answers[id] = h
+	}
+	return answers
+}
+
+// resumes reports whether the local copy has led an asynchronous shard at an epoch, and has not served since a Yield
+// failed. A storage may be unable to lead at that epoch again. The copy is likely to be the only one with the latest
+// writes, so it gets the first chance at the next epoch.
+func (c *Copy) resumes(epoch uint64) bool { return c.async && epoch != 0 && c.failedYield == epoch }
+
+// awaitResuming returns the step that waits briefly for the answer of the local copy, if that copy resumes.
+func (c *Copy) awaitResuming(f Facts, last *metapb.ShardLeader) (_ Step, ok bool) {
+	if _, answered := c.answers[f.Replica]; answered || !c.resumes(last.GetEpoch()) {
+		return Step{}, false
+	}
+	if c.resumeUntil == 0 {
+		c.resumeUntil = f.Now.Add(resumePatience)
+	}
+	step := Step{Action: Fence, Epoch: c.epoch, Replicas: []base.ReplicaID{f.Replica}, Until: c.resumeUntil}
+	step.Reason = "the hand-over has failed, and this copy may be the only one with the latest writes"
+	return step, f.Now < c.resumeUntil
+}

@@ -1,0 +1,51 @@
+package leadership
+
+import (
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+func TestElectionAfterCrashes(t *testing.T) {
+	intact := func(offset uint64) *Held { return &Held{Position: Position{1, offset}, Whole: true} }
+	crashed := func(offset uint64) *Held { return &Held{Position: Position{1, offset}, Whole: true, Crashed: true} }
+	copying := &Held{Position: Position{1, 9}}
+	const early, late = absentVoterPatience - time.Second, absentVoterPatience
+	for name, c := range map[string]struct {
+		answers      [3]*Held // of the local replica, and the other two
+		down         []base.ReplicaID
+		waited       time.Duration
+		want         Action
+		afterCrashes bool
+	}{
+		"intact majority":              {answers: [3]*Held{intact(5), intact(4), nil}, want: Propose},
+		"crashed copy is no majority":  {answers: [3]*Held{intact(5), crashed(0), nil}, waited: late, want: Fence},
+		"all have answered":            {[3]*Held{crashed(5), crashed(4), intact(3)}, nil, 0, Propose, true},
+		"another copy holds more":      {[3]*Held{crashed(3), crashed(4), intact(3)}, nil, 0, Transfer, false},
+		"only the source was complete": {[3]*Held{crashed(5), copying, copying}, nil, 0, Propose, true},
+		"absent voter is awaited":      {[3]*Held{crashed(5), crashed(4)}, []base.ReplicaID{3}, early, Fence, false},
+		"absent voter is given up":     {[3]*Held{crashed(5), crashed(4)}, []base.ReplicaID{3}, late, Propose, true},
+		"loading voter is given up":    {[3]*Held{crashed(5), crashed(4)}, nil, loadingVoterPatience, Propose, true},
+		"the best copy does the wait":  {[3]*Held{crashed(3), crashed(4)}, nil, crashedTransferDelay, Transfer, false},
+		"a minority never leads":       {answers: [3]*Held{crashed(5)}, waited: time.Hour, want: Fence},
+	} {
+		d := newModel(1, nil).committed
+		d.Shard = &metapb.ShardSettings{Acks: metapb.ShardAcks_SHARD_ACKS_ASYNC}
+		d.ShardLeader = &metapb.ShardLeader{Epoch: 1, ReplicaId: 2, NodeId: 2}
+		f := Facts{Descriptor: d, Replica: 1, Term: 2, Leads: true, Down: c.down, Now: 1, Version: base.VersionRepairs}
+		var core Copy
+		epoch := core.Next(f).Epoch
+		for i, h := range c.answers {
+			if h != nil {
+				core.OnHeld(epoch, base.ReplicaID(i+1), *h)
+			}
+		}
+		core.Next(f)
+		f.Now = f.Now.Add(c.waited)
+		if got := core.Next(f); got.Action != c.want || got.AfterCrashes != c.afterCrashes {
+			t.Errorf("%s: got %+v, want the action %d, and AfterCrashes %t", name, got, c.want, c.afterCrashes)
+		}
+	}
+}
