@@ -26,6 +26,7 @@ type faults struct {
 	before    func(ctx context.Context, call string) error
 	lie       func(*shard.Held)
 	report    func(*shard.Status)
+	hungDisk  bool // only for stamps
 	latency   time.Duration
 	incapable bool // like a storage that was written for version 0.2
 	declared  shard.Description
@@ -92,6 +93,17 @@ func (f *faulty) Lead(ctx context.Context, c shard.Copy) error {
 func (f *faulty) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (at shard.Position, _ error) {
 	err := f.call(ctx, "Yield", func() (err error) { at, err = f.DB.Yield(ctx, id, e, to); return err })
 	return at, err
+}
+
+func (f *faulty) Confirm(ctx context.Context, c shard.Copy) error {
+	return f.call(ctx, "Confirm", func() error { return f.DB.Confirm(ctx, c) })
+}
+
+func (f *faulty) AdvanceStamps(ctx context.Context) (map[shard.ID]shard.Stamp, error) {
+	if f.with(nil).hungDisk {
+		<-ctx.Done()
+	}
+	return f.DB.AdvanceStamps(ctx)
 }
 
 func (f *faulty) Drop(ctx context.Context, id shard.ID) error {

@@ -56,6 +56,8 @@ type DB struct {
 	wg     sync.WaitGroup
 	index  index
 
+	allowsVolatile bool
+
 	mu          sync.Mutex
 	copies      map[shard.ID]*replica
 	active      map[shard.ID]bool // the copies that need a new stamp
@@ -100,6 +102,9 @@ func (d *DB) load() (err error) {
 	for k, v := range d.scan(d.pebble, []byte{kindMeta}, []byte{kindMeta + 1}) {
 		r := d.lockCopy(shard.ID(binary.BigEndian.Uint32(k[1:])), true /* create */)
 		must(proto.Unmarshal(v, r.meta))
+		if r.meta.Volatile {
+			r.rollback = &rollback{}
+		}
 		r.loadChunks()
 		r.publish()
 		r.mu.Unlock()

@@ -86,7 +86,7 @@ func (r *replica) nextFetch() *kvpb.Fetch {
 		Epoch:   r.meta.Epoch,
 		Replica: r.assignment.Replica,
 		Last:    r.meta.Last,
-		Lost:    r.meta.Lost,
+		Lost:    r.meta.Lost || r.rollback != nil, // the leader then answers even if it has nothing to send
 	}
 }
 
@@ -104,7 +104,8 @@ func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
 	}
 	r.fetchQueue.add(r.id)
 	switch {
-	case r.predatesRecovery() && (b.Snapshot || b.Truncate != nil):
+	case r.predatesRecovery() && (b.Snapshot || b.Truncate != nil),
+		r.meta.Volatile && b.Truncate != nil && *b.Truncate < r.meta.Committed:
 		r.keepSuperseded() // the leader may lack even committed records
 		r.startSnapshot(conn)
 	case b.Truncate != nil && *b.Truncate < r.meta.Committed:
@@ -136,8 +137,8 @@ func (r *replica) appendFetched(b *kvpb.Batch) {
 		}
 	}
 	r.append(b.Records...)
-	if last, floor := r.meta.Last, r.meta.Floor; r.meta.Lost &&
-		(last.Epoch > floor.Epoch || last.Epoch == floor.Epoch && last.Offset >= floor.Offset) {
+	r.endRollbackIfCaughtUp(b.End)
+	if r.meta.Lost && hasReached(r.meta.Last, r.meta.Floor) {
 		r.meta.Lost, r.meta.Floor = false, nil
 		r.persist()
 	}

@@ -32,6 +32,7 @@ type replica struct {
 	route      *kvpb.Route   // where to send clients; nil if unknown
 	holdUntil  time.Time     // the end of the leader's latest pause; see awaitServing
 	failure    string        // why the copy has stopped following; reported by Status
+	rollback   *rollback     // nil unless the copy reports shard.Held.RolledBack
 
 	setAside string         // where the copy has saved data that it has discarded; reported by Status
 	keptAt   shard.Position // the end of the log at that time
@@ -71,7 +72,7 @@ func (r *replica) acceptEpoch(e shard.Epoch) error {
 
 // open creates the copy if necessary, and lets requests find it. The caller must persist a new copy.
 func (r *replica) open(c shard.Copy) {
-	r.meta.Exists = true
+	r.meta.Exists, r.meta.Volatile = true, c.Async && r.db.allowsVolatile
 	if c.Partition == shard.Modulo {
 		return
 	}
@@ -91,7 +92,7 @@ func (r *replica) retire(b *pebble.Batch) {
 	eraseExtents(b, r.incoming())
 	r.erase(b, kindLog, kindMeta, kindPrepared)
 	r.meta, r.chunks, r.leaderEnd, r.assignment = emptyMeta(), nil, nil, shard.Copy{}
-	r.keptAt = shard.Position{}
+	r.keptAt, r.rollback = shard.Position{}, nil
 }
 
 // stop ends leading and following.

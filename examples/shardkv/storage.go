@@ -73,7 +73,7 @@ func (d *DB) lead(ctx context.Context, c shard.Copy) error {
 		return err
 	}
 	r.open(c)
-	r.assignment, r.route = c, nil
+	r.assignment, r.route, r.rollback = c, nil, nil
 	if r.leader == nil {
 		r.append(&kvpb.Record{Epoch: r.meta.Epoch})
 		r.persist()
@@ -87,7 +87,8 @@ func (d *DB) lead(ctx context.Context, c shard.Copy) error {
 	l := r.leader
 	r.advanceCommit()
 	r.wakeStreams()
-	if err := r.await(ctx, func() bool { return r.quorumOffset() >= max(l.first, r.meta.Committed) }); err != nil {
+	mayServe := func() bool { return r.meta.Volatile || r.quorumOffset() >= max(l.first, r.meta.Committed) }
+	if err := r.await(ctx, mayServe); err != nil {
 		return err
 	}
 	l.serving = true
@@ -119,6 +120,9 @@ func (d *DB) yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Mem
 		return shard.Position{}, errNotLeader
 	}
 	r.leader.serving, r.holdUntil = false, time.Now().Add(maxPause)
+	if r.meta.Volatile {
+		r.persist() // a Cut needs this position, also after a crash
+	}
 	if err := r.await(ctx, func() bool {
 		return min(r.syncedOffset(to), r.meta.Applied) == r.meta.Last.Offset
 	}); err != nil {
@@ -150,7 +154,7 @@ func (d *DB) drop(id shard.ID) error {
 func (d *DB) status(ids []shard.ID) (out []shard.Status) {
 	for r := range d.eachLocked(ids...) {
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
-		s.Span, s.Guarantees = r.span(), shard.Guarantees{Fencing: shard.FencingBuiltIn}
+		s.Span, s.Guarantees = r.span(), r.guarantees()
 		for _, m := range r.assignment.Members {
 			if r.leader != nil && m.Replica != r.assignment.Replica {
 				missingShare := 1 - float64(r.syncedOffset(m))/float64(r.meta.Last.Offset)
@@ -180,6 +184,8 @@ func (r *replica) held() shard.Held {
 		Missing:  !r.meta.Exists,
 		Heard:    position(r.leaderEnd),
 		Stamp:    shard.Stamp(r.meta.Stamp),
+
+		RolledBack: r.rollback != nil,
 	}
 }
 

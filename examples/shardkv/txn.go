@@ -66,9 +66,11 @@ func (r *replica) propose(ctx context.Context, txn []byte) (result *kvpb.Result,
 	l, offset, done := r.leader, r.meta.Last.Offset, make(chan *kvpb.Result, 1)
 	l.writes[offset] = done
 	r.wakeStreams()
-	r.mu.Unlock()
-	r.db.sync()
-	r.mu.Lock()
+	if !r.meta.Volatile {
+		r.mu.Unlock()
+		r.db.sync()
+		r.mu.Lock()
+	}
 	l.synced = max(l.synced, offset)
 	if r.leader == l {
 		r.advanceCommit()

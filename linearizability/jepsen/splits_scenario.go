@@ -9,7 +9,7 @@ import (
 )
 
 // DrawWithSplits generates the random scenario for a seed in which shards split and merge. Any four consecutive seeds
-// have a majority, an async, a witness and an ownership group.
+// have a majority, an async, a witness and an ownership group. Every second async group is volatile.
 func DrawWithSplits(seed uint64) Scenario {
 	r := base.NewRand(^seed) // independent of the choices of DrawWithWitness
 	s := DrawWithWitness(seed)
@@ -18,6 +18,7 @@ func DrawWithSplits(seed uint64) Scenario {
 		Automatic: cluster.OneIn(r, 2),
 	}
 	s.Splits.Async, s.Splits.Owners = seed%4 == 2, seed%4 == 0
+	s.Splits.Volatile = seed%8 == 6
 	if seed%4 != 3 {
 		s.Topology, s.Nodes = cluster.Topology{}, cluster.OneOf(r, 3, 3, 3, 3, 3, 4, 4, 5)
 	}

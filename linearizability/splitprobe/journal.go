@@ -14,6 +14,9 @@ import (
 
 // Journal collects the records of all probes of one shard group. It is not safe for concurrent use.
 type Journal struct {
+	// Volatile is set if a leader serves before a majority has its log. Its successor may then lack a position that it
+	// has kept, or have one that it has discarded. So the shard's latest leader decides, instead of the next one.
+	Volatile bool
 	// FixedShards is set if the group is not partitioned. Its shards then have no spans, and no key in common.
 	FixedShards bool
 
@@ -146,21 +149,25 @@ func (j *Journal) Discarded(point string, at shard.Position) bool {
 	// For each later epoch, this tells whether its log has the position. A leader that fails to open has no say,
 	// unless a later leader continues its log.
 	kept := map[shard.Epoch]bool{}
+	discarded := false
 	for _, t := range all[from:] {
 		switch {
 		case !t.span.Contains([]byte(point)):
 		case t.epoch == at.Epoch:
 			writer = t
 		case writer == nil || t.shard != writer.shard:
-			return false
+			return discarded
 		default:
 			kept[t.epoch] = kept[t.start.Epoch] || t.start.Epoch == at.Epoch && t.start.Offset >= at.Offset
 			if t.opened {
-				return !kept[t.epoch]
+				discarded = !kept[t.epoch]
+			}
+			if t.opened && !j.Volatile {
+				return discarded
 			}
 		}
 	}
-	return false
+	return discarded
 }
 
 func (j *Journal) sorted() []*term {

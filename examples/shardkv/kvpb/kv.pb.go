@@ -998,14 +998,15 @@ type Meta struct {
 	Last          *Position              `protobuf:"bytes,4,opt,name=last,proto3" json:"last,omitempty"`
 	Committed     uint64                 `protobuf:"varint,5,opt,name=committed,proto3" json:"committed,omitempty"` // a majority has the records up to this offset
 	Applied       uint64                 `protobuf:"varint,6,opt,name=applied,proto3" json:"applied,omitempty"`
-	Bytes         int64                  `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`       // of all keys and values
-	Slot          uint32                 `protobuf:"varint,8,opt,name=slot,proto3" json:"slot,omitempty"`         // of the items, 0 or 1; a snapshot is written to the other one
-	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`         // the copy replaces a lost one, and is not complete yet
-	Floor         *Position              `protobuf:"bytes,10,opt,name=floor,proto3" json:"floor,omitempty"`       // with `lost`: the leader's position when copying started
-	Lineage       uint64                 `protobuf:"varint,11,opt,name=lineage,proto3" json:"lineage,omitempty"`  // see shard.Lineage
-	Extents       []*Extent              `protobuf:"bytes,12,rep,name=extents,proto3" json:"extents,omitempty"`   // replaces `slot` if the shard owns a span of keys
-	Incoming      *Extent                `protobuf:"bytes,13,opt,name=incoming,proto3" json:"incoming,omitempty"` // with `extents`: the items of an incomplete snapshot
-	Stamp         uint64                 `protobuf:"fixed64,14,opt,name=stamp,proto3" json:"stamp,omitempty"`     // see shard.Stamp
+	Bytes         int64                  `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`        // of all keys and values
+	Slot          uint32                 `protobuf:"varint,8,opt,name=slot,proto3" json:"slot,omitempty"`          // of the items, 0 or 1; a snapshot is written to the other one
+	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`          // the copy replaces a lost one, and is not complete yet
+	Floor         *Position              `protobuf:"bytes,10,opt,name=floor,proto3" json:"floor,omitempty"`        // with `lost`: the leader's position when copying started
+	Lineage       uint64                 `protobuf:"varint,11,opt,name=lineage,proto3" json:"lineage,omitempty"`   // see shard.Lineage
+	Extents       []*Extent              `protobuf:"bytes,12,rep,name=extents,proto3" json:"extents,omitempty"`    // replaces `slot` if the shard owns a span of keys
+	Incoming      *Extent                `protobuf:"bytes,13,opt,name=incoming,proto3" json:"incoming,omitempty"`  // with `extents`: the items of an incomplete snapshot
+	Stamp         uint64                 `protobuf:"fixed64,14,opt,name=stamp,proto3" json:"stamp,omitempty"`      // see shard.Stamp
+	Volatile      bool                   `protobuf:"varint,15,opt,name=volatile,proto3" json:"volatile,omitempty"` // as a leader, the copy does not sync its writes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1136,6 +1137,13 @@ func (x *Meta) GetStamp() uint64 {
 		return x.Stamp
 	}
 	return 0
+}
+
+func (x *Meta) GetVolatile() bool {
+	if x != nil {
+		return x.Volatile
+	}
+	return false
 }
 
 // Extent is a span of items that are stored under a common prefix.
@@ -1278,7 +1286,7 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\x05items\x18\x01 \x03(\fR\x05items\x12\x1a\n" +
 	"\bchecksum\x18\x02 \x01(\aR\bchecksum\x12\x1c\n" +
 	"\tthrottled\x18\x03 \x01(\bR\tthrottled\x12$\n" +
-	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xba\x03\n" +
+	"\x04meta\x18\x04 \x01(\v2\x10.shardkv.v1.MetaR\x04meta\"\xd6\x03\n" +
 	"\x04Meta\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x16\n" +
 	"\x06exists\x18\x02 \x01(\bR\x06exists\x12*\n" +
@@ -1294,7 +1302,8 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\alineage\x18\v \x01(\x04R\alineage\x12,\n" +
 	"\aextents\x18\f \x03(\v2\x12.shardkv.v1.ExtentR\aextents\x12.\n" +
 	"\bincoming\x18\r \x01(\v2\x12.shardkv.v1.ExtentR\bincoming\x12\x14\n" +
-	"\x05stamp\x18\x0e \x01(\x06R\x05stamp\"H\n" +
+	"\x05stamp\x18\x0e \x01(\x06R\x05stamp\x12\x1a\n" +
+	"\bvolatile\x18\x0f \x01(\bR\bvolatile\"H\n" +
 	"\x06Extent\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +

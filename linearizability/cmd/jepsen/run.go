@@ -91,6 +91,7 @@ Nemeses that this machine cannot run are skipped.`,
 		"give the database's shards a witness; `NAME` is 2+1 or 2+2+1, and further nodes are spares")
 	fs.StringVar(&f.splits.Partition, "splits", "", "split and merge shards all the time; `PARTITION` is key or hash")
 	fs.BoolVar(&f.splits.Automatic, "automatic", false, "with --splits: let Cairn split and merge by size and load too")
+	fs.BoolVar(&f.splits.Volatile, "volatile", false, "with --async: let leaders acknowledge writes without a sync")
 	fs.BoolVar(&f.splits.Async, "async", false, "with --splits: let leaders acknowledge writes alone")
 	fs.BoolVar(&f.splits.Owners, "owners", false, "with --splits: split a second group, which has no data")
 	fs.StringVar(&f.scenarioFile, "scenario", "",

@@ -28,6 +28,7 @@ type options struct {
 	owners, faultFile, loadFile string
 	repository                  string
 	archivedShard               uint
+	volatile                    bool
 }
 
 // probedDB adds the optional interfaces of shardkv to its probe.
@@ -54,6 +55,7 @@ func parseFlags(args []string) *options {
 	f.BoolVar(&o.node.ReplaceLost, "replace-lost", false, "")
 	f.BoolVar(&o.node.UnsafeTesting, "unsafe-testing", false, "")
 	f.BoolVar(&o.node.Insecure, "insecure", false, "")
+	f.BoolVar(&o.volatile, "volatile", false, "let the leaders of an async group acknowledge without a sync")
 	join := f.String("join", "", "")
 	f.StringVar(&o.owners, "owners", "", "name of a group without data; its socket is --socket followed by this name")
 	f.StringVar(&o.faultFile, "fault", "", "file with the fault of the storage")
@@ -72,6 +74,9 @@ func runServe(ctx context.Context, log *slog.Logger, args []string) error {
 	db, err := shardkv.Open(filepath.Join(o.dir, "data"))
 	if err != nil {
 		return err
+	}
+	if o.volatile {
+		db.AllowVolatile()
 	}
 	l, err := net.Listen("tcp", o.listen)
 	if err != nil {

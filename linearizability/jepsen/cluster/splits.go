@@ -27,6 +27,8 @@ type Splits struct {
 	// Automatic varies the limits, so that Cairn cuts shards too, and not only the operators of the harness.
 	Automatic bool `json:"automatic,omitempty"`
 	Async     bool `json:"async,omitempty"`
+	// Volatile lets the leaders of an async group acknowledge without a sync, and serve without a majority.
+	Volatile bool `json:"volatile,omitempty"`
 	// Owners cuts a second group, which has no data. The shards of the database then stay fixed.
 	Owners bool `json:"owners,omitempty"`
 }
@@ -52,6 +54,8 @@ func (s Splits) Validate(database Database, t Topology, workloads []string) erro
 		return errors.New("splits need the database embedded, agent or mixed")
 	case s.Async && s.Owners, (s.Async || s.Owners) && t.HasWitness():
 		return errors.New("async, owners and a topology exclude each other")
+	case s.Volatile && !s.Async:
+		return errors.New("only an async group can be volatile")
 	case s.Async && !slices.Equal(workloads, []string{AsyncWorkload}):
 		return fmt.Errorf("an async group supports only the workload %s", AsyncWorkload)
 	}
@@ -112,6 +116,9 @@ type Cutter struct {
 func (c *Cluster) addProbeFlags(n *Node) {
 	db := n.Database()
 	db.Args = append(db.Args, "--fault", n.faultFile())
+	if c.Config.Splits.Volatile {
+		db.Args = append(db.Args, "--volatile")
+	}
 	if !c.Config.Splits.Owners {
 		return
 	}
@@ -136,6 +143,7 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 		logBytes: map[string]int64{},
 		ended:    map[shard.ID]bool{},
 	}, base.NewRand(1)
+	t.journal.Volatile = t.Volatile
 	if t.Owners {
 		t.group = ownersName
 		if _, err = c.RunCLI(ctx, r, "shard-group create %s %s", t.group, t.createFlags()); err == nil {
