@@ -60,6 +60,59 @@
 // Do not count the acknowledgements yourself. While a copy moves, a write needs a majority of both the old and the new
 // voters, as the examples of Committed show.
 //
+// # Rules for every copy
+//
+//   - Store the accepted epoch durably before you answer. Refuse calls and replication from lower epochs.
+//   - After a restart of the storage or of its server, neither lead nor follow until Cairn calls again. If Cairn cannot
+//     see the restart, report it as [Status.Failure], and call [Copy.Notify].
+//   - Never lead twice at an epoch, except in a repeated Lead that has lost no record in between.
+//   - Change nothing for a call whose context has already ended, or whose [Copy.Generation] is outdated.
+//   - Replicate only with copies of the same [Copy.GroupID], and count only the acknowledgements of the present epoch.
+//   - Never report a position that the copy does not hold, except without [Held.Whole]. If the data has disappeared,
+//     report [Held.Missing], and then obey [Copy.Lost].
+//   - Leads becomes false before Yield arrives. That is no failure (see [Copy.HandingOver]). Leads may also return
+//     after a short pause, so add [Copy.FailoverAfter] to each time-out after which you report a failure.
+//
+// # Time limits
+//
+// Cairn cancels a call that takes longer than this:
+//
+//	Fence, Status, SetPaused  2 seconds
+//	Yield                     5 seconds
+//	Follow, Confirm           10 seconds
+//	PrepareYield              1 minute
+//	Drop                      5 minutes
+//	Lead                      5 minutes in which no follower has made progress
+//
+// Cairn repeats Fence, Follow, Confirm and Drop. So slow work, such as loading a file or copying the data, must outlive
+// the call that has started it: do it in the background, and let the repeated call find it done. Answer Status from
+// memory, because Cairn learns of a failure only from there.
+//
+// # Asynchronous groups
+//
+// If [Copy.Async] is set, the leader acknowledges a write alone, and a failover may lose it. Cairn reports each such
+// failover as a possible loss. A follower sets aside the records that a new leader lacks, and reports them in
+// [Status.SetAside]. A hand-over loses nothing. Four rules are relaxed:
+//
+//  1. The leader need not sync before it acknowledges, and a position may describe memory. Report that in
+//     [Guarantees.Volatile]. The accepted epoch must still be durable.
+//  2. The leader need not check Leads again after a write. A write that is acknowledged after the end of the lease is
+//     lost like any other that was not replicated. A read needs only the check before it, if that check comes after the
+//     arrival of the request, and no later leader's write can reach the copy between the check and the read.
+//  3. Lead need not wait for a majority. Cairn calls Confirm before it changes the members or hands over. Confirm must
+//     wait until Committed has reached both the epoch's first record and all acknowledged writes.
+//  4. A volatile copy whose server has crashed reports [Held.RolledBack], with the position of the data that it has
+//     loaded. If the crash comes after Fence, the Lead of that epoch must fail, because Cairn has chosen other data.
+//
+// After a failed Yield, the repeated Lead may fail too. The same copy then gets the first chance at the next epoch.
+//
+// An election needs a majority of copies that are not rolled back. So a write that a majority has received survives the
+// crash of any minority. If there is no such majority, Cairn waits for all voters: for Copy.FailoverAfter plus 30
+// seconds, or plus 10 seconds if their nodes are down. It then chooses the most advanced whole copy, and reports that
+// even replicated writes may be lost.
+//
+// A volatile [Splitter] must have synced its log when Yield returns, because a Cut needs exactly that position.
+//
 // # Witnesses
 //
 // A witness votes in Cairn's elections, but has no data, so a majority of the votes says nothing about the data.
@@ -110,6 +163,7 @@
 //
 // # Optional interfaces
 //
+//   - A [Describer] declares its name, and the groups that it can run.
 //   - A [Capable] storage can run groups with witnesses, or follow a foreign primary.
 //   - A [Stamper] lets Cairn notice that a copy was replaced by an older backup, or that its disk hangs.
 //   - A [Keeper] lets Cairn set a copy aside instead of deleting it, and a [Salvager] lets a recovery use such data.

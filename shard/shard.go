@@ -314,8 +314,8 @@ const StallTimeout = 500 * time.Millisecond
 //
 // Cairn may call the methods concurrently, for one shard too, and may repeat any call. A context ends when the call has
 // become pointless, so background work must not use it. A call with a lower epoch than the copy has accepted must fail
-// and change nothing. Only Lead, Confirm and Yield may take long. After a restart, a copy neither leads nor follows
-// until Cairn calls it again.
+// and change nothing. After a restart, a copy neither leads nor follows until Cairn calls it again. The package comment
+// lists the time limit of each call, and what Copy.Async relaxes.
 //
 // A new shard gets Fence, then Lead on one node and Follow on the others. So does a failover, at a higher epoch. A
 // planned hand-over starts with Yield. To move a copy, Cairn adds a member without a vote (Follow there, Confirm on the

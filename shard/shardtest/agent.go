@@ -30,9 +30,16 @@ type Agent interface {
 
 // RunAgent is like Run, but makes Cairn's calls through the agent protocol. open starts a node that serves the protocol
 // on a Unix socket, and may return before the socket exists. If the node is a separate process, forward the connections
-// from l to it. The agent's features select the optional checks.
+// from l to it, or use RunAgentAt. The agent's features select the optional checks.
 func RunAgent(t *testing.T, open func(dir, socket string, l net.Listener) (Agent, error)) {
 	Run(t, throughAgent(open))
+}
+
+// RunAgentAt is like RunAgent, for a database that listens at an address itself. It skips the same checks as RunAt.
+func RunAgentAt(t *testing.T, open func(dir, socket, address string) (Agent, error)) {
+	run(t, false /* metered */, throughAgent(func(dir, socket string, l net.Listener) (Agent, error) {
+		return open(dir, socket, release(l))
+	}))
 }
 
 // remote is a Database that takes the node's side of the agent protocol.
@@ -220,6 +227,11 @@ func (r *remote) Close() (err error) {
 		err = r.conn.Close()
 	}
 	return errors.Join(err, r.agent.Close(), os.RemoveAll(r.socketDir))
+}
+
+// Describe implements shard.Describer.
+func (r *remote) Describe() shard.Description {
+	return agentwire.DecodeDescription(r.attached.Description)
 }
 
 // Supports implements shard.Capable.

@@ -29,6 +29,7 @@ type group struct {
 	id         shard.ID
 	members    []*node
 	all        bool // see shard.Copy.All
+	async      bool // see shard.Copy.Async
 	generation uint64
 	epoch      shard.Epoch
 	leader     *node
@@ -137,7 +138,7 @@ func (g *group) copyFor(n *node) shard.Copy {
 	c := shard.Copy{
 		Group: "shardtest", GroupID: g.groupID, ID: g.id, Replica: n.Replica,
 		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation, All: g.all,
-		Partition: g.partition, Span: g.span, Slot: uint32(g.id),
+		Partition: g.partition, Span: g.span, Slot: uint32(g.id), Async: g.async,
 		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) },
 		Notify: func() {
 			select {
@@ -288,6 +289,16 @@ func (g *group) awaitCaughtUp(n *node) {
 			g.Fatalf("node %s (replica %d) does not catch up: it reports %+v, and the leader %+v",
 				n.name, n.Replica, follower, leader)
 		}
+	}
+}
+
+// pause waits before the next look at a condition. It fails the test with the message if the check has timed out.
+func (g *group) pause(message string) {
+	g.Helper()
+	select {
+	case <-time.After(pollInterval):
+	case <-g.ctx.Done():
+		g.Fatalf("%s", message)
 	}
 }
 

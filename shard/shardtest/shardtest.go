@@ -8,7 +8,8 @@
 // are rare in production, such as a failover with unacknowledged writes, or a lost disk. The instances replicate with
 // each other over the loopback interface.
 //
-// It covers groups in which Cairn elects the leader and a majority acknowledges writes. If the database declares the
+// It covers groups in which Cairn elects the leader and a majority or the leader alone acknowledges writes. A
+// [shard.Describer] gets only the checks for the acknowledgements that it declares. If the database declares the
 // capability [shard.InSync], it also covers groups with witnesses. If it implements [shard.Splitter], it covers splits
 // and merges, with values of up to 512 KiB. If it implements [shard.Stamper], it covers copies that return from a
 // backup. It also covers [shard.Keeper] and [shard.Salvager]. It cannot find a missing sync, or a race inside the
@@ -20,6 +21,7 @@ package shardtest
 import (
 	"context"
 	"net"
+	"slices"
 	"testing"
 
 	"github.com/cairndb/cairn/shard"
@@ -41,12 +43,44 @@ type Database interface {
 // Run runs each check as a subtest. open starts a node that keeps its data in dir, and accepts the connections of other
 // nodes from l.
 func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) {
+	run(t, true /* metered */, open)
+}
+
+// RunAt is like Run, for a database that listens at an address itself, such as a server in another process. It skips
+// the checks of splits and merges, which count the bytes that pass through the listener.
+func RunAt(t *testing.T, open func(dir, address string) (Database, error)) {
+	run(t, false /* metered */, func(dir string, l net.Listener) (Database, error) { return open(dir, release(l)) })
+}
+
+// release closes a listener, and returns its address.
+func release(l net.Listener) string {
+	_ = l.Close() // if that fails, so does the database's own attempt to listen
+	return l.Addr().String()
+}
+
+// newGroupWith returns a group, or skips the test if the database has declared that it does not support acks.
+func newGroupWith(t *testing.T, acks shard.Acks, open func(string, net.Listener) (Database, error)) *group {
+	g := newGroup(t, open)
+	if describer, ok := g.a.Database.(shard.Describer); ok && describer.Describe().Name != "" {
+		declared := describer.Describe().Acks
+		if !slices.Contains(declared, acks) && (len(declared) > 0 || acks != shard.AcksMajority) {
+			t.Skip("the database does not declare this way to acknowledge writes")
+		}
+	}
+	return g
+}
+
+// run implements Run. metered reports that the database's connections pass through the listener.
+func run(t *testing.T, metered bool, open func(string, net.Listener) (Database, error)) {
 	for _, check := range checks {
-		t.Run(check.name, func(t *testing.T) { check.run(newGroup(t, open)) })
+		t.Run(check.name, func(t *testing.T) { check.run(newGroupWith(t, shard.AcksMajority, open)) })
+	}
+	for _, check := range asyncChecks {
+		t.Run(check.name, func(t *testing.T) { check.run(newGroupWith(t, shard.AcksAsync, open)) })
 	}
 	for _, check := range inSyncChecks {
 		t.Run(check.name, func(t *testing.T) {
-			g := newGroup(t, open)
+			g := newGroupWith(t, shard.AcksMajority, open)
 			if !shard.Supports(g.a.Database, shard.InSync) {
 				t.Skip("the database does not declare the capability shard.InSync")
 			}
@@ -55,7 +89,7 @@ func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) 
 	}
 	for _, check := range stampChecks {
 		t.Run(check.name, func(t *testing.T) {
-			g := newGroup(t, open)
+			g := newGroupWith(t, shard.AcksMajority, open)
 			if !g.hasStamps(g.a) {
 				t.Skip("the database does not implement shard.Stamper")
 			}
@@ -64,7 +98,7 @@ func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) 
 	}
 	for _, check := range keepChecks {
 		t.Run(check.name, func(t *testing.T) {
-			g := newGroup(t, open)
+			g := newGroupWith(t, shard.AcksMajority, open)
 			if !g.canKeep(g.a) {
 				t.Skip("the database does not implement shard.Keeper")
 			}
@@ -74,9 +108,12 @@ func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) 
 	runPartitioned := func(p shard.Partition, checks []check) {
 		for _, check := range checks {
 			t.Run(check.name, func(t *testing.T) {
-				g := newGroup(t, open)
+				g := newGroupWith(t, shard.AcksMajority, open)
 				if _, ok := g.a.Database.(shard.Splitter); !ok {
 					t.Skip("the database does not implement shard.Splitter")
+				}
+				if !metered {
+					t.Skip("the checks of splits need the database's listener")
 				}
 				g.partitionBy(p)
 				check.run(g)

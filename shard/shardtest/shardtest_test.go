@@ -31,6 +31,9 @@ func openSample(flaw string) func(string, net.Listener) (Database, error) {
 		if err != nil {
 			return nil, err
 		}
+		if strings.HasPrefix(flaw, "volatile") {
+			db.AllowVolatile()
+		}
 		go func() { _ = db.Serve(l) }()
 		return sample{db, flaw, stored, new(atomic.Int32)}, nil
 	}
@@ -74,6 +77,9 @@ func (s sample) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.He
 	held, err := s.DB.Fence(ctx, id, e)
 	if s.flaw == "accepts lower epochs" {
 		err = nil
+	}
+	if s.flaw == "volatile, and hides a rollback" && held.RolledBack {
+		held = shard.Held{Whole: true}
 	}
 	if s.flaw == "omits the stamp" {
 		held.Stamp = 0
@@ -165,6 +171,37 @@ func TestSampleKeepsContract(t *testing.T) {
 	Run(t, openSample(""))
 }
 
+// cache is the volatile sample, which declares only asynchronous acknowledgements.
+type cache struct{ Database }
+
+func (cache) Describe() shard.Description {
+	return shard.Description{Name: "cache", Acks: []shard.Acks{shard.AcksAsync}}
+}
+
+func TestVolatileSampleKeepsContract(t *testing.T) {
+	t.Parallel()
+	open := openSample("volatile")
+	RunAt(t, func(dir, address string) (Database, error) {
+		l, err := net.Listen("tcp", address)
+		if err != nil {
+			return nil, err
+		}
+		db, err := open(dir, l)
+		return listening{cache{db}, l}, err
+	})
+}
+
+// listening closes the listener of a database, even if the database has not begun to serve.
+type listening struct {
+	cache
+	listener net.Listener
+}
+
+func (d listening) Close() error {
+	defer d.listener.Close()
+	return d.cache.Close()
+}
+
 // failure records the failure of a check, instead of failing the test.
 type failure struct {
 	testing.TB
@@ -206,6 +243,9 @@ func TestChecksFindFlaws(t *testing.T) {
 		{"ignores the lease", onlyLeaderWithLeaseServes, "while Copy.Leads returned false"},
 		{"does not drop", copyMoves, "Status after Drop"},
 		{"ignores Confirm", confirmChangesQuorum, "Confirm returned before"},
+		{"ignores Confirm", asynchronously(confirmWaitsForMajority), "Confirm returned before"},
+		{"yields at once", asynchronously(handOverKeepsAllWrites), "which Yield returned"},
+		{"volatile, and hides a rollback", asynchronously(restartedCopyDoesNotUnderstate), "or RolledBack"},
 		{"yields at once", yieldWaitsForSuccessor, "Yield returned before"},
 		{"ignores GroupID", patiently(droppedFollowerDoesNotAcknowledge), "of a dropped group"},
 		{"ignores GroupID", patiently(droppedLeaderGetsNoAcknowledgement), "of a dropped group"},
