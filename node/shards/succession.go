@@ -55,7 +55,7 @@ func (su *succession) onProposing(before *metapb.RangeDescriptor, step leadershi
 	su.proposed = &opening{before, step}
 }
 
-// recordLeader records that a proposed epoch has begun, and the writes that it may have lost. It does so only once.
+// recordLeader records that a proposed epoch is open, and the writes that it may have lost. It does so only once.
 func (su *succession) recordLeader(epoch uint64) {
 	if su.proposed == nil || su.proposed.step.Leader.Epoch != epoch {
 		return

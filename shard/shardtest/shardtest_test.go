@@ -191,7 +191,7 @@ func TestVolatileSampleKeepsContract(t *testing.T) {
 	})
 }
 
-// listening closes the listener of a database, even if the database has not begun to serve.
+// listening closes the listener of a database, even if the database does not serve yet.
 type listening struct {
 	cache
 	listener net.Listener

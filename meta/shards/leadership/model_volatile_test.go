@@ -11,7 +11,7 @@ import (
 )
 
 // TestVolatileModel is TestModel for an asynchronous shard whose copies live in memory. A crash leaves any prefix of a
-// log, Lead waits for nobody, and Yield cannot be undone. A write counts as acknowledged when a majority has received
+// log, Lead waits for no copy, and Yield cannot be undone. A write counts as acknowledged when a majority has received
 // it.
 //
 // In half of the runs, only one copy at a time has crashed, and no wait runs out. Those runs must lose no such write.
