@@ -1,0 +1,555 @@
+//go:build servers
+
+package valkey_test
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/gomodule/redigo/redis"
+
+	"github.com/cairndb/cairn/agents/valkey"
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+const (
+	patience = 90 * time.Second // limits every wait; a passing test never reaches it
+	password = "s3cret"         // in each machine's password_file
+)
+
+var (
+	binDir string // has Valkey's programs
+	tools  string // has cairn, cairn-valkey and cairn-valkey.so
+)
+
+// fastGates shorten a rollout.
+var fastGates = []string{"--settle", "1ms", "--bake", "3s", "--stages", "1", "--max-slowdown", "0"}
+
+func TestMain(m *testing.M) {
+	server, err := exec.LookPath("/opt/valkey/bin/valkey-server") // see tools/install-valkey.sh
+	if err != nil {
+		server, err = exec.LookPath("valkey-server")
+	}
+	if err != nil {
+		fmt.Println("SKIPPED agents/valkey: Valkey is not installed")
+		return
+	}
+	binDir = filepath.Dir(server)
+	if err := build(); err != nil {
+		fmt.Println(err)
+		os.Exit(1)
+	}
+	defer os.RemoveAll(tools)
+	m.Run()
+}
+
+func build() (err error) {
+	tools, err = os.MkdirTemp("", "vk")
+	if err != nil {
+		return err
+	}
+	cmd := exec.Command("go", "build", "-trimpath", "-o", tools+"/", "../../cmd/cairn", "../../cmd/cairn-valkey")
+	cmd.Env = append([]string{"CGO_ENABLED=0"}, os.Environ()...) // CGO_ENABLED=1 GOFLAGS=-race finds races in the agent
+	if _, err := run(cmd); err != nil {
+		return err
+	}
+	return valkey.InstallModule(context.Background(), filepath.Join(tools, "cairn-valkey.so"))
+}
+
+// cluster runs Cairn, the agent and Valkey as processes. It has a loopback network, so its ports are the usual ones.
+type cluster struct {
+	*testing.T
+	dir, subnet string
+	machines    []*machine
+	token       string // of the founders of a secure cluster; set it with secure
+
+	// login and roots are what the test's clients use.
+	login []redis.DialOption
+	roots *tls.Config
+}
+
+// machine has a Cairn node, which starts the agent. Change its configuration before it starts.
+type machine struct {
+	cluster       *cluster
+	name, ip, dir string
+	config        map[string]any
+	flags         []string  // additional flags of cairn start
+	node          *exec.Cmd // nil while it is down
+}
+
+// newCluster returns n machines that have not started. The first three found the cluster.
+func newCluster(t *testing.T, n int) *cluster {
+	t.Parallel()
+	dir, err := os.MkdirTemp("", "vk") // t.TempDir is too long for Unix sockets
+	c := &cluster{T: t, dir: dir, subnet: fmt.Sprintf("127.%d.%d.", 1+rand.N(250), rand.N(250))}
+	c.must(err)
+	c.login = []redis.DialOption{redis.DialPassword(password)}
+	self, err := user.Current()
+	c.must(err)
+	for i := range n {
+		m := &machine{cluster: c, name: fmt.Sprint("db", i+1), ip: fmt.Sprint(c.subnet, i+1)}
+		m.dir = filepath.Join(dir, m.name)
+		c.must(os.Mkdir(m.dir, 0o755))
+		m.write("password", password+"\n")
+		m.config = map[string]any{
+			"directory":     "valkey",
+			"listen":        m.ip + ":6379",
+			"user":          self.Username,
+			"bin_dir":       binDir,
+			"module":        filepath.Join(tools, "cairn-valkey.so"),
+			"password_file": "password",
+		}
+		c.machines = append(c.machines, m)
+	}
+	t.Cleanup(func() {
+		for _, m := range c.machines {
+			m.crash()
+		}
+		if t.Failed() {
+			t.Logf("the logs and the data are in %s", dir)
+			c.logEnds("*/node.log", "*/valkey/*/server.log")
+		} else {
+			_ = os.RemoveAll(dir)
+		}
+	})
+	return c
+}
+
+// startCluster returns n machines with the group "valkey", whose copies have caught up.
+func startCluster(t *testing.T, n int) *cluster {
+	c := newCluster(t, n)
+	c.start()
+	c.create()
+	return c
+}
+
+// secure makes the nodes use TLS. Call it before they start.
+func (c *cluster) secure() {
+	token, err := run(exec.Command(filepath.Join(tools, "cairn"), "token", "create", "--bootstrap"))
+	c.must(err)
+	c.token = strings.TrimSpace(token)
+}
+
+func (c *cluster) start() {
+	for _, m := range c.machines {
+		m.start()
+	}
+}
+
+// create creates the group "valkey", with further arguments of the command.
+func (c *cluster) create(args ...string) {
+	c.Helper()
+	c.await("the group", func() error {
+		_, err := c.try(append([]string{"shard-group", "create", "valkey", "--storage", "valkey"}, args...)...)
+		return err
+	})
+	if !slices.Contains(args, "--follow") {
+		c.settle(0)
+	}
+}
+
+// settle waits until a shard has a primary and two replicas that stream, and returns the machine of the primary.
+func (c *cluster) settle(shard int) (primary *machine) {
+	c.Helper()
+	c.await("a primary with two replicas", func() error {
+		states := map[string]int{}
+		for _, m := range c.machines {
+			state := m.report(shard).State
+			states[state]++
+			if state == supervisor.StatePrimary {
+				primary = m
+			}
+		}
+		out, _ := c.try("shard", "show", fmt.Sprint("valkey/", shard))
+		if states[supervisor.StatePrimary] != 1 || states[supervisor.StateStandby] != 2 ||
+			strings.Count(out, " caught up ") < 2 {
+			return fmt.Errorf("got the states %v", states)
+		}
+		return nil
+	})
+	return primary
+}
+
+// awaitPrimary returns the machine whose server of shard 0 is the primary, once that is none of the given ones.
+func (c *cluster) awaitPrimary(not ...*machine) (primary *machine) {
+	c.Helper()
+	c.await("a primary", func() error {
+		for _, m := range c.others(not...) {
+			if m.report(0).State == supervisor.StatePrimary {
+				primary = m
+				return nil
+			}
+		}
+		return errors.New("there is none")
+	})
+	return primary
+}
+
+func (c *cluster) others(not ...*machine) []*machine {
+	return slices.DeleteFunc(slices.Clone(c.machines), func(m *machine) bool { return slices.Contains(not, m) })
+}
+
+// transfer hands shard 0 over. Cairn refuses that until it has heard that all copies have caught up.
+func (c *cluster) transfer(to *machine) {
+	c.Helper()
+	c.await("the switchover", func() error {
+		_, err := c.try("shard", "transfer", "valkey/0", "--to", to.name)
+		return err
+	})
+}
+
+// command returns a command of cairn with an input, for a node that is up.
+func (c *cluster) command(input string, args ...string) *exec.Cmd {
+	m := c.machines[max(0, slices.IndexFunc(c.machines, func(m *machine) bool { return m.node != nil }))]
+	ctx, cancel := context.WithTimeout(context.Background(), 3*patience)
+	c.Cleanup(cancel)
+	cmd := exec.CommandContext(ctx, filepath.Join(tools, "cairn"), append(args, "--host", m.host())...)
+	cmd.Stdin = strings.NewReader(input)
+	return cmd
+}
+
+func (c *cluster) try(args ...string) (string, error) { return run(c.command("", args...)) }
+
+func (c *cluster) cairn(args ...string) string {
+	c.Helper()
+	out, err := c.try(args...)
+	c.must(err)
+	return out
+}
+
+// awaitOutput repeats a command of cairn until its output contains a text.
+func (c *cluster) awaitOutput(text string, args ...string) (out string) {
+	c.Helper()
+	c.await(fmt.Sprintf("%q from cairn %s", text, strings.Join(args, " ")), func() (err error) {
+		if out, err = c.try(args...); !strings.Contains(out, text) {
+			return errors.Join(err, fmt.Errorf("got %s", out))
+		}
+		return nil
+	})
+	return out
+}
+
+// await polls a condition, because no event covers the state of several processes.
+func (c *cluster) await(what string, holds func() error) {
+	c.Helper()
+	ctx, cancel := context.WithTimeout(c.Context(), patience)
+	defer cancel()
+	for err := holds(); err != nil; err = holds() {
+		if supervisor.Wait(ctx, 200*time.Millisecond) != nil {
+			out, _ := c.try("shard", "show", "valkey/0")
+			c.Fatalf("waiting for %s: %v\n%s", what, err, out)
+		}
+	}
+}
+
+func (c *cluster) must(err error) {
+	c.Helper()
+	if err != nil {
+		c.Fatal(err)
+	}
+}
+
+func (c *cluster) logEnds(patterns ...string) {
+	for _, pattern := range patterns {
+		files, _ := filepath.Glob(filepath.Join(c.dir, pattern))
+		for _, name := range files {
+			text, _ := os.ReadFile(name)
+			c.Logf("end of %s:\n%s", name, text[max(0, len(text)-2500):])
+		}
+	}
+}
+
+func (c *cluster) dial(address string, options ...redis.DialOption) (redis.Conn, error) {
+	timeouts := []redis.DialOption{redis.DialConnectTimeout(5 * time.Second), redis.DialReadTimeout(5 * time.Second)}
+	return redis.Dial("tcp", address, append(timeouts, options...)...)
+}
+
+// dialServer connects as an application does. It tries TLS if the cluster has roots, and the server refuses plain text.
+func (c *cluster) dialServer(address string) (redis.Conn, error) {
+	conn, err := c.dial(address, c.login...)
+	if err != nil && c.roots != nil {
+		return c.dial(address, append(slices.Clone(c.login), redis.DialUseTLS(true), redis.DialTLSConfig(c.roots))...)
+	}
+	return conn, err
+}
+
+// dialPrimary asks one agent after the other for the primary with a name, and connects to that.
+func (c *cluster) dialPrimary(name string) (_ redis.Conn, err error) {
+	for _, m := range c.machines {
+		var address []string
+		if address, err = redis.Strings(m.askSentinel("get-master-addr-by-name", name)); err == nil {
+			return c.dialServer(net.JoinHostPort(address[0], address[1]))
+		}
+	}
+	return nil, err
+}
+
+// do runs a command on the primary of shard 0, as soon as there is one.
+func (c *cluster) do(command string, args ...any) (reply any) {
+	c.Helper()
+	c.await(command, func() error {
+		conn, err := c.dialPrimary("valkey")
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		reply, err = conn.Do(command, args...)
+		return err
+	})
+	return reply
+}
+
+// start starts the node. Leases are long, so that a busy machine causes no failover.
+func (m *machine) start() {
+	c := m.cluster
+	m.writeConfig()
+	log, err := os.OpenFile(m.path("node.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+	c.must(err)
+	defer log.Close()
+	m.node = exec.Command(filepath.Join(tools, "cairn"), "start", "--name", m.name, "--store", m.path("cairn"),
+		"--listen", m.ip+":7400", "--join", fmt.Sprintf("%s1:7400,%[1]s2:7400,%[1]s3:7400", c.subnet),
+		"--support-duration", "1s", "--valkey", m.path("valkey.yaml"))
+	if slices.Index(c.machines, m) < 3 {
+		m.node.Args = append(m.node.Args, "--bootstrap-expect", "3")
+	}
+	m.node.Args = append(m.node.Args, m.flags...)
+	m.node.Stderr = log
+	m.node.Env = os.Environ()
+	if c.token != "" {
+		m.node.Env = append(m.node.Env, "CAIRN_TOKEN="+c.token)
+	}
+	c.must(m.node.Start())
+}
+
+// crash kills all processes of the machine, as a loss of power does. The node goes first, so that it starts no agent.
+func (m *machine) crash() {
+	m.stopNode(syscall.SIGKILL)
+	m.signal("valkey/agent.pid", syscall.SIGKILL)
+	m.signal("valkey/*/server.pid", syscall.SIGKILL)
+}
+
+// shutDown stops the machine as systemd does.
+func (m *machine) shutDown() {
+	m.stopNode(syscall.SIGTERM)
+	m.agent("stop")
+}
+
+func (m *machine) stopNode(signal syscall.Signal) {
+	if m.node != nil {
+		_ = m.node.Process.Signal(signal)
+		_ = m.node.Wait() // the signal is its result
+		m.node = nil
+	}
+}
+
+// signal signals the processes of this machine whose pids are in the files that match a pattern.
+func (m *machine) signal(pattern string, signal syscall.Signal) {
+	for _, pid := range m.pids(pattern) {
+		_ = syscall.Kill(pid, signal) // it may have exited
+	}
+}
+
+func (m *machine) pids(pattern string) (all []int) {
+	files, _ := filepath.Glob(m.path(pattern))
+	for _, name := range files {
+		var pid int
+		text, _ := os.ReadFile(name)
+		_, _ = fmt.Sscan(string(text), &pid)
+		if dir, _ := os.Readlink(fmt.Sprintf("/proc/%d/cwd", pid)); strings.HasPrefix(dir, m.dir+"/") {
+			all = append(all, pid)
+		}
+	}
+	return all
+}
+
+// agent runs a command of cairn-valkey with the machine's file.
+func (m *machine) agent(command string, args ...string) string {
+	m.cluster.Helper()
+	out, err := m.tryAgent(command, args...)
+	m.cluster.must(err)
+	return out
+}
+
+func (m *machine) tryAgent(command string, args ...string) (string, error) {
+	args = append([]string{command, m.path("valkey.yaml")}, args...)
+	return run(exec.Command(filepath.Join(tools, "cairn-valkey"), args...))
+}
+
+// info returns a field of the command INFO on the server of shard 0.
+func (m *machine) info(field string) string {
+	m.cluster.Helper()
+	_, rest, _ := strings.Cut(m.agent("cli", "--", "info", "everything"), "\n"+field+":")
+	value, _, _ := strings.Cut(rest, "\r")
+	return value
+}
+
+// report returns the agent's report about a shard, or the zero value if there is none.
+func (m *machine) report(shard int) (r supervisor.Report) {
+	var all []supervisor.Report
+	client := http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
+	if resp, err := client.Get("http://" + m.ip + ":8009/status"); err == nil {
+		defer resp.Body.Close()
+		_ = json.NewDecoder(resp.Body).Decode(&all) // the agent may have been killed
+	}
+	for _, r := range all {
+		if int(r.Shard) == shard {
+			return r
+		}
+	}
+	return r
+}
+
+func (m *machine) askSentinel(args ...any) (any, error) {
+	conn, err := m.cluster.dial(m.ip+":26379", redis.DialReadTimeout(time.Second))
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	return conn.Do("SENTINEL", args...)
+}
+
+// host returns the value of --host for this machine's node.
+func (m *machine) host() string {
+	if m.cluster.token != "" {
+		return m.path("cairn")
+	}
+	return m.ip + ":7400"
+}
+
+func (m *machine) writeConfig() {
+	text, err := json.Marshal(m.config) // JSON is YAML
+	m.cluster.must(err)
+	m.write("valkey.yaml", strings.ReplaceAll(string(text), `"0":`, `0: `))
+}
+
+func (m *machine) write(name, content string) {
+	m.cluster.must(os.WriteFile(m.path(name), []byte(content), 0o600))
+}
+
+func (m *machine) path(name string) string { return filepath.Join(m.dir, name) }
+
+// writer adds one number after the other to a set on the primary, and finds that primary as an application does.
+type writer struct {
+	cluster *cluster
+	stop    func()
+
+	mu        sync.Mutex
+	acked     []int
+	confirmed []int // by WAIT 1
+}
+
+const writerKey = "numbers"
+
+// startWriter starts a writer, which waits for a replica after every tenth write.
+func (c *cluster) startWriter() *writer {
+	ctx, cancel := context.WithCancel(context.Background())
+	var done sync.WaitGroup
+	w := &writer{cluster: c, stop: func() {
+		cancel()
+		done.Wait()
+	}}
+	c.Cleanup(w.stop)
+	done.Go(func() {
+		for n := 0; supervisor.Wait(ctx, 20*time.Millisecond) == nil; {
+			if conn, err := c.dialPrimary("valkey"); err == nil {
+				n = w.write(ctx, conn, n)
+				_ = conn.Close()
+			}
+		}
+	})
+	w.awaitProgress()
+	return w
+}
+
+// write writes the numbers after n until there is an error, and returns the last one that it has tried.
+func (w *writer) write(ctx context.Context, conn redis.Conn, n int) int {
+	for supervisor.Wait(ctx, 5*time.Millisecond) == nil {
+		n++
+		if _, err := conn.Do("SADD", writerKey, n); err != nil {
+			return n
+		}
+		var replicas int
+		if n%10 == 0 {
+			replicas, _ = redis.Int(conn.Do("WAIT", 1, 1000)) // the next write fails too
+		}
+		w.mu.Lock()
+		w.acked = append(w.acked, n)
+		if replicas > 0 {
+			w.confirmed = append(w.confirmed, n)
+		}
+		w.mu.Unlock()
+	}
+	return n
+}
+
+// awaitProgress waits until a further write has been confirmed.
+func (w *writer) awaitProgress() {
+	w.cluster.Helper()
+	count := func() int {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		return len(w.confirmed)
+	}
+	before := count()
+	w.cluster.await("a confirmed write", func() error {
+		if count() <= before+1 { // one may have been on its way
+			return errors.New("there is none")
+		}
+		return nil
+	})
+}
+
+// wantAll fails unless the primary has every acknowledged write. It stops the writer.
+func (w *writer) wantAll() {
+	w.cluster.Helper()
+	w.stop()
+	w.cluster.wantNumbers(w.acked)
+}
+
+// wantConfirmed fails unless the primary has every write that WAIT 1 has confirmed. It stops the writer.
+func (w *writer) wantConfirmed() {
+	w.cluster.Helper()
+	w.stop()
+	w.cluster.wantNumbers(w.confirmed)
+}
+
+func (c *cluster) wantNumbers(want []int) {
+	c.Helper()
+	members, err := redis.Strings(c.do("SMEMBERS", writerKey), nil)
+	c.must(err)
+	slices.Sort(members)
+	lost := slices.DeleteFunc(slices.Clone(want), func(n int) bool {
+		_, found := slices.BinarySearch(members, strconv.Itoa(n))
+		return found
+	})
+	if len(lost) > 0 || len(want) == 0 {
+		c.Fatalf("of %d writes, %d are lost: %v", len(want), len(lost), lost[:min(len(lost), 20)])
+	}
+}
+
+func run(cmd *exec.Cmd) (string, error) {
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		return string(out), fmt.Errorf("%s: %w: %s%s", cmd, err, out, stderr.String())
+	}
+	return string(out), nil
+}
