@@ -58,6 +58,9 @@ type record struct {
 	History history `json:"history"`
 	// Journaled reports that the append-only file was complete when the server was last observed.
 	Journaled bool `json:"journaled,omitempty"`
+	// FromJournal reports that the data was loaded from that file, or from a snapshot that was saved of such data at an
+	// orderly stop. Unlike any other data with an unknown replication ID, it is about as recent as the last position.
+	FromJournal bool `json:"from_journal,omitempty"`
 	// SetAsideAt is the position of the latest snapshot that was set aside.
 	SetAsideAt *shard.Position `json:"set_aside_at,omitempty"`
 }
@@ -99,12 +102,16 @@ func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 	if err != nil {
 		return nil, err
 	}
+	loadsJournal := d.record.Load().Journaled && !orderly
+	if err := d.store(func(r *record) { r.FromJournal = loadsJournal || orderly && r.FromJournal }); err != nil {
+		return nil, err
+	}
 	directives := slices.Concat(d.machine.modules(cfg.LeaseFile(), fmt.Sprint(d.server.Shard)), listening, []directive{
 		{"dir", d.server.DataDir},
 		{"unixsocket", d.local.address},
 		{"replica-announce-ip", d.server.Host},
 		{"replica-announce-port", strconv.Itoa(d.server.Port)},
-		{"appendonly", yesOrNo(d.record.Load().Journaled && !orderly)},
+		{"appendonly", yesOrNo(loadsJournal)},
 	})
 	if _, ok := s.parameters["bind"]; !ok && len(cfg.VirtualIPs[d.server.Shard]) > 0 {
 		directives = append(directives, directive{"bind", "*", "-::*"}) // the address does not exist yet
@@ -128,9 +135,10 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		return supervisor.Observation{}, errors.New("the server loads its data")
 	}
 	position, known := d.record.Load().History.positionOf(i)
+	unplaced := !known && i.hasKeys()
 	o := supervisor.Observation{
 		Position:     position,
-		PositionLost: !known && i.hasKeys(),
+		PositionLost: unplaced && d.record.Load().FromJournal,
 		Primary:      i.isPrimary(),
 		Streaming:    i.isStreaming(),
 		Cloning:      i["master_sync_in_progress"] == "1",
@@ -139,7 +147,7 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		NeedsRestart: d.needsRestart.Load(),
 		Requests:     d.load.update(i),
 	}
-	d.follower.observe(i, &o)
+	d.follower.observe(i, unplaced, &o)
 	if err := d.trackJournal(i); err != nil {
 		o.Warnings = append(o.Warnings, err.Error())
 	}

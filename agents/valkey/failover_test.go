@@ -12,6 +12,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/gomodule/redigo/redis"
 
@@ -97,6 +98,40 @@ func TestFormerPrimaryRefusesClientsAndSavesItsWrites(t *testing.T) {
 	}
 	if text, err := os.ReadFile(snapshots[0]); !strings.Contains(string(text), "unreplicated") {
 		t.Errorf("%s lacks the key that only the former primary had (%v)", snapshots[0], err)
+	}
+}
+
+// A group starts from a file that records no position of its own. When a server later crashes and loads that file
+// again, it must not pass for a copy with all writes.
+func TestSeedFileDoesNotPassForLaterData(t *testing.T) {
+	seed := startServer(t)
+	seed.must(seed.conn.Do("CAIRN.LEAD", 1))
+	seed.grant(1, time.Minute)
+	seed.must(seed.conn.Do("SET", "imported", "yes"))
+	seed.must(seed.conn.Do("SAVE"))
+	file, err := os.ReadFile(filepath.Join(seed.dir, "dump.rdb"))
+	c := newCluster(t, 3)
+	c.must(err)
+	for _, m := range c.machines {
+		c.must(os.MkdirAll(m.path("valkey/0/data"), 0o700))
+		m.write("valkey/0/data/dump.rdb", string(file))
+	}
+	c.start()
+	c.create()
+	w := c.startWriter()
+	w.stop()
+	old := c.settle(0)
+	c.await("the agent to see the last write", func() error {
+		if !strings.Contains(old.agent("status"), " "+old.info("master_repl_offset")+" ") {
+			return errors.New("it reports another offset")
+		}
+		return nil
+	})
+	old.signal("valkey/0/server.pid", syscall.SIGKILL)
+	c.awaitPrimary(old)
+	w.wantConfirmed()
+	if got, _ := redis.String(c.do("GET", "imported"), nil); got != "yes" {
+		t.Errorf("the imported key: got %q", got)
 	}
 }
 

@@ -19,11 +19,11 @@ import (
 
 // follower is the state of a driver whose server follows.
 type follower struct {
-	leader *connection // to the leader or the foreign primary; nil before the first Follow
-	source source      // from which the server replicates; zero if it is detached
-	seen   info        // the server's latest state
-	lost   bool        // see supervisor.Observation.PositionLost
-	saving supervisor.Pacer
+	unplaced bool        // the server has data whose replication ID is unknown
+	leader   *connection // to the leader or the foreign primary; nil before the first Follow
+	source   source      // from which the server replicates; zero if it is detached
+	seen     info        // the server's latest state
+	saving   supervisor.Pacer
 
 	upstream       upstreamState
 	trustsUpstream atomic.Bool // the server has the CA of the foreign primary
@@ -80,7 +80,7 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 			return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
 		}
 		// Without a position, the data may go beyond at. That matters only if its leader has been replaced.
-		if !theirs.includes(at) || f.lost && at.Epoch != c.Epoch {
+		if !theirs.includes(at) || f.unplaced && at.Epoch != c.Epoch {
 			if err := d.setAside(ctx, at); err != nil {
 				return shard.Position{}, err
 			}
@@ -222,9 +222,9 @@ func (d *driver) saveSnapshot(ctx context.Context) error {
 }
 
 // observe records the server's state, and adds that of a foreign primary to o.
-func (f *follower) observe(i info, o *supervisor.Observation) {
+func (f *follower) observe(i info, unplaced bool, o *supervisor.Observation) {
 	f.seen = i
-	f.lost = o.PositionLost
+	f.unplaced = unplaced
 	if i.primary() != f.source.address { // it was changed by hand
 		f.source = source{}
 	}

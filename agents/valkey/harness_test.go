@@ -372,7 +372,7 @@ func (m *machine) pids(pattern string) (all []int) {
 		var pid int
 		text, _ := os.ReadFile(name)
 		_, _ = fmt.Sscan(string(text), &pid)
-		if dir, _ := os.Readlink(fmt.Sprintf("/proc/%d/cwd", pid)); strings.HasPrefix(dir, m.dir+"/") {
+		if log, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/2", pid)); strings.HasPrefix(log, m.dir+"/") {
 			all = append(all, pid)
 		}
 	}

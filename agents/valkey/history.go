@@ -23,7 +23,7 @@ type branch struct {
 	Epoch shard.Epoch `json:"epoch"`
 	Start uint64      `json:"start"` // the leader's offset at its promotion
 	// After is the leader's position at its promotion. Its offset differs from Start if the leader had loaded a file
-	// without a position. No replica can then continue without a full copy.
+	// without a position. After is then an estimate, and each replica needs a full copy.
 	After shard.Position `json:"after"`
 }
 
@@ -66,7 +66,15 @@ func (h history) includes(p shard.Position) bool {
 	if p == (shard.Position{}) || len(h) > 0 && p.Epoch == h[len(h)-1].Epoch {
 		return true
 	}
-	return slices.ContainsFunc(h, func(b branch) bool { return b.After.Epoch == p.Epoch && p.Offset <= b.After.Offset })
+	for _, b := range slices.Backward(h) {
+		if b.Start != b.After.Offset { // After is only an estimate, so the leader may lack any earlier record
+			return false
+		}
+		if b.After.Epoch == p.Epoch {
+			return p.Offset <= b.After.Offset
+		}
+	}
+	return false
 }
 
 // extend returns the ancestry of a copy's position, followed by further branches.

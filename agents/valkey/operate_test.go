@@ -42,7 +42,8 @@ func TestMoveRebuildAndObserver(t *testing.T) {
 
 	c.cairn("policy", "set", "valkey", "observers=1")
 	c.await("an observer", func() error {
-		if !slices.ContainsFunc(c.machines, func(m *machine) bool { return m.report(0).State == supervisor.StateObserver }) {
+		observes := func(m *machine) bool { return m.report(0).State == supervisor.StateObserver }
+		if !slices.ContainsFunc(c.machines, observes) {
 			return errors.New("there is none")
 		}
 		return nil
@@ -186,7 +187,8 @@ func TestUsersAndTLS(t *testing.T) {
 	}
 	apply := func(mode string) {
 		t.Helper()
-		_, err := run(c.command(fmt.Sprintf(shopDeclaration, mode), append([]string{"apply", "-f", "-"}, fastGates...)...))
+		args := append([]string{"apply", "-f", "-"}, fastGates...)
+		_, err := run(c.command(fmt.Sprintf(shopDeclaration, mode), args...))
 		c.must(err)
 	}
 	apply("off")
@@ -209,7 +211,8 @@ func TestUsersAndTLS(t *testing.T) {
 	sentinel, err := c.dial(primary.ip+":26379", withTLS...)
 	c.must(err)
 	defer sentinel.Close()
-	if got, err := redis.Strings(sentinel.Do("SENTINEL", "get-master-addr-by-name", "valkey")); !slices.Contains(got, primary.ip) {
+	got, err := redis.Strings(sentinel.Do("SENTINEL", "get-master-addr-by-name", "valkey"))
+	if !slices.Contains(got, primary.ip) {
 		t.Errorf("asking for the primary with TLS: got %v, %v, want %s", got, err, primary.ip)
 	}
 
@@ -225,7 +228,8 @@ func TestUsersAndTLS(t *testing.T) {
 		defer conn.Close()
 		for _, command := range commands {
 			words := strings.Fields(command)
-			if _, err := conn.Do(words[0], redis.Args{}.AddFlat(words[1:])...); !strings.HasPrefix(fmt.Sprint(err), "NOPERM") {
+			_, err := conn.Do(words[0], redis.Args{}.AddFlat(words[1:])...)
+			if !strings.HasPrefix(fmt.Sprint(err), "NOPERM") {
 				t.Errorf("%s as %s: got %v, want NOPERM", command, user, err)
 			}
 		}

@@ -71,6 +71,7 @@ const (
 // The topics of a copy's warnings.
 const (
 	topicFollow Topic = iota
+	topicStop
 	topicSpace
 	topicState
 	topicAddress
@@ -182,8 +183,9 @@ func (m *managedCopy) fence(ctx context.Context, e shard.Epoch) (shard.Held, err
 
 // drop is shard.Storage.Drop.
 func (m *managedCopy) drop(ctx context.Context) error {
+	v := m.view.Load()
 	m.endRole()
-	if m.view.Load().ledger.Unverified {
+	if v.ledger.Unverified && !v.leads() { // a copy that still leads is dropped only with its whole group
 		m.log.Warn("keeping the data of a dropped copy, because it may have writes that no other copy has")
 		if err := m.setAside(ctx); err != nil {
 			return err
@@ -445,10 +447,19 @@ func (m *managedCopy) stop(ctx context.Context) error {
 		_, unknown = m.observe(asking)
 	}
 	m.log.Info("stopping the server", "pid", v.process.PID())
-	if err := v.process.Stop(ctx, neverKill); err != nil {
-		return err
+	defer m.warnings.Clear(topicStop)
+	for v.running() { // a server that cannot save its data ignores the request, so it is repeated
+		waiting, cancel := context.WithTimeout(ctx, m.cfg.UnresponsiveAfter)
+		err := v.process.Stop(waiting, neverKill)
+		cancel()
+		if ctx.Err() != nil {
+			return ctx.Err()
+		} else if err != nil {
+			m.warnings.Setf(topicStop, "the server was asked to exit, and has not saved its data yet: see %s",
+				m.launcher.LogFile)
+		}
 	}
-	return m.record(func(l *ledger) { l.Orderly = unknown == nil })
+	return m.record(func(l *ledger) { l.Orderly = unknown == nil && v.process.Succeeded() })
 }
 
 func (m *managedCopy) kill(ctx context.Context) error {

@@ -17,7 +17,7 @@ import (
 type Driver interface {
 	// Command writes the server's files, and returns the command that runs it in the foreground. The server must accept
 	// no writes, and must replicate from no other server, until Lead or Follow is called. orderly reports that the
-	// previous server was ended by SIGTERM, or that there was none.
+	// previous server has exited with the status 0 after SIGTERM, or that there was none.
 	Command(orderly bool) (*exec.Cmd, error)
 	// Observe asks the server for its state. It must fail while the server starts, or loads its data.
 	Observe(context.Context) (Observation, error)
@@ -56,7 +56,7 @@ type Observation struct {
 
 	// Cloning reports that the server receives all data.
 	Cloning bool
-	// PositionLost reports that the server has loaded a file that does not record a position. The kit then uses the
+	// PositionLost reports that the server has loaded a recent file that records no position. The kit then uses the
 	// last position that it has stored, and takes the copy for rolled back.
 	PositionLost bool
 	// NeedsRestart reports that only a restart can put the server's settings in force. The kit restarts a follower when

@@ -52,11 +52,13 @@ func (f *follower) run(ctx context.Context) error {
 		case streaming:
 			healthyAt = time.Now()
 			m.warnings.Clear(topicFollow)
-		case err != nil && time.Since(healthyAt) > m.cfg.UnresponsiveAfter:
-			m.warnings.Setf(topicFollow, "the copy does not follow its leader: %v", err)
-		default:
+		case time.Since(healthyAt) <= m.cfg.UnresponsiveAfter:
 			pause = PollInterval(healthyAt)
-			m.warnings.Clear(topicFollow)
+		case err != nil:
+			m.warnings.Setf(topicFollow, "the copy does not follow its leader: %v", err)
+		case !m.view.Load().seen.Cloning: // a warning remains while the server tries again
+			m.warnings.Setf(topicFollow, "the server does not replicate from its leader: see %s, and the leader's log",
+				m.launcher.LogFile)
 		}
 		if err := m.pause(ctx, pause); err != nil {
 			return err
@@ -105,7 +107,7 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 		m.log.Info("restarting the server, to put its settings in force")
 		return false, m.stop(ctx)
 	}
-	return caughtUp, nil
+	return o.Streaming, nil
 }
 
 func (f *follower) ensureRunning(ctx context.Context) error {

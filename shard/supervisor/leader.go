@@ -46,7 +46,7 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 		return fmt.Errorf("promote the server: %w", err)
 	}
 	m.log.Info("promoted the server", "epoch", c.Epoch, "offset", held.Position.Offset)
-	m.view.Update(func(v *view) { v.ledger.catchUp() })
+	m.view.Update(func(v *view) { v.ledger.lead(c) })
 	m.startRole(leading, c, m.runLeader)
 	return nil
 }
@@ -128,6 +128,7 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 		return shard.Position{}, fmt.Errorf("the server at %s has not received offset %d: %w",
 			addressOf(to, m.id), o.Position.Offset, errors.Join(err, last))
 	}
+	m.view.Update(func(v *view) { v.ledger.Unverified = false })
 	return o.Position, nil
 }
 

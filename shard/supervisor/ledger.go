@@ -30,7 +30,7 @@ type ledger struct {
 	New        bool `json:"new,omitempty"`         // the copy has not received the shard's data yet
 	Lost       bool `json:"lost,omitempty"`        // see shard.Copy.Lost
 	RolledBack bool `json:"rolled_back,omitempty"` // see shard.Held.RolledBack
-	Unverified bool `json:"unverified,omitempty"`  // the copy may have records that its leader lacks
+	Unverified bool `json:"unverified,omitempty"`  // the copy may have writes that the next leader lacks
 
 	SetAside string `json:"set_aside,omitempty"` // see shard.Status.SetAside
 }
@@ -95,6 +95,12 @@ func (l *ledger) catchUp() {
 	l.RolledBack = false
 	l.Unverified = false
 	l.Heard = l.Reached
+}
+
+// lead records a promotion. An asynchronous leader acknowledges writes that no other copy has, until it has yielded.
+func (l *ledger) lead(c shard.Copy) {
+	l.catchUp()
+	l.Unverified = c.Async
 }
 
 // held returns the answer to Fence. A new copy is whole, because it keeps its position until it has all data.

@@ -44,6 +44,8 @@ type Process struct {
 	explain  func() error
 }
 
+var errExitedNormally = errors.New("exit status 0")
+
 // gate is a shell script that becomes the server once it has read a line. If the agent is killed before it has written
 // the pid file, the script exits instead. So there is never a server that the next agent cannot find.
 const gate = `read -r line && exec "$@" </dev/null`
@@ -159,6 +161,10 @@ func (p *Process) Err() error {
 	return p.explain()
 }
 
+// Succeeded reports whether the process is known to have exited with the status 0. The status of a process that an
+// earlier agent has started is unknown.
+func (p *Process) Succeeded() bool { return !p.Running() && errors.Is(p.reason, errExitedNormally) }
+
 // State returns what the kernel knows about the process now. It tells a busy server from one that hangs.
 func (p *Process) State() ProcessState {
 	if !p.Running() {
@@ -272,7 +278,7 @@ func (l *Launcher) newProcess(process *os.Process) *Process {
 // finish records the exit, whose reason is nil for the status 0.
 func (p *Process) finish(reason error) {
 	_ = platform.Kill(-p.PID()) // orphans could keep the server's port, or write to its files
-	p.reason = cmp.Or(reason, errors.New("exit status 0"))
+	p.reason = cmp.Or(reason, errExitedNormally)
 	p.exitedAt = time.Now()
 	close(p.exited)
 }

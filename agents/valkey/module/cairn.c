@@ -36,7 +36,7 @@ typedef void (*Listener)(Context *, Event, uint64_t, void *);
 
 enum { OK = 0, FAILED = 1 };
 enum { API_VERSION = 1 };
-enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2 };
+enum { FLAG_SCRIPT = 1 << 0, FLAG_PRIMARY = 1 << 2, FLAG_LOADING = 1 << 13 };
 enum { FILTER_NOT_OWN_COMMANDS = 1 << 0 };
 enum { EVENT_ROLE_CHANGED = 0, NOW_PRIMARY = 0 };
 enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
@@ -150,6 +150,7 @@ static void settle(void)
 		pause_clients();
 		keep_turning(self, NULL);
 	} else {
+		served = is_primary; /* the commands that were held do not pass the filter again */
 		RUN("CLIENT", "c", "UNPAUSE");
 	}
 }
@@ -223,7 +224,11 @@ static int do_command(Context *ctx, String **argv, int argc)
 	if (argc < 2)
 		return WrongArity(ctx);
 	agent = GetClientId(ctx);
-	Reply *reply = Call(ctx, StringPtrLen(argv[1], NULL), "Ev", argv + 2, (size_t) argc - 2);
+	const char *name = StringPtrLen(argv[1], NULL);
+	/* Call skips this check of the server, which crashes if REPLICAOF runs while it loads a full copy. */
+	if ((GetContextFlags(NULL) & FLAG_LOADING) && strcasecmp(name, "info") != 0)
+		return ReplyWithError(ctx, "LOADING the server loads its data");
+	Reply *reply = Call(ctx, name, "Ev", argv + 2, (size_t) argc - 2);
 	if (reply == NULL)
 		return ReplyWithError(ctx, "ERR the command has no reply");
 	ReplyWithCallReply(ctx, reply);
@@ -271,7 +276,8 @@ static int history_command(Context *ctx, String **argv, int argc)
 int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 {
 	int (*resolve)(const char *, void *) = *(void **) ctx; /* the first field of the context */
-	const char *flags = "admin deny-script allow-stale allow-loading";
+	/* The arguments of CAIRN.DO include passwords, and every user may read the slow log. */
+	const char *flags = "admin deny-script allow-stale allow-loading no-slowlog no-monitor";
 
 #define RESOLVE(result, name, parameters) \
 	if (resolve("ValkeyModule_" #name, &name) != OK) \

@@ -1,0 +1,331 @@
+//go:build servers
+
+package valkey_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+	"unsafe"
+
+	"github.com/gomodule/redigo/redis"
+	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+// server is one Valkey with the module. The test stands in for the agent, and writes the lease file itself.
+type server struct {
+	*testing.T
+	dir, address string
+	process      *supervisor.Process
+	conn         redis.Conn // the agent's
+	lease        []atomic.Uint64
+}
+
+// The words of the lease file.
+const (
+	leaseDeadline = 2
+	leaseEpoch    = 3
+	leasePatience = 3 + 1<<17
+)
+
+func startServer(t *testing.T, args ...string) *server {
+	s := &server{T: t, dir: t.TempDir(), address: freeport.Address(t)}
+	file, err := os.Create(filepath.Join(s.dir, "lease"))
+	s.must(nil, err)
+	defer file.Close()
+	s.must(nil, file.Truncate(8*(leasePatience+1)))
+	mem, err := unix.Mmap(int(file.Fd()), 0, 8*(leasePatience+1), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	s.must(nil, err)
+	s.lease = unsafe.Slice((*atomic.Uint64)(unsafe.Pointer(&mem[0])), leasePatience+1)
+	s.lease[leasePatience].Store(uint64(patience))
+
+	host, port, _ := strings.Cut(s.address, ":")
+	launcher := supervisor.Launcher{LogFile: filepath.Join(s.dir, "log")}
+	s.process, err = launcher.Start(t.Context(), exec.Command(filepath.Join(binDir, "valkey-server"), append([]string{
+		"--bind", host, "--port", port, "--dir", s.dir, "--save", "", "--enable-debug-command", "yes",
+		"--replicaof", "127.0.0.1", "0", "--replica-serve-stale-data", "no", "--repl-diskless-sync-delay", "0",
+		"--loadmodule", filepath.Join(tools, "cairn-valkey.so"), file.Name(), "0",
+	}, args...)...))
+	s.must(nil, err)
+	t.Cleanup(func() {
+		if err := s.process.Err(); err != nil {
+			t.Errorf("the server has exited: %v", err)
+		}
+		_ = s.process.Stop(context.Background(), 0 /* limit */)
+	})
+	s.await("the server", func() bool {
+		s.conn, err = redis.Dial("tcp", s.address, redis.DialReadTimeout(patience))
+		return err == nil
+	})
+	s.await("the end of loading", func() bool { return s.has("loading:0") })
+	return s
+}
+
+// startPrimary returns a server that leads at epoch 1.
+func startPrimary(t *testing.T, args ...string) *server {
+	t.Parallel()
+	s := startServer(t, args...)
+	s.lead(1)
+	return s
+}
+
+func (s *server) lead(epoch uint64) {
+	s.must(s.asAgent("CAIRN.LEAD", epoch))
+	s.grant(epoch, time.Hour)
+}
+
+func (s *server) grant(epoch uint64, d time.Duration) {
+	s.lease[leaseDeadline].Store(uint64(platform.SinceBoot() + d))
+	s.lease[leaseEpoch].Store(epoch)
+}
+
+// lapse ends the lease now. The module holds clients for the given time, and a moment longer.
+func (s *server) lapse(wait time.Duration) {
+	s.lease[leasePatience].Store(uint64(wait))
+	s.lease[leaseDeadline].Store(uint64(platform.SinceBoot()))
+}
+
+func (s *server) follow(primary *server) {
+	host, port, _ := strings.Cut(primary.address, ":")
+	s.must(s.asAgent("REPLICAOF", host, port))
+}
+
+// asAgent runs a command through the module. Like the agent, it connects again after the module has closed connections.
+func (s *server) asAgent(args ...any) (any, error) {
+	reply, err := s.conn.Do("CAIRN.DO", args...)
+	if s.conn.Err() != nil && s.process.Running() {
+		s.conn = s.dial()
+		return s.conn.Do("CAIRN.DO", args...)
+	}
+	return reply, err
+}
+
+func (s *server) has(field string) bool {
+	text, _ := redis.String(s.asAgent("INFO"))
+	return strings.Contains(text, "\n"+field)
+}
+
+// awaitHeld waits until the server has read a command of a client, and holds its clients.
+func (s *server) awaitHeld(command string) {
+	s.await("the client to be held", func() bool {
+		clients, _ := redis.String(s.asAgent("CLIENT", "LIST"))
+		return strings.Contains(clients, " cmd="+command+" ") && s.has("paused_actions:all")
+	})
+}
+
+func (s *server) dial() redis.Conn {
+	conn, err := redis.Dial("tcp", s.address, redis.DialReadTimeout(patience))
+	s.must(nil, err)
+	s.Cleanup(func() { _ = conn.Close() })
+	return conn
+}
+
+func (s *server) await(what string, holds func() bool) {
+	s.Helper()
+	ctx, cancel := context.WithTimeout(s.Context(), patience)
+	defer cancel()
+	if err := supervisor.Poll(ctx, func() (bool, error) { return holds(), s.process.Err() }); err != nil {
+		s.Fatalf("waiting for %s: %v", what, err)
+	}
+}
+
+func (s *server) must(_ any, err error) {
+	s.Helper()
+	if err != nil {
+		s.Fatal(err)
+	}
+}
+
+func TestModuleHoldsClientsWhileLeaseIsLate(t *testing.T) {
+	s := startPrimary(t)
+	client := s.dial()
+	s.must(client.Do("SET", "expires", 1, "PX", 20)) // a deletion during a hold would crash the server
+	s.lapse(patience)
+	s.must(nil, errors.Join(client.Send("INCR", "n"), client.Flush()))
+	s.awaitHeld("incr")
+	if !s.has("rdb_changes_since_last_save:1\r") {
+		t.Error("a write has run without the lease")
+	}
+	s.grant(2, time.Hour)
+	if !s.has("paused_actions:all") {
+		t.Error("the lease of another epoch has ended the hold")
+	}
+	s.grant(1, time.Hour)
+	if n, err := redis.Int(client.Receive()); n != 1 {
+		t.Errorf("after the lease has returned: got %d, %v, want 1", n, err)
+	}
+}
+
+func TestModuleRefusesClientsAfterLease(t *testing.T) {
+	s := startPrimary(t)
+	reader, idle := s.dial(), s.dial()
+	s.lapse(0)
+	if reply, err := reader.Do("GET", "a"); err == nil {
+		t.Errorf("a read: got %v, want an error", reply)
+	}
+	if _, err := idle.Receive(); errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Error("an idle client was not disconnected")
+	}
+
+	s.grant(1, time.Hour)
+	if _, err := s.asAgent("CAIRN.LEAD", 1); err == nil {
+		t.Error("the server was promoted twice in one epoch")
+	}
+	client := s.dial()
+	s.must(client.Do("REPLICAOF", "NO", "ONE"))
+	if reply, err := client.Do("SET", "a", 1); err == nil {
+		t.Errorf("a write after a promotion by hand: got %v, want an error", reply)
+	}
+}
+
+// A command may begin under the lease, or be released by it, and then wait behind a slow one.
+func TestModuleDropsRepliesLongAfterLease(t *testing.T) {
+	for _, held := range []bool{false, true} {
+		t.Run(fmt.Sprint("held=", held), func(t *testing.T) {
+			s := startPrimary(t)
+			client := s.dial()
+			send := func() { s.must(nil, errors.Join(client.Send("DEBUG", "SLEEP", 3), client.Flush())) }
+			if held {
+				s.lapse(patience)
+				send()
+				s.awaitHeld("debug")
+			}
+			s.grant(1, time.Second)
+			s.lease[leasePatience].Store(0)
+			if !held {
+				send()
+			}
+			if reply, err := client.Receive(); err == nil {
+				t.Errorf("got the reply %v, want a closed connection", reply)
+			}
+		})
+	}
+}
+
+func TestModuleRefusesToDetachWhileLoading(t *testing.T) {
+	primary := startPrimary(t)
+	primary.must(primary.conn.Do("DEBUG", "POPULATE", 2000, "key", 100))
+	replica := startServer(t, "--key-load-delay", "1000", "--loading-process-events-interval-bytes", "1024")
+	replica.follow(primary)
+	replica.await("the loading", func() bool { return replica.has("loading:1") })
+	if _, err := replica.asAgent("REPLICAOF", "127.0.0.1", 0); err == nil {
+		t.Error("got no error")
+	}
+	replica.await("the end of loading", func() bool { return replica.has("master_link_status:up") })
+}
+
+func TestModuleKeepsPasswordsOutOfSlowLog(t *testing.T) {
+	s := startPrimary(t, "--slowlog-log-slower-than", "0")
+	s.must(s.asAgent("CONFIG", "SET", "primaryauth", "hunter2"))
+	log, err := s.conn.Do("SLOWLOG", "GET", -1)
+	if text := fmt.Sprintf("%s", log); err != nil || strings.Contains(text, "hunter2") {
+		t.Errorf("got %s, %v", text, err)
+	}
+}
+
+// Each script and each transaction increments two keys. The lease is late or over at random moments, also in the middle
+// of a slow script. The keys must stay equal on the primary and on its replica, and no late lease may cause an error.
+func TestNoScriptOrTransactionIsHalfApplied(t *testing.T) {
+	for _, threads := range []string{"1", "3"} {
+		t.Run("io-threads="+threads, func(t *testing.T) {
+			primary := startPrimary(t, "--io-threads", threads, "--io-threads-always-active", "yes",
+				"--busy-reply-threshold", "1")
+			replica := startServer(t, "--replica-serve-stale-data", "yes")
+			replica.follow(primary)
+			replica.await("the replica", func() bool { return replica.has("master_link_status:up") })
+			ctx, stop := context.WithCancel(t.Context())
+			var clients sync.WaitGroup
+			defer clients.Wait()
+			defer stop()
+			var done, failed atomic.Int64
+			for kind := range 4 {
+				clients.Go(func() { incrementBoth(ctx, primary.address, kind, &done, &failed) })
+			}
+			awaitProgress := func() {
+				before := done.Load()
+				primary.await("progress", func() bool { return done.Load() > before+rand.Int64N(20) })
+			}
+			for range 40 {
+				awaitProgress()
+				primary.lapse(patience)
+				primary.await("a hold", func() bool { return primary.has("paused_actions:all") })
+				primary.grant(1, time.Hour)
+			}
+			if failed.Load() > 0 {
+				t.Errorf("late leases have caused %d errors", failed.Load())
+			}
+			const readBoth = "return (redis.call('get', 'a') or 0) - (redis.call('get', 'b') or 0)"
+			for epoch := uint64(2); epoch < 12; epoch++ {
+				awaitProgress()
+				primary.lapse(0)
+				if epoch%2 == 0 { // as in a switchover
+					primary.await("the demotion", func() bool {
+						_, err := primary.asAgent("REPLICAOF", "127.0.0.1", 0)
+						return err == nil
+					})
+				}
+				primary.await("the demotion", func() bool { return primary.has("role:slave") })
+				difference, err := redis.Int(replica.conn.Do("EVAL_RO", readBoth, 0))
+				if difference != 0 || err != nil {
+					t.Fatalf("on the replica, the keys differ by %d (%v)", difference, err)
+				}
+				primary.lease[leasePatience].Store(uint64(patience))
+				primary.lead(epoch)
+			}
+			stop()
+			clients.Wait()
+			primary.must(primary.dial().Do("WAIT", 1, 0))
+			for _, s := range []*server{primary, replica} {
+				if difference, err := redis.Int(s.dial().Do("EVAL_RO", readBoth, 0)); difference != 0 || err != nil {
+					t.Errorf("after %d increments, the keys differ by %d (%v)", done.Load(), difference, err)
+				}
+			}
+		})
+	}
+}
+
+// incrementBoth increments the keys a and b together until ctx ends, in one of four ways.
+func incrementBoth(ctx context.Context, address string, kind int, done, failed *atomic.Int64) {
+	const script = "redis.call('incr', 'a') for i = 1, tonumber(ARGV[1]) do end return redis.call('incr', 'b')"
+	for supervisor.Wait(ctx, time.Millisecond) == nil {
+		conn, err := redis.Dial("tcp", address, redis.DialReadTimeout(patience))
+		for err == nil && supervisor.Wait(ctx, 2*time.Millisecond) == nil {
+			switch kind {
+			case 0:
+				_, err = conn.Do("EVAL", script, 0, 0)
+			case 1: // slow enough that the server lets other clients reach the filter
+				_, err = conn.Do("EVAL", script, 0, 500_000)
+			case 2:
+				_ = errors.Join(conn.Send("MULTI"), conn.Send("INCR", "a"), conn.Send("INCR", "b"))
+				_, err = conn.Do("EXEC")
+			default: // the state may change between any two of these commands
+				for _, command := range [][]any{{"MULTI"}, {"INCR", "a"}, {"INCR", "b"}, {"EXEC"}} {
+					if err == nil {
+						_, err = conn.Do(command[0].(string), command[1:]...)
+					}
+				}
+			}
+			if err == nil {
+				done.Add(1)
+			} else if !strings.Contains(fmt.Sprint(err), "BUSY") {
+				failed.Add(1)
+			}
+		}
+		if conn != nil {
+			_ = conn.Close()
+		}
+	}
+}

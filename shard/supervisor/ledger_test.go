@@ -1,0 +1,129 @@
+package supervisor
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+func TestLedgerKnowsWhenDataWasRolledBack(t *testing.T) {
+	at := func(offset uint64) Observation {
+		return Observation{Position: shard.Position{Epoch: 3, Offset: offset}}
+	}
+	for _, c := range []struct {
+		name              string
+		volatile, orderly bool
+		restarted         Observation
+		want              bool
+		wantOffset        uint64
+	}{
+		{"orderly stop", true, true, at(100), false, 100},
+		{"crash of a volatile server", true, false, at(100), true, 100},
+		{"crash of a server that syncs", false, false, at(100), false, 100},
+		{"crash after the last stored position", false, false, at(120), false, 120},
+		{"older files after an orderly stop", true, true, at(60), true, 60},
+		{"deleted files", false, true, Observation{}, true, 0},
+		{"file without a position", true, false, Observation{PositionLost: true}, true, 100},
+	} {
+		var l ledger
+		l.follow(shard.Copy{Epoch: 3}, c.volatile)
+		l.start(c.volatile)
+		l.observe(at(100))
+		l.catchUp()
+		l.Orderly = c.orderly
+		l.start(c.volatile)
+		l.observe(c.restarted)
+		held, err := l.held()
+		if err != nil || held.RolledBack != c.want || held.Position.Offset != c.wantOffset || held.Heard.Offset < 100 {
+			t.Errorf("%s: got %+v, %v, want RolledBack %t at offset %d, and offset 100 as heard",
+				c.name, held, err, c.want, c.wantOffset)
+		}
+	}
+}
+
+func TestLostCopyDoesNotCountUntilItHasCaughtUp(t *testing.T) {
+	for _, volatile := range []bool{false, true} {
+		var l ledger
+		l.follow(shard.Copy{Epoch: 3, Lost: true}, volatile)
+		l.follow(shard.Copy{Epoch: 4}, volatile) // Lost is set only once
+		if held, err := l.held(); err == nil && !held.RolledBack {
+			t.Errorf("volatile %t: got %+v, want an error or RolledBack", volatile, held)
+		}
+		l.catchUp()
+		if held, err := l.held(); err != nil || held.RolledBack {
+			t.Errorf("volatile %t, after catching up: got %+v, %v", volatile, held, err)
+		}
+	}
+}
+
+func TestLedgerKnowsWhenOnlyThisCopyMayHaveWrites(t *testing.T) {
+	const afterRecovery = 1<<40 + 2
+	for name, c := range map[string]struct {
+		event func(*ledger)
+		want  bool
+	}{
+		"fence":               {func(l *ledger) { l.accept(4) }, false},
+		"recovery":            {func(l *ledger) { l.accept(afterRecovery) }, true},
+		"same leader":         {func(l *ledger) { l.follow(shard.Copy{Epoch: 3}, true) }, false},
+		"new leader":          {func(l *ledger) { l.follow(shard.Copy{Epoch: 4}, true) }, true},
+		"asynchronous leader": {func(l *ledger) { l.lead(shard.Copy{Async: true}) }, true},
+		"synchronous leader":  {func(l *ledger) { l.lead(shard.Copy{}) }, false},
+	} {
+		l := ledger{Epoch: 3, Exists: true, Reached: shard.Position{Epoch: 3, Offset: 100}}
+		c.event(&l)
+		if l.Unverified != c.want {
+			t.Errorf("%s: got Unverified %t, want %t", name, l.Unverified, c.want)
+		}
+	}
+}
+
+func TestBusyPrimaryGetsMoreTimeThanOneThatHangs(t *testing.T) {
+	const failoverAfter, unresponsiveAfter = 2 * time.Second, 5 * time.Second
+	for name, c := range map[string]struct {
+		state func(check uint64) ProcessState
+		want  time.Duration
+	}{
+		"suspended":       {func(uint64) ProcessState { return ProcessState{State: "T", Work: 7} }, failoverAfter},
+		"waits for disk":  {func(uint64) ProcessState { return ProcessState{State: "D", Work: 7} }, failoverAfter},
+		"waits for a CPU": {func(uint64) ProcessState { return ProcessState{State: "R", Work: 7} }, 7 * time.Second},
+		"busy":            {func(n uint64) ProcessState { return ProcessState{State: "S", Work: n} }, 7 * time.Second},
+	} {
+		var s silence
+		for n := uint64(0); !errors.Is(s.extend(Tick, c.state(n), failoverAfter, unresponsiveAfter), errSilent); n++ {
+		}
+		if s.total != c.want {
+			t.Errorf("%s: got a failure after %s, want it after %s", name, s.total, c.want)
+		}
+	}
+}
+
+func TestFollowerCatchesUpUnderLoad(t *testing.T) {
+	c := shard.Copy{Replica: 1, Members: []shard.Member{
+		{Replica: 1, Endpoint: "a:1", Voter: true},
+		{Replica: 2, Endpoint: "b:1", Voter: true},
+		{Replica: 3, Endpoint: "c:1", Voter: true},
+		{Replica: 4, Endpoint: "d:1"},
+	}}
+	var p progress
+	var got []shard.Follower
+	for second := range uint64(10) { // b is one second behind, c five, and d is not connected
+		acked := map[string]uint64{"b:1": 900 + 100*second, "c:1": 500 + 100*second}
+		o := Observation{Position: shard.Position{Offset: 1000 + 100*second}, Acked: acked, Bytes: 9999}
+		got = p.update(time.Unix(int64(second), 0), c, o)
+	}
+	want := []shard.Follower{
+		{Replica: 2, CaughtUp: true, BytesLeft: 100},
+		{Replica: 3, BytesLeft: 500},
+		{Replica: 4, BytesLeft: 9999},
+	}
+	for i := range want {
+		if got[i] != want[i] {
+			t.Errorf("got %+v, want %+v", got[i], want[i])
+		}
+	}
+	if canDoWithoutLeader(c, got) {
+		t.Error("one of three voters counts as a majority")
+	}
+}
