@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -19,6 +20,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/internal/testnet"
 )
 
 // lan is a cluster whose machines are network namespaces on one bridge. The test is also on that bridge. Shard 0
@@ -35,32 +38,31 @@ func (c *cluster) newLAN() *lan {
 	if os.Geteuid() != 0 {
 		c.Skip("a network namespace needs root")
 	}
-	n := (os.Getpid()*16 + int(clusters.Add(1))) % 256
-	v4, v6 := fmt.Sprintf("198.18.%d.", n), fmt.Sprintf("2001:2:0:%d::", n+1) // reserved for tests by RFC 5180
+	network, err := testnet.New(len(c.machines))
+	c.must(err)
+	c.Cleanup(func() {
+		for _, m := range c.machines {
+			m.kill()
+		}
+		c.must(network.Remove())
+	})
+	v6 := fmt.Sprintf("2001:2:0:%d::", network.Number()+1) // reserved for tests by RFC 5180
 	l := &lan{
 		cluster: c,
-		bridge:  fmt.Sprint("pglan", n),
-		ipv4:    v4 + "100",
+		bridge:  network.Bridge(),
+		ipv4:    network.Address(99), // no machine has it
 		ipv6:    v6 + "100",
 		kernels: map[*machine]*netlink.Handle{},
 	}
-	l.ip("link add name %s address 02:00:00:00:00:01 up type bridge mcast_snooping 0", l.bridge)
-	c.Cleanup(func() { l.ip("link delete %s", l.bridge) })
-	l.ip("address add %s254/24 dev %s", v4, l.bridge)
 	l.ip("address add %s254/64 dev %s nodad", v6, l.bridge)
 	for i, m := range c.machines {
-		name := l.port(m)
-		m.ip, m.network, m.flags = fmt.Sprint(v4, i+1), "/run/netns/"+name, append(m.flags, "--insecure")
+		name := network.Name(i)
+		m.ip, m.network, m.flags = network.Address(i), network.Path(i), append(m.flags, "--insecure")
 		m.config["listen"], m.config["pg_hba"] = m.ip+":6432", []string{"host all all samenet trust"}
 		m.config["virtual_ips"] = map[int][]string{0: {l.ipv4, l.ipv6}}
-		l.ip("netns add %s", name)
-		c.Cleanup(func() { l.ip("netns delete %s", name) })
-		l.ip("link add name %s master %s up type veth peer name eth0 netns %[1]s", name, l.bridge)
-		c.Cleanup(func() { l.ip("link delete %s", name) })
+		l.ip("-n %s link set eth0 down", name) // so that the link-local address skips the detection of duplicates too
 		l.ip("netns exec %s sysctl -w net.ipv6.conf.eth0.ndisc_notify=1 net.ipv6.conf.eth0.accept_dad=0", name)
-		l.ip("-n %s link set lo up", name)
 		l.ip("-n %s link set eth0 up", name)
-		l.ip("-n %s address add %s/24 dev eth0", name, m.ip)
 		l.ip("-n %s address add %s%d/64 dev eth0", name, v6, i+1)
 		namespace, err := netns.GetFromName(name)
 		c.must(err)
@@ -72,7 +74,7 @@ func (c *cluster) newLAN() *lan {
 }
 
 // port returns the name of a machine's namespace, and of its port on the bridge.
-func (l *lan) port(m *machine) string { return l.bridge + m.name }
+func (l *lan) port(m *machine) string { return filepath.Base(m.network) }
 
 func (l *lan) ip(format string, args ...any) {
 	l.Helper()

@@ -47,6 +47,7 @@ var layers = []struct {
 	},
 	{layer: 7, packages: []string{"agents/valkey"}, sees: []string{"shard"}},
 	{layer: 4, packages: []string{"internal/periodic"}, sees: []string{"internal/base"}},
+	{layer: 4, packages: []string{"internal/testnet"}, sees: []string{"internal/base", "internal/platform"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/sysrecords"}},
 	{layer: 4, packages: []string{"node/events"}},
@@ -58,6 +59,7 @@ var layers = []struct {
 	{layer: 5, packages: []string{"linearizability/elastic"}},
 	{layer: 5, packages: []string{"node/router"}},
 	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"api", "shard", "internal", "examples/shardkv"}},
+	{layer: 5, packages: []string{"shard/faulttest"}, sees: []string{"api", "client", "shard", "internal"}},
 	{layer: 5, packages: []string{"linearizability/splitprobe"}},
 	{layer: 6, packages: []string{"node/security/authz"}},
 	{layer: 6, packages: []string{"node/membership"}},
@@ -171,6 +173,8 @@ func ruleLayers(t *tree) (found []finding) {
 			case s.test && dir == "internal/freeport": // any test may reserve ports
 			case s.test && dir == "internal/previous": // or run the previous version
 			case s.test && dir == "internal/loopdisk": // or let a disk hang
+			case s.test && dir == "internal/testnet": // or cut a link
+			case s.test && dir == "shard/faulttest": // or inject faults
 			case s.test && dir == "." && isExample: // an example needs a node to run against
 			case to == layer && !underAny(dir, sameLayer[entry]):
 				found = append(found,

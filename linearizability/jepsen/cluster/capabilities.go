@@ -1,18 +1,17 @@
 package cluster
 
 import (
-	"errors"
-	"fmt"
-	"os"
-	"os/exec"
-	"strings"
-
 	"github.com/cairndb/cairn/internal/loopdisk"
+	"github.com/cairndb/cairn/internal/testnet"
 )
 
 // Namespaces is the capability to create one network namespace per node, connected by a bridge. The nemeses that
 // partition the network need it.
 const Namespaces Capability = "namespaces"
+
+// Tap is the capability to create tap interfaces. Slow and lossy links are built on them, because tc netem is not
+// available on every machine.
+const Tap Capability = "tap"
 
 // NoDatabase is the capability of a cluster whose nodes run only Cairn, without a database.
 const NoDatabase Capability = "alone"
@@ -27,10 +26,10 @@ type Capability string
 // MissingCapabilities tests which capabilities this machine lacks, and returns them with the reasons.
 func MissingCapabilities() map[Capability]string {
 	missing := map[Capability]string{Virtual: needsVirtual}
-	if err := tryNamespaces(); err != nil {
+	if err := testnet.Check(); err != nil {
 		missing[Namespaces] = err.Error()
 	}
-	if err := tryTap(); err != nil {
+	if err := testnet.CheckShape(); err != nil {
 		missing[Tap] = err.Error()
 	}
 	if err := findPostgres(); err != nil {
@@ -46,20 +45,4 @@ func MissingCapabilities() map[Capability]string {
 func MissingOnLoopback() map[Capability]string {
 	const why = "nodes run on the loopback interface"
 	return map[Capability]string{Namespaces: why, Tap: why, PostgresServers: why, Virtual: needsVirtual}
-}
-
-// tryNamespaces creates and removes a namespace and a bridge.
-func tryNamespaces() (err error) {
-	if os.Geteuid() != 0 {
-		return errors.New("not root")
-	}
-	if _, err := exec.LookPath("ip"); err != nil {
-		return errors.New("command ip (package iproute2) not found")
-	}
-	n := newNetwork("t" /* suffix */)
-	defer func() { err = errors.Join(err, n.remove()) }()
-	if err := n.make(1); err != nil {
-		return fmt.Errorf("cannot create a namespace: %s", strings.TrimSpace(err.Error()))
-	}
-	return nil
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/testnet"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
@@ -94,7 +95,7 @@ type Cluster struct {
 	OperationsMeddled atomic.Bool // a nemesis has paused, resumed or cancelled operations that it did not start
 
 	binary      string
-	network     *network                   // nil on the loopback interface, and in virtual time
+	network     *testnet.Network           // nil on the loopback interface, and in virtual time
 	links       links                      // nil on the loopback interface
 	steps       map[string]int             // occurrences of each log message and file change, by StepName
 	signals     map[chan<- struct{}]signal // the channels that have woken loops
@@ -224,20 +225,13 @@ func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int)
 	if loopback {
 		return freeport.Reserve(nodes)
 	}
-	removed, err := removeStale()
+	c.network, err = testnet.New(nodes)
 	if err != nil {
-		return nil, fmt.Errorf("remove the network of an earlier run: %w", err)
-	}
-	for _, name := range removed {
-		c.Logger.Info("removed the network of a killed run", "name", name)
-	}
-	c.network = newNetwork("" /* suffix */)
-	c.links = c.network
-	if err := c.network.make(nodes); err != nil {
 		return nil, err
 	}
+	c.links = c.network
 	for i := range nodes {
-		addresses = append(addresses, net.JoinHostPort(c.network.address(i), nodePort))
+		addresses = append(addresses, net.JoinHostPort(c.network.Address(i), nodePort))
 	}
 	return addresses, nil
 }
@@ -263,8 +257,7 @@ func (c *Cluster) newNode(i int, address, dir string, all []string) (*Node, erro
 		return nil, fmt.Errorf("cluster: %s exists: use an empty directory", n.Dir)
 	}
 	if c.network != nil {
-		// ip replaces itself by the binary, so signals reach the node.
-		n.commandPrefix = []string{"ip", "netns", "exec", c.network.namespace(i)}
+		n.commandPrefix = c.network.Enter(i)
 	}
 	if c.Machines != nil {
 		n.env = []string{c.Machines[i].Env()}
@@ -407,12 +400,18 @@ func (c *Cluster) Pause(i int) error { return c.Nodes[i].SetPaused(true) }
 // Resume continues a paused process.
 func (c *Cluster) Resume(i int) error { return c.Nodes[i].SetPaused(false) }
 
+// Clients represents all clients as one end of a link.
+const Clients = testnet.Clients
+
+// LinkRule describes one direction of a link.
+type LinkRule = testnet.LinkRule
+
 // links changes the links between nodes. Either end may be Clients.
 type links interface {
-	cut(from, to int) error
-	mend(from, to int) error
-	shape(from, to int, rule LinkRule) error
-	unshape(from, to int) error
+	Cut(from, to int) error
+	Mend(from, to int) error
+	Shape(from, to int, rule LinkRule) error
+	Unshape(from, to int) error
 }
 
 // errNoNetwork is returned for links of nodes on the loopback interface.
@@ -426,7 +425,7 @@ func (c *Cluster) Cut(from, to int) error {
 	if c.links == nil {
 		return errNoNetwork
 	}
-	return c.links.cut(from, to)
+	return c.links.Cut(from, to)
 }
 
 // Mend restores a link after Cut.
@@ -434,7 +433,7 @@ func (c *Cluster) Mend(from, to int) error {
 	if c.links == nil {
 		return errNoNetwork
 	}
-	return c.links.mend(from, to)
+	return c.links.Mend(from, to)
 }
 
 // Shape adds delay, loss or a bandwidth limit to the link from one node to another until Unshape.
@@ -442,7 +441,7 @@ func (c *Cluster) Shape(from, to int, rule LinkRule) error {
 	if c.links == nil {
 		return errNoNetwork
 	}
-	return c.links.shape(from, to, rule)
+	return c.links.Shape(from, to, rule)
 }
 
 // Unshape restores a link after Shape.
@@ -450,7 +449,7 @@ func (c *Cluster) Unshape(from, to int) error {
 	if c.links == nil {
 		return errNoNetwork
 	}
-	return c.links.unshape(from, to)
+	return c.links.Unshape(from, to)
 }
 
 // Findings returns unexpected exits and panics of processes.
@@ -480,7 +479,7 @@ func (c *Cluster) Close() error {
 		errs = append(errs, c.Group.close())
 	}
 	if c.network != nil {
-		errs = append(errs, c.network.remove())
+		errs = append(errs, c.network.Remove())
 	}
 	return errors.Join(append(errs, os.RemoveAll(c.sockets))...)
 }

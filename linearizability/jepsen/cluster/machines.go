@@ -55,17 +55,20 @@ func (v virtualLinks) link(from, to int) *virtual.Link {
 	return machine(from).LinkTo(machine(to))
 }
 
-func (v virtualLinks) cut(from, to int) error {
+// Cut implements links.
+func (v virtualLinks) Cut(from, to int) error {
 	v.link(from, to).Cut = true
 	return nil
 }
 
-func (v virtualLinks) mend(from, to int) error {
+// Mend implements links.
+func (v virtualLinks) Mend(from, to int) error {
 	v.link(from, to).Cut = false
 	return nil
 }
 
-func (v virtualLinks) shape(from, to int, rule LinkRule) error {
+// Shape implements links.
+func (v virtualLinks) Shape(from, to int, rule LinkRule) error {
 	if from != Clients && to != Clients && v.cluster.Zone(from) != v.cluster.Zone(to) {
 		rule.Delay += v.cluster.RoundTrip / 2
 	}
@@ -74,7 +77,8 @@ func (v virtualLinks) shape(from, to int, rule LinkRule) error {
 	return nil
 }
 
-func (v virtualLinks) unshape(from, to int) error { return v.shape(from, to, LinkRule{}) }
+// Unshape implements links.
+func (v virtualLinks) Unshape(from, to int) error { return v.Shape(from, to, LinkRule{}) }
 
 // LosePower cuts the power of a node's machine, and waits until its processes have ended.
 func (c *Cluster) LosePower(i int) error {

@@ -78,9 +78,9 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 			return err
 		}
 	}
-	dir := c.network.sharedDir()
+	dir := c.network.Dir()
 	password, module := filepath.Join(dir, "password"), filepath.Join(dir, "cairn.so")
-	if err := errors.Join(os.Mkdir(dir, 0o755), os.WriteFile(password, []byte(rand.Text()), 0o644)); err != nil {
+	if err := os.WriteFile(password, []byte(rand.Text()), 0o644); err != nil {
 		return err
 	}
 	if cfg.Flaw == NoModule {
@@ -95,7 +95,7 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 		c.Admin = newAdministrator(c)
 	}
 	for _, n := range c.DatabaseNodes() {
-		m := c.network.machine(n.Index)
+		m := &PostgresMachine{network: c.network, index: n.Index, disk: filepath.Join(dir, strconv.Itoa(n.Index+1))}
 		n.Postgres, n.Endpoint = m, serverAddress(n.IP, 0)
 		file := filepath.Join(cfg.Dir, n.Name+".yaml")
 		n.Args = append(n.Args, "--postgres", file)
@@ -200,12 +200,17 @@ func (c *Cluster) CheckCopiesIdentical(ctx context.Context) error {
 	return nil
 }
 
-// ChangePostgresBlock changes the routing rules that drop PostgreSQL's packets from one node to another. verb is "add"
-// or "del".
-func (c *Cluster) ChangePostgresBlock(verb string, from, to int) (err error) {
-	for _, end := range []string{"sport", "dport"} {
-		err = errors.Join(err, runIP(fmt.Sprintf("-n %s rule %s to %s ipproto tcp %s %d-%d blackhole",
-			c.network.namespace(from), verb, c.network.address(to), end, postgresPort, postgresPort+postgresShards-1)))
+// CutPostgres drops PostgreSQL's packets on some links, until mend is called.
+func (c *Cluster) CutPostgres(links [][2]int) (mend func() error, err error) {
+	var mends []func() error
+	for _, link := range links {
+		mend, cutErr := c.network.CutPorts(link[0], link[1], postgresPort, postgresPort+postgresShards-1)
+		mends, err = append(mends, mend), errors.Join(err, cutErr)
 	}
-	return err
+	return func() (err error) {
+		for _, mend := range mends {
+			err = errors.Join(err, mend())
+		}
+		return err
+	}, err
 }

@@ -6,21 +6,22 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 	"time"
 
 	"github.com/cairndb/cairn/internal/loopdisk"
+	"github.com/cairndb/cairn/internal/testnet"
 )
 
 // PostgresMachine is the part of a node that outlives its Cairn process: the PostgreSQL agent, the servers, and their
 // disk.
 // These processes are not children of the harness, which finds them by their network namespace.
 type PostgresMachine struct {
-	namespace string
-	disk      string // mount point of the agent's directory
-	onDevice  bool   // the disk is on a block device, not in memory
+	network  *testnet.Network
+	index    int
+	disk     string // mount point of the agent's directory
+	onDevice bool   // the disk is on a block device, not in memory
 }
 
 // ProcessRole is a set of kinds of processes on a machine.
@@ -38,41 +39,10 @@ const (
 
 const agentProgram = "cairn-postgres"
 
-// sharedDir returns the directory for the files that the user postgres needs. The report directory will not do: that
-// user may lack access to it, and its path may be too long for a Unix socket.
-func (n *network) sharedDir() string { return filepath.Join(os.TempDir(), n.name+"-postgres") }
-
-func (n *network) machine(i int) *PostgresMachine {
-	return &PostgresMachine{namespace: n.namespace(i), disk: filepath.Join(n.sharedDir(), strconv.Itoa(i+1))}
-}
-
-// removeMachines kills all agents and servers, and removes their disks.
-func (n *network) removeMachines() (err error) {
-	if _, err := os.Stat(n.sharedDir()); errors.Is(err, os.ErrNotExist) {
-		return nil
-	}
-	for i := range n.size {
-		m := n.machine(i)
-		err = errors.Join(err, m.End(roleAny, syscall.SIGKILL))
-		// The disk may not be mounted. If it stays mounted, RemoveAll reports an error.
-		_ = syscall.Unmount(m.disk, syscall.MNT_DETACH)
-		_ = m.Device().Unmount()
-	}
-	return errors.Join(err, os.RemoveAll(n.sharedDir()))
-}
-
 // PIDs returns the processes with one of the given roles.
 func (m *PostgresMachine) PIDs(roles ProcessRole) (pids []int, err error) {
-	out, err := ipOutput("netns pids " + m.namespace)
-	if err != nil {
-		return nil, err
-	}
-	for field := range strings.FieldsSeq(out) {
-		if pid, err := strconv.Atoi(field); err == nil && roleOf(pid)&roles != 0 {
-			pids = append(pids, pid)
-		}
-	}
-	return pids, nil
+	pids, err = m.network.PIDs(m.index)
+	return slices.DeleteFunc(pids, func(pid int) bool { return roleOf(pid)&roles == 0 }), err
 }
 
 // roleOf returns the role of a process. It returns 0 for Cairn, for commands of the harness, and for a process that has

@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"syscall"
+
+	"github.com/cairndb/cairn/internal/loopdisk"
 )
 
 // Tmpfs is a disk that a nemesis can fill.
@@ -29,7 +31,7 @@ func (d Tmpfs) mount(flags uintptr, bytes int64) error {
 // ballastLimit is the free space that fill leaves when it shrinks the disk. Filling the whole disk would take seconds.
 const ballastLimit = 64 << 20
 
-// fill shrinks the disk, and allocates the remaining space to the file ballast.
+// fill shrinks the disk, and allocates the remaining space to the directory ballast.
 func (d Tmpfs) fill() error {
 	var fs syscall.Statfs_t
 	if err := syscall.Statfs(d.dir, &fs); err != nil {
@@ -43,24 +45,7 @@ func (d Tmpfs) fill() error {
 }
 
 // AllocateRest fills the file system until Free is called.
-func (d Tmpfs) AllocateRest() error {
-	f, err := os.Create(d.ballast())
-	if err != nil {
-		return err
-	}
-	defer func() { _ = f.Close() }() // nothing is buffered
-	for size, step := int64(0), int64(ballastLimit); step >= int64(os.Getpagesize()); {
-		switch err := syscall.Fallocate(int(f.Fd()), 0, size, step); {
-		case err == nil:
-			size += step
-		case errors.Is(err, syscall.ENOSPC):
-			step /= 2
-		case !errors.Is(err, syscall.EINTR):
-			return fmt.Errorf("fill %s: %w", d.dir, err)
-		}
-	}
-	return nil
-}
+func (d Tmpfs) AllocateRest() error { return loopdisk.Fill(d.ballast()) }
 
 // Free undoes fill.
 func (d Tmpfs) Free() error {

@@ -160,21 +160,13 @@ func unplugged(ctx context.Context, c *cluster.Cluster, r *base.Rand) (edges, st
 		"unplugged " + c.Names(chosen), err
 }
 
-// changePortRules adds or deletes the routing rules that drop the packets of all connections to servers on some links.
-func changePortRules(c *cluster.Cluster, verb string, links edges) (err error) {
-	for _, link := range links {
-		err = errors.Join(err, c.ChangePostgresBlock(verb, link[0], link[1]))
-	}
-	return err
-}
-
 // cutPrimaryPorts cuts the servers of one machine off from all other nodes, at least until they lead no shard.
 func cutPrimaryPorts(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, HealFunc, error) {
 	victim := c.LeaderOfMostShards(cluster.DrawNodes(c, r, c.Len()))
 	links := linksBetween([]int{victim}, cluster.NodesExcept(c.Len(), []int{victim}))
 	what := "cut PostgreSQL's ports on " + c.Nodes[victim].Name
-	heal := func(context.Context) error { return changePortRules(c, "del", links) }
-	err := changePortRules(c, "add", links)
+	mend, err := c.CutPostgres(links)
+	heal := func(context.Context) error { return mend() }
 	if err != nil || !c.IsOnlyNemesis() || c.Admin != nil || c.Config.Topology.NeedsAllCopies() {
 		return what, heal, err
 	}
@@ -196,13 +188,14 @@ func cutPostgresPorts(ctx context.Context, c *cluster.Cluster, r *base.Rand) (st
 	links, what, err := betweenSites(ctx, c, r)
 	what += ", only for PostgreSQL's ports"
 	shrinks := c.Audit.Report().Shrinks
+	mend, cutErr := c.CutPostgres(links)
 	heal := func(context.Context) error {
 		if c.IsOnlyNemesis() && !c.Config.Topology.NeedsAllCopies() && c.Audit.Report().Shrinks == shrinks {
 			c.RecordViolation("nemeses have an effect", "%s, but no copy has left the in-sync set", what)
 		}
-		return changePortRules(c, "del", links)
+		return mend()
 	}
-	return what, heal, errors.Join(err, changePortRules(c, "add", links))
+	return what, heal, errors.Join(err, cutErr)
 }
 
 // hungDiskTimeout is the time within which docs/reference/postgres.md promises a new primary.

@@ -1,4 +1,4 @@
-package cluster
+package testnet
 
 import (
 	"encoding/binary"
@@ -10,14 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/cairndb/cairn/internal/base"
 )
-
-// Tap is the capability to create tap interfaces. Slow and lossy links are built on them, because tc netem is not
-// available on every machine.
-const Tap Capability = "tap"
 
 // LinkRule describes one direction of a link. The zero value is a healthy link.
 type LinkRule struct {
@@ -31,7 +25,7 @@ type LinkRule struct {
 // MAC address.
 type shaper struct {
 	file         *os.File
-	macAddresses map[int]net.HardwareAddr // by node index
+	macAddresses map[int]net.HardwareAddr // by machine
 
 	mu        sync.Mutex
 	rand      *base.Rand
@@ -49,35 +43,17 @@ const (
 	etherIPv4  = 0x0800
 )
 
-// openTap creates a tap interface. Closing the file removes it.
-func openTap(name string) (*os.File, error) {
-	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
-	if err != nil {
-		return nil, fmt.Errorf("/dev/net/tun: %w", err)
-	}
-	req, err := unix.NewIfreq(name)
-	if err == nil {
-		req.SetUint16(unix.IFF_TAP | unix.IFF_NO_PI)
-		err = unix.IoctlIfreq(fd, unix.TUNSETIFF, req)
-	}
-	if err != nil {
-		_ = unix.Close(fd)
-		return nil, fmt.Errorf("tap %s: %w", name, err)
-	}
-	return os.NewFile(uintptr(fd), "/dev/net/tun"), nil
-}
-
-// tryTap checks that a tap can be created.
-func tryTap() error {
-	f, err := openTap("cjtry" + fmt.Sprint(os.Getpid()%10000))
+// CheckShape returns an error if Shape cannot work, because this process cannot create a tap interface.
+func CheckShape() error {
+	f, err := openTap("testtap" + fmt.Sprint(os.Getpid()%10000))
 	if err != nil {
 		return err
 	}
 	return f.Close()
 }
 
-// shape sends the packets from one node to another through the shaper.
-func (n *network) shape(from, to int, rule LinkRule) error {
+// Shape sends the packets from one machine to another through the shaper.
+func (n *Network) Shape(from, to int, rule LinkRule) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.shaper == nil {
@@ -90,13 +66,13 @@ func (n *network) shape(from, to int, rule LinkRule) error {
 	n.shaper.set([2]int{from, to}, &rule)
 	n.shapes[[2]int{from, to}] = true
 	if n.cuts[[2]int{from, to}] {
-		return nil // the rule takes effect when mend ends the cut
+		return nil // the rule takes effect when Mend ends the cut
 	}
 	return runIP(n.restoreCommand(from, to))
 }
 
-// unshape undoes shape. A link that is also cut stays cut.
-func (n *network) unshape(from, to int) error {
+// Unshape undoes Shape. A link that is also cut stays cut.
+func (n *Network) Unshape(from, to int) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !n.shapes[[2]int{from, to}] {
@@ -110,7 +86,7 @@ func (n *network) unshape(from, to int) error {
 	return runIP(n.restoreCommand(from, to))
 }
 
-func (n *network) newShaper() (*shaper, error) {
+func (n *Network) newShaper() (*shaper, error) {
 	s := &shaper{
 		macAddresses: map[int]net.HardwareAddr{},
 		rules:        map[[2]int]LinkRule{},
@@ -118,23 +94,23 @@ func (n *network) newShaper() (*shaper, error) {
 		rand:         base.NewRand(uint64(os.Getpid())),
 	}
 	for i := range n.size {
-		out, err := ipOutput("-n " + n.namespace(i) + " -o link show eth0")
+		out, err := output("ip", "-n", n.Name(i), "-o", "link", "show", "eth0")
 		if err != nil {
 			return nil, err
 		}
 		_, rest, _ := strings.Cut(out, "link/ether ")
 		mac, err := net.ParseMAC(strings.Fields(rest + " -")[0])
 		if err != nil {
-			return nil, fmt.Errorf("the address of %s: %w", n.namespace(i), err)
+			return nil, fmt.Errorf("the address of %s: %w", n.Name(i), err)
 		}
 		s.macAddresses[i] = mac
 	}
 	var err error
-	s.file, err = openTap(n.name + "t")
+	s.file, err = openTap(n.Bridge() + "t")
 	if err != nil {
 		return nil, err
 	}
-	if err := runIP("link set "+n.name+"t master "+n.bridge(), "link set "+n.name+"t up"); err != nil {
+	if err := runIP("link set "+n.Bridge()+"t master "+n.Bridge(), "link set "+n.Bridge()+"t up"); err != nil {
 		return nil, errors.Join(err, s.file.Close())
 	}
 	go s.run()
@@ -161,14 +137,14 @@ func (s *shaper) run() {
 	}
 }
 
-// forward forwards a packet if it is addressed to the shaper and comes from a node.
+// forward forwards a packet if it is addressed to the shaper and comes from a machine.
 func (s *shaper) forward(p []byte) {
 	const headerBytes = 14 + 20 // Ethernet and IPv4
 	if len(p) < headerBytes || net.HardwareAddr(p[:6]).String() != shaperAddress ||
 		binary.BigEndian.Uint16(p[12:]) != etherIPv4 {
 		return
 	}
-	link := [2]int{int(p[29]) - 1, int(p[33]) - 1} // the last byte of each IP address is the node's index + 1
+	link := [2]int{int(p[29]) - 1, int(p[33]) - 1} // the last byte of each IP address is the machine's index + 1
 	to, ok := s.macAddresses[link[1]]
 	if !ok {
 		return
