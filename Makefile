@@ -160,10 +160,14 @@ test-packages.kubernetes = tools/release/kubernetes-test.sh $(PACKAGES_FLAGS)
 test-packages: ## test the packages, the image and reproducibility; SUITE=kubernetes tests the Helm chart (needs root)
 	$(suite)
 
+test-servers.default = go test -tags servers -count=1 -p 1 -timeout 1h -v -run '$(RUN)' -skip '^TestFaults' \
+	$(if $(POSTGRES)$(TLS),./agents/postgres $(POSTGRES:%=-postgres %) $(TLS:%=-tls %),./agents/...)
+test-servers.faults = go test -tags servers -count=1 -p 1 -parallel 3 -timeout 2h -v -run '$(or $(RUN),^TestFaults)' \
+	$(or $(PACKAGES),./examples/shardkv ./agents/...) $(FAULT_FLAGS)
+
 .PHONY: test-servers
-test-servers: ## test the agents with real PostgreSQL and etcd servers (30 minutes; select with RUN, POSTGRES=18, TLS=on)
-	go test -tags servers -count=1 -p 1 -timeout 1h -v -run '$(RUN)' \
-		$(if $(POSTGRES)$(TLS),./agents/postgres $(POSTGRES:%=-postgres %) $(TLS:%=-tls %),./agents/...) | grep -v '^=== '
+test-servers: ## test the agents with real servers (30 minutes; select with RUN, POSTGRES=18, TLS=on); SUITE=faults injects faults
+	$(suite) | grep -v '^=== '
 
 ##@ Search for bugs
 

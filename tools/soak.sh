@@ -41,6 +41,10 @@ servers-tls test-servers TLS=on RUN=Failover|Rewind|Clone|Restore|Upgrade|Observ
 servers-tls-serve test-servers TLS=serve RUN=Failover|Rewind|Woken|Acknowledge
 servers-tls-verify test-servers TLS=verify RUN=Failover|Rewind|Woken|Acknowledge
 newest-postgres test-servers POSTGRES=newest
+faults-sample test-servers SUITE=faults PACKAGES=./examples/shardkv
+faults-etcd test-servers SUITE=faults PACKAGES=./agents/etcd
+faults-postgres test-servers SUITE=faults PACKAGES=./agents/postgres FAULT_FLAGS=-fault-seed=$seed
+faults-valkey test-servers SUITE=faults PACKAGES=./agents/valkey
 failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick
 jepsen-splits jepsen SUITE=splits

@@ -1,0 +1,56 @@
+package faulttest
+
+import "time"
+
+// ChoreTime is how long a Chore lasts without a fault. It exceeds the time after which agents call a server hung.
+const ChoreTime = 7 * time.Second
+
+const (
+	// defaultMaxOutage leaves room for a failover_after of 5 s, a promotion, and a busy machine.
+	defaultMaxOutage = 15 * time.Second
+	// defaultMaxDiskOutage is longer, because an agent must tell a hung disk from a slow one.
+	defaultMaxDiskOutage = 35 * time.Second
+	// defaultPause lets each client send many requests within a lease, and costs little CPU.
+	defaultPause = 20 * time.Millisecond
+	// refusedPauses lengthens the pause of a client whose server refuses it, as followers do all the time.
+	refusedPauses = 4
+	// recoveryTimeout limits the start of a cluster, and its recovery from a fault. It covers several full copies.
+	recoveryTimeout = 2 * time.Minute
+	// pollInterval is the pause between two checks of a condition that spans several processes.
+	pollInterval = 200 * time.Millisecond
+
+	// requestTimeout limits a request of the load. A client of a silent server notices a failover up to this late.
+	requestTimeout = time.Second
+	// slowTimeout limits all other requests. A node waits two seconds for the other nodes.
+	slowTimeout = 5 * time.Second
+	// readWindow is the number of the latest acknowledged writes that a read covers.
+	readWindow = 16
+	// pageSize is the range of numbers in one request of the last read. It keeps an answer below gRPC's limit.
+	pageSize = 20_000
+
+	// warmUp is the time for which the load runs before a fault, and between the steps of a fault.
+	warmUp = 500 * time.Millisecond
+	// leaseTime is the time after a fault for which a write may still succeed on the former leader.
+	leaseTime = 1500 * time.Millisecond
+	// holdTime is the length of a fault that may stop all writes. It exceeds the default failover_after.
+	holdTime = 3 * time.Second
+	// snapshotAge is the age of a snapshot when a disk is rolled back. Cairn stamps the data once a second.
+	snapshotAge = 3 * time.Second
+	// choreLead is the time for which a chore runs before its fault.
+	choreLead = 2 * time.Second
+	// switchovers is the number of hand-overs in that fault. Each leaves only milliseconds for a race.
+	switchovers = 4
+	// eventTimeout limits the wait for the event that reports a loss. A copy may report it when it rejoins.
+	eventTimeout = 5 * time.Second
+
+	// diskBytes is the size of each disk. The images are sparse, and are kept in memory.
+	diskBytes = 1 << 30
+	// nodePort is the port of each Cairn node, and databasePorts is the number of ports from Config.Port on.
+	nodePort, databasePorts = 7400, 10
+	// sniffBytes is the length of the start of a file that tells a text from a write-ahead log.
+	sniffBytes = 512
+	// minVoters is the number of voters with which a range survives the loss of one.
+	minVoters = 3
+	// exitNeedsOperator is the exit code of a node that a restart does not help.
+	exitNeedsOperator = 10
+)
