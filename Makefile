@@ -162,7 +162,7 @@ test-packages: ## test the packages, the image and reproducibility; SUITE=kubern
 
 test-servers.default = go test -tags servers -count=1 -p 1 -timeout 1h -v -run '$(RUN)' -skip '^TestFaults' \
 	$(if $(POSTGRES)$(TLS),./agents/postgres $(POSTGRES:%=-postgres %) $(TLS:%=-tls %),./agents/...)
-test-servers.faults = go test -tags servers -count=1 -p 1 -parallel 3 -timeout 2h -v -run '$(or $(RUN),^TestFaults)' \
+test-servers.faults = go test -tags servers -count=1 -p 1 -parallel 3 -timeout 2h -v -run '$(or $(value RUN),^TestFaults)' \
 	$(or $(PACKAGES),./examples/shardkv ./agents/...) $(FAULT_FLAGS)
 
 .PHONY: test-servers

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -24,7 +23,6 @@ import (
 )
 
 const (
-	faultPassword = "secret"
 	// silenceLimit is both failover_after and the down-after-milliseconds of the tuned Sentinel.
 	silenceLimit = 1500 * time.Millisecond
 	// poolSize is large, because after that many errors a client dials only once a second.
@@ -34,7 +32,9 @@ const (
 // TestFaults produces the table in docs/reference/valkey.md. The same faults and clients meet three systems at once.
 func TestFaults(t *testing.T) {
 	logging.Disable()
-	bin := faultBinDir(t)
+	if err := os.Chmod(tools, 0o755); err != nil { // the servers run as another user
+		t.Fatal(err)
+	}
 	systems := []string{"cairn", "sentinel", "tuned"}
 	reports := make([]faulttest.Report, len(systems))
 	t.Cleanup(func() { t.Log("\n" + compareReports(systems, reports)) })
@@ -42,23 +42,13 @@ func TestFaults(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if name != "cairn" {
-				reports[i] = faulttest.Run(t, sentinelConfig(bin, name == "tuned"))
+				reports[i] = faulttest.Run(t, sentinelConfig(name == "tuned"))
 				return
 			}
-			reports[i] = faulttest.Run(t, cairnConfig(t, bin))
+			reports[i] = faulttest.Run(t, cairnConfig())
 			checkAims(t, reports[i])
 		})
 	}
-}
-
-func faultBinDir(t *testing.T) string {
-	for _, name := range []string{"/opt/valkey/bin/valkey-server", "valkey-server"} {
-		if program, err := exec.LookPath(name); err == nil {
-			return filepath.Dir(program)
-		}
-	}
-	t.Skip("SKIPPED: Valkey is not installed")
-	return ""
 }
 
 // checkAims checks what Cairn promises for Valkey, whatever guarantees the agent reports. The times depend on the host,
@@ -115,7 +105,7 @@ func valkeyConfig() faulttest.Config {
 		DialLeader: func(machines []faulttest.Machine, _ shard.ID) (faulttest.Client, error) {
 			options := &redis.FailoverOptions{
 				MasterName:            faulttest.Group,
-				Password:              faultPassword,
+				Password:              password,
 				ContextTimeoutEnabled: true,
 				// The client leaves a silent Sentinel only if two attempts fit into the time of one request.
 				DialTimeout:   300 * time.Millisecond,
@@ -138,12 +128,8 @@ func valkeyConfig() faulttest.Config {
 	}
 }
 
-func cairnConfig(t *testing.T, bin string) faulttest.Config {
-	agent := faulttest.Build(t, "github.com/cairndb/cairn/cmd/cairn-valkey")
-	module := filepath.Join(filepath.Dir(agent), "cairn-valkey.so")
-	if out, err := exec.Command(agent, "install-module", "--output", module).CombinedOutput(); err != nil {
-		t.Fatalf("compile the module: %v\n%s", err, out)
-	}
+func cairnConfig() faulttest.Config {
+	agent, module := filepath.Join(tools, "cairn-valkey"), filepath.Join(tools, "cairn-valkey.so")
 	cfg := valkeyConfig()
 	cfg.Create = []string{"--storage", "valkey", fmt.Sprint("failover_after=", silenceLimit)}
 	cfg.Agent = func(m faulttest.Machine) ([]string, error) {
@@ -157,18 +143,18 @@ user: daemon
 password_file: password
 `
 		file := filepath.Join(m.Etc, "valkey.yaml")
-		text := fmt.Appendf(nil, format, faulttest.Group, m.Dir, m.IP, bin, module)
+		text := fmt.Appendf(nil, format, faulttest.Group, m.Dir, m.IP, binDir, module)
 		return []string{agent, "run", file},
-			errors.Join(os.WriteFile(file, text, 0o644), os.WriteFile(m.Etc+"/password", []byte(faultPassword), 0o644))
+			errors.Join(os.WriteFile(file, text, 0o644), os.WriteFile(m.Etc+"/password", []byte(password), 0o644))
 	}
 	return cfg
 }
 
 // sentinelConfig runs a Sentinel beside each server. The tuned one fails over sooner. Its primary refuses writes
 // without a replica, and restarts from an append-only file.
-func sentinelConfig(bin string, tuned bool) faulttest.Config {
-	server := fmt.Sprintf("requirepass %s\nprimaryauth %[1]s\n", faultPassword)
-	sentinel := fmt.Sprintf("sentinel auth-pass %s %s\n", faulttest.Group, faultPassword)
+func sentinelConfig(tuned bool) faulttest.Config {
+	server := fmt.Sprintf("requirepass %s\nprimaryauth %[1]s\n", password)
+	sentinel := fmt.Sprintf("sentinel auth-pass %s %s\n", faulttest.Group, password)
 	cfg := valkeyConfig()
 	cfg.Manager, cfg.MaxOutage = sentinels{coordinated: tuned}, 45*time.Second
 	if tuned {
@@ -180,7 +166,7 @@ func sentinelConfig(bin string, tuned bool) faulttest.Config {
 	// Both programs keep their state in their configuration files, so a restart leaves the files alone.
 	command := func(m faulttest.Machine, program, text string) ([]string, error) {
 		file := filepath.Join(m.Etc, program+".conf")
-		args := []string{filepath.Join(bin, program), file}
+		args := []string{filepath.Join(binDir, program), file}
 		if _, err := os.Stat(file); err == nil {
 			return args, nil
 		}
@@ -279,7 +265,7 @@ func directOptions(ip, port, password string) *redis.Options {
 }
 
 func dialServer(m faulttest.Machine) *redis.Client {
-	return redis.NewClient(directOptions(m.IP, "6379", faultPassword))
+	return redis.NewClient(directOptions(m.IP, "6379", password))
 }
 
 // setClient stores each number twice with a script, so that a reader notices a script that was half applied.

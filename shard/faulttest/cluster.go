@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -226,20 +227,32 @@ func (c *cluster) awaitHealth(ctx context.Context, timeout time.Duration) (layou
 	return layouts, err
 }
 
-var crashReport = regexp.MustCompile(`(?m)^(panic: |fatal error: |WARNING: DATA RACE).*`)
+var (
+	// bugReport matches the lines with which a Go program or a node reports a bug.
+	bugReport = regexp.MustCompile(`(?m)^(panic: |fatal error: |unexpected fault address|WARNING: DATA RACE).*` +
+		`|invariant violated.*|a replica of this node differs.*`)
+	// segfaultReport is for the logs of servers, which may rightly panic if their disk fails.
+	segfaultReport = regexp.MustCompile(`by signal:? 11\b.*`)
+)
 
-// takeProblems returns the unexpected exits since the last call, and the crash reports of the nodes and agents.
+// takeProblems returns the unexpected exits since the last call, and the lines of the logs that prove a bug.
 func (c *cluster) takeProblems() []string {
 	problems := slices.Compact(c.exits)
 	c.exits = nil
 	for _, m := range c.machines {
-		for _, s := range m.services {
-			text, err := os.ReadFile(m.logs + s.name + ".log")
-			if err != nil {
-				problems = append(problems, err.Error())
-			} else if line := crashReport.Find(text); line != nil {
-				problems = append(problems, fmt.Sprintf("the %s of %s has crashed: %s", s.name, m.Name, line))
-			}
+		m.saveLogs()
+	}
+	logs, _ := filepath.Glob(filepath.Join(c.logs, "m*")) // the pattern is valid
+	for _, path := range logs {
+		report := bugReport
+		if strings.Contains(filepath.Base(path), "-disk-") {
+			report = segfaultReport
+		}
+		text, err := os.ReadFile(path)
+		if err != nil {
+			problems = append(problems, err.Error())
+		} else if line := report.Find(text); line != nil {
+			problems = append(problems, fmt.Sprintf("%s reports a bug: %s", filepath.Base(path), line))
 		}
 	}
 	return problems

@@ -51,7 +51,8 @@
 //   - While a majority is unharmed, writes resume within [Config.MaxOutage].
 //   - After the fault, all copies catch up without an operator. If the data of most machines is gone, the shard may
 //     instead refuse all requests.
-//   - No node or agent panics, and none exits unless it was killed or its disk has failed.
+//   - No node or agent panics, and none exits unless it was killed or its disk has failed. No file below Machine.Dir
+//     that is named *.log reports a segmentation fault.
 //
 // # The faults
 //
