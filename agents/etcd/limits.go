@@ -21,6 +21,8 @@ const (
 	stopTimeout = 3 * time.Second
 	// caughtUpEntries is the maximum lag of a member that has caught up: a fraction of a second of writes at full load.
 	caughtUpEntries = 1000
+	// maxPanicBytes is the end of the log in which the agent looks for a panic. A stack trace takes a few kilobytes.
+	maxPanicBytes = 64 << 10
 	// minVoters is the lowest number of replicas that Cairn allows if the database elects its leaders.
 	minVoters = 3
 )

@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -34,8 +35,9 @@ type server struct {
 	launcher   supervisor.Launcher // without a pid file, so no server outlives its agent
 	// memberUnused is true if no process can have voted with the member id that the cluster lists for this address: the
 	// address was seen without a member, and the local etcd has not run since. Only the goroutine that start launches
-	// uses this field and launcher.
+	// uses this field, rolledBack and launcher.
 	memberUnused bool
+	rolledBack   bool // the last etcd has exited because its log lacks entries that it had acknowledged
 
 	membershipMu sync.Mutex // held while the leader changes members
 	confirmed    placement  // from the last call of Confirm; the leader changes members only towards this placement
@@ -54,6 +56,8 @@ type server struct {
 }
 
 var errDataLost = errors.New("the data directory has disappeared")
+
+var errRolledBack = errors.New("its data is older than what it has acknowledged, so the member will join again")
 
 // bootstrapMarker exists while a member may bootstrap. etcd prepares its first WAL in wal.tmp, which it empties first
 // and then renames. So etcd itself deletes the marker before the member can vote, and a member that later loses its
@@ -114,14 +118,14 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 	case m == nil:
 		s.memberUnused = true
 		return nil, errors.New("the leader has not added this member")
-	case s.hasData() && !neverServed:
+	case s.hasData() && !neverServed && !s.rolledBack:
 		return nil, nil
 	case !s.memberUnused || !neverServed: // an earlier process may have voted with this member id
 		if err := v.remove(ctx, m); err != nil {
 			return nil, err
 		}
 		s.memberUnused = true
-		return nil, fmt.Errorf("member %x had no data, and was removed", m.ID)
+		return nil, fmt.Errorf("member %x had lost data, and was removed", m.ID)
 	}
 	var peerURLs []string
 	for _, o := range v.members {
@@ -141,7 +145,12 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 func (s *server) run(ctx context.Context, flags []string) {
 	s.memberUnused = false
 	s.log.Info("starting etcd", "flags", flags)
+	logStart := fileSize(s.launcher.LogFile)
 	err := s.supervise(ctx, flags)
+	s.rolledBack = ctx.Err() == nil && reportsRollback(s.launcher.LogFile, logStart)
+	if s.rolledBack {
+		err = errRolledBack
+	}
 	s.update(func(st *shard.Status) {
 		s.failure, s.silentPolls, st.Warnings = "", 0, nil
 		s.state = supervisor.StateStopped
@@ -152,6 +161,27 @@ func (s *server) run(ctx context.Context, flags []string) {
 			s.failure = st.Failure
 		}
 	})
+}
+
+// reportsRollback reports whether etcd's log, after an offset, ends with the panic of a member whose disk was rolled
+// back. The leader remembers what the member has acknowledged, so each restart would end in the same panic.
+func reportsRollback(logFile string, offset int64) bool {
+	f, err := os.Open(logFile)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+	tail := make([]byte, maxPanicBytes)
+	n, _ := f.ReadAt(tail, max(offset, fileSize(logFile)-maxPanicBytes)) // the tail may be shorter
+	return bytes.Contains(tail[:n], []byte("is out of range [lastIndex("))
+}
+
+// fileSize returns 0 if the file does not exist.
+func fileSize(path string) int64 {
+	if info, err := os.Stat(path); err == nil {
+		return info.Size()
+	}
+	return 0
 }
 
 // supervise starts etcd, and polls it until it exits or must stop. It returns the reason.
