@@ -80,7 +80,8 @@ type cluster struct {
 	machines    []*machine
 	token       string // of the founders of a secure cluster; set it with secure
 
-	// login and roots are what the test's clients use.
+	// name, login and roots are what the test's clients use.
+	name  string // of shard 0
 	login []redis.DialOption
 	roots *tls.Config
 }
@@ -100,6 +101,7 @@ func newCluster(t *testing.T, n int) *cluster {
 	dir, err := os.MkdirTemp("", "vk") // t.TempDir is too long for Unix sockets
 	c := &cluster{T: t, dir: dir, subnet: fmt.Sprintf("127.%d.%d.", 1+rand.N(250), rand.N(250))}
 	c.must(err)
+	c.name = "valkey"
 	c.login = []redis.DialOption{redis.DialPassword(password)}
 	self, err := user.Current()
 	c.must(err)
@@ -305,7 +307,7 @@ func (c *cluster) dialPrimary(name string) (_ redis.Conn, err error) {
 func (c *cluster) do(command string, args ...any) (reply any) {
 	c.Helper()
 	c.await(command, func() error {
-		conn, err := c.dialPrimary("valkey")
+		conn, err := c.dialPrimary(c.name)
 		if err != nil {
 			return err
 		}
@@ -468,7 +470,7 @@ func (c *cluster) startWriter() *writer {
 	c.Cleanup(w.stop)
 	done.Go(func() {
 		for n := 0; supervisor.Wait(ctx, 20*time.Millisecond) == nil; {
-			if conn, err := c.dialPrimary("valkey"); err == nil {
+			if conn, err := c.dialPrimary(c.name); err == nil {
 				n = w.write(ctx, conn, n)
 				_ = conn.Close()
 			}

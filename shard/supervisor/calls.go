@@ -1,6 +1,3 @@
-// Package supervisor has the parts of an agent that do not depend on its database: the order of calls and tasks
-// (Calls), the durable state (Store), the warnings (Warnings), the test for a disk that hangs (DiskWatch), and the
-// virtual IP addresses and the role hook (Router).
 package supervisor
 
 import (

@@ -1,0 +1,99 @@
+//go:build servers
+
+package valkey_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+// TestSentinelPageLosesNoWrite runs the commands of docs/how-to/sentinel.md, while an application writes through the
+// same addresses and with the same password throughout.
+func TestSentinelPageLosesNoWrite(t *testing.T) {
+	c := newCluster(t, 3)
+	c.secure()
+	c.name = "mymaster"
+	old := c.machines[0]
+	var sentinels []*supervisor.Process
+	for _, m := range c.machines {
+		settings := fmt.Sprintf("bind %s\nrequirepass %s\nprimaryauth %[2]s\n", m.ip, password)
+		if m != old {
+			settings += "replicaof " + old.ip + " 6379\nreplica-announce-ip " + m.ip
+		}
+		m.startByHand("valkey-server", settings)
+		sentinels = append(sentinels, m.startByHand("valkey-sentinel", fmt.Sprintf(
+			"bind %s\nsentinel monitor mymaster %s 6379 2\nsentinel auth-pass mymaster %s\n", m.ip, old.ip, password)))
+		m.write("agents.password", "another one")
+		m.config["listen"] = m.ip + ":6380"
+		m.config["sentinel"] = m.ip + ":26380"
+		m.config["sentinel_names"] = map[string]string{"0": "mymaster"}
+		m.config["password_file"] = "agents.password"
+		m.config["upstream_password_file"] = "password"
+	}
+	w := c.startWriter()
+	c.start()
+	c.awaitOutput("db3", "node", "ls")
+
+	page, err := os.ReadFile("../../docs/how-to/sentinel.md")
+	c.must(err)
+	blocks := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(page), -1)
+	if len(blocks) != 2 {
+		t.Fatalf("the page has %d blocks of commands, and this test runs 2", len(blocks))
+	}
+	runBlock := func(n int) {
+		ctx, cancel := context.WithTimeout(t.Context(), 2*patience)
+		defer cancel()
+		examples := strings.NewReplacer("old1", old.ip, "/etc/cairn/old.password", old.path("password"))
+		cmd := exec.CommandContext(ctx, "bash", "-ec", examples.Replace(blocks[n][1]))
+		cmd.Env = append(os.Environ(), "CAIRN_HOST="+old.host(), "REDISCLI_AUTH="+password,
+			"PATH="+tools+":"+binDir+":"+os.Getenv("PATH"))
+		start := time.Now()
+		out, err := cmd.CombinedOutput()
+		t.Logf("block %d, %.1f s:\n%s", n+1, time.Since(start).Seconds(), out)
+		c.must(err)
+	}
+	runBlock(0)
+
+	for i, m := range c.machines {
+		c.must(sentinels[i].Stop(t.Context(), patience))
+		delete(m.config, "sentinel")
+		m.writeConfig()
+		m.agent("stop") // the node starts it again
+		c.await("the agent on Sentinel's port", func() error {
+			if reply, err := m.askSentinel("get-master-addr-by-name", "mymaster"); reply == nil {
+				return errors.Join(errors.New("it names no primary"), err)
+			}
+			return nil
+		})
+		w.awaitProgress()
+	}
+	if out, err := c.try("shard", "promote", "valkey/0"); err == nil {
+		t.Fatalf("a server was promoted while the old primary runs: %s", out)
+	}
+
+	runBlock(1)
+	c.settle(0)
+	w.awaitProgress()
+	w.wantAll()
+}
+
+// startByHand starts one of Valkey's programs, which Cairn does not manage.
+func (m *machine) startByHand(program, settings string) *supervisor.Process {
+	c := m.cluster
+	m.write(program+".conf", fmt.Sprintf("dir %s\nprotected-mode no\n%s\n", m.dir, settings))
+	launcher := supervisor.Launcher{LogFile: m.path(program + ".log")}
+	p, err := launcher.Start(c.Context(), exec.Command(filepath.Join(binDir, program), m.path(program+".conf")))
+	c.must(err)
+	c.Cleanup(func() { _ = p.Stop(context.Background(), 0 /* limit */) })
+	return p
+}
