@@ -64,8 +64,13 @@ func (c *Copy) admitCrashed(f Facts) (_ Step, ok bool) {
 }
 
 // admitted returns the answers as they count when no majority vouches for the data. An incomplete copy then no longer
-// holds up the election with its source's position, because that source may have lost the data.
+// holds up the election with its source's position, because that source may have lost the data. A crashed copy gives
+// way to an intact one at the same position, because its own position may be an estimate.
 func admitted(answers map[base.ReplicaID]Held) map[base.ReplicaID]Held {
+	intact := map[Position]bool{}
+	for _, h := range answers {
+		intact[h.Position] = intact[h.Position] || h.Whole && !h.Crashed
+	}
 	answers = maps.Clone(answers)
 	for id, h := range answers {
 		if h.Position.Compare(h.Heard) > 0 {
@@ -74,7 +79,9 @@ func admitted(answers map[base.ReplicaID]Held) map[base.ReplicaID]Held {
 		if !h.Whole {
 			h.Position = Position{}
 		}
+		h.Whole = h.Whole && !(h.Crashed && intact[h.Position])
 		h.Crashed = false
+		h.admitted = true
 		answers[id] = h
 	}
 	return answers

@@ -29,11 +29,15 @@ func TestElectionAfterCrashes(t *testing.T) {
 		"absent voter is given up":     {[3]*Held{crashed(5), crashed(4)}, []base.ReplicaID{3}, late, Propose, true},
 		"loading voter is given up":    {[3]*Held{crashed(5), crashed(4)}, nil, loadingVoterPatience, Propose, true},
 		"the best copy does the wait":  {[3]*Held{crashed(3), crashed(4)}, nil, crashedTransferDelay, Transfer, false},
+		"an intact copy wins a tie":    {[3]*Held{crashed(5), crashed(4), intact(5)}, nil, 0, Transfer, false},
 		"a minority never leads":       {answers: [3]*Held{crashed(5)}, waited: time.Hour, want: Fence},
 	} {
 		d := newModel(1, nil).committed
 		d.Shard = &metapb.ShardSettings{Acks: metapb.ShardAcks_SHARD_ACKS_ASYNC}
 		d.ShardLeader = &metapb.ShardLeader{Epoch: 1, ReplicaId: 2, NodeId: 2}
+		if c.afterCrashes { // the files may be older than the data that was taken over from a foreign primary
+			d.Shard.PromotedAt = Position{1, 7}.Proto()
+		}
 		f := Facts{Descriptor: d, Replica: 1, Term: 2, Leads: true, Down: c.down, Now: 1, Version: base.VersionRepairs}
 		var core Copy
 		epoch := core.Next(f).Epoch

@@ -55,6 +55,8 @@ type Held struct {
 
 	// Crashed is set instead of RolledBack if the copy of an asynchronous shard has lost its memory. See async.go.
 	Crashed bool
+	// admitted is set in all answers once an election counts the crashed copies, and so takes the best that is left.
+	admitted bool
 
 	// NotServed is set if the shard has been recovered, and the copy has neither served nor followed since.
 	NotServed bool

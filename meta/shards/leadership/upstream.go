@@ -2,6 +2,7 @@ package leadership
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -40,10 +41,15 @@ func CheckPromotion(st *clusterpb.ShardStatus, acceptLoss bool) (best *clusterpb
 	refuse := func(reason, instead string) error {
 		return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf(reason, upstream), Instead: instead}
 	}
+	stop, repeat := "shut it down, and make sure that it does not start again", "start it and shut it down again"
+	if slices.ContainsFunc(st.Copies, func(c *clusterpb.CopyStatus) bool { return c.Guarantees.GetVolatile() }) {
+		// A server that lives in memory leaves no record of a shutdown, and may restart without its data.
+		stop = "keep it running, and make it a replica of no server (for Valkey: REPLICAOF 127.0.0.1 0)"
+		repeat = "if it is a replica of no server, try again"
+	}
 	for _, c := range st.Copies {
 		if c.UpstreamRunning {
-			return nil, refuse("the primary at %s still answers, and Cairn cannot fence it",
-				"shut it down, and make sure that it does not start again")
+			return nil, refuse("the primary at %s still answers, and Cairn cannot fence it", stop)
 		}
 		r := desc.ReplicaOn(st.Descriptor_, base.NodeID(c.NodeId))
 		if r == nil || !isVoter(r) || !c.Whole || c.Waiting != "" {
@@ -60,7 +66,7 @@ func CheckPromotion(st *clusterpb.ShardStatus, acceptLoss bool) (best *clusterpb
 		return nil, refuse("no reachable copy has completed its clone of %s", "see cairn shard show")
 	case !best.UpstreamShutDown && !acceptLoss:
 		return nil, refuse("the copies do not end with an orderly shutdown of %s, so they may lack its last writes",
-			"start it and shut it down again; if it is lost, make sure that it stays down, and add --accept-data-loss")
+			repeat+"; if it is lost, make sure that it stays down, and add --accept-data-loss")
 	}
 	for _, c := range st.Copies { // an observer cannot lead, but it proves that the primary has written more
 		if PositionOf(c.Position).Compare(PositionOf(best.Position)) > 0 && !acceptLoss {
@@ -110,5 +116,6 @@ func (c *Copy) succeedUpstream(f Facts) Step {
 // isComplete reports whether a copy is whole, and has all that the shard has taken over from a foreign primary, a
 // restore or an upgrade.
 func isComplete(d *metapb.RangeDescriptor, h Held) bool {
-	return h.Whole && (d.Shard.GetAcceptLoss() || h.Position.Compare(PositionOf(d.Shard.GetPromotedAt())) >= 0)
+	lossIsAccepted := d.Shard.GetAcceptLoss() || h.admitted
+	return h.Whole && (lossIsAccepted || h.Position.Compare(PositionOf(d.Shard.GetPromotedAt())) >= 0)
 }
