@@ -26,6 +26,7 @@ type follower struct {
 	saving   supervisor.Pacer
 
 	upstream       upstreamState
+	lockedOut      bool        // see replicateOnce
 	trustsUpstream atomic.Bool // the server has the CA of the foreign primary
 }
 
@@ -48,11 +49,11 @@ const (
 
 // Follow implements supervisor.Driver.
 func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (shard.Position, error) {
+	if c.Upstream != "" {
+		return d.followUpstream(ctx, c, at)
+	}
 	asking, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
-	if c.Upstream != "" {
-		return d.followUpstream(asking, c, at)
-	}
 	f := &d.follower
 	f.upstream = noUpstream
 	address, err := addressOf(c.Leader, c.ID)
@@ -98,10 +99,13 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Position) (shard.Position, error) {
 	f, l := &d.follower, d.machine.upstream
 	f.upstream = cmp.Or(f.upstream, upstreamRunning)
-	if err := d.update(ctx); err != nil {
+	asking, cancel := context.WithTimeout(ctx, peerTimeout)
+	defer cancel()
+	if err := d.update(asking); err != nil {
 		return shard.Position{}, err
 	}
-	primary, err := f.connectTo(c.Upstream, func() ([]login, error) { return []login{l}, nil }).info(ctx, "replication")
+	logins := func() ([]login, error) { return []login{l}, nil }
+	primary, err := f.connectTo(c.Upstream, logins).info(asking, "replication")
 	_, unreachable := errors.AsType[*net.OpError](err)
 	switch {
 	case unreachable || errors.Is(err, context.DeadlineExceeded):
@@ -125,16 +129,39 @@ func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Posi
 		return shard.Position{}, fmt.Errorf("upstream_ca_file: %w", errNoCertificate)
 	}
 	foreign := branch{ID: primary["master_replid"], Epoch: c.Epoch}
-	if _, known := d.record.Load().History.withID(foreign.ID); !known || f.source != want {
-		if err := d.replicate(ctx, want, at, foreign); err != nil {
-			return shard.Position{}, err
-		}
+	if err := d.replicateOnce(ctx, want, at, foreign); err != nil {
+		return shard.Position{}, err
 	}
 	if !primary.isPrimary() {
 		return shard.Position{}, fmt.Errorf("%s has become a replica of %s", c.Upstream, primary.primary())
 	}
 	position, _ := d.record.Load().History.positionOf(primary)
 	return position, nil
+}
+
+// replicateOnce is replicate for a foreign primary, which has no user for each epoch. Once the link is up, the server
+// gets a login that cannot work, so that it reconnects only through this method. Otherwise a primary that has restarted
+// empty would wipe the copy before the agent could save it.
+func (d *driver) replicateOnce(ctx context.Context, from source, at shard.Position, foreign branch) error {
+	f := &d.follower
+	_, known := d.record.Load().History.withID(foreign.ID)
+	switch {
+	case !known && at != (shard.Position{}):
+		if err := d.setAside(ctx, at); err != nil {
+			return err
+		}
+	case !known, f.source != from, f.lockedOut && !f.seen.isStreaming():
+	case f.lockedOut || !f.seen.isStreaming():
+		return nil
+	default:
+		ctx, cancel := context.WithTimeout(ctx, updateTimeout)
+		defer cancel()
+		_, err := d.local.do(ctx, "CONFIG", "SET", "primaryuser", agentUser+"-waits", "primaryauth", "for the agent")
+		f.lockedOut = err == nil
+		return err
+	}
+	f.lockedOut = false
+	return d.replicate(ctx, from, at, foreign)
 }
 
 // replicate connects the server to a primary. It first stores that primary's branches, because the server adopts their

@@ -87,6 +87,34 @@ func TestSentinelPageLosesNoWrite(t *testing.T) {
 	w.wantAll()
 }
 
+func TestForeignPrimaryThatRestartsEmptyWipesNothing(t *testing.T) {
+	c := newCluster(t, 3)
+	old := c.machines[0]
+	settings := fmt.Sprintf("bind %s\nport 6000\nsave \"\"\nrepl-diskless-sync-delay 0", old.ip)
+	server := old.startByHand("valkey-server", settings)
+	c.await("the foreign primary", func() error {
+		cli := filepath.Join(binDir, "valkey-cli")
+		return exec.Command(cli, "-h", old.ip, "-p", "6000", "set", "precious", "1").Run()
+	})
+	c.start()
+	c.create("--follow", old.ip+":6000", "--wait")
+	for _, m := range c.machines {
+		c.await("the agent to take over reconnecting", func() error {
+			if user := m.agent("cli", "--", "config", "get", "primaryuser"); !strings.Contains(user, "cairn-waits") {
+				return fmt.Errorf("got %s", user)
+			}
+			return nil
+		})
+	}
+	c.must(server.Stop(t.Context(), 0 /* limit */))
+	old.startByHand("valkey-server", settings)
+	for _, m := range c.machines {
+		c.await("a snapshot with the key", func() error {
+			return exec.Command("grep", "-rqa", "precious", m.path("valkey/kept")).Run()
+		})
+	}
+}
+
 // startByHand starts one of Valkey's programs, which Cairn does not manage.
 func (m *machine) startByHand(program, settings string) *supervisor.Process {
 	c := m.cluster

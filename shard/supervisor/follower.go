@@ -56,7 +56,7 @@ func (f *follower) run(ctx context.Context) error {
 			pause = PollInterval(healthyAt)
 		case err != nil:
 			m.warnings.Setf(topicFollow, "the copy does not follow its leader: %v", err)
-		case !m.view.Load().seen.Cloning: // a warning remains while the server tries again
+		case time.Since(healthyAt) > connectWithin && !m.view.Load().seen.Cloning: // it remains while the server clones
 			m.warnings.Setf(topicFollow, "the server does not replicate from its leader: see %s, and the leader's log",
 				m.launcher.LogFile)
 		}

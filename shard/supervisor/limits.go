@@ -102,6 +102,8 @@ const (
 	// answer, it no longer names that leader to clients.
 	followInterval   = 500 * time.Millisecond
 	leaderSeenWithin = 2 * time.Second
+	// connectWithin is how long a server may take to begin a copy. A primary may first wait for other replicas.
+	connectWithin = 15 * time.Second
 	// caughtUpWithin is the lag up to which a follower has caught up. It allows for replicas that acknowledge only once
 	// a second.
 	caughtUpWithin = 2 * time.Second
