@@ -21,7 +21,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cairndb/cairn/internal/freeport"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -88,14 +87,20 @@ func (s *server) lead(epoch uint64) {
 }
 
 func (s *server) grant(epoch uint64, d time.Duration) {
-	s.lease[leaseDeadline].Store(uint64(platform.SinceBoot() + d))
+	s.lease[leaseDeadline].Store(uint64(s.sinceBoot() + d))
 	s.lease[leaseEpoch].Store(epoch)
 }
 
 // lapse ends the lease now. The module holds clients for the given time, and a moment longer.
 func (s *server) lapse(wait time.Duration) {
 	s.lease[leasePatience].Store(uint64(wait))
-	s.lease[leaseDeadline].Store(uint64(platform.SinceBoot()))
+	s.lease[leaseDeadline].Store(uint64(s.sinceBoot()))
+}
+
+func (s *server) sinceBoot() time.Duration {
+	var now unix.Timespec
+	s.must(nil, unix.ClockGettime(unix.CLOCK_BOOTTIME, &now))
+	return time.Duration(now.Nano())
 }
 
 func (s *server) follow(primary *server) {

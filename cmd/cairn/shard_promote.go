@@ -21,7 +21,7 @@ refused while any copy gets an answer from it. If the copies have received the r
 lost. Otherwise the promotion needs --accept-data-loss. A primary behind a broken link cannot answer: if you give that
 flag while it still runs, there will be two primaries.
 
-Do not shut down a Valkey primary. Run REPLICAOF 127.0.0.1 0 on it instead, so that the copies can see its last offset.`,
+Do not shut down a Valkey primary. Run REPLICAOF 127.0.0.1 0 on it instead, so that the copies see its last offset.`,
 		Example: `  cairn shard promote pg/0 --dry-run
   cairn shard promote pg/0 --wait
   cairn shard promote pg/0 --accept-data-loss    # the primary has crashed, and will not return`,
