@@ -153,16 +153,15 @@ func (m *managedCopy) runLeader(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return nil
 	}
-	if !errors.Is(err, errLeaseEnded) {
-		m.fail(err)
+	if errors.Is(err, errLeaseEnded) && m.view.Load().assignment.HandingOver() {
 		m.stopServing(ctx)
-		return nil
+		if Wait(ctx, yieldWait) != nil {
+			return nil
+		}
 	}
+	m.fail(err)
 	m.stopServing(ctx)
-	if Wait(ctx, yieldWait) != nil {
-		return nil
-	}
-	return err
+	return nil
 }
 
 // watchLeader returns the reason why the copy can no longer lead.

@@ -115,8 +115,9 @@ const (
 	watchdogInterval = 50 * time.Millisecond
 	// firstLeaseTimeout is how long the watchdog waits for a new leader's first lease.
 	firstLeaseTimeout = 5 * time.Second
-	// yieldWait is how long a leader whose lease has ended waits for Yield, before it reports a failure.
-	yieldWait = 500 * time.Millisecond
+	// yieldWait is how long a leader whose lease has ended for a hand-over waits for Yield, before it reports a
+	// failure.
+	yieldWait = 2 * time.Second
 	// minSilence keeps a very short failover_after from replacing a primary that only waits for a fork or a sync.
 	minSilence = time.Second
 	// maxFailedStarts is the number of servers in a row that may exit before Cairn hears of it.
