@@ -130,3 +130,15 @@ func TestRightEndsWhenRangeStandsForAnotherShard(t *testing.T) {
 	l.OnLease(0, 7, v)
 	sends(t, l, 0, "200 0:0 1:0 1:7")
 }
+
+func TestAgentLearnsOfHandOver(t *testing.T) {
+	held := &lease{until: base.Never}
+	l := lend(held, held)
+	sends(t, l, 0, "500 0:7 1:7")
+	l.RevokeForHandOver(0)
+	l.Revoke(0) // the node repeats this with every step
+	l.Revoke(1)
+	if req, _ := l.Next(0, nil); len(req.Changes) != 2 || !req.Changes[0].HandingOver || req.Changes[1].HandingOver {
+		t.Errorf("got %v, want that both rights end, and only the first for a hand-over", req.Changes)
+	}
+}
