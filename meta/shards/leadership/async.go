@@ -32,7 +32,7 @@ type crashes struct {
 // would only begin its own wait afterwards.
 func (c *Copy) admitCrashed(f Facts) (_ Step, ok bool) {
 	if c.crashes.admitted {
-		c.answers = admitted(c.answers)
+		c.answers = c.admittedAnswers(f)
 		return Step{}, false
 	}
 	anyCrashed := slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
@@ -41,7 +41,7 @@ func (c *Copy) admitCrashed(f Facts) (_ Step, ok bool) {
 	if intact, _ := c.choose(f); !anyCrashed || intact != 0 && !c.acceptLoss {
 		return Step{}, false
 	}
-	all := Copy{answers: admitted(c.answers)}
+	all := Copy{answers: c.admittedAnswers(f)}
 	best, _ := all.choose(f)
 	if best == 0 {
 		return Step{}, false
@@ -63,15 +63,15 @@ func (c *Copy) admitCrashed(f Facts) (_ Step, ok bool) {
 	return Step{}, false
 }
 
-// admitted returns the answers as they count when no majority vouches for the data. An incomplete copy then no longer
-// holds up the election with its source's position, because that source may have lost the data. A crashed copy gives
-// way to an intact one at the same position, because its own position may be an estimate.
-func admitted(answers map[base.ReplicaID]Held) map[base.ReplicaID]Held {
+// admittedAnswers returns the answers as they count when no majority vouches for the data. An incomplete copy then no
+// longer holds up the election with its source's position, because that source may have lost the data. A crashed copy
+// gives way to an intact voter at the same position, because its own position may be an estimate.
+func (c *Copy) admittedAnswers(f Facts) map[base.ReplicaID]Held {
 	intact := map[Position]bool{}
-	for _, h := range answers {
-		intact[h.Position] = intact[h.Position] || h.Whole && !h.Crashed
+	for id, h := range c.answers {
+		intact[h.Position] = intact[h.Position] || c.voterHasAnswered(f, id) && h.Whole && !h.Crashed
 	}
-	answers = maps.Clone(answers)
+	answers := maps.Clone(c.answers)
 	for id, h := range answers {
 		if h.Position.Compare(h.Heard) > 0 {
 			h.Heard = h.Position

@@ -53,3 +53,38 @@ func TestElectionAfterCrashes(t *testing.T) {
 		}
 	}
 }
+
+// asyncElection returns the step of replica 1 after the given answers. Replica 4 is a learner.
+func asyncElection(last *metapb.ShardLeader, acceptLoss bool, answers ...Held) Step {
+	d := newModel(1, nil).committed
+	learner := &metapb.Replica{ReplicaId: 4, NodeId: 4, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER}
+	d.Replicas = append(d.Replicas[:3], learner)
+	d.Shard = &metapb.ShardSettings{Acks: metapb.ShardAcks_SHARD_ACKS_ASYNC, AcceptLoss: acceptLoss}
+	d.ShardLeader = last
+	f := Facts{Descriptor: d, Replica: 1, Term: 2, Leads: true, Now: 1, Version: base.VersionRepairs}
+	var core Copy
+	epoch := core.Next(f).Epoch
+	for i, h := range answers {
+		core.OnHeld(epoch, base.ReplicaID(i+1), h)
+	}
+	return core.Next(f)
+}
+
+func TestCrashedVotersDoNotGiveWayToLearner(t *testing.T) {
+	intact := Held{Position: Position{1, 5}, Whole: true}
+	crashed := Held{Position: Position{1, 5}, Whole: true, Crashed: true}
+	last := &metapb.ShardLeader{Epoch: 1, ReplicaId: 2, NodeId: 2}
+	if got := asyncElection(last, true /* acceptLoss */, crashed, crashed, crashed, intact); got.Action != Propose {
+		t.Errorf("got %+v, want a proposal", got)
+	}
+}
+
+// The position of a crashed copy may be an estimate, so it does not prove that the copy has what was handed over.
+func TestSuccessorThatHasCrashedDoesNotTakeOver(t *testing.T) {
+	intact := Held{Position: Position{1, 5}, Whole: true}
+	crashed := Held{Position: Position{1, 5}, Whole: true, Crashed: true}
+	last := &metapb.ShardLeader{Epoch: 1, ReplicaId: 2, NodeId: 2, Closed: true, Position: intact.Position.Proto()}
+	if got := asyncElection(last, false /* acceptLoss */, crashed, intact, intact); got.Action != Transfer {
+		t.Errorf("got %+v, want a transfer", got)
+	}
+}

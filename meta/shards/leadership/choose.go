@@ -58,7 +58,7 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 		if !answered && !c.ownFenceFailed {
 			return Step{Action: Fence, Epoch: c.epoch, Replicas: []base.ReplicaID{f.Replica}}
 		}
-		if own.Whole && own.Position == PositionOf(last.Position) && !f.banned(f.Replica) {
+		if own.Whole && !own.Crashed && own.Position == PositionOf(last.Position) && !f.banned(f.Replica) {
 			return c.openEpoch(f, own)
 		}
 	}
