@@ -164,6 +164,9 @@ func (a *applier) planCreation(ctx context.Context, g *declaration.Group) ([]app
 		a.problemf(g.Path(), "%v", err)
 		return nil, nil
 	}
+	if err := checkStorageIsUnderstood(ctx, a.cluster, g.Storage); err != nil {
+		return nil, err
+	}
 	req := &clusterpb.CreateKeyspaceRequest{Name: g.Name, ShardGroup: group, Placement: placement, Storage: g.Storage}
 	err := a.await(ctx, 0 /* limit */, func(ctx context.Context) (string, error) {
 		reason, err := a.whyNoRoom(ctx, req)

@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 )
@@ -86,6 +87,9 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 		if err := cli.JoinUsageErrors(append(placementProblems, groupProblems...)...); err != nil {
 			return err
 		}
+		if err := checkStorageIsUnderstood(ctx, cl, flags.storage); err != nil {
+			return err
+		}
 		if group.Shards > manyShards && !*dry {
 			fmt.Fprintf(e.Err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
 			ctx = cli.WithoutNotices(ctx) // a notice would report the new shards as leaderless
@@ -158,6 +162,23 @@ func (f *groupFlags) group() (g *metapb.ShardGroup, problems []error) {
 		g.Shards = max(g.Shards, 1)
 	}
 	return g, problems
+}
+
+// checkStorageIsUnderstood returns an error if a node might ignore the name of a storage, as those of version 0.3 do.
+// It would create the group with a mode that cannot be changed, and that the storage may refuse.
+func checkStorageIsUnderstood(ctx context.Context, cl clusterpb.ClusterClient, storage string) error {
+	if storage == "" || desc.ImpliedStorage(storage) != nil {
+		return nil
+	}
+	resp, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
+	if err != nil {
+		return err
+	}
+	version := base.ClusterVersion(resp.Version)
+	if version == base.ClusterVersion("") { // the cluster is being created, and has not stored its version yet
+		return nil
+	}
+	return version.Require(base.VersionCrashedCopies)
 }
 
 // firstPlacement returns the policy of a new group, from assignments of the form KEY=VALUE.
