@@ -6,14 +6,19 @@ import (
 	"bytes"
 	"encoding/json"
 	"flag"
+	"iter"
+	"maps"
 	"os"
 	"reflect"
 	"regexp"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/google/jsonschema-go/jsonschema"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/agents/valkey"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/rollout"
@@ -47,24 +52,51 @@ func policySchema(ofGroup bool) *schema {
 	return closedObject(keys)
 }
 
-// postgresSchema describes the keys of a group whose storage is postgres.
-func postgresSchema(t *testing.T) *schema {
-	options := &jsonschema.ForOptions{TypeSchemas: map[reflect.Type]*schema{
-		reflect.TypeOf(postgres.Document{}.TLS): {Enum: []any{"off", "serve", "verify", "on", false, true, nil}},
-	}}
-	settings, err := jsonschema.For[postgres.Document](options)
-	must(t, err)
-	for _, s := range settings.Properties {
-		if s.Type != "" { // null resets a key
+// allowNull lets each key be reset.
+func allowNull(keys iter.Seq[*schema]) {
+	for s := range keys {
+		if s.Type != "" {
 			s.Type, s.Types = "", []string{s.Type, "null"}
 		}
 	}
+}
+
+// settingsSchema describes the document of a storage.
+func settingsSchema[Document any](t *testing.T) *schema {
+	options := &jsonschema.ForOptions{TypeSchemas: map[reflect.Type]*schema{
+		reflect.TypeOf(postgres.Document{}.TLS): {Enum: []any{"off", "serve", "verify", "on", false, true, nil}},
+		reflect.TypeFor[valkey.TLSMode]():       {Enum: []any{"off", "prepare", "serve", "on", false, true, nil}},
+	}}
+	settings, err := jsonschema.For[Document](options)
+	must(t, err)
+	allowNull(maps.Values(settings.Properties))
 	settings.Properties["overlays"] = &schema{Type: "object", Description: "Settings for some of the nodes."}
+	return settings
+}
+
+const secretReference = `^\$\{secret:[\w.-]+\}$`
+
+// valkeySchema describes the keys of a group whose storage is valkey.
+func valkeySchema(t *testing.T) *schema {
+	settings := settingsSchema[valkey.Document](t)
+	user := settings.Properties["users"].AdditionalProperties
+	allowNull(slices.Values([]*schema{user}))
+	allowNull(maps.Values(user.Properties))
+	user.Properties["password"].Pattern = secretReference
+	user.Properties["previous_password"].Pattern = secretReference
+	settings.Properties["agent_password"].Pattern = secretReference
+	settings.Properties["diverged"].Enum = []any{"keep", "discard", nil}
+	return &schema{Properties: map[string]*schema{"settings": settings, "objects": closedObject(nil)}}
+}
+
+// postgresSchema describes the keys of a group whose storage is postgres.
+func postgresSchema(t *testing.T) *schema {
+	settings := settingsSchema[postgres.Document](t)
 	objects, err := jsonschema.For[postgres.Objects](nil)
 	must(t, err)
 	extensions := objects.Properties["databases"].AdditionalProperties.Properties["extensions"]
 	extensions.Items = &schema{AnyOf: []*schema{{Type: "string"}, extensions.Items}}
-	objects.Properties["roles"].AdditionalProperties.Properties["password"].Pattern = `^\$\{secret:[\w.-]+\}$`
+	objects.Properties["roles"].AdditionalProperties.Properties["password"].Pattern = secretReference
 	return &schema{Properties: map[string]*schema{"settings": settings, "objects": objects}}
 }
 
@@ -79,8 +111,10 @@ func declarationSchema(t *testing.T) *schema {
 		"settings":    {Type: "object", Description: "The document that is rolled out to the group's nodes."},
 		"objects":     {Type: "object", Description: "What the database stores itself, such as roles."},
 	})
-	group.If = &schema{Required: []string{"storage"}, Properties: map[string]*schema{"storage": oneOf("", "postgres")}}
-	group.Then = postgresSchema(t)
+	has := func(storage string) *schema {
+		return &schema{Required: []string{"storage"}, Properties: map[string]*schema{"storage": oneOf("", storage)}}
+	}
+	group.AllOf = []*schema{{If: has("postgres"), Then: postgresSchema(t)}, {If: has("valkey"), Then: valkeySchema(t)}}
 	top := closedObject(map[string]*schema{
 		"version": {Enum: []any{Version}},
 		"policy":  policySchema(false /* ofGroup */),
@@ -126,6 +160,21 @@ func TestSchemaAcceptsReferenceAndRejectsMistakes(t *testing.T) {
 	} {
 		if validate("{version: 1, groups: {pg: {storage: postgres, "+group+"}}}") == nil {
 			t.Errorf("the schema accepts %s", group)
+		}
+	}
+
+	page, err = os.ReadFile("../../../../docs/reference/valkey.md")
+	must(t, err)
+	settings := string(regexp.MustCompile("(?s)# Settings for all nodes.*?```yaml(.*?)```").FindSubmatch(page)[1])
+	const cache = "version: 1\ngroups:\n  cache:\n    storage: valkey\n    "
+	must(t, validate(cache+"settings:"+strings.ReplaceAll(settings, "\n", "\n      ")))
+	must(t, validate(cache+"settings: {diverged: null, users: {gone: null, shop: {previous_password: null}}}"))
+	for _, group := range []string{
+		"settings: {tls: verify}", "settings: {pg_hba: []}", "settings: {users: {a: {password: plain}}}",
+		"settings: {agent_password: plain}", "settings: {diverged: drop}", "objects: {roles: {}}",
+	} {
+		if validate(cache+group) == nil {
+			t.Errorf("the schema accepts %s for Valkey", group)
 		}
 	}
 }
