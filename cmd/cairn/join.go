@@ -35,13 +35,16 @@ func newJoin(e cli.Env) *cobra.Command {
 HOST:PORT. cairn setup prints the whole command, and so does cairn setup --print-join on any member. The flags are all
 that is written: the machine takes no settings from the cluster. It is safe to repeat the command.
 
-Without --postgres, the machine runs no database, and can be a witness.`,
+Without --postgres or --valkey, the machine runs no database, and can be a witness.`,
 		Example: `  CAIRN_TOKEN=… cairn join 10.0.0.1:7400
-  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 --postgres 17 --backup s3://bucket/shop --virtual-ip 10.0.0.100`,
+  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 --postgres 17 --backup s3://bucket/shop --virtual-ip 10.0.0.100
+  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 --valkey /opt/valkey/bin`,
 		Args: cobra.ExactArgs(1),
 	}
 	flags := addMachineFlags(c)
 	flags.addPostgresFlags(c, "run PostgreSQL of this major `VERSION`")
+	flags.addDatabaseFlags(c)
+	c.Flags().StringVar(&flags.valkey, "valkey", "", "run the valkey-server that is in `DIR`")
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if err := membership.CheckAddress(args[0]); err != nil {
 			return cli.UsageErrorf("%w: give the HOST:PORT of a member", err)
@@ -78,7 +81,7 @@ func (in *installer) join(ctx context.Context) error {
 		return fmt.Errorf("this machine is a member of another cluster than %s: if that cluster is gone, stop the "+
 			"units, move %s and the data of its database away, and repeat the command", in.machine.Join, cli.UsualStore)
 	}
-	if in.machine.Postgres != 0 {
+	if in.machine.Agent() != nil {
 		if err := in.writeRoots(ctx); err != nil {
 			return err
 		}
@@ -106,6 +109,7 @@ func (in *installer) testRepository(ctx context.Context) error {
 // machineFlags are the local settings of a machine.
 type machineFlags struct {
 	address, backup, virtualIP, walDirectory string
+	valkey                                   string
 	postgres                                 int
 	check, yes                               bool
 	output                                   *outputFlag
@@ -120,19 +124,22 @@ func addMachineFlags(c *cobra.Command) *machineFlags {
 	return f
 }
 
+func (f *machineFlags) addDatabaseFlags(c *cobra.Command) {
+	c.Flags().StringVar(&f.virtualIP, "virtual-ip", "", "give this `IP` to the machine with the primary")
+}
+
 func (f *machineFlags) addPostgresFlags(c *cobra.Command, versionUsage string) {
 	c.Flags().IntVar(&f.postgres, "postgres", 0, versionUsage)
 	c.Flags().StringVar(&f.backup, "backup", "",
 		"keep encrypted backups in `REPOSITORY`: a directory that all machines mount, "+
 			"or s3://BUCKET/PATH with the optional parameters endpoint, region, style=path, ca and keys=auto")
-	c.Flags().StringVar(&f.virtualIP, "virtual-ip", "", "give this `IP` to the machine with the primary")
 	c.Flags().StringVar(&f.walDirectory, "wal-directory", "", "keep the WAL in `DIR`, on a separate disk")
 	c.Flags().BoolVarP(&f.yes, "yes", "y", false, "stop Debian's own PostgreSQL cluster without asking, if it is empty")
 }
 
 // installer parses the flags. join is empty on the first machine.
 func (f *machineFlags) installer(c *cobra.Command, e cli.Env, join string) (*installer, error) {
-	m := &setup.Machine{Join: join, Postgres: f.postgres, WALDirectory: f.walDirectory}
+	m := &setup.Machine{Join: join, Postgres: f.postgres, Valkey: f.valkey, WALDirectory: f.walDirectory}
 	out, err := f.output.printer(e)
 	problems := []error{err}
 	parse := func(flag, value string, parse func() error) {
@@ -152,8 +159,14 @@ func (f *machineFlags) installer(c *cobra.Command, e cli.Env, join string) (*ins
 	if f.walDirectory != "" && !filepath.IsAbs(f.walDirectory) {
 		problems = append(problems, errors.New("--wal-directory: want an absolute path"))
 	}
-	if f.postgres == 0 && f.backup+f.virtualIP+f.walDirectory != "" {
-		problems = append(problems, errors.New("--backup, --virtual-ip and --wal-directory need --postgres"))
+	if f.valkey != "" && (f.postgres != 0 || !filepath.IsAbs(f.valkey)) {
+		problems = append(problems, errors.New("--valkey: want an absolute path, and no --postgres"))
+	}
+	if f.postgres == 0 && f.backup+f.walDirectory != "" {
+		problems = append(problems, errors.New("--backup and --wal-directory need --postgres"))
+	}
+	if m.Agent() == nil && f.virtualIP != "" {
+		problems = append(problems, errors.New("--virtual-ip needs --postgres or --valkey"))
 	}
 	if f.address == "" {
 		m.Address, err = setup.FindAddress(join)
@@ -269,7 +282,7 @@ func (in *installer) awaitNode(ctx context.Context, condition func() bool) error
 		if condition() {
 			return true, nil
 		}
-		return false, setup.UnitFailure(ctx)
+		return false, in.machine.UnitFailure(ctx)
 	})
 	if _, stopped := errors.AsType[*cli.StoppedError](err); stopped && ctx.Err() == nil {
 		return fmt.Errorf("the node is not ready after %s: %s", nodeStartTimeout, setup.LastLogLine(ctx, "cairn"))
@@ -280,10 +293,11 @@ func (in *installer) awaitNode(ctx context.Context, condition func() bool) error
 // writeRoots waits for the agent, and writes the file with which clients on this machine verify the database. The CA
 // exists as soon as one agent has attached to its node.
 func (in *installer) writeRoots(ctx context.Context) error {
+	agent := in.machine.Agent()
 	var resp *clusterpb.GetAuthorityResponse
 	err := in.awaitNode(ctx, func() bool {
-		resp, _ = getAuthority(ctx, in.conn, setup.Group) // the units say more than the error
-		return len(resp.Authorities) > 0 && setup.AgentAnswers()
+		resp, _ = getAuthority(ctx, in.conn, agent.Group) // the units say more than the error
+		return len(resp.Authorities) > 0 && agent.Answers()
 	})
 	if err != nil {
 		return err
@@ -292,7 +306,7 @@ func (in *installer) writeRoots(ctx context.Context) error {
 	for _, a := range resp.Authorities {
 		roots = append(roots, pki.EncodeCertificates(a.Certificate)...)
 	}
-	changed, err := setup.WriteFile(setup.RootsFile, string(roots), 0o644)
+	changed, err := setup.WriteFile(agent.RootsFile, string(roots), 0o644)
 	in.changed = in.changed || changed
 	return err
 }

@@ -20,7 +20,8 @@ func newSetup(e cli.Env) *cobra.Command {
 		Long: `Check this machine, write its settings, create a secure cluster, and print the command for two more
 machines. Then wait until they have joined. It is safe to repeat the command.
 
-It needs root, systemd and Cairn's package. For a cluster with a database, use cairn setup postgres.`,
+It needs root, systemd and Cairn's package. For a cluster with a database, use cairn setup postgres or
+cairn setup valkey.`,
 		Example: `  cairn setup
   cairn setup --check
   cairn setup --print-join`,
@@ -39,7 +40,7 @@ It needs root, systemd and Cairn's package. For a cluster with a database, use c
 		}
 		return explainLocal(c, in.setUpCluster(c.Context(), *noWait))
 	}
-	c.AddCommand(newSetupPostgres(e))
+	c.AddCommand(newSetupPostgres(e), newSetupValkey(e))
 	return c
 }
 
@@ -57,13 +58,13 @@ func printJoinCommand(ctx context.Context, e cli.Env, output *outputFlag) error 
 	if err != nil {
 		return err
 	}
-	keys, err := setup.KeysBeyond(command)
+	file, keys, err := setup.KeysBeyond(command)
 	if err != nil {
 		return err
 	}
 	if len(keys) > 0 {
 		fmt.Fprintf(e.Err, "warning: the command lacks later changes of %s: give the new machine the same %s\n",
-			setup.AgentFile, strings.Join(keys, ", "))
+			file, strings.Join(keys, ", "))
 	}
 	conn, err := dialLocalNode()
 	if err != nil {

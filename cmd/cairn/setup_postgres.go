@@ -50,6 +50,7 @@ func newSetupPostgres(e cli.Env) *cobra.Command {
 		Args: cobra.NoArgs,
 	}
 	flags, s := addMachineFlags(c), &postgresSetup{}
+	flags.addDatabaseFlags(c)
 	flags.addPostgresFlags(c, "run PostgreSQL of this major `VERSION` (default: the newest that is installed)")
 	c.Flags().StringVar(&s.database.Name, "database", "app", "create a database and its owner with this `NAME`")
 	c.Flags().IntVar(&s.database.Replicas, "replicas", 3, "keep `N` copies of the database")
@@ -84,13 +85,28 @@ func newSetupPostgres(e cli.Env) *cobra.Command {
 
 // postgresSetup is one run of cairn setup postgres.
 type postgresSetup struct {
+	databaseSetup
+	keys map[string]string // of the bucket
+}
+
+// databaseSetup has the steps that all databases share. Each step can be repeated.
+type databaseSetup struct {
 	*installer
 	database setup.Database
 
 	recovers bool            // the database comes from the backups
 	recovery *setup.Recovery // nil if an earlier run has stored the secrets, and its file was moved away
-	keys     map[string]string
 }
+
+// databaseSteps are the steps in which the databases differ.
+type databaseSteps interface {
+	// storeSecrets stores the secrets that the cluster lacks.
+	storeSecrets(ctx context.Context) error
+	// finish creates the database when all machines have joined, and prints how to connect.
+	finish(ctx context.Context, file *declaration.File) error
+}
+
+func (s *databaseSetup) group() string { return s.machine.Agent().Group }
 
 func (s *postgresSetup) readRecovery(path string, flags *machineFlags) (err error) {
 	s.recovery, err = setup.ReadRecovery(path)
@@ -122,6 +138,11 @@ func (s *postgresSetup) run(ctx context.Context, noWait bool) error {
 		return err
 	}
 	s.warnOfLosses()
+	return s.setUp(ctx, s, noWait)
+}
+
+// setUp creates the cluster and its database, on a machine that has passed its checks.
+func (s *databaseSetup) setUp(ctx context.Context, steps databaseSteps, noWait bool) error {
 	if err := s.found(ctx); err != nil {
 		return err
 	}
@@ -129,7 +150,7 @@ func (s *postgresSetup) run(ctx context.Context, noWait bool) error {
 	if err := s.writeRoots(ctx); err != nil {
 		return err
 	}
-	if err := s.storeSecrets(ctx); err != nil {
+	if err := steps.storeSecrets(ctx); err != nil {
 		return err
 	}
 	file, err := s.readOrWriteDeclaration()
@@ -139,7 +160,11 @@ func (s *postgresSetup) run(ctx context.Context, noWait bool) error {
 	if done, err := s.invite(ctx, s.database.Replicas+s.database.Witnesses, noWait); done || err != nil {
 		return err
 	}
-	if err := s.createDatabase(ctx, file); err != nil {
+	return steps.finish(ctx, file)
+}
+
+func (s *postgresSetup) finish(ctx context.Context, file *declaration.File) error {
+	if err := s.createDatabase(ctx, file, s.restore); err != nil {
 		return err
 	}
 	if err := s.takeFirstBackup(ctx); err != nil {
@@ -211,18 +236,22 @@ func (s *postgresSetup) checkRepository(ctx context.Context) error {
 	return nil
 }
 
-// storeSecrets stores the secrets that the cluster lacks. It writes the recovery file first, because the cluster never
-// reveals a secret again.
-func (s *postgresSetup) storeSecrets(ctx context.Context) error {
-	vault := clusterpb.NewVaultClient(s.conn)
-	listed, err := vault.ListSecrets(ctx, &clusterpb.ListSecretsRequest{Group: setup.Group})
+// prepareSecrets writes the recovery file, because the cluster never reveals a secret again. It returns a function that
+// reports whether the cluster lacks a secret.
+func (s *databaseSetup) prepareSecrets(ctx context.Context) (func(name string) bool, error) {
+	listed, err := clusterpb.NewVaultClient(s.conn).ListSecrets(ctx, &clusterpb.ListSecretsRequest{Group: s.group()})
 	if err != nil {
-		return err
+		return nil, err
 	}
 	isMissing := func(name string) bool {
 		return !slices.ContainsFunc(listed.Secrets, func(s *clusterpb.SecretInfo) bool { return s.Name == name })
 	}
-	if err := s.loadRecovery(isMissing(s.database.Name), !isMissing(pgurl.SecretPassphrase)); err != nil {
+	return isMissing, s.loadRecovery(isMissing(s.database.Name), !isMissing(pgurl.SecretPassphrase))
+}
+
+func (s *postgresSetup) storeSecrets(ctx context.Context) error {
+	isMissing, err := s.prepareSecrets(ctx)
+	if err != nil {
 		return err
 	}
 	var secrets [][2]string // the owner's password is last, so that it shows that all are stored
@@ -237,13 +266,18 @@ func (s *postgresSetup) storeSecrets(ctx context.Context) error {
 	if r := s.recovery; r != nil {
 		secrets = append(secrets, [2]string{pgurl.SecretPassphrase, r.Passphrase}, [2]string{r.Database, r.Password})
 	}
+	return s.setSecrets(ctx, secrets, isMissing)
+}
+
+// setSecrets stores the missing secrets in their order. Each is a name and a value, which may be empty.
+func (s *databaseSetup) setSecrets(ctx context.Context, secrets [][2]string, isMissing func(string) bool) error {
 	for _, secret := range secrets {
 		if secret[1] == "" || !isMissing(secret[0]) {
 			continue
 		}
 		s.changed = true
-		req := &clusterpb.SetSecretRequest{Group: setup.Group, Name: secret[0], Value: secret[1], IfAbsent: true}
-		if _, err := vault.SetSecret(ctx, req); err != nil {
+		req := &clusterpb.SetSecretRequest{Group: s.group(), Name: secret[0], Value: secret[1], IfAbsent: true}
+		if _, err := clusterpb.NewVaultClient(s.conn).SetSecret(ctx, req); err != nil {
 			return err
 		}
 	}
@@ -252,19 +286,19 @@ func (s *postgresSetup) storeSecrets(ctx context.Context) error {
 
 // loadRecovery reads the recovery file. If there is none and the secrets are needed, it generates them and writes it.
 // It never generates a passphrase if the cluster has one, because the file would then be useless.
-func (s *postgresSetup) loadRecovery(needed, hasPassphrase bool) error {
+func (s *databaseSetup) loadRecovery(needed, hasPassphrase bool) error {
 	present, err := setup.ReadRecovery(setup.RecoveryFile)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && !needed:
 		return nil
 	case errors.Is(err, fs.ErrNotExist) && !s.recovers:
-		s.recovery = &setup.Recovery{Database: s.database.Name, Password: rand.Text(), Postgres: s.machine.Postgres}
+		s.recovery = s.machine.NewRecovery(s.database)
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil:
 		return err
-	case present.Database != s.database.Name || s.recovers && present.Passphrase != s.recovery.Passphrase:
-		return fmt.Errorf("%s belongs to the database %s of an earlier run: repeat the earlier flags, "+
-			"or move that file to a safe place", setup.RecoveryFile, present.Database)
+	case present.Name() != s.database.Name || s.recovers && present.Passphrase != s.recovery.Passphrase:
+		return fmt.Errorf("%s belongs to %s, of an earlier run: repeat the earlier flags, "+
+			"or move that file to a safe place", setup.RecoveryFile, present.Name())
 	case present.Restoring && !s.recovers:
 		return fmt.Errorf("an earlier run has started to restore %s: repeat it with --recover", present.Database)
 	default:
@@ -283,7 +317,7 @@ func (s *postgresSetup) loadRecovery(needed, hasPassphrase bool) error {
 }
 
 // readOrWriteDeclaration returns the declaration. Once the file exists, it belongs to the operator.
-func (s *postgresSetup) readOrWriteDeclaration() (*declaration.File, error) {
+func (s *databaseSetup) readOrWriteDeclaration() (*declaration.File, error) {
 	text, err := os.ReadFile(setup.DeclarationFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		text = []byte(s.machine.Declaration(s.database))
@@ -296,15 +330,17 @@ func (s *postgresSetup) readOrWriteDeclaration() (*declaration.File, error) {
 }
 
 // createDatabase applies the declaration, unless an earlier run has finished. The operator may have changed the cluster
-// since then, and the file would undo that.
-func (s *postgresSetup) createDatabase(ctx context.Context, file *declaration.File) error {
+// since then, and the file would undo that. restore is called first if the database comes from the backups.
+func (s *databaseSetup) createDatabase(
+	ctx context.Context, file *declaration.File, restore func(context.Context, *declaration.File) error,
+) error {
 	cluster := clusterpb.NewClusterClient(s.conn)
-	_, err := findShardGroup(ctx, cluster, setup.Group)
+	_, err := findShardGroup(ctx, cluster, s.group())
 	switch hasReported := s.recovery == nil || s.recovery.Connection != ""; {
 	case err == nil && hasReported:
 		s.sayf("the database exists: to change it, use cairn apply -f %s", setup.DeclarationFile)
 		names := cli.FetchDirectory(ctx, cluster)
-		return newShardWait(s.env, cluster, printer{nodes: names}).awaitComplete(ctx, setup.Group)
+		return newShardWait(s.env, cluster, printer{nodes: names}).awaitComplete(ctx, s.group())
 	case err != nil && status.Code(err) != codes.NotFound:
 		return err
 	case s.recovery != nil: // the file may be that of an earlier group
@@ -314,7 +350,7 @@ func (s *postgresSetup) createDatabase(ctx context.Context, file *declaration.Fi
 		}
 	}
 	if s.recovers {
-		if err := s.restore(ctx, file); err != nil {
+		if err := restore(ctx, file); err != nil {
 			return err
 		}
 	}
@@ -322,19 +358,19 @@ func (s *postgresSetup) createDatabase(ctx context.Context, file *declaration.Fi
 }
 
 // apply applies a declaration, and waits until all copies have caught up.
-func (s *postgresSetup) apply(ctx context.Context, file *declaration.File) error {
+func (s *databaseSetup) apply(ctx context.Context, file *declaration.File) error {
 	a := newApplier(s.env, s.conn, cli.FetchDirectory(ctx, clusterpb.NewClusterClient(s.conn)), file)
 	changes, err := a.apply(ctx, printer{Output: cli.Output{Writer: s.env.Err}}.changeTable)
 	if err != nil {
 		return err
 	}
 	s.changed = s.changed || len(changes) > 0
-	return newShardWait(s.env, a.cluster, a.silentPrinter()).awaitComplete(ctx, setup.Group)
+	return newShardWait(s.env, a.cluster, a.silentPrinter()).awaitComplete(ctx, s.group())
 }
 
 // hasBackup reports whether the repository has a backup of the database that the shard has now.
 func (s *postgresSetup) hasBackup(ctx context.Context) (bool, error) {
-	resp, err := clusterpb.NewClusterClient(s.conn).ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: setup.Group})
+	resp, err := clusterpb.NewClusterClient(s.conn).ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: s.group()})
 	return slices.ContainsFunc(resp.GetBackups(), func(b *metapb.ShardBackup) bool { return !b.Outdated }), err
 }
 
@@ -352,7 +388,7 @@ func (s *postgresSetup) restore(ctx context.Context, file *declaration.File) err
 	if restored, err := s.hasBackup(ctx); restored || err != nil {
 		return err
 	}
-	return s.runCommand(ctx, "shard", "restore", setup.Group+"/0", "--latest", "--option", "take-over-repository=true")
+	return s.runCommand(ctx, "shard", "restore", s.group()+"/0", "--latest", "--option", "take-over-repository=true")
 }
 
 func (s *postgresSetup) takeFirstBackup(ctx context.Context) error {
@@ -362,7 +398,7 @@ func (s *postgresSetup) takeFirstBackup(ctx context.Context) error {
 	if done, err := s.hasBackup(ctx); done || err != nil {
 		return err
 	}
-	return s.runCommand(ctx, "shard", "backup", "create", setup.Group+"/0")
+	return s.runCommand(ctx, "shard", "backup", "create", s.group()+"/0")
 }
 
 // runCommand runs another command of this program on the local node, and waits for its operation.
@@ -376,22 +412,38 @@ func (s *postgresSetup) runCommand(ctx context.Context, args ...string) error {
 	return nil
 }
 
-// report prints the connection string. Only a terminal gets the password.
 func (s *postgresSetup) report(ctx context.Context) error {
-	members, err := fetchMembers(ctx, clusterpb.NewClusterClient(s.conn))
+	endpoints, err := s.endpoints(ctx)
 	if err != nil {
 		return err
 	}
-	var endpoints []string
+	text, connection, err := s.summarize(endpoints)
+	if err != nil {
+		return err
+	}
+	jdbc := s.machine.JDBCURL(s.database.Name, endpoints)
+	text += "  " + jdbc + "\n\nNext, test a switchover and a restore: cairn drill\n"
+	return s.out.Value(map[string]any{"changed": s.changed, "connection": connection, "jdbc": jdbc}, "%s", text)
+}
+
+// endpoints returns where the servers of the group listen.
+func (s *databaseSetup) endpoints(ctx context.Context) (all []string, _ error) {
+	members, err := fetchMembers(ctx, clusterpb.NewClusterClient(s.conn))
 	for _, n := range members {
 		for _, a := range n.Node.Agents {
-			if a.Group == setup.Group {
-				endpoints = append(endpoints, a.Endpoint)
+			if a.Group == s.group() {
+				all = append(all, a.Endpoint)
 			}
 		}
 	}
-	connection := s.machine.ConnectionString(s.database.Name, "" /* password */, endpoints)
-	text := fmt.Sprintf("%s in sync", cli.Plural(s.database.Replicas, "copy is", "copies are"))
+	return all, err
+}
+
+// summarize records in the recovery file that the setup has finished. It returns a text that ends with the connection
+// string, and that string. Only a terminal gets the password.
+func (s *databaseSetup) summarize(endpoints []string) (text, connection string, _ error) {
+	connection = s.machine.ConnectionString(s.database.Name, "" /* password */, endpoints)
+	text = fmt.Sprintf("%s in sync", cli.Plural(s.database.Replicas, "copy is", "copies are"))
 	if s.machine.Backup != nil {
 		text += ", and the repository has a backup"
 	}
@@ -400,15 +452,13 @@ func (s *postgresSetup) report(ctx context.Context) error {
 		s.recovery.Connection = s.machine.ConnectionString(s.database.Name, s.recovery.Password, endpoints)
 		s.recovery.Postgres, s.recovery.Restoring = s.machine.Postgres, false
 		if _, err := s.recovery.Write(); err != nil {
-			return err
+			return "", "", err
 		}
 		text += "Copy " + setup.RecoveryFile + ", which has the password, to a safe place.\n"
 		if cli.IsTerminal(s.env.Out) && !s.out.JSON {
 			connection = s.recovery.Connection
 		}
 	}
-	jdbc := s.machine.JDBCURL(s.database.Name, endpoints)
-	text += "Clients need a copy of " + setup.RootsFile + ", and connect to:\n\n  " + connection + "\n  " + jdbc + "\n"
-	text += "\nNext, test a switchover and a restore: cairn drill\n"
-	return s.out.Value(map[string]any{"changed": s.changed, "connection": connection, "jdbc": jdbc}, "%s", text)
+	text += "Clients need a copy of " + s.machine.Agent().RootsFile + ", and connect to:\n\n  " + connection + "\n"
+	return text, connection, nil
 }

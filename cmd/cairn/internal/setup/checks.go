@@ -82,6 +82,12 @@ func (m *Machine) Check(ctx context.Context) (r Report) {
 	if m.Postgres != 0 {
 		m.checkPostgres(ctx, &r)
 	}
+	if m.Valkey != "" {
+		m.checkValkey(ctx, &r)
+	}
+	if m.VirtualIP.IsValid() {
+		r.refuse("virtual IP", m.checkVirtualIP(ctx))
+	}
 	return r
 }
 
@@ -90,16 +96,13 @@ func (m *Machine) checkPostgres(ctx context.Context, r *Report) {
 	var err error
 	r.Idle, err = findDebianCluster(ctx)
 	r.refuse("ports", err)
-	ports := []string{healthPort}
+	ports := []string{m.Agent().healthPort}
 	if r.Idle == nil && err == nil {
 		ports = append(ports, postgresPort)
 	}
-	r.refuse("ports", checkPorts(ctx, "cairn-postgres", m.Address.String(), ports...))
+	r.refuse("ports", checkPorts(ctx, m.Agent().program(), m.Address.String(), ports...))
 	if _, err := exec.LookPath("pgbackrest"); err != nil && m.Backup != nil {
 		r.refuse("backup", errors.New("pgBackRest is not installed: apt install pgbackrest"))
-	}
-	if m.VirtualIP.IsValid() {
-		r.refuse("virtual IP", m.checkVirtualIP(ctx))
 	}
 	if m.WALDirectory == "" {
 		return

@@ -37,18 +37,18 @@ func (m *Machine) nodeEntries() []entry {
 	if m.Join != "" {
 		entries = append(entries, entry{"join", []string{m.Join}})
 	}
-	if m.Postgres != 0 {
-		entries = append(entries, entry{"postgres", AgentFile})
-		entries = append(entries, entry{"restart-command", "cairn-postgres stop " + AgentFile})
+	if agent := m.Agent(); agent != nil {
+		entries = append(entries, entry{agent.name, agent.file()})
+		entries = append(entries, entry{"restart-command", agent.program() + " stop " + agent.file()})
 	}
 	return entries
 }
 
 func (m *Machine) agentEntries() []entry {
 	entries := []entry{
-		{"directory", agentDirectory},
-		{"listen", net.JoinHostPort(m.Address.String(), postgresPort)},
-		{"bin_dir", binDir(m.Postgres)},
+		{"directory", m.Agent().directory()},
+		{"listen", net.JoinHostPort(m.Address.String(), m.Agent().port)},
+		{"bin_dir", cmp.Or(m.Valkey, binDir(m.Postgres))},
 	}
 	if m.WALDirectory != "" {
 		entries = append(entries, entry{"wal_directory", m.WALDirectory})
@@ -111,21 +111,21 @@ func (m *Machine) files() (all []file, _ error) {
 		text += joinComment + m.JoinCommand() + "\n"
 	}
 	all = append(all, file{NodeFile, text, 0o644})
-	if m.Postgres != 0 {
-		if text, err = readIfExists(AgentFile); err == nil {
+	if agent := m.Agent(); agent != nil {
+		if text, err = readIfExists(agent.file()); err == nil {
 			text, err = withEntries(text, m.agentEntries())
 		}
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", AgentFile, err)
+			return nil, fmt.Errorf("%s: %w", agent.file(), err)
 		}
-		all = append(all, file{AgentFile, text, 0o640})
+		all = append(all, file{agent.file(), text, 0o640})
 	}
 	if m.VirtualIP.IsValid() {
 		dropIn, err := os.ReadFile(dropInSource)
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, file{dropInFile, string(dropIn), 0o644})
+		all = append(all, file{m.Agent().dropInFile(), string(dropIn), 0o644})
 	}
 	if m.Token != "" {
 		if text, err = readIfExists(environmentFile); err != nil {
@@ -152,7 +152,7 @@ func (m *Machine) WriteFiles() (changed []string, _ error) {
 			changed = append(changed, f.path)
 		}
 	}
-	if m.Postgres == 0 {
+	if m.Agent() == nil {
 		return changed, nil
 	}
 	group, err := user.LookupGroup("cairn-agent")
@@ -160,7 +160,7 @@ func (m *Machine) WriteFiles() (changed []string, _ error) {
 		return changed, err
 	}
 	gid, _ := strconv.Atoi(group.Gid) // it is decimal on Linux
-	return changed, os.Chown(AgentFile, -1, gid)
+	return changed, os.Chown(m.Agent().file(), -1, gid)
 }
 
 // WriteFile writes a file durably, unless it has that text already.
@@ -184,23 +184,31 @@ func ReadJoinCommand() (string, error) {
 	return "", errors.Join(err, fmt.Errorf("%s was not written by cairn setup or cairn join", NodeFile))
 }
 
-// KeysBeyond returns the keys of AgentFile that a join command would not write, or would write for another version of
-// PostgreSQL. An operator has added or changed them since the setup.
-func KeysBeyond(command string) ([]string, error) {
-	text, err := readIfExists(AgentFile)
+// KeysBeyond returns the agent's file, and those of its keys that a join command would not write, or would write for
+// other programs. An operator has added or changed them since the setup.
+func KeysBeyond(command string) (path string, keys []string, _ error) {
+	agent := postgresAgent()
+	if strings.Contains(command, " --valkey ") {
+		agent = valkeyAgent()
+	}
+	text, err := readIfExists(agent.file())
 	var present map[string]any
 	if err := cmp.Or(err, yaml.Unmarshal([]byte(text), &present)); err != nil {
-		return nil, fmt.Errorf("%s: %w", AgentFile, err)
+		return "", nil, fmt.Errorf("%s: %w", agent.file(), err)
+	}
+	programs := fmt.Sprint(present["bin_dir"])
+	if agent.Group == postgresGroup {
+		programs = strings.TrimFunc(programs, isNoDigit)
 	}
 	flags := map[string]string{
-		"directory":     "--postgres",
-		"listen":        "--postgres",
-		"bin_dir":       "--postgres " + strings.TrimFunc(fmt.Sprint(present["bin_dir"]), isNoDigit),
+		"directory":     "--" + agent.name,
+		"listen":        "--" + agent.name,
+		"bin_dir":       "--" + agent.name + " " + programs,
 		"wal_directory": "--wal-directory",
 		"virtual_ips":   "--virtual-ip",
 		"backup":        "--backup",
 	}
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(present)), func(key string) bool {
+	return agent.file(), slices.DeleteFunc(slices.Sorted(maps.Keys(present)), func(key string) bool {
 		return flags[key] != "" && strings.Contains(command, flags[key])
 	}), nil
 }

@@ -16,6 +16,8 @@ const (
 	clockTolerance = 2 * time.Second
 	// neighborTimeout is how long a machine in the same subnet may take to answer. It allows for one lost packet.
 	neighborTimeout = 1500 * time.Millisecond
+	// minValkey is the oldest major version that the agent accepts.
+	minValkey = 9
 	// firstUserOID is the lowest ID of an object that initdb has not created.
 	firstUserOID = 16384
 )

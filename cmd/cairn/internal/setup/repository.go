@@ -27,7 +27,7 @@ func ProbeRepository(ctx context.Context, r *pgurl.Repository, secrets map[strin
 	if err := tool.writeAndDelete(ctx); err != nil {
 		return false, err
 	}
-	stanza := path.Join("backup", Group+"-0")
+	stanza := path.Join("backup", postgresGroup+"-0")
 	listed, err := tool.run(ctx, "repo-ls", stanza)
 	if err == nil && listed != "" && secrets[pgurl.SecretPassphrase] != "" {
 		if _, err := tool.run(ctx, "repo-get", path.Join(stanza, "backup.info")); err != nil {

@@ -23,23 +23,12 @@ import (
 // The paths of the package.
 const (
 	NodeFile        = "/etc/cairn/node.yaml"
-	AgentFile       = "/etc/cairn/postgres.yaml"
 	DeclarationFile = "/etc/cairn/cluster.yaml"
 	RecoveryFile    = "/etc/cairn/recovery.txt"
-	RootsFile       = "/etc/cairn/pg-ca.crt"
 
 	environmentFile = "/etc/default/cairn"
-	agentDirectory  = "/var/lib/cairn-postgres"
-	agentBackupFile = agentDirectory + "/backup/pgbackrest.conf"
+	agentBackupFile = "/var/lib/cairn-postgres/backup/pgbackrest.conf"
 	dropInSource    = "/usr/share/cairn/virtual-ip.conf"
-	dropInFile      = "/etc/systemd/system/cairn-postgres.service.d/virtual-ip.conf"
-)
-
-// Group is the name of the shard group with the database. Its server listens on postgresPort.
-const (
-	Group        = "pg"
-	postgresPort = "5432"
-	healthPort   = "8008"
 )
 
 // Machine has the local settings of one machine.
@@ -48,10 +37,13 @@ type Machine struct {
 	Join    string     // the HOST:PORT of a member; empty on the first machine
 	Token   string     // for Join
 
-	Postgres     int // the major version; 0: the machine runs no database
-	Backup       *pgurl.Repository
-	VirtualIP    netip.Addr // optional
-	WALDirectory string     // optional
+	// A machine runs at most one database.
+	Postgres int    // the major version, or 0
+	Valkey   string // the directory of its programs, or ""
+
+	VirtualIP    netip.Addr        // optional
+	Backup       *pgurl.Repository // optional, for PostgreSQL
+	WALDirectory string            // optional, for PostgreSQL
 }
 
 // Endpoint returns the address of this machine's node.
@@ -68,6 +60,7 @@ func (m *Machine) JoinCommand() string {
 		}
 	}
 	add(m.Postgres != 0, "--postgres", m.Postgres)
+	add(m.Valkey != "", "--valkey", m.Valkey)
 	add(m.Backup != nil, "--backup", m.Backup)
 	add(m.VirtualIP.IsValid(), "--virtual-ip", m.VirtualIP)
 	add(m.WALDirectory != "", "--wal-directory", m.WALDirectory)
@@ -82,8 +75,8 @@ func (m *Machine) JoinCommand() string {
 // Start starts the units, and makes them start at boot. With restart, a running node starts again.
 func (m *Machine) Start(ctx context.Context, restart bool) error {
 	commands := [][]string{{"daemon-reload"}, {"enable", "cairn"}}
-	if m.Postgres != 0 {
-		commands = append(commands, []string{"enable", "--now", "cairn-postgres"})
+	if agent := m.Agent(); agent != nil {
+		commands = append(commands, []string{"enable", "--now", agent.program()})
 	}
 	_, _ = run(ctx, "systemctl", "reset-failed", "cairn") // UnitFailure must not see that of an earlier run
 	verb := "start"
@@ -100,20 +93,18 @@ func (m *Machine) Start(ctx context.Context, restart bool) error {
 }
 
 // UnitFailure returns why the node has stopped for good, or why the agent keeps exiting. Otherwise it returns nil.
-func UnitFailure(ctx context.Context) error {
-	for _, unit := range [][2]string{{"cairn", "failed"}, {"cairn-postgres", "auto-restart"}} {
+func (m *Machine) UnitFailure(ctx context.Context) error {
+	units := [][2]string{{"cairn", "failed"}}
+	if agent := m.Agent(); agent != nil {
+		units = append(units, [2]string{agent.program(), "auto-restart"})
+	}
+	for _, unit := range units {
 		state, _ := run(ctx, "systemctl", "show", "--property=SubState", "--value", unit[0]) // an error is no failure
 		if state == unit[1] {
 			return fmt.Errorf("the unit %s has stopped: %s", unit[0], LastLogLine(ctx, unit[0]))
 		}
 	}
 	return nil
-}
-
-// AgentAnswers reports whether the PostgreSQL agent of this machine has started.
-func AgentAnswers() bool {
-	conn, err := net.Dial("unix", filepath.Join(agentDirectory, "agent.sock"))
-	return err == nil && conn.Close() == nil
 }
 
 // LastLogLine returns what the program of a unit has printed last.

@@ -55,7 +55,7 @@ func TestParseRepository(t *testing.T) {
 }
 
 func TestDeclarationAndConnectionStringWithoutVirtualIP(t *testing.T) {
-	m := &Machine{}
+	m := &Machine{Postgres: 17}
 	d := Database{Name: "on", Clients: netip.MustParsePrefix("10.0.0.0/8"), Replicas: 2, Witnesses: 1}
 	file, err := declaration.Parse("cluster.yaml", m.Declaration(d))
 	const objects = `{"databases":{"on":{"owner":"on"}},"roles":{"on":{"password":"${secret:on}"}}}`
@@ -66,6 +66,41 @@ func TestDeclarationAndConnectionStringWithoutVirtualIP(t *testing.T) {
 		"&sslrootcert=/etc/cairn/pg-ca.crt&target_session_attrs=read-write&connect_timeout=5"
 	if got := m.ConnectionString("on", "PW", []string{"10.0.0.1:5432", "[fd00::2]:5432"}); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
+	}
+}
+
+func TestValkeyMachine(t *testing.T) {
+	m := &Machine{Address: netip.MustParseAddr("10.0.0.1"), Valkey: "/opt/valkey/bin"}
+	text := m.Declaration(Database{Name: "on", Replicas: 3})
+	file, err := declaration.Parse("cluster.yaml", text)
+	const settings = "map[agent_password:${secret:cairn-agents} parameters:map[appendonly:yes] tls:on " +
+		"users:map[on:map[password:${secret:on}]]]"
+	if err != nil || file.Groups[0].Storage != "valkey" || fmt.Sprint(file.Groups[0].Settings) != settings {
+		t.Errorf("got the error %v from\n%s", err, text)
+	}
+	describe := func() string {
+		return m.JoinCommand() + "; " + m.ConnectionString("on", "PW", []string{"10.0.0.1:6379", "[fd00::2]:6379"})
+	}
+	const join = "cairn join 10.0.0.1:7400 --valkey /opt/valkey/bin"
+	if got, want := describe(), join+"; rediss-sentinel://on:PW@10.0.0.1:26379,[fd00::2]:26379#valkey"; got != want {
+		t.Errorf("got  %s\nwant %s", got, want)
+	}
+	m.VirtualIP = netip.MustParseAddr("10.0.0.9")
+	if got, want := describe(), join+" --virtual-ip 10.0.0.9; rediss://on:PW@10.0.0.9:6379"; got != want {
+		t.Errorf("got  %s\nwant %s", got, want)
+	}
+}
+
+func TestValkeyVersion(t *testing.T) {
+	for banner, want := range map[string]string{
+		"Valkey server v=9.1.0 sha=00000000:1 malloc=libc": "<nil>",
+		"Valkey server v=10.0.0-rc1 sha=00000000:1":        "<nil>",
+		"Valkey server v=8.1.1 sha=00000000:1":             "this machine has 8.1.1",
+		"Redis server v=9.0.0 sha=00000000:1":              "valkey-server reports no version of Valkey",
+	} {
+		if got := fmt.Sprint(checkValkeyVersion(banner)); got != want {
+			t.Errorf("%s: got %s, want %s", banner, got, want)
+		}
 	}
 }
 
