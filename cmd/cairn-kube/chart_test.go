@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"flag"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -109,8 +110,45 @@ func TestValuesOfChartAreUnderstood(t *testing.T) {
 	}
 }
 
+// The chart and the table in database.go must name the same paths and ports.
+func TestChartAgreesWithDatabases(t *testing.T) {
+	seen := map[string]bool{}
+	for _, set := range goldenObjects[apps.StatefulSet](t, "StatefulSet") {
+		spec, name := set.Spec.Template.Spec, ""
+		for _, variable := range spec.InitContainers[0].Env {
+			if variable.Name == "DATABASE" {
+				name = variable.Value
+			}
+		}
+		db, err := databaseNamed(name)
+		must(t, err)
+		seen[name] = true
+		if !db.exists() {
+			continue
+		}
+		agent := fmt.Sprintf("--agent=group=%s,socket=%s/agent.sock,endpoint=%s:%s",
+			db.group, db.agentDir(), "$(POD).shop-nodes.db.svc.cluster.local", db.port)
+		if got := spec.Containers[0].Command; !slices.Contains(got, agent) {
+			t.Errorf("got the command %v, want %s in it", got, agent)
+		}
+		c := spec.Containers[1]
+		got := fmt.Sprint(c.Name, " ", c.Ports[0].ContainerPort, c.Ports[1].ContainerPort)
+		if want := db.name + " " + db.port + " " + db.httpPort; got != want {
+			t.Errorf("got the container and ports %s, want %s", got, want)
+		}
+	}
+	if len(seen) != 3 {
+		t.Errorf("the golden files have the databases %v, want none, PostgreSQL and Valkey", seen)
+	}
+}
+
 func TestOnlySidecarAndInitHaveTokenAndDatabaseHasNoStore(t *testing.T) {
-	forbidden := map[string][]string{"cairn": {"account"}, "postgres": {"account", "store", "run"}, "sidecar": {"data"}}
+	forbidden := map[string][]string{
+		"cairn":    {"account"},
+		"postgres": {"account", "store", "run"},
+		"valkey":   {"account", "store", "run"},
+		"sidecar":  {"data"},
+	}
 	for _, set := range goldenObjects[apps.StatefulSet](t, "StatefulSet") {
 		spec := set.Spec.Template.Spec
 		if *spec.AutomountServiceAccountToken || spec.ShareProcessNamespace != nil {

@@ -32,7 +32,7 @@ func (m *manager) declare(ctx context.Context, s *snapshot, w *wanted) error {
 	case len(s.pods.Outdated()) > 0 || s.state.Restart != nil: // the declaration may need what the new image has
 		s.state.Declaration = decide.Outcome{About: w.digest, Phase: decide.Waiting, Reason: "some pods are outdated"}
 	case m.declaring == nil:
-		m.declaring = startDeclaration(m.lifetime, m.node, w, s.state.Provisioned)
+		m.declaring = startDeclaration(m.lifetime, m.node, m.db.group, w, s.state.Provisioned)
 	default:
 		s.state.Declaration = *m.declaring.outcome.Load()
 		s.state.Provisioned = s.state.Provisioned || m.declaring.provisioned.Load()
@@ -58,7 +58,8 @@ func (m *manager) stopDeclaring() {
 // declaration applies one version of the release. Each of its steps can be repeated, also by another manager.
 type declaration struct {
 	*wanted
-	node *localNode
+	node  *localNode
+	group string
 
 	cancel      context.CancelFunc
 	running     sync.WaitGroup
@@ -67,8 +68,8 @@ type declaration struct {
 	applied     atomic.Bool // only the first backup may be left
 }
 
-func startDeclaration(ctx context.Context, node *localNode, w *wanted, provisioned bool) *declaration {
-	d := &declaration{wanted: w, node: node}
+func startDeclaration(ctx context.Context, node *localNode, group string, w *wanted, provisioned bool) *declaration {
+	d := &declaration{wanted: w, node: node, group: group}
 	d.provisioned.Store(provisioned)
 	d.progress("applying the declaration")
 	ctx, d.cancel = context.WithCancel(ctx)
@@ -97,7 +98,7 @@ func (d *declaration) progress(reason string) {
 
 func (d *declaration) attempt(ctx context.Context) error {
 	for _, name := range slices.Sorted(maps.Keys(d.secrets)) {
-		req := &clusterpb.SetSecretRequest{Group: group, Name: name, Value: d.secret(name)}
+		req := &clusterpb.SetSecretRequest{Group: d.group, Name: name, Value: d.secret(name)}
 		if _, err := d.node.vault.SetSecret(ctx, req); err != nil {
 			return fmt.Errorf("the secret %s: %s", name, status.Convert(err).Message())
 		}
@@ -119,7 +120,7 @@ func (d *declaration) attempt(ctx context.Context) error {
 	if err != nil || own > 0 {
 		return err
 	}
-	_, err = runCairn(ctx, d.progress, "shard", "backup", "create", group, "--wait")
+	_, err = runCairn(ctx, d.progress, "shard", "backup", "create", d.group, "--wait")
 	return err
 }
 
@@ -157,7 +158,7 @@ func (d *declaration) provision(ctx context.Context) error {
 		return refusef("backup.restore is set, but backup.url has no backups")
 	}
 	_, err = runCairn(ctx, d.progress,
-		"shard", "restore", group, "--latest", "--option", "take-over-repository=true", "--wait")
+		"shard", "restore", d.group, "--latest", "--option", "take-over-repository=true", "--wait")
 	return err
 }
 
@@ -175,7 +176,7 @@ func (d *declaration) awaitRestore(ctx context.Context) error {
 // checkCopies fails until every copy has its data. A copy without data takes any backup for its own.
 func (d *declaration) checkCopies(ctx context.Context) error {
 	d.progress("the copies are being created")
-	resp, err := d.node.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, Limit: 1})
+	resp, err := d.node.ListShards(ctx, &clusterpb.ListShardsRequest{Group: d.group, Limit: 1})
 	if err != nil {
 		return err
 	}
@@ -195,7 +196,7 @@ func (d *declaration) checkCopies(ctx context.Context) error {
 
 // listBackups counts the backups of the shard's present database, and the others in the repository.
 func (d *declaration) listBackups(ctx context.Context) (own, foreign int, _ error) {
-	resp, err := d.node.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: group})
+	resp, err := d.node.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: d.group})
 	if err != nil {
 		return 0, 0, fmt.Errorf("cannot read backup.url: %s", status.Convert(err).Message())
 	}

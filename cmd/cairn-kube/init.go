@@ -15,7 +15,6 @@ import (
 	"go.yaml.in/yaml/v3"
 	core "k8s.io/api/core/v1"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/internal/platform"
 )
@@ -40,7 +39,7 @@ type podInit struct {
 	*release
 	machine  string // of which the zone is read; empty: the node has no locality
 	host     string // the DNS name of this pod
-	postgres bool
+	memory   int64  // the limit of the database's container, in bytes
 	backup   string
 	backupCA string
 	hasWAL   bool
@@ -55,7 +54,7 @@ func newInit() *cobra.Command {
 	p := &podInit{began: time.Now()}
 	c.Flags().StringVar(&p.machine, "zone-of", "", "give the node the zone of the Kubernetes node `NAME`")
 	c.Flags().StringVar(&p.host, "host", "", "the DNS `NAME` of this pod")
-	c.Flags().BoolVar(&p.postgres, "postgres", false, "write the file of the PostgreSQL agent")
+	c.Flags().Int64Var(&p.memory, "memory", 0, "size Valkey for a container with this many `BYTES`")
 	c.Flags().StringVar(&p.backup, "backup", "", "keep the backups at `URL`")
 	c.Flags().StringVar(&p.backupCA, "backup-ca", "", "verify the object store with the CAs in `FILE`")
 	c.Flags().BoolVar(&p.hasWAL, "wal", false, "keep the WAL on its own volume")
@@ -72,7 +71,7 @@ func (p *podInit) run(ctx context.Context) error {
 	if err := poll(ctx, time.Second, p.prepareNode); err != nil {
 		return err
 	}
-	if err := writeYAML(nodeFile, p.settings); err != nil || !p.postgres {
+	if err := writeYAML(nodeFile, p.settings); err != nil || !p.db.exists() {
 		return err
 	}
 	if err := p.checkWALVolume(); err != nil {
@@ -120,7 +119,7 @@ func (p *podInit) prepareNode(ctx context.Context) error {
 		return err
 	}
 	// The database goes first, because the store is the evidence that it belongs to a former node.
-	if err := setAside(agentDir); err != nil {
+	if err := setAside(p.db.agentDir()); err != nil {
 		return err
 	}
 	return setAside(storeDir)
@@ -143,7 +142,7 @@ func (r *release) howToStart(ctx context.Context) (_ decide.Start, m *decide.Mem
 func (p *podInit) requestToken(ctx context.Context, s storedState) error {
 	if !p.requested {
 		request := decide.Empty
-		if exists(storeDir) || exists(agentDir) {
+		if exists(storeDir) || exists(p.db.agentDir()) {
 			request = decide.HasFiles
 		}
 		if err := p.setRequest(ctx, request); err != nil {
@@ -167,7 +166,7 @@ func (p *podInit) checkWALVolume() error {
 		return nil
 	}
 	if exists(ofData) {
-		if err := setAside(agentDir); err != nil {
+		if err := setAside(p.db.agentDir()); err != nil {
 			return err
 		}
 	}
@@ -178,27 +177,14 @@ func (p *podInit) checkWALVolume() error {
 }
 
 func (p *podInit) writeAgentFile() error {
-	file := fields{
-		"directory":  agentDir,
-		"listen":     net.JoinHostPort(p.host, "5432"),
-		"http":       ":8008",
-		"parameters": fields{"listen_addresses": "*"}, // kubectl port-forward connects to localhost
+	file, err := p.db.agentKeys(p)
+	if err != nil {
+		return err
 	}
-	if p.hasWAL {
-		file["wal_directory"] = walVolume
-	}
-	if p.backup != "" {
-		repository, err := pgurl.ParseRepository(p.backup)
-		if err != nil {
-			return fmt.Errorf("backup.url: %w", err)
-		}
-		options := repository.Options(func(name string) string { return "${secret:" + name + "}" })
-		if p.backupCA != "" {
-			options["repo1-storage-ca-file"] = p.backupCA
-		}
-		file["backup"] = fields{"pgbackrest": options}
-	}
-	return writeYAML(agentFile, file)
+	file["directory"] = p.db.agentDir()
+	file["listen"] = net.JoinHostPort(p.host, p.db.port)
+	file["http"] = ":" + p.db.httpPort
+	return writeYAML(p.db.agentFile(), file)
 }
 
 // setAside renames a directory, if it exists. Only an operator deletes the result.

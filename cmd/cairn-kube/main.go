@@ -1,6 +1,7 @@
 // Command cairn-kube connects Cairn with Kubernetes. The Helm chart in deploy/chart runs it, and
 // docs/rfc/0049-kubernetes.md describes its design. The package internal/decide makes the decisions.
 //
+//	database.go  what differs between PostgreSQL and Valkey
 //	init.go      the init container, which prepares the volumes and the settings of a pod
 //	sidecar.go   the sidecar: readiness, and the replacement of its pod
 //	routing.go   the sidecar: the Service of the primary, and the label of the pod
@@ -34,16 +35,11 @@ var version = base.Release
 const (
 	storeDir    = "/var/lib/cairn/store"
 	dataVolume  = "/var/lib/cairn-data"
-	agentDir    = dataVolume + "/postgres"
 	walVolume   = "/var/lib/cairn-wal"
 	runDir      = "/run/cairn" // in memory, and hidden from the database
 	nodeFile    = runDir + "/node.yaml"
 	restartFile = runDir + "/restart"
-	agentFile   = "/etc/cairn/postgres.yaml"
 )
-
-// group is the name of the shard group of PostgreSQL.
-const group = "pg"
 
 func main() {
 	daemon.RouteGRPCLog()
@@ -53,7 +49,8 @@ func main() {
 		Use:   "cairn-kube",
 		Short: "Run Cairn on Kubernetes",
 		Long: `cairn-kube is the init container, the sidecar and the hooks of Cairn's Helm chart.
-It reads the name of the release from $RELEASE, and that of its pod from $POD.`,
+It reads the name of the release from $RELEASE, that of its pod from $POD, and
+the kind of database, if there is one, from $DATABASE.`,
 		Version: version, SilenceErrors: true, SilenceUsage: true,
 	}
 	root.CompletionOptions.DisableDefaultCmd = true

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"regexp"
 	"slices"
 	"strconv"
 	"time"
@@ -18,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/operation"
 )
 
@@ -84,7 +84,7 @@ func (m *manager) recordCluster(ctx context.Context, s storedState, cluster stri
 	}
 	s.Cluster = cluster
 	// The state of a running database was lost. Nothing may restore over that database.
-	isDatabase := func(k *metapb.KeyspaceRecord) bool { return k.Name == group }
+	isDatabase := func(k *metapb.KeyspaceRecord) bool { return k.Name == m.db.group }
 	s.Provisioned = slices.ContainsFunc(keyspaces.Keyspaces, isDatabase)
 	return m.writeState(ctx, s)
 }
@@ -202,16 +202,16 @@ func (m *manager) rollOut(ctx context.Context, s *snapshot, w *wanted) error {
 	return err
 }
 
-var nodeID = regexp.MustCompile(`\bn[0-9]+\b`)
-
 // withNames replaces the IDs of nodes in a text of Cairn by the names of their pods.
 func (s *snapshot) withNames(text string) string {
-	return nodeID.ReplaceAllStringFunc(text, func(id string) string {
+	pod := func(id uint64) string {
 		for _, n := range s.nodes {
-			if base.NodeID(n.NodeId).String() == id {
+			if n.NodeId == id {
 				return n.Name
 			}
 		}
-		return id
-	})
+		return base.NodeID(id).String()
+	}
+	noShard := func(uint64) (string, uint32) { return "", 0 }
+	return diagnosis.Names{Node: pod, Shard: noShard}.Expand(text)
 }

@@ -70,6 +70,8 @@ func (p *preparation) check(ctx context.Context) (err error) {
 	case p.set == nil && isKept && p.Replicas < p.state.Replicas:
 		return refusef("replicas: the cluster has %d pods: install it with all of them, and then scale it in",
 			p.state.Replicas)
+	case (isKept || p.set != nil) && p.state.Database != "" && p.state.Database != p.db.name:
+		return refusef("the volumes of this release belong to %s: install another release", p.state.Database)
 	case stored.object != nil && (isKept || p.set != nil) && !slices.Equal(p.volumeNames(), p.state.Volumes):
 		return refusef("storage: the pods have the volumes %v, and can neither gain nor lose one", p.state.Volumes)
 	case p.Restore && p.Backup == "":
@@ -181,7 +183,8 @@ func (p *preparation) recordReplicas(ctx context.Context) error {
 func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	s, err := p.readState(ctx)
 	if apierrors.IsNotFound(err) {
-		text, _ := yaml.Marshal(decide.State{Replicas: replicas, Volumes: p.volumeNames()}) // this type cannot fail
+		first := decide.State{Replicas: replicas, Volumes: p.volumeNames(), Database: p.db.name}
+		text, _ := yaml.Marshal(first) // this type cannot fail
 		return p.configMaps.create(ctx, &core.ConfigMap{
 			TypeMeta:   meta.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},
 			ObjectMeta: p.metadata(p.name + stateSuffix),
@@ -192,6 +195,7 @@ func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	}
 	s.Replicas = replicas
 	s.Volumes = p.volumeNames()
+	s.Database = p.db.name
 	s.ScaleIn = decide.Outcome{}
 	return p.writeState(ctx, s)
 }

@@ -10,13 +10,12 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"net"
+	"maps"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/node/security/pki"
 )
@@ -50,10 +49,10 @@ func (m *manager) publish(ctx context.Context, s *snapshot, w *wanted) error {
 	return errors.Join(errs...)
 }
 
-// publishConnection writes the Secret of PostgreSQL's application. The keys are libpq's variables. A password is
-// published only when it is applied, but new roots are published in any case.
+// publishConnection writes the Secret of the database's application. A password is published only when it is applied,
+// but new roots are published in any case.
 func (m *manager) publishConnection(ctx context.Context, w *wanted, isApplied bool) error {
-	resp, err := m.node.vault.GetGroupAuthority(ctx, &clusterpb.GetGroupAuthorityRequest{Group: group})
+	resp, err := m.node.vault.GetGroupAuthority(ctx, &clusterpb.GetGroupAuthorityRequest{Group: m.db.group})
 	if !isApplied && status.Code(err) == codes.NotFound {
 		return nil
 	} else if err != nil {
@@ -62,23 +61,7 @@ func (m *manager) publishConnection(ctx context.Context, w *wanted, isApplied bo
 	data := map[string]string{rootsKey: string(encodeRoots(resp.Authorities))}
 	if isApplied {
 		host := func(suffix string) string { return fmt.Sprintf("%s%s.%s.svc", m.name, suffix, m.namespace) }
-		url := func(suffix string) string {
-			return pgurl.Primary{
-				User:           w.Database,
-				Database:       w.Database,
-				Password:       w.secret(w.Database),
-				VirtualAddress: net.JoinHostPort(host(suffix), "5432"),
-				RootsFile:      clientRootsFile,
-			}.URL()
-		}
-		data["PGHOST"] = host(primarySuffix)
-		data["PGDATABASE"] = w.Database
-		data["PGUSER"] = w.Database
-		data["PGPASSWORD"] = w.secret(w.Database)
-		data["PGSSLMODE"] = "verify-full"
-		data["PGSSLROOTCERT"] = clientRootsFile
-		data["DATABASE_URL"] = url(primarySuffix)
-		data["STANDBY_URL"] = url(standbySuffix)
+		maps.Copy(data, m.db.connection(w.Database, w.secret(w.Database), host))
 	}
 	secret, err := m.secrets.get(ctx, m.name+appSuffix)
 	if err != nil {

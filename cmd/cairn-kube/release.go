@@ -31,12 +31,13 @@ const (
 
 // The suffixes of the release's objects. The StatefulSet and the ConfigMap with the values have none.
 const (
-	stateSuffix   = "-state"   // the ConfigMap with decide.State
-	joinSuffix    = "-join"    // the Secret with the join tokens
-	secretsSuffix = "-secrets" // the Secret with the generated passwords
-	appSuffix     = "-app"     // the Secret for the application
-	primarySuffix = "-rw"      // the Service of the primary
-	standbySuffix = "-ro"      // the Service of the standbys
+	stateSuffix    = "-state"    // the ConfigMap with decide.State
+	joinSuffix     = "-join"     // the Secret with the join tokens
+	secretsSuffix  = "-secrets"  // the Secret with the generated passwords
+	appSuffix      = "-app"      // the Secret for the application
+	primarySuffix  = "-rw"       // the Service of the primary
+	standbySuffix  = "-ro"       // the Service of the standbys
+	sentinelSuffix = "-sentinel" // the Service at which Valkey's agents answer the commands of Sentinel
 )
 
 // The keys of the ConfigMaps, and of the Secret with the join tokens.
@@ -55,11 +56,11 @@ type values struct {
 	Replicas int               `yaml:"replicas"`
 	Volumes  map[string]string `yaml:"volumes"` // the size of each claim template
 
-	Database       string   `yaml:"database"` // of the application; empty: the cluster has no PostgreSQL
+	Database       string   `yaml:"database"` // the application's user and database; empty: there is no database
 	Backup         string   `yaml:"backup"`   // the URL of the repository; empty: none
 	Restore        bool     `yaml:"restore"`
 	ExistingSecret string   `yaml:"existingSecret"`
-	Passwords      []string `yaml:"passwords"` // the names of the secrets that the roles refer to
+	Passwords      []string `yaml:"passwords"` // the names of the secrets that the users refer to
 
 	Clients []client `yaml:"clients"`
 
@@ -71,6 +72,7 @@ type values struct {
 type release struct {
 	name, namespace string
 	pod             string // in which this process runs
+	db              database
 
 	configMaps   resource[core.ConfigMap]
 	secrets      resource[core.Secret]
@@ -85,6 +87,11 @@ func openRelease() (*release, error) {
 	r := &release{name: os.Getenv("RELEASE"), namespace: os.Getenv("NAMESPACE"), pod: os.Getenv("POD")}
 	if r.name == "" || r.namespace == "" || r.pod == "" {
 		return nil, errors.New("$RELEASE, $NAMESPACE or $POD is missing: run this program through the Helm chart")
+	}
+	var err error
+	r.db, err = databaseNamed(os.Getenv("DATABASE"))
+	if err != nil {
+		return nil, err
 	}
 	cfg, err := rest.InClusterConfig()
 	if err != nil {

@@ -21,7 +21,7 @@ type routing struct {
 }
 
 func (r *routing) step(ctx context.Context) error {
-	role, _ := readRole(ctx) // without an agent the pod has no role, and the readiness probe reports the error
+	role, _ := r.db.readRole(ctx) // without an agent the pod has no role, and the readiness probe reports the error
 	isNew := role != r.role || r.refreshed.IsZero()
 	// Kubernetes applies a claim while the promotion runs. Only a primary repeats it, because a promotion can be stale.
 	if isNew && decide.Leads(role) || role == decide.RolePrimary && time.Since(r.refreshed) > refreshInterval {
@@ -53,7 +53,7 @@ func (r *routing) claimService(ctx context.Context) error {
 	if err != nil || service.Spec.Selector[apps.StatefulSetPodNameLabel] == r.pod {
 		return err
 	}
-	if role, err := readRole(ctx); !decide.Leads(role) {
+	if role, err := r.db.readRole(ctx); !decide.Leads(role) {
 		return err
 	}
 	slog.Info("pointing the Service to this pod", "service", service.Name)
@@ -62,10 +62,10 @@ func (r *routing) claimService(ctx context.Context) error {
 }
 
 // readRole returns the state of this pod's database, or "" if the pod has no copy.
-func readRole(ctx context.Context) (string, error) {
+func (d database) readRole(ctx context.Context) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	body, err := httpGet(ctx, http.DefaultClient, "http://127.0.0.1:8008/status")
+	body, err := httpGet(ctx, http.DefaultClient, "http://127.0.0.1:"+d.httpPort+"/status")
 	if err != nil {
 		return "", err
 	}

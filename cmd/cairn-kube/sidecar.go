@@ -25,7 +25,6 @@ const readinessAddress = ":7401"
 
 func newSidecar() *cobra.Command {
 	c := &cobra.Command{Use: "sidecar", Short: "Report the state of a pod, and manage the release beside the leader"}
-	postgres := c.Flags().Bool("postgres", false, "the pod runs the PostgreSQL agent")
 	return withRelease(c, func(ctx context.Context, r *release) error {
 		node, err := dialNode()
 		if err != nil {
@@ -35,7 +34,7 @@ func newSidecar() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		server := &http.Server{Handler: &readiness{pod: r.pod, node: node, postgres: *postgres}}
+		server := &http.Server{Handler: &readiness{pod: r.pod, node: node, db: r.db}}
 		server.ReadHeaderTimeout = requestTimeout
 		go func() { _ = server.Serve(l) }() // returns when the server is closed
 		defer server.Close()
@@ -48,7 +47,7 @@ func newSidecar() *cobra.Command {
 			repeat(ctx, "manager", refreshInterval, m.step)
 			m.stopDeclaring()
 		})
-		if *postgres {
+		if r.db.exists() {
 			routes := &routing{release: r}
 			loops.Go(func() { repeat(ctx, "routing", roleInterval, routes.step) })
 		}
@@ -59,11 +58,11 @@ func newSidecar() *cobra.Command {
 
 // readiness answers the readiness probe of a pod, without the API server.
 type readiness struct {
-	pod      string
-	node     *localNode
-	postgres bool
-	reason   atomic.Value // the string that was logged last
-	settled  atomic.Bool  // see decide.WhyNotSettled; it never ends, and takes a scan of the range index to learn
+	pod     string
+	node    *localNode
+	db      database
+	reason  atomic.Value // the string that was logged last
+	settled atomic.Bool  // see decide.WhyNotSettled; it never ends, and takes a scan of the range index to learn
 }
 
 func (r *readiness) ServeHTTP(w http.ResponseWriter, req *http.Request) {
@@ -101,14 +100,14 @@ func (r *readiness) checkSettled(ctx context.Context) error {
 }
 
 func (r *readiness) checkDatabase(ctx context.Context) error {
-	if !r.postgres {
+	if !r.db.exists() {
 		return nil
 	}
-	role, err := readRole(ctx)
+	role, err := r.db.readRole(ctx)
 	if err != nil || decide.Serves(role) {
 		return err
 	}
-	shards, err := r.node.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: group})
+	shards, err := r.node.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: r.db.group})
 	if status.Code(err) == codes.NotFound {
 		return nil
 	} else if err != nil {
@@ -118,7 +117,7 @@ func (r *readiness) checkDatabase(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	policy, err := r.node.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: group})
+	policy, err := r.node.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: r.db.group})
 	if err != nil {
 		return err
 	}

@@ -72,11 +72,12 @@ func (c *completion) step(ctx context.Context) error {
 // startOver lets the pods create a new cluster after the loss of all volumes, if the values ask for a restore.
 func (c *completion) startOver(ctx context.Context, s storedState, w *wanted) error {
 	if !w.Restore {
-		return refusef("all volumes of cluster %s are empty: bring them back, or set backup.restore=true; "+
-			"to start without any data, delete the ConfigMap %s, and repeat this command", s.Cluster, s.object.Name)
+		return refusef("all volumes of cluster %s are empty: bring them back, or for PostgreSQL set "+
+			"backup.restore=true; to start without any data, delete the ConfigMap %s, and repeat this command",
+			s.Cluster, s.object.Name)
 	}
 	slog.Warn("all volumes are empty, so a new cluster restores the database", "lost_cluster", s.Cluster)
-	s.State = decide.State{Replicas: s.Replicas, Volumes: s.Volumes}
+	s.State = decide.State{Replicas: s.Replicas, Volumes: s.Volumes, Database: s.Database}
 	if err := c.writeState(ctx, s); err != nil {
 		return err
 	}

@@ -1,9 +1,9 @@
 apiVersion: v2
 name: cairn
-description: PostgreSQL with fencing, failover, TLS and backups, or a plain Cairn cluster that replaces etcd
+description: PostgreSQL or Valkey with fencing, failover and TLS, or a plain Cairn cluster that replaces etcd
 type: application
 version: 0.4.0-dev
 appVersion: 0.4.0-dev
 kubeVersion: ">=1.29.0-0"
 home: https://github.com/cairndb/cairn
-keywords: [postgresql, etcd, high-availability]
+keywords: [postgresql, valkey, redis, etcd, high-availability]

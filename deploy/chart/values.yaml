@@ -3,19 +3,28 @@ replicas: 3
 
 image:
   registry: ghcr.io/cairndb
-  # The defaults are cairn-postgres:VERSION-MAJOR, and cairn:VERSION without PostgreSQL.
+  # The defaults are cairn-postgres:VERSION-MAJOR, cairn-valkey:VERSION, and cairn:VERSION without a database.
   repository: ""
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
 postgres:
-  # Without PostgreSQL, the pods are a plain cluster that serves etcd's API.
+  # Without PostgreSQL and Valkey, the pods are a plain cluster that serves etcd's API.
   enabled: true
   version: 17
   # The application's database, and its owner. The Secret NAME-app has the connection.
   database: app
   # What the server requests. The memory is also its limit, for which it is sized.
+  cpu: 1
+  memory: 2Gi
+
+valkey:
+  # The pods run Valkey instead of PostgreSQL. A release cannot change from one to the other.
+  enabled: false
+  # The application's user. The Secret NAME-app has the connection.
+  user: app
+  # What the server requests. The memory is also its limit, and half of it is the default of maxmemory.
   cpu: 1
   memory: 2Gi
 
@@ -31,9 +40,10 @@ storage:
   class: ""
   store: 10Gi
   data: 20Gi
-  # Empty: the WAL is on the volume of the data. This volume cannot be added or removed later.
+  # Empty: PostgreSQL's WAL is on the volume of the data. This volume cannot be added or removed later.
   wal: ""
 
+# For PostgreSQL only.
 backup:
   # As for cairn setup, such as s3://bucket/shop?region=eu-west-1. Empty: there are no backups.
   url: ""
@@ -43,11 +53,11 @@ backup:
   restore: false
 
 # A Secret of yours, whose keys become the secrets of the group: s3-key, s3-key-secret, backup-passphrase, and the
-# passwords of the roles. The chart generates the passphrase and the passwords that it lacks.
+# passwords of the users. The chart generates the passphrase and the passwords that it lacks.
 existingSecret: ""
 
-# The declaration of cairn apply. The chart adds the database and its owner, the names of the Services, and with
-# backup.url a weekly full and a daily incremental backup. Without PostgreSQL, it omits the group pg.
+# The declaration of cairn apply. The chart adds the application's user and database, the names of the Services, and
+# with backup.url a weekly full and a daily incremental backup. It omits the group of a database that does not run.
 cluster:
   version: 1
   groups:
@@ -63,6 +73,15 @@ cluster:
           max_worker_processes: 12
         pg_hba:
           - hostssl all all all scram-sha-256
+    valkey:
+      storage: valkey
+      policy:
+        replicas: 3
+      settings:
+        tls: "on"
+        agent_password: ${secret:cairn-agents}
+        parameters:
+          appendonly: "yes"
 
 # The gates of new pods and new settings.
 rollout:

@@ -1,3 +1,14 @@
+{{/*
+What differs between the databases, as YAML. It is empty without a database. See the type database in cmd/cairn-kube.
+*/}}
+{{- define "cairn.database" -}}
+{{- if .Values.valkey.enabled -}}
+{name: valkey, group: valkey, port: 6379, httpPort: 8009, user: {{ quote .Values.valkey.user }}}
+{{- else if .Values.postgres.enabled -}}
+{name: postgres, group: pg, port: 5432, httpPort: 8008, user: {{ quote .Values.postgres.database }}}
+{{- end -}}
+{{- end }}
+
 {{/* The labels that select the pods of the StatefulSet. */}}
 {{- define "cairn.selector" -}}
 cairndb.github.io/release: {{ quote .Release.Name }}
@@ -36,7 +47,9 @@ labels:
 {{- define "cairn.image" -}}
 {{- $repository := "cairn" -}}
 {{- $tag := .Chart.AppVersion | replace "+" "_" -}}
-{{- if .Values.postgres.enabled -}}
+{{- if .Values.valkey.enabled -}}
+  {{- $repository = "cairn-valkey" -}}
+{{- else if .Values.postgres.enabled -}}
   {{- $repository = "cairn-postgres" -}}
   {{- $tag = print $tag "-" .Values.postgres.version -}}
 {{- end -}}
@@ -64,6 +77,9 @@ env:
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
+  {{- with include "cairn.database" . | fromYaml }}
+  - {name: DATABASE, value: {{ .name }}}
+  {{- end }}
 {{- end }}
 
 {{/* What the specs of all pods have in common. */}}
@@ -73,7 +89,7 @@ securityContext:
   runAsNonRoot: true
   runAsUser: 65532
   runAsGroup: 65532
-  # All containers are in the group of PostgreSQL, so the node can open the agent's socket.
+  # All containers are in the group of the database, so the node can open the agent's socket.
   fsGroup: 999
   # Otherwise each start would open the store and the data directory to that group.
   fsGroupChangePolicy: OnRootMismatch
@@ -95,7 +111,7 @@ priorityClassName: {{ quote . }}
 {{/* The size of each volume of a pod, as YAML. */}}
 {{- define "cairn.volumes" -}}
 store: {{ .Values.storage.store }}
-{{- if .Values.postgres.enabled }}
+{{- if include "cairn.database" . }}
 data: {{ .Values.storage.data }}
 {{- with .Values.storage.wal }}
 wal: {{ . }}
@@ -106,27 +122,42 @@ wal: {{ . }}
 {{/* The declaration: the value cluster, with what follows from the other values. */}}
 {{- define "cairn.declaration" -}}
 {{- $file := deepCopy .Values.cluster -}}
-{{- if .Values.postgres.enabled -}}
-  {{- $pg := $file.groups.pg -}}
-  {{- $name := .Values.postgres.database -}}
+{{- $db := include "cairn.database" . | fromYaml -}}
+{{- range without (list "pg" "valkey") $db.group -}}
+  {{- $_ := unset $file.groups . -}}
+{{- end -}}
+{{- if $db -}}
+  {{- $group := get $file.groups $db.group -}}
+  {{- $_ := set $group "settings" ($group.settings | default dict) -}}
+  {{- $_ = set $group "policy" ($group.policy | default dict) -}}
+  {{- $name := $db.user -}}
   {{- $password := printf "${secret:%s}" $name -}}
-  {{- $roles := dict $name (dict "password" $password) -}}
-  {{- $objects := dict "roles" $roles "databases" (dict $name (dict "owner" $name)) -}}
-  {{- $_ := set $pg "objects" (mergeOverwrite $objects ($pg.objects | default dict)) -}}
-  {{- if ne (dig "roles" $name "password" "" $pg.objects | toString) $password -}}
-    {{- fail (printf "the password of %s is the key %s of existingSecret: do not declare another" $name $name) -}}
-  {{- end -}}
-  {{- $_ = set $pg "settings" ($pg.settings | default dict) -}}
-  {{- $_ = set $pg "policy" ($pg.policy | default dict) -}}
-  {{- $services := print (include "cairn.hosts" (list . "-rw")) "," (include "cairn.hosts" (list . "-ro")) -}}
-  {{- $_ = set $pg.settings "names" (concat ($pg.settings.names | default list) (splitList "," $services)) -}}
-  {{- range $key, $schedule := dict "full_backups" "0 2 * * SUN" "incremental_backups" "0 2 * * *" -}}
-    {{- if not (hasKey $pg.policy $key) -}}
-      {{- $_ = set $pg.policy $key (ternary nil $schedule (empty $.Values.backup.url)) -}}
+  {{- $users := dict $name (dict "password" $password) -}}
+  {{- $services := list "-rw" "-ro" -}}
+  {{- if eq $db.name "valkey" -}}
+    {{- if or .Values.backup.url .Values.backup.restore .Values.storage.wal -}}
+      {{- fail "backup and storage.wal are only for PostgreSQL" -}}
+    {{- end -}}
+    {{- $users = mergeOverwrite $users ($group.settings.users | default dict) -}}
+    {{- $_ = set $group.settings "users" $users -}}
+    {{- $services = append $services "-sentinel" -}}
+  {{- else -}}
+    {{- $objects := dict "roles" $users "databases" (dict $name (dict "owner" $name)) -}}
+    {{- $_ = set $group "objects" (mergeOverwrite $objects ($group.objects | default dict)) -}}
+    {{- $users = $group.objects.roles -}}
+    {{- range $key, $schedule := dict "full_backups" "0 2 * * SUN" "incremental_backups" "0 2 * * *" -}}
+      {{- if not (hasKey $group.policy $key) -}}
+        {{- $_ = set $group.policy $key (ternary nil $schedule (empty $.Values.backup.url)) -}}
+      {{- end -}}
     {{- end -}}
   {{- end -}}
-{{- else -}}
-  {{- $_ := unset $file.groups "pg" -}}
+  {{- if ne (dig $name "password" "" $users | toString) $password -}}
+    {{- fail (printf "the password of %s is the key %s of existingSecret: do not declare another" $name $name) -}}
+  {{- end -}}
+  {{- range $services -}}
+    {{- $hosts := include "cairn.hosts" (list $ .) | splitList "," -}}
+    {{- $_ = set $group.settings "names" (concat ($group.settings.names | default list) $hosts) -}}
+  {{- end -}}
 {{- end -}}
 {{ toYaml $file }}
 {{- end }}
@@ -136,20 +167,25 @@ wal: {{ . }}
 replicas: {{ .Values.replicas }}
 volumes:
   {{- include "cairn.volumes" . | nindent 2 }}
-{{- if .Values.postgres.enabled }}
-database: {{ .Values.postgres.database | quote }}
+{{- $db := include "cairn.database" . | fromYaml }}
+{{- if $db }}
+{{- $group := get (include "cairn.declaration" . | fromYaml).groups $db.group }}
+database: {{ $db.user | quote }}
 backup: {{ .Values.backup.url | quote }}
 restore: {{ .Values.backup.restore }}
 existingSecret: {{ .Values.existingSecret | quote }}
 passwords:
-  {{- range (include "cairn.declaration" . | fromYaml).groups.pg.objects.roles }}
+  {{- range $group.settings.users | default (dig "objects" "roles" dict $group) }}
   {{- if and . .password }}
   - {{ .password | trimPrefix "${secret:" | trimSuffix "}" | quote }}
   {{- end }}
   {{- end }}
+  {{- with $group.settings.agent_password }}
+  - {{ trimPrefix "${secret:" . | trimSuffix "}" | quote }}
+  {{- end }}
 {{- end }}
 clients:
-  {{- if not .Values.postgres.enabled }}
+  {{- if not $db }}
   - {secret: {{ .Release.Name }}-app, user: app, role: readwrite}
   {{- end }}
   {{- if .Values.monitoring.podMonitor }}

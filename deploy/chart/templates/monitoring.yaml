@@ -30,11 +30,11 @@ spec:
       relabelings:
         - {targetLabel: job, replacement: cairn/{{ .Release.Namespace }}/{{ $name }}}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
-    {{- if .Values.postgres.enabled }}
+    {{- with include "cairn.database" . | fromYaml }}
     - port: agent
       interval: 15s
       relabelings:
-        - {targetLabel: job, replacement: postgres/{{ .Release.Namespace }}/{{ $name }}}
+        - {targetLabel: job, replacement: {{ .name }}/{{ $.Release.Namespace }}/{{ $name }}}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
     {{- end }}
 {{- end }}

@@ -20,7 +20,7 @@ rules:
     resources: [secrets]
     resourceNames: [{{ $name }}-join, {{ $name }}-app{{ if .Values.monitoring.podMonitor }}, {{ $name }}-metrics{{ end }}]
     verbs: [get, patch]
-  {{- if .Values.postgres.enabled }}
+  {{- if include "cairn.database" . }}
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [{{ $name }}-secrets{{ with .Values.existingSecret }}, {{ quote . }}{{ end }}]

@@ -1,3 +1,4 @@
+{{- $db := include "cairn.database" . | fromYaml -}}
 # The names under which the pods find each other, also before they are ready.
 apiVersion: v1
 kind: Service
@@ -11,7 +12,7 @@ spec:
   ports:
     - {name: cairn, port: 7400, targetPort: cairn}
 ---
-{{- if .Values.postgres.enabled }}
+{{- if $db }}
 # The primary. Its sidecar sets the selector.
 apiVersion: v1
 kind: Service
@@ -21,7 +22,7 @@ spec:
   # A new primary need not wait for its next probe.
   publishNotReadyAddresses: true
   ports:
-    - {name: postgres, port: 5432, targetPort: postgres}
+    - {name: {{ $db.name }}, port: {{ $db.port }}, targetPort: {{ $db.name }}}
 ---
 # The standbys that stream from the primary.
 apiVersion: v1
@@ -33,7 +34,20 @@ spec:
     {{- include "cairn.selector" . | nindent 4 }}
     cairndb.github.io/role: standby
   ports:
-    - {name: postgres, port: 5432, targetPort: postgres}
+    - {name: {{ $db.name }}, port: {{ $db.port }}, targetPort: {{ $db.name }}}
+{{- if eq $db.name "valkey" }}
+---
+# The agents, which answer the commands of Sentinel with the name of the primary's pod.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "cairn.metadata" (list . "-sentinel") | nindent 2 }}
+spec:
+  selector:
+    {{- include "cairn.selector" . | nindent 4 }}
+  ports:
+    - {name: sentinel, port: 26379, targetPort: sentinel}
+{{- end }}
 {{- else }}
 # The address for the clients of etcd's API.
 apiVersion: v1

@@ -1,7 +1,8 @@
 {{- $domain := include "cairn.domain" . -}}
-{{- $postgres := .Values.postgres.enabled -}}
+{{- $db := include "cairn.database" . | fromYaml -}}
+{{- $valkey := .Values.valkey.enabled -}}
 {{- $annotations := .Values.podAnnotations | default dict -}}
-{{- $wal := and $postgres .Values.storage.wal -}}
+{{- $wal := and $db .Values.storage.wal -}}
 {{- if gt (len .Release.Name) 40 }}{{ fail "the name of the release may have at most 40 characters" }}{{ end -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -29,7 +30,10 @@ spec:
       serviceAccountName: {{ quote .Release.Name }}
       automountServiceAccountToken: false
       # A node hands over its leaders and stops within 60 seconds.
-      terminationGracePeriodSeconds: 70
+      {{- if $valkey }}
+      # The agent then waits up to ten minutes for Valkey to save its data.
+      {{- end }}
+      terminationGracePeriodSeconds: {{ $valkey | ternary 670 70 }}
       {{- if .Values.separateMachines }}
       affinity:
         podAntiAffinity:
@@ -52,6 +56,9 @@ spec:
         - name: init
           {{- include "cairn.kube" . | nindent 10 }}
             - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- if $valkey }}
+            - {name: MEMORY, valueFrom: {resourceFieldRef: {containerName: valkey, resource: limits.memory}}}
+            {{- end }}
           command:
             - cairn-kube
             - init
@@ -59,8 +66,9 @@ spec:
             {{- if .Values.zones }}
             - --zone-of=$(MACHINE)
             {{- end }}
-            {{- if $postgres }}
-            - --postgres
+            {{- if $valkey }}
+            - --memory=$(MEMORY)
+            {{- else if $db }}
             {{- with .Values.backup.url }}
             - {{ print "--backup=" . | quote }}
             {{- end }}
@@ -75,7 +83,7 @@ spec:
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount}
             - {name: store, mountPath: /var/lib/cairn}
             - {name: run, mountPath: /run/cairn}
-            {{- if $postgres }}
+            {{- if $db }}
             - {name: data, mountPath: /var/lib/cairn-data}
             - {name: agent-file, mountPath: /etc/cairn}
             {{- end }}
@@ -95,8 +103,8 @@ spec:
             - --san={{ include "cairn.hosts" (list . "") }}
             - --join={{ range until 3 }}{{ if . }},{{ end }}{{ $.Release.Name }}-{{ . }}.{{ $domain }}:7400{{ end }}
             - --restart-command=cairn-kube restart
-            {{- if $postgres }}
-            - --agent=group=pg,socket=/var/lib/cairn-data/postgres/agent.sock,endpoint=$(POD).{{ $domain }}:5432
+            {{- if $db }}
+            - --agent=group={{ $db.group }},socket=/var/lib/cairn-data/{{ $db.name }}/agent.sock,endpoint=$(POD).{{ $domain }}:{{ $db.port }}
             {{- end }}
             {{- range $flag, $value := .Values.node.settings }}
             - {{ printf "--%s=%s" $flag (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
@@ -127,21 +135,25 @@ spec:
           volumeMounts:
             - {name: store, mountPath: /var/lib/cairn}
             - {name: run, mountPath: /run/cairn}
-            {{- if $postgres }}
+            {{- if $db }}
             - {name: data, mountPath: /var/lib/cairn-data, readOnly: true}
             {{- end }}
-        {{- if $postgres }}
-        # A PostgreSQL superuser can run any program in this container. It must therefore see neither the node's store,
-        # nor a join token, nor the token for Kubernetes. It has no liveness probe, because the agent knows better than
-        # the kubelet when a server must restart.
-        - name: postgres
+        {{- if $db }}
+        {{- $size := get .Values $db.name }}
+        # An administrator of the database may be able to run any program in this container. It must therefore see
+        # neither the node's store, nor a join token, nor the token for Kubernetes. It has no liveness probe, because
+        # the agent knows better than the kubelet when a server must restart.
+        - name: {{ $db.name }}
           {{- include "cairn.image" . | nindent 10 }}
           ports:
-            - {name: postgres, containerPort: 5432}
-            - {name: agent, containerPort: 8008}
+            - {name: {{ $db.name }}, containerPort: {{ $db.port }}}
+            - {name: agent, containerPort: {{ $db.httpPort }}}
+            {{- if $valkey }}
+            - {name: sentinel, containerPort: 26379}
+            {{- end }}
           resources:
-            requests: {cpu: {{ .Values.postgres.cpu | quote }}, memory: {{ .Values.postgres.memory }}}
-            limits: {memory: {{ .Values.postgres.memory }}}
+            requests: {cpu: {{ $size.cpu | quote }}, memory: {{ $size.memory }}}
+            limits: {memory: {{ $size.memory }}}
           securityContext:
             runAsUser: 999
             runAsGroup: 999
@@ -156,11 +168,13 @@ spec:
             - {name: backup-ca, mountPath: /etc/cairn-backup}
             {{- end }}
             - {name: tmp, mountPath: /tmp}
+            {{- if not $valkey }}
             - {name: shared-memory, mountPath: /dev/shm}
+            {{- end }}
         {{- end }}
         - name: sidecar
           {{- include "cairn.kube" . | nindent 10 }}
-          command: [cairn-kube, sidecar{{ if $postgres }}, --postgres{{ end }}]
+          command: [cairn-kube, sidecar]
           ports:
             - {name: sidecar, containerPort: 7401}
           readinessProbe:
@@ -178,11 +192,13 @@ spec:
             sources:
               - serviceAccountToken: {path: token}
               - configMap: {name: kube-root-ca.crt}
-        {{- if $postgres }}
+        {{- if $db }}
         - {name: agent-file, emptyDir: {}}
         - {name: tmp, emptyDir: {}}
+        {{- if not $valkey }}
         # Parallel queries need more than the default of 64 MiB.
         - {name: shared-memory, emptyDir: {medium: Memory}}
+        {{- end }}
         {{- if .Values.backup.ca }}
         - name: backup-ca
           configMap:

@@ -22,6 +22,8 @@ type State struct {
 	Replicas int `yaml:"replicas"`
 	// Volumes has the sorted names of each pod's volumes. They are fixed, because running pods cannot gain one.
 	Volumes []string `yaml:"volumes,flow"`
+	// Database is the kind of database on those volumes, such as postgres. It is empty if there is none.
+	Database string `yaml:"database,omitempty"`
 	// Provisioned is set once the database is known to be the right one: a new one, or the one in the repository.
 	Provisioned bool `yaml:"provisioned,omitempty"`
 

@@ -1,0 +1,13 @@
+# Valkey, with a second user.
+image: {tag: golden}
+valkey: {enabled: true, user: shop}
+cluster:
+  groups:
+    valkey:
+      settings:
+        names: [cache.example.com]
+        users:
+          shop: {rules: "~shop:* +@all"}
+          reports: {password: "${secret:reader}", rules: "~* +@read +@connection"}
+          intern: null
+monitoring: {podMonitor: true}
