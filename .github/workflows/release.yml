@@ -43,7 +43,7 @@ jobs:
   publish:
     needs: build
     runs-on: ubuntu-24.04
-    timeout-minutes: 180 # the images of PostgreSQL for arm64 are built in an emulator
+    timeout-minutes: 180 # the images of the databases for arm64 are built in an emulator
     environment: release
     permissions:
       contents: write
@@ -81,6 +81,8 @@ jobs:
           COSIGN_KEY: ${{ secrets.COSIGN_KEY }}
           COSIGN_PASSWORD: ${{ secrets.COSIGN_PASSWORD }}
       - run: sudo --preserve-env env "PATH=$PATH" tools/release/publish.sh postgres
+        env: *registry
+      - run: sudo --preserve-env env "PATH=$PATH" tools/release/publish.sh valkey
         env: *registry
       - run: sudo --preserve-env env "PATH=$PATH" tools/release/publish.sh chart
         env: *registry

@@ -24,7 +24,7 @@ type Config struct {
 	SentinelNames map[shard.ID]string `yaml:"sentinel_names"`
 
 	BinDir string `yaml:"bin_dir"` // has valkey-server; by default the agent searches PATH
-	Module string `yaml:"module"`  // path of the fencing module; default: DefaultModule
+	Module string `yaml:"module"`  // path of the fencing module; default: see findModule
 	// Modules lists further modules for the servers. Each entry has a path, and then the module's arguments.
 	Modules [][]string `yaml:"modules"`
 
@@ -55,7 +55,7 @@ func (c *Config) EnsureDefaults() {
 	c.SetDefaults(Database())
 	host, _, _ := net.SplitHostPort(c.Listen)
 	c.Sentinel = cmp.Or(c.Sentinel, net.JoinHostPort(host, defaultSentinelPort))
-	c.Module = cmp.Or(c.Module, DefaultModule)
+	c.Module = cmp.Or(c.Module, findModule())
 	for _, path := range []*string{&c.BinDir, &c.Module, &c.PasswordFile, &c.UpstreamPasswordFile, &c.UpstreamCAFile} {
 		*path = c.Resolve(*path)
 	}

@@ -13,11 +13,12 @@ description: |-
   Cairn tracks the nodes of a database's cluster, stores its metadata, and decides
   which nodes hold and lead each shard. Clients of etcd v3 work with it unchanged.
 
-  This package has the node, and its agents for PostgreSQL and etcd. Upgrading it
-  restarts nothing: "cairn upgrade start" does that, one node at a time.
+  This package has the node, and its agents for PostgreSQL, Valkey and etcd.
+  Upgrading it restarts nothing: "cairn upgrade start" does that, one node at a
+  time.
 
 contents:
-  # The programs, PostgreSQL's modules, man pages, shell completions and licences.
+  # The programs, the server modules, man pages, shell completions and licences.
   - src: ${ROOT}/usr/
     dst: /usr
     expand: true
@@ -32,8 +33,11 @@ contents:
   - src: deploy/systemd/cairn-postgres.service
     dst: /usr/lib/systemd/system/cairn-postgres.service
     file_info: {mode: 0644}
+  - src: deploy/systemd/cairn-valkey.service
+    dst: /usr/lib/systemd/system/cairn-valkey.service
+    file_info: {mode: 0644}
   - src: deploy/systemd/link-version
-    dst: /usr/lib/cairn-postgres/link-version
+    dst: /usr/lib/cairn/link-version
     file_info: {mode: 0755}
   - src: deploy/systemd/virtual-ip.conf
     dst: /usr/share/cairn/virtual-ip.conf
@@ -52,6 +56,7 @@ contents:
     file_info: {mode: 0600}
   # rpm removes only the directories that the package lists.
   - {dst: /etc/cairn, type: dir}
+  - {dst: /usr/lib/cairn, type: dir}
   - {dst: /usr/lib/cairn-postgres, type: dir}
   - {dst: /usr/share/cairn, type: dir}
   - {dst: /usr/share/doc/cairn, type: dir}
@@ -64,9 +69,9 @@ scripts:
 overrides:
   deb:
     depends: [passwd]
-    suggests: [postgresql, etcd-server]
+    suggests: [postgresql, valkey-server (>= 9), etcd-server]
   rpm:
-    suggests: [postgresql-server, etcd]
+    suggests: [postgresql-server, valkey >= 9, etcd]
 
 deb:
   compression: zstd:3

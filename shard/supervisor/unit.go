@@ -36,6 +36,8 @@ RestartSec=1s
 # Servers may outlive an agent that has crashed, and the agent outlives a server that runs out of memory.
 KillMode=process
 OOMPolicy=continue
+# An agent that stops waits up to ten minutes for its servers, which may have to save their data.
+TimeoutStopSec=11min
 
 # Only virtual IP addresses need a capability. The agent does not pass it on to servers or hooks.
 CapabilityBoundingSet={{.Capability}}

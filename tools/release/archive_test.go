@@ -16,7 +16,7 @@ import (
 
 // TestArchivesMatchSBOMs compares the bill of materials and the licences with the binaries in each archive.
 func TestArchivesMatchSBOMs(t *testing.T) {
-	linuxPrograms := []string{"cairn", "cairn-postgres", "cairn-etcd", "cairn-kube"}
+	linuxPrograms := []string{"cairn", "cairn-postgres", "cairn-valkey", "cairn-etcd", "cairn-kube"}
 	for _, c := range []struct {
 		os, platform, extension, unpack string
 		executables                     []string

@@ -18,8 +18,8 @@ import (
 // imageUser is the user and group of the container. Distroless images use this number by convention.
 const imageUser = 65532
 
-// writeImage writes the container image in the format of docker save. The image omits cairn-postgres and cairn-etcd,
-// because it does not contain the databases that they manage. It has cairn-kube for the Helm chart.
+// writeImage writes the container image in the format of docker save. The image omits the agents, because it does not
+// contain the databases that they manage. It has cairn-kube for the Helm chart.
 func (t *target) writeImage(w io.Writer) error {
 	writableDir := &file{Mode: fs.ModeDir | 0o700, Sys: &tar.Header{Uid: imageUser, Gid: imageUser}}
 	files := tree{

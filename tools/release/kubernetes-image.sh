@@ -1,20 +1,21 @@
 #!/usr/bin/env bash
-# Usage: tools/release/kubernetes-image.sh RELEASE_DIR IMAGE.tar
+# Usage: tools/release/kubernetes-image.sh postgres|valkey RELEASE_DIR IMAGE.tar
 #
-# Builds deploy/postgres-image from the Debian package in RELEASE_DIR, and writes it as a docker-archive for the test
+# Builds the image of a database from the Debian package in RELEASE_DIR, and writes it as a docker-archive for the test
 # cluster of kubernetes.sh. The build needs no image registry, because the base image is a minimal Debian that comes
 # from this machine's Debian mirror. The variable DEBIAN_SUITE chooses the release of Debian, and the image gets the
-# version of PostgreSQL that this release has.
+# version of the database that this release has.
 #
 # The script needs root, the network, and Debian's mmdebstrap and buildah. Run it outside the test cluster.
 set -euo pipefail
 
-if [ $# != 2 ]; then
-	echo "usage: $0 RELEASE_DIR IMAGE.tar" >&2
+if [ $# != 3 ]; then
+	echo "usage: $0 postgres|valkey RELEASE_DIR IMAGE.tar" >&2
 	exit 2
 fi
-release=$1 archive=$2 suite=${DEBIAN_SUITE:-trixie}
-containerfile=$(dirname "$0")/../../deploy/postgres-image/Containerfile
+declare -A suites=([postgres]=trixie [valkey]=forky)
+database=$1 release=$2 archive=$3 suite=${DEBIAN_SUITE:-${suites[$1]}}
+containerfile=$(dirname "$0")/../../deploy/$database-image/Containerfile
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -22,8 +23,8 @@ trap 'rm -rf "$work"' EXIT
 # shellcheck disable=SC2016 # apt expands $(REPO_URI)
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
 : "${mirror:?apt knows no Debian mirror: run apt-get update}"
-apt-config dump Acquire::http Acquire::https >"$work/proxy.conf"
-mmdebstrap --variant minbase --include passwd --aptopt "$work/proxy.conf" --dpkgopt force-unsafe-io \
+apt-config dump Acquire::http Acquire::https Acquire::Check-Valid-Until >"$work/apt.conf"
+mmdebstrap --variant minbase --include passwd --aptopt "$work/apt.conf" --dpkgopt force-unsafe-io \
 	"$suite" "$work/base.tar" "deb $mirror $suite main"
 
 # Private storage keeps this machine's images untouched.
@@ -33,11 +34,14 @@ container=$("${buildah[@]}" from scratch)
 "${buildah[@]}" add --quiet "$container" "$work/base.tar" /
 "${buildah[@]}" config --env PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$container"
 "${buildah[@]}" commit --quiet "$container" localhost/base
-postgres=$("${buildah[@]}" run "$container" sh -c 'apt-get update -qq && apt-cache depends postgresql' |
-	sed -n 's/.*Depends: postgresql-\([0-9]\+\)$/\1/p')
+arguments=(--build-arg BASE=localhost/base --build-arg "TARGETARCH=$(dpkg --print-architecture)")
+if [ "$database" = postgres ]; then
+	major=$("${buildah[@]}" run "$container" sh -c 'apt-get update -qq && apt-cache depends postgresql' |
+		sed -n 's/.*Depends: postgresql-\([0-9]\+\)$/\1/p')
+	arguments+=(--build-arg "POSTGRES=$major")
+fi
 
-"${buildah[@]}" build --pull-never --file "$containerfile" --tag localhost/cairn-postgres \
-	--build-arg BASE=localhost/base --build-arg "POSTGRES=$postgres" \
-	--build-arg "TARGETARCH=$(dpkg --print-architecture)" "$release"
+"${buildah[@]}" build --pull-never --file "$containerfile" --tag "localhost/cairn-$database" \
+	"${arguments[@]}" "$release"
 rm -f "$archive" # buildah does not overwrite an archive
-"${buildah[@]}" push --quiet localhost/cairn-postgres "docker-archive:$archive:localhost/cairn-postgres:latest"
+"${buildah[@]}" push --quiet "localhost/cairn-$database" "docker-archive:$archive:localhost/cairn-$database:latest"

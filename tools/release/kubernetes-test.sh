@@ -16,8 +16,10 @@ trap 'rm -rf "$work"' EXIT
 go build -C tools/release -trimpath -buildvcs=false -o "$work/release" .
 go test -C tools/release -trimpath -c -o "$work/test" .
 "$work/release" -arch "$(go env GOHOSTARCH)" -out "$work/files" >/dev/null
-tools/release/kubernetes-image.sh "$work/files" "$work/postgres.tar"
+for database in postgres valkey; do
+	tools/release/kubernetes-image.sh $database "$work/files" "$work/$database.tar"
+done
 
 cd tools/release
 ./kubernetes.sh run "$work/test" -test.v -test.timeout 90m -test.run TestKubernetes \
-	-postgres-image "$work/postgres.tar" -plain-image "$work"/files/*.image.tar "$@"
+	-postgres-image "$work/postgres.tar" -valkey-image "$work/valkey.tar" -plain-image "$work"/files/*.image.tar "$@"

@@ -35,6 +35,7 @@ const (
 const testValues = `
 image: {registry: ` + testRegistry + `, tag: %q}
 postgres: {cpu: 100m, memory: 512Mi}
+valkey: {cpu: 100m, memory: 512Mi}
 node: {cpu: 100m}
 storage: {wal: 10Gi}
 backup: {ca: %q}

@@ -18,16 +18,18 @@ import (
 
 var (
 	postgresImage = flag.String("postgres-image", "", "run the chart with PostgreSQL from the image in `FILE`")
+	valkeyImage   = flag.String("valkey-image", "", "run the chart with Valkey from the image in `FILE`")
 	plainImage    = flag.String("plain-image", "", "run the chart without PostgreSQL from the image in `FILE`")
 )
 
 // TestKubernetes runs the chart, and every command of its page, in the cluster of kubernetes.sh.
 func TestKubernetes(t *testing.T) {
-	if *postgresImage == "" || os.Getenv("CLUSTER_DIR") == "" {
+	if *postgresImage+*valkeyImage == "" || os.Getenv("CLUSTER_DIR") == "" {
 		t.Skip("run make test-packages SUITE=kubernetes")
 	}
 	page := readPage(t)
 	t.Run("postgres", func(t *testing.T) { testPostgresRelease(t, page) })
+	t.Run("valkey", func(t *testing.T) { testValkeyRelease(t, page) })
 	t.Run("plain", func(t *testing.T) { testPlainRelease(t, page) })
 	for block, unused := range page {
 		if unused && !t.Failed() && !strings.Contains(flag.Lookup("test.run").Value.String(), "/") {

@@ -65,7 +65,7 @@ func build(outDir string, platforms []string, version string) error {
 		if err := t.compile(version); err != nil {
 			return err
 		}
-		if err := t.compileModules(filepath.Join(native.dir, "cairn-postgres")); err != nil {
+		if err := t.compileModules(native.dir); err != nil {
 			return err
 		}
 		if err := t.pack(r); err != nil {

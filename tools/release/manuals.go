@@ -42,6 +42,7 @@ func (r *release) generateManuals(dir string) (tree, error) {
 	for program, summary := range map[string]string{
 		"cairn":          "Cluster manager for distributed databases",
 		"cairn-postgres": "Run PostgreSQL under Cairn",
+		"cairn-valkey":   "Run Valkey under Cairn",
 		"cairn-etcd":     "Run etcd under Cairn",
 		"cairn-kube":     "Run Cairn on Kubernetes",
 	} {
@@ -49,7 +50,7 @@ func (r *release) generateManuals(dir string) (tree, error) {
 			return nil, err
 		}
 	}
-	for _, program := range []string{"cairn", "cairn-postgres"} {
+	for _, program := range []string{"cairn", "cairn-postgres", "cairn-valkey"} {
 		for shell, path := range completions {
 			script, err := output(exec.Command(filepath.Join(dir, program), "completion", shell))
 			if err != nil {

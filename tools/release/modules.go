@@ -15,9 +15,9 @@ var postgresVersions = []int{15, 16, 17, 18}
 // because the server's types have the same layout on both architectures.
 var crossCompilers = map[string]string{"amd64": "x86_64-linux-gnu-gcc", "arm64": "aarch64-linux-gnu-gcc"}
 
-// compileModules builds the server module for each version of PostgreSQL that this machine has, and warns of the
-// others. agent is a cairn-postgres that runs on this machine.
-func (t *target) compileModules(agent string) error {
+// compileModules builds the server modules for Valkey, and for each version of PostgreSQL that this machine has. It
+// warns of the others. The agents in nativeDir run on this machine.
+func (t *target) compileModules(nativeDir string) error {
 	if t.os != "linux" {
 		return nil
 	}
@@ -26,10 +26,22 @@ func (t *target) compileModules(agent string) error {
 		compiler = crossCompilers[t.arch]
 	}
 	if _, err := exec.LookPath(compiler); err != nil {
-		fmt.Fprintf(os.Stderr, "warning: %s gets no modules for PostgreSQL: %v\n", t.arch, err)
+		fmt.Fprintf(os.Stderr, "warning: %s gets no server modules: %v\n", t.arch, err)
 		return nil
 	}
-	t.modules = map[string][]byte{}
+	t.modules = tree{}
+	add := func(name string, mode os.FileMode, agent string, flags ...string) error {
+		path := filepath.Join(t.dir, filepath.Base(name))
+		cmd := exec.Command(filepath.Join(nativeDir, agent), "install-module", "--output", path)
+		cmd.Args = append(cmd.Args, flags...)
+		cmd.Env = append(os.Environ(), "CC="+compiler)
+		if _, err := output(cmd); err != nil {
+			return err
+		}
+		module, err := os.ReadFile(path)
+		t.modules[name] = &file{Data: module, Mode: mode}
+		return err
+	}
 	for _, major := range postgresVersions {
 		binDir := findPostgres(major, t.arch)
 		if binDir == "" {
@@ -38,20 +50,12 @@ func (t *target) compileModules(agent string) error {
 				t.arch, major)
 			continue
 		}
-		name := fmt.Sprintf("cairn-postgres-%d.so", major)
-		path := filepath.Join(t.dir, name)
-		cmd := exec.Command(agent, "install-module", "--bin-dir", binDir, "--output", path)
-		cmd.Env = append(os.Environ(), "CC="+compiler)
-		if _, err := output(cmd); err != nil {
+		name := fmt.Sprintf("lib/cairn-postgres/cairn-postgres-%d.so", major)
+		if err := add(name, 0o644, "cairn-postgres", "--bin-dir", binDir); err != nil {
 			return err
 		}
-		module, err := os.ReadFile(path)
-		if err != nil {
-			return err
-		}
-		t.modules[name] = module
 	}
-	return nil
+	return add("lib/cairn/cairn-valkey.so", 0o755, "cairn-valkey") // Valkey loads only executable files
 }
 
 // findPostgres returns the directory with the programs of a major version, or "" if it has no headers that work for an

@@ -111,7 +111,7 @@ func (m *machine) install(manager packageManager, release string) (version strin
 func checkInstalledFiles(t *testing.T, m *machine, manager packageManager) {
 	// Both commands report some problems without failing. Problems of the machine's other units do not matter.
 	verifyUnit := "systemd-analyze verify --man=no --recursive-errors=no " + unitFile + " " + agentUnitFile +
-		" 2>&1 || echo failed"
+		" " + valkeyUnitFile + " 2>&1 || echo failed"
 	if got := m.run(manager.verify + "; " + verifyUnit); got != "" {
 		t.Errorf("the installed files have problems:\n%s", got)
 	}
@@ -119,6 +119,9 @@ func checkInstalledFiles(t *testing.T, m *machine, manager packageManager) {
 	for _, c := range []struct{ script, want string }{
 		{"zcat /usr/share/man/man1/cairn-node-safe-to-stop.1.gz", `\fB\-\-hold DURATION\fR`},
 		{"bash -c '. /usr/share/bash-completion/completions/cairn; complete -p cairn'", "__start_cairn"},
+		{"zcat /usr/share/man/man1/cairn-valkey-cli.1.gz", `valkey\-cli`},
+		{"bash -c '. /usr/share/bash-completion/completions/cairn-valkey; complete -p'", "__start_cairn-valkey"},
+		{"stat -c '%a %U' /usr/lib/cairn/cairn-valkey.so", "755 root"},
 		{"stat -c '%a %U' /etc/default/cairn", "600 root"},
 		{"stat -c '%a %U' /etc/cairn/node.yaml", "644 root"},
 	} {

@@ -31,7 +31,7 @@ func TestPostgresFromPackage(t *testing.T) {
 			m.run("echo bin_dir: " + binDir + ` >>/etc/cairn/postgres.yaml
 				echo bootstrap-expect: 1 >>/etc/cairn/node.yaml
 				echo CAIRN_TOKEN=$(cairn token create --bootstrap) >>/etc/default/cairn`)
-			m.startAgentUnit()
+			m.startAgentUnit(agentUnitFile)
 			stop := m.startUnit()
 			m.retry("cairn shard-group create pg --storage postgres replicas=1")
 			m.checkModule(fmt.Sprintf("/usr/lib/cairn/%s/cairn-postgres-%d.so", version, major))
@@ -63,10 +63,10 @@ func guideBlock(t *testing.T, page, heading string) string {
 	return string(match[1])
 }
 
-// startAgentUnit is like startUnit, for the agent.
-func (m *machine) startAgentUnit() {
-	m.run(m.expandUnit(agentUnitFile, "install -d -o $User /var/lib/$StateDirectory; $ExecStartPre"))
-	start(m.t, m.shell(m.expandUnit(agentUnitFile,
+// startAgentUnit is like startUnit, for an agent.
+func (m *machine) startAgentUnit(path string) {
+	m.run(m.expandUnit(path, "install -d -o $User /var/lib/$StateDirectory; $ExecStartPre"))
+	start(m.t, m.shell(m.expandUnit(path,
 		"exec chroot --userspec $User --groups $SupplementaryGroups / $ExecStart")))
 }
 

@@ -13,6 +13,7 @@
 #   REGISTRY_USER, REGISTRY_PASSWORD  an account that may push to that registry
 #   COSIGN_KEY, COSIGN_PASSWORD       the private key from cosign generate-key-pair, and its password
 #   POSTGRES_BASE                     optional: the base image of cairn-postgres
+#   VALKEY_BASE                       optional: the base image of cairn-valkey
 #   GH_REPO, GH_TOKEN                 the repository on GitHub, and a token that may create releases in it
 set -euo pipefail
 shopt -s inherit_errexit
@@ -94,6 +95,18 @@ step_postgres() {
 		done
 		push "list-$major" cairn-postgres "$version-$major"
 	done
+}
+
+# step_valkey builds and publishes cairn-valkey:VERSION.
+step_valkey() {
+	log_in
+	if is_pushed "cairn-valkey:$version"; then return; fi
+	for deb in "$files"/cairn_*.deb; do
+		arch=$(dpkg-deb --field "$deb" Architecture)
+		buildah build --file deploy/valkey-image/Containerfile --manifest list-valkey --platform "linux/$arch" \
+			${VALKEY_BASE:+--build-arg "BASE=$VALKEY_BASE"} "$files"
+	done
+	push list-valkey cairn-valkey "$version"
 }
 
 # step_chart publishes the chart as charts/cairn. Helm cannot push without a tag, so the signature follows the tag.

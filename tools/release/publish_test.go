@@ -115,6 +115,7 @@ func newPublisher(t *testing.T) *publisher {
 		"arch=" + runtime.GOARCH, "other_arch=" + otherArch, "majors=" + strings.Join(p.majors, " "),
 
 		"RELEASES_URL=" + p.url, "REGISTRY=127.0.0.1:5000/Owner", "POSTGRES_BASE=127.0.0.1:5000/base",
+		"VALKEY_BASE=127.0.0.1:5000/base",
 		"REGISTRY_USER=user", "REGISTRY_PASSWORD=password", "COSIGN_PASSWORD=secret", "SSL_CERT_FILE=" + dir + "/cert",
 		// The sandbox cannot reach Sigstore's transparency log, and cannot create control groups.
 		"COSIGN_USE_SIGNING_CONFIG=false", "COSIGN_TLOG_UPLOAD=false", "COSIGN_INSECURE_IGNORE_TLOG=true",
@@ -246,8 +247,10 @@ func (p *publisher) checkFiles() {
 
 func (p *publisher) checkImages() {
 	p.checkSignature("cairn:1.0.0")
+	p.checkSignature("cairn-valkey:1.0.0")
 	for _, arch := range []string{runtime.GOARCH, otherArch} {
 		p.expect(inImage("cairn:1.0.0", arch, "chroot . /usr/bin/cairn version"), "cairn ")
+		p.expect(inImage("cairn-valkey:1.0.0", arch, "echo $(cat usr/label base-arch)"), "1.0.0 "+arch+" "+arch)
 		for _, major := range p.majors {
 			script := inImage("cairn-postgres:1.0.0-"+major, arch, "echo $(cat usr/label base-arch)")
 			p.expect(script, "1.0.0 "+arch+" "+arch)
@@ -286,7 +289,7 @@ func (p *publisher) checkOtherBuildIsRefused() {
 		cd source/out/release
 		echo >>cairn_1.0.0_$arch.rpm
 		sha256sum cairn[-_]* >SHA256SUMS`)
-	for _, step := range []string{"check", "image", "postgres", "chart", "github"} {
+	for _, step := range []string{"check", "image", "postgres", "valkey", "chart", "github"} {
 		p.refuse("$publish "+step, "is already published")
 	}
 }

@@ -73,8 +73,9 @@ func (t *target) writeSBOM(w io.Writer) error {
 		dependencies = append(dependencies, cdx.Dependency{Ref: program, Dependencies: &references})
 		components[program] = t.ownComponent(program, cdx.ComponentTypeApplication, t.binaries[program])
 	}
-	for name, module := range t.modules {
-		components[name] = t.ownComponent(name, cdx.ComponentTypeLibrary, module)
+	for installed, module := range t.modules {
+		name := filepath.Base(installed)
+		components[name] = t.ownComponent(name, cdx.ComponentTypeLibrary, module.Data)
 	}
 	bom := cdx.NewBOM()
 	bom.Metadata = &cdx.Metadata{Timestamp: t.date.Format(time.RFC3339), Component: &cdx.Component{

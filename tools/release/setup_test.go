@@ -23,27 +23,33 @@ const (
 	withKey = "AWS_ACCESS_KEY_ID=" + s3Key + " AWS_SECRET_ACCESS_KEY=" + s3Pass + " "
 )
 
-// lan is a bridge with the network 10.0.0.0/24, an S3 server, and machines that run systemd.
+// lan is a bridge with the network 10.0.0.0/24, and machines that run systemd.
 type lan struct {
 	t        *testing.T
 	dir      string
+	bridge   string
 	machines int
 	exported string // by the cluster that the guide has created
 }
 
-func newLAN(t *testing.T) *lan {
-	l := &lan{t: t, dir: sandbox(t)}
+// newLAN returns a bridge with a name that no other test uses.
+func newLAN(t *testing.T, bridge string) *lan {
+	l := &lan{t: t, dir: sandbox(t), bridge: bridge}
+	l.run("ip link add name " + bridge + " up type bridge")
+	return l
+}
+
+// startS3 gives the test itself an address in the network. Only one test may do that.
+func (l *lan) startS3() {
 	l.run(`ip link set lo up
-		ip link add name setup0 up type bridge
-		ip address add 10.0.0.254/24 dev setup0
+		ip address add 10.0.0.254/24 dev ` + l.bridge + `
 		openssl req -x509 -newkey rsa:2048 -nodes -keyout s3.key -out s3.crt -subj /CN=s3.test \
 			-addext subjectAltName=DNS:s3.test
 		mkdir s3
 		echo '{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
 			"credentials": [{"accessKey": "` + s3Key + `", "secretKey": "` + s3Pass + `"}]}]}' >s3.json`)
-	start(t, l.shell("exec "+weed+" server -ip 10.0.0.254 -dir s3 -master.volumeSizeLimitMB 256 -volume.max 16 "+
+	start(l.t, l.shell("exec "+weed+" server -ip 10.0.0.254 -dir s3 -master.volumeSizeLimitMB 256 -volume.max 16 "+
 		"-volume.minFreeSpace 0 -s3 -s3.config s3.json -s3.key.file s3.key -s3.cert.file s3.crt"))
-	return l
 }
 
 func (l *lan) shell(script string) *exec.Cmd {
@@ -80,25 +86,31 @@ func (l *lan) add() []*machine {
 // addWithoutPackage boots three machines on which Debian's own cluster runs.
 func (l *lan) addWithoutPackage() (all []*machine) {
 	for range 3 {
-		l.machines++
-		name := fmt.Sprint("db", l.machines)
-		m := newMachineIn(l.t, l.dir+"/"+name)
-		m.network = l.dir + "/" + name + ".net"
-		l.run(fmt.Sprintf(`touch %[1]s
-			unshare --net=%[1]s true
-			ip link add %[2]s up master setup0 type veth peer name eth0 netns %[1]s
-			nsenter --net=%[1]s sh -ec 'ip address add 10.0.0.%[3]d/24 dev eth0; ip link set eth0 up; ip link set lo up'
-			cp s3.crt %[4]s/etc/ssl/s3.crt
-			echo %[2]s >%[4]s/etc/hostname
-			printf '127.0.0.1 localhost\n127.0.1.1 %[2]s\n10.0.0.254 s3.test\n' >%[4]s/etc/hosts`,
-			m.network, name, l.machines, m.root))
-		m.boot()
+		m := l.boot()
+		l.run("cp s3.crt " + m.root + "/etc/ssl/s3.crt")
 		m.run(`rm -f /usr/lib/postgresql/*/lib/cairn.so
 			pg_lsclusters --no-header | while read version name rest; do pg_dropcluster $version $name; done
 			pg_createcluster --start $(ls /usr/lib/postgresql | tail -1) main -- --no-sync`)
 		all = append(all, m)
 	}
 	return all
+}
+
+// boot boots one more machine.
+func (l *lan) boot() *machine {
+	l.machines++
+	name := fmt.Sprint("db", l.machines)
+	m := newMachineIn(l.t, l.dir+"/"+name)
+	m.network = l.dir + "/" + name + ".net"
+	l.run(fmt.Sprintf(`touch %[1]s
+		unshare --net=%[1]s true
+		ip link add %[5]s%[2]s up master %[5]s type veth peer name eth0 netns %[1]s
+		nsenter --net=%[1]s sh -ec 'ip address add 10.0.0.%[3]d/24 dev eth0; ip link set eth0 up; ip link set lo up'
+		echo %[2]s >%[4]s/etc/hostname
+		printf '127.0.0.1 localhost\n127.0.1.1 %[2]s\n10.0.0.254 s3.test\n' >%[4]s/etc/hosts`,
+		m.network, name, l.machines, m.root, l.bridge))
+	m.boot()
+	return m
 }
 
 // query runs a statement outside the machines, with the connection string and the root that setup has written.
@@ -164,7 +176,7 @@ func (m *machine) runKilledAtEachStep(command string) string {
 func (m *machine) wantRefusal(command, reason string) {
 	m.t.Helper()
 	must(m.t, checkOutput(m.shell(command+" 2>&1 || [ $? = 2 ]"), reason))
-	m.run("test ! -e /etc/cairn/postgres.yaml")
+	m.run("test ! -e /etc/cairn/postgres.yaml -a ! -e /etc/cairn/valkey.yaml")
 }
 
 func TestSetup(t *testing.T) {
@@ -173,7 +185,8 @@ func TestSetup(t *testing.T) {
 	} else if _, err := os.Stat(weed); err != nil {
 		t.Skip("SKIPPED: run micromamba create -p /opt/seaweedfs -c conda-forge seaweedfs")
 	}
-	l := newLAN(t)
+	l := newLAN(t, "setup0")
+	l.startS3()
 	l.createBucket()
 	t.Run("guide", l.followGuide)
 	t.Run("killed", l.killAtEachStep)
@@ -291,7 +304,7 @@ func primaryOf(all []*machine) *machine {
 // checkNothingInClear captures the traffic of all machines while a row is written, replicated and archived.
 func (l *lan) checkNothingInClear(first *machine) {
 	const row, control = "a-row-that-is-private", "a-text-in-clear"
-	stop := start(l.t, l.shell("exec tcpdump -i setup0 -Z root -U --immediate-mode -w capture"))
+	stop := start(l.t, l.shell("exec tcpdump -i "+l.bridge+" -Z root -U --immediate-mode -w capture"))
 	captured := func(text string) error {
 		_, _ = output(first.shell("curl -s http://10.0.0.2:8008/" + text)) // only the request matters
 		return checkOutput(l.shell("grep -c "+text+" capture"), "")

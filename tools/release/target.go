@@ -16,8 +16,8 @@ import (
 type target struct {
 	os, arch string // as in GOOS and GOARCH
 	programs []string
-	dir      string            // a temporary directory, which receives the binaries
-	modules  map[string][]byte // PostgreSQL's server modules, by file name
+	dir      string // a temporary directory, which receives the binaries
+	modules  tree   // the server modules, by their paths below the prefix
 
 	// pack sets the remaining fields.
 	*release
@@ -32,7 +32,7 @@ func newTarget(platform, workDir string) *target {
 		t.os, t.arch = system, arch
 	}
 	if t.os == "linux" {
-		t.programs = append(t.programs, "cairn-postgres", "cairn-etcd", "cairn-kube")
+		t.programs = append(t.programs, "cairn-postgres", "cairn-valkey", "cairn-etcd", "cairn-kube")
 	}
 	t.dir = filepath.Join(workDir, t.os, t.arch)
 	return t
@@ -108,7 +108,7 @@ func (t *target) files(prefix string) tree {
 		files[prefix+"/bin/"+t.executable(program)] = &file{Data: binary, Mode: 0o755}
 	}
 	for name, module := range t.modules {
-		files[prefix+"/lib/cairn-postgres/"+name] = &file{Data: module, Mode: 0o644}
+		files[prefix+"/"+name] = module
 	}
 	if t.os == "linux" { // the manuals describe the programs for Linux
 		for name, manual := range t.manuals {
