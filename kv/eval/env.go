@@ -105,6 +105,8 @@ type Env struct {
 
 	// Meter, if not nil, is charged for the pairs that a read collects. Commands ignore it.
 	Meter Meter
+	// Tallies, if not nil, lets a read count keys without visiting all of them. Commands ignore it.
+	Tallies Tallies
 	// WantResponse is false if no client waits for the response. Data that only the response needs is then not read.
 	WantResponse bool
 	// ResponseTooLarge is set by a command whose response exceeds MaxTxnReadBytes or Applier.LimitResponses. Its writes

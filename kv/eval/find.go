@@ -143,8 +143,7 @@ type scanner struct {
 	seek    []byte // scratch
 	started bool
 
-	// The engine key, stored value and revision of the current version, which is never a tombstone. They are valid
-	// until the next call of next.
+	// The engine key, stored value and revision of the current version. They are valid until the scanner advances.
 	key, value []byte
 	mod        base.Revision
 	err        error
@@ -162,8 +161,18 @@ func newScanner(r engine.Reader, bulk *BulkDeletes, s engine.Span, rev base.Revi
 // cheaper.
 const stepsBeforeSeek = 4
 
-// next advances to the next key. It returns false at the end and on an error.
+// next advances to the next live key. It returns false at the end and on an error.
 func (s *scanner) next() bool {
+	for s.nextVersion() {
+		if !isTombstone(s.value) {
+			return true
+		}
+	}
+	return false
+}
+
+// nextVersion is like next, but also stops at a key whose version at the scanner's revision is a tombstone.
+func (s *scanner) nextVersion() bool {
 	var ok bool
 	if s.started {
 		ok = s.iter.NextPrefix()
@@ -187,19 +196,16 @@ func (s *scanner) next() bool {
 			ok = s.iter.SeekGE(s.seek)
 			continue
 		}
+		s.key = k
 		s.value, s.err = s.iter.Value()
-		if s.err != nil {
-			return false
-		}
-		if !isTombstone(s.value) {
-			s.key = k
-			return true
-		}
-		newer, ok = 0, s.iter.NextPrefix()
+		return s.err == nil
 	}
 	s.err = s.iter.Error()
 	return false
 }
+
+// prefix returns the prefix of the current engine key.
+func (s *scanner) prefix() []byte { return s.key[:len(s.key)-keys.RevisionLen] }
 
 // record decodes the current version. Record.Value is valid until next.
 func (s *scanner) record() (Record, error) {

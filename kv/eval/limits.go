@@ -44,4 +44,12 @@ const (
 	smallResponseBytes = 16 << 10
 	// sortSlack is how many pairs a sorted read collects beyond twice its limit before it drops the surplus.
 	sortSlack = 2
+	// maxMarks and maxMarkKeyBytes limit a Tally to about a megabyte, and to 80 KiB with usual keys. A count of a
+	// million keys then visits 500 of them on average.
+	maxMarks        = 1000
+	maxMarkKeyBytes = 1 << 10
+	// keysPerLookup is about how many small keys a scan passes in the time of one lookup. A tally is corrected only if
+	// that is faster than a new scan, or takes at most minTallyLookups.
+	keysPerLookup   = 10
+	minTallyLookups = 4
 )

@@ -67,6 +67,7 @@ func newRun(t *rapid.T, e, other engine.Engine) *randomRun {
 	r.env.Events, r.env.WantPrev = &r.events, rapid.Bool().Draw(t, "with what was before")
 	r.env.DeleteBytes = rapid.SampledFrom([]int{0, 1, 300, 500}).Draw(t, "bytes deleted at once")
 	r.oth.DeleteBytes, r.deleted = r.env.DeleteBytes, map[int64]int64{}
+	r.env.Tallies = &keptTallies{markBytes: rapid.SampledFrom([]int{1, 200, 400}).Draw(t, "bytes between marks")}
 	r.heads = eval.NewLatestVersions(versioncache.New(0, 0).NewScope())
 	return r
 }

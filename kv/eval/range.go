@@ -72,8 +72,9 @@ type view struct {
 	keyspace  base.KeyspaceID
 	current   base.Revision // the latest visible revision
 	compacted base.Revision
-	pageBytes int   // size limit of a page; 0 if the read is not paged
-	meter     Meter // may be nil
+	pageBytes int     // size limit of a page; 0 if the read is not paged
+	meter     Meter   // may be nil
+	tallies   Tallies // may be nil
 }
 
 func newView(r engine.Reader, env *Env) view {
@@ -83,6 +84,7 @@ func newView(r engine.Reader, env *Env) view {
 		current:   env.Counters.Revision,
 		compacted: env.Counters.Compacted,
 		meter:     env.Meter,
+		tallies:   env.Tallies,
 	}
 }
 
@@ -141,7 +143,7 @@ func (v *view) readPoint(req *pb.RangeRequest, rev base.Revision, resp *pb.Range
 	return nil
 }
 
-// readSpan scans the whole span, because the count covers all keys, however many are returned.
+// readSpan collects the pairs of a response, and counts all keys of the span, however many are returned.
 func (v *view) readSpan(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeResponse) error {
 	s, err := v.scan(req.GetKey(), req.GetRangeEnd(), rev)
 	if err != nil {
@@ -152,6 +154,12 @@ func (v *view) readSpan(req *pb.RangeRequest, rev base.Revision, resp *pb.RangeR
 	keepsBest := limit == math.MaxInt && req.GetLimit() > 0
 	found := kvList{separate: keepsBest}
 	for err == nil && s.next() {
+		if len(found.kvs) == limit && v.tallies != nil {
+			var rest int64
+			rest, err = v.countRest(s, keys.DataSpan(v.keyspace, nil /* start */, upperBound(req.GetRangeEnd())).End)
+			resp.Count += rest
+			break
+		}
 		resp.Count++
 		if len(found.kvs) < limit {
 			err = v.collect(&found, s, req)

@@ -335,5 +335,5 @@ func (w *write) deleteScanned(s *scanner, wantPrevKV bool, found *kvList) error 
 			return err
 		}
 	}
-	return w.writeTombstone(key, s.key[:len(s.key)-keys.RevisionLen], &prev)
+	return w.writeTombstone(key, s.prefix(), &prev)
 }

@@ -133,6 +133,16 @@ const (
 	changesCachePages = 4               // varies in [1, 8]
 	changesCacheScans = 2               // varies in [1, 4]
 	changesCacheTime  = 5 * time.Second // varies in [time.Millisecond, time.Minute]
+	// tallyMarkBytes is the data between two marks of a tally. A scan passes it in half a millisecond.
+	tallyMarkBytes = 256 << 10 // varies in [1, 256 << 10]
+	// The cache of tallies holds those of a hundred large spans, or maxTallies small ones. Each count searches all of
+	// them. talliesPerSpan is how many paged lists of one span can run at different revisions without correcting a
+	// tally for each page. tallyTime outlasts the pauses of a client that counts once a minute, at one node after the
+	// other.
+	tallyCacheBytes = 8 << 20 // varies in [1 << 10, 8 << 20]
+	maxTallies      = 1024
+	talliesPerSpan  = 4                // varies in [1, 4]
+	tallyTime       = 15 * time.Minute // varies in [time.Second, 15 * time.Minute]
 	// ArchiveLeases limits the client leases in one page of a backup. Each takes some tens of bytes.
 	ArchiveLeases = 10_000 // varies in [2, 10_000]
 	// The watchdog (watchdog.go) checks the loops every watchdogInterval. A check counts against a loop only if a

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/memory"
@@ -43,7 +44,10 @@ func (s *Store) ReadCharged(id base.RangeID, req, out proto.Message, account *me
 		if account != nil && base.KeyspaceID(view.Descriptor.KeyspaceId) >= base.KeyspaceDefault {
 			meter, usedBefore = account, account.Used()
 		}
-		err = s.evaluate(view, req, out, meter)
+		err = s.evaluate(r, view, req, out, meter)
+		if assert.Expensive && err == nil {
+			readTallies{store: s, replica: r, view: view}.check(req)
+		}
 		valid := s.readIsValid(id, r, view)
 		if valid && err == nil {
 			s.countRead(id, r, req, out)
@@ -92,13 +96,16 @@ func (s *Store) readIsValid(id base.RangeID, r *replica, view *apply.View) bool 
 		desc.SameSpan(current.Descriptor, view.Descriptor)
 }
 
-func (s *Store) evaluate(view *apply.View, req, out proto.Message, meter eval.Meter) error {
+func (s *Store) evaluate(r *replica, view *apply.View, req, out proto.Message, meter eval.Meter) error {
 	if rangeReq, ok := req.(*pb.RangeRequest); desc.IsFrozen(view.Descriptor) && !(ok && rangeReq.Serializable) {
 		// A merge may complete at any moment, and the keys then get writes in another range.
 		return desc.FrozenError(view.Descriptor)
 	}
 	env := view.Env()
 	env.Meter = meter
+	if rangeReq, ok := req.(*pb.RangeRequest); !ok || len(rangeReq.RangeEnd) > 0 { // a get saves the allocation
+		env.Tallies = readTallies{store: s, replica: r, view: view}
+	}
 	switch req := req.(type) {
 	case *pb.RangeRequest:
 		resp, err := eval.Range(s.eng, env, req)

@@ -137,6 +137,7 @@ type Store struct {
 	parked       parked
 	quarantine   Quarantine
 	changesCache changesCache
+	tallies      tallyCache
 	syncs        histogram.Histogram // latency from the commit of a batch until it is durable
 	commits      histogram.Histogram // latency of committing applied entries to the engine
 	writes       histogram.Histogram // latency from a proposal until it is applied
@@ -344,6 +345,7 @@ func (s *Store) expireAll() {
 	s.waiters.expire(now)
 	s.unparkAll()
 	s.changesCache.expire(now)
+	s.tallies.expire(now)
 	s.bulk.retry()
 	s.snapshots.expire(now)
 }
