@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/bench/suite"
 	"github.com/cairndb/cairn/bench/suites/allocator"
+	"github.com/cairndb/cairn/bench/suites/api"
 	"github.com/cairndb/cairn/bench/suites/failover"
 	"github.com/cairndb/cairn/bench/suites/kv"
 	"github.com/cairndb/cairn/bench/suites/postgres"
@@ -58,6 +59,7 @@ standard error, and prints a report. Every suite accepts --quick and -o table|js
 		}
 	}
 	addGroup("Puts and gets", kv.Throughput(), kv.TLS())
+	addGroup("All of etcd's API", api.Calls(), api.Kubernetes())
 	addGroup("Faults and hand-overs", failover.Suite(), shards.Suite(), postgres.Suite(), postgres.Large())
 	addGroup("Shards that split and merge", shards.Splits(), shards.Growth())
 	addGroup("Many ranges", ranges.Active(), ranges.Idle(), ranges.IdleLoad(), ranges.Txns(), ranges.Snapshot())

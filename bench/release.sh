@@ -15,6 +15,7 @@ ranges ranges --ranges 10,1000 --length 4s
 shards shards --parts drain,kill --rounds 5 --settle 6s
 shards-light shards --parts drain --rounds 5 --settle 6s --every 4s
 kv-large kv --peers etcd-3.7 --keys 1000000 --clients 512 --length 12s
+calls calls
 idle idle --ranges 0,10000 --rounds 5 --length 12s
 failover failover --systems etcd-3.7,cairn --rounds 5
 postgres postgres --rounds 5"

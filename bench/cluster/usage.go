@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/prometheus/procfs"
+	"golang.org/x/sys/unix"
 )
 
 // Usage is the resource usage of one or more processes. Sizes are in bytes.
@@ -29,19 +30,27 @@ func UsageOf(pids ...int) (Usage, error) {
 		if err != nil {
 			return Usage{}, err
 		}
-		stat, statErr := process.Stat()
+		var cpu unix.Timespec
+		cpuErr := unix.ClockGettime(cpuClock(pid), &cpu)
 		disk, diskErr := process.IO()
 		memory, memoryErr := process.NewStatus()
-		if err := errors.Join(statErr, diskErr, memoryErr); err != nil {
+		if err := errors.Join(cpuErr, diskErr, memoryErr); err != nil {
 			return Usage{}, err
 		}
-		total.CPUSeconds += stat.CPUTime()
+		total.CPUSeconds += float64(cpu.Nano()) / 1e9
 		total.Written += float64(disk.WriteBytes)
 		total.Resident += float64(memory.VmRSS)
 		total.Anonymous += float64(memory.RssAnon)
 		total.PeakResident += float64(memory.VmHWM)
 	}
 	return total, nil
+}
+
+// cpuClock returns the ID of the CPU clock of a process, like clock_getcpuclockid(3). Unlike /proc, which counts in
+// steps of 10 ms, the clock can time a single request.
+func cpuClock(pid int) int32 {
+	const scheduledTime = 2
+	return int32(^pid<<3 | scheduledTime)
 }
 
 // OwnCPUSeconds returns the CPU time of this process.

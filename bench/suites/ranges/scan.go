@@ -45,8 +45,8 @@ func Scan() suite.Suite {
 		Summary: "Reading a million keys, compared with etcd (10 minutes)",
 		Method: `
 Each scan is linearizable, and checks every key and value. A paged scan reads at the revision of its first
-page, and stops after --length. Its first pages are the slowest, because each response counts all keys that
-follow, so a complete scan would be up to twice as fast as a stopped one.`,
+page, and stops after --length. etcd's first pages are the slowest, because each response counts all keys that
+follow, so its complete scan would be up to twice as fast as a stopped one.`,
 		Rounds: 3,
 		Length: time.Minute,
 		Quick:  "--keys=20000 --rounds=1 --length=2s",
