@@ -26,6 +26,7 @@ designs test SUITE=designs
 e2e-real e2e E2E_FLAGS=-real
 e2e-virtual e2e E2E_FLAGS=-seed=$seed
 outage e2e SUITE=outage
+endurance e2e SUITE=endurance
 invariants test SUITE=invariants
 mutants mutants MUTANT_FLAGS=--finder=test
 race test SUITE=race

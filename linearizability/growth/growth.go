@@ -63,30 +63,39 @@ func (q *Quantity) Check() (err error) {
 		if c.Exempt {
 			continue
 		}
-		if e := q.check(c.Points); e != nil {
+		if e := q.check(c); e != nil {
 			err = errors.Join(err, fmt.Errorf("%s of %s %w", q.Name, c.Name, e))
 		}
 	}
 	return err
 }
 
-func (q *Quantity) check(points []Point) error {
-	n := len(points)
+func (q *Quantity) check(curve *Curve) error {
+	n := len(curve.Points)
 	if n < MinPoints {
 		return fmt.Errorf("has %d measurements, want at least %d: run for longer", n, MinPoints)
 	}
 	if q.Limit > 0 {
-		if most := slices.Max(values(points)); most > q.Limit {
+		if most := slices.Max(values(curve.Points)); most > q.Limit {
 			return fmt.Errorf("reached %.4g, above its limit of %.4g", most, q.Limit)
 		}
 		return nil
 	}
-	floor := func(quarter int) float64 { return slices.Min(values(points[(quarter-1)*n/4 : quarter*n/4])) }
+	floors := curve.Floors()
 	rises := func(from, to float64) bool { return to > from*(1+noiseShare)+q.Noise }
-	if a, b, c := floor(2), floor(3), floor(4); rises(a, b) && rises(b, c) {
+	if a, b, c := floors[1], floors[2], floors[3]; rises(a, b) && rises(b, c) {
 		return fmt.Errorf("keeps growing: the floors of the last three quarters are %.4g, %.4g and %.4g", a, b, c)
 	}
 	return nil
+}
+
+// Floors returns the lowest value in each quarter of a curve, which must have at least four points.
+func (c *Curve) Floors() (floors [4]float64) {
+	n := len(c.Points)
+	for i := range floors {
+		floors[i] = slices.Min(values(c.Points[i*n/4 : (i+1)*n/4]))
+	}
+	return floors
 }
 
 func values(points []Point) (out []float64) {

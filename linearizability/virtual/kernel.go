@@ -29,6 +29,7 @@ type kernel struct {
 	log         io.Writer
 	observers   []func(Event) bool
 	leaks       []string
+	collector   collector
 	idleWork    chan func() // functions that whenIdle has queued
 }
 
@@ -65,7 +66,7 @@ const success unix.Errno = 0
 const realKernel = unix.Errno(1 << 20)
 
 func newKernel(log io.Writer) *kernel {
-	k := &kernel{hash: xxhash.New(), log: log}
+	k := &kernel{hash: xxhash.New(), log: log, collector: startCollector()}
 	all := []map[uintptr]systemCall{descriptorCalls(), fileCalls(), pathCalls(), socketCalls(), processCalls()}
 	for _, calls := range all {
 		for trap, c := range calls {

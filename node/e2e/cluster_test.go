@@ -60,6 +60,13 @@ func (l *logBuffer) String() string {
 	return l.buf.String()
 }
 
+// discard frees the memory of what was printed so far.
+func (l *logBuffer) discard() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.buf = bytes.Buffer{}
+}
+
 func newProc(t *testing.T, name, addr string, args ...string) *proc {
 	p := &proc{t: t, name: name, addr: addr, store: filepath.Join(dataDir(t), name), exe: binary, log: &logBuffer{}}
 	p.args = append([]string{"start", "--store", p.store, "--listen", addr, "--advertise", addr}, args...)

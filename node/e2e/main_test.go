@@ -98,7 +98,7 @@ func runInRealTime(m *testing.M) (code int, err error) {
 
 // runInVirtualTime runs the selected test as the first process of a simulation, which writes its log to descriptor 3.
 func runInVirtualTime(m *testing.M) (code int, err error) {
-	go virtual.EnforceLimits(int64(1+*scaleNodes/10) + int64(sysOutage.Minutes()/10))
+	go virtual.EnforceLimits(int64(1+*scaleNodes/10) + int64(sysOutage.Minutes()/10) + int64(endurance.Hours()/2))
 	err = virtual.Run(*seed, os.NewFile(3, "log"), func(w *virtual.World) {
 		w.Calm()
 		world, binary = w, filepath.Join(virtual.BinDir, "cairn")
@@ -121,13 +121,13 @@ func TestInVirtualTime(t *testing.T) {
 	mustDo(t, err)
 	dir := t.TempDir()
 	tests := filepath.Join(dir, "e2e.test")
-	mustDo(t,
-		virtual.Build(t.Context(), root, dir, nil /* planted */, "test", "-c", "-vet=off", "-o", tests, "./node/e2e"))
+	changed := enduranceSources(t, root)
+	mustDo(t, virtual.Build(t.Context(), root, dir, changed, "test", "-c", "-vet=off", "-o", tests, "./node/e2e"))
 	names, err := exec.Command(os.Args[0], "-test.list", "^Test").Output()
 	mustDo(t, err)
 	mustDo(t, os.MkdirAll(filepath.Join(root, "out", "e2e"), 0o755))
 	for name := range strings.FieldsSeq(string(names)) {
-		if name == t.Name() || needReal[name] != "" {
+		if name == t.Name() || needReal[name] != "" || (name == "TestEndurance") != (*endurance > 0) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
@@ -137,6 +137,7 @@ func TestInVirtualTime(t *testing.T) {
 			defer log.Close()
 			args := []string{"-test.v", "-test.run", "^" + name + "$", fmt.Sprint("-seed=", *seed)}
 			args = append(args, fmt.Sprint("-nodes=", *scaleNodes), fmt.Sprint("-sys-outage=", *sysOutage))
+			args = append(args, fmt.Sprint("-endurance=", *endurance), fmt.Sprint("-endurance-awake=", *enduranceAwake))
 			cmd := exec.CommandContext(t.Context(), tests, args...)
 			cmd.Env, cmd.ExtraFiles = virtual.Environ(), []*os.File{log}
 			out, err := cmd.CombinedOutput()
