@@ -32,15 +32,11 @@ import (
 	"github.com/cairndb/cairn/node/security/pki"
 )
 
-var (
-	endurance      = flag.Duration("endurance", 0, "run only TestEndurance, for this long in virtual time")
-	enduranceAwake = flag.Duration("endurance-awake", 3*time.Minute,
-		"how long the nodes run in each round of TestEndurance; they are paused for the rest of its 30m")
-)
+var endurance = flag.Duration("endurance", 0, "run only TestEndurance, for this long in virtual time")
 
 const (
 	// enduranceRound is the time from one round of work to the next.
-	enduranceRound = 30 * time.Minute
+	enduranceRound = 15 * time.Minute
 	// enduranceReport is the path of the curves and the heap profile, without the extension.
 	enduranceReport = "../../out/e2e/endurance"
 	mib             = 1 << 20
@@ -99,16 +95,14 @@ func TestEndurance(t *testing.T) {
 	c := startEnduring(t)
 	start := time.Now()
 	for round := 0; time.Since(start) < *endurance; round++ {
-		began := start.Add(time.Duration(round) * enduranceRound)
 		c.disturb(round)
 		c.eventually(time.Minute, func() error { return c.changeCluster(round) })
 		c.eventually(time.Minute, func() error { return c.serveClient(round) })
-		<-time.After(time.Until(began.Add(*enduranceAwake)))
+		<-time.After(time.Until(start.Add(time.Duration(round+1) * enduranceRound)))
 		c.measure(time.Since(start))
 		if round == int(*endurance/enduranceRound/2) {
 			c.saveHeapProfile("-middle")
 		}
-		c.pause(time.Until(began.Add(enduranceRound)), c.procs...) // idle nodes would take most of the test's CPU time
 	}
 	all := []*growth.Quantity{&c.heap, &c.goroutines, &c.descriptors, &c.files, &c.disk}
 	for _, q := range all {
@@ -174,7 +168,9 @@ func (c *enduring) disturb(round int) {
 		<-time.After(length)
 		c.machines.cut(p, false)
 	case 1:
-		c.pause(length, p)
+		mustDo(c.t, p.cmd.Process.Signal(syscall.SIGSTOP))
+		<-time.After(length)
+		mustDo(c.t, p.cmd.Process.Signal(syscall.SIGCONT))
 	case 2:
 		c.machines[p].ResetConnections()
 	case 3:
@@ -182,16 +178,6 @@ func (c *enduring) disturb(round int) {
 			p.term()
 			p.start()
 		}
-	}
-}
-
-func (c *enduring) pause(length time.Duration, procs ...*proc) {
-	for _, p := range procs {
-		mustDo(c.t, p.cmd.Process.Signal(syscall.SIGSTOP))
-	}
-	<-time.After(length)
-	for _, p := range procs {
-		mustDo(c.t, p.cmd.Process.Signal(syscall.SIGCONT))
 	}
 }
 

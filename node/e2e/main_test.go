@@ -137,7 +137,7 @@ func TestInVirtualTime(t *testing.T) {
 			defer log.Close()
 			args := []string{"-test.v", "-test.run", "^" + name + "$", fmt.Sprint("-seed=", *seed)}
 			args = append(args, fmt.Sprint("-nodes=", *scaleNodes), fmt.Sprint("-sys-outage=", *sysOutage))
-			args = append(args, fmt.Sprint("-endurance=", *endurance), fmt.Sprint("-endurance-awake=", *enduranceAwake))
+			args = append(args, fmt.Sprint("-endurance=", *endurance))
 			cmd := exec.CommandContext(t.Context(), tests, args...)
 			cmd.Env, cmd.ExtraFiles = virtual.Environ(), []*os.File{log}
 			out, err := cmd.CombinedOutput()
