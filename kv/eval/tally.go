@@ -69,7 +69,8 @@ func (v *view) countRest(s *scanner, end []byte) (count int64, err error) {
 			if known, err = v.tallyAt(known, s.rev); err != nil {
 				return 0, err
 			}
-			if reached = known != nil; reached {
+			reached = known != nil
+			if reached {
 				count += known.marks[next].rest
 				break
 			}
@@ -143,7 +144,8 @@ func (v *view) tallyAt(t *Tally, rev base.Revision) (_ *Tally, err error) {
 		if !rec.Tombstone && rec.Create <= earlier {
 			continue // the key was only updated
 		}
-		if lookups--; lookups < 0 {
+		lookups--
+		if lookups < 0 {
 			return nil, nil
 		}
 		for ; passed < len(marks) && bytes.Compare(marks[passed].prefix, s.prefix()) <= 0; passed++ {

@@ -245,7 +245,8 @@ func (c *enduring) serveClient(round int) error {
 	}
 	events := 0
 	for resp := range cl.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(first)) {
-		if events += len(resp.Events); events >= 2*transactions {
+		events += len(resp.Events)
+		if events >= 2*transactions {
 			return nil
 		}
 	}
