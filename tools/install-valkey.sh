@@ -1,9 +1,22 @@
 #!/usr/bin/env bash
-# Installs conda-forge's build of Valkey into /opt/valkey, where the tests and the benchmarks look for it if PATH has none.
-# Needs micromamba, and permission to write there.
+# Installs conda-forge's build of Valkey into /opt/valkey, where the tests and the benchmarks look for it if PATH has none,
+# and the clients of TestClientsFollowPrimary into /opt/valkey-clients. Needs micromamba, npm, and permission to write there.
 set -euo pipefail
 
-version=9.1.0 # exact, so that tests are reproducible
+# The versions are exact, so that tests are reproducible. docs/reference/valkey.md names those of the clients.
+version=9.1.0 redis_py=7.4.0 ioredis=6.2.0 node_redis=6.4.0
+clients=/opt/valkey-clients
+
+create() { micromamba create -q -y --override-channels -c conda-forge -p "$@"; }
+
 if ! /opt/valkey/bin/valkey-server --version 2>/dev/null | grep -q "v=$version "; then
-	micromamba create -q -y -p /opt/valkey --override-channels -c conda-forge "valkey-server=$version"
+	create /opt/valkey "valkey-server=$version"
 fi
+if ! compgen -G "$clients/python/conda-meta/redis-py-$redis_py-*" >/dev/null; then
+	create $clients/python python=3.12 "redis-py=$redis_py"
+fi
+for package in "ioredis@$ioredis" "redis@$node_redis"; do
+	if ! grep -qs "\"version\": \"${package#*@}\"" "$clients/node_modules/${package%@*}/package.json"; then
+		npm install --prefix $clients --silent --ignore-scripts --no-audit --no-fund --save-exact "$package"
+	fi
+done

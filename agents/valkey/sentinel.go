@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"slices"
 	"strings"
@@ -35,7 +36,13 @@ type sentinel struct {
 // probe has the state of a shard's replicas, by address. A replica that has not answered has no fields.
 type probe struct {
 	replicas map[string]info
+	primary  string
 	at       time.Time
+}
+
+// isUp reports whether a replica streams from the primary. Otherwise it refuses reads.
+func (p probe) isUp(address string) bool {
+	return p.replicas[address].isStreaming() && p.replicas[address].primary() == p.primary
 }
 
 var errNoSuchName = errors.New("ERR No such master with that name")
@@ -46,6 +53,7 @@ func startSentinel(listener net.Listener, m *machine, routes func() []supervisor
 	listener = netutil.LimitListener(listener, maxSessions)
 	context.AfterFunc(ctx, func() { _ = listener.Close() })
 	s.tasks.Go(func() { s.announceSwitches(ctx) })
+	s.tasks.Go(func() { s.watchServers(ctx) })
 	s.tasks.Go(func() {
 		for ctx.Err() == nil {
 			if conn, err := listener.Accept(); err == nil {
@@ -143,17 +151,16 @@ func (s *sentinel) describeSentinels(r supervisor.Route) []any {
 	return all
 }
 
-// describeReplicas marks each replica as down that does not stream from the primary, because it refuses reads.
 func (s *sentinel) describeReplicas(ctx context.Context, r supervisor.Route) []any {
 	all := []any{}
-	replicas := s.probeReplicas(ctx, r)
+	p := s.probeReplicas(ctx, r)
 	host, port, _ := net.SplitHostPort(r.Primary)
 	for _, address := range r.Voters {
 		if address == r.Primary {
 			continue
 		}
 		flags, link := "s_down,slave,disconnected", "err"
-		if i := replicas[address]; i.isStreaming() && i.primary() == r.Primary {
+		if p.isUp(address) {
 			flags, link = "slave", "ok"
 		}
 		all = append(all, append(describeServer(address, address, flags),
@@ -162,17 +169,19 @@ func (s *sentinel) describeReplicas(ctx context.Context, r supervisor.Route) []a
 			"master-host", host,
 			"master-port", port,
 			"slave-priority", "100",
-			"slave-repl-offset", fmt.Sprint(replicas[address].offset())))
+			"slave-repl-offset", fmt.Sprint(p.replicas[address].offset())))
 	}
 	return all
 }
 
-// probeReplicas asks the replicas of a shard for their state, at most once in probeInterval.
-func (s *sentinel) probeReplicas(ctx context.Context, r supervisor.Route) map[string]info {
+// probeReplicas asks the replicas of a shard for their state, at most once in probeInterval for each primary. It
+// publishes each change, so that a client that keeps an answer learns when to ask again.
+func (s *sentinel) probeReplicas(ctx context.Context, r supervisor.Route) probe {
 	s.probing.Lock()
 	defer s.probing.Unlock()
-	if last := s.probes[r.Shard]; time.Since(last.at) < probeInterval {
-		return last.replicas
+	last := s.probes[r.Shard]
+	if last.primary == r.Primary && time.Since(last.at) < probeInterval {
+		return last
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
@@ -188,12 +197,41 @@ func (s *sentinel) probeReplicas(ctx context.Context, r supervisor.Route) map[st
 		}
 	}
 	wg.Wait()
-	p := probe{replicas: map[string]info{}, at: time.Now()}
+	p := probe{replicas: map[string]info{}, primary: r.Primary, at: time.Now()}
 	for n, address := range r.Voters {
 		p.replicas[address] = states[n]
+		if p.isUp(address) && !last.isUp(address) {
+			s.publishAboutReplica("-sdown", r, address)
+		} else if !p.isUp(address) && last.isUp(address) && address != r.Primary {
+			s.publishAboutReplica("+sdown", r, address)
+		}
 	}
 	s.probes[r.Shard] = p
-	return p.replicas
+	return p
+}
+
+// watchServers probes the replicas while a client waits for news of them. It also keeps publishing +sdown for a primary
+// that this agent no longer knows, because a client that listens only here must then ask another agent.
+func (s *sentinel) watchServers(ctx context.Context) {
+	known := map[shard.ID]string{}
+	for supervisor.Wait(ctx, probeInterval) == nil {
+		lost := maps.Clone(known)
+		for _, r := range s.routes() {
+			if r.Primary == "" {
+				continue
+			}
+			known[r.Shard] = r.Primary
+			delete(lost, r.Shard)
+			if s.hasSubscriber("-sdown") || s.hasSubscriber("+sdown") {
+				s.probeReplicas(ctx, r)
+			}
+		}
+		for id, address := range lost {
+			for _, name := range s.machine.cfg.sentinelNames(id) {
+				s.publish("+sdown", "master "+name+" "+spaced(address))
+			}
+		}
+	}
 }
 
 func describeServer(name, address, flags string) mapping {
@@ -201,7 +239,8 @@ func describeServer(name, address, flags string) mapping {
 	return mapping{"name", name, "ip", host, "port", port, "runid", "", "flags", flags}
 }
 
-// announceSwitches publishes +switch-master whenever a shard has a new primary.
+// announceSwitches publishes +switch-master whenever a shard has a new primary. Like Sentinel, it then publishes +slave
+// for each replica, which is the only one of the two that node-redis hears.
 func (s *sentinel) announceSwitches(ctx context.Context) {
 	named := map[shard.ID]string{}
 	for supervisor.Wait(ctx, announceInterval) == nil {
@@ -217,8 +256,30 @@ func (s *sentinel) announceSwitches(ctx context.Context) {
 			for _, name := range s.machine.cfg.sentinelNames(r.Shard) {
 				s.publish("+switch-master", strings.Join([]string{name, spaced(before), spaced(r.Primary)}, " "))
 			}
+			for _, address := range r.Voters {
+				if address != r.Primary {
+					s.publishAboutReplica("+slave", r, address)
+				}
+			}
 		}
 	}
+}
+
+func (s *sentinel) publishAboutReplica(channel string, r supervisor.Route, address string) {
+	for _, name := range s.machine.cfg.sentinelNames(r.Shard) {
+		s.publish(channel, strings.Join([]string{"slave", address, spaced(address), "@", name, spaced(r.Primary)}, " "))
+	}
+}
+
+func (s *sentinel) hasSubscriber(channel string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for session := range s.sessions {
+		if session.hears(channel) {
+			return true
+		}
+	}
+	return false
 }
 
 func (s *sentinel) publish(channel, message string) {

@@ -51,10 +51,12 @@ func TestSentinelDialogue(t *testing.T) {
 	exchange("PING", "*2|$4|pong|$0||")
 	setPrimary("a:2")
 	exchange("", "*4|$8|pmessage|$1|*|$14|+switch-master|$12|kv/1 a 2 a 2|")
+	exchange("", "*4|$8|pmessage|$1|*|$6|+slave|$24|slave b:2 b 2 @ kv/1 a 2|")
 	exchange("HELLO 3", "%6|$6|server|$5|redis|$7|version|$5|7.2.4|$5|proto|:3|$2|id|:1|$4|mode|$8|sentinel|"+
 		"$7|modules|*0|")
 	setPrimary("b:2")
 	exchange("", ">4|$8|pmessage|$1|*|$14|+switch-master|$12|kv/1 a 2 b 2|")
+	exchange("", ">4|$8|pmessage|$1|*|$6|+slave|$24|slave a:2 a 2 @ kv/1 b 2|")
 	exchange("PUNSUBSCRIBE", ">3|$12|punsubscribe|$1|*|:0|")
 	exchange("SENTINEL GET-PRIMARY-ADDR-BY-NAME kv/1", "*2|$1|b|$1|2|")
 	exchange("SENTINEL get-master-addr-by-name kv", "_|") // this node has no copy of shard 0

@@ -31,6 +31,14 @@ type subscription struct {
 	isPattern bool
 }
 
+func (s subscription) matches(channel string) bool {
+	if !s.isPattern {
+		return s.name == channel
+	}
+	matches, _ := path.Match(strings.ReplaceAll(s.name, "[-", `[\-`), channel) // Go would reject [-+]sdown
+	return matches
+}
+
 // bufferedConn is a connection whose first bytes have been read into a buffer.
 type bufferedConn struct {
 	net.Conn
@@ -181,12 +189,18 @@ func (c *session) deliver(channel, message string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range c.subscriptions {
-		if matches, _ := path.Match(s.name, channel); s.isPattern && matches {
+		if s.matches(channel) && s.isPattern {
 			c.sendLocked(push{"pmessage", s.name, channel, message})
-		} else if !s.isPattern && s.name == channel {
+		} else if s.matches(channel) {
 			c.sendLocked(push{"message", channel, message})
 		}
 	}
+}
+
+func (c *session) hears(channel string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.ContainsFunc(c.subscriptions, func(s subscription) bool { return s.matches(channel) })
 }
 
 func (c *session) send(reply any) {
