@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/bench/suites/postgres"
 	"github.com/cairndb/cairn/bench/suites/ranges"
 	"github.com/cairndb/cairn/bench/suites/shards"
+	"github.com/cairndb/cairn/bench/suites/valkey"
 	"github.com/cairndb/cairn/bench/suites/watches"
 )
 
@@ -58,8 +59,8 @@ standard error, and prints a report. Every suite accepts --quick and -o table|js
 			root.AddCommand(command)
 		}
 	}
-	addGroup("Puts and gets", kv.Throughput(), kv.TLS())
 	addGroup("All of etcd's API", api.Calls(), api.Kubernetes())
+	addGroup("Puts and gets", kv.Throughput(), kv.TLS(), valkey.Suite())
 	addGroup("Faults and hand-overs", failover.Suite(), shards.Suite(), postgres.Suite(), postgres.Large())
 	addGroup("Shards that split and merge", shards.Splits(), shards.Growth())
 	addGroup("Many ranges", ranges.Active(), ranges.Idle(), ranges.IdleLoad(), ranges.Txns(), ranges.Snapshot())

@@ -18,7 +18,8 @@ kv-large kv --peers etcd-3.7 --keys 1000000 --clients 512 --length 12s
 calls calls
 idle idle --ranges 0,10000 --rounds 5 --length 12s
 failover failover --systems etcd-3.7,cairn --rounds 5
-postgres postgres --rounds 5"
+postgres postgres --rounds 5
+valkey valkey"
 
 selected=
 for name in "$@"; do
