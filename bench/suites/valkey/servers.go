@@ -35,7 +35,8 @@ parameters: {save: ""}
 `
 
 // managedDirective matches the lines of the agent's valkey.conf that an unmanaged server must not have.
-var managedDirective = regexp.MustCompile(`(?m)^(loadmodule|replicaof|dir|port|unixsocket|replica-announce-port) .*\n`)
+var managedDirective = regexp.MustCompile(
+	`(?m)^(loadmodule|user|replicaof|dir|port|unixsocket|replica-announce-port) .*\n`)
 
 // servers are the subjects, and the IDs of the processes that manage one of them.
 type servers struct {
@@ -119,7 +120,7 @@ func startUnmanaged(node *cluster.Node, p *primary) error {
 		return err
 	}
 	config := fmt.Appendf(managedDirective.ReplaceAll(managed, nil),
-		"dir %q\nport %s\nuser replica on >%s +@all\nprimaryuser replica\nprimaryauth %[3]s\n",
+		"dir %q\nport %s\nrequirepass %s\nprimaryauth %[3]s\n",
 		node.Dir, p.port, password)
 	if node.Machine.IP != p.host {
 		config = fmt.Appendf(config, "replicaof %s %s\n", p.host, p.port)
