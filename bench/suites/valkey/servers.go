@@ -129,7 +129,8 @@ func startUnmanaged(node *cluster.Node, p *primary) error {
 	if err := os.WriteFile(file, config, 0o600); err != nil {
 		return err
 	}
-	cmd := node.Machine.Command(program("valkey-server"), file)
+	// Linux shares the CPU between sessions first, and each managed server has its own.
+	cmd := node.Machine.Command("setsid", "--wait", "setpriv", "--pdeathsig", "KILL", program("valkey-server"), file)
 	_, err = cluster.StartProcess(cmd, filepath.Join(node.Dir, "unmanaged.log"))
 	return err
 }
