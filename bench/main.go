@@ -62,6 +62,7 @@ standard error, and prints a report. Every suite accepts --quick and -o table|js
 	addGroup("Puts and gets", kv.Throughput(), kv.TLS(), valkey.Suite())
 	addGroup("All of etcd's API", api.Calls(), api.Kubernetes())
 	addGroup("Faults and hand-overs", failover.Suite(), shards.Suite(), postgres.Suite(), postgres.Large())
+	addGroup("The cost for a database", postgres.Cost())
 	addGroup("Shards that split and merge", shards.Splits(), shards.Growth())
 	addGroup("Many ranges", ranges.Active(), ranges.Idle(), ranges.IdleLoad(), ranges.Txns(), ranges.Snapshot())
 	addGroup("Many keys", ranges.Scan())

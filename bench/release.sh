@@ -19,7 +19,11 @@ calls calls
 idle idle --ranges 0,10000 --rounds 5 --length 12s
 failover failover --systems etcd-3.7,cairn --rounds 5
 postgres postgres --rounds 5
+<<<<<<< HEAD
 valkey valkey"
+=======
+postgres-cost postgres-cost"
+>>>>>>> b879cf56 (bench: measure what Cairn costs an idle and a busy PostgreSQL)
 
 selected=
 for name in "$@"; do

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os/exec"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -64,14 +65,26 @@ func (m *Machine) Reconnect(ctx context.Context) error {
 	return Run(ctx, "ip", "link", "set", m.name, "up")
 }
 
+// PIDs returns the processes of the machine, in ascending order.
+func (m *Machine) PIDs(ctx context.Context) (pids []int, _ error) {
+	output, err := Output(ctx, "ip", "netns", "pids", m.name)
+	for field := range strings.FieldsSeq(string(output)) {
+		if pid, err := strconv.Atoi(field); err == nil {
+			pids = append(pids, pid)
+		}
+	}
+	slices.Sort(pids)
+	return pids, err
+}
+
 // Signal sends a signal to all processes of the machine, including those that are forked meanwhile.
 func (m *Machine) Signal(ctx context.Context, sig syscall.Signal) error {
 	signaled := map[int]bool{}
 	for {
-		output, err := Output(ctx, "ip", "netns", "pids", m.name)
+		pids, err := m.PIDs(ctx)
 		before := len(signaled)
-		for field := range strings.FieldsSeq(string(output)) {
-			if pid, err := strconv.Atoi(field); err == nil && !signaled[pid] {
+		for _, pid := range pids {
+			if !signaled[pid] {
 				_ = syscall.Kill(pid, sig) // the process may have ended
 				signaled[pid] = true
 			}

@@ -42,6 +42,10 @@ func installCairn(ctx context.Context, dir string) error {
 	if err := errors.Join(serverErr, agentErr); err != nil {
 		return err
 	}
+	return install(ctx, dir, server, agent)
+}
+
+func install(ctx context.Context, dir, server, agent string) error {
 	return errors.Join(
 		cluster.Run(ctx, "cp", server, agent, dir),
 		cluster.Run(ctx, agent, "install-module", "--output", filepath.Join(dir, "cairn.so")),

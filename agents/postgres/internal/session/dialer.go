@@ -47,6 +47,8 @@ var sessionSettings = []string{
 	"log_statement=none", "log_duration=off", "log_min_duration_statement=-1", "log_min_duration_sample=-1",
 	"log_transaction_sample_rate=0", "debug_print_parse=off", "debug_print_rewritten=off",
 	"pg_stat_statements.track_utility=off",
+	// The statistics of statements are about the user's applications.
+	"pg_stat_statements.track=none",
 }
 
 // Dialer opens sessions on the servers of one shard, and keeps the password files of the local copy. It is safe for
