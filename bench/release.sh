@@ -18,12 +18,9 @@ kv-large kv --peers etcd-3.7 --keys 1000000 --clients 512 --length 12s
 calls calls
 idle idle --ranges 0,10000 --rounds 5 --length 12s
 failover failover --systems etcd-3.7,cairn --rounds 5
+postgres-cost postgres-cost
 postgres postgres --rounds 5
-<<<<<<< HEAD
 valkey valkey"
-=======
-postgres-cost postgres-cost"
->>>>>>> b879cf56 (bench: measure what Cairn costs an idle and a busy PostgreSQL)
 
 selected=
 for name in "$@"; do
