@@ -15,6 +15,7 @@
 #include <unistd.h>
 
 #include "access/parallel.h"
+#include "access/transam.h"
 #include "access/xact.h"
 #include "access/xlog.h"
 #include "executor/executor.h"
@@ -151,6 +152,31 @@ await_lease(void)
 	return true;
 }
 
+#if PG_VERSION_NUM < 170000
+#define TransamVariables ShmemVariableCache
+#endif
+
+/*
+ * The death of the postmaster ends all waits for standbys, which makes their commits visible. The signal that reports
+ * the death comes a moment later, so only a system call gives a safe answer. But that call is needed only if some
+ * transaction has ended since the previous one. The counter changes under the lock under which a commit becomes visible.
+ */
+static bool
+postmaster_is_alive(void)
+{
+	static uint64 checked; /* the counter starts at 1 */
+	uint64 ended;
+
+	pg_read_barrier();
+	ended = *(volatile uint64 *) &TransamVariables->xactCompletionCount;
+	if (ended == checked)
+		return PostmasterIsAlive();
+	if (!PostmasterIsAliveInternal())
+		return false;
+	checked = ended;
+	return true;
+}
+
 /*
  * check raises an error unless the server may serve this session now. A worker exits instead, and is started again.
  * After an error, a subscription with disable_on_error would stay off.
@@ -168,8 +194,7 @@ check(void)
 					errhint("Connect to the current leader. \"cairn shard show\" names it."));
 		CHECK_FOR_INTERRUPTS();
 	}
-	/* The death of the postmaster ends all waits for standbys, which makes their commits visible. */
-	if (!PostmasterIsAliveInternal())
+	if (!postmaster_is_alive())
 		ereport(FATAL, errcode(ERRCODE_ADMIN_SHUTDOWN), errmsg("terminating connection due to unexpected postmaster exit"));
 }
 
