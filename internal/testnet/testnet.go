@@ -199,6 +199,12 @@ func (n *Network) Signal(i int, s syscall.Signal, match func(pid int) bool) erro
 	}
 }
 
+// DropConnections ends the TCP connections of a machine, as a reboot does. Otherwise its kernel would still deliver
+// what killed processes have sent. On a kernel without INET_DIAG_DESTROY, it does nothing.
+func (n *Network) DropConnections(i int) error {
+	return run("nsenter", "--net="+n.Path(i), "ss", "--kill", "--tcp", "state", "connected")
+}
+
 // Remove kills the processes of all machines, and removes the network and its directory.
 func (n *Network) Remove() error {
 	var errs []error

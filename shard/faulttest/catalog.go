@@ -134,7 +134,7 @@ func combinedActions() []action {
 		{"stop-agent+stop-node", onlyLeader, agentAndServer | needsNode, stop(agent | node)},
 		{"kill-agent+kill-node", onlyLeader, agentAndServer | needsNode, kill(agent | node)},
 		{"stop-agent+kill-server", onlyLeader, agentAndServer, sequence(stop(agent), kill(server))},
-		{"lag-follower+kill-machine", onlyLeader, needsMajority | exclusive, afterLag(kill(everything))},
+		{"lag-follower+kill-machine", onlyLeader, needsMajority | exclusive, afterLag((*scene).crash)},
 		{"lag-follower+replace-disk", onlyLeader, needsMajority | exclusive, afterLag((*scene).replaceDisk)},
 	}
 }

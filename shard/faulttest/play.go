@@ -124,17 +124,23 @@ func (s *scene) heal(f fault) (_ []layout, down string) {
 	if s.err != nil {
 		return nil, ""
 	}
-	timeout := recoveryTimeout
-	if f.destroys {
-		timeout = s.cfg.MaxOutage
+	var err error
+	if f.destroys { // a shard that refuses all requests for this long waits for an operator
+		healed := s.now()
+		_, err = s.awaitHealth(s.ctx, s.cfg.MaxOutage)
+		if slices.ContainsFunc(s.loads, func(l *load) bool { return l.hasWrittenSince(healed) }) {
+			err = nil
+		}
 	}
-	_, err := s.awaitHealth(s.ctx, timeout)
 	if err == nil {
-		err = s.awaitWrites(s.now(), timeout)
+		_, err = s.awaitHealth(s.ctx, recoveryTimeout)
+	}
+	if err == nil {
+		err = s.awaitWrites(s.now(), recoveryTimeout)
 	}
 	var layouts []layout
 	if err == nil {
-		layouts, err = s.awaitHealth(s.ctx, timeout)
+		layouts, err = s.awaitHealth(s.ctx, recoveryTimeout)
 	}
 	for _, m := range s.machines {
 		m.diskFailed, m.storeDamaged, m.isNewNode = false, false, false

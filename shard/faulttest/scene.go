@@ -96,6 +96,14 @@ func (s *scene) kill(parts part, machines []*machine) {
 	}
 }
 
+// crash kills all processes of some machines, and discards the data that their kernels have not delivered yet.
+func (s *scene) crash(machines []*machine) {
+	s.kill(everything, machines)
+	for _, m := range machines {
+		s.must(s.network.DropConnections(m.index))
+	}
+}
+
 func (s *scene) start(machines []*machine) {
 	for _, m := range machines {
 		s.must(s.startMachine(m))
@@ -240,7 +248,7 @@ func (s *scene) losePower(machines []*machine) {
 		s.later(func() error { return errors.Join(m.disk.Recover(), m.nodeDisk.Recover(), os.MkdirAll(m.Dir, 0o755)) })
 	}
 	s.unplug(machines)
-	s.kill(everything, machines)
+	s.crash(machines)
 }
 
 // deleteData stops the agents meanwhile, so that they start no server on a directory that is half deleted. An agent
@@ -267,7 +275,7 @@ func (s *scene) hasServer() bool { return s.cfg.Server != nil || len(s.leader.se
 
 // restartAfter restarts machines at once, so that they take part in the election. It changes their files in between.
 func (s *scene) restartAfter(machines []*machine, change func(*machine) error) {
-	s.kill(everything, machines)
+	s.crash(machines)
 	for _, m := range machines {
 		s.must(change(m))
 	}
