@@ -38,6 +38,10 @@
 // application does. After each fault, Run reads all numbers, and compares them with what the clients have seen. The
 // fields of [Result] define the figures.
 //
+// A cell of the table, such as "1.6 s (3.1 s), 14 lost (2 confirmed), 5 stale", starts with the longest time without
+// writes. The time in parentheses is that of the application, if it is longer. Counts that are 0 are left out. A write
+// has "vanished" if it was never acknowledged, but a read had shown it.
+//
 // # What fails the test
 //
 // Run asks the cluster which guarantees are in force (see [shard.Guarantees]), and holds the agent to them:
