@@ -307,7 +307,7 @@ func choreFaults(cfg Config, others []fault, random *rand.Rand) (faults []fault)
 			name:   chore.Name + "/leader",
 			impact: impact{planned: true, keepsRole: true},
 			inject: func(s *scene) {
-				s.startChore(chore)
+				s.startChore(chore, true /* alone */)
 				s.wait(ChoreTime)
 			},
 		})
@@ -316,7 +316,7 @@ func choreFaults(cfg Config, others []fault, random *rand.Rand) (faults []fault)
 			f.name = chore.Name + "+" + f.name
 			f.maxOutage += chore.Delay
 			f.inject = func(s *scene) {
-				s.startChore(chore)
+				s.startChore(chore, false /* alone */)
 				s.wait(choreLead)
 				s.begin = s.now()
 				inject(s)

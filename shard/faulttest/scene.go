@@ -390,8 +390,9 @@ func (s *scene) move(from *machine) {
 	})
 }
 
-// startChore runs a chore until the fault ends.
-func (s *scene) startChore(chore Chore) {
+// startChore runs a chore until the fault ends. Only a chore that runs alone must succeed, because a fault may get in
+// its way.
+func (s *scene) startChore(chore Chore, alone bool) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	done := make(chan error, 1)
 	copies := []Machine{s.leader.Machine, s.find(follower)[0].Machine}
@@ -403,7 +404,7 @@ func (s *scene) startChore(chore Chore) {
 	go func() { done <- chore.Do(ctx, copies) }()
 	s.later(func() error {
 		cancel()
-		if err := <-done; err != nil {
+		if err := <-done; err != nil && alone {
 			s.problems = append(s.problems, fmt.Sprintf("the chore %s had no effect: %v", chore.Name, err))
 		}
 		return nil
