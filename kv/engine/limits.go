@@ -41,4 +41,6 @@ const (
 	spaceCheckBytes = 256 << 10
 	// postponeTime is the pause after a compaction has found no space. Pebble would repeat the compaction at once.
 	postponeTime = 2 * time.Second
+	// rereadBytes bounds the buffer of ConfirmRead. It is the size of the blocks in which Pebble reads its logs.
+	rereadBytes = 32 << 10
 )

@@ -129,8 +129,10 @@ const (
 )
 
 // OpenPebble opens the store in a directory, or creates it. It fails if another process has the store open.
-func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
-	onDisk := cfg.FS == nil
+func OpenPebble(cfg PebbleConfig) (*Pebble, error) { return openPebble(cfg, cfg.FS == nil) }
+
+// openPebble opens a store. onDisk tells whether the files of cfg.FS are those of the operating system.
+func openPebble(cfg PebbleConfig, onDisk bool) (*Pebble, error) {
 	cfg.EnsureDefaults()
 	if err := cfg.Validate(); err != nil {
 		return nil, err

@@ -8,16 +8,25 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// logFS wraps the files of Pebble, mainly those of its write-ahead log (WAL), for three purposes:
+// logFS wraps the files of Pebble, mainly those of its write-ahead log (WAL), for four purposes:
 //
 //   - It counts their syncs for the metrics.
 //   - It records the syncs of the WAL and of the manifest (synced.go).
+//   - It confirms what Pebble reads from the WAL and from the manifest (reread.go).
 //   - Pebble panics after some errors: if it cannot create the next WAL file or close the previous file, if it cannot
 //     sync its directory, and at the end of Open. logFS instead stops the engine, as for any other disk error, and
 //     blocks the goroutine that hit the error.
 type logFS struct {
 	vfs.FS
 	engine *Pebble
+}
+
+// Open implements vfs.FS.
+func (l *logFS) Open(name string, opts ...vfs.OpenOption) (vfs.File, error) {
+	if fileNumber(name, manifestName) > 0 || fileNumber(name, walName) > 0 {
+		return openConfirmed(l.FS, name, opts...)
+	}
+	return l.FS.Open(name, opts...)
 }
 
 // Create implements vfs.FS.

@@ -68,20 +68,31 @@ func (f *syncedFile) update(change func(*syncedState)) {
 	}
 }
 
-// readSynced returns the state in a file, or the zero value if it is missing or damaged.
-func readSynced(path string) (s syncedState) {
-	data, _ := os.ReadFile(path)
+// readSynced returns the state in a file, or the zero value if it is missing or damaged. A file that cannot be read
+// is an error, because the store would otherwise open unchecked.
+func readSynced(fs vfs.FS, path string) (s syncedState, err error) {
+	f, err := openConfirmed(fs, path)
+	if isAbsent(err) {
+		return s, nil
+	} else if err != nil {
+		return s, err
+	}
+	defer f.Close()
+	data, err := io.ReadAll(f)
 	if n := binary.Size(s); len(data) == n+4 && crc32.ChecksumIEEE(data[:n]) == binary.BigEndian.Uint32(data[n:]) {
 		_, _ = binary.Decode(data, binary.BigEndian, &s) // the length was checked
 	}
-	return s
+	return s, err
 }
 
 // checkBeforeOpen returns a *base.Corruption for the damage that Pebble would overlook, and prepares p.synced.
 func (p *Pebble) checkBeforeOpen() error {
+	if !p.logs.onDisk {
+		return nil
+	}
 	store, err := pebble.Peek(p.cfg.Dir, p.cfg.FS)
-	if err != nil || !p.logs.onDisk {
-		return nil // opening the store returns the error
+	if err != nil {
+		return openError(p.cfg.Dir, markCorruption(p.cfg.Dir, err))
 	}
 	names, err := p.cfg.FS.List(p.cfg.Dir)
 	if err != nil {
@@ -94,10 +105,13 @@ func (p *Pebble) checkBeforeOpen() error {
 		return &base.Corruption{Where: p.cfg.Dir, Cause: fmt.Errorf("the file %s is missing", manifestMarker)}
 	}
 	path := filepath.Join(p.cfg.Dir, syncedName)
-	state := readSynced(path)
+	state, err := readSynced(p.cfg.FS, path)
+	if err != nil {
+		return err
+	}
 	current := store.Exists && state.Manifest == fileNumber(store.ManifestFilename, manifestName)
 	if current {
-		if err := checkManifest(store.ManifestFilename, state); err != nil {
+		if err := checkManifest(p.cfg.FS, store.ManifestFilename, state); err != nil {
 			return err
 		}
 		if state.WAL > 0 && !hasFile(walName, state.WAL) {
@@ -116,8 +130,8 @@ func (p *Pebble) checkBeforeOpen() error {
 	return nil
 }
 
-func checkManifest(path string, synced syncedState) error {
-	f, err := os.Open(path)
+func checkManifest(fs vfs.FS, path string, synced syncedState) error {
+	f, err := openConfirmed(fs, path)
 	if isAbsent(err) {
 		return &base.Corruption{Where: path, Cause: errors.New("the file is missing")}
 	} else if err != nil {

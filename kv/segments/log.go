@@ -128,6 +128,9 @@ func (l *Log) loadSegment(n uint64, buf []byte, visit func(Ref, []byte) error) (
 	}
 	length, err := scanFrames(buf[headerLen:], position(n, headerLen), h.salt, visit)
 	l.active = activeSegment{header: h, end: headerLen + length}
+	if err == nil {
+		err = engine.ConfirmRead(f, buf[l.active.end:], int64(l.active.end)) // before it counts as a torn write
+	}
 	if err == nil && containsFrame(buf[l.active.end:], h.salt) {
 		err = corrupt(n, "the frame at offset %d is damaged, and is not the last one", l.active.end)
 	}

@@ -151,6 +151,59 @@ func TestEveryDamagedByteIsNoticed(t *testing.T) {
 	}
 }
 
+// misreadingEngine returns a wrong bit in the first read of a position of the log.
+type misreadingEngine struct {
+	engine.Engine
+	at Position
+}
+
+type misreadingDir struct {
+	engine.SegmentDir
+	at Position
+}
+
+type misreadingFile struct {
+	engine.File
+	offset int64 // -1 after the wrong read
+}
+
+func (e misreadingEngine) Segments() engine.SegmentDir {
+	return misreadingDir{e.Engine.Segments(), e.at}
+}
+
+func (d misreadingDir) Open(n uint64) (engine.File, error) {
+	f, err := d.SegmentDir.Open(n)
+	if err != nil || n != d.at.Segment() {
+		return f, err
+	}
+	return &misreadingFile{f, int64(d.at.offset())}, nil
+}
+
+func (f *misreadingFile) ReadAt(p []byte, offset int64) (int, error) {
+	n, err := f.File.ReadAt(p, offset)
+	if i := f.offset - offset; i >= 0 && i < int64(n) {
+		p[i] ^= 0x10
+		f.offset = -1
+	}
+	return n, err
+}
+
+// The last frame is intact on the disk, and may have been acknowledged.
+func TestWrongReadIsNotATornWrite(t *testing.T) {
+	whole, _, refs := filled(t)
+	for at := refs[len(refs)-2].End(); at < refs[len(refs)-1].End(); at++ {
+		got := 0
+		_, err := Open(Config{Engine: misreadingEngine{whole.Crash(0), at}}, func(Ref, []byte) error {
+			got++
+			return nil
+		})
+		if err == nil || isCorruption(err) {
+			t.Fatalf("wrong read at %x: got %d of %d records and the error %v, want an I/O error",
+				at, got, len(refs), err)
+		}
+	}
+}
+
 func TestReadChecksTheRecord(t *testing.T) {
 	eng, l, refs := filled(t)
 	flip(t, eng, refs[0].At)
