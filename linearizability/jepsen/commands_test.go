@@ -28,6 +28,7 @@ var exemptCommands = map[string]string{
 	"demo kill":        "it belongs to cairn demo, which runs a separate cluster",
 	"init":             "the nodes of a run create their cluster with --bootstrap-expect",
 	"join":             "it needs systemd; TestSetup in tools/release kills and repeats it",
+	"setup valkey":     "it needs systemd and Valkey; TestSetupValkey in tools/release kills and repeats it",
 	"setup postgres":   "it needs systemd and PostgreSQL; TestSetup in tools/release kills and repeats it",
 	"shard merge":      "the operators of jepsen search --splits send its request through the API",
 	"shard split":      "the operators of jepsen search --splits send its request through the API",

@@ -106,7 +106,8 @@ func TestSeedsWithSplitsDrawEveryKindAndNemesis(t *testing.T) {
 			}
 		}
 	}
-	if want := 4 * 2 * 2 * 3; len(kinds) != want {
+	// The groups are majority, async, volatile, witness and ownership.
+	if want := 5 * 2 * 2 * 3; len(kinds) != want {
 		t.Errorf("got %d combinations of group, partition, automatic cuts and database, want %d", len(kinds), want)
 	}
 	impossible := func(c cluster.Capability) bool {
