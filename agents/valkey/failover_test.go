@@ -101,7 +101,7 @@ func TestFormerPrimaryRefusesClientsAndSavesItsWrites(t *testing.T) {
 	}
 }
 
-// A group starts from a file that records no position of its own. When a server later crashes and loads that file
+// A group starts from a file that records no position. When a server later crashes and loads that file
 // again, it must not pass for a copy with all writes.
 func TestSeedFileDoesNotPassForLaterData(t *testing.T) {
 	seed := startServer(t)

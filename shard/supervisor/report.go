@@ -59,7 +59,7 @@ type Field struct {
 	Metric, Help string
 }
 
-// PositionField returns the field "position", for a database that has no term of its own for the offset in its log.
+// PositionField returns the field "position", for a database that has no special term for the offset in its log.
 func PositionField(offset uint64) Field {
 	return Field{Key: "position", Value: float64(offset), Metric: "position", Help: "Offset of the copy in the log."}
 }
