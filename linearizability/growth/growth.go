@@ -1,5 +1,5 @@
-// Package growth decides whether a measured quantity stays bounded, and draws its curves. The endurance runs of the
-// simulator and of the Jepsen harness use it.
+// Package growth decides whether a measured quantity stays bounded, and draws its curves. It also measures real
+// nodes and agents. All endurance runs use it.
 package growth
 
 import (
