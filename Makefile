@@ -165,6 +165,8 @@ test-servers.default = go test -tags servers -count=1 -p 1 -timeout 1h -v -run '
 	$(if $(POSTGRES)$(TLS),./agents/postgres $(POSTGRES:%=-postgres %) $(TLS:%=-tls %),./agents/...)
 test-servers.faults = go test -tags servers -count=1 -p 1 -parallel 3 -timeout 2h -v -run '$(or $(value RUN),^TestFaults)' \
 	$(or $(PACKAGES),./examples/shardkv ./agents/...) $(FAULT_FLAGS)
+test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^TestEndurance$$' \
+	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
 
 .PHONY: test-servers
 test-servers: ## test the agents with real servers (30 minutes; select with RUN, POSTGRES=18, TLS=on); SUITE=faults injects faults

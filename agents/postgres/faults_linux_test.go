@@ -19,10 +19,23 @@ import (
 	"github.com/cairndb/cairn/shard/faulttest"
 )
 
-var faultSeed = flag.Uint64("fault-seed", 1, "chooses the faults that are combined")
+var (
+	faultSeed = flag.Uint64("fault-seed", 1, "chooses the faults that are combined")
+	endurance = flag.Duration("endurance", 0, "run TestEndurance for this long")
+)
 
 // TestFaults produces the table in docs/reference/postgres.md.
 func TestFaults(t *testing.T) { faulttest.Run(t, faultConfig(t)) }
+
+func TestEndurance(t *testing.T) {
+	if *endurance == 0 {
+		t.Skip("needs -endurance")
+	}
+	cfg := faultConfig(t)
+	cfg.Pause, cfg.Seed = 100*time.Millisecond, *faultSeed
+	faulttest.Endure(t, cfg,
+		faulttest.Endurance{Length: *endurance, MetricsPort: 8008, Charts: "../../out/endurance/postgres.svg"})
+}
 
 // With two shards, a fault on a primary's machine usually hits a standby too.
 func TestFaultsUnderLoad(t *testing.T) {

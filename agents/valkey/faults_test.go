@@ -5,6 +5,7 @@ package valkey_test
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"net"
 	"os"
@@ -29,12 +30,11 @@ const (
 	poolSize = 10_000
 )
 
+var endurance = flag.Duration("endurance", 0, "run TestEndurance for this long")
+
 // TestFaults produces the table in docs/reference/valkey.md. The same faults and clients meet three systems at once.
 func TestFaults(t *testing.T) {
-	logging.Disable()
-	if err := os.Chmod(tools, 0o755); err != nil { // the servers run as another user
-		t.Fatal(err)
-	}
+	prepareFaults(t)
 	systems := []string{"cairn", "sentinel", "tuned"}
 	reports := make([]faulttest.Report, len(systems))
 	t.Cleanup(func() { t.Log("\n" + compareReports(systems, reports)) })
@@ -48,6 +48,24 @@ func TestFaults(t *testing.T) {
 			reports[i] = faulttest.Run(t, cairnConfig())
 			checkAims(t, reports[i])
 		})
+	}
+}
+
+func TestEndurance(t *testing.T) {
+	if *endurance == 0 {
+		t.Skip("needs -endurance")
+	}
+	prepareFaults(t)
+	cfg := cairnConfig()
+	cfg.Pause = 100 * time.Millisecond
+	faulttest.Endure(t, cfg,
+		faulttest.Endurance{Length: *endurance, MetricsPort: 8009, Charts: "../../out/endurance/valkey.svg"})
+}
+
+func prepareFaults(t *testing.T) {
+	logging.Disable()
+	if err := os.Chmod(tools, 0o755); err != nil { // the servers run as another user
+		t.Fatal(err)
 	}
 }
 

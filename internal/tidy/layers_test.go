@@ -59,7 +59,11 @@ var layers = []struct {
 	{layer: 5, packages: []string{"linearizability/elastic"}},
 	{layer: 5, packages: []string{"node/router"}},
 	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"api", "shard", "internal", "examples/shardkv"}},
-	{layer: 5, packages: []string{"shard/faulttest"}, sees: []string{"api", "client", "shard", "internal"}},
+	{
+		layer:    5,
+		packages: []string{"shard/faulttest"},
+		sees:     []string{"api", "client", "shard", "internal", "linearizability/growth"},
+	},
 	{layer: 5, packages: []string{"linearizability/splitprobe"}},
 	{layer: 6, packages: []string{"node/security/authz"}},
 	{layer: 6, packages: []string{"node/membership"}},

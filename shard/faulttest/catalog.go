@@ -16,6 +16,10 @@ type fault struct {
 	hurried      bool               // the clients hardly pause
 	applies      func(*scene) error // returns inapplicable or nil; may be nil
 	inject       func(*scene)
+
+	keepsProcesses bool   // no node or agent ends
+	replacesNode   bool   // a node may have to join anew
+	victims        target // the only machines whose processes may end; empty if that is unknown
 }
 
 // trait is a set of properties of an action.
@@ -32,8 +36,11 @@ const (
 	stopsAgent
 	hangsDisk
 	losesData
-	swapsFiles // a chore could not undo its changes
-	exclusive  // it is not combined with a random other action
+	swapsFiles     // a chore could not undo its changes
+	exclusive      // it is not combined with a random other action
+	keepsProcesses // no node or agent ends
+	replacesNode
+	hitsSite // it ends processes on the other machines of the site too
 )
 
 // action is something that can happen to machines. The package comment describes each.
@@ -69,29 +76,29 @@ func sequence(steps ...func(*scene, []*machine)) func(*scene, []*machine) {
 func processActions() []action {
 	const ofServer = needsServer | needsDatabase
 	return []action{
-		{"kill-server", anyOrAll, ofServer, kill(server)},
-		{"kill-server-parent", anyMachine, ofServer | needsChildren, (*scene).killServerParents},
+		{"kill-server", anyOrAll, ofServer | keepsProcesses, kill(server)},
+		{"kill-server-parent", anyMachine, ofServer | needsChildren | keepsProcesses, (*scene).killServerParents},
 		{"kill-agent", anyOrAll, needsDatabase | stopsAgent, kill(agent)},
 		{"kill-node", anyOrAll, needsNode, kill(node)},
 		{"kill-machine", anyOrAll, 0, kill(everything)},
 		{"restart-agent", anyOrAll, needsDatabase | stopsAgent | exclusive, sequence(kill(agent), (*scene).start)},
 		{"restart-machine", anyOrAll, exclusive, sequence(kill(everything), (*scene).start)},
 		{"power-loss", anyOrAll, needsDevice | swapsFiles | exclusive, (*scene).losePower},
-		{"stop-server", anyOrAll, ofServer, stop(server)},
-		{"stop-agent", anyOrAll, needsDatabase | stopsAgent, stop(agent)},
-		{"stop-node", anyOrAll, needsNode, stop(node)},
-		{"stop-machine", anyOrAll, stopsAgent, stop(everything)},
+		{"stop-server", anyOrAll, ofServer | keepsProcesses, stop(server)},
+		{"stop-agent", anyOrAll, needsDatabase | stopsAgent | keepsProcesses, stop(agent)},
+		{"stop-node", anyOrAll, needsNode | keepsProcesses, stop(node)},
+		{"stop-machine", anyOrAll, stopsAgent | keepsProcesses, stop(everything)},
 	}
 }
 
 func networkActions() []action {
 	return []action{
-		{"isolate", anyOrAll, 0, (*scene).isolate},
-		{"unplug", anyMachine, 0, (*scene).unplug},
-		{"deaf", anyMachine, 0, func(s *scene, ms []*machine) { s.cut(links(s.machines, ms)) }},
-		{"mute", anyMachine, 0, func(s *scene, ms []*machine) { s.cut(links(ms, s.machines)) }},
-		{"cut-database", anyOrAll, needsDatabase, func(s *scene, ms []*machine) { s.cutDatabase(ms) }},
-		{"cut-node", anyOrAll, needsNode, func(s *scene, ms []*machine) {
+		{"isolate", anyOrAll, keepsProcesses, (*scene).isolate},
+		{"unplug", anyMachine, keepsProcesses, (*scene).unplug},
+		{"deaf", anyMachine, keepsProcesses, func(s *scene, ms []*machine) { s.cut(links(s.machines, ms)) }},
+		{"mute", anyMachine, keepsProcesses, func(s *scene, ms []*machine) { s.cut(links(ms, s.machines)) }},
+		{"cut-database", anyOrAll, needsDatabase | keepsProcesses, func(s *scene, ms []*machine) { s.cutDatabase(ms) }},
+		{"cut-node", anyOrAll, needsNode | keepsProcesses, func(s *scene, ms []*machine) {
 			s.cutPorts(bothWays(ms, s.machines), nodePort, 1)
 		}},
 	}
@@ -101,7 +108,7 @@ func diskActions() []action {
 	const (
 		hangs      = needsDevice | hangsDisk | exclusive
 		ofData     = needsDatabase | losesData | exclusive
-		ofNodeData = needsNode | swapsFiles | exclusive
+		ofNodeData = needsNode | swapsFiles | exclusive | replacesNode
 	)
 	return []action{
 		{"hang-disk", anyOrAll, hangs | needsDatabase, func(s *scene, ms []*machine) { s.hang(databaseDisk, ms) }},
@@ -146,7 +153,9 @@ func siteActions() []action {
 		return bothWays(site, s.others(site...))
 	}
 	return []action{
-		{"kill-site", oneOfEachSite, exclusive, func(s *scene, ms []*machine) { s.kill(everything, s.siteOf(ms[0])) }},
+		{"kill-site", oneOfEachSite, exclusive | hitsSite, func(s *scene, ms []*machine) {
+			s.kill(everything, s.siteOf(ms[0]))
+		}},
 		{"isolate-site", oneOfEachSite, exclusive, func(s *scene, ms []*machine) { s.cut(aroundSite(s, ms)) }},
 		{"cut-site-database", onlyLeader, exclusive, func(s *scene, ms []*machine) {
 			s.cutPorts(aroundSite(s, ms), s.cfg.Port, databasePorts)
@@ -186,6 +195,8 @@ func catalog(cfg Config) []fault {
 		impact:  impact{planned: true, maxOutage: cfg.MaxOutage},
 		hurried: true,
 		inject:  (*scene).switchOver,
+
+		keepsProcesses: true,
 	}}
 	var combinable, last []fault
 	for _, a := range actions {
@@ -227,6 +238,12 @@ func (a action) at(t target, cfg Config) fault {
 		needsDevice:  a.traits&needsDevice != 0,
 		mayJoinChore: t != all && a.traits&(needsMajority|needsSpare|hangsDisk|swapsFiles) == 0,
 		inject:       func(s *scene) { a.do(s, s.find(t)) },
+
+		keepsProcesses: a.traits&keepsProcesses != 0,
+		replacesNode:   a.traits&replacesNode != 0,
+	}
+	if a.traits&(needsSpare|hitsSite) == 0 {
+		f.victims = t
 	}
 	if t != all {
 		f.single, f.maxOutage = true, cfg.MaxOutage
@@ -258,7 +275,7 @@ func linkFaults(cfg Config) (faults []fault) {
 			if a == leader && b == other {
 				continue // it is like the link to the first follower
 			}
-			cut := action{name: "cut-link-to-" + string(b), do: func(s *scene, ms []*machine) {
+			cut := action{name: "cut-link-to-" + string(b), traits: keepsProcesses, do: func(s *scene, ms []*machine) {
 				s.cut(bothWays(ms, s.find(b)))
 			}}
 			f := cut.at(a, cfg)

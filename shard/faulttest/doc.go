@@ -97,6 +97,10 @@
 // A node rightly refuses to run without its store, or with an older one. Run then does what an operator does: it
 // empties the machine, and lets it join as a new node.
 //
+// # Leaks
+//
+// [Endure] injects these faults at random for hours, and checks that the node and the agent do not keep growing.
+//
 // # Other systems
 //
 // With [Config.Manager], Run starts no Cairn nodes, and measures another way to manage the same database with the same

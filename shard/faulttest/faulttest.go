@@ -131,14 +131,24 @@ type Chore struct {
 // Run injects each fault in a subtest, logs a table of the results, and returns them.
 func Run(t *testing.T, cfg Config) Report {
 	t.Helper()
+	r, faults := newRunner(t, cfg)
+	defer r.closeCluster()
+	for _, f := range faults {
+		t.Run(f.name, func(t *testing.T) { r.run(t, f) })
+	}
+	t.Logf("the longest time without writes, and all harm, for each fault:\n\n%s\n%s", r.report, r.guarantees)
+	return r.report
+}
+
+// newRunner checks a configuration, and returns the faults that it selects.
+func newRunner(t *testing.T, cfg Config) (*runner, []fault) {
+	t.Helper()
 	if cfg.Agent == nil || cfg.Port == 0 || cfg.Data == "" || cfg.Dial == nil {
 		t.Fatal("faulttest: the Config needs Agent, Port, Data and Dial")
 	} else if cfg.Manager != nil && cfg.DialLeader == nil {
 		t.Fatal("faulttest: a Config with a Manager needs DialLeader")
 	}
 	cfg.setDefaults()
-	r := &runner{t: t, cfg: cfg, noNetwork: testnet.Check(), noDevices: loopdisk.Check()}
-	defer r.closeCluster()
 	selected, err := regexp.Compile(cfg.Select)
 	if err != nil {
 		t.Fatal("faulttest: Config.Select:", err)
@@ -147,11 +157,7 @@ func Run(t *testing.T, cfg Config) Report {
 	if len(faults) == 0 {
 		t.Fatalf("faulttest: Config.Select: no fault matches %q", cfg.Select)
 	}
-	for _, f := range faults {
-		t.Run(f.name, func(t *testing.T) { r.run(t, f) })
-	}
-	t.Logf("the longest time without writes, and all harm, for each fault:\n\n%s\n%s", r.report, r.guarantees)
-	return r.report
+	return &runner{t: t, cfg: cfg, noNetwork: testnet.Check(), noDevices: loopdisk.Check()}, faults
 }
 
 func (cfg *Config) setDefaults() {
@@ -164,7 +170,7 @@ func (cfg *Config) setDefaults() {
 	}
 }
 
-// runner runs the faults of one call of Run.
+// runner runs the faults of one call of Run or Endure.
 type runner struct {
 	t                    *testing.T // outlives the cluster
 	cfg                  Config
@@ -177,7 +183,15 @@ type runner struct {
 	guarantees string // of the last cluster
 }
 
+// run plays a fault, and gives up the cluster if the fault may have harmed it.
 func (r *runner) run(t *testing.T, f fault) {
+	result := r.playAndJudge(t, f)
+	if len(result.Violations) > 0 || result.Down != "" || f.destroys {
+		r.closeCluster()
+	}
+}
+
+func (r *runner) playAndJudge(t *testing.T, f fault) Result {
 	missing := r.noNetwork
 	if f.needsDevice {
 		missing = cmp.Or(missing, r.noDevices)
@@ -216,9 +230,7 @@ func (r *runner) run(t *testing.T, f fault) {
 		c.keepLogs = true
 		t.Log("the logs are in", c.logs)
 	}
-	if len(result.Violations) > 0 || result.Down != "" || f.destroys {
-		r.closeCluster()
-	}
+	return result
 }
 
 func (r *runner) startCluster() (err error) {

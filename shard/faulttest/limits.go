@@ -42,6 +42,8 @@ const (
 	switchovers = 4
 	// eventTimeout limits the wait for the event that reports a loss. A copy may report it when it rejoins.
 	eventTimeout = 5 * time.Second
+	// enduranceRest is the pause without clients before each measurement of Endure. Their connections end meanwhile.
+	enduranceRest = 15 * time.Second
 
 	// diskBytes is the size of each disk. The images are sparse, and are kept in memory.
 	diskBytes = 1 << 30

@@ -116,6 +116,14 @@ func (m *machine) startService(s *service) error {
 	return nil
 }
 
+// servicePIDs returns the latest process of each service. All services must have been started.
+func (m *machine) servicePIDs() (pids []int) {
+	for _, s := range m.services {
+		pids = append(pids, s.cmd.Process.Pid)
+	}
+	return pids
+}
+
 // matcher returns a function that reports whether a process of the machine belongs to some parts.
 func (m *machine) matcher(parts part) func(pid int) bool {
 	started := map[int]part{}
