@@ -16,6 +16,7 @@ shards shards --parts drain,kill --rounds 5 --settle 6s
 shards-light shards --parts drain --rounds 5 --settle 6s --every 4s
 kv-large kv --peers etcd-3.7 --keys 1000000 --clients 512 --length 12s
 calls calls
+kubernetes kubernetes
 idle idle --ranges 0,10000 --rounds 5 --length 12s
 failover failover --systems etcd-3.7,cairn --rounds 5
 postgres-cost postgres-cost

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/procfs"
@@ -33,8 +34,9 @@ and the servers have checksums, wal_log_hints and pg_stat_statements.
   select  pgbench -S -M prepared with 8 clients, for --length
   update  pgbench -N -M prepared, likewise
 
-Under load, the CPU time is that of all servers, agents and nodes, without pgbench. On a busy machine, it varies much
-less than the rate.
+While one system has load, the others are suspended, so that the unmanaged servers do not pay for an idle Cairn. The CPU
+time is that of all servers, agents and nodes, without pgbench. The three machines share this one, so the rate loses
+three times what the node and the agent take from one machine.
 
 The suite needs a C compiler, and Debian's packages postgresql and postgresql-server-dev-all.`
 
@@ -76,15 +78,15 @@ func Cost() suite.Suite {
 	var b costBenchmark
 	return suite.Suite{
 		Name:            "postgres-cost",
-		Summary:         "CPU time of an idle and a busy PostgreSQL, compared with unmanaged servers (root; 8 minutes)",
+		Summary:         "CPU time of an idle and a busy PostgreSQL, compared with unmanaged servers (root; 12 minutes)",
 		Method:          costMethod,
-		Rounds:          8,
-		Length:          5 * time.Second,
+		Rounds:          20,
+		Length:          3 * time.Second,
 		Quick:           "--rounds=1 --length=1s --idle=3s --settle=3s",
 		SandboxPrograms: []string{suite.Cairn, "cairn-postgres"},
 		Flags: func(f *pflag.FlagSet) {
 			f.StringSliceVar(&b.cases, "cases", []string{"idle", "select", "update"}, "cases to run")
-			f.DurationVar(&b.idle, "idle", 10*time.Second, "duration of a measurement without clients")
+			f.DurationVar(&b.idle, "idle", 5*time.Second, "duration of a measurement without clients")
 			f.DurationVar(&b.settle, "settle", time.Minute, "pause before the measurements without load")
 			f.StringVar(&b.other, "other", "", "also measure the programs cairn and cairn-postgres in `DIR`")
 		},
@@ -143,8 +145,7 @@ func (db *database) startManaged(ctx context.Context) (primary int, _ error) {
 	if err := db.manager.start(ctx); err != nil {
 		return 0, err
 	}
-	current, err := db.awaitHealth(ctx)
-	return current.primary, err
+	return db.awaitPrimary(ctx)
 }
 
 func (db *database) startUnmanaged(ctx context.Context) (primary int, _ error) {
@@ -169,6 +170,15 @@ func (db *database) startUnmanaged(ctx context.Context) (primary int, _ error) {
 		if _, err := cluster.StartProcess(cmd, cmd.Dir+".log"); err != nil {
 			return 0, err
 		}
+	}
+	return db.awaitPrimary(ctx)
+}
+
+// awaitPrimary returns the primary as soon as both standbys stream from it.
+func (db *database) awaitPrimary(ctx context.Context) (primary int, _ error) {
+	if db.manager != nil {
+		current, err := db.awaitHealth(ctx)
+		return current.primary, err
 	}
 	return 0, poll(ctx, func(ctx context.Context) error {
 		standbys, err := db.query(ctx, 0, "SELECT pid FROM pg_stat_replication WHERE sync_state = 'quorum'")
@@ -260,24 +270,57 @@ func (b *costBenchmark) measureLoads(ctx context.Context, subjects []costSubject
 		Cases:    cases,
 		Subjects: subjects,
 		Measure: func(name string, s costSubject, out *report.Block) error {
-			var output []byte
-			used, err := s.usageOf(ctx, func() (err error) {
-				output, err = s.pgbench(ctx, map[string]string{"select": "-S", "update": "-N"}[name], "--no-vacuum",
-					"--protocol=prepared", "--client=8", "--jobs=2", fmt.Sprintf("--time=%.0f", b.Length.Seconds()))
+			if err := s.runAlone(ctx, subjects); err != nil {
 				return err
-			})
-			result := pgbenchResult.FindSubmatch(output)
-			if err != nil || result == nil {
-				return cmp.Or(err, fmt.Errorf("pgbench has printed no result: %s", output))
 			}
-			count, _ := strconv.ParseFloat(string(result[1]), 64) // the pattern matches only numbers
-			rate, _ := strconv.ParseFloat(string(result[2]), 64)
-			out.Add("transactions/s", rate)
-			out.Add("CPU per transaction, µs", 1e6*used[""].cpuSeconds/count)
-			out.Add("the same, only the servers", 1e6*used["postgres"].cpuSeconds/count)
-			return nil
+			return s.measureLoad(ctx, map[string]string{"select": "-S", "update": "-N"}[name], b.Length, out)
 		},
 	}.Run(ctx, b.Env)
+}
+
+// runAlone suspends the other subjects, and waits until this one has recovered from its own suspension.
+func (s *costSubject) runAlone(ctx context.Context, all []costSubject) (err error) {
+	for _, other := range all {
+		signal := syscall.SIGSTOP
+		if other.database == s.database {
+			signal = syscall.SIGCONT
+		}
+		var machines errgroup.Group // at the same moment, so that none sees another fail
+		for _, machine := range other.machines {
+			machines.Go(func() error { return machine.Signal(ctx, signal) })
+		}
+		if err := machines.Wait(); err != nil {
+			return err
+		}
+	}
+	s.primary, err = s.awaitPrimary(ctx)
+	return err
+}
+
+func (s costSubject) measureLoad(ctx context.Context, script string, length time.Duration, out *report.Block) error {
+	const warmUp = time.Second
+	var output []byte
+	run := func(length time.Duration) (err error) {
+		output, err = s.pgbench(ctx, script, "--no-vacuum", "--protocol=prepared", "--client=8", "--jobs=2",
+			fmt.Sprintf("--time=%.0f", length.Seconds()))
+		return err
+	}
+	if err := run(warmUp); err != nil {
+		return err
+	}
+	used, err := s.usageOf(ctx, func() error { return run(length) })
+	result := pgbenchResult.FindSubmatch(output)
+	if err != nil || result == nil {
+		return cmp.Or(err, fmt.Errorf("pgbench has printed no result: %s", output))
+	}
+	count, _ := strconv.ParseFloat(string(result[1]), 64) // the pattern matches only numbers
+	rate, _ := strconv.ParseFloat(string(result[2]), 64)
+	out.Add("transactions/s", rate)
+	out.Add("CPU per transaction, µs", 1e6*used[""].cpuSeconds/count)
+	out.Add("the same, only the servers", 1e6*used["postgres"].cpuSeconds/count)
+	out.Add("agent, % of a core", 100*used["cairn-postgres"].cpuSeconds/length.Seconds()/servers)
+	out.Add("node, % of a core", 100*used["cairn"].cpuSeconds/length.Seconds()/servers)
+	return nil
 }
 
 func (s costSubject) pgbench(ctx context.Context, args ...string) ([]byte, error) {
