@@ -169,7 +169,7 @@ test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^Tes
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
 
 .PHONY: test-servers
-test-servers: ## test the agents with real servers (30 minutes; select with RUN, POSTGRES=18, TLS=on); SUITE=faults injects faults
+test-servers: ## test the agents with real servers (30 minutes; select with RUN, POSTGRES=18, TLS=on); SUITE=faults or endurance
 	$(suite) | grep -v '^=== '
 
 ##@ Search for bugs
@@ -210,7 +210,7 @@ mutants: ## replay the planted bugs, which the tests must find; MUTANT_FLAGS="--
 	go run ./linearizability/cmd/mutants $(MUTANT_FLAGS)
 
 .PHONY: soak
-soak: ## run the checks that are too long or too random for .ci/run, for about FOR (3h), CHECKS first (root)
+soak: ## run the checks that are too long or too random for .ci/run, for about FOR (3h or none), CHECKS first (root)
 	tools/soak.sh $(or $(FOR),3h) $(CHECKS)
 
 ##@ Measure

@@ -1,23 +1,37 @@
 #!/usr/bin/env bash
+# Usage: tools/soak.sh DURATION [CHECK...]
+#
 # Runs the checks that are too long or too random for .ci/run, for about the given time, such as 90m or 3h.
 #
-# The long checks get up to two thirds of the time, in a random order, and a search with fresh seeds gets the rest.
-# A short run has no time for all of them, so further arguments can name the checks that come first.
-# A failure does not end the run. The last lines list what has passed, what has failed, and what did not fit.
+# The long checks get up to two thirds of the time, and a search with fresh seeds gets the rest. The named checks come
+# first. Then come those that have not passed on the present product code, so that several short runs cover all checks.
+# A failure does not end the run. The last lines list what has passed, what has failed, and what is still missing.
+#
+# With the duration "none", only the named checks run. Without any, the script then only lists the missing checks, and
+# fails if there are some.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 
-if ! [[ ${1:-} =~ ^([1-9][0-9]*)([mh])$ ]]; then
-	echo "invalid duration \"${1:-}\": write minutes or hours, such as 90m or 3h" >&2
+length=0
+if [[ ${1:-} =~ ^([1-9][0-9]*)([mh])$ ]]; then
+	length=$((BASH_REMATCH[1] * 60))
+	[ "${BASH_REMATCH[2]}" = m ] || length=$((length * 60))
+elif [ "${1:-}" != none ]; then
+	echo "invalid duration \"${1:-}\": write minutes or hours, such as 90m or 3h, or none" >&2
 	exit 2
 fi
-length=$((BASH_REMATCH[1] * 60))
-[ "${BASH_REMATCH[2]}" = m ] || length=$((length * 60))
 
 seed=$(date +%s) logs=out/soak summary='' status=0
 export GOFLAGS="${GOFLAGS:-} -count=1"
 unset FOR CHECKS MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
 mkdir -p $logs
+
+# product prints a hash of the files from which the released programs and the chart are built.
+product() {
+	git ls-files -z --cached --others --exclude-standard -- . ':!*.md' ':!*_test.go' ':!*/testdata/*' ':!.ci' ':!.github' \
+		':!Makefile' ':!bench' ':!docs' ':!linearizability' ':!shard/faulttest' ':!tools' | sort -z | xargs -0 cat |
+		git hash-object --stdin
+}
 
 # Each line has the name of a check, and its arguments for make.
 checks="test test
@@ -46,6 +60,8 @@ faults-sample test-servers SUITE=faults PACKAGES=./examples/shardkv
 faults-etcd test-servers SUITE=faults PACKAGES=./agents/etcd
 faults-postgres test-servers SUITE=faults PACKAGES=./agents/postgres FAULT_FLAGS=-fault-seed=$seed
 faults-valkey test-servers SUITE=faults PACKAGES=./agents/valkey
+endurance-postgres test-servers SUITE=endurance PACKAGES=./agents/postgres FAULT_FLAGS=-fault-seed=$seed
+endurance-valkey test-servers SUITE=endurance PACKAGES=./agents/valkey
 failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick
 jepsen-splits jepsen SUITE=splits
@@ -59,23 +75,41 @@ for name in "${@:2}"; do
 	fi
 done
 
+# missing prints the checks that have not passed in full on the present product code.
+missing() {
+	local code name arguments
+	code=$(product)
+	while read -r name arguments; do
+		[ "$(cat "$logs/$name.passed" 2>/dev/null)" = "$code" ] || echo "$name $arguments"
+	done <<<"$checks"
+}
+
 # check NAME ARGUMENT... runs make with the arguments, and keeps its output.
 check() {
-	local name=$1 began=$SECONDS verdict=ok
+	local name=$1 began=$SECONDS verdict=ok code
 	shift
+	code=$(product)
 	echo "== $name: make $* >$logs/$name.log"
+	rm -f "$logs/$name.passed"
 	make "$@" >"$logs/$name.log" 2>&1 </dev/null || verdict=FAILED status=1
 	[ $verdict = FAILED ] || ! grep -q SKIPPED "$logs/$name.log" || verdict='ok, but parts were skipped'
+	[ "$verdict" != ok ] || echo "$code" >"$logs/$name.passed"
 	summary+="$name: $verdict, $((SECONDS - began))s"$'\n'
 }
 
+order=$first
+((length == 0)) || order+=$(missing | shuf && shuf <<<"$checks")
 while read -r name arguments; do
-	if ((SECONDS < length * 2 / 3)); then
+	if ((length == 0 || SECONDS < length * 2 / 3)); then
 		check "$name" $arguments
 	else
 		summary+="$name: NOT RUN, for lack of time"$'\n'
 	fi
-done < <({ printf %s "$first"; shuf <<<"$checks"; } | awk '!seen[$1]++')
-check search search FIRST="$seed" N=0 SEARCH_FLAGS="--guided --keep-going --for $((length > SECONDS ? length - SECONDS : 1))s"
-printf '\n%s' "$summary"
+done < <(awk 'NF && !seen[$1]++' <<<"$order")
+if ((length > 0)); then
+	check search search FIRST="$seed" N=0 SEARCH_FLAGS="--guided --keep-going --for $((length > SECONDS ? length - SECONDS : 1))s"
+fi
+left=$(missing | cut -d ' ' -f 1 | xargs)
+printf '\n%snot yet passed on this product code: %s\n' "$summary" "${left:-none}"
+[ -n "$order" ] || [ -z "$left" ] || status=1
 exit $status
