@@ -11,6 +11,10 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
+// WindowBytes is the window of flow control on both sides. With a fixed window, gRPC sends no ping after each call to
+// estimate the bandwidth, which would double the wake-ups of an idle node and its agent.
+const WindowBytes = 4 << 20
+
 // Constants of the protocol.
 const (
 	Version            = 1

@@ -91,6 +91,8 @@ func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (
 	rpc := grpc.NewServer(
 		grpc.UnaryInterceptor(a.inSession),
 		grpc.WaitForHandlers(true),
+		grpc.StaticStreamWindowSize(agentwire.WindowBytes),
+		grpc.StaticConnWindowSize(agentwire.WindowBytes),
 		dial.ServerKeepalive(0 /* maxAge */),
 	)
 	defer rpc.Stop()

@@ -125,7 +125,7 @@ func (w *DiskWatch) TimeWrite(cfg DiskConfig, dir string, write func()) {
 }
 
 func (p *diskProbe) run(ctx context.Context, cfg DiskConfig, dirs func() []string) {
-	for Wait(ctx, DiskProbeInterval) == nil {
+	for Wait(ctx, Aligned(DiskProbeInterval)) == nil {
 		if !cfg.HasFiles() {
 			continue
 		}

@@ -50,6 +50,14 @@ func PollInterval(start time.Time) time.Duration {
 	return min(max(time.Since(start)/10, pollMin), Tick)
 }
 
+// Aligned returns the pause before the next run of a periodic task. The tasks of an agent that use it wake up together,
+// which costs an idle machine far less than separate wake-ups. The pause is between a half and one and a half
+// intervals, and a task that takes less than half an interval runs exactly once per interval.
+func Aligned(interval time.Duration) time.Duration {
+	now := time.Now()
+	return now.Add(interval + interval/2).Truncate(interval).Sub(now)
+}
+
 // Wait returns after a duration, or with the error of ctx when that ends.
 func Wait(ctx context.Context, d time.Duration) error {
 	select {

@@ -98,6 +98,7 @@ func New(cfg Config) (a *Client, err error) {
 	retry := backoff.Config{BaseDelay: base.RetryMin, Multiplier: 2, Jitter: 0.2, MaxDelay: base.RetryMax}
 	a.conn, err = dial.Direct("unix:"+cfg.Socket,
 		grpc.WithUnaryInterceptor(a.inSession),
+		grpc.WithStaticStreamWindowSize(agentwire.WindowBytes), grpc.WithStaticConnWindowSize(agentwire.WindowBytes),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageBytes)),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: leadership.LoanTimeout}))
 	if err != nil {

@@ -51,7 +51,7 @@ func (k *Keeper) ServeBackups(ctx context.Context, c shard.Copy) {
 	}
 	d := deputy{local: k.local, copy: c, primary: session.Session{Open: open}}
 	defer d.primary.Close()
-	for supervisor.Wait(ctx, supervisor.UpkeepInterval) == nil {
+	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
 		if !k.local.Observed.Load().Streaming || k.local.State.Load().Paused || k.local.IsObserver() {
 			continue
 		}

@@ -51,7 +51,7 @@ func (k *Keeper) Run(ctx context.Context, c shard.Copy) {
 			return
 		}
 		missing := t.inheritedBacklog()
-		interval = supervisor.UpkeepInterval
+		interval = supervisor.Aligned(supervisor.UpkeepInterval)
 		if err == nil {
 			failures = 0
 		} else {

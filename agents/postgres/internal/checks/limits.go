@@ -12,10 +12,13 @@ const (
 	expiryWarning = 19 * 24 * time.Hour
 	// measureInterval is the interval at which the agent walks a data directory for its size.
 	measureInterval = 10 * time.Second
-	// loginProbeInterval is the pause between two tests of a server's logins, which the server may log. A problem is
-	// reported after minLoginFailures in a row, because a server that restarts refuses a login too.
+	// loginProbeInterval is the shortest pause between two tests of working logins, which the server may log. A problem
+	// is reported after minLoginFailures in a row, because a server that restarts refuses a login too.
 	loginProbeInterval = 3 * time.Second
 	minLoginFailures   = 3
+	// maxProbePause is the pause between two tests of a server to which nobody connects. They find a fault before the
+	// first client does.
+	maxProbePause = 30 * time.Second
 	// uncheckedAfter is how long the checks for a takeover may fail without a warning: longer than a restart.
 	uncheckedAfter = 2 * server.InspectTimeout
 	// peerProbeInterval is the interval at which a primary logs in to its standbys, which may log each login.

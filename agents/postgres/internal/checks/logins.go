@@ -25,19 +25,31 @@ import (
 // loginProbe tests the logins of one copy.
 type loginProbe struct{ local *local.Instance }
 
-// run keeps local.Observation.Logins up to date until ctx ends.
-func (p loginProbe) run(ctx context.Context, c shard.Copy) {
+// run keeps local.Observation.Logins up to date until ctx ends. It tests the logins when they are due, and every second
+// while they fail.
+func (p loginProbe) run(ctx context.Context, c shard.Copy, due <-chan struct{}) {
 	failures, refusedAll := 0, false
-	for interval := loginProbeInterval; supervisor.Wait(ctx, interval) == nil; {
+	for {
+		if failures > 0 {
+			_ = supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval))
+		} else {
+			select {
+			case <-due:
+			case <-ctx.Done():
+			}
+		}
+		if ctx.Err() != nil {
+			return
+		}
 		result := p.test(ctx)
 		if result.RefusesAll && !refusedAll { // earlier warnings are no evidence for this
 			failures = 0
 		}
 		refusedAll = result.RefusesAll
 		if result == (local.LoginResult{}) {
-			failures, interval = 0, loginProbeInterval
+			failures = 0
 		} else {
-			failures, interval = failures+1, local.ProbeInterval
+			failures++
 		}
 		if failures > 0 && failures < minLoginFailures || result == p.local.Observed.Load().Logins {
 			continue

@@ -24,7 +24,7 @@ type loopbackCheck struct {
 
 // run updates the copy's warning until ctx ends, or the result is final.
 func (l *loopbackCheck) run(ctx context.Context, in *local.Instance) {
-	for supervisor.Wait(ctx, supervisor.UpkeepInterval) == nil {
+	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
 		own := l.address.Load()
 		if !own.IsValid() {
 			own = resolveHost(ctx, in.Cfg.Listen)

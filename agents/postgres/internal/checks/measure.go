@@ -45,7 +45,7 @@ func (w *Watcher) measure(ctx context.Context) {
 		}
 		// The end of a clone ends the pause, so that a new standby does not report the size of an empty directory.
 		for start := time.Now(); time.Since(start) < interval && w.local.State.Load().HasData() == hadData; {
-			if supervisor.Wait(ctx, supervisor.Tick) != nil {
+			if supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) != nil {
 				return
 			}
 		}

@@ -10,21 +10,39 @@ import (
 )
 
 // watchPostmaster keeps local.Instance.HungPID up to date until ctx ends. The agent's sessions cannot show that the
-// postmaster hangs: they are open already.
-func (w *Watcher) watchPostmaster(ctx context.Context) {
-	for supervisor.Wait(ctx, local.ProbeInterval) == nil {
-		answered := make(chan struct{})
-		go func() {
-			defer close(answered)
-			for !w.local.AcceptsConnection(ctx) && supervisor.Wait(ctx, supervisor.Tick) == nil {
+// postmaster hangs: they are open already. It sends to loginsDue when the logins need a test.
+func (w *Watcher) watchPostmaster(ctx context.Context, loginsDue chan<- struct{}) {
+	var schedule probeSchedule
+	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
+		// The rounding keeps a late wake-up from postponing the next test of the logins by a whole interval.
+		port, logins := schedule.next(time.Now().Round(local.ProbeInterval), w.local.Server.ReadPostmaster())
+		if logins {
+			select {
+			case loginsDue <- struct{}{}:
+			default: // the previous test is still running
 			}
-		}()
-		if pid, hung := w.awaitPostmaster(answered); hung {
-			w.local.HungPID.Store(int64(pid))
-			<-answered
 		}
-		w.local.HungPID.Store(0)
+		if port {
+			w.testPort(ctx)
+			_ = supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) // the processes of the tests exit
+			schedule.settle(w.local.Server.ReadPostmaster())
+		}
 	}
+}
+
+// testPort returns when the postmaster has accepted a connection, or ctx has ended.
+func (w *Watcher) testPort(ctx context.Context) {
+	answered := make(chan struct{})
+	go func() {
+		defer close(answered)
+		for !w.local.AcceptsConnection(ctx) && supervisor.Wait(ctx, supervisor.Tick) == nil {
+		}
+	}()
+	if pid, hung := w.awaitPostmaster(answered); hung {
+		w.local.HungPID.Store(int64(pid))
+		<-answered
+	}
+	w.local.HungPID.Store(0)
 }
 
 // awaitPostmaster waits for the answer to a probe, and reports whether the postmaster hangs. It counts ticks instead of

@@ -151,17 +151,22 @@ func queryDifferences(ctx context.Context, conn *pgx.Conn, want map[string]strin
 func (w *Watcher) InspectSettings(
 	ctx context.Context, conn *pgx.Conn, restartHint string,
 ) (hasModule bool, err error) {
-	var requests uint64
-	var weakened string
-	if err := conn.QueryRow(ctx, `
+	rows, err := session.QueryConfig[struct {
+		HasModule bool
+		Weakened  string
+	}](ctx, conn, `
 		select exists (select from pg_settings where name = 'cairn.lease_file'),
-		       (select coalesce(sum(xact_commit + xact_rollback), 0)::int8 from pg_stat_database),
 		       (select coalesce(min(name || ' = ' || setting), '') from pg_file_settings
 		        where applied and name in ('synchronous_commit', 'fsync')
-		              and lower(setting) not in ('on', 'true', 'yes', '1', 'remote_apply'))`,
-	).Scan(&hasModule, &requests, &weakened); err != nil {
+		              and lower(setting) not in ('on', 'true', 'yes', '1', 'remote_apply'))`)
+	if err != nil {
 		return false, err
 	}
+	requests, err := w.load.countRequests(ctx, conn)
+	if err != nil {
+		return false, err
+	}
+	hasModule, weakened := rows[0].HasModule, rows[0].Weakened
 	if weakened != "" {
 		w.local.Warnings.Setf(local.TopicSettings, "%s, so a failover may lose acknowledged commits", weakened)
 	} else {
@@ -171,7 +176,10 @@ func (w *Watcher) InspectSettings(
 	if hasModule {
 		fencing = shard.FencingModule
 	}
-	w.local.Observed.Update(func(o *local.Observation) { o.Requests, o.Guarantees.Fencing = requests, fencing })
+	w.local.Observed.Update(func(o *local.Observation) {
+		o.Requests += requests
+		o.Guarantees.Fencing = fencing
+	})
 	const risks = "without the module, a former primary can serve stale reads, " +
 		"and a cancelled commit can become visible before a standby has it"
 	switch {

@@ -54,7 +54,7 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 		go w.serveTablespaceChecks(ctx)
 	}
 	checkedAt := time.Now()
-	for last := w.local.Status(); supervisor.Wait(ctx, supervisor.UpkeepInterval) == nil; {
+	for last := w.local.Status(); supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil; {
 		w.checkExpiry()
 		var err error
 		if w.local.State.Load().Phase == local.Whole {
@@ -180,12 +180,11 @@ func (i *inspector) checkSubscriptions(ctx context.Context, conn *pgx.Conn) erro
 // repeatReload reloads the server again if its replication settings differ from the files. That happens if the files
 // had an error at the previous reload.
 func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
-	var outdated bool
-	err := conn.QueryRow(ctx, `
-		select exists (select from pg_file_settings
-		               where applied and name in ('primary_conninfo', 'primary_slot_name', 'synchronous_standby_names')
-		                     and setting <> current_setting(name))`).Scan(&outdated)
-	if outdated && !i.local.State.Load().Paused {
+	outdated, err := session.QueryConfig[struct{ Name string }](ctx, conn, `
+		select name from pg_file_settings
+		where applied and case when name in ('primary_conninfo', 'primary_slot_name', 'synchronous_standby_names')
+		                       then setting <> current_setting(name) end`)
+	if len(outdated) > 0 && !i.local.State.Load().Paused {
 		i.local.Server.Signal(syscall.SIGHUP)
 	}
 	return err

@@ -20,6 +20,7 @@ type Watcher struct {
 	archive *archive.Keeper
 
 	loopback        loopbackCheck
+	load            loadMeter
 	observerReplays sync.Map    // by node: the LSN that probeObserver has last read
 	replayPaused    atomic.Bool // an administrator had paused the replay at the last check
 }
@@ -70,8 +71,9 @@ func (w *Watcher) runWithChecks(ctx context.Context, c shard.Copy, f func(contex
 	go w.archive.Run(ctx, c)
 	go w.archive.ServeBackups(ctx, c)
 	go w.measure(ctx)
-	go w.watchPostmaster(ctx)
-	go loginProbe{w.local}.run(ctx, c)
+	loginsDue := make(chan struct{}, 1)
+	go w.watchPostmaster(ctx, loginsDue)
+	go loginProbe{w.local}.run(ctx, c, loginsDue)
 	go w.loopback.run(ctx, w.local)
 	if err := f(ctx); ctx.Err() == nil {
 		return err

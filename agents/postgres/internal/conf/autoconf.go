@@ -66,7 +66,7 @@ func StripParameters(file string, p map[string]string) (next string, found map[s
 	found = map[string]string{}
 	for line := range strings.Lines(file) {
 		if m := parameterLine.FindStringSubmatch(line); m != nil {
-			found[strings.ToLower(m[1])] = m[2]
+			found[strings.ToLower(m[1])] = strings.TrimSpace(line[len(m[0]):])
 		}
 	}
 	previous := strings.Split(strings.Trim(found["cairn.managed"], "'"), ",")
@@ -80,16 +80,17 @@ func StripParameters(file string, p map[string]string) (next string, found map[s
 }
 
 // FormatParameters returns the lines of a configuration file, sorted by name.
-func FormatParameters(p map[string]string) (s string) {
+func FormatParameters(p map[string]string) string {
+	var lines strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(p)) {
-		s += name + " = " + Quote(p[name]) + "\n"
+		lines.WriteString(name + " = " + Quote(p[name]) + "\n")
 	}
-	return s
+	return lines.String()
 }
 
 // Quote quotes a value as ALTER SYSTEM does.
 func Quote(value string) string {
-	return "'" + strings.NewReplacer(`'`, `''`, `\`, `\\`).Replace(value) + "'"
+	return "'" + strings.ReplaceAll(strings.ReplaceAll(value, `'`, `''`), `\`, `\\`) + "'"
 }
 
 // SetTarget replaces the recovery target in postgresql.auto.conf, or removes it if stop is nil. PostgreSQL refuses any

@@ -57,7 +57,7 @@ var ArchiveParameters = []string{"archive_command", "archive_library", "archive_
 
 var (
 	parameterName = regexp.MustCompile(`^[a-zA-Z_]\w*(\.\w+)*$`)
-	parameterLine = regexp.MustCompile(`^\s*([\w.]+)\s*=\s*(.*?)\s*$`)
+	parameterLine = regexp.MustCompile(`^\s*([\w.]+)\s*=`)
 	// RejectedParameter finds the reason in the output of a server that rejects its settings.
 	RejectedParameter = regexp.MustCompile(`LOG: (.*?)(?: in file "| \d{4}-\d\d-\d\d )`)
 )

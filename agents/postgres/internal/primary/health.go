@@ -29,7 +29,7 @@ func (p *Task) baseFacts() facts {
 
 // watchConnections fails when the primary's postmaster hangs.
 func (p *Task) watchConnections(ctx context.Context) error {
-	for supervisor.Wait(ctx, supervisor.Tick) == nil {
+	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) == nil {
 		hung := p.local.IsHung()
 		f := p.baseFacts()
 		f.postmasterHung = hung
@@ -95,7 +95,7 @@ func (p *Task) watchDisk(ctx context.Context) error {
 	var flushed uint64
 	var excused time.Duration // the part of the present stall that precedes the latest flush
 	var grace time.Duration   // outlasts the stall, so that the other watchers first see the server answer again
-	for supervisor.Wait(ctx, supervisor.Tick) == nil {
+	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) == nil {
 		stall, offset := p.local.Disks.Stall(), p.local.Observed.Load().Held.Position.Offset
 		if offset != flushed || stall.Waited < excused {
 			flushed, excused = offset, stall.Waited
@@ -117,7 +117,8 @@ func (p *Task) watchDisk(ctx context.Context) error {
 
 // watchLogins fails when the primary has refused every login for a long time, and its standbys would do better.
 func (p *Task) watchLogins(ctx context.Context) error {
-	for refused, logged := time.Duration(0), false; supervisor.Wait(ctx, local.ProbeInterval) == nil; {
+	refused, logged := time.Duration(0), false
+	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
 		logins, f := p.local.Observed.Load().Logins, p.baseFacts()
 		if !logins.RefusesAll || !f.mayResignForLogins() {
 			refused, logged = 0, false

@@ -126,7 +126,7 @@ func (p *Task) watchdog(ctx context.Context) error {
 		}
 		interval = watchdogInterval
 		if p.term.HasModule.Load() {
-			interval = supervisor.Tick
+			interval = supervisor.Aligned(supervisor.Tick)
 		}
 	}
 	return ctx.Err()
@@ -177,13 +177,13 @@ func (p *Task) monitor(ctx context.Context) error {
 				return v.reason
 			}
 		}
-		if time.Since(lastUpkeep) >= supervisor.UpkeepInterval && ctx.Err() == nil {
+		if time.Since(lastUpkeep) >= supervisor.UpkeepInterval-supervisor.Tick/2 && ctx.Err() == nil {
 			lastUpkeep = time.Now()
 			p.upkeep(ctx, conn, err == nil)
 		}
 		if err == nil {
 			answered = time.Now()
-			idle, cancel := context.WithTimeout(ctx, supervisor.Tick)
+			idle, cancel := context.WithTimeout(ctx, supervisor.Aligned(supervisor.Tick))
 			// No notification ever arrives, but this wait ends at once if the postmaster dies.
 			_, _ = conn.WaitForNotification(idle)
 			cancel()

@@ -108,6 +108,7 @@ func (p *Promoter) inspectStandby(
 // wait for the next hand-over.
 func (p *Promoter) shouldRestart(ctx context.Context, conn *pgx.Conn) (bool, error) {
 	st := p.local.State.Load()
+	session.ForgetConfig(conn)
 	if pending, err := session.PendingRestart(ctx, conn); err != nil || len(pending) == 0 || st.Paused {
 		return false, err
 	}

@@ -57,8 +57,12 @@ func (p *Task) watchStalls(ctx context.Context) error {
 	own := session.Session{Open: p.local.Dialer.ConnectWithLockTimeout}
 	defer own.Close()
 	var detector stallDetector
-	for supervisor.Wait(ctx, stallInterval) == nil {
+	for interval := stallInterval; supervisor.Wait(ctx, interval) == nil; {
 		c := p.term.Members.Load()
+		interval = stallInterval
+		if !c.All { // no standby can stall the commits
+			interval = supervisor.Aligned(supervisor.Tick)
+		}
 		var sample stallSample
 		if c.All && conf.QuorumRule(*c) != conf.SelfName {
 			var err error
@@ -88,6 +92,8 @@ func (p *Task) sampleStalls(ctx context.Context, own *session.Session) (s stallS
 		return s, err
 	}
 	s.waiting = s.waiting || p.callWaits.Load()
-	s.senders, err = session.QuerySenders(ctx, conn)
+	if s.waiting {
+		s.senders, err = session.QuerySenders(ctx, conn)
+	}
 	return s, err
 }

@@ -36,6 +36,34 @@ const AgentRole = "cairn"
 // ReadProcess reads a process from /proc. The state is empty if the process has exited.
 func ReadProcess(pid int) Process { return Process(supervisor.ReadProcess(pid)) }
 
+// Postmaster shows whether a server's first process has had anything to do.
+type Postmaster struct {
+	PID int
+	// Sleeps is true if the server is up, and the postmaster waits in its main loop for a connection or a signal. It is
+	// false if the kernel does not tell.
+	Sleeps  bool
+	WakeUps uint64
+}
+
+var (
+	// mainLoopWait matches the functions of Linux in which a process waits in select or epoll_wait.
+	mainLoopWait = regexp.MustCompile(`^(do_select|core_sys_select|poll_schedule_timeout|ep_poll|do_epoll_wait)\b`)
+	sleepCount   = regexp.MustCompile(`(?s)\nState:\s+S .*\nvoluntary_ctxt_switches:\s+(\d+)`)
+)
+
+// ReadPostmaster reads the postmaster from /proc.
+func (s Server) ReadPostmaster() Postmaster {
+	file := s.ReadPIDFile()
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", file.PID)) // empty if the process has exited
+	channel, _ := os.ReadFile(fmt.Sprintf("/proc/%d/wchan", file.PID))
+	count := sleepCount.FindSubmatch(status)
+	if count == nil || !mainLoopWait.Match(channel) || file.Status != "ready" && file.Status != "standby" {
+		return Postmaster{PID: file.PID}
+	}
+	wakeUps, err := strconv.ParseUint(string(count[1]), 10, 64)
+	return Postmaster{PID: file.PID, Sleeps: err == nil, WakeUps: wakeUps}
+}
+
 // ReadProcesses returns the processes of the server.
 func (s Server) ReadProcesses() (all []Process) {
 	for _, pid := range s.processes() {

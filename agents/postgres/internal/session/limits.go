@@ -17,6 +17,10 @@ const (
 	// maxPendingLogins limits the unanswered logins per connection string, each of which occupies a connection slot
 	// while a catalog is locked. It is above one, so that a single stuck process blocks no other login.
 	maxPendingLogins = 2
+	// configCheckInterval lets the queries of one upkeep share a check of the configuration files. configMaxAge is how
+	// long their results are kept at most. A hand-over rarely follows a change sooner.
+	configCheckInterval = 20 * time.Millisecond
+	configMaxAge        = 10 * time.Second
 	// ReloadTimeout ends the wait for a reload that has failed, which the server only logs.
 	ReloadTimeout = 2 * time.Second
 )

@@ -29,7 +29,7 @@ const SQLStandbyNeedsRestart = `pending_restart and (source <> 'command line' or
 
 // ReadFileSettings asks a server what its configuration files say now.
 func ReadFileSettings(ctx context.Context, conn *pgx.Conn) (conf.FileSettings, error) {
-	rows, err := QueryAll[struct{ Name, Value, Error string }](ctx, conn, `
+	rows, err := QueryConfig[struct{ Name, Value, Error string }](ctx, conn, `
 		select coalesce(lower(name), ''), coalesce(setting, ''), coalesce(error, '')
 		from pg_file_settings order by seqno`)
 	f := conf.FileSettings{Values: map[string]string{}}
@@ -74,7 +74,10 @@ func CheckConfigFiles(ctx context.Context, conn *pgx.Conn) error {
 
 // PendingRestart returns the names of the parameters that would change if the server restarted as a primary.
 func PendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err error) {
-	err = conn.QueryRow(ctx,
-		"select array_agg(name order by name) from pg_settings where "+SQLPrimaryNeedsRestart).Scan(&names)
+	rows, err := QueryConfig[struct{ Name string }](ctx, conn,
+		"select name from pg_settings where "+SQLPrimaryNeedsRestart+" order by name")
+	for _, r := range rows {
+		names = append(names, r.Name)
+	}
 	return names, err
 }

@@ -44,14 +44,19 @@ func (f restartFacts) when() string {
 // restartWouldApply reports whether a restart would change a parameter of a standby. A limit that StandbyOptions has
 // raised comes down only when the control file shows that the primary has lowered it.
 func restartWouldApply(ctx context.Context, s server.Server, conn *pgx.Conn) (bool, error) {
-	var pending bool
-	var raised map[string]string
-	err := conn.QueryRow(ctx, `
+	rows, err := session.QueryConfig[struct {
+		Pending bool
+		Raised  map[string]string
+	}](ctx, conn, `
 		select exists (select from pg_settings s where `+session.SQLStandbyNeedsRestart+`),
 		       (select jsonb_object_agg(name, setting) from pg_settings
-		        where source = 'command line' and `+session.SQLPrimaryNeedsRestart+`)`).Scan(&pending, &raised)
-	if err != nil || pending || len(raised) == 0 {
-		return pending, err
+		        where source = 'command line' and `+session.SQLPrimaryNeedsRestart+`)`)
+	if err != nil {
+		return false, err
+	}
+	raised := rows[0].Raised
+	if rows[0].Pending || len(raised) == 0 {
+		return rows[0].Pending, nil
 	}
 	control, err := s.ControlData(ctx)
 	if err != nil {
@@ -125,6 +130,7 @@ func (s *task) checkRestart(ctx context.Context) bool {
 	if s.restarts.IsWaiting() {
 		return false
 	}
+	session.ForgetConfig(s.session.Conn)
 	obstacle, err := s.checker.Check(ctx, s.local, s.session.Conn, s.copy.Members)
 	if obstacle != "" { // a session keeps pending_restart for a line that it has read, even after the line was removed
 		s.session.Close()

@@ -63,7 +63,7 @@ func (s *task) run(ctx context.Context) error {
 		}
 		interval := supervisor.PollInterval(since)
 		if err == nil {
-			interval = supervisor.Tick
+			interval = supervisor.Aligned(supervisor.Tick)
 		} else if time.Since(since) > local.StuckAfter {
 			s.local.Warnings.Setf(local.TopicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
 		}
@@ -184,9 +184,11 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent, &r.IsNonVoter)
 	}
 	// A suspended receiver cannot enforce its timeout, and says "streaming" after its leader has given up on it.
-	if receiver := server.ReadProcess(r.Receiver); r.Silent && receiver.IsSuspended() && !s.local.State.Load().Paused {
-		s.local.Log.Warn("ending the WAL receiver, which is stopped", "pid", receiver.PID)
-		receiver.Terminate()
+	if r.Silent && !s.local.State.Load().Paused {
+		if receiver := server.ReadProcess(r.Receiver); receiver.IsSuspended() {
+			s.local.Log.Warn("ending the WAL receiver, which is stopped", "pid", receiver.PID)
+			receiver.Terminate()
+		}
 	}
 	if err != nil || r.Replayed != s.replayed {
 		s.replayed = r.Replayed
@@ -265,7 +267,7 @@ func (s *task) onStreaming(ctx context.Context) error {
 	if s.local.WantsDelay() && !s.local.State.Load().Delayed {
 		return s.startDelay(ctx)
 	}
-	if time.Since(s.lastUpkeep) >= supervisor.UpkeepInterval {
+	if time.Since(s.lastUpkeep) >= supervisor.UpkeepInterval-supervisor.Tick/2 {
 		s.lastUpkeep = time.Now()
 		s.rebuilder.FollowArchive(ctx)
 		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {

@@ -30,7 +30,7 @@ func (s *task) trimWAL(ctx context.Context) (stop func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		for supervisor.Wait(ctx, supervisor.UpkeepInterval) == nil {
+		for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
 			if err := t.step(ctx); err != nil && ctx.Err() == nil {
 				s.local.Log.Warn("cannot remove replayed WAL", "error", err)
 			}

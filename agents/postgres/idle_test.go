@@ -1,0 +1,49 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+func TestIdleAgentsNoticeChangesAndLeaveNoStatistics(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["shared_preload_libraries"] = "pg_stat_statements" })
+	p := c.primary()
+	p.exec("create extension pg_stat_statements", "select pg_stat_statements_reset()")
+	conn := p.session()
+	// askedAt returns when the server has last run a query about the configuration.
+	askedAt := func() time.Time {
+		c.must(supervisor.Wait(c.Context(), supervisor.Tick))
+		rows, err := session.QueryConfig[struct{ At time.Time }](c.Context(), conn, "select now()")
+		c.must(err)
+		return rows[0].At
+	}
+	const file = "pg/0/data/postgresql.conf"
+	for name, change := range map[string]func(){
+		"an edit":  func() { p.write(file, p.read(file)+"\n") },
+		"a reload": func() { p.exec("select pg_reload_conf()") },
+	} {
+		var before time.Time
+		c.await("a result is kept", func() error {
+			before = askedAt()
+			if !askedAt().Equal(before) {
+				return errors.New("the server was asked again")
+			}
+			return nil
+		})
+		change()
+		c.must(supervisor.Wait(c.Context(), supervisor.Tick)) // a reload reaches the session a moment later
+		if askedAt().Equal(before) {
+			t.Errorf("%s went unnoticed", name)
+		}
+	}
+	if got := p.exec(`select coalesce(string_agg(query, '; '), '') from pg_stat_statements
+		where query ~ 'pg_stat_get|pg_replication_slots|pg_authid'`); got != "" {
+		t.Errorf("pg_stat_statements has queries of the agents: %s", got)
+	}
+}
