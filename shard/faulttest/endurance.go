@@ -37,8 +37,8 @@ type Endurance struct {
 // stopped and cut off, and their server is killed. No fault replaces a node, or destroys the data of most machines.
 //
 // A curve keeps growing if its lowest value rises from the second quarter of the run to the third, and again to the
-// fourth, each time by more than 3 % and a small allowance for noise. Config.Data holds the clients' numbers, so it only
-// has to stay below half of the disk.
+// fourth, each time by more than 3 % and a small allowance for noise. Config.Data holds the clients' numbers, so it
+// only has to stay below half of the disk.
 func Endure(t *testing.T, cfg Config, e Endurance) {
 	t.Helper()
 	if cfg.Manager != nil || e.Length <= 0 || e.MetricsPort == 0 {

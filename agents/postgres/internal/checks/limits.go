@@ -16,7 +16,7 @@ const (
 	// is reported after minLoginFailures in a row, because a server that restarts refuses a login too.
 	loginProbeInterval = 3 * time.Second
 	minLoginFailures   = 3
-	// maxProbePause is the pause between two tests of a server to which nobody connects. They find a fault before the
+	// maxProbePause is the pause between two tests of a server that gets no connections. They find a fault before the
 	// first client does.
 	maxProbePause = 30 * time.Second
 	// uncheckedAfter is how long the checks for a takeover may fail without a warning: longer than a restart.

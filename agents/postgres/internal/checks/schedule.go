@@ -9,7 +9,7 @@ import (
 // probeSchedule decides when the agent tests the port and the logins of a server. Each test makes the server start a
 // process, which is most of what an idle server would do.
 //
-// A postmaster that has slept in its main loop since the last tests has neither hung nor refused anybody, because each
+// A postmaster that has slept in its main loop since the last tests has neither hung nor refused a client, because each
 // new connection wakes it. So the tests are due only after it has woken up, or after maxProbePause. The zero value
 // makes both tests due.
 type probeSchedule struct {
