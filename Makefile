@@ -170,7 +170,7 @@ test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^Tes
 
 .PHONY: test-servers
 test-servers: ## test the agents with real servers (30 minutes; select with RUN, POSTGRES=18, TLS=on); SUITE=faults or endurance
-	$(suite) | grep -v '^=== '
+	$(suite) | grep --line-buffered -v '^=== '
 
 ##@ Search for bugs
 
