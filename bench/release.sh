@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Makes the measurements of docs/explanation/performance.md, or only those that the arguments name, and saves each as
-# out/release/NAME.json. All of them take about an hour on two cores, and need root and an otherwise idle machine.
+# out/release/NAME.json. All of them take about two hours on two cores, and need root, kube-apiserver, and an
+# otherwise idle machine.
 set -euo pipefail
 cd "$(dirname "$0")"
 export CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} -trimpath -buildvcs=false"
 
-previous=a63893099d78106abf2560abe85d7f673ba7ea69 # 0.2.1, the last release in which a range admitted one transaction
-
 # Each line has the name of a measurement, its suite, and the suite's flags.
 measurements="kv kv --peers etcd-3.7 --keys 10000 --rounds 7
+kv-last kv --peers last-release --keys 10000 --rounds 7
 kv-batches kv --peers etcd-3.7 --keys 10000 --clients 512 --rounds 7 --cairn-client
-txns txns --peers $PWD/out/previous/cairn --cases ^(1|2|16).range.*(random|conflicting) --length 2s
+txns txns --peers last-release --cases ^(1|2|16).range.*(random|conflicting) --length 2s
 ranges ranges --ranges 10,1000 --length 4s
 shards shards --parts drain,kill --rounds 5 --settle 6s
 shards-light shards --parts drain --rounds 5 --settle 6s --every 4s
@@ -18,9 +18,9 @@ kv-large kv --peers etcd-3.7 --keys 1000000 --clients 512 --length 12s
 calls calls
 kubernetes kubernetes
 idle idle --ranges 0,10000 --rounds 5 --length 12s
-failover failover --systems etcd-3.7,cairn --rounds 5
-postgres-cost postgres-cost
-postgres postgres --rounds 5
+failover failover --systems etcd-3.7,last-release,cairn --rounds 5
+postgres-cost postgres-cost --systems cairn,last-release
+postgres postgres --systems cairn,last-release,patroni,patroni-tuned --rounds 5
 valkey valkey"
 
 selected=
@@ -31,14 +31,8 @@ for name in "$@"; do
 	fi
 done
 
-mkdir -p out/release out/previous
+mkdir -p out/release
 go build -o out/bin/bench .
-if [ ! -x out/previous/cairn ]; then
-	source=$(mktemp -d)
-	trap 'rm -rf "$source"' EXIT
-	git -C .. archive $previous | tar -x -C "$source"
-	go build -C "$source" -o "$PWD/out/previous/cairn" ./cmd/cairn
-fi
 
 status=0
 while read -r -a words; do

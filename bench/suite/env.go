@@ -21,8 +21,9 @@ import (
 
 // The names of the servers that most suites compare. See Env.Start.
 const (
-	Cairn = "cairn"
-	Etcd  = "etcd-3.7"
+	Cairn       = "cairn"
+	LastRelease = "last-release"
+	Etcd        = "etcd-3.7"
 )
 
 // Env is the environment of a running suite. It is not safe for concurrent use.
@@ -61,15 +62,42 @@ func Build(ctx context.Context, name string) (string, error) {
 	return path, cluster.Run(ctx, "env", "CGO_ENABLED=0", "go", "build", "-C", module, "-trimpath", "-o", path, pkg)
 }
 
-// Start starts a cluster that runs until it is stopped or the suite ends. The server is "cairn", "etcd-3.6", "etcd-3.7"
-// or the path of a Cairn binary, optionally followed by flags. No field of config is required.
+// BuildLastRelease builds a command of the release that tools/release/last names, and returns its path. It needs git's
+// history.
+func BuildLastRelease(ctx context.Context, name string) (string, error) {
+	last, err := os.ReadFile("../tools/release/last")
+	if err != nil {
+		return "", err
+	}
+	version, commit, _ := strings.Cut(strings.TrimSpace(string(last)), " ")
+	path, err := filepath.Abs(filepath.Join("out", "bin", version, name))
+	if _, missing := os.Stat(path); err != nil || missing == nil {
+		return path, err
+	}
+	source, err := os.MkdirTemp("", "cairn-release")
+	if err != nil {
+		return "", err
+	}
+	defer os.RemoveAll(source)
+	log.Printf("building %s %s", name, version)
+	const script = `git -C .. archive "$0" | tar -x -C "$1"
+		CGO_ENABLED=0 go build -C "$1" -trimpath -buildvcs=false -o "$2" "./cmd/$3"`
+	return path, cluster.Run(ctx, "bash", "-eo", "pipefail", "-c", script, commit, source, path, name)
+}
+
+// Start starts a cluster that runs until it is stopped or the suite ends. The server is "cairn", "last-release",
+// "etcd-3.6", "etcd-3.7" or the path of a Cairn binary, optionally followed by flags. No field of config is required.
 func (e *Env) Start(ctx context.Context, server string, config cluster.Config) (_ *Cluster, err error) {
 	name, flags, _ := strings.Cut(server, " ")
 	path := name
-	if name == Cairn || isEtcd(name) {
-		if path, err = Build(ctx, name); err != nil {
-			return nil, err
-		}
+	switch {
+	case name == LastRelease:
+		path, err = BuildLastRelease(ctx, Cairn)
+	case name == Cairn || isEtcd(name):
+		path, err = Build(ctx, name)
+	}
+	if err != nil {
+		return nil, err
 	}
 	config.System = cluster.Cairn{Binary: path}
 	if isEtcd(name) {

@@ -60,7 +60,7 @@ timeout.`,
 		SandboxPrograms: []string{suite.Cairn, suite.Etcd},
 		Flags: func(f *pflag.FlagSet) {
 			systems := []string{suite.Etcd, "etcd-tuned", suite.Cairn}
-			f.StringSliceVar(&b.systems, "systems", systems, "systems to compare")
+			f.StringSliceVar(&b.systems, "systems", systems, "systems to compare; the first is the baseline")
 			f.StringSliceVar(&b.faults, "faults", faultNames(), "faults of the leader's node")
 			f.DurationVar(&b.roundTrip, "round-trip", 0, "round-trip time between the nodes")
 			f.BoolVar(&b.restartFirst, "restart", false, "restart all nodes 2.3 s before each fault")
@@ -77,7 +77,7 @@ func (b *benchmark) run(ctx context.Context, env *suite.Env) (err error) {
 	if err != nil {
 		return err
 	}
-	b.Env, b.table = env, env.NewTable("Faults of the leader's node", suite.Etcd)
+	b.Env, b.table = env, env.NewTable("Faults of the leader's node", b.systems[0])
 	for remaining := env.Rounds; remaining > 0; remaining -= roundsPerCluster {
 		for _, system := range b.systems {
 			if err := b.runCluster(ctx, system, min(remaining, roundsPerCluster)); err != nil {

@@ -35,17 +35,13 @@ func newCairn(db *database) manager {
 
 func metadataKeyspaces() []string { return []string{"root", "meta", "sys"} }
 
-// installCairn puts the programs and the fencing module into a directory.
-func installCairn(ctx context.Context, dir string) error {
-	server, serverErr := suite.Build(ctx, suite.Cairn)
-	agent, agentErr := suite.Build(ctx, "cairn-postgres")
-	if err := errors.Join(serverErr, agentErr); err != nil {
+// installCairn puts the programs and the fencing module into a directory. build is suite.Build or its like.
+func installCairn(ctx context.Context, dir string, build func(context.Context, string) (string, error)) error {
+	server, serverErr := build(ctx, suite.Cairn)
+	agent, agentErr := build(ctx, "cairn-postgres")
+	if err := errors.Join(serverErr, agentErr, os.MkdirAll(dir, 0o755), os.Chmod(dir, 0o755)); err != nil {
 		return err
 	}
-	return install(ctx, dir, server, agent)
-}
-
-func install(ctx context.Context, dir, server, agent string) error {
 	return errors.Join(
 		cluster.Run(ctx, "cp", server, agent, dir),
 		cluster.Run(ctx, agent, "install-module", "--output", filepath.Join(dir, "cairn.so")),

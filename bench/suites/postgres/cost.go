@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -41,6 +40,7 @@ three times what the node and the agent take from one machine.
 The suite needs a C compiler, and Debian's packages postgresql and postgresql-server-dev-all.`
 
 const (
+	unmanaged    = "unmanaged"
 	costSettings = "parameters: {shared_buffers: 128MB, shared_preload_libraries: pg_stat_statements}\n"
 	// unmanagedSettings are costSettings, and those of the agent's parameters that affect the speed.
 	unmanagedSettings = `
@@ -58,7 +58,6 @@ var pgbenchResult = regexp.MustCompile(`(?s)actually processed: (\d+).*tps = ([\
 type costBenchmark struct {
 	benchmark
 	idle, settle time.Duration
-	other        string
 	cases        []string
 }
 
@@ -88,10 +87,12 @@ func Cost() suite.Suite {
 			f.StringSliceVar(&b.cases, "cases", []string{"idle", "select", "update"}, "cases to run")
 			f.DurationVar(&b.idle, "idle", 5*time.Second, "duration of a measurement without clients")
 			f.DurationVar(&b.settle, "settle", time.Minute, "pause before the measurements without load")
-			f.StringVar(&b.other, "other", "", "also measure the programs cairn and cairn-postgres in `DIR`")
+			f.StringSliceVar(&b.systemNames, "systems", []string{suite.Cairn},
+				"systems to compare with the unmanaged servers; "+suite.LastRelease+" is also valid")
 		},
 		Run: func(ctx context.Context, env *suite.Env) error {
-			if err := suite.CheckChoices("cases", b.cases, "idle", "select", "update"); err != nil {
+			if err := errors.Join(suite.CheckChoices("cases", b.cases, "idle", "select", "update"),
+				suite.CheckChoices("systems", b.systemNames, suite.Cairn, suite.LastRelease)); err != nil {
 				return err
 			}
 			return b.withCairnInstalled(ctx, env, b.runCases)
@@ -106,24 +107,15 @@ func (b *costBenchmark) runCases(ctx context.Context) (err error) {
 			err = errors.Join(err, s.stop(), removeAll(s.path(0, "../*/data")), removeAll(s.path(0, "../*/pg/0/data")))
 		}
 	}()
-	installDirs := map[string]string{suite.Cairn: b.tempDir}
-	names := []string{"unmanaged", suite.Cairn}
-	if b.other != "" {
-		names, installDirs["other"] = append(names, "other"), filepath.Join(b.tempDir, "other")
-		if err := errors.Join(os.Mkdir(installDirs["other"], 0o755), install(ctx, installDirs["other"],
-			filepath.Join(b.other, "cairn"), filepath.Join(b.other, "cairn-postgres"))); err != nil {
-			return err
-		}
-	}
-	for i, name := range names {
+	for i, name := range append([]string{unmanaged}, b.systemNames...) {
 		s := costSubject{database: &database{}}
-		s.name, s.dir = name, filepath.Join(cmp.Or(installDirs[name], b.tempDir), name+"-servers")
+		s.name, s.dir = name, filepath.Join(b.installDir(name), name+"-servers")
 		s.machines, err = cluster.NewMachines(ctx, i+1, servers)
 		if err != nil {
 			return err
 		}
 		start := s.startManaged
-		if installDirs[name] == "" {
+		if name == unmanaged {
 			start = s.startUnmanaged
 		}
 		s.primary, err = start(ctx)

@@ -64,7 +64,7 @@ func (db *database) path(i int, file string) string {
 // startDatabase returns a healthy database whose writers are running.
 func (b *benchmark) startDatabase(ctx context.Context, w worker) (_ *database, err error) {
 	n := int(b.clustersCreated.Add(1))
-	db := &database{worker: w, dir: filepath.Join(b.tempDir, fmt.Sprint(w.name, "-", n))}
+	db := &database{worker: w, dir: filepath.Join(b.installDir(w.name), fmt.Sprint(w.name, "-", n))}
 	db.manager = w.newManager(db)
 	db.machines, err = cluster.NewMachines(ctx, n, 2*servers)
 	if err != nil {

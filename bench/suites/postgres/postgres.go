@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -79,7 +80,8 @@ func Suite() suite.Suite {
 		Quick:           "--rounds=1 --length=15s --systems=cairn,patroni-tuned",
 		SandboxPrograms: []string{suite.Cairn, "cairn-postgres"},
 		Flags: func(f *pflag.FlagSet) {
-			f.StringSliceVar(&b.systemNames, "systems", systemNames(), "systems to compare")
+			f.StringSliceVar(&b.systemNames, "systems", []string{suite.Cairn, "patroni", "patroni-tuned"},
+				"systems to compare; "+suite.LastRelease+" is also valid")
 			f.StringSliceVar(&b.faults, "faults", nil, "faults to inject (default all but overload)")
 			f.UintVar(&b.cpuHogs, "hogs", 50, "number of processes that use the CPU during the overload")
 		},
@@ -90,6 +92,7 @@ func Suite() suite.Suite {
 func systems() []system {
 	return []system{
 		{name: suite.Cairn, clusters: 1, period: time.Second, newManager: newCairn},
+		{name: suite.LastRelease, clusters: 1, period: time.Second, newManager: newCairn},
 		{name: "patroni", clusters: 4, period: 10 * time.Second, newManager: newDebianPatroni},
 		{name: "patroni-tuned", clusters: 3, period: time.Second, newManager: newTunedPatroni},
 	}
@@ -124,11 +127,24 @@ func (b *benchmark) withCairnInstalled(
 		return err
 	}
 	defer func() { err = errors.Join(err, cluster.Run(context.WithoutCancel(ctx), "mv", b.tempDir, env.Dir)) }()
-	if err := errors.Join(os.Chmod(b.tempDir, 0o755), installCairn(ctx, b.tempDir)); err != nil {
+	if err := installCairn(ctx, b.tempDir, suite.Build); err != nil {
 		return err
+	}
+	if slices.Contains(b.systemNames, suite.LastRelease) {
+		if err := installCairn(ctx, b.installDir(suite.LastRelease), suite.BuildLastRelease); err != nil {
+			return err
+		}
 	}
 	b.Env = env
 	return run(ctx)
+}
+
+// installDir returns the directory that has the programs of a system, and a subdirectory for each of its clusters.
+func (b *benchmark) installDir(system string) string {
+	if system == suite.LastRelease {
+		return filepath.Join(b.tempDir, system)
+	}
+	return b.tempDir
 }
 
 func (b *benchmark) runWorkers(ctx context.Context) error {
