@@ -19,6 +19,8 @@ const (
 	// maxProbePause is the pause between two tests of a server that gets no connections. They find a fault before the
 	// first client does.
 	maxProbePause = 30 * time.Second
+	// maxOwnLogins is the number of sessions that a test of the logins opens on a healthy server.
+	maxOwnLogins = 2
 	// uncheckedAfter is how long the checks for a takeover may fail without a warning: longer than a restart.
 	uncheckedAfter = 2 * server.InspectTimeout
 	// peerProbeInterval is the interval at which a primary logs in to its standbys, which may log each login.

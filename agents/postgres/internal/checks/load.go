@@ -14,7 +14,8 @@ import (
 // has left a trace.
 type loadMeter struct {
 	transactions uint64
-	traces       string // changes with any write, any statement of an open session, and most new sessions
+	traces       string // changes with any write, any statement of an open session, and any session in another database
+	sessions     uint64 // in the database that the agents use
 }
 
 // countRequests returns the clients' transactions since the previous call. If all sessions were idle, it returns 1.
@@ -23,20 +24,22 @@ func (m *loadMeter) countRequests(ctx context.Context, conn *pgx.Conn) (uint64, 
 	var now loadMeter
 	var connected bool
 	if err := conn.QueryRow(ctx, `
-		select transactions, concat(changes, ' ', latest), clients > 0
+		select transactions, sessions, concat(changes, ' ', latest), clients > 0
 		from (select sum(xact_commit + xact_rollback)::int8 transactions,
+		             sum(sessions) filter (where datname = current_database())::int8 sessions,
 		             sum(tup_inserted + tup_updated + tup_deleted +
 		                 case when datname = current_database() then 0 else sessions end) changes
 		      from pg_stat_database) d,
 		     (select count(*) clients, max(state_change) latest from pg_stat_get_activity(null)
 		      where backend_type = 'client backend' and application_name <> $1) a`,
-		session.ApplicationName).Scan(&now.transactions, &now.traces, &connected); err != nil {
+		session.ApplicationName).Scan(&now.transactions, &now.sessions, &now.traces, &connected); err != nil {
 		return 0, err
 	}
 	before := *m
 	*m = now
 	var requests uint64
-	if before.traces != "" && now.traces != before.traces {
+	hasTraces := now.traces != before.traces || now.sessions > before.sessions+maxOwnLogins
+	if before.traces != "" && hasTraces {
 		requests = now.transactions - min(before.transactions, now.transactions) // the statistics may have been reset
 	}
 	if connected {

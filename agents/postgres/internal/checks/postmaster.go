@@ -14,8 +14,7 @@ import (
 func (w *Watcher) watchPostmaster(ctx context.Context, loginsDue chan<- struct{}) {
 	var schedule probeSchedule
 	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
-		// The rounding keeps a late wake-up from postponing the next test of the logins by a whole interval.
-		port, logins := schedule.next(time.Now().Round(local.ProbeInterval), w.local.Server.ReadPostmaster())
+		port, logins := schedule.next(time.Now(), w.local.Server.ReadPostmaster())
 		if logins {
 			select {
 			case loginsDue <- struct{}{}:

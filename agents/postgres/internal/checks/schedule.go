@@ -3,6 +3,7 @@ package checks
 import (
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 )
 
@@ -21,7 +22,8 @@ type probeSchedule struct {
 // next reports which tests to run now. If it returns any, the caller must call settle when they have ended.
 func (s *probeSchedule) next(now time.Time, p server.Postmaster) (port, logins bool) {
 	port = !p.Sleeps || p != s.settled
-	sinceLogins := now.Sub(s.loginsAt)
+	// Without the rounding, a late wake-up would postpone the next test of the logins by a whole interval.
+	sinceLogins := now.Sub(s.loginsAt).Round(local.ProbeInterval)
 	s.loginsDue = s.loginsDue || port || sinceLogins >= maxProbePause
 	if !s.loginsDue || sinceLogins < loginProbeInterval {
 		return port, false
