@@ -26,12 +26,13 @@ export GOFLAGS="${GOFLAGS:-} -count=1"
 unset FOR CHECKS MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
 mkdir -p $logs
 
-# product prints a hash of the files from which the released programs and the chart are built.
+# product prints a hash of the files from which the released programs, packages and chart are built.
 product() {
 	git ls-files -z --cached --others --exclude-standard -- . ':!*.md' ':!*_test.go' ':!*/testdata/*' ':!.ci' ':!.github' \
-		':!Makefile' ':!bench' ':!docs' ':!linearizability' ':!shard/faulttest' ':!tools' | sort -z | xargs -0 cat |
-		git hash-object --stdin
+		':!Makefile' ':!bench' ':!docs' ':!linearizability' ':!shard/faulttest' ':(exclude,glob)tools/*' ':!tools/site' |
+		sort -z | xargs -0 cat | git hash-object --stdin
 }
+product >/dev/null || exit 2
 
 # Each line has the name of a check, and its arguments for make.
 checks="test test

@@ -27,7 +27,7 @@ func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 	restoreTool, err := exec.LookPath("etcdutl")
 	if err != nil {
 		if restoreTool, err = exec.LookPath("/usr/bin/etcdctl"); err != nil { // bin/etcdctl is too new to restore
-			t.Skip("needs etcdutl, or Debian's etcd-client")
+			t.Skip("SKIPPED: needs etcdutl, or Debian's etcd-client")
 		}
 	}
 	c := newCluster(t)

@@ -42,7 +42,7 @@ func withCommands(m *machine) {
 // withTablespaceVolume gives each machine its own directory "fast" below the same m.mount.
 func withTablespaceVolume(m *machine) {
 	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
-		m.cluster.Skip("needs the right to mount:", err)
+		m.cluster.Skip("SKIPPED: needs the right to mount:", err)
 	}
 	m.mount = filepath.Join(m.cluster.dir, "mnt")
 	m.cluster.must(os.MkdirAll(m.mount, 0o755))
@@ -304,7 +304,7 @@ func TestDatabaseOutlastsFullAndHangingRepository(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
 	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=32m", "tmpfs", c.repository())); err != nil {
-		t.Skip("needs the right to mount:", err)
+		t.Skip("SKIPPED: needs the right to mount:", err)
 	}
 	t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", c.repository()).Run()) })
 	for _, m := range c.machines {

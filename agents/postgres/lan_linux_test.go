@@ -36,7 +36,7 @@ type lan struct {
 // newLAN connects the machines, which must not have started.
 func (c *cluster) newLAN() *lan {
 	if os.Geteuid() != 0 {
-		c.Skip("a network namespace needs root")
+		c.Skip("SKIPPED: a network namespace needs root")
 	}
 	network, err := testnet.New(len(c.machines))
 	c.must(err)

@@ -20,7 +20,7 @@ import (
 // While the result is true, the link drops them.
 func (c *cluster) separateSites(far []*machine, roundTrip time.Duration) (cut *atomic.Bool) {
 	if os.Geteuid() != 0 {
-		c.Skip("a network namespace needs root")
+		c.Skip("SKIPPED: a network namespace needs root")
 	}
 	ip := func(format string, args ...any) {
 		_, err := run(exec.Command("ip", strings.Fields(fmt.Sprintf(format, args...))...))

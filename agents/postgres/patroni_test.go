@@ -210,7 +210,7 @@ func (c *patroniCluster) runPage(replacements ...string) {
 func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
 	for _, program := range []string{"patroni", "etcd", "pgbackrest"} {
 		if _, err := exec.LookPath(program); err != nil {
-			t.Skip(program, "is not installed")
+			t.Skip("SKIPPED:", program, "is not installed")
 		}
 	}
 	if majorVersion(*binDir) > 15 {

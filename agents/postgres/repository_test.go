@@ -19,7 +19,7 @@ func withRepository(m *machine) { m.config["backup"] = m.cluster.backupSection()
 // backupSection returns the section of an agent's file that selects the cluster's repository.
 func (c *cluster) backupSection() map[string]any {
 	if version, err := run(exec.Command("pgbackrest", "version")); err != nil {
-		c.Skip("pgBackRest is not installed")
+		c.Skip("SKIPPED: pgBackRest is not installed")
 	} else if version < "pgBackRest 2.55" && majorVersion(*binDir) > 15 {
 		c.Skip("this version of PostgreSQL may be unknown to", version)
 	}

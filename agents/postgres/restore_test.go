@@ -199,7 +199,7 @@ func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
 	m := c.machines[0]
 	disk := m.ownDir("pg")
 	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=300m,mode=700", "tmpfs", disk)); err != nil {
-		t.Skip("needs the right to mount:", err)
+		t.Skip("SKIPPED: needs the right to mount:", err)
 	}
 	t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
 	c.must(exec.Command("chown", superuser(), disk).Run())

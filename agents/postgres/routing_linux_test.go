@@ -322,7 +322,7 @@ func (c *cluster) exampleFile(page, language string, replacements ...string) (pa
 
 func needProgram(t *testing.T, name string) {
 	if _, err := exec.LookPath(name); err != nil {
-		t.Skip(err)
+		t.Skip("SKIPPED:", err)
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 // Each machine sees its own volume at the same path.
 func TestTablespaces(t *testing.T) {
 	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
-		t.Skip("needs the right to mount:", err)
+		t.Skip("SKIPPED: needs the right to mount:", err)
 	}
 	var mount string
 	c := startCluster(t, func(m *machine) {

@@ -36,8 +36,10 @@ func targetBinDir() string { return cmp.Or(*upgradeTo, newestBinDir()) }
 
 // needLaterVersion skips the test unless there is a version to upgrade to.
 func needLaterVersion(t *testing.T) {
-	if from := majorVersion(*upgradeFrom); from != majorVersion(*binDir) || from >= majorVersion(targetBinDir()) {
-		t.Skip("needs two versions of PostgreSQL: run tools/install-postgres.sh 15 18, and pass -postgres 15")
+	if from := majorVersion(*upgradeFrom); from >= majorVersion(targetBinDir()) {
+		t.Skip("SKIPPED: needs two versions of PostgreSQL: run tools/install-postgres.sh 15 18")
+	} else if from != majorVersion(*binDir) {
+		t.Skip("runs only with the version that is upgraded: pass -postgres", from)
 	}
 	if _, err := buildTargetModule(); err != nil {
 		t.Fatal(err)

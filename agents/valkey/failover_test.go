@@ -216,7 +216,7 @@ func TestCrashOfAllServersWithoutFiles(t *testing.T) {
 
 func TestFullDiskOfPrimaryCausesFailover(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Skip("a small file system needs root")
+		t.Skip("SKIPPED: a small file system needs root")
 	}
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
