@@ -34,6 +34,8 @@ product() {
 }
 product >/dev/null || exit 2
 
+postgres_faults="test-servers SUITE=faults PACKAGES=./agents/postgres FAULT_FLAGS=-fault-seed=$seed"
+
 # Each line has the name of a check, and its arguments for make.
 checks="test test
 long test SUITE=long
@@ -59,7 +61,11 @@ servers-tls-verify test-servers TLS=verify RUN=Failover|Rewind|Woken|Acknowledge
 newest-postgres test-servers POSTGRES=newest
 faults-sample test-servers SUITE=faults PACKAGES=./examples/shardkv
 faults-etcd test-servers SUITE=faults PACKAGES=./agents/etcd
-faults-postgres test-servers SUITE=faults PACKAGES=./agents/postgres FAULT_FLAGS=-fault-seed=$seed
+faults-postgres $postgres_faults RUN=^TestFaults$
+faults-postgres-load $postgres_faults RUN=^TestFaultsUnderLoad
+faults-postgres-pairs $postgres_faults RUN=^TestFaultsInPairs
+faults-postgres-admin $postgres_faults RUN=^TestFaultsWithBusyAdministrator
+faults-postgres-witness $postgres_faults RUN=^TestFaults.*Witness
 faults-valkey test-servers SUITE=faults PACKAGES=./agents/valkey
 endurance-postgres test-servers SUITE=endurance PACKAGES=./agents/postgres FAULT_FLAGS=-fault-seed=$seed
 endurance-valkey test-servers SUITE=endurance PACKAGES=./agents/valkey

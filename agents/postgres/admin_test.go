@@ -90,7 +90,7 @@ func TestSmartShutdownFailsHealthChecksAtOnce(t *testing.T) {
 	}
 }
 
-func TestFaultsOutsideSQLAreNamed(t *testing.T) {
+func TestProblemsOutsideSQLAreNamed(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["log_statement"] = "all" })
 	p := c.primary()
 	next := c.others(p)[0]

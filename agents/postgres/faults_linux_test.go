@@ -25,13 +25,13 @@ var (
 )
 
 // TestFaults produces the table in docs/reference/postgres.md.
-func TestFaults(t *testing.T) { faulttest.Run(t, faultConfig(t)) }
+func TestFaults(t *testing.T) { faulttest.Run(t, faultConfig()) }
 
 func TestEndurance(t *testing.T) {
 	if *endurance == 0 {
 		t.Skip("needs -endurance")
 	}
-	cfg := faultConfig(t)
+	cfg := faultConfig()
 	cfg.Pause, cfg.Seed = 100*time.Millisecond, *faultSeed
 	faulttest.Endure(t, cfg,
 		faulttest.Endurance{Length: *endurance, MetricsPort: 8008, Charts: "../../out/endurance/postgres.svg"})
@@ -39,21 +39,21 @@ func TestEndurance(t *testing.T) {
 
 // With two shards, a fault on a primary's machine usually hits a standby too.
 func TestFaultsUnderLoad(t *testing.T) {
-	cfg := faultConfig(t)
+	cfg := faultConfig()
 	cfg.Shards, cfg.Pause = 2, 2*time.Millisecond
 	cfg.Select = `^[^+]*/leader|^(kill|stop)-machine/|^isolate/`
 	faulttest.Run(t, cfg)
 }
 
 func TestFaultsInPairs(t *testing.T) {
-	cfg := faultConfig(t)
+	cfg := faultConfig()
 	cfg.Shards, cfg.Pairs, cfg.Seed = 2, 20, *faultSeed
 	faulttest.Run(t, cfg)
 }
 
 // The leases are long, so that a busy host causes no failover for which the administrator would be blamed.
 func TestFaultsWithBusyAdministrator(t *testing.T) {
-	cfg := faultConfig(t)
+	cfg := faultConfig()
 	cfg.Chores, cfg.Seed, cfg.NodeFlags = adminChores(), *faultSeed, []string{"--support-duration", "1s"}
 	cfg.MaxOutage = 10 * time.Second
 	faulttest.Run(t, cfg)
@@ -71,7 +71,7 @@ func TestFaultsWithFourCopiesAndWitness(t *testing.T) {
 }
 
 func runWithWitness(t *testing.T, copies int, sites []int, faults string) {
-	cfg := faultConfig(t)
+	cfg := faultConfig()
 	cfg.Shards, cfg.Sites, cfg.Witness, cfg.Select = 2, sites, true, faults
 	cfg.Create = append(cfg.Create, fmt.Sprint("replicas=", copies), "witnesses=1", "failover_after=1s",
 		fmt.Sprintf("constraints=+zone=z1:%d,+zone=z2:%[1]d", copies/2), "witness_constraints=+zone=z3")
@@ -89,8 +89,9 @@ parameters: {shared_buffers: 16MB, min_wal_size: 32MB, max_wal_size: 64MB}
 pg_hba: ["host all postgres samenet trust"]
 `
 
-func faultConfig(t *testing.T) faulttest.Config {
-	t.Parallel()
+// The tests with faults do not run in parallel. Three clusters saturate two cores, so that a server takes seconds to
+// start, and the limits on outages measure the host.
+func faultConfig() faulttest.Config {
 	return faulttest.Config{
 		Port:   5432,
 		Data:   "*/data",
