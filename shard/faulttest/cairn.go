@@ -279,6 +279,20 @@ func (c *cairn) checkLossReported(ctx context.Context, since time.Time) error {
 	return err
 }
 
+// deleteKept deletes all data that the databases have set aside.
+func (c *cairn) deleteKept(ctx context.Context) error {
+	_, err := call(c.cluster.machines[0], func(cl clusterpb.ClusterClient) (*clusterpb.ListKeptResponse, error) {
+		list, err := cl.ListKept(ctx, &clusterpb.ListKeptRequest{})
+		for _, k := range list.GetKept() {
+			request := &clusterpb.DeleteKeptRequest{NodeId: k.NodeId, Group: k.Group, Name: k.Data.GetName()}
+			_, deleteErr := cl.DeleteKept(ctx, request)
+			err = errors.Join(err, deleteErr)
+		}
+		return list, err
+	})
+	return err
+}
+
 // routedClient sends each request to the leader that Cairn publishes. After an error it tries the other machines in
 // turn, as client.Router does, because the shard map may come from a node that has fallen silent.
 type routedClient struct {

@@ -35,6 +35,7 @@ type Endurance struct {
 //
 // Endure measures the last machine. Its node and its agent are never restarted, so that leaks accumulate, but they are
 // stopped and cut off, and their server is killed. No fault replaces a node, or destroys the data of most machines.
+// Cairn never deletes data that it has set aside, so Endure does that after each fault, as an operator would.
 //
 // A curve keeps growing if its lowest value rises from the second quarter of the run to the third, and again to the
 // fourth, each time by more than 3 % and a small allowance for noise. Config.Data holds the clients' numbers, so it
@@ -68,6 +69,9 @@ func Endure(t *testing.T, cfg Config, e Endurance) {
 		if down := r.report[played].Down; down != "" {
 			t.Error("the run ends early, because the cluster is down:", down)
 			break
+		}
+		if err := await(t.Context(), recoveryTimeout, c.cairn.deleteKept); err != nil {
+			t.Error("delete the data that was set aside:", err)
 		}
 		sleep(t.Context(), enduranceRest)
 		if err := await(t.Context(), recoveryTimeout, watch.measure); err != nil {
