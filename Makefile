@@ -131,7 +131,7 @@ E2E = go test -count=1 -timeout $(if $(filter -real,$(E2E_FLAGS)),1h,25m) ./node
 e2e.default    = $(E2E) && .ci/session && .ci/session-services
 e2e.rollouts   = $(E2E) -v -run 'Test(Rollouts|Upgrade)\w+UnderLoad' -rollouts
 e2e.outage     = $(E2E) -v -run TestInVirtualTime/TestServesWithoutSys -sys-outage=1h
-e2e.endurance  = $(E2E) -v -run TestInVirtualTime -timeout 1h -endurance=48h
+e2e.endurance  = $(E2E) -v -run TestInVirtualTime -timeout 2h -endurance=48h
 e2e.monitoring = @if type prometheus promtool >/dev/null 2>&1; then $(E2E) -v -run TestMonitoring -monitoring; \
 	else echo "SKIPPED monitoring: install the package prometheus"; fi
 

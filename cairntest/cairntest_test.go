@@ -3,6 +3,8 @@ package cairntest_test
 import (
 	"context"
 	"errors"
+	"runtime"
+	"slices"
 	"testing"
 	"time"
 
@@ -83,5 +85,27 @@ func TestValidateRejectsNumberOfNodes(t *testing.T) {
 		if err := (&cairntest.Config{Nodes: n}).Validate(); err == nil {
 			t.Errorf("%d nodes: got no error", n)
 		}
+	}
+}
+
+// A program that embeds a node may stop and start it any number of times. Each node holds several megabytes.
+func TestStoppedNodeLeavesNothingInTheHeap(t *testing.T) {
+	const restarts, allowedBytes = 6, 2 << 20
+	c := cairntest.Start(t, 3)
+	heapAfterRestart := func() int64 {
+		c.Stop(2)
+		c.Restart(2)
+		runtime.GC()
+		runtime.GC() // a sync.Pool takes two collections to empty
+		var stats runtime.MemStats
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	var heaps []int64
+	for range 2 * restarts {
+		heaps = append(heaps, heapAfterRestart())
+	}
+	if grown := slices.Min(heaps[restarts:]) - slices.Min(heaps[:restarts]); grown > allowedBytes {
+		t.Errorf("the heap has grown by %d bytes in %d restarts: %v", grown, restarts, heaps)
 	}
 }

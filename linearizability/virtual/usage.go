@@ -23,22 +23,27 @@ func startCollector() collector {
 }
 
 // LiveHeap returns the bytes that all processes together keep reachable, without the content of files. That includes
-// processes that were killed, and everything in a sync.Pool. The result is not deterministic.
+// processes that have ended, and everything in a sync.Pool. The result is not deterministic.
+//
+// LiveHeap first makes all writes durable, as a real kernel does within a minute. The disks would otherwise remember
+// how to undo them, even for files that were deleted.
 func (w *World) LiveHeap() (bytes int) {
+	const pointerBytes = 8
 	k := w.kernel
 	k.whenIdle(func() {
+		for _, m := range k.machines {
+			m.disk.writeBack()
+		}
 		k.collector.requests <- struct{}{}
 		bytes = int(<-k.collector.results) - k.root.memory()
+		bytes -= cap(k.descriptors) * pointerBytes // the number of a descriptor is never used again
 	})
 	return bytes
 }
 
-// memory returns the memory for the content of a file or a tree, and for undoing its unsynced writes.
+// memory returns the memory for the content of a file or a tree.
 func (n *inode) memory() int {
 	bytes := cap(n.data)
-	for _, write := range n.unsynced {
-		bytes += cap(write.old)
-	}
 	for _, child := range n.entries {
 		bytes += child.memory()
 	}

@@ -39,7 +39,6 @@ const (
 	enduranceRound = 15 * time.Minute
 	// enduranceReport is the path of the curves and the heap profile, without the extension.
 	enduranceReport = "../../out/e2e/endurance"
-	mib             = 1 << 20
 )
 
 // enduranceLimits are smaller values for constants of the product, by file and name. With them, each cache and each
@@ -95,7 +94,7 @@ func TestEndurance(t *testing.T) {
 	c := startEnduring(t)
 	start := time.Now()
 	for round := 0; time.Since(start) < *endurance; round++ {
-		c.disturb(round)
+		c.disturb(round, time.Since(start) < *endurance/4)
 		c.eventually(time.Minute, func() error { return c.changeCluster(round) })
 		c.eventually(time.Minute, func() error { return c.serveClient(round) })
 		<-time.After(time.Until(start.Add(time.Duration(round+1) * enduranceRound)))
@@ -113,7 +112,7 @@ func TestEndurance(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	caption := fmt.Sprint("Three nodes, ", *endurance, " of virtual time. Gray: the node that is restarted.")
+	caption := fmt.Sprint("Three nodes, ", *endurance, " of virtual time.")
 	mustDo(t, os.WriteFile(enduranceReport+".svg", growth.SVG(caption, all), 0o644))
 	c.saveHeapProfile("")
 }
@@ -158,8 +157,9 @@ func startEnduring(t *testing.T) *enduring {
 	return c
 }
 
-// disturb injects one fault, and heals it. It kills no process, whose memory would stay in the heap.
-func (c *enduring) disturb(round int) {
+// disturb injects one fault, and heals it. A simulated process leaves its memory in the heap when it ends, so a node
+// restarts only while the run warms up. TestStoppedNodeLeavesNothingInTheHeap shows that a real one leaves none.
+func (c *enduring) disturb(round int, warmsUp bool) {
 	const length = 10 * time.Second
 	p := c.procs[round%len(c.procs)]
 	switch round % 4 {
@@ -174,7 +174,7 @@ func (c *enduring) disturb(round int) {
 	case 2:
 		c.machines[p].ResetConnections()
 	case 3:
-		if p == c.procs[len(c.procs)-1] {
+		if warmsUp && p == c.procs[len(c.procs)-1] {
 			p.term()
 			p.start()
 		}
@@ -274,25 +274,23 @@ func (c *enduring) connect(ctx context.Context, p *proc) (*clientv3.Client, erro
 
 func (c *enduring) measure(elapsed time.Duration) {
 	at := elapsed.Seconds()
-	for i, p := range c.procs {
+	for _, p := range c.procs {
 		p.log.discard()
 		goroutines, descriptors := c.machines[p].Usage()
-		values := map[*growth.Quantity]float64{&c.goroutines: float64(goroutines), &c.descriptors: float64(descriptors)}
+		values := growth.Sample{&c.goroutines: float64(goroutines), &c.descriptors: float64(descriptors)}
 		mustDo(c.t, filepath.WalkDir(p.store, func(_ string, d fs.DirEntry, err error) error {
 			if err != nil || d.IsDir() || d.Name() == engine.ReserveFile { // the reserve has a fixed size
 				return err
 			}
 			if info, err := d.Info(); err == nil { // otherwise, the node has just deleted the file
 				values[&c.files]++
-				values[&c.disk] += float64(info.Size()) / mib
+				values[&c.disk] += float64(info.Size()) / growth.MiB
 			}
 			return nil
 		}))
-		for q, value := range values {
-			q.Add(p.name, at, value).Exempt = i == len(c.procs)-1
-		}
+		values.AddTo(p.name, at, false /* exempt */)
 	}
-	c.heap.Add("all nodes and the test", at, float64(world.LiveHeap())/mib)
+	c.heap.Add("all nodes and the test", at, float64(world.LiveHeap())/growth.MiB)
 }
 
 func (c *enduring) saveHeapProfile(suffix string) {
