@@ -174,6 +174,25 @@ func TestModuleHoldsClientsWhileLeaseIsLate(t *testing.T) {
 	}
 }
 
+// The first lease arrives only after the agent has synced its files. Until then, the node leads nothing, so the lease
+// file asks for no patience.
+func TestModuleHoldsClientsUntilFirstLease(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	s.lease[leasePatience].Store(0)
+	s.must(s.asAgent("CAIRN.LEAD", 1))
+	s.must(s.asAgent("DEBUG", "SLEEP", 1)) // as long as a slow sync
+	if !s.has("role:master") || !s.has("paused_actions:all") {
+		t.Fatal("the server has not waited for its first lease")
+	}
+	s.grant(1, time.Hour)
+	s.must(s.dial().Do("SET", "a", 1))
+
+	s.must(s.asAgent("REPLICAOF", "127.0.0.1", 0))
+	s.must(s.asAgent("CAIRN.LEAD", 2))
+	s.await("the end of a role that never gets a lease", func() bool { return s.has("role:slave") })
+}
+
 func TestModuleRefusesClientsAfterLease(t *testing.T) {
 	s := startPrimary(t)
 	reader, idle := s.dial(), s.dial()

@@ -69,6 +69,8 @@ API(DECLARE)
 
 /* GRACE_NS is how long a late lease is awaited even if the lease file asks for no patience. */
 #define GRACE_NS (250 * 1000 * 1000ull)
+/* FIRST_LEASE_NS is how much longer the first lease is awaited. It follows the agent's syncs, which can be slow. */
+#define FIRST_LEASE_NS (5 * 1000 * 1000 * 1000ull)
 /* HOLD_POLL_MS is how often the module looks for a late lease. */
 #define HOLD_POLL_MS 2
 /* DISCONNECT_DELAY_MS lets the clients that were held receive their errors before they are disconnected. */
@@ -81,7 +83,7 @@ static unsigned long long slot;
 static bool is_primary;
 static uint64_t epoch;        /* at which the server may serve; 0 unless CAIRN.LEAD has promoted it */
 static uint64_t last_epoch;   /* of the latest CAIRN.LEAD */
-static uint64_t leased_until; /* the latest deadline of this epoch, or the time of the promotion */
+static uint64_t leased_until; /* the latest deadline of this epoch, or when its first lease is due */
 static char *history;         /* see CAIRN.SETHISTORY */
 
 static bool holding;      /* clients are paused */
@@ -252,7 +254,7 @@ static int lead_command(Context *ctx, String **argv, int argc)
 		return ReplyWithError(ctx, "ERR the server cannot become a primary now");
 	epoch = wanted;
 	last_epoch = wanted;
-	leased_until = cairn_lease_now();
+	leased_until = cairn_lease_now() + FIRST_LEASE_NS;
 	promoter = GetClientId(ctx);
 	return ReplyWithSimpleString(ctx, "OK");
 }
