@@ -42,7 +42,7 @@ Do not shut down a Valkey primary. Run REPLICAOF 127.0.0.1 0 on it instead, so t
 		}
 		resp, err := cl.ChangeShard(ctx, req)
 		if err == nil && *wait && !*dry {
-			err = newShardWait(e, cl, out).awaitLeader(ctx, args[0], anyNode)
+			_, err = newShardWait(e, cl, out).awaitLeader(ctx, args[0], anyNode)
 		}
 		if err != nil {
 			return err

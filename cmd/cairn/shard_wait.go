@@ -62,7 +62,7 @@ func (w *shardWait) awaitComplete(ctx context.Context, group string) error {
 	})
 }
 
-// transfer hands a shard over, and returns when it serves again.
+// transfer hands a shard over, and returns when it serves again. It fails if another copy serves then.
 func (w *shardWait) transfer(
 	ctx context.Context, name string, req *clusterpb.TransferRangeRequest,
 ) (*clusterpb.TransferRangeResponse, error) {
@@ -71,7 +71,7 @@ func (w *shardWait) transfer(
 	reporter.Go(func() {
 		select {
 		case <-time.After(progressInterval):
-			_ = w.awaitLeader(reporting, name, req.ToNode) // only prints progress; TransferRange decides the result
+			_, _ = w.awaitLeader(reporting, name, req.ToNode) // only prints progress; TransferRange decides the result
 		case <-reporting.Done():
 		}
 	})
@@ -81,27 +81,33 @@ func (w *shardWait) transfer(
 	if err != nil {
 		return nil, err
 	}
-	return resp, w.awaitLeader(ctx, name, anyNode)
+	leader, err := w.awaitLeader(ctx, name, anyNode)
+	if err == nil && leader != req.ToNode {
+		return nil, fmt.Errorf("%s was handed over to %s, but %s leads it now: cairn events has the reason",
+			name, w.names.Name(req.ToNode), w.names.Name(leader))
+	}
+	return resp, err
 }
 
 // anyNode makes awaitLeader accept a leader on any node.
 const anyNode = 0
 
-// awaitLeader waits until a shard serves clients on a node. That may be some time after Cairn has chosen the leader,
-// because the database has to promote its copy.
-func (w *shardWait) awaitLeader(ctx context.Context, name string, node uint64) error {
+// awaitLeader waits until a shard serves clients on a node, and returns that node. That may be some time after Cairn
+// has chosen the leader, because the database has to promote its copy.
+func (w *shardWait) awaitLeader(ctx context.Context, name string, node uint64) (leader uint64, _ error) {
 	group, n, err := findShard(ctx, w.client, name)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	req := &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1}
-	return w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
-		leader := toShardView(resp.Shards[0]).Leader
+	err = w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
+		leader = toShardView(resp.Shards[0]).Leader
 		if leader != 0 && (node == anyNode || leader == node) {
 			return "", true
 		}
 		return cmp.Or(whyNotReady(resp.Shards[0]), fmt.Sprintf("n%d has not handed over yet", leader)), false
 	})
+	return leader, err
 }
 
 // poll lists shards until check reports that the wait is over. Otherwise check returns the reason, or "" if unknown.

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"io"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -39,6 +40,24 @@ func (stuckShard) TransferRange(
 ) (*clusterpb.TransferRangeResponse, error) {
 	<-ctx.Done()
 	return nil, ctx.Err()
+}
+
+// relapsingShard is a stuckShard whose transfers succeed, although n1 leads again afterwards.
+type relapsingShard struct{ stuckShard }
+
+func (relapsingShard) TransferRange(
+	context.Context, *clusterpb.TransferRangeRequest, ...grpc.CallOption,
+) (*clusterpb.TransferRangeResponse, error) {
+	return &clusterpb.TransferRangeResponse{FromNode: 1, ToNode: 2}, nil
+}
+
+func TestTransferFailsIfAnotherCopyServes(t *testing.T) {
+	names := cli.DirectoryOf([]*metapb.NodeRecord{{NodeId: 1, Name: "db1"}, {NodeId: 2, Name: "db2"}})
+	w := newShardWait(cli.Env{Err: io.Discard}, relapsingShard{}, printer{nodes: names})
+	_, err := w.transfer(t.Context(), "orders/0", &clusterpb.TransferRangeRequest{ToNode: 2})
+	if want := "db1 leads it now"; err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got the error %v, want %q", err, want)
+	}
 }
 
 func TestShardWaitReportsItsReasonOnce(t *testing.T) {
