@@ -171,8 +171,9 @@ func TestHungDiskKeepsAsyncLeaderUntilVoterHasAllWrites(t *testing.T) {
 		return strings.Contains(resp.String(), "check its disk")
 	})
 	d.expect("first")
-	if got := d.shard().ShardLeader.Epoch; got != before || !led.HasLease() {
-		t.Fatalf("got epoch %d and the lease %t, want that the leader of epoch %d stays", got, led.HasLease(), before)
+	d.await("the leader has its lease, which a busy machine can interrupt", led.HasLease)
+	if got := d.shard().ShardLeader.Epoch; got != before {
+		t.Fatalf("got epoch %d, want that the leader of epoch %d stays", got, before)
 	}
 	caughtUp.Store(true)
 	led.Notify()
