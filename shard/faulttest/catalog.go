@@ -18,7 +18,7 @@ type fault struct {
 	inject       func(*scene)
 
 	keepsProcesses bool   // no node or agent ends
-	replacesNode   bool   // a node may have to join anew
+	replacesNode   bool   // a new node may replace a damaged one
 	victims        target // the only machines whose processes may end; empty if that is unknown
 }
 
