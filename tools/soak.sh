@@ -26,11 +26,15 @@ export GOFLAGS="${GOFLAGS:-} -count=1"
 unset FOR CHECKS MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
 mkdir -p $logs
 
-# product prints a hash of the files from which the released programs, packages and chart are built.
+# These files only test, measure or describe the product, or cut its release.
+not_product=('*.md' '*_test.go' '*/testdata/*' .ci .github Makefile bench docs linearizability shard/faulttest
+	internal/tidy tools/site 'tools/release/*test.sh' 'tools/release/kubernetes*' tools/release/cut.sh tools/release/last)
+
+# product prints a hash of the files from which the released programs, packages and chart are built. It leaves out the
+# version, so that the checks of the commit before a release also count for the release.
 product() {
-	git ls-files -z --cached --others --exclude-standard -- . ':!*.md' ':!*_test.go' ':!*/testdata/*' ':!.ci' ':!.github' \
-		':!Makefile' ':!bench' ':!docs' ':!linearizability' ':!shard/faulttest' ':(exclude,glob)tools/*' ':!tools/site' |
-		sort -z | xargs -0 cat | git hash-object --stdin
+	git ls-files -z --cached --others --exclude-standard -- . "${not_product[@]/#/:!}" ':(exclude,glob)tools/*' |
+		sort -z | xargs -0 grep -ahvE '^(const Release =|version:|appVersion:) ' | git hash-object --stdin
 }
 product >/dev/null || exit 2
 
