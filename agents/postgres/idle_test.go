@@ -3,7 +3,10 @@
 package postgres_test
 
 import (
+	"encoding/json"
 	"errors"
+	"fmt"
+	"math"
 	"testing"
 	"time"
 
@@ -46,4 +49,29 @@ func TestIdleAgentsNoticeChangesAndLeaveNoStatistics(t *testing.T) {
 		where query ~ 'pg_stat_get|pg_replication_slots|pg_authid'`); got != "" {
 		t.Errorf("pg_stat_statements has queries of the agents: %s", got)
 	}
+}
+
+// The server counts the agents' transactions together with those of the clients.
+func TestLoadOfShardIsThatOfItsClients(t *testing.T) {
+	c := startCluster(t, nil)
+	p := c.primary()
+	awaitRate := func(situation string, low, high float64) {
+		c.await("the load "+situation, func() error {
+			var shard struct{ Rate float64 }
+			if err := json.Unmarshal([]byte(c.cairn("shard", "show", "pg/0", "-o", "json")), &shard); err != nil {
+				return err
+			}
+			if shard.Rate < low || shard.Rate > high {
+				return fmt.Errorf("got %.2f requests a second, want %v to %v", shard.Rate, low, high)
+			}
+			return nil
+		})
+	}
+	// These sessions write nothing, and have nearly always ended when the agent looks.
+	stop := c.repeat(50*time.Millisecond, func() { _, _ = p.query("select 1") })
+	awaitRate("of brief sessions", 10, math.Inf(1))
+	stop()
+	awaitRate("without a client", 0, 0.2)
+	p.session()
+	awaitRate("of an idle session", 0.3, 2)
 }

@@ -18,7 +18,7 @@ func TestFileOfAnotherUserKeepsGroup(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := errors.Join(os.Chown(path, nobody-1, os.Getgid()), os.Chown(dir, nobody, nobody)); err != nil {
-		t.Skipf("needs root: %v", err)
+		t.Skipf("SKIPPED: needs root: %v", err)
 	}
 	// With the setgid bit, new files get the directory's group.
 	if err := errors.Join(os.Chmod(filepath.Dir(dir), 0o755), os.Chmod(dir, 0o755|os.ModeSetgid)); err != nil {
@@ -27,12 +27,12 @@ func TestFileOfAnotherUserKeepsGroup(t *testing.T) {
 	runtime.LockOSThread() // Setfsuid changes only this thread
 	defer runtime.UnlockOSThread()
 	if err := syscall.Setfsuid(nobody); err != nil {
-		t.Skipf("cannot change the user: %v", err)
+		t.Skipf("SKIPPED: cannot change the user: %v", err)
 	}
 	_, unreachable := os.Stat(path)
 	err := errors.Join(ReplaceFile(path, []byte("x: 1")), syscall.Setfsuid(os.Getuid()))
 	if unreachable != nil {
-		t.Skipf("the temporary directory is private: %v", unreachable)
+		t.Skipf("SKIPPED: the temporary directory is private: %v", unreachable)
 	}
 	info, statErr := os.Stat(path)
 	if err = errors.Join(err, statErr); err != nil {

@@ -12,7 +12,7 @@ import (
 
 func newNetwork(t *testing.T, machines int) *Network {
 	if err := Check(); err != nil {
-		t.Skipf("network namespaces are not available: %v", err)
+		t.Skipf("SKIPPED: network namespaces are not available: %v", err)
 	}
 	n, err := New(machines)
 	if err != nil {

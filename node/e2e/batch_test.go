@@ -160,7 +160,7 @@ func (c *cluster) behindHAProxy(rule string) (_ *client.Client, socket string) {
 
 func TestBatchesBehindHAProxy(t *testing.T) {
 	if _, err := exec.LookPath("haproxy"); err != nil {
-		t.Skip(err)
+		t.Skip("SKIPPED:", err)
 	}
 	c := startCluster(t, 1)
 	const closeConnection = "http-request reject" // also ends the pending unary calls

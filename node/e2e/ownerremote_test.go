@@ -136,7 +136,7 @@ func TestOwnerExamples(t *testing.T) {
 	t.Run("Python", func(t *testing.T) {
 		python, err := exec.LookPath("python3")
 		if err != nil {
-			t.Skip(err)
+			t.Skip("SKIPPED:", err)
 		}
 		var procs []*proc
 		for i, addr := range startCluster(t, 3, "--owner", "group=jobs,shards=16").endpoints() {

@@ -65,7 +65,7 @@ func TestSecureCluster(t *testing.T) {
 	t.Run("etcdctl", func(t *testing.T) {
 		etcdctl, err := exec.LookPath("../../bin/etcdctl")
 		if err != nil {
-			t.Skip("no bin/etcdctl: run make etcdctl")
+			t.Skip("SKIPPED: no bin/etcdctl: run make etcdctl")
 		}
 		eventually(t, time.Minute, func() error {
 			out, err := exec.Command("bash", "-c", `. "$1/env" && "$2" get k`, "bash", moved, etcdctl).CombinedOutput()

@@ -142,7 +142,7 @@ func TestNodeJoinsWhenNamesAppear(t *testing.T) {
 func (w *world) startAt(listen, via string) *machine {
 	l, err := net.Listen("tcp", listen)
 	if err != nil {
-		w.t.Skipf("%s: %v", listen, err)
+		w.t.Skipf("SKIPPED: %s: %v", listen, err)
 	}
 	m := &machine{
 		world:    w,

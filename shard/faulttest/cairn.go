@@ -283,6 +283,9 @@ func (c *cairn) checkLossReported(ctx context.Context, since time.Time) error {
 func (c *cairn) deleteKept(ctx context.Context) error {
 	_, err := call(c.cluster.machines[0], func(cl clusterpb.ClusterClient) (*clusterpb.ListKeptResponse, error) {
 		list, err := cl.ListKept(ctx, &clusterpb.ListKeptRequest{})
+		if unlisted := list.GetUnlisted(); len(unlisted) > 0 {
+			return nil, fmt.Errorf("some nodes do not list their data: %v", unlisted)
+		}
 		for _, k := range list.GetKept() {
 			request := &clusterpb.DeleteKeptRequest{NodeId: k.NodeId, Group: k.Group, Name: k.Data.GetName()}
 			_, deleteErr := cl.DeleteKept(ctx, request)

@@ -59,7 +59,7 @@ func runPair(t *testing.T, test func(*pair)) {
 func (p *pair) newHost() *host {
 	namespace, err := netns.New()
 	if errors.Is(err, unix.EPERM) || checkCapability() != nil {
-		p.Skip("a network namespace needs root")
+		p.Skip("SKIPPED: a network namespace needs root")
 	}
 	p.must(err)
 	p.Cleanup(func() { p.must(namespace.Close()) })

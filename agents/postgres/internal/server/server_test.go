@@ -34,11 +34,11 @@ func countProcesses(t *testing.T, s Server, script, dir string) int {
 	stdin, _ := cmd.StdinPipe()
 	stdout, _ := cmd.StdoutPipe()
 	if err := cmd.Start(); err != nil {
-		t.Skip("needs unshare:", err)
+		t.Skip("SKIPPED: needs unshare:", err)
 	}
 	defer func() { _, _ = stdin.Close(), cmd.Wait() }()
 	if _, err := fmt.Fscanln(stdout, new(string)); err != nil {
-		t.Skip("needs the right to mount")
+		t.Skip("SKIPPED: needs the right to mount")
 	}
 	return len(s.processes())
 }
