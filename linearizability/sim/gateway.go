@@ -404,12 +404,19 @@ func (g *gateway) onError(c *call, err error) {
 }
 
 // refreshDescriptor stands in for a lookup in the root and meta ranges. After the time of two round trips, it caches
-// the newest descriptor that any replica had applied.
+// the newest descriptor that any replica had applied. A call that only lacked that descriptor then continues at once, as
+// in the router.
 func (g *gateway) refreshDescriptor(c *call) {
 	w := g.process.node.world
 	found := w.descriptor(c.keyspace, c.key)
 	w.count("lookups")
-	g.process.later(4*w.plan.Network.Delay, func() { g.cache.Put(found) })
+	g.process.later(4*w.plan.Network.Delay, func() {
+		lacked := g.cache.Find(c.keyspace, c.key) == nil
+		g.cache.Put(found)
+		if c.waiting && lacked && g.cache.Find(c.keyspace, c.key) != nil {
+			g.try(c)
+		}
+	})
 }
 
 // onStateChange retries the calls that wait for a leader.
