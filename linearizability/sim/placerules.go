@@ -28,7 +28,10 @@ type placementHistory struct {
 	removals   map[rangeNode]removal // last removal of a voter from a node
 	returns    map[base.RangeID]int  // number of unjustified returns of voters since lastChange
 	lastChange time.Duration         // lastPlacementChange when returns was reset
-	lastUrgent time.Duration         // time of the last decision with a higher priority than balancing
+	decider    *scheduler.Scheduler  // made the last decision
+	// lastUpset is when the balance was last upset: by a decision with a higher priority than balancing, or by the end of
+	// an earlier scheduler's move, of which the index may have shown only the learner.
+	lastUpset time.Duration
 }
 
 type rangeNode struct {
@@ -44,7 +47,7 @@ type cause struct {
 	decidedAt   time.Duration
 	lastChange  time.Duration // value of world.lastPlacementChange at the decision
 	balances    bool          // the goal of the decision is balance
-	lastUrgent  time.Duration // value of placementHistory.lastUrgent at the decision
+	lastUpset   time.Duration // value of placementHistory.lastUpset at the decision
 	unreachable []base.NodeID // nodes with unreachable replicas
 }
 
@@ -55,10 +58,11 @@ func (w *world) newCause(by *scheduler.Scheduler, id base.RangeID, goal allocato
 		decidedAt:  w.now,
 		lastChange: w.lastPlacementChange(),
 		balances:   goal >= allocator.GoalBalance,
-		lastUrgent: w.placements.lastUrgent,
+		lastUpset:  w.placements.lastUpset,
 	}
+	w.placements.decider = by
 	if !c.balances {
-		w.placements.lastUrgent = w.now
+		w.placements.lastUpset = w.now
 	}
 	for _, r := range w.rules.tiling.committed[id].GetReplicas() {
 		if n := base.NodeID(r.NodeId); !w.hasLiveReplica(w.rules.tiling.committed[id], n) {
@@ -74,7 +78,7 @@ func (c *cause) justifiesReturn(returnCause *cause, n base.NodeID) bool {
 	return c.lastChange != returnCause.lastChange || // a node, an operation or the set of ranges has changed
 		c.lastChange == c.decidedAt || // a change coincided with the decision, and may have followed it
 		slices.Contains(c.unreachable, n) || // the node was unreachable
-		returnCause.balances && returnCause.lastUrgent > c.decidedAt // an urgent move has upset the balance
+		returnCause.balances && returnCause.lastUpset > c.decidedAt // another move has upset the balance
 }
 
 type removal struct {
@@ -145,6 +149,9 @@ func (w *world) checkReturns(id base.RangeID, old, updated *metapb.RangeDescript
 		why.lastChange = w.lastPlacementChange()
 	}
 	before, after := change.Voters(old), change.Voters(updated)
+	if by := s.changes[desc.Format(old)].scheduler; desc.Joint(old) && by != nil && by != s.decider {
+		s.lastUpset = w.now
+	}
 	for _, n := range before {
 		if !slices.Contains(after, n) {
 			s.removals[rangeNode{id, n}] = removal{w.now, why}
