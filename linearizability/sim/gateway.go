@@ -404,8 +404,8 @@ func (g *gateway) onError(c *call, err error) {
 }
 
 // refreshDescriptor stands in for a lookup in the root and meta ranges. After the time of two round trips, it caches
-// the newest descriptor that any replica had applied. A call that only lacked that descriptor then continues at once, as
-// in the router.
+// the newest descriptor that any replica had applied. A call that only lacked that descriptor then continues at once,
+// as in the router.
 func (g *gateway) refreshDescriptor(c *call) {
 	w := g.process.node.world
 	found := w.descriptor(c.keyspace, c.key)

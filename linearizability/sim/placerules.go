@@ -29,8 +29,8 @@ type placementHistory struct {
 	returns    map[base.RangeID]int  // number of unjustified returns of voters since lastChange
 	lastChange time.Duration         // lastPlacementChange when returns was reset
 	decider    *scheduler.Scheduler  // made the last decision
-	// lastUpset is when the balance was last upset: by a decision with a higher priority than balancing, or by the end of
-	// an earlier scheduler's move, of which the index may have shown only the learner.
+	// lastUpset is when the balance was last upset: by a decision with a higher priority than balancing, or by the end
+	// of an earlier scheduler's move, of which the index may have shown only the learner.
 	lastUpset time.Duration
 }
 
