@@ -84,8 +84,8 @@ type Copy struct {
 	// true again within about that time: delay clients instead of failing them, and add this duration to every time-out
 	// after which the storage reports a Failure. An operator can change it at any time.
 	FailoverAfter func() time.Duration
-	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, AtRisk or Leader
-	// changes, and when a follower catches up, falls behind or stalls. It does not block.
+	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, Impairment, AtRisk or
+	// Leader changes, and when a follower catches up, falls behind or stalls. It does not block.
 	Notify func()
 
 	// Every database needs the fields above. Each of the following matters only to a storage with the named feature.
@@ -254,6 +254,10 @@ type Status struct {
 	// caught up: for example, its server would not start again. Cairn hands over only if the new leader and a majority
 	// of the copies have no obstacle. A failover ignores obstacles. Repeat the text in Warnings.
 	Obstacle string
+	// Impairment is the reason why a leader fails some requests that another copy could serve: for example, its disk is
+	// full. Cairn then hands over as soon as another copy can take over. Until then, the leader continues, unlike after
+	// a Failure. Report an Obstacle too, for as long as the cause lasts, so that the copy does not get the role back.
+	Impairment string
 	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
 	// alert, but it prevents nothing.
 	AtRisk bool

@@ -1491,6 +1491,7 @@ type CopyStatus struct {
 	Start            []byte                  `protobuf:"bytes,22,opt,name=start,proto3" json:"start,omitempty"` // feature "split": the span of the copy
 	End              []byte                  `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
 	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`
+	Impairment       string                  `protobuf:"bytes,25,opt,name=impairment,proto3" json:"impairment,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1670,6 +1671,13 @@ func (x *CopyStatus) GetGuarantees() *metapb.ShardGuarantees {
 		return x.Guarantees
 	}
 	return nil
+}
+
+func (x *CopyStatus) GetImpairment() string {
+	if x != nil {
+		return x.Impairment
+	}
+	return ""
 }
 
 type Follower struct {
@@ -4305,7 +4313,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xbf\x05\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xdf\x05\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4334,7 +4342,10 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x03end\x18\x17 \x01(\fR\x03end\x12>\n" +
 	"\n" +
 	"guarantees\x18\x18 \x01(\v2\x1e.cairn.meta.v1.ShardGuaranteesR\n" +
-	"guarantees\"\xa3\x01\n" +
+	"guarantees\x12\x1e\n" +
+	"\n" +
+	"impairment\x18\x19 \x01(\tR\n" +
+	"impairment\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +

@@ -95,6 +95,7 @@ func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r r
 
 		Version:    c.host.store.ClusterVersion(),
 		StopForCut: c.cutter.hasOrder(),
+		Impairment: c.status.Impairment,
 		Policy:     c.host.policyOf(d),
 		NeverLeads: c.host.neverLeads(d),
 		Now:        c.host.store.Now(),
@@ -174,7 +175,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	if st.Obstacle != old.Obstacle {
 		c.obstacles.onOwnChanged()
 	}
-	if st.Leader != old.Leader || st.Term != old.Term || mustLeave {
+	if st.Leader != old.Leader || st.Term != old.Term || st.Impairment != old.Impairment || mustLeave {
 		c.wake()
 	}
 	if !leads {
@@ -221,6 +222,7 @@ func (c *localCopy) onStorageEnded() {
 	c.started = false
 	c.paused = nil
 	c.status.Leader, c.status.Followers, c.status.Archive = 0, nil, nil
+	c.status.Impairment = ""
 	c.claim.endCreation()
 	c.inSync.onStorageEnded()
 	c.core.OnRestarted()

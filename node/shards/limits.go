@@ -95,8 +95,8 @@ const (
 	// convertRecheck is the interval at which a leader asks whether all copies are ready for a conversion. They may
 	// wait for an upgrade for days.
 	convertRecheck = 5 * time.Second // varies in [time.Second, 5 * time.Second]
-	// policyRetry is the pause after a failed conversion, or a failed hand-over for never_lead. It is many times as
-	// long as the attempt can delay clients.
+	// policyRetry is the pause after a failed conversion, or a failed hand-over for never_lead or an impairment. It is
+	// many times as long as the attempt can delay clients.
 	policyRetry = 30 * time.Second
 	// prepareTimeout limits PrepareYield and PrepareCut, which may write a large buffer pool to disk.
 	prepareTimeout = time.Minute

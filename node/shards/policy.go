@@ -16,8 +16,8 @@ import (
 )
 
 // policySteps has the steps that a serving leader takes because of its group's policy: the conversion to an in-sync
-// set, and the hand-over from a node that never_lead excludes. A failed attempt at either delays clients, so it is
-// repeated only after a pause.
+// set, and the hand-over from a node that never_lead excludes. An impaired leader hands over in the same way. A failed
+// attempt delays clients, so it is repeated only after a pause.
 type policySteps struct {
 	copy     *copyState
 	inSync   *inSyncSet

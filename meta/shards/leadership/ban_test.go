@@ -103,3 +103,17 @@ func runElection(f leadership.Facts, offsets [3]int) base.ReplicaID {
 	}
 	return 0
 }
+
+func TestImpairedLeaderServesUntilItHasSuccessor(t *testing.T) {
+	c := new(leadership.Copy)
+	f := leadership.Facts{Descriptor: partitionedShard(false), Replica: 1, Term: 7, Leads: true, Impairment: "no room"}
+	c.OnLeading(wantAction(t, c, f, leadership.Lead).Epoch, f.Descriptor.Generation)
+	wantAction(t, c, f, leadership.Resign)
+	if !c.Serves(f) {
+		t.Error("the leader has stopped without a successor")
+	}
+	f.Successor = 2
+	wantAction(t, c, f, leadership.Yield)
+	f.Successor, f.Impairment = 0, ""
+	wantAction(t, c, f, leadership.Idle)
+}

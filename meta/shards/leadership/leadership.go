@@ -65,7 +65,8 @@ type Facts struct {
 	Elected    Elected                 // only if the database elects its leaders
 	Version    base.Version            // the finalized version of the cluster
 
-	StopForCut bool // a split or merge waits for the leader to stop
+	StopForCut bool   // a split or merge waits for the leader to stop
+	Impairment string // why the local copy fails requests that another leader could serve, or ""
 
 	Policy *metapb.PlacementPolicy // of the shard's group; nil while it is unknown
 	// NeverLeads tells for each replica whether Policy.NeverLead excludes its node. It omits the replicas for which

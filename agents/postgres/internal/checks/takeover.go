@@ -135,7 +135,7 @@ func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, e
 }
 
 // checkVolumes finds a directory that is read-only, a tablespace that is not mounted, and a disk without room for the
-// WAL of a new timeline.
+// WAL of a new timeline, or for new rows.
 func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 	const writeOK = 2 // W_OK of access(2)
 	for _, dir := range []string{i.local.Dir, i.local.Server.Data, i.local.Server.Path("pg_wal")} {
@@ -148,10 +148,10 @@ func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", l.Location), nil
 		}
 	}
-	var disk syscall.Statfs_t
-	walDir := i.local.Server.Path("pg_wal")
-	if syscall.Statfs(walDir, &disk) == nil && disk.Bavail*uint64(disk.Bsize) < archive.FullDiskBytes {
-		return fmt.Sprintf("less than %d MiB are free for %s: make room", archive.FullDiskBytes>>20, walDir), nil
+	for _, dir := range []string{i.local.Server.Path("pg_wal"), i.local.Server.Data} {
+		if server.HasLessSpaceThan(dir, archive.FullDiskBytes) {
+			return fmt.Sprintf("less than %d MiB are free for %s: make room", archive.FullDiskBytes>>20, dir), nil
+		}
 	}
 	return "", nil
 }

@@ -140,3 +140,29 @@ func (p *Task) watchLogins(ctx context.Context) error {
 	}
 	return ctx.Err()
 }
+
+// watchSpace asks for a hand-over while the disk of the data stays full. The server then fails each statement that
+// extends a table. It reuses its WAL segments, so it crashes only at its next checkpoint, or never if a block is left
+// for that. It still serves all other statements, so it keeps its role unless a standby can take over.
+func (p *Task) watchSpace(ctx context.Context) error {
+	var fullFor time.Duration
+	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
+		impairment := ""
+		fullFor += local.ProbeInterval
+		if !server.HasLessSpaceThan(p.local.Server.Data, noSpaceBytes) {
+			fullFor = 0
+		}
+		if fullFor > p.local.Cfg.UnresponsiveAfter {
+			impairment = "the disk of " + p.local.Server.Data + " is full"
+		}
+		if impairment == p.local.Observed.Load().Impairment {
+			continue
+		}
+		if impairment != "" {
+			p.local.Log.Warn("asking for a hand-over", "reason", impairment)
+		}
+		p.local.Observed.Update(func(o *local.Observation) { o.Impairment = impairment })
+		p.term.Members.Load().Notify()
+	}
+	return ctx.Err()
+}

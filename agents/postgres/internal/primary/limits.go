@@ -12,6 +12,9 @@ const (
 	// leaseGrace, plus failover_after, is how long a primary stays fenced without a lease before it is stopped. Usually
 	// a new epoch starts, and stops the primary, before this time is up.
 	leaseGrace = 2 * time.Second
+	// noSpaceBytes is the free space below which a disk counts as full. A file system may refuse to hand out its last
+	// blocks.
+	noSpaceBytes = 1 << 20
 	// sessionsPerCopy is the number of connection slots on a new primary that the agent of each copy needs.
 	sessionsPerCopy = 2
 	// resignDelay is how long the report of a failed primary waits for the end of its processes. That leaves time to

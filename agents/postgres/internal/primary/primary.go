@@ -59,6 +59,7 @@ func (p *Task) run(task context.Context) error {
 	g.Go(func() error { return p.watchStalls(ctx) })
 	g.Go(func() error { return p.watchDisk(ctx) })
 	g.Go(func() error { return p.watchLogins(ctx) })
+	g.Go(func() error { return p.watchSpace(ctx) })
 	<-ctx.Done()
 	p.local.Leadership.Store(nil)
 	return p.resign(task, context.Cause(ctx), g)

@@ -47,3 +47,9 @@ func CheckDisk(dir string) string {
 	}
 	return ""
 }
+
+// HasLessSpaceThan reports whether the disk of a directory is known to have fewer free bytes than limit.
+func HasLessSpaceThan(dir string, limit uint64) bool {
+	var disk syscall.Statfs_t
+	return syscall.Statfs(dir, &disk) == nil && disk.Bavail*uint64(disk.Bsize) < limit
+}
