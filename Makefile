@@ -197,7 +197,7 @@ search: ## run N (300) clusters of real nodes in virtual time; SUITE=scenarios r
 	$(suite)
 
 .PHONY: jepsen
-jepsen: build ## disturb real processes; SUITE=quick, watch, shards, splits, postgres, witness or endurance (root)
+jepsen: build ## disturb real processes; SUITE=quick, watch, shards, splits or endurance (root)
 	go build -o bin/jepsen ./linearizability/cmd/jepsen
 	tools/jepsen.sh $(or $(SUITE),default) $(if $(FOR),--for $(FOR)) $(JEPSEN_FLAGS)
 

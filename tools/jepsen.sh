@@ -7,7 +7,6 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 suite=${1:?missing suite} flags=("${@:2}") started=$(date -u +%Y%m%d-%H%M%S)
-postgres=(--database postgres --nodes 3 --clients 12 --min-rate 50 --min-quiet-rate 20)
 watches=(--workload watch,spread-watch,lock,spread-lock)
 names=() matched=false
 
@@ -28,20 +27,6 @@ define shards --for 700s --database mixed --min-operations 1000000
 # This test fails if memory, files, goroutines or latency keep growing.
 define endurance --for 1h --endurance --pause 20ms --database agent --nodes 4 --clients 42 \
 	--min-quiet-rate 10 --max-recovery 2m
-
-define postgres-faults --for 300s "${postgres[@]}" --nemesis postgres,kill-all,pause-all --min-operations 200000
-define postgres-pairs --for 200s "${postgres[@]}" --nemesis postgres --mix
-define postgres-hang --for 60s "${postgres[@]}" --nemesis pg-disk-hang
-define postgres-admin --for 120s "${postgres[@]}" --nemesis none --busy-admin
-define postgres-admin-faults --for 220s "${postgres[@]}" --nemesis postgres --busy-admin
-
-# PostgreSQL with a witness.
-scenarios=linearizability/jepsen/testdata/postgres
-witness=(--clients 12 --min-rate 50 --min-quiet-rate 20 --max-recovery 1m)
-define witness-2+1-faults --scenario $scenarios/2+1.json "${witness[@]}" --min-operations 200000
-define witness-2+1-moves --scenario $scenarios/2+1-moves.json "${witness[@]}"
-define witness-2+2+1-faults --scenario $scenarios/2+2+1.json "${witness[@]}" --min-operations 200000
-define witness-2+2+1-moves --scenario $scenarios/2+2+1-moves.json "${witness[@]}"
 
 # Shards that split and merge. The three groups with data serve a million operations.
 splits=(--database mixed --splits)
@@ -65,10 +50,8 @@ define quick-shards --for 60s --database mixed --clients 12 \
 	--nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent
 define quick-splits --for 50s "${splits[@]}" hash --nodes 4 --clients 12 \
 	--nemesis kill-at-cut,isolate-at-cut,storage-fails,storage-hangs
-define quick-postgres --for 50s "${postgres[@]}" --busy-admin \
-	--nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
 
 if ! $matched; then
-	echo "unknown suite \"$suite\" (valid suites: quick postgres splits witness ${names[*]})" >&2
+	echo "unknown suite \"$suite\" (valid suites: quick splits ${names[*]})" >&2
 	exit 2
 fi

@@ -46,10 +46,9 @@ type Report struct {
 	Stages            []StageReport                       `json:"stages"`
 	Skipped           []Skip                              `json:"skipped"`
 
-	Growth []*growth.Quantity   `json:"growth,omitempty"` // the measurements of an endurance run
-	Admin  *cluster.AdminReport `json:"busy_admin,omitempty"`
-	Roles  *cluster.Roles       `json:"roles,omitempty"`
-	Cuts   cluster.CutTotals    `json:"cuts,omitempty"`
+	Growth []*growth.Quantity `json:"growth,omitempty"` // the measurements of an endurance run
+	Roles  *cluster.Roles     `json:"roles,omitempty"`
+	Cuts   cluster.CutTotals  `json:"cuts,omitempty"`
 
 	Bands   []Band       `json:"bands"`
 	Leaders []LeaderMark `json:"leaders"`

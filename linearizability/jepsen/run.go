@@ -230,11 +230,6 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 	if r.cluster.Audit != nil {
 		r.report.Roles = r.cluster.Audit.Report()
 	}
-	if r.cluster.Admin != nil {
-		work, violations := r.cluster.Admin.Finish()
-		r.report.Admin = work
-		r.report.addViolations(wholeRun, violations)
-	}
 	for _, err := range slices.Backward(r.cluster.Findings()) {
 		r.report.failFirst(wholeRun, "processes", err.Error())
 	}

@@ -20,10 +20,6 @@ type phases struct{ quiet, fault []interval }
 
 type interval struct{ from, to time.Duration }
 
-func (p *phases) isQuiet(at time.Duration) bool {
-	return slices.ContainsFunc(p.quiet, func(i interval) bool { return i.from <= at && at < i.to })
-}
-
 // runStage runs a stage and checks its history. It returns false if the cluster did not recover or ctx has ended.
 func (r *run) runStage(ctx context.Context, s stage) bool {
 	rep := StageReport{
@@ -163,7 +159,7 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 	}()
 	var p phases
 	stopChores, stopCuts := r.startChores(ctx, rand), r.cluster.StartCuts(ctx, rand)
-	err := r.withAdmin(ctx, rand, &p, func() error { return r.runRounds(ctx, s, pool, rand, rep, &p) })
+	err := r.runRounds(ctx, s, pool, rand, rep, &p)
 	stopCuts()
 	stopChores()
 	close(stop)
@@ -185,27 +181,7 @@ func (r *run) drive(ctx context.Context, s stage, pool *clientPool, rep *StageRe
 		}
 		r.savedData = append(r.savedData, k)
 	}
-	if c := r.cluster; c != nil && c.SQL != nil {
-		return r.withinRecoveryLimit(ctx, func(ctx context.Context) error {
-			return cluster.Eventually(ctx, c.CheckCopiesIdentical)
-		})
-	}
 	return nil
-}
-
-// withAdmin runs the rounds of a stage beside the busy administrator, if there is one.
-func (r *run) withAdmin(ctx context.Context, rand *base.Rand, p *phases, rounds func() error) error {
-	if r.cluster == nil || r.cluster.Admin == nil {
-		return rounds()
-	}
-	stop := r.cluster.Admin.Start(ctx, rand)
-	err := rounds()
-	stop()
-	if err != nil {
-		return err
-	}
-	check := func(ctx context.Context) error { return r.cluster.Admin.CheckNoFailover(ctx, r.start, p.isQuiet) }
-	return r.withinRecoveryLimit(ctx, func(ctx context.Context) error { return cluster.Eventually(ctx, check) })
 }
 
 // withinRecoveryLimit runs a phase without faults, with the recovery limit as its timeout.
@@ -255,10 +231,6 @@ func (r *run) runRound(
 		r.cluster.FaultFreeSince.Store(0)
 		r.cluster.RecordFault()
 		r.cluster.FaultsOverlap.Store(len(rd.Nemeses) > 1 || r.unrecovered)
-		if admin := r.cluster.Admin; admin != nil {
-			admin.Paused.Store(true)
-			defer admin.Paused.Store(false)
-		}
 		if r.cluster.Machines != nil && r.cluster.Group != nil &&
 			!slices.ContainsFunc(rd.Nemeses, nemesis.NeedsHealth) {
 			defer nemesis.CheckFencing(ctx, r.cluster, rand)()

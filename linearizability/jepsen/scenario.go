@@ -22,8 +22,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
-// Scenario describes a run in virtual time or, with PostgreSQL, a run of real processes. Its JSON encoding is the
-// format of scenario files.
+// Scenario describes a run in virtual time. Its JSON encoding is the format of scenario files.
 type Scenario struct {
 	// Seed determines everything else: the targets of faults, the requests, and the order in which goroutines run.
 	Seed            uint64           `json:"seed"`
@@ -206,15 +205,13 @@ func (s *Scenario) missingCapabilities() map[cluster.Capability]string {
 	const why = "not in this scenario"
 	missing := s.Topology.MissingCapabilities()
 	for capability, has := range map[cluster.Capability]bool{
-		nemesis.SmallDisks:      false,
-		cluster.Secure:          s.Secure,
-		cluster.Cuts:            s.Splits.Enabled(),
-		cluster.NoDatabase:      s.Database == "",
-		cluster.Shards:          s.Database != "" && s.Database != cluster.Postgres,
-		cluster.PostgresServers: s.Database == cluster.Postgres,
-		cluster.BlockDevices:    false,
-		cluster.Virtual:         s.Database != cluster.Postgres,
-		cluster.Agents:          s.Database == cluster.Agent || s.Database == cluster.Mixed,
+		nemesis.SmallDisks: false,
+		cluster.Secure:     s.Secure,
+		cluster.Cuts:       s.Splits.Enabled(),
+		cluster.NoDatabase: s.Database == "",
+		cluster.Shards:     s.Database != "",
+		cluster.Virtual:    true,
+		cluster.Agents:     s.Database == cluster.Agent || s.Database == cluster.Mixed,
 		cluster.Ranges: slices.ContainsFunc(s.Workloads, func(name string) bool {
 			k, _ := workloads.Named(name)
 			return k.SplitKey != nil && (s.Database == "" || !slices.Contains(s.Database.Workloads(), name))
@@ -277,9 +274,6 @@ func (s *Scenario) config() (cfg cluster.Config, err error) {
 				nemesis.DuringFormation)
 		}
 	}
-	if s.Database == cluster.Postgres && (s.RoundTripMillis > 0 || len(s.Formation.Nemeses)+len(s.FirstChores) > 0) {
-		return cfg, errors.New("round_trip_ms, formation and first_chores need virtual time, which PostgreSQL lacks")
-	}
 	if s.Secure && len(s.FirstChores) > 0 {
 		return cfg, errors.New("a secure cluster cannot have first_chores, because clients have no certificate yet")
 	}
@@ -302,9 +296,9 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 	if s.Nodes < cluster.Zones || s.Nodes > maxNodes || len(s.Workloads) == 0 || s.RoundTripMillis < 0 {
 		return o, only, fmt.Errorf("a scenario needs %d to %d nodes, and a workload", cluster.Zones, maxNodes)
 	}
-	known := []cluster.Database{"", cluster.Embedded, cluster.Agent, cluster.Mixed, cluster.Postgres}
+	known := []cluster.Database{"", cluster.Embedded, cluster.Agent, cluster.Mixed}
 	if !slices.Contains(known, s.Database) {
-		return o, only, fmt.Errorf("unknown database %q: use embedded, agent, mixed or postgres", s.Database)
+		return o, only, fmt.Errorf("unknown database %q: use embedded, agent or mixed", s.Database)
 	}
 	describeKind := func(k linearizability.Kind) (string, []cluster.Capability) { return k.Name, nil }
 	o.Workloads, err = lookUpByName(s, workloads.Kinds(), s.Workloads, describeKind)
@@ -349,38 +343,12 @@ func (s *Scenario) Validate() error {
 	return cmp.Or(err, errConfig)
 }
 
-// Apply makes a run of real processes play the scenario, instead of drawing its faults. Consecutive rounds with the
-// same nemeses form a stage.
-func (s *Scenario) Apply(cfg *cluster.Config, o *Options) error {
-	planned, only, err := s.plan()
-	if err != nil {
-		return err
-	}
-	cfg.Nodes, cfg.Database, cfg.Topology = s.Nodes, s.Database, s.Topology
-	cfg.Secure, cfg.Flags, cfg.FailoverMillis = s.Secure, s.Flags, s.FailoverMillis
-	cfg.Policies = s.Policies
-	o.Workloads, o.Chores, o.Finale, o.Skipped = planned.Workloads, planned.Chores, planned.Finale, nil
-	o.stages = []stage{{Name: nemesisNone, Rest: minStage}}
-	for i, rd := range only.Rounds {
-		if i == 0 || !only.Rounds[i-1].SkipRecovery && names(only.Rounds[i-1].Nemeses) != names(rd.Nemeses) {
-			next := stage{Number: len(o.stages), Name: names(rd.Nemeses), Class: classes(rd.Nemeses), Rest: only.Rest}
-			o.stages = append(o.stages, next)
-		}
-		last := &o.stages[len(o.stages)-1]
-		last.Rounds = append(last.Rounds, rd)
-	}
-	return nil
-}
-
 // play runs a scenario in a world, and writes its report into the working directory.
 func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) {
 	o, only, err := s.plan()
 	cfg, errConfig := s.config()
 	if err = cmp.Or(err, errConfig); err != nil {
 		return nil, err
-	}
-	if s.Database == cluster.Postgres {
-		return nil, errors.New("PostgreSQL cannot run in virtual time: use jepsen run --scenario")
 	}
 	web, err := net.Listen("tcp", chore.WebAddress)
 	if err != nil {

@@ -31,8 +31,7 @@ func TestSeedsDrawValidScenariosWithEveryNemesisAndChore(t *testing.T) {
 		}
 	}
 	for _, n := range nemesis.All() {
-		if !drawn[n.Name] && !slices.Contains(n.Needs, cluster.PostgresServers) &&
-			!slices.Contains(n.Needs, cluster.Cuts) &&
+		if !drawn[n.Name] && !slices.Contains(n.Needs, cluster.Cuts) &&
 			!slices.Contains(n.Needs, nemesis.SmallDisks) {
 			t.Errorf("no seed draws the nemesis %s", n.Name)
 		}
@@ -111,7 +110,7 @@ func TestSeedsWithSplitsDrawEveryKindAndNemesis(t *testing.T) {
 		t.Errorf("got %d combinations of group, partition, automatic cuts and database, want %d", len(kinds), want)
 	}
 	impossible := func(c cluster.Capability) bool {
-		return c == cluster.PostgresServers || c == cluster.NoDatabase || c == cluster.Ranges || c == nemesis.SmallDisks
+		return c == cluster.NoDatabase || c == cluster.Ranges || c == nemesis.SmallDisks
 	}
 	for _, n := range nemesis.All() {
 		if !drawn[n.Name] && !slices.ContainsFunc(n.Needs, impossible) {

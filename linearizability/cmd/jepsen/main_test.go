@@ -33,7 +33,6 @@ func TestUsage(t *testing.T) {
 		"unknown nemesis":     {"run", "--loopback", "--nemesis", "rain"},
 		"--workload rain":     {"run", "--workload", "rain"},
 		"invalid -o xml":      {"list", "-o", "xml"},
-		"invalid --flaw":      {"run", "--flaw", "no-module"},
 		"unknown flag":        {"run", "--rain"},
 		"requires at least 1": {"check"},
 		"no such file":        {"check", filepath.Join(t.TempDir(), "none")},

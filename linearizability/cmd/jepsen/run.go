@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -39,14 +38,12 @@ type runFlags struct {
 	length, pause            time.Duration
 	workloads, nemeses       []string
 	mix, loopback, endurance bool
-	busyAdmin, smallDisks    bool
+	smallDisks               bool
 	seed                     uint64
 	report, output           string
 	binary, database         string
-	flaw, topology           string
+	topology                 string
 	splits                   cluster.Splits
-	scenarioFile             string
-	scenario                 *jepsen.Scenario // nil without scenarioFile
 	minRate, minQuietRate    float64
 	maxRecovery              time.Duration
 	logger                   *slog.Logger
@@ -83,10 +80,10 @@ Nemeses that this machine cannot run are skipped.`,
 	fs.StringSliceVar(&f.workloads, "workload", []string{"all"}, "`NAMES` of workloads, which run concurrently, or all")
 	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"},
 		"`NAMES` of nemeses or fault classes (see jepsen list), all, or none; "+
-			"with PostgreSQL, all selects only the pg-* nemeses, and with --topology only those for witnesses")
+			"with --topology, all selects only those for witnesses")
 	fs.StringVar(&f.database, "database", "",
 		"run the workloads named spread* on the shards of a database; "+
-			"`MODE` is postgres, or a way to run shardkv: embedded, agent (as a separate process) or mixed")
+			"`MODE` is a way to run shardkv: embedded, agent (as a separate process) or mixed")
 	fs.StringVar(&f.topology, "topology", "",
 		"give the database's shards a witness; `NAME` is 2+1 or 2+2+1, and further nodes are spares")
 	fs.StringVar(&f.splits.Partition, "splits", "", "split and merge shards all the time; `PARTITION` is key or hash")
@@ -94,11 +91,6 @@ Nemeses that this machine cannot run are skipped.`,
 	fs.BoolVar(&f.splits.Volatile, "volatile", false, "with --async: let leaders acknowledge writes without a sync")
 	fs.BoolVar(&f.splits.Async, "async", false, "with --splits: let leaders acknowledge writes alone")
 	fs.BoolVar(&f.splits.Owners, "owners", false, "with --splits: split a second group, which has no data")
-	fs.StringVar(&f.scenarioFile, "scenario", "",
-		"`FILE` of a scenario with PostgreSQL, which sets the cluster, the workloads and the order of the faults")
-	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
-	fs.BoolVar(&f.busyAdmin, "busy-admin", false,
-		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes during the run")
 	fs.BoolVar(&f.smallDisks, "small-disks", false, "put each store on a file system that nemeses can fill; needs root")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
 	fs.BoolVar(&f.endurance, "endurance", false,
@@ -119,24 +111,7 @@ Nemeses that this machine cannot run are skipped.`,
 		"maximum time after a fault until all clients succeed")
 	fs.StringVarP(&f.output, "output", "o", "text", "text or json")
 	c.MarkFlagsMutuallyExclusive("small-disks", "database")
-	for _, name := range []string{"nodes", "for", "workload", "nemesis", "database", "topology", "mix", "endurance"} {
-		c.MarkFlagsMutuallyExclusive("scenario", name)
-	}
 	return c
-}
-
-func (f *runFlags) readScenario() error {
-	if f.scenarioFile == "" {
-		return nil
-	}
-	s, err := jepsen.ReadScenario(f.scenarioFile)
-	if err != nil {
-		return usagef("--scenario: %w", err)
-	} else if s.Database != cluster.Postgres {
-		return usagef("--scenario: %s is for virtual time: pass it to jepsen search", f.scenarioFile)
-	}
-	f.scenario, f.nodes, f.database, f.workloads = &s, s.Nodes, string(s.Database), s.Workloads
-	return nil
 }
 
 // selectWorkloads returns the workloads with the given names.
@@ -179,15 +154,10 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 			errors.New("--min-rate, --min-quiet-rate and --max-recovery must be above 0: an idle run must not pass"))
 	}
 	database := cluster.Database(f.database)
-	known := []cluster.Database{"", cluster.Embedded, cluster.Agent, cluster.Mixed, cluster.Postgres}
+	known := []cluster.Database{"", cluster.Embedded, cluster.Agent, cluster.Mixed}
 	if !slices.Contains(known, database) {
 		problems = append(problems,
-			fmt.Errorf("unknown --database %s: use embedded, agent, mixed or postgres", f.database))
-	}
-	if f.flaw != "" && (database != cluster.Postgres ||
-		!slices.Contains([]cluster.Flaw{cluster.NoModule, cluster.LocalCommit}, cluster.Flaw(f.flaw))) {
-		problems = append(problems,
-			fmt.Errorf("invalid --flaw %s: use no-module or local-commit, with --database postgres", f.flaw))
+			fmt.Errorf("unknown --database %s: use embedded, agent or mixed", f.database))
 	}
 	if t, ok := topologies[f.topology]; !ok {
 		problems = append(problems, fmt.Errorf("unknown --topology %s: use 2+1 or 2+2+1", f.topology))
@@ -196,12 +166,6 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	}
 	if f.topology != "" && slices.Equal(f.nemeses, []string{"all"}) {
 		f.nemeses = []string{string(cluster.Witnesses)}
-	}
-	if f.busyAdmin && database != cluster.Postgres {
-		problems = append(problems, errors.New("--busy-admin needs --database postgres"))
-	}
-	if database == cluster.Postgres && slices.Equal(f.nemeses, []string{"all"}) {
-		f.nemeses = []string{string(cluster.PostgresServers)}
 	}
 	if f.endurance &&
 		(f.mix || f.minOK > 0 || database != "" && database != cluster.Agent || !slices.Contains(f.workloads, "all")) {
@@ -251,17 +215,11 @@ func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[c
 	if database != "" && !f.endurance {
 		missing[cluster.Ranges] = "the workloads run on shards"
 	}
-	if database == "" || database == cluster.Postgres {
+	if database == "" {
 		missing[cluster.Shards] = "needs --database embedded, agent or mixed"
 	}
 	if database != cluster.Agent && database != cluster.Mixed {
 		missing[cluster.Agents] = "needs --database agent or mixed"
-	}
-	if database != cluster.Postgres {
-		missing[cluster.PostgresServers] = "needs --database postgres"
-	}
-	if !slices.Contains(f.nemeses, "pg-disk-hang") {
-		missing[cluster.BlockDevices] = "runs only if --nemesis names it, because it needs slower disks"
 	}
 	if f.splits.Partition == "" {
 		missing[cluster.Cuts] = "needs --splits"
@@ -274,9 +232,6 @@ func (f *runFlags) missingCapabilities(ks []linearizability.Kind) (missing map[c
 }
 
 func (f *runFlags) run(ctx context.Context, out io.Writer) error {
-	if err := f.readScenario(); err != nil {
-		return err
-	}
 	ks, err := f.check()
 	if err != nil {
 		return err
@@ -285,11 +240,6 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	nemeses, skipped, err := jepsen.Select(f.nemeses, missing)
 	if err != nil {
 		return usagef("--nemesis: %w", err)
-	}
-	if why := cmp.Or(missing[cluster.Namespaces], missing[cluster.PostgresServers]); why != "" &&
-		cluster.Database(f.database) == cluster.Postgres {
-		fmt.Fprintf(out, "SKIPPED --database postgres: %s\n", why)
-		return nil
 	}
 	if why, lacks := missing[cluster.Namespaces]; lacks && !f.loopback {
 		fmt.Fprintf(out, "skipped: %s: %d nemeses were not run; use --loopback to run those that need no namespaces\n",
@@ -343,19 +293,9 @@ func (f *runFlags) runCluster(ctx context.Context, dir string, o jepsen.Options)
 		Database:   cluster.Database(f.database),
 		Topology:   topologies[f.topology],
 		Splits:     f.splits,
-		Flaw:       cluster.Flaw(f.flaw),
 		Endurance:  f.endurance,
 		SmallDisks: f.smallDisks,
-		BusyAdmin:  f.busyAdmin,
 		Logger:     f.logger,
-	}
-	cfg.BlockDevices = slices.ContainsFunc(o.Nemeses, func(n nemesis.Nemesis) bool {
-		return slices.Contains(n.Needs, cluster.BlockDevices)
-	})
-	if f.scenario != nil {
-		if err := f.scenario.Apply(&cfg, &o); err != nil {
-			return nil, err
-		}
 	}
 	c, err := cluster.Start(ctx, cfg)
 	if err != nil {
@@ -395,10 +335,6 @@ func printSummary(out io.Writer, dir string, r *jepsen.Report) error {
 	}
 	if r.Cuts != nil {
 		fmt.Fprintf(&b, "  %s\n", strings.ReplaceAll(r.Cuts.String(), "\n", "\n  "))
-	}
-	if a := r.Admin; a != nil {
-		fmt.Fprintf(&b, "  chores of the administrator: %v\n", strings.TrimPrefix(fmt.Sprint(a.Chores), "map"))
-		fmt.Fprintf(&b, "  seconds until writes after each fault: %.1f\n", a.LeaderSeconds)
 	}
 	for _, s := range r.Skipped {
 		fmt.Fprintf(&b, "  skipped %s: %s\n", s.Nemesis, s.Why)

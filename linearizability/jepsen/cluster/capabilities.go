@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"github.com/cairndb/cairn/internal/loopdisk"
 	"github.com/cairndb/cairn/internal/testnet"
 )
 
@@ -32,17 +31,11 @@ func MissingCapabilities() map[Capability]string {
 	if err := testnet.CheckShape(); err != nil {
 		missing[Tap] = err.Error()
 	}
-	if err := findPostgres(); err != nil {
-		missing[PostgresServers] = err.Error()
-	}
-	if err := loopdisk.Check(); err != nil {
-		missing[BlockDevices] = err.Error()
-	}
 	return missing
 }
 
 // MissingOnLoopback returns the missing capabilities of a cluster without namespaces.
 func MissingOnLoopback() map[Capability]string {
 	const why = "nodes run on the loopback interface"
-	return map[Capability]string{Namespaces: why, Tap: why, PostgresServers: why, Virtual: needsVirtual}
+	return map[Capability]string{Namespaces: why, Tap: why, Virtual: needsVirtual}
 }

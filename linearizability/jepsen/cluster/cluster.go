@@ -34,11 +34,6 @@ type Config struct {
 	Database Database
 	Topology Topology
 	Splits   Splits
-	Flaw     Flaw
-	// BusyAdmin simulates a database administrator who locks catalogs and makes mistakes. Database must be Postgres.
-	BusyAdmin bool
-	// BlockDevices puts the disks of PostgreSQL on devices that can hang, instead of in memory.
-	BlockDevices bool
 	// Endurance makes jepsen.Run an endurance run: see docs/contributing/endurance.md. Database must be Agent or empty.
 	Endurance bool
 	// SmallDisks puts each store on a small file system, which needs root. Database must be empty.
@@ -72,13 +67,11 @@ type Cluster struct {
 	Logger       *slog.Logger
 	RangeChanges RangeChangeState
 
-	Group  *ShardGroup    // nil without a database
-	Audit  *Audit         // nil unless the group has a witness
-	Cutter *Cutter        // nil without Config.Splits
-	SQL    *SQLClient     // the group's client; nil without PostgreSQL
-	Admin  *Administrator // nil without Config.BusyAdmin
-	Disks  []Tmpfs        // empty without Config.SmallDisks
-	Spare  *Node          // joins only in the nemesis join-one
+	Group  *ShardGroup // nil without a database
+	Audit  *Audit      // nil unless the group has a witness
+	Cutter *Cutter     // nil without Config.Splits
+	Disks  []Tmpfs     // empty without Config.SmallDisks
+	Spare  *Node       // joins only in the nemesis join-one
 
 	// Through these fields, the run, its nemeses and its chores tell each other what to expect.
 	FaultsOverlap  atomic.Bool   // concurrent nemeses are active
@@ -377,9 +370,6 @@ func (c *Cluster) Processes() (out []*Node) {
 		out = append(out, n)
 		if n.Agent != nil {
 			out = append(out, n.Agent)
-		}
-		if n.Postgres != nil {
-			out = append(out, n.postgresLogs()...)
 		}
 	}
 	return out

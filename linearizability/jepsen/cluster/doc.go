@@ -5,6 +5,6 @@
 // the cluster is healthy. The packages nemesis and chore combine these actions. They report a broken guarantee with
 // Cluster.RecordViolation, and package jepsen collects the violations after each stage.
 //
-// Depending on its Config, a cluster also has a ShardGroup with an Audit of its descriptors, a Cutter that splits and
-// merges shards, or an Administrator who works on PostgreSQL.
+// Depending on its Config, a cluster also has a ShardGroup with an Audit of its descriptors, and a Cutter that splits
+// and merges shards.
 package cluster

@@ -82,9 +82,6 @@ func (c *Cluster) StartAsNewNode(ctx context.Context, n *Node) error {
 
 // RemoveFiles removes the node's store, and the data of its database.
 func (n *Node) RemoveFiles() error {
-	if n.Postgres != nil {
-		return errors.Join(os.RemoveAll(n.Dir), n.Postgres.Remove("*/*"), n.Postgres.Remove("[^0-9]*"))
-	}
 	return os.RemoveAll(n.Dir)
 }
 
@@ -121,9 +118,6 @@ func (c *Cluster) WaitReplicated(ctx context.Context) error {
 			}
 			if err == nil {
 				err = c.allVotersOnMembers(ctx, st)
-			}
-			if err == nil && c.SQL != nil {
-				err = c.checkStandbysCaughtUp(ctx)
 			}
 			if err == nil {
 				return nil

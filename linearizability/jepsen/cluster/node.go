@@ -31,11 +31,10 @@ type Node struct {
 	Store         string   // directory of Cairn's store, which may be below Dir
 	commandPrefix []string // command that runs the binary in the node's namespace; empty on the loopback interface
 
-	PprofAddr  string           // address of the profiles; empty except in an endurance run
-	Endpoint   string           // address of the node's database; empty without a database
-	probeStart int64            // offset in the database's log; earlier lines are about a dropped group
-	Agent      *Node            // the database's process; nil unless shardkv runs as a separate process
-	Postgres   *PostgresMachine // nil without PostgreSQL
+	PprofAddr  string // address of the profiles; empty except in an endurance run
+	Endpoint   string // address of the node's database; empty without a database
+	probeStart int64  // offset in the database's log; earlier lines are about a dropped group
+	Agent      *Node  // the database's process; nil unless shardkv runs as a separate process
 
 	DiskFails atomic.Bool // the disk is full or fails, so a newly started process may exit too
 
@@ -162,15 +161,8 @@ func (n *Node) RestartAfterExits(ctx context.Context, interval time.Duration) (s
 	}
 }
 
-// End sends a signal to the node, then to its agent, and waits until each has ended. PostgreSQL is killed.
+// End sends a signal to the node, then to its agent, and waits until each has ended.
 func (n *Node) End(s syscall.Signal) error {
-	if n.Postgres != nil {
-		err := n.EndProcess(s)
-		if s == syscall.SIGQUIT { // the agent logs its goroutines
-			err = errors.Join(err, n.Postgres.End(RoleAgent, s))
-		}
-		return errors.Join(err, n.Postgres.End(roleAny, syscall.SIGKILL))
-	}
 	if n.Agent == nil {
 		return n.EndProcess(s)
 	}
@@ -207,9 +199,6 @@ func (n *Node) EndProcess(s syscall.Signal) error {
 
 // SetPaused stops or continues the node and its database.
 func (n *Node) SetPaused(stop bool) error {
-	if n.Postgres != nil {
-		return errors.Join(n.SetProcessPaused(stop), n.Postgres.SetPaused(roleAny, stop))
-	}
 	if n.Agent == nil {
 		return n.SetProcessPaused(stop)
 	}
@@ -242,11 +231,11 @@ func (n *Node) Problems() []error {
 }
 
 // indicatesBug reports whether a log line proves a bug, regardless of faults. The first three patterns are messages of
-// the Go runtime, and the last one is a crash of PostgreSQL.
+// the Go runtime.
 func indicatesBug(line string) bool {
 	for _, word := range []string{
 		"panic: ", "fatal error: ", "unexpected fault address", "DATA RACE",
-		"invariant violated", "a replica of this node differs", "terminated by signal 11",
+		"invariant violated", "a replica of this node differs",
 	} {
 		if strings.Contains(line, word) {
 			return true

@@ -18,18 +18,17 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// With a database, every node also runs examples/shardkv or PostgreSQL, and its shard group replaces the keyspace with
-// many ranges. Faults of a node affect the whole machine: all its processes and directories.
+// With a database, every node also runs examples/shardkv, and its shard group replaces the keyspace with many
+// ranges. Faults of a node affect the whole machine: all its processes and directories.
 
 // Database selects the database that the nodes run. The zero value means none.
 type Database string
 
-// Three ways to run shardkv, and PostgreSQL.
+// The ways to run shardkv.
 const (
 	Embedded Database = "embedded" // the Cairn node is in the database's process
 	Agent    Database = "agent"    // the Cairn node and the database are separate processes
 	Mixed    Database = "mixed"    // nodes alternate between Embedded and Agent
-	Postgres Database = "postgres"
 )
 
 // Capabilities of a run with shardkv.
@@ -76,9 +75,6 @@ func (c *Cluster) Repository() string { return filepath.Join(c.Config.Dir, Repos
 
 // addDatabases builds the database, and makes all nodes run it.
 func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
-	if cfg.Database == Postgres {
-		return c.addPostgres(ctx, cfg)
-	}
 	program := "shardkv"
 	if cfg.hasProbes() {
 		program = "probe"
@@ -177,9 +173,7 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	}
 	g := &ShardGroup{Dialer: c.Dialer, Shards: shardIDs(groupShards), Workloads: cfg.Database.Workloads()}
 	g.splits = cfg.Splits
-	if cfg.Database == Postgres {
-		g.Shards = shardIDs(postgresShards)
-	} else if cfg.Topology.HasWitness() || cfg.Splits.Enabled() && c.Machines != nil {
+	if cfg.Topology.HasWitness() || cfg.Splits.Enabled() && c.Machines != nil {
 		g.Shards = shardIDs(topologyShards)
 	}
 	g.cairn, err = c.NewClient(ctx, "" /* keyspace */, DialTimeout)
@@ -187,10 +181,6 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 		return err
 	}
 	id, err := c.createShards(ctx, g)
-	if err == nil && cfg.Database == Postgres && cfg.FailoverMillis != nil {
-		// PostgreSQL does not inherit a value below its default.
-		err = c.SetGroupPolicy(ctx, base.NewRand(1), fmt.Sprintf("failover_after=%dms", *cfg.FailoverMillis))
-	}
 	if err == nil {
 		g.Routes, err = g.cairn.ShardMap(ctx, GroupName, "" /* cache */)
 	}
@@ -198,11 +188,7 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 		return errors.Join(err, g.cairn.Close())
 	}
 	g.ID, c.Group = id, g
-	if cfg.Database != Postgres {
-		g.KV = g.NewShardkvClient()
-	} else if err := c.connectPostgres(ctx, cfg.Flaw); err != nil {
-		return err
-	}
+	g.KV = g.NewShardkvClient()
 	if cfg.Topology.HasWitness() {
 		c.Audit = c.startAudit()
 	}
@@ -243,9 +229,7 @@ func (c *Cluster) findGroup(ctx context.Context, name string) (id base.KeyspaceI
 }
 
 func (g *ShardGroup) close() error {
-	if g.KV != nil {
-		g.KV.Close()
-	}
+	g.KV.Close()
 	g.Routes.Close()
 	return g.cairn.Close()
 }

@@ -25,20 +25,7 @@ import (
 
 // Workloads returns the names of the workloads that can run on the database.
 func (d Database) Workloads() []string {
-	if d == Postgres {
-		return []string{"spread-append", "spread-bank"}
-	}
 	return []string{"spread", "spread-append", "spread-bank"}
-}
-
-// DatabaseClient runs transactions on the shards of a database. After an error other than shardkv.ErrUnknown, the
-// transaction has had no effect.
-type DatabaseClient interface {
-	// Do runs a transaction on the leader, and retries until ctx ends.
-	Do(context.Context, shard.ID, *kvpb.Txn) (*kvpb.Result, error)
-	// DoStale tries a transaction briefly on a random copy, as a client with an old route would.
-	DoStale(context.Context, shard.ID, *kvpb.Txn) (*kvpb.Result, error)
-	Close()
 }
 
 const (
@@ -49,8 +36,9 @@ const (
 	staleTimeout = 50 * time.Millisecond
 )
 
-// shardkvClient is the DatabaseClient for shardkv.
-type shardkvClient struct {
+// DatabaseClient runs transactions on the shards of shardkv. After an error other than shardkv.ErrUnknown, the
+// transaction has had no effect.
+type DatabaseClient struct {
 	current *shardkv.Client
 	stale   *shardkv.Client // uses staleRoutes
 	buckets bool
@@ -59,19 +47,20 @@ type shardkvClient struct {
 // NewShardkvClient returns an additional client of the group, which the caller must close.
 func (g *ShardGroup) NewShardkvClient() DatabaseClient {
 	stale := &staleRoutes{ShardMap: g.Routes}
-	return shardkvClient{shardkv.NewClient(g.Routes), shardkv.NewClient(stale), g.splits.CutsDatabase()}
+	return DatabaseClient{shardkv.NewClient(g.Routes), shardkv.NewClient(stale), g.splits.CutsDatabase()}
 }
 
-// Do implements DatabaseClient.
-func (c shardkvClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
+// Do runs a transaction on the leader, and retries until ctx ends.
+func (c DatabaseClient) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	if c.buckets {
 		return doInBucket(ctx, c.current, id, txn)
 	}
 	return c.current.Do(ctx, id, txn)
 }
 
-// DoStale implements DatabaseClient. It refuses writes: with the short timeout, too many would have an unknown outcome.
-func (c shardkvClient) DoStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
+// DoStale tries a transaction briefly on a random copy, as a client with an old route would. It refuses writes:
+// with the short timeout, too many would have an unknown outcome.
+func (c DatabaseClient) DoStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	if len(txn.Puts)+len(txn.Deletes) > 0 {
 		return nil, errNoConnection
 	}
@@ -83,8 +72,8 @@ func (c shardkvClient) DoStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) 
 	return c.stale.Do(ctx, id, txn)
 }
 
-// Close implements DatabaseClient.
-func (c shardkvClient) Close() {
+// Close closes the connections.
+func (c DatabaseClient) Close() {
 	c.current.Close()
 	c.stale.Close()
 }

@@ -50,7 +50,7 @@ func (s Splits) Validate(database Database, t Topology, workloads []string) erro
 	case s == Splits{}:
 	case s.Partition != ByKey && s.Partition != ByHash:
 		return errors.New("the partition must be key or hash")
-	case database == "" || database == Postgres:
+	case database == "":
 		return errors.New("splits need the database embedded, agent or mixed")
 	case s.Async && s.Owners, (s.Async || s.Owners) && t.HasWitness():
 		return errors.New("async, owners and a topology exclude each other")

@@ -37,7 +37,7 @@ func scanKey(i int64) string { return fmt.Sprintf("%s%02d", scanPrefix, i%scanKe
 
 // newScanner creates all keys.
 func newScanner(ctx context.Context, t *Cutter) (*scanner, error) {
-	s := &scanner{cutter: t, kv: t.cluster.Group.KV.(shardkvClient).current, written: map[string]shard.Position{}}
+	s := &scanner{cutter: t, kv: t.cluster.Group.KV.current, written: map[string]shard.Position{}}
 	for i := range int64(scanKeys) {
 		if err := Eventually(ctx, func(ctx context.Context) error { return s.write(ctx, i) }); err != nil {
 			return nil, err

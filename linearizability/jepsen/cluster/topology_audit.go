@@ -28,7 +28,7 @@ type Audit struct {
 	// kv is not the client of the workloads. That client has short timeouts, after which it doubts the leader, and
 	// probes the copies before it writes.
 	kv      DatabaseClient
-	timeout time.Duration // of a write; with shardkv, it outlasts the wait for a silent standby
+	timeout time.Duration // of a write; it outlasts the wait for a silent standby
 	stop    func()
 
 	mu          sync.Mutex
@@ -54,16 +54,11 @@ const ledgerPrefix = "ledger/"
 
 func (c *Cluster) startAudit() *Audit {
 	a := &Audit{cluster: c, descriptors: map[shard.ID]*metapb.RangeDescriptor{}}
-	a.kv, a.timeout = c.Group.KV, RequestTimeout
-	if c.SQL == nil {
-		a.kv, a.timeout = c.Group.NewShardkvClient(), RequestTimeout+c.FailoverAfter()
-	}
+	a.kv, a.timeout = c.Group.NewShardkvClient(), RequestTimeout+c.FailoverAfter()
 	stopWatch := c.watchDescriptors(c.Group.ID, a.observe)
 	a.stop = func() {
 		stopWatch()
-		if c.SQL == nil {
-			a.kv.Close()
-		}
+		a.kv.Close()
 	}
 	return a
 }

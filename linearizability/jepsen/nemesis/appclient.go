@@ -63,7 +63,7 @@ func newAppClient(ctx context.Context, c *cluster.Cluster) (*appClient, error) {
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
 	app := &appClient{Dialer: c.Dialer, client: cl, group: c.Group, pause: probePause(c), stop: stop}
 	// Use new connections to the shards: an existing connection may still lead to a machine that has lost power.
-	if c.Group != nil && c.SQL == nil {
+	if c.Group != nil {
 		own := *c.Group
 		own.KV = own.NewShardkvClient()
 		app.group, app.ownsGroup = &own, true

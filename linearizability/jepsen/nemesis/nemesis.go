@@ -59,7 +59,7 @@ func All() []Nemesis { return slices.Concat(Outside(), Inside()) }
 func Outside() []Nemesis {
 	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(),
 		diskNemeses(), machineNemeses(), membershipNemeses(), OfOperators(), storeCopyNemeses(), OfRanges(),
-		shardNemeses(), SingleFaults(), Drills(), AtCuts(), postgresNemeses(), smallDiskNemeses())
+		shardNemeses(), SingleFaults(), Drills(), AtCuts(), smallDiskNemeses())
 }
 
 // NeedsHealth reports whether a nemesis must begin in a healthy cluster.

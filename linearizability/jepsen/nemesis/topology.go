@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -131,6 +132,33 @@ func stallDatabaseDisk(m *virtual.Machine, stalled bool) {
 	} else {
 		m.StallDiskOf("")
 	}
+}
+
+// standby chooses a node with a standby of shard 0, or any node if there is none.
+func standby(ctx context.Context, c *cluster.Cluster, r *base.Rand) ([]int, error) {
+	route := c.Group.Route(0)
+	for _, i := range cluster.DrawNodes(c, r, c.Len()) {
+		isStandby := func(m shard.Member) bool {
+			return m.Endpoint == c.Nodes[i].Endpoint && m.Node != route.Leader.Node && !m.Observer
+		}
+		if slices.ContainsFunc(route.Copies, isStandby) {
+			return []int{i}, nil
+		}
+	}
+	return anyNode(ctx, c, r)
+}
+
+// disturb returns a nemesis that calls do for the chosen node. The heal resumes and restarts its processes.
+func disturb(verb string, choose chooseNodes, do func(*cluster.Node) error) BeginFunc {
+	return applyTo(verb, choose, func(c *cluster.Cluster, i int) error { return do(c.Nodes[i]) },
+		func(ctx context.Context, c *cluster.Cluster, i int) error {
+			return errors.Join(c.Resume(i), c.Restart(ctx, i))
+		})
+}
+
+// killMachine kills all processes of a node. It pauses them first, so that none reacts to the death of another.
+func killMachine(n *cluster.Node) error {
+	return errors.Join(n.SetPaused(true), n.End(syscall.SIGKILL))
 }
 
 func crash(choose chooseNodes) BeginFunc { return disturb("killed", choose, killMachine) }

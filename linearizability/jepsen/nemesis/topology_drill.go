@@ -218,8 +218,5 @@ func (d *drill) expectNoWrites(property string) {
 
 // takeoverTime is usually enough for the remaining nodes to elect a leader.
 func (d *drill) takeoverTime() time.Duration {
-	if d.SQL != nil {
-		return failoverTimeout
-	}
 	return 4*time.Second + d.FailoverAfter()
 }
