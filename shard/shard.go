@@ -256,7 +256,8 @@ type Status struct {
 	Obstacle string
 	// Impairment is the reason why a leader fails some requests that another copy could serve: for example, its disk is
 	// full. Cairn then hands over as soon as another copy can take over. Until then, the leader continues, unlike after
-	// a Failure. Report an Obstacle too, for as long as the cause lasts, so that the copy does not get the role back.
+	// a Failure. It also counts as an Obstacle. As a follower, report that Obstacle for as long as the cause lasts, so
+	// that the copy does not get the role back.
 	Impairment string
 	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
 	// alert, but it prevents nothing.

@@ -92,36 +92,31 @@ func TestStandbysOutlastFullDiskOfPrimary(t *testing.T) {
 
 // The present WAL segment has room for all that the test writes, so the full disk does not crash the server.
 func TestPrimaryWithFullDiskLeadsUntilStandbyCanTakeOver(t *testing.T) {
-	t.Parallel()
-	for _, replication := range []string{"majority", "async"} {
-		t.Run(replication, func(t *testing.T) {
-			c := startCluster(t, (*machine).mountSmallDisk, "--replication", replication)
-			old := c.primary()
-			postmaster, session := old.postmaster(), old.session()
-			old.writeSegments(1)
-			old.exec("insert into t values ('a')", "create table empty (v text)")
-			for _, m := range c.others(old) {
-				m.awaitValue("select count(*) from empty", "0")
-				m.exec("select pg_wal_replay_pause()")
-				c.awaitProblem("pg/0 on " + m.name + ": cannot take over")
-			}
-			old.leaveFree(4)
-			c.must(loopdisk.Fill(old.path("pg/ballast")))
-			if _, err := query(session, "insert into empty values ('b')"); err == nil {
-				t.Fatal("a table has grown on a full disk")
-			}
-			c.awaitOutput("shard show pg/0", "is full, but no other copy can take over yet")
-			old.wantPrimary(postmaster, "a full disk without a successor")
-
-			for _, m := range c.others(old) {
-				m.exec("select pg_wal_replay_resume()")
-			}
-			next := c.successor(old)
-			next.exec("insert into empty values ('b')")
-			next.awaitValue("select count(*) from t", "2")
-			c.must(os.RemoveAll(old.path("pg/ballast")))
-			old.awaitValue("select v from empty", "b")
-			c.healthy()
-		})
+	c := startCluster(t, (*machine).mountSmallDisk)
+	old := c.primary()
+	postmaster, session := old.postmaster(), old.session()
+	old.writeSegments(1)
+	old.exec("insert into t values ('a')", "create table empty (v text)")
+	for _, m := range c.others(old) {
+		m.awaitValue("select count(*) from empty", "0")
+		m.exec("select pg_wal_replay_pause()")
+		c.awaitProblem("pg/0 on " + m.name + ": cannot take over")
 	}
+	old.leaveFree(4)
+	c.must(loopdisk.Fill(old.path("pg/ballast")))
+	if _, err := query(session, "insert into empty values ('b')"); err == nil {
+		t.Fatal("a table has grown on a full disk")
+	}
+	c.awaitOutput("shard show pg/0", "is full, but no other copy can take over yet")
+	old.wantPrimary(postmaster, "a full disk without a successor")
+
+	for _, m := range c.others(old) {
+		m.exec("select pg_wal_replay_resume()")
+	}
+	next := c.successor(old)
+	next.exec("insert into empty values ('b')")
+	next.awaitValue("select count(*) from t", "2")
+	c.must(os.RemoveAll(old.path("pg/ballast")))
+	old.awaitValue("select v from empty", "b")
+	c.healthy()
 }

@@ -151,7 +151,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
 	failed := c.started && st.Failure != ""
 	st.SetAside = cmp.Or(st.SetAside, old.SetAside) // a text that disappears and returns is no new event
-	st.Obstacle = cmp.Or(st.Obstacle, c.prober.obstacle())
+	st.Obstacle = cmp.Or(st.Obstacle, st.Impairment, c.prober.obstacle())
 	c.status, c.statusAt = st, requestedAt
 	c.started = c.started && !failed
 	mustLeave := c.inSync.onStatus()

@@ -141,7 +141,10 @@ func (c *localCopy) carryOut(ctx context.Context, f leadership.Facts, next leade
 	case leadership.Convert:
 		return false, c.policy.startConversion(ctx, f, next)
 	case leadership.Resign:
-		return false, c.policy.resign(ctx, next)
+		// The leader may wait long for a successor, and unneeded data may be what fills its disk.
+		discardErr := c.replacement.discardWhileIdle(ctx, f.Descriptor)
+		resignErr := c.policy.resign(ctx, next)
+		return false, cmp.Or(resignErr, discardErr)
 	case leadership.Leave:
 		rollbackErr := c.rollback.endIfCaughtUp(ctx, f)
 		leaveErr := c.inSync.requestLeave(ctx, f, next)

@@ -47,12 +47,17 @@ func (f *Facts) reachesAllowedCopy() bool {
 	})
 }
 
-// followPolicy returns the step of a serving leader towards the policy of its group, or an Idle step.
+// followPolicy returns the step of a serving leader towards the policy of its group, or an Idle step. An impaired
+// leader resigns like a banned one. It records the bans first, because they limit its successors.
 func (c *Copy) followPolicy(f Facts) Step {
 	if step := c.recordBans(f); step.Action == Change {
 		return step
 	}
-	if f.banned(f.Replica) && pinnedLeader(f.Descriptor) == 0 {
+	switch {
+	case pinnedLeader(f.Descriptor) != 0:
+	case f.Impairment != "":
+		return Step{Action: Resign, Epoch: c.epoch, Reason: f.Impairment + ", but no other copy can take over yet"}
+	case f.banned(f.Replica):
 		return Step{Action: Resign, Epoch: c.epoch, Reason: banLeads}
 	}
 	return c.startConversion(f)

@@ -135,8 +135,6 @@ func (c *Copy) whileServing(f Facts) Step {
 		return Step{Action: Yield, Epoch: c.epoch, To: f.Successor}
 	case f.StopForCut:
 		return Step{Action: Stop, Epoch: c.epoch}
-	case f.Impairment != "" && pinnedLeader(f.Descriptor) == 0:
-		return Step{Action: Resign, Epoch: c.epoch, Reason: f.Impairment + ", but no other copy can take over yet"}
 	}
 	return c.followPolicy(f)
 }

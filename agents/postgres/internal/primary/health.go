@@ -23,6 +23,7 @@ func (p *Task) baseFacts() facts {
 		awaitsDisk:        p.awaitsDisk.Load(),
 		failoverAfter:     p.term.FailoverAfter(),
 		unresponsiveAfter: p.local.UnresponsiveAfter(),
+		spacePatience:     p.local.Cfg.UnresponsiveAfter,
 		diskPatience:      local.DiskPatience(p.local.Cfg, p.term),
 	}
 }
@@ -147,12 +148,14 @@ func (p *Task) watchLogins(ctx context.Context) error {
 func (p *Task) watchSpace(ctx context.Context) error {
 	var fullFor time.Duration
 	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
-		impairment := ""
 		fullFor += local.ProbeInterval
 		if !server.HasLessSpaceThan(p.local.Server.Data, noSpaceBytes) {
 			fullFor = 0
 		}
-		if fullFor > p.local.Cfg.UnresponsiveAfter {
+		f := p.baseFacts()
+		f.fullFor = fullFor
+		impairment := ""
+		if f.isImpaired() {
 			impairment = "the disk of " + p.local.Server.Data + " is full"
 		}
 		if impairment == p.local.Observed.Load().Impairment {

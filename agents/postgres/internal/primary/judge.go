@@ -33,11 +33,12 @@ type facts struct {
 	async      bool // commits do not wait for standbys
 	awaitsDisk bool // the disk stalls, and no copy could take over
 
-	failoverAfter, unresponsiveAfter, diskPatience time.Duration
+	failoverAfter, unresponsiveAfter, diskPatience, spacePatience time.Duration
 
 	withoutLease   time.Duration
 	postmasterHung bool
 	walStall       time.Duration // how long processes have waited for a WAL write without any flush
+	fullFor        time.Duration // how long the disk of the data has been full
 	disk           diskFacts
 	query          queryFacts
 	logins         loginFacts
@@ -151,6 +152,10 @@ func (f facts) isDiskHung() bool { return f.disk.waited-f.disk.excused >= f.disk
 // mayResignForLogins reports whether refused logins count against the primary. Open sessions may still commit, so an
 // asynchronous primary is kept: a failover could lose their commits.
 func (f facts) mayResignForLogins() bool { return !f.async && !f.paused }
+
+// isImpaired reports whether the primary should ask for a hand-over. An asynchronous one does not: the checkpoint of
+// the hand-over may crash it while some statements still commit, and the failover could lose those.
+func (f facts) isImpaired() bool { return f.fullFor > f.spacePatience && !f.async }
 
 // noProgressSince reports whether the server has made no progress between two attempts in a row. The second attempt
 // uses a new session, so a single stuck process does not count.

@@ -94,6 +94,18 @@ func TestJudge(t *testing.T) {
 	}
 }
 
+func TestOnlySynchronousPrimaryHandsOverForFullDisk(t *testing.T) {
+	for f, want := range map[facts]bool{
+		{spacePatience: time.Second, fullFor: time.Second}:              false,
+		{spacePatience: time.Second, fullFor: time.Minute}:              true,
+		{spacePatience: time.Second, fullFor: time.Minute, async: true}: false,
+	} {
+		if got := f.isImpaired(); got != want {
+			t.Errorf("%+v: got %t, want %t", f, got, want)
+		}
+	}
+}
+
 func TestProgressExcusesTimeouts(t *testing.T) {
 	for name, progress := range map[string]func(*queryFacts){
 		"the previous query was answered": func(q *queryFacts) { q.previous = nil },

@@ -48,8 +48,9 @@ func CheckDisk(dir string) string {
 	return ""
 }
 
-// HasLessSpaceThan reports whether the disk of a directory is known to have fewer free bytes than limit.
+// HasLessSpaceThan reports whether the disk of a directory is known to have fewer free bytes than limit. A file system
+// without a size has room.
 func HasLessSpaceThan(dir string, limit uint64) bool {
 	var disk syscall.Statfs_t
-	return syscall.Statfs(dir, &disk) == nil && disk.Bavail*uint64(disk.Bsize) < limit
+	return syscall.Statfs(dir, &disk) == nil && disk.Blocks > 0 && disk.Bavail*uint64(disk.Bsize) < limit
 }
