@@ -114,6 +114,7 @@ func TestPrimaryWithFullDiskLeadsUntilStandbyCanTakeOver(t *testing.T) {
 		m.exec("select pg_wal_replay_resume()")
 	}
 	next := c.successor(old)
+	old.wantLog("skipping the checkpoint", 1)
 	next.exec("insert into empty values ('b')")
 	next.awaitValue("select count(*) from t", "2")
 	c.must(os.RemoveAll(old.path("pg/ballast")))

@@ -142,6 +142,8 @@ func (p *Task) watchLogins(ctx context.Context) error {
 	return ctx.Err()
 }
 
+func (p *Task) isDiskFull() bool { return server.HasLessSpaceThan(p.local.Server.Data, noSpaceBytes) }
+
 // watchSpace asks for a hand-over while the disk of the data stays full. The server then fails each statement that
 // extends a table. It reuses its WAL segments, so it crashes only at its next checkpoint, or never if a block is left
 // for that. It still serves all other statements, so it keeps its role unless a standby can take over.
@@ -149,7 +151,7 @@ func (p *Task) watchSpace(ctx context.Context) error {
 	var fullFor time.Duration
 	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
 		fullFor += local.ProbeInterval
-		if !server.HasLessSpaceThan(p.local.Server.Data, noSpaceBytes) {
+		if !p.isDiskFull() {
 			fullFor = 0
 		}
 		f := p.baseFacts()

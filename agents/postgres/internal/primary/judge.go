@@ -153,8 +153,8 @@ func (f facts) isDiskHung() bool { return f.disk.waited-f.disk.excused >= f.disk
 // asynchronous primary is kept: a failover could lose their commits.
 func (f facts) mayResignForLogins() bool { return !f.async && !f.paused }
 
-// isImpaired reports whether the primary should ask for a hand-over. An asynchronous one does not: the checkpoint of
-// the hand-over may crash it while some statements still commit, and the failover could lose those.
+// isImpaired reports whether the primary should ask for a hand-over. An asynchronous one does not: some statements
+// still commit, and if the shutdown finds no room for its checkpoint, the failover could lose those.
 func (f facts) isImpaired() bool { return f.fullFor > f.spacePatience && !f.async }
 
 // noProgressSince reports whether the server has made no progress between two attempts in a row. The second attempt

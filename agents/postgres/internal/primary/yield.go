@@ -40,10 +40,17 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 	senders, err := session.QuerySenders(ctx, conn)
 	if err != nil {
 		return err
-	} else if !session.FindVoter(senders, *p.term.Members.Load(), to.Replica).Streaming {
+	}
+	sender := session.FindVoter(senders, *p.term.Members.Load(), to.Replica)
+	if !sender.Streaming {
 		return fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 	}
 	p.local.Server.SignalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
+	if p.isDiskFull() { // the checkpoint would fail, or crash the server while it still has clients
+		p.local.Log.Warn("skipping the checkpoint before a hand-over", "reason", "the disk is full")
+		p.successorPID = sender.PID
+		return nil
+	}
 	archived, cancel := context.WithTimeout(ctx, archiveWait)
 	defer cancel()
 	_ = supervisor.Poll(archived, func() (bool, error) {
