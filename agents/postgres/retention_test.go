@@ -102,11 +102,16 @@ func TestPrimaryWithFullDiskLeadsUntilStandbyCanTakeOver(t *testing.T) {
 		m.exec("select pg_wal_replay_pause()")
 		c.awaitProblem("pg/0 on " + m.name + ": cannot take over")
 	}
+	old.write("pg/block", "x")
 	old.leaveFree(4)
 	c.must(loopdisk.Fill(old.path("pg/ballast")))
 	if _, err := query(session, "insert into empty values ('b')"); err == nil {
 		t.Fatal("a table has grown on a full disk")
 	}
+	// A checkpoint now fails without a crash: its small files find a block, but the new page of pg_subtrans does not.
+	_, err := query(session, "do $$ begin for i in 1..3000 loop perform txid_current(); rollback; end loop; end $$")
+	c.must(err)
+	c.must(os.Remove(old.path("pg/block")))
 	c.awaitOutput("shard show pg/0", "is full, but no other copy can take over yet")
 	old.wantPrimary(postmaster, "a full disk without a successor")
 
@@ -114,7 +119,6 @@ func TestPrimaryWithFullDiskLeadsUntilStandbyCanTakeOver(t *testing.T) {
 		m.exec("select pg_wal_replay_resume()")
 	}
 	next := c.successor(old)
-	old.wantLog("skipping the checkpoint", 1)
 	next.exec("insert into empty values ('b')")
 	next.awaitValue("select count(*) from t", "2")
 	c.must(os.RemoveAll(old.path("pg/ballast")))
