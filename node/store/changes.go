@@ -29,7 +29,10 @@ func (s *Store) Changes(id base.RangeID, req *kvpb.ChangesRequest) (*kvpb.Change
 			return nil, err
 		}
 		resp, err := s.changesOf(r, view, req)
-		if s.readIsValid(id, r, view) {
+		switch valid, engineErr := s.validateRead(id, r, view); {
+		case engineErr != nil:
+			return nil, engineErr
+		case valid:
 			return resp, err
 		}
 	}

@@ -178,16 +178,22 @@ func TestAwaitChanges(t *testing.T) {
 	}
 }
 
-// A subscription to a hibernated replica reports its position without waking it. Later writes are reported as usual.
-func TestSubscribeToHibernatedReplica(t *testing.T) {
-	n := newSplitNode(t, func(engine.Writer) {})
-	r := n.store.replica(leftRange)
+// hibernate advances the clock until a replica hibernates.
+func (n *splitNode) hibernate(t *testing.T, id base.RangeID) {
+	r := n.store.replica(id)
 	for limit := n.now.Add(2 * HibernateAfter); r.view.Load() != nil; n.turn() { // the leader quiesces first
 		if n.now > limit {
 			t.Fatalf("replica does not hibernate within %s without activity", 2*HibernateAfter)
 		}
 		n.now = n.now.Add(time.Second)
 	}
+}
+
+// A subscription to a hibernated replica reports its position without waking it. Later writes are reported as usual.
+func TestSubscribeToHibernatedReplica(t *testing.T) {
+	n := newSplitNode(t, func(engine.Writer) {})
+	r := n.store.replica(leftRange)
+	n.hibernate(t, leftRange)
 	n.events.subscribe(leftRange, true)
 	n.turn()
 	if n.events.ranges[leftRange] == nil {

@@ -7,10 +7,12 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 )
 
@@ -62,5 +64,53 @@ func TestDiskFailureStopsStoreWithHibernatedReplicas(t *testing.T) {
 	s.Stop()
 	if err := <-read; err == nil || errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("read on the stopped store: got %v, want an error before its deadline", err)
+	}
+}
+
+// flakyEngine fails the reads from as many snapshots as failures says, but only from every second one.
+type flakyEngine struct {
+	engine.Engine
+	failures  int
+	failsNext bool
+}
+
+func (e *flakyEngine) NewSnapshot() engine.Snapshot {
+	fails := e.failsNext
+	if fails {
+		e.failures--
+	}
+	e.failsNext = !fails && e.failures > 0
+	if fails {
+		return failingSnapshot{e.Engine.NewSnapshot()}
+	}
+	return e.Engine.NewSnapshot()
+}
+
+type failingSnapshot struct{ engine.Snapshot }
+
+func (failingSnapshot) Get([]byte) ([]byte, error) { return nil, errDiskFull }
+
+// A read of a hibernated replica loads its state twice: to begin, and to validate the result.
+func TestReadIsNotRepeatedIfItsValidationFails(t *testing.T) {
+	for name, read := range map[string]func(*Store) error{
+		"range": func(s *Store) error {
+			return s.Read(leftRange, &pb.RangeRequest{Key: []byte("b")}, &pb.RangeResponse{})
+		},
+		"changes": func(s *Store) error {
+			_, err := s.Changes(leftRange, &kvpb.ChangesRequest{KeyspaceId: uint64(splitSpace), Start: []byte("b")})
+			return err
+		},
+	} {
+		eng := &flakyEngine{}
+		wrap := func(e engine.Engine) engine.Engine {
+			eng.Engine = e
+			return eng
+		}
+		n := newSplitNodeOn(t, wrap, func(engine.Writer) {})
+		n.hibernate(t, leftRange)
+		eng.failures = 100
+		if err := read(n.store); !errors.Is(err, errDiskFull) || eng.failures != 99 {
+			t.Errorf("%s: got %v after %d failures, want the first error of the engine", name, err, 100-eng.failures)
+		}
 	}
 }

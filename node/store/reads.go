@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"fmt"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -48,7 +49,7 @@ func (s *Store) ReadCharged(id base.RangeID, req, out proto.Message, account *me
 		if assert.Expensive && err == nil {
 			readTallies{store: s, replica: r, view: view}.check(req)
 		}
-		valid := s.readIsValid(id, r, view)
+		valid, engineErr := s.validateRead(id, r, view)
 		if valid && err == nil {
 			s.countRead(id, r, req, out)
 			return nil
@@ -56,8 +57,8 @@ func (s *Store) ReadCharged(id base.RangeID, req, out proto.Message, account *me
 		if meter != nil {
 			account.Rewind(usedBefore)
 		}
-		if valid {
-			return err
+		if valid || engineErr != nil {
+			return cmp.Or(engineErr, err)
 		}
 	}
 }
@@ -86,14 +87,24 @@ func (s *Store) beginRead(id base.RangeID) (*replica, *apply.View, error) {
 	return nil, nil, &base.RangeMoved{Range: id}
 }
 
-// readIsValid reports whether all data of the view has stayed in the engine since beginRead returned the view.
-func (s *Store) readIsValid(id base.RangeID, r *replica, view *apply.View) bool {
+// validateRead reports whether all data of the view has stayed in the engine since beginRead returned the view. After
+// an error of the engine, the read must not be repeated, because that might never end.
+func (s *Store) validateRead(id base.RangeID, r *replica, view *apply.View) (valid bool, _ error) {
 	if r.replacing.Load() != nil || s.replica(id) != r {
-		return false
+		return false, nil
 	}
-	current := s.viewOf(id, r)
-	return current != nil && current.Counters.Compacted == view.Counters.Compacted &&
-		desc.SameSpan(current.Descriptor, view.Descriptor)
+	current, err := s.loadView(id, r)
+	if current == nil {
+		return false, err
+	}
+	sameHistory := current.Counters.Compacted == view.Counters.Compacted
+	return sameHistory && desc.SameSpan(current.Descriptor, view.Descriptor), nil
+}
+
+// readIsValid is validateRead for a caller that only wants to cache its result.
+func (s *Store) readIsValid(id base.RangeID, r *replica, view *apply.View) bool {
+	valid, _ := s.validateRead(id, r, view)
+	return valid
 }
 
 func (s *Store) evaluate(r *replica, view *apply.View, req, out proto.Message, meter eval.Meter) error {

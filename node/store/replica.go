@@ -1,6 +1,7 @@
 package store
 
 import (
+	"errors"
 	"fmt"
 	"iter"
 	"runtime/debug"
@@ -122,13 +123,13 @@ func (s *Store) replica(id base.RangeID) *replica {
 
 // isSoleVoter reports whether this node holds the range's only voter. It can then campaign without an election timeout.
 func (s *Store) isSoleVoter(id base.RangeID) bool {
-	r := s.replica(id)
-	if r == nil {
+	view := s.View(id)
+	if view == nil {
 		return false
 	}
 	voters := 0
 	isVoter := false
-	for _, rep := range s.viewOf(id, r).Descriptor.GetReplicas() {
+	for _, rep := range view.Descriptor.GetReplicas() {
 		if rep.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
 			voters++
 			isVoter = isVoter || base.NodeID(rep.NodeId) == s.node
@@ -156,19 +157,27 @@ func (s *Store) Revision(id base.RangeID) base.Revision {
 // Has reports whether there is an initialized local replica of the range.
 func (s *Store) Has(id base.RangeID) bool { return s.replica(id) != nil }
 
-// viewOf returns the state of a replica, or nil if the replica was just removed. For a hibernated replica, each call
-// reads the engine. That suits occasional lookups; sustained use of a range wakes its replica.
+// viewOf is like loadView, but also returns nil if the engine fails.
 func (s *Store) viewOf(id base.RangeID, r *replica) *apply.View {
+	v, _ := s.loadView(id, r)
+	return v
+}
+
+// loadView returns the state of a replica, or nil if the replica was just removed. For a hibernated replica, each call
+// reads the engine. That suits occasional lookups; sustained use of a range wakes its replica.
+func (s *Store) loadView(id base.RangeID, r *replica) (*apply.View, error) {
 	if v := r.view.Load(); v != nil {
-		return v
+		return v, nil
 	}
 	snap := s.eng.NewSnapshot()
 	defer snap.Close()
 	v, err := apply.ReadView(snap, id)
-	if err != nil {
-		return nil
+	if _, removed := errors.AsType[*base.RangeMoved](err); removed {
+		return nil, nil
+	} else if err != nil {
+		return nil, err
 	}
-	return &v
+	return &v, nil
 }
 
 // hibernate frees the memory of a replica. Its entries are all applied, and none is queued in the applier.
