@@ -46,7 +46,8 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 		return fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 	}
 	p.local.Server.SignalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
-	if p.isDiskFull() { // the checkpoint would fail, or crash the server while it still has clients
+	// On a full disk, the checkpoint would fail, or crash the server while it still has clients.
+	if p.isDiskFull() {
 		p.local.Log.Warn("skipping the checkpoint before a hand-over", "reason", "the disk is full")
 		p.successorPID = sender.PID
 		return nil
