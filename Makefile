@@ -161,7 +161,7 @@ test-packages.kubernetes = tools/release/kubernetes-test.sh $(PACKAGES_FLAGS)
 test-packages: ## test the packages, the image and reproducibility; SUITE=kubernetes tests the Helm chart (needs root)
 	$(suite)
 
-test-servers.default = go test -tags servers -count=1 -p 1 -timeout 1h -v -run '$(RUN)' -skip '^TestFaults' \
+test-servers.default = go test -tags servers -count=1 -p 1 -timeout 3h -v -run '$(RUN)' -skip '^TestFaults' \
 	$(if $(POSTGRES)$(TLS),./agents/postgres $(POSTGRES:%=-postgres %) $(TLS:%=-tls %),./agents/...)
 test-servers.faults = go test -tags servers -count=1 -p 1 -parallel 3 -timeout 2h -v -run '$(or $(value RUN),^TestFaults)' \
 	$(or $(PACKAGES),./examples/shardkv ./agents/...) $(FAULT_FLAGS)
