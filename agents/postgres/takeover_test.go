@@ -92,6 +92,8 @@ func TestNoHandOverToStandbyThatCannotLead(t *testing.T) {
 		for _, m := range c.machines {
 			m.awaitAlert(0)
 		}
+		// A standby may restart for a parameter that it has seen, and must not meet the next fault while it does.
+		c.awaitOutput("status", "No problems found")
 		for _, m := range standbys {
 			c.awaitOutput("shard transfer pg/0 --dry-run --to " + m.name)
 		}
