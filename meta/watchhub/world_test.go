@@ -31,7 +31,7 @@ type world struct {
 	big     []byte
 	log     func(format string, args ...any)
 
-	marks map[base.RangeID]base.Revision // compaction revisions of ranges, as known to the hubs
+	marks map[base.RangeID][]mark // the compactions of ranges that the hubs were told about
 
 	closes, nows, pullsAsked, parts int
 }
@@ -83,7 +83,7 @@ func newWorld(t fataler) *world {
 		nextID:  10,
 		clock:   100,
 		big:     make([]byte, 1<<20),
-		marks:   map[base.RangeID]base.Revision{},
+		marks:   map[base.RangeID][]mark{},
 		log:     func(string, ...any) {},
 	}
 	w.hub, w.twin = NewHub(worldConfig()), NewHub(worldConfig())
@@ -214,7 +214,7 @@ func (w *world) reportPosition(id base.RangeID) {
 	}
 	s := &w.byID(id).states[rep.stateIndex]
 	rep.reported, rep.prev = s.rev+1, want.Prev
-	w.mark(id, s.compacted)
+	w.mark(id, s.desc.End, s.compacted)
 	w.both(func(h *Hub) {
 		h.OnApplied(&Applied{
 			Range:      id,
@@ -259,25 +259,43 @@ func (w *world) apply(id base.RangeID, to int) {
 	}
 	rep.reported = a.Next
 	if w.wants[id].Events {
-		w.mark(id, s.compacted)
+		w.mark(id, s.desc.End, s.compacted)
 		w.both(func(h *Hub) { h.OnApplied(a) })
 	}
 }
 
-func (w *world) mark(id base.RangeID, at base.Revision) { w.marks[id] = max(w.marks[id], at) }
+// mark says that a range is compacted up to an end key. It says nothing about keys that the range subsumes later.
+type mark struct {
+	end string
+	at  base.Revision
+}
+
+func (w *world) mark(id base.RangeID, end []byte, at base.Revision) {
+	w.marks[id] = append(w.marks[id], mark{string(end), at})
+}
+
+// markOf returns the highest compaction revision that a range has reported for a key.
+func (w *world) markOf(id base.RangeID, key []byte) (at base.Revision) {
+	for _, m := range w.marks[id] {
+		if before(key, m.end) {
+			at = max(at, m.at)
+		}
+	}
+	return at
+}
 
 // compactedAt returns the compaction revision of a key's range, as known to the hubs. A local replica that has not
 // applied a split yet holds the key in another range, and still has the versions that it has not compacted itself.
-func (w *world) compactedAt(key []byte) (mark base.Revision) {
+func (w *world) compactedAt(key []byte) (at base.Revision) {
 	if r := w.holder(string(key)); r != nil {
-		mark = w.marks[r.id]
+		at = w.markOf(r.id, key)
 	}
 	for id, rep := range w.local {
 		if within(w.byID(id).states[rep.stateIndex].desc, key) {
-			mark = min(mark, w.marks[id])
+			at = min(at, w.markOf(id, key))
 		}
 	}
-	return mark
+	return at
 }
 
 // snapshot moves the replica to a state without the events in between.
@@ -324,6 +342,9 @@ func (w *world) step(d time.Duration) Effects {
 	for _, want := range eff.Subscriptions {
 		w.log("want %+v", want)
 		w.wants[want.Range] = want
+		if !want.Events { // the hubs forget a range without watches
+			delete(w.marks, want.Range)
+		}
 		w.reportPosition(want.Range)
 	}
 	audit(w.t, w.hub)
@@ -441,8 +462,8 @@ func (w *world) answer(i int, a Response) {
 	ask := w.asks[i]
 	w.log("response %d: %+v", ask.ID, a)
 	w.asks = slices.Delete(w.asks, i, i+1)
-	if a.Page != nil && ask.WakeAtCompaction != 0 {
-		w.mark(a.Page.Range, a.Page.Compacted)
+	if a.Page != nil && ask.WakeAtCompaction != 0 && w.wants[a.Page.Range].Events {
+		w.mark(a.Page.Range, a.Page.End, a.Page.Compacted)
 	}
 	w.both(func(h *Hub) { h.OnResponse(ask.ID, a) })
 }
