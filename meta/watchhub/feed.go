@@ -23,6 +23,7 @@ func (h *Hub) OnApplied(a *Applied) {
 	h.narrow(s, start, end)
 	h.feedOrKeep(s, a)
 	if start < s.start || endsBefore(s.end, end) {
+		s.compacted = a.Compacted // the replica may lack a split after which only the narrower span was compacted
 		h.widen(s, min(start, s.start), end, s.next)
 	}
 }
