@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -31,7 +32,9 @@ func TestEndurance(t *testing.T) {
 	if *endurance == 0 {
 		t.Skip("needs -endurance")
 	}
-	cfg := faultConfig()
+	// Each promotion copies the current WAL segment, and the server keeps all copies until the WAL has advanced by
+	// wal_keep_size. The clients write so little that this would take a hundred promotions.
+	cfg := faultConfig("archive_timeout: 10s")
 	cfg.Pause, cfg.Seed = 100*time.Millisecond, *faultSeed
 	faulttest.Endure(t, cfg,
 		faulttest.Endurance{Length: *endurance, MetricsPort: 8008, Charts: "../../out/endurance/postgres.svg"})
@@ -85,20 +88,21 @@ listen: %s:5432
 bin_dir: %q
 module: %q
 password_file: password
-parameters: {shared_buffers: 16MB, min_wal_size: 32MB, max_wal_size: 64MB}
+parameters: {shared_buffers: 16MB, min_wal_size: 32MB, max_wal_size: 64MB, %s}
 pg_hba: ["host all postgres samenet trust"]
 `
 
 // The tests with faults do not run in parallel. Three clusters saturate two cores, so that a server takes seconds to
 // start, and the limits on outages measure the host.
-func faultConfig() faulttest.Config {
+func faultConfig(parameters ...string) faulttest.Config {
 	return faulttest.Config{
 		Port:   5432,
 		Data:   "*/data",
 		Create: []string{"--storage", "postgres"},
 		Agent: func(m faulttest.Machine) ([]string, error) {
 			file := filepath.Join(m.Etc, "postgres.yaml")
-			text := fmt.Appendf(nil, faultAgentConfig, faulttest.Group, m.Dir, m.IP, *binDir, tools+"/cairn.so")
+			text := fmt.Appendf(nil, faultAgentConfig, faulttest.Group, m.Dir, m.IP, *binDir, tools+"/cairn.so",
+				strings.Join(parameters, ", "))
 			return []string{tools + "/cairn-postgres", "run", file},
 				errors.Join(os.WriteFile(file, text, 0o644), os.WriteFile(m.Etc+"/password", []byte(password), 0o644))
 		},
