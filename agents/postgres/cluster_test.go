@@ -299,6 +299,14 @@ func run(cmd *exec.Cmd) (string, error) {
 	return string(out), nil
 }
 
+// adopt makes the agent adopt a server. Such a server has no certificate yet, so its standbys must not demand one.
+func (m *machine) adopt(data string) {
+	m.config["adopt"] = map[int]string{0: data}
+	if m.cluster.tls != "" {
+		m.cluster.tls = "serve"
+	}
+}
+
 func (c *cluster) create(flags ...string) {
 	c.Helper()
 	if c.tls != "" {

@@ -77,7 +77,7 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledgeAfterAdoption(t *testing.T) {
 	runScript(t, 3, func(s *script) {
 		ctx, primary, fresh, stale := s.Context(), s.machines[0], s.machines[1], s.machines[2]
 		data := primary.ownDir("old") + "/main"
-		primary.config["adopt"] = map[int]string{0: data}
+		primary.adopt(data)
 		for _, m := range s.machines {
 			withoutModule(m)
 			s.agents[m] = m.openAgent()

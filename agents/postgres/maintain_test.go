@@ -28,7 +28,7 @@ func TestRestoreFromBackup(t *testing.T) {
 
 	c = newCluster(t, 3)
 	for _, m := range c.machines {
-		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/data"}
+		m.adopt(m.ownDir("old") + "/data")
 	}
 	p := c.machines[0]
 	data := p.path("old/data")

@@ -169,7 +169,7 @@ func TestAdoptAndRelease(t *testing.T) {
 	c := newCluster(t, 3)
 	p, standby := c.machines[1], c.machines[2]
 	for _, m := range c.machines {
-		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
+		m.adopt(m.ownDir("old") + "/main")
 	}
 	p.byHand("initdb", "-D", p.path("old/main"), "--auth=trust", "--no-sync")
 	p.byHand("mv", p.path("old/main/postgresql.conf"), p.path("old/main/pg_hba.conf"),

@@ -229,7 +229,7 @@ func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
 		m.write("patroni.yml", fill(patroniConfig))
 		m.write("pgbackrest.conf", fill(patroniArchiveConfig))
 		m.byHand("touch", m.ownDir("etc")+"/postgresql.conf", m.path("etc/pg_ident.conf"))
-		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
+		m.adopt(m.ownDir("old") + "/main")
 		m.config["backup"] = map[string]any{
 			"pgbackrest": map[string]string{"config": m.path("pgbackrest.conf"), "stanza": "main"},
 		}

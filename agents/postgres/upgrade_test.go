@@ -184,7 +184,12 @@ func (v faultyVersion) startAndHold(pattern, commands string, flags ...string) (
 		_, err := os.Stat(held)
 		return err
 	})
-	return regexp.MustCompile(`(?i)operation (\d+)`).FindStringSubmatch(out)[1], func() { v.must(os.Remove(held)) }
+	return operationIn(out), func() { v.must(os.Remove(held)) }
+}
+
+// operationIn returns the id of the operation that a command has started.
+func operationIn(out string) string {
+	return regexp.MustCompile(`(?i)operation (\d+)`).FindStringSubmatch(out)[1]
 }
 
 // wantFiles waits until a number of the machine's files match a pattern.
@@ -386,8 +391,8 @@ func TestUpgradeGoesBackIfPgUpgradeHangsButNotIfItIsSlow(t *testing.T) {
 	const dump = "pg_dumpall*--globals-only*"
 
 	v.inject(dump, "kill -STOP $$")
-	c.cairn(strings.Fields(v.command())...)
-	c.awaitOutput("op show 1", "pg_upgrade has done no work for 12s", "keeps its data")
+	op := operationIn(c.cairn(strings.Fields(v.command())...))
+	c.awaitOutput("op show "+op, "pg_upgrade has done no work for 12s", "keeps its data")
 	wantVersion(*upgradeFrom, m)
 	m.exec("insert into kept values ('b')")
 
@@ -461,7 +466,7 @@ func TestUpgradeAdoptedDatabase(t *testing.T) {
 		"-o", "--config-file="+p.path("old/postgresql.conf"))
 	for _, m := range c.machines {
 		withOldVersion(m)
-		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
+		m.adopt(m.ownDir("old") + "/main")
 		m.start()
 	}
 	c.create()

@@ -3,6 +3,7 @@
 package postgres_test
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -95,7 +96,7 @@ func TestRolloutsWithTwoCopiesAndObserver(t *testing.T) {
 	c.await("the observer", func() error { return observer.check("/observer") })
 	c.primary().exec("insert into t values ('a')")
 
-	observer.write("pg.yaml", "parameters: {shared_buffers: 24MB}")
+	observer.write("pg.yaml", "parameters: {shared_buffers: 24MB}\ntls: "+cmp.Or(c.tls, "off"))
 	c.cairn("config", "set", "pg", "--file", observer.path("pg.yaml"))
 	for _, command := range []string{"config rollout pg", "restart --nodes db1,db2,db3,db4"} {
 		args := strings.Fields(command + " --wait --settle 1s --bake 3s --deadline 90s --max-slowdown 0")
@@ -130,7 +131,7 @@ func TestAdoptWithWitnessAndMinCopies(t *testing.T) {
 		"-o", fmt.Sprintf("-h %s -p %d -k %s", primary.ip, primary.port, primary.path("old")))
 	writer := primary.session()
 	for _, m := range c.machines {
-		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
+		m.adopt(m.ownDir("old") + "/main")
 		m.start()
 	}
 	c.create("replicas=2", "witnesses=1", "min_copies=2")
@@ -147,4 +148,30 @@ func TestAdoptWithWitnessAndMinCopies(t *testing.T) {
 	c.cairn("policy", "set", "--keyspace", "pg", "min_copies=1")
 	primary.awaitValue(selectRows, "a")
 	c.must(result.Close())
+}
+
+// Standbys that verify their primary can never stream from a server without a certificate.
+func TestAdoptionWaitsForLowerTLSMode(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	c.secure = true
+	primary := c.machines[0]
+	data := primary.ownDir("old") + "/main"
+	primary.byHand("initdb", "-D", data, "--auth=trust", "--no-sync")
+	primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.path("old/log"),
+		"-o", fmt.Sprintf("-h %s -p %d -k %s", primary.ip, primary.port, primary.path("old")))
+	primary.exec("create table t as select 'a' v")
+	for _, m := range c.machines {
+		m.adopt(m.ownDir("old") + "/main")
+		m.start()
+	}
+	c.tls = "verify"
+	c.create()
+	c.awaitProblem("server refused TLS connection")
+
+	primary.write("pg.yaml", "tls: serve")
+	c.cairn("config", "set", "pg", "--file", primary.path("pg.yaml"))
+	c.cairn(append([]string{"config", "rollout", "pg", "--force", "--wait"}, fastGates...)...)
+	c.healthy()
+	c.awaitRows("a")
 }
