@@ -169,7 +169,7 @@ test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^Tes
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
 
 .PHONY: test-servers
-test-servers: ## test the agents with real servers (30 minutes; select with RUN, POSTGRES=18, TLS=on); SUITE=faults or endurance
+test-servers: ## test the agents with real servers (over an hour; select with RUN, POSTGRES=18, TLS=on); SUITE=faults or endurance
 	$(suite) | grep --line-buffered -v '^=== '
 
 ##@ Search for bugs
