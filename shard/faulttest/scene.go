@@ -336,6 +336,9 @@ func (s *scene) switchOver() {
 			to := s.cairn.nodeName(current.followers[i%len(current.followers)])
 			s.must(s.cairn.command(s.ctx, from, s.cfg.MaxOutage, "shard", "transfer", Group+"/0", "--to", to))
 		}
+		if s.err != nil {
+			return
+		}
 		s.must(await(s.ctx, recoveryTimeout, func(ctx context.Context) error {
 			layouts, err := s.layouts(ctx)
 			if err != nil {
