@@ -37,8 +37,8 @@ type clientWatch struct {
 	done         base.Revision // all events up to here were received
 	lastRevision base.Revision // highest revision of a response
 	got          int
-	pending      []*Event                 // fragments
-	marks        map[string]base.Revision // compaction revisions of its keys, as known to the hub at the create request
+	pending      []*Event          // fragments
+	compacted    map[*version]bool // the versions whose compaction the hub knew of at the create request
 }
 
 func (c *client) take(w *world, o Out) {
@@ -207,7 +207,7 @@ func (w *world) events(x *clientWatch, o Out, fail func(string, ...any)) {
 		if x.spec.PrevKV && !v.first && e.WithPrev == nil && !w.compactedOnce(e) {
 			fail("%s@%d lacks the previous version", e.Key, e.Revision)
 		}
-		if e.WithPrev != nil && o.Prev && e.Revision <= x.marks[string(e.Key)] {
+		if e.WithPrev != nil && o.Prev && x.compacted[v] {
 			fail("%s@%d has a previous version that was compacted before the watch was created", e.Key, e.Revision)
 		}
 	}
@@ -265,9 +265,9 @@ func (w *world) create(c *client, id int64, spec Spec) {
 		}
 	}
 	if !c.taken[a.id] && before(string(spec.Start), string(spec.End)) && spec.From >= 0 {
-		a.watch = &clientWatch{spec: spec, marks: map[string]base.Revision{}}
+		a.watch = &clientWatch{spec: spec, compacted: map[*version]bool{}}
 		for _, v := range w.written {
-			a.watch.marks[string(v.Key)] = w.compactedAt(v.Key)
+			a.watch.compacted[v] = w.isKnownCompacted(v)
 		}
 		c.taken[a.id] = true
 	}

@@ -284,18 +284,16 @@ func (w *world) markOf(id base.RangeID, key []byte) (at base.Revision) {
 	return at
 }
 
-// compactedAt returns the compaction revision of a key's range, as known to the hubs. A local replica that has not
-// applied a split yet holds the key in another range, and still has the versions that it has not compacted itself.
-func (w *world) compactedAt(key []byte) (at base.Revision) {
-	if r := w.holder(string(key)); r != nil {
-		at = w.markOf(r.id, key)
-	}
-	for id, rep := range w.local {
-		if within(w.byID(id).states[rep.stateIndex].desc, key) {
-			at = min(at, w.markOf(id, key))
+// isKnownCompacted reports whether each range that could serve a version has told the hubs of its compaction. A replica
+// that has not applied a split or a merge yet holds the key in another range, and may still have the earlier versions.
+func (w *world) isKnownCompacted(v *version) bool {
+	hasVersion := func(s state) bool { return s.rev >= v.Revision && within(s.desc, v.Key) }
+	for _, r := range w.ranges {
+		if slices.ContainsFunc(r.states, hasVersion) && w.markOf(r.id, v.Key) < v.Revision {
+			return false
 		}
 	}
-	return at
+	return true
 }
 
 // snapshot moves the replica to a state without the events in between.
