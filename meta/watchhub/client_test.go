@@ -37,8 +37,8 @@ type clientWatch struct {
 	done         base.Revision // all events up to here were received
 	lastRevision base.Revision // highest revision of a response
 	got          int
-	pending      []*Event          // fragments
-	compacted    map[*version]bool // the versions whose compaction the hub knew of at the create request
+	pending      []*Event         // fragments
+	compacted    map[*version]int // at the create request: the versions known to be compacted, and their reads
 }
 
 func (c *client) take(w *world, o Out) {
@@ -207,7 +207,8 @@ func (w *world) events(x *clientWatch, o Out, fail func(string, ...any)) {
 		if x.spec.PrevKV && !v.first && e.WithPrev == nil && !w.compactedOnce(e) {
 			fail("%s@%d lacks the previous version", e.Key, e.Revision)
 		}
-		if e.WithPrev != nil && o.Prev && x.compacted[v] {
+		// A lagging replica may still have the previous version, but the hub must not take it from its cache.
+		if reads, ok := x.compacted[v]; ok && reads == v.reads && e.WithPrev != nil && o.Prev {
 			fail("%s@%d has a previous version that was compacted before the watch was created", e.Key, e.Revision)
 		}
 	}
@@ -265,9 +266,11 @@ func (w *world) create(c *client, id int64, spec Spec) {
 		}
 	}
 	if !c.taken[a.id] && before(string(spec.Start), string(spec.End)) && spec.From >= 0 {
-		a.watch = &clientWatch{spec: spec, compacted: map[*version]bool{}}
+		a.watch = &clientWatch{spec: spec, compacted: map[*version]int{}}
 		for _, v := range w.written {
-			a.watch.compacted[v] = w.isKnownCompacted(v)
+			if w.isKnownCompacted(v) {
+				a.watch.compacted[v] = v.reads
+			}
 		}
 		c.taken[a.id] = true
 	}

@@ -45,6 +45,7 @@ type fataler interface {
 type version struct {
 	Event
 	first bool // there is no previous version
+	reads int  // how often a replica has read it with its previous version
 }
 
 // state is the state of a range between two entries of its log.
@@ -193,6 +194,9 @@ func (w *world) merge(r *rangeLog) *rangeLog {
 
 // event returns an event for a version, with the previous one if requested and existing.
 func (v *version) event(prev bool) *Event {
+	if prev {
+		v.reads++
+	}
 	e := v.Event
 	if prev && !v.first {
 		e.WithPrev = e.Wire
