@@ -271,7 +271,7 @@ func (h *Hub) joinLive(c *cursor) bool {
 	l.progressTarget = max(l.progressTarget, c.progressTarget)
 	c.watches = nil
 	h.drop(c)
-	h.updateBlocker(l)
+	h.settle(l) // the source that has advanced c may have made events of l deliverable
 	return true
 }
 
