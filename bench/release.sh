@@ -9,7 +9,7 @@ export CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} -trimpath -buildvcs=false"
 # Each line has the name of a measurement, its suite, and the suite's flags.
 measurements="kv kv --peers etcd-3.7 --keys 10000 --rounds 7
 kv-last kv --peers last-release --keys 10000 --rounds 7
-kv-batches kv --peers etcd-3.7 --keys 10000 --clients 512 --rounds 7 --cairn-client
+kv-batches kv --peers etcd-3.7,last-release --keys 10000 --clients 512 --rounds 7 --cairn-client
 txns txns --peers last-release --cases ^(1|2|16).range.*(random|conflicting) --length 2s
 ranges ranges --ranges 10,1000 --length 4s
 shards shards --parts drain,kill --rounds 5 --settle 6s
