@@ -107,6 +107,7 @@ test.default = $(GO_TEST) -short $$(go list ./... | grep -vE '/($(NOT_TESTED))$$
 # With -short, searches try fewer seeds or are skipped. This suite runs their packages in full.
 test.long = $(GO_TEST) -timeout 30m $$(grep -rl --include='*_test.go' 'testing.Short()' . | sed 's|/[^/]*$$||' | \
 	sort -u | grep -vE '/($(NOT_TESTED))$$')
+test.properties = tools/properties.sh 3
 # The abstract models check designs, and share no code with the product.
 test.designs = $(GO_TEST) ./linearizability/designs/...
 test.bench = go vet -C bench ./... && go test -C bench ./...
@@ -123,7 +124,7 @@ RACE_PACKAGES = $$(go list ./... | grep -vE \
 test.race = CGO_ENABLED=1 go test -race $(or $(PACKAGES),$(RACE_PACKAGES))
 
 .PHONY: test
-test: ## run each package's tests; SUITE=long, designs, race, invariants or endurance runs a slower check
+test: ## run each package's tests; SUITE=long, properties, designs, race, invariants or endurance takes longer
 	$(suite)
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.

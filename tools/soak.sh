@@ -43,6 +43,7 @@ postgres_faults="test-servers SUITE=faults PACKAGES=./agents/postgres FAULT_FLAG
 # Each line has the name of a check, and its arguments for make.
 checks="test test
 long test SUITE=long
+properties test SUITE=properties
 designs test SUITE=designs
 e2e-real e2e E2E_FLAGS=-real
 e2e-virtual e2e E2E_FLAGS=-seed=$seed
