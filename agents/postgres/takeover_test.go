@@ -5,9 +5,8 @@ package postgres_test
 import (
 	"errors"
 	"fmt"
-	"io"
-	"net/http"
 	"os"
+	"os/exec"
 	"regexp"
 	"strings"
 	"syscall"
@@ -67,17 +66,16 @@ func (m *machine) awaitAlert(value int) {
 
 // metric returns the value of a metric of the machine's Cairn node.
 func (m *machine) metric(name string) (string, error) {
-	resp, err := http.Get("http://" + m.ip + ":7400/metrics")
-	if err != nil {
-		return "", err
+	curl := exec.Command("curl", "--silent", "--show-error", "--fail", "http://"+m.ip+":7400/metrics")
+	if m.cluster.secure { // the node's port then requires a user's certificate
+		curl.Args = append(curl.Args, "--unix-socket", m.path("cairn/admin.sock"))
 	}
-	defer resp.Body.Close()
-	body, err := io.ReadAll(resp.Body)
-	match := regexp.MustCompile(`(?m)^` + name + `\{.*\} (.*)`).FindSubmatch(body)
+	body, err := run(curl)
+	match := regexp.MustCompile(`(?m)^` + name + `\{.*\} (.*)`).FindStringSubmatch(body)
 	if match == nil {
 		return "", errors.Join(err, errors.New("there is no metric "+name))
 	}
-	return string(match[1]), err
+	return match[1], err
 }
 
 func TestNoHandOverToStandbyThatCannotLead(t *testing.T) {
