@@ -8,7 +8,7 @@ import (
 )
 
 // Release is the version of this source tree.
-const Release = "0.4.0-dev"
+const Release = "0.4.0"
 
 // Version is the major and minor number of a release. It determines compatibility, because a patch release changes no
 // format, message or feature.
