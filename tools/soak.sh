@@ -9,6 +9,9 @@
 #
 # With the duration "none", only the named checks run. Without any, the script then only lists the missing checks, and
 # fails if there are some.
+#
+# tools/soak.passed has a line for each check that has passed: its name, the hash of the product code, and the commit
+# and day of the run. Commit that file, so that runs on different machines add up.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 
@@ -21,7 +24,7 @@ elif [ "${1:-}" != none ]; then
 	exit 2
 fi
 
-seed=$(date +%s) logs=out/soak summary='' status=0
+seed=$(date +%s) logs=out/soak record=tools/soak.passed summary='' status=0
 export GOFLAGS="${GOFLAGS:-} -count=1"
 unset FOR CHECKS MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
 mkdir -p $logs
@@ -92,20 +95,22 @@ missing() {
 	local code name arguments
 	code=$(product)
 	while read -r name arguments; do
-		[ "$(cat "$logs/$name.passed" 2>/dev/null)" = "$code" ] || echo "$name $arguments"
+		grep -q -- "^$name $code " $record || echo "$name $arguments"
 	done <<<"$checks"
 }
 
 # check NAME ARGUMENT... runs make with the arguments, and keeps its output.
 check() {
-	local name=$1 began=$SECONDS verdict=ok code
+	local name=$1 began=$SECONDS verdict=ok code commit
 	shift
 	code=$(product)
+	commit=$(git rev-parse --short=8 HEAD)
 	echo "== $name: make $* >$logs/$name.log"
-	rm -f "$logs/$name.passed"
 	make "$@" >"$logs/$name.log" 2>&1 </dev/null || verdict=FAILED status=1
 	[ $verdict = FAILED ] || ! grep -q SKIPPED "$logs/$name.log" || verdict='ok, but parts were skipped'
-	[ "$verdict" != ok ] || echo "$code" >"$logs/$name.passed"
+	sed -i "/^$name /d" $record # a failure withdraws an earlier pass
+	[ "$verdict" != ok ] || echo "$name $code $commit $(date -u +%F)" >>$record
+	LC_ALL=C sort -o $record $record
 	summary+="$name: $verdict, $((SECONDS - began))s"$'\n'
 }
 
