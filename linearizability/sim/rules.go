@@ -413,6 +413,11 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 	if !ok || st.Descriptor == nil || st.Descriptor.Generation < r.replicaChanges[id].generation {
 		return // a node that lags behind has an older descriptor
 	}
+	if st.Descriptor.Generation > r.replicaChanges[id].generation {
+		// A leader that applies a change at once commits what a majority of the new voters has. It hands out those
+		// entries before it reports the change.
+		return
+	}
 	// In etcd's Raft, a change takes effect on each replica when it is applied there. A leader with a slow disk may
 	// therefore still commit with the former voters, whose majority overlaps every majority of the new ones.
 	inForce := cmp.Or(r.replicaChanges[id].atLeader, st.Descriptor)
