@@ -59,6 +59,7 @@ func TestFaultsWithBusyAdministrator(t *testing.T) {
 	cfg := faultConfig()
 	cfg.Chores, cfg.Seed, cfg.NodeFlags = adminChores(), *faultSeed, []string{"--support-duration", "1s"}
 	cfg.MaxOutage = 10 * time.Second
+	cfg.MaxHangOutage = cfg.MaxOutage + 5*time.Second // the agent adds unresponsive_after to failover_after
 	faulttest.Run(t, cfg)
 }
 

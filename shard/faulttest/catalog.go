@@ -35,6 +35,7 @@ const (
 	needsMajority // a write needs only most copies, so there is no witness
 	stopsAgent
 	hangsDisk
+	hangsServer // while its agent keeps the lease
 	losesData
 	swapsFiles     // a chore could not undo its changes
 	exclusive      // it is not combined with a random other action
@@ -84,7 +85,7 @@ func processActions() []action {
 		{"restart-agent", anyOrAll, needsDatabase | stopsAgent | exclusive, sequence(kill(agent), (*scene).start)},
 		{"restart-machine", anyOrAll, exclusive, sequence(kill(everything), (*scene).start)},
 		{"power-loss", anyOrAll, needsDevice | swapsFiles | exclusive, (*scene).losePower},
-		{"stop-server", anyOrAll, ofServer | keepsProcesses, stop(server)},
+		{"stop-server", anyOrAll, ofServer | hangsServer | keepsProcesses, stop(server)},
 		{"stop-agent", anyOrAll, needsDatabase | stopsAgent | keepsProcesses, stop(agent)},
 		{"stop-node", anyOrAll, needsNode | keepsProcesses, stop(node)},
 		{"stop-machine", anyOrAll, stopsAgent | keepsProcesses, stop(everything)},
@@ -249,6 +250,8 @@ func (a action) at(t target, cfg Config) fault {
 		f.single, f.maxOutage = true, cfg.MaxOutage
 		if a.traits&hangsDisk != 0 {
 			f.maxOutage = cfg.MaxDiskOutage
+		} else if a.traits&hangsServer != 0 && t == leader {
+			f.maxOutage = cfg.MaxHangOutage
 		}
 	}
 	f.applies = func(s *scene) error {

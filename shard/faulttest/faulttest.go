@@ -46,6 +46,9 @@ type Config struct {
 	MaxOutage time.Duration
 	// MaxDiskOutage replaces MaxOutage for a disk that hangs. The default is 35 s.
 	MaxDiskOutage time.Duration
+	// MaxHangOutage replaces MaxOutage for a leader whose server hangs while its agent runs. An agent may wait longer
+	// for such a server than Cairn waits for a lease. The default is MaxOutage.
+	MaxHangOutage time.Duration
 	// Limits explains, by the name of a fault, why the database cannot keep its guarantees under it. Such a fault runs,
 	// and the table shows its harm, but the test does not fail.
 	Limits map[string]string
@@ -163,6 +166,7 @@ func newRunner(t *testing.T, cfg Config) (*runner, []fault) {
 func (cfg *Config) setDefaults() {
 	cfg.MaxOutage = cmp.Or(cfg.MaxOutage, defaultMaxOutage)
 	cfg.MaxDiskOutage = cmp.Or(cfg.MaxDiskOutage, defaultMaxDiskOutage)
+	cfg.MaxHangOutage = cmp.Or(cfg.MaxHangOutage, cfg.MaxOutage)
 	cfg.Pause = cmp.Or(cfg.Pause, defaultPause)
 	cfg.Shards = cmp.Or(cfg.Shards, 1)
 	if cfg.Sites == nil {
