@@ -5,9 +5,11 @@ package postgres_test
 import (
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -35,8 +37,11 @@ func (c *cluster) startS3() map[string]any {
 	s3.ownDir("data")
 	s3.write("s3.json", fmt.Sprintf(`{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
 		"credentials": [{"accessKey": %q, "secretKey": %q}]}]}`, s3Key, s3Secret))
+	masterPort, s3Port := c.reservePort(), c.reservePort()
+	fill := strings.NewReplacer("ADDRESS", s3.ip, "MASTER_PORT", masterPort, "S3_PORT", s3Port,
+		"VOLUME_PORT", c.reservePort(), "FILER_PORT", c.reservePort())
 	shell := func(script string) *exec.Cmd {
-		cmd := exec.Command("sh", "-ec", strings.ReplaceAll(script, "ADDRESS", s3.ip))
+		cmd := exec.Command("sh", "-ec", fill.Replace(script))
 		cmd.Dir = s3.dir
 		return cmd
 	}
@@ -44,6 +49,7 @@ func (c *cluster) startS3() map[string]any {
 		"-addext subjectAltName=IP:ADDRESS"))
 	c.must(err)
 	server := shell("exec " + weed + " server -ip ADDRESS -ip.bind ADDRESS -dir data " +
+		"-master.port MASTER_PORT -volume.port VOLUME_PORT -filer.port FILER_PORT -s3.port S3_PORT " +
 		"-master.volumeSizeLimitMB 256 -volume.max 16 -volume.minFreeSpace 0 " +
 		"-s3 -s3.config s3.json -s3.key.file s3.key -s3.cert.file s3.crt")
 	c.must(server.Start())
@@ -52,13 +58,13 @@ func (c *cluster) startS3() map[string]any {
 		_ = server.Wait()
 	})
 	c.await("the bucket", func() error {
-		out, err := run(shell("curl -s --cacert s3.crt https://ADDRESS:8333; " +
-			"echo 's3.bucket.create -name backups' | timeout 20 " + weed + " shell -master ADDRESS:9333"))
+		out, err := run(shell("curl -s --cacert s3.crt https://ADDRESS:S3_PORT; " +
+			"echo 's3.bucket.create -name backups' | timeout 20 " + weed + " shell -master ADDRESS:MASTER_PORT"))
 		return errors.Join(err, contains(out, "AccessDenied", "created bucket"))
 	})
 	return map[string]any{"barman": map[string]any{
 		"url":               "s3://backups/shop",
-		"endpoint_url":      "https://" + s3.ip + ":8333",
+		"endpoint_url":      "https://" + s3.ip + ":" + s3Port,
 		"ca_file":           s3.path("s3.crt"),
 		"access_key_id":     "${secret:s3-key}",
 		"secret_access_key": "${secret:s3-secret}",
@@ -66,8 +72,21 @@ func (c *cluster) startS3() map[string]any {
 	}}
 }
 
+// reservePort returns a port that no other running test has, not even in another process. An address of its own is not
+// enough for SeaweedFS, which names its Unix sockets in /tmp after its ports alone.
+func (c *cluster) reservePort() string {
+	for port := 9400; ; port++ {
+		lock, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+		if !errors.Is(err, syscall.EADDRINUSE) {
+			c.must(err)
+			c.Cleanup(func() { _ = lock.Close() })
+			return strconv.Itoa(port)
+		}
+	}
+}
+
 // startBarmanCluster is like startCluster, with TLS and a bucket. It does not run in parallel with other tests, because
-// two servers of SeaweedFS would share their Unix sockets.
+// Barman starts Python for each file of WAL, which keeps a small machine busy.
 func startBarmanCluster(t *testing.T, configure func(*machine)) *cluster {
 	c := newCluster(t, 3)
 	c.secure, c.tls = true, "on"
