@@ -72,7 +72,7 @@ func (c *cluster) startS3() map[string]any {
 	}}
 }
 
-// reservePort returns a port that no other running test has, not even in another process. An address of its own is not
+// reservePort returns a port that no other running test has, not even in another process. A separate address is not
 // enough for SeaweedFS, which names its Unix sockets in /tmp after its ports alone.
 func (c *cluster) reservePort() string {
 	for port := 9400; ; port++ {
