@@ -413,34 +413,17 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 	if !ok || st.Descriptor == nil || st.Descriptor.Generation < r.replicaChanges[id].generation {
 		return // a node that lags behind has an older descriptor
 	}
-	if st.Descriptor.Generation > r.replicaChanges[id].generation {
-		// A leader that applies a change at once commits what a majority of the new voters has. It hands out those
-		// entries before it reports the change.
-		return
-	}
 	// In etcd's Raft, a change takes effect on each replica when it is applied there. A leader with a slow disk may
 	// therefore still commit with the former voters, whose majority overlaps every majority of the new ones.
 	inForce := cmp.Or(r.replicaChanges[id].atLeader, st.Descriptor)
-	if desc.Joint(inForce) {
-		return
+	have, voters, ok := r.durableCopies(inForce, id, e)
+	if ok && have <= voters/2 && st.Descriptor.Generation > r.replicaChanges[id].generation {
+		// A leader that applies a change at once commits what a majority of the new voters has. It hands out those
+		// entries before it reports the change.
+		have, voters, ok = r.durableCopies(st.Descriptor, id, e)
 	}
-	voters, have := 0, 0
-	for _, rep := range inForce.Replicas {
-		if rep.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
-			continue
-		}
-		voters++
-		n := r.world.node(base.NodeID(rep.NodeId))
-		if n == nil {
-			return
-		}
-		d, ok := n.disk.(*mapDisk)
-		if !ok {
-			return
-		}
-		if d.hasDurableEntry(id, e.GetIndex(), e.GetTerm()) {
-			have++
-		}
+	if !ok {
+		return
 	}
 	r.world.count("commits checked against the disks")
 	if have <= voters/2 {
@@ -448,6 +431,32 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 			"%s applies entry %d/%d of %s, but only %d of %d voters have it on disk",
 			p.node.id, e.GetTerm(), e.GetIndex(), id, have, voters)
 	}
+}
+
+// durableCopies counts the voters of d, and those of them that have e on disk. It returns false if d is a joint
+// configuration, or if the disk of a voter cannot be inspected.
+func (r *rules) durableCopies(d *metapb.RangeDescriptor, id base.RangeID, e *raftpb.Entry) (have, voters int, ok bool) {
+	if desc.Joint(d) {
+		return 0, 0, false
+	}
+	for _, rep := range d.Replicas {
+		if rep.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			continue
+		}
+		voters++
+		n := r.world.node(base.NodeID(rep.NodeId))
+		if n == nil {
+			return 0, 0, false
+		}
+		disk, ok := n.disk.(*mapDisk)
+		if !ok {
+			return 0, 0, false
+		}
+		if disk.hasDurableEntry(id, e.GetIndex(), e.GetTerm()) {
+			have++
+		}
+	}
+	return have, voters, true
 }
 
 // Checksums are compared at one applied index in checksumEvery. All replicas choose the same indexes.
