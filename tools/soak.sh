@@ -43,7 +43,8 @@ product >/dev/null || exit 2
 
 postgres_faults="test-servers SUITE=faults PACKAGES=./agents/postgres FAULT_FLAGS=-fault-seed=$seed"
 
-# Each line has the name of a check, and its arguments for make.
+# Each line has the name of a check, and its arguments for make. The tests with real servers take two hours, so they are
+# divided by their initials, and a failure costs only one part.
 checks="test test
 long test SUITE=long
 properties test SUITE=properties
@@ -62,11 +63,15 @@ setup test-packages PACKAGES_FLAGS=-systemd
 kubernetes test-packages SUITE=kubernetes
 publish test-packages PACKAGES_FLAGS=-publish
 previous-postgres test-servers RUN=TestPreviousVersion
-servers test-servers
+servers-a-f test-servers RUN=^Test[A-F]
+servers-g-r test-servers RUN=^Test[G-R]
+servers-s-z test-servers RUN=^Test[^A-R]
 servers-tls test-servers TLS=on RUN=Failover|Rewind|Clone|Restore|Upgrade|Observer|Witness
 servers-tls-serve test-servers TLS=serve RUN=Failover|Rewind|Woken|Acknowledge
 servers-tls-verify test-servers TLS=verify RUN=Failover|Rewind|Woken|Acknowledge
-newest-postgres test-servers POSTGRES=newest
+newest-postgres-a-f test-servers POSTGRES=newest RUN=^Test[A-F]
+newest-postgres-g-r test-servers POSTGRES=newest RUN=^Test[G-R]
+newest-postgres-s-z test-servers POSTGRES=newest RUN=^Test[^A-R]
 faults-sample test-servers SUITE=faults PACKAGES=./examples/shardkv
 faults-etcd test-servers SUITE=faults PACKAGES=./agents/etcd
 faults-postgres $postgres_faults RUN=^TestFaults$
