@@ -230,7 +230,13 @@ func (c *cluster) must(err error) {
 // await waits until f returns nil.
 func (c *cluster) await(what string, f func() error) {
 	c.Helper()
-	for deadline := time.Now().Add(patience); ; <-time.After(50 * time.Millisecond) {
+	c.awaitWithin(patience, what, f)
+}
+
+// awaitWithin is await for work that takes longer than one step of one shard.
+func (c *cluster) awaitWithin(limit time.Duration, what string, f func() error) {
+	c.Helper()
+	for deadline := time.Now().Add(limit); ; <-time.After(50 * time.Millisecond) {
 		err := f()
 		if err == nil {
 			return

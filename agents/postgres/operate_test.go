@@ -325,7 +325,8 @@ func TestInstancesStayBalanced(t *testing.T) {
 	step := func(name string, leading, holding []*machine) {
 		t.Helper()
 		start := time.Now()
-		c.await("balance "+name, func() error { return c.checkBalance(name, leading, holding) })
+		// On one core, creating the thirty servers and spreading their primaries takes more than 90 seconds.
+		c.awaitWithin(3*patience, "balance "+name, func() error { return c.checkBalance(name, leading, holding) })
 		rows++
 		for id := range *instances {
 			c.writeAndCount(id, rows)
