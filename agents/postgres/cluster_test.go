@@ -313,17 +313,23 @@ func (m *machine) adopt(data string) {
 	}
 }
 
+// rollOutTLS replaces the document of the group with one that only sets the mode of TLS.
+func (c *cluster) rollOutTLS(mode string) {
+	c.Helper()
+	c.await("the document", func() error {
+		_, err := run(c.command("tls: "+mode, "config", "set", "pg", "-f", "-"))
+		return err
+	})
+	c.await("the rollout", func() error {
+		_, err := c.try(append([]string{"config", "rollout", "pg", "--wait"}, fastGates...)...)
+		return err
+	})
+}
+
 func (c *cluster) create(flags ...string) {
 	c.Helper()
 	if c.tls != "" {
-		c.await("the document", func() error {
-			_, err := run(c.command("tls: "+c.tls, "config", "set", "pg", "-f", "-"))
-			return err
-		})
-		c.await("the rollout", func() error {
-			_, err := c.try(append([]string{"config", "rollout", "pg", "--wait"}, fastGates...)...)
-			return err
-		})
+		c.rollOutTLS(c.tls)
 	}
 	c.await("the group", func() error {
 		_, err := c.try(append([]string{"shard-group", "create", "pg", "--storage", "postgres"}, flags...)...)

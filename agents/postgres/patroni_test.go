@@ -179,6 +179,9 @@ func (c *patroniCluster) runPage(replacements ...string) {
 	c.awaitOutput("shard transfer pg/0 --to db2")
 	c.awaitNoWarnings()
 
+	if c.tls != "" {
+		c.rollOutTLS("off")
+	}
 	c.undisturbed("the hand-back", load, func() {
 		p.next(nil, "released")
 		p.next(c.onMembers(func(m *machine) {
