@@ -325,7 +325,7 @@ func TestInstancesStayBalanced(t *testing.T) {
 	step := func(name string, leading, holding []*machine) {
 		t.Helper()
 		start := time.Now()
-		// On one core, creating the thirty servers and spreading their primaries takes more than 90 seconds.
+		// On a busy machine, creating thirty servers and spreading their primaries can take more than 90 seconds.
 		c.awaitWithin(3*patience, "balance "+name, func() error { return c.checkBalance(name, leading, holding) })
 		rows++
 		for id := range *instances {
