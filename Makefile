@@ -102,7 +102,7 @@ cross: ## check that the code compiles for macOS, and the client and the cairn c
 # make lint runs all of vet. Many tests mostly wait for their clusters, so even a small machine tests four packages at
 # once. The heaps of the tests are small, so GOGC trades a little memory for time.
 FOUR_AT_ONCE = $(if $(filter 2 3,$(shell nproc 2>/dev/null)),-p 4)
-GO_TEST      = GOGC=300 go test -vet=off $(FOUR_AT_ONCE)
+GO_TEST      = GOGC=300 go test -vet=off $(FOUR_AT_ONCE) $(TEST_FLAGS)
 test.default = $(GO_TEST) -short $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
 # With -short, searches try fewer seeds or are skipped. This suite runs their packages in full.
 test.long = $(GO_TEST) -timeout 30m $$(grep -rl --include='*_test.go' 'testing.Short()' . | sed 's|/[^/]*$$||' | \
@@ -121,14 +121,14 @@ test.endurance = mkdir -p out/sim && go test -count=1 -timeout 1h -v ./lineariza
 RACE_PACKAGES = $$(go list ./... | grep -vE \
 	-e '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys)$$' \
 	-e '/linearizability(/(sim|workloads|designs/.*|checkers|mutants))?$$')
-test.race = CGO_ENABLED=1 go test -race $(or $(PACKAGES),$(RACE_PACKAGES))
+test.race = CGO_ENABLED=1 go test -race $(TEST_FLAGS) $(or $(PACKAGES),$(RACE_PACKAGES))
 
 .PHONY: test
 test: ## run each package's tests; SUITE=long, properties, designs, race, invariants or endurance takes longer
 	$(suite)
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
-E2E = go test -count=1 -timeout $(if $(filter -real,$(E2E_FLAGS)),1h,25m) ./node/e2e $(E2E_FLAGS)
+E2E = go test -count=1 -timeout $(if $(filter -real,$(E2E_FLAGS)),1h,25m) ./node/e2e $(TEST_FLAGS) $(E2E_FLAGS)
 e2e.default    = $(E2E) && .ci/session && .ci/session-services
 e2e.rollouts   = $(E2E) -v -run 'Test(Rollouts|Upgrade)\w+UnderLoad' -rollouts
 e2e.outage     = $(E2E) -v -run TestInVirtualTime/TestServesWithoutSys -sys-outage=1h

@@ -26,6 +26,7 @@ fi
 
 seed=$(date +%s) logs=out/soak record=tools/soak.passed summary='' status=0
 export GOFLAGS="${GOFLAGS:-} -count=1"
+export TEST_FLAGS=-v # otherwise go test would not print which tests were skipped
 unset FOR CHECKS MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
 mkdir -p $logs
 
@@ -112,7 +113,7 @@ check() {
 	commit=$(git rev-parse --short=8 HEAD)
 	echo "== $name: make $* >$logs/$name.log"
 	make "$@" >"$logs/$name.log" 2>&1 </dev/null || verdict=FAILED status=1
-	[ $verdict = FAILED ] || ! grep -q SKIPPED "$logs/$name.log" || verdict='ok, but parts were skipped'
+	[ $verdict = FAILED ] || ! grep -qw SKIPPED "$logs/$name.log" || verdict='ok, but parts were skipped'
 	sed -i "/^$name /d" $record # a failure withdraws an earlier pass
 	[ "$verdict" != ok ] || echo "$name $code $commit $(date -u +%F)" >>$record
 	LC_ALL=C sort -o $record $record
