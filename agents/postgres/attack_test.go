@@ -150,7 +150,7 @@ groups:
 		a.target.exec(`select string_agg(query, E'\n') from pg_stat_statements`), "create role loader")
 	a.wantNoSecret("the server's log", a.target.read("pg/0/server.log"), "show log_line_prefix")
 	for sql, want := range map[string]string{
-		"copy (select) to program 'id'":               "pg_execute_server_program",
+		"copy (select) to program 'id'":               "COPY to or from an external program",
 		"select pg_read_file('../../tls/server.pem')": "permission denied for function",
 		"select lo_import('../../tls/server.pem')":    "permission denied for function",
 		"update pg_group set groname = groname":       "permission denied for view",
