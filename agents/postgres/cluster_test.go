@@ -53,7 +53,7 @@ func TestMain(m *testing.M) {
 		fmt.Println("SKIPPED agents/postgres: PostgreSQL is not installed")
 		return
 	}
-	if err := build(); err != nil {
+	if err := errors.Join(useNewerTools(*binDir), build()); err != nil {
 		fmt.Println(err)
 		os.Exit(1)
 	}

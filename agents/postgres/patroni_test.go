@@ -211,14 +211,11 @@ func (c *patroniCluster) runPage(replacements ...string) {
 // startPatroni returns three machines, of which n have a member of a Patroni cluster with one backup. Cairn is
 // configured, but has not started.
 func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
-	for _, program := range []string{"patroni", "etcd", "pgbackrest"} {
-		if _, err := exec.LookPath(program); err != nil {
-			t.Skip("SKIPPED:", program, "is not installed")
-		}
+	if _, err := exec.LookPath("etcd"); err != nil {
+		t.Skip("SKIPPED: etcd is not installed")
 	}
-	if majorVersion(*binDir) > 15 {
-		t.Skip("Debian's Patroni and pgBackRest do not know this version of PostgreSQL")
-	}
+	needPgBackRest(t)
+	needTool(t, "patronictl", "patronictl version 4")
 	t.Parallel()
 	c := &patroniCluster{cluster: newCluster(t, 3), processes: map[*machine]*exec.Cmd{}}
 	c.members, c.machines[2].withoutAgent = c.machines[:n:n], n < 3
@@ -252,8 +249,8 @@ func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
 // spawn starts a program as the user of the servers. It ends with the machine, and shares the log of the Cairn node.
 func (m *machine) spawn(args ...string) *exec.Cmd {
 	if os.Geteuid() == 0 {
-		args = append([]string{"setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups", "--reset-env"},
-			args...)
+		args = append([]string{"setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups", "--reset-env",
+			"env", "PATH=" + os.Getenv("PATH")}, args...)
 	}
 	log, err := os.OpenFile(m.path("cairn.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
 	m.cluster.must(err)

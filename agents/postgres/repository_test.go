@@ -18,15 +18,13 @@ func withRepository(m *machine) { m.config["backup"] = m.cluster.backupSection()
 
 // backupSection returns the section of an agent's file that selects the cluster's repository.
 func (c *cluster) backupSection() map[string]any {
-	if version, err := run(exec.Command("pgbackrest", "version")); err != nil {
-		c.Skip("SKIPPED: pgBackRest is not installed")
-	} else if version < "pgBackRest 2.55" && majorVersion(*binDir) > 15 {
-		c.Skip("this version of PostgreSQL may be unknown to", version)
-	}
+	needPgBackRest(c.T)
 	return map[string]any{"pgbackrest": map[string]any{
 		"repo1-path": c.repository(), "repo1-retention-full": 9, "repo1-bundle": "y", "compress-type": "lz4",
 	}}
 }
+
+func needPgBackRest(t *testing.T) { needTool(t, "pgbackrest", "pgBackRest 2.55") }
 
 // repository returns a directory that all machines share.
 func (c *cluster) repository() string {

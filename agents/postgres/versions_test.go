@@ -7,9 +7,12 @@ import (
 	"flag"
 	"fmt"
 	"maps"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
+	"testing"
 
 	"github.com/cairndb/cairn/agents/postgres"
 )
@@ -59,6 +62,28 @@ func chooseBinDir() (string, error) {
 		}
 	}
 	return "", fmt.Errorf("PostgreSQL %s is not installed: run tools/install-postgres.sh %[1]s", *wantedVersion)
+}
+
+// useNewerTools puts the pgBackRest and the Patroni of tools/install-postgres-tools.sh first in PATH, if the server in
+// dir may be too new for the system's.
+func useNewerTools(dir string) error {
+	if majorVersion(dir) <= 15 {
+		return nil
+	}
+	return os.Setenv("PATH", "/opt/postgres-tools/bin:"+os.Getenv("PATH"))
+}
+
+// needTool skips the test unless a program prints at least the given version, or PostgreSQL is no newer than 15. The
+// version is compared as text.
+func needTool(t *testing.T, program, minimum string) {
+	t.Helper()
+	version, err := run(exec.Command(program, "version"))
+	if err != nil {
+		t.Skip("SKIPPED:", program, "is not installed")
+	}
+	if version < minimum && majorVersion(*binDir) > 15 {
+		t.Skipf("SKIPPED: %s is too old: run tools/install-postgres-tools.sh", strings.TrimSpace(version))
+	}
 }
 
 // buildModule builds the module for the server in dir, and puts it where the agent finds it without configuration.
