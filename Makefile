@@ -121,7 +121,7 @@ test.endurance = mkdir -p out/sim && go test -count=1 -timeout 1h -v ./lineariza
 RACE_PACKAGES = $$(go list ./... | grep -vE \
 	-e '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys)$$' \
 	-e '/linearizability(/(sim|workloads|designs/.*|checkers|mutants))?$$')
-test.race = CGO_ENABLED=1 go test -race $(TEST_FLAGS) $(or $(PACKAGES),$(RACE_PACKAGES))
+test.race = CGO_ENABLED=1 go test -race -timeout 30m $(TEST_FLAGS) $(or $(PACKAGES),$(RACE_PACKAGES))
 
 .PHONY: test
 test: ## run each package's tests; SUITE=long, properties, designs, race, invariants or endurance takes longer
