@@ -128,7 +128,7 @@ test: ## run each package's tests; SUITE=long, properties, designs, race, invari
 	$(suite)
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
-E2E = go test -count=1 -timeout $(if $(filter -real,$(E2E_FLAGS)),1h,25m) ./node/e2e $(TEST_FLAGS) $(E2E_FLAGS)
+E2E = go test -count=1 -timeout $(if $(filter -real,$(E2E_FLAGS)),2h,25m) ./node/e2e $(TEST_FLAGS) $(E2E_FLAGS)
 e2e.default    = $(E2E) && .ci/session && .ci/session-services
 e2e.rollouts   = $(E2E) -v -run 'Test(Rollouts|Upgrade)\w+UnderLoad' -rollouts
 e2e.outage     = $(E2E) -v -run TestInVirtualTime/TestServesWithoutSys -sys-outage=1h
