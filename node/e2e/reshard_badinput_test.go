@@ -192,7 +192,7 @@ func TestReshardSurvivesCrashOfLeader(t *testing.T) {
 			want := "cancelled.*the leader of .* has changed"
 			if method == "Cut" {
 				want = "exit 0"
-			} else if world == nil { // a real process may die before it answers, and then its successor gets the request
+			} else if world == nil { // a real process may die before it answers, and its successor then refuses
 				want += "|cannot " + verb + " .*leader is changing"
 			}
 			c.interrupt("shard "+verb+" "+c.shardOf("a")+" --wait", 2, method, c.procs[2].kill, want)
