@@ -37,8 +37,10 @@ func (c *cluster) startS3() map[string]any {
 	s3.ownDir("data")
 	s3.write("s3.json", fmt.Sprintf(`{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
 		"credentials": [{"accessKey": %q, "secretKey": %q}]}]}`, s3Key, s3Secret))
-	masterPort, s3Port := c.reservePort(), c.reservePort()
-	fill := strings.NewReplacer("ADDRESS", s3.ip, "MASTER_PORT", masterPort, "S3_PORT", s3Port,
+	// With the default port for gRPC, SeaweedFS 4.18 redirects its internal clients to the same master under another
+	// name. If they reconnect too quickly, the master spins on a whole core from then on (seaweedfs/seaweedfs#10892).
+	masterPort, grpcPort, s3Port := c.reservePort(), c.reservePort(), c.reservePort()
+	fill := strings.NewReplacer("ADDRESS", s3.ip, "MASTER_PORT", masterPort, "GRPC_PORT", grpcPort, "S3_PORT", s3Port,
 		"VOLUME_PORT", c.reservePort(), "FILER_PORT", c.reservePort())
 	shell := func(script string) *exec.Cmd {
 		cmd := exec.Command("sh", "-ec", fill.Replace(script))
@@ -49,7 +51,8 @@ func (c *cluster) startS3() map[string]any {
 		"-addext subjectAltName=IP:ADDRESS"))
 	c.must(err)
 	server := shell("exec " + weed + " server -ip ADDRESS -ip.bind ADDRESS -dir data " +
-		"-master.port MASTER_PORT -volume.port VOLUME_PORT -filer.port FILER_PORT -s3.port S3_PORT " +
+		"-master.port MASTER_PORT -master.port.grpc GRPC_PORT " +
+		"-volume.port VOLUME_PORT -filer.port FILER_PORT -s3.port S3_PORT " +
 		"-master.volumeSizeLimitMB 256 -volume.max 16 -volume.minFreeSpace 0 " +
 		"-s3 -s3.config s3.json -s3.key.file s3.key -s3.cert.file s3.crt")
 	c.must(server.Start())
@@ -59,7 +62,8 @@ func (c *cluster) startS3() map[string]any {
 	})
 	c.await("the bucket", func() error {
 		out, err := run(shell("curl -s --cacert s3.crt https://ADDRESS:S3_PORT; " +
-			"echo 's3.bucket.create -name backups' | timeout 20 " + weed + " shell -master ADDRESS:MASTER_PORT"))
+			"echo 's3.bucket.create -name backups' | " +
+			"timeout 20 " + weed + " shell -master ADDRESS:MASTER_PORT.GRPC_PORT"))
 		return errors.Join(err, contains(out, "AccessDenied", "created bucket"))
 	})
 	return map[string]any{"barman": map[string]any{
