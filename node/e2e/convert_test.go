@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -87,18 +88,24 @@ func convert(t *testing.T, ctx context.Context, c *cluster, cl *clientv3.Client)
 	step()
 	revoked, err := cl.Revoke(ctx, lease.ID)
 	mustDo(t, err)
-	for revisions = append(revisions, revoked.Header.Revision, revoked.Header.Revision); len(revisions) > 0; {
+	var got []int64
+	for len(got) < len(revisions)+2 {
 		resp, ok := <-events
 		if !ok || resp.Err() != nil {
-			t.Fatalf("the watch ended before revisions %d: %v", revisions, resp.Err())
+			t.Fatalf("the watch ended after the revisions %d: %v", got, resp.Err())
 		}
 		for _, ev := range resp.Events {
-			if ev.Kv.ModRevision != revisions[0] {
-				t.Fatalf("got %s of %s at revision %d, want revision %d",
-					ev.Type, ev.Kv.Key, ev.Kv.ModRevision, revisions[0])
-			}
-			revisions = revisions[1:]
+			got = append(got, ev.Kv.ModRevision)
 		}
+	}
+	// Both keys are deleted at one revision. The lease's record is deleted afterward, so the header may be later.
+	lastPut, deletion := revisions[len(revisions)-1], got[len(revisions)]
+	if deletion <= lastPut || deletion > revoked.Header.Revision {
+		t.Fatalf("got the deletion at revision %d, want it above %d and at most %d",
+			deletion, lastPut, revoked.Header.Revision)
+	}
+	if want := append(revisions, deletion, deletion); !slices.Equal(got, want) {
+		t.Fatalf("got events at the revisions %d, want %d", got, want)
 	}
 }
 
