@@ -199,8 +199,9 @@ func TestStepsNeedCurrentAssignment(t *testing.T) {
 				if from != nil && from.Scheduler == m.Scheduler && from.Seq <= m.Seq {
 					from = nil
 				}
+				// A late withdrawal of an older assignment adds nothing while that of a newer one is remembered.
 				if gone == nil || gone.Scheduler != m.Scheduler || gone.Seq <= m.Seq || now >= over {
-					gone, over = m, now.Add(5*time.Second)
+					gone, over = m, now.Add(change.AssignTimeout+change.SchedulerRequestTimeout)
 				}
 			}
 		}
