@@ -27,6 +27,7 @@ package allocator
 //	dirty.go               what changed since the last pass
 //	pass.go                one call of Decide; whether a change keeps a quorum at every step
 //	place.go               choosing a node
+//	replace_several.go     choosing nodes for several voters at once
 //	guard.go               limits when many nodes fail together
 //	goal_*.go              the goals; goalsByPriority in pass.go has their order
 //	target_load.go         each node's fair share, and the imbalance

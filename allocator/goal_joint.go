@@ -49,16 +49,21 @@ func planJointCleanup(p *pass, v *view) (*proposal, reason) {
 
 // withinLimits returns the proposal, or a reason if its nodes or the scheduler have too many moves in flight.
 func (p *pass) withinLimits(change *proposal) (*proposal, reason) {
-	if p.movesLeft(normalPace) < max(change.adds.size, change.removes.size) && p.snap.moves > 0 {
+	return p.withinPace(change, normalPace)
+}
+
+// withinPace is like withinLimits, but applies the lower limits of slowPace if slow is set.
+func (p *pass) withinPace(change *proposal, slow bool) (*proposal, reason) {
+	if p.movesLeft(slow) < max(change.adds.size, change.removes.size) && p.snap.moves > 0 {
 		return nil, reasonMoveLimit
 	}
 	for _, n := range change.adds.slice() {
-		if p.snap.nodes[n].moves >= p.movesPerNode(normalPace) {
+		if p.snap.nodes[n].moves >= p.movesPerNode(slow) {
 			return nil, reasonTargetsBusy
 		}
 	}
 	for _, n := range change.removes.slice() {
-		if m := &p.snap.nodes[n]; m.alive() && m.moves >= p.movesPerNode(normalPace) {
+		if m := &p.snap.nodes[n]; m.alive() && m.moves >= p.movesPerNode(slow) {
 			return nil, reasonSourceBusy
 		}
 	}

@@ -260,11 +260,17 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 			return
 		}
 	}
-	if len(v.rules.voterConstraints) == 0 {
-		return
+	if len(v.rules.voterConstraints) > 0 && !a.canMeetConstraints(v, spare) {
+		a.findings.addAbout(v.entry.keyspace, v.entry.id,
+			"has constraints that the remaining nodes could not meet together",
+			"add matching nodes, or change the placement first")
 	}
-	// Check all constraints together. The voters on other nodes stay, and the replacements must add no violation.
-	var stay []seat
+}
+
+// canMeetConstraints reports whether the voters on the nodes can be replaced without adding a violation. It checks all
+// constraints together.
+func (a *impact) canMeetConstraints(v *view, spare []int) bool {
+	var stay set
 	var moving []Kind
 	room, members := slices.Clone(spare), v.votersAndObservers()
 	for i, at := range members.slice() {
@@ -277,15 +283,30 @@ func (a *impact) checkConstraints(v *view, spare []int) {
 		case a.nodes[at]:
 			moving = append(moving, kind)
 		default:
-			stay = append(stay, seat{n.class, kind})
+			stay.addAs(at, kind)
 		}
 	}
-	best := a.snap.bestSeats(v.rules, room, stay, moving)
-	if a.snap.cost(v.rules, best).violations > a.snap.costOf(v, v.voters).violations {
-		a.findings.addAbout(v.entry.keyspace, v.entry.id,
-			"has constraints that the remaining nodes could not meet together",
-			"add matching nodes, or change the placement first")
+	fits := func() bool {
+		best := a.snap.bestSeats(v.rules, room, a.snap.seatsOf(&stay, nil), moving)
+		return a.snap.cost(v.rules, best).violations <= a.snap.costOf(v, v.voters).violations
 	}
+	if fits() {
+		return true
+	}
+	// Other voters may move too (replace_several.go). The planner cannot give the node of a copy to a witness in the
+	// same decision, or the reverse. So this estimate holds only if all moving voters are of one kind.
+	if slices.Contains(moving, Copy) == slices.Contains(moving, Witness) {
+		return false
+	}
+	others := stay.ofKind(moving[0])
+	for _, at := range others.slice() {
+		if n := &a.snap.nodes[at]; n.eligible {
+			stay = stay.without(at)
+			moving = append(moving, moving[0])
+			room[n.class]++
+		}
+	}
+	return fits()
 }
 
 // checkSpace adds a finding if the remaining nodes lack the disk space for the data that would be copied.

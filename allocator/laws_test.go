@@ -27,15 +27,20 @@ type world struct {
 	idle    int // number of passes without a decision after which nothing is left to do
 }
 
-func newWorld(t *rapid.T) *world {
-	w := &world{
+// emptyWorld returns a world without a policy, nodes and ranges.
+func emptyWorld(t *rapid.T) *world {
+	return &world{
 		t:      t,
 		snap:   [2]*allocator.Snapshot{allocator.NewSnapshot(), allocator.NewSnapshot()},
 		nodes:  map[base.NodeID]allocator.Node{},
 		ranges: map[base.RangeID]allocator.Range{},
 		under:  map[base.RangeID]allocator.Decision{},
+		idle:   1,
 	}
-	w.idle = 1
+}
+
+func newWorld(t *rapid.T) *world {
+	w := emptyWorld(t)
 	// Let each pass look at only a few of the ranges, as in a large cluster.
 	if rapid.IntRange(0, 2).Draw(t, "much to do") == 0 {
 		sorts := rapid.IntRange(1, 8).Draw(t, "sorts")
@@ -650,4 +655,54 @@ func (w *world) finishOne(done bool) {
 	if ids := w.underIDs(); len(ids) > 0 {
 		w.finish(rapid.SampledFrom(ids).Draw(w.t, "range"), done)
 	}
+}
+
+// TestVoterIsReplacedIfAnyPlacementFits: a voter leaves a failed or leaving node if any three other nodes meet two
+// constraints. The test compares with a search of all sets. It starts from the rare case in which that voter alone
+// meets both constraints.
+func TestVoterIsReplacedIfAnyPlacementFits(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		w := emptyWorld(t)
+		w.policy.Default = allocator.Placement{Replicas: 3, Constraints: []allocator.Constraint{
+			{Kind: allocator.Required, Key: "zone", Value: "c", Replicas: rapid.IntRange(1, 2).Draw(t, "in c")},
+			{Kind: allocator.Forbidden, Value: "ssd", Replicas: rapid.IntRange(1, 2).Draw(t, "without ssd")},
+		}}
+		w.each(func(s *allocator.Snapshot) { s.SetPolicy(w.policy) })
+		w.policy = w.snap[0].Policy()
+		for range rapid.IntRange(4, 7).Draw(t, "nodes") {
+			w.addNode()
+		}
+		out := allocator.Node{ID: 1, State: allocator.Active, Locality: []allocator.Tier{{Key: "zone", Value: "c"}}}
+		w.setNode(out)
+		w.put(allocator.Range{
+			ID: 1, Generation: 1, Keyspace: 100,
+			Leader:   base.NodeID(rapid.IntRange(1, 3).Draw(t, "leader")),
+			Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}},
+		})
+		fitting := w.fittingVoters(100, w.ids()[1:])
+		if found := allocator.CanDecommission(w.snap[0], []base.NodeID{out.ID}); fitting != nil && len(found) > 0 {
+			t.Fatalf("%v meet the constraints, but CanDecommission objects: %+v", fitting, found)
+		}
+
+		out.State = rapid.SampledFrom([]allocator.NodeState{allocator.Failed, allocator.Leaving}).Draw(t, "state")
+		w.setNode(out)
+		w.settle()
+		if fitting != nil && slices.Contains(votersOf(w.ranges[1]), out.ID) {
+			t.Fatalf("%v meet the constraints, but the range is %s", fitting, allocator.Explain(w.snap[0], 1, 0).Why)
+		}
+	})
+}
+
+// fittingVoters returns three of the nodes that meet the constraints of a keyspace, or nil.
+func (w *world) fittingVoters(ks base.KeyspaceID, nodes []base.NodeID) []base.NodeID {
+	for i, a := range nodes {
+		for j, b := range nodes[:i] {
+			for _, c := range nodes[:j] {
+				if voters := []base.NodeID{a, b, c}; w.missed(ks, voters) == 0 {
+					return voters
+				}
+			}
+		}
+	}
+	return nil
 }

@@ -26,6 +26,7 @@ type search struct {
 	slow            bool  // the guard slows this replacement; unrelated to Node.Slow
 	lastResort      bool  // the source is leaving, so a PersistentlyOverloaded node is better than none
 	allowOverloaded bool  // an overloaded node is acceptable
+	allowBusy       bool  // a node that has reached its limit of moves is acceptable
 }
 
 // newSearch returns the search for a voter that replaces the one on out, or for another copy if out is none.
@@ -118,7 +119,7 @@ func (p *pass) nodeRejection(q *search, at slot) reason {
 		return reasonInFailingZone
 	case n.Overloaded != "" && (!q.allowOverloaded || q.lastResort && !n.PersistentlyOverloaded):
 		return reasonNodeOverloaded
-	case n.moves >= p.movesPerNode(q.slow)*q.view.rules.replicasPerMove():
+	case !q.allowBusy && n.moves >= p.movesPerNode(q.slow)*q.view.rules.replicasPerMove():
 		return reasonNodeBusy
 	}
 	return reasonNone
@@ -406,7 +407,8 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 	return all
 }
 
-// replaceVoter proposes to replace a voter. The argument out is the voter's node.
+// replaceVoter proposes to replace a voter, and others with it if the constraints leave no other way. The argument out
+// is the voter's node.
 func (p *pass) replaceVoter(v *view, g Goal, out slot, cause string) (*proposal, reason) {
 	q := p.newSearch(v, g, out)
 	q.lastResort = g == GoalDrain && p.snap.nodes[out].State == Leaving && p.snap.nodes[out].moves == 0
@@ -418,7 +420,15 @@ func (p *pass) replaceVoter(v *view, g Goal, out slot, cause string) (*proposal,
 		}
 		q.slow = q.slow && g == GoalReplace
 	}
-	return p.replaceVoterBy(&q, out, cause)
+	change, why := p.replaceVoterBy(&q, out, cause)
+	foundNoNode := why == reasonNoNode || why == reasonConstraints || why == reasonZoneFailure
+	if !foundNoNode || g == GoalQuorum { // GoalQuorum moves no healthy voter; GoalReplace comes next
+		return change, why
+	}
+	if several, blockedBy := p.replaceSeveral(&q, out, cause); several != nil || blockedBy != reasonNone {
+		return several, blockedBy
+	}
+	return nil, why
 }
 
 // replaceVoterBy is like replaceVoter, with a search that the caller has prepared.

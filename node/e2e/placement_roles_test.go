@@ -81,6 +81,36 @@ func TestPlacementKeepsKindsOfVoters(t *testing.T) {
 	load.end()
 }
 
+// db3 is the only node that meets both constraints. When it goes, a second copy has to move too.
+func TestPlacementReplacesTwoVoters(t *testing.T) {
+	groups := map[string]struct{ flags, before, after string }{
+		"majority": {"replicas=3", `db1 db2 db3`, `db[12] db4 db5`},
+		"in-sync":  {"replicas=2 witnesses=1", `db1 db3 w1:witness`, `db4 db5 w1:witness`},
+	}
+	for name, group := range groups {
+		for _, event := range []string{"failure", "decommission"} {
+			t.Run(name+"/"+event, func(t *testing.T) {
+				c := startTopology(t, "db1 zone=a,rack=old", "db2 zone=b,rack=old", "db3 zone=c,rack=new",
+					"db4 zone=c,rack=old", "db5 zone=d,rack=new", "w1 zone=e,rack=old")
+				c.wantOutput(`exit 0`, "policy set balance=off replace_after=10s")
+				c.wantOutput(`exit 0`, "shard-group create orders --shards 1 --wait "+
+					"constraints=+zone=c:1,+rack=new:1 "+group.flags)
+				nodes := strings.NewReplacer(" ", ",", ":witness", "").Replace(group.before)
+				c.awaitOutput(`exit 0`, "shard move orders/0 --leader db1 --wait --to "+nodes)
+				c.awaitLayout("orders", group.before)
+				load := c.databaseTraffic("orders", 1)
+				if event == "failure" {
+					c.procs[2].kill()
+				} else {
+					c.wantOutput(`exit 0`, "node decommission db3 --wait")
+				}
+				c.awaitLayout("orders", group.after)
+				load.end()
+			})
+		}
+	}
+}
+
 func TestPlacementOfObservers(t *testing.T) {
 	for name, group := range map[string]struct{ flags, voters string }{
 		"majority": {"replicas=3", `db1 db2 db3`},
