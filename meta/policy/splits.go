@@ -133,7 +133,7 @@ func partitionKeys() []Key {
 				FormatDuration(defaultMergeAfter)),
 			func(p *metapb.PolicyRecord) *uint64 { return &ensurePlacement(p).MergeAfterMillis },
 		).withDetails("Choose more than a day to keep the shards that a daily peak needs. The time starts again when " +
-			"a shard gets a new leader, and Cairn measures for at least 5s."),
+			"a shard gets a new leader, and Cairn measures for at least 5s, or 15s after a split by load."),
 		numberKey("max_shards",
 			fmt.Sprintf("the number of shards at which automatic splits stop (default: %d)", defaultMaxShards),
 			1, 100_000, perKeyspace,

@@ -193,9 +193,7 @@ func TestOwnersSplitAndMergeByLoad(t *testing.T) {
 	setLoad := func(keys string) { mustDo(t, os.WriteFile(file, []byte(keys), 0o600)) }
 	s := newService(t, 3, 3, 1, "--every 250ms --keys "+file)
 	s.start(s.procs...)
-	// A split counts as futile only if its cold half is still on the node when the hot half is due to split again,
-	// which takes about 7 s. An earlier merge would take it away, and so allow one more split.
-	s.wantOutput("exit 0", "policy set --keyspace jobs split_load=600 merge_after=15s")
+	s.wantOutput("exit 0", "policy set --keyspace jobs split_load=600 merge_after=5s")
 	routes, err := s.cairnClient(client.Config{}).ShardMap(t.Context(), "jobs", "" /* cache */)
 	mustDo(t, err)
 	defer routes.Close()

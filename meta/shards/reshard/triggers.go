@@ -242,6 +242,8 @@ func (s *Triggers) remaining(a TriggerAction) time.Duration {
 	switch since := s.triggers[a].since; {
 	case since == base.Never:
 		return math.MaxInt64
+	case a == MergeCold && s.fromLoadSplit:
+		return max(s.facts.Limits.MergeAfter, judgedWithin) - s.facts.Now.Sub(since)
 	case a == MergeCold:
 		return max(s.facts.Limits.MergeAfter, splitAfter) - s.facts.Now.Sub(since)
 	default:
