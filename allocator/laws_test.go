@@ -658,8 +658,8 @@ func (w *world) finishOne(done bool) {
 }
 
 // TestVoterIsReplacedIfAnyPlacementFits: a voter leaves a failed or leaving node if any three other nodes meet two
-// constraints. The test compares with a search of all sets. It starts from the rare case in which that voter alone
-// meets both constraints.
+// constraints. The test compares with a search of all sets. That voter meets both constraints, and often no other
+// node does.
 func TestVoterIsReplacedIfAnyPlacementFits(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		w := emptyWorld(t)

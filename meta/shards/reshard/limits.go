@@ -36,8 +36,9 @@ const (
 	futileFraction  = 10
 	maxFutileSplits = 3
 	futilePause     = 10 * time.Minute
-	// judgedWithin is how long the cold result of a split by load waits at least before it merges. The hot result needs
-	// its load to judge the split: after one window in which its average rises, and splitAfter above the limit.
+	// judgedWithin is the shortest time that the cold half of a split by load waits before it merges. The hot half
+	// compares both loads to decide whether the split was futile. That takes up to one LoadWindow for its average to
+	// rise, and then splitAfter. The rest is a margin.
 	judgedWithin = 3 * splitAfter
 	// calmAfter is how long the load must stay within its limit before a shard no longer counts as hot. So a load that
 	// fluctuates around the limit causes one event, and no further futile splits.
