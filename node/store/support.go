@@ -409,15 +409,16 @@ func (p *supports) probe() { p.store.syncWrite(pendingSync{probe: true}) }
 func (s *Store) DiskStalled() bool { return s.supports.diskStalled.Load() }
 
 // Answers reports whether a node has answered this one within the duration of a support promise. known is false if that
-// is unknown, because the nodes share no range or this node's disk is stalled and it requests no support.
+// is unknown: the nodes share no range or have only just started to, or this node requests no support, as when its disk
+// is stalled.
 func (s *Store) Answers(node base.NodeID) (answers, known bool) {
-	p := s.supports
-	if _, until := p.Support(node); until > s.Now() {
+	p, now := s.supports, s.Now()
+	if _, until := p.Support(node); until > now {
 		return true, true
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return false, p.sharedReplicas[node] > 0 && !p.diskStalled.Load() && s.Now() >= p.lenders.oldLoansEnd
+	return false, p.requester.IsSilent(now, node) && !p.diskStalled.Load() && now >= p.lenders.oldLoansEnd
 }
 
 // SupportStatus describes the mutual support of this node and a peer, for diagnostics.

@@ -104,6 +104,33 @@ func TestSupportBetweenNodes(t *testing.T) {
 	}
 }
 
+// Calls to a silent peer fail at once, so a peer must not count as silent before it has had the time to answer.
+func TestNewPeerIsNotSilent(t *testing.T) {
+	s, h, _, now := supportStore(t)
+	isSilent := func(node base.NodeID) bool {
+		answers, known := s.Answers(node)
+		return known && !answers
+	}
+	h.Support()
+	*now = now.Add(support.SupportDuration)
+	d := &metapb.RangeDescriptor{RangeId: 10}
+	for _, n := range []uint64{1, 2, 4} {
+		d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: n, NodeId: n})
+	}
+	s.onStateChange(&raftgroup.StateChange{Range: 10, Descriptor: d})
+	h.Support()
+	if !isSilent(2) {
+		t.Error("n2 has left a request unanswered for too long, and then got another range: want it to be silent")
+	}
+	if isSilent(4) {
+		t.Error("n4 was asked just now for the first time: want it not to be silent")
+	}
+	*now = now.Add(support.SupportDuration)
+	if !isSilent(4) {
+		t.Error("n4 has left its first request unanswered for too long: want it to be silent")
+	}
+}
+
 // A request for support ends the promises to the node's previous process, whose agent may still serve under them.
 func TestRestartedNodeWaitsForItsOldLoans(t *testing.T) {
 	s, h, sent, now := supportStore(t, "db")

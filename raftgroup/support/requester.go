@@ -31,6 +31,7 @@ type peer struct {
 	token       Token
 	until       base.Instant  // end of the support under token, on this node's clock
 	valid       bool          // the support had not expired at the last call of TakeLost
+	addedAt     base.Instant  // when the node became a peer
 	connectedAt base.Instant  // arrival of the first answer of the peer's current process
 	roundTrip   time.Duration // smoothed round-trip time of requests; 0 if unknown
 	inflight    []inflight    // unanswered requests, oldest first; at most maxInflight
@@ -89,7 +90,7 @@ func (r *Requester) SetPeers(now base.Instant, nodes []base.NodeID) {
 	}
 	for _, id := range nodes {
 		if id != r.cfg.Self && r.peers[id] == nil {
-			r.peers[id] = &peer{}
+			r.peers[id] = &peer{addedAt: now}
 			r.nextRequestAt = min(r.nextRequestAt, now)
 		}
 	}
@@ -292,6 +293,13 @@ func (r *Requester) Distance(from base.NodeID) time.Duration {
 		return min(p.shortest, p.shortestBefore)
 	}
 	return 0
+}
+
+// IsSilent reports whether a peer should have answered by now, but does not support this node. It is false for a node
+// that is no peer. A new peer has Config.Duration for its first answer.
+func (r *Requester) IsSilent(now base.Instant, node base.NodeID) bool {
+	p := r.peers[node]
+	return p != nil && now >= max(p.until, p.addedAt.Add(r.cfg.Duration))
 }
 
 // Support returns the newest token of a peer, and the time on this node's clock until which the peer certainly supports
