@@ -37,7 +37,7 @@ func TestLeaderMovesOnlyForLastingDistance(t *testing.T) {
 		"n1 is busy at its start":         {first: roundTrips{equal[0]}},
 		"the node near n2 is down":        {first: far, later: far, n3IsSuspect: true},
 	} {
-		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
+		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta})
 		nodes, replicas := threeNodes()
 		if c.n3IsSuspect {
 			nodes[2].State = metapb.NodeState_NODE_STATE_SUSPECT

@@ -13,7 +13,7 @@ import (
 
 // The successor answers an assignment before any report shows that it leads.
 func TestHandOverIsDecidedOnce(t *testing.T) {
-	s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
+	s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta})
 	nodes, replicas := threeNodes()
 	nodes[0].Draining = true
 	s.SetNodes(nodes, nil)

@@ -26,7 +26,7 @@ func TestNewObserverCountsAsMoveButDelaysNoHandOver(t *testing.T) {
 			Agents: []*metapb.StorageAgent{{Group: "orders"}},
 		})
 	}
-	s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
+	s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta})
 	s.SetPolicies([]*metapb.PolicyRecord{
 		{KeyspaceId: d.KeyspaceId, ShardGroup: "orders", Placement: &metapb.PlacementPolicy{Observers: 1}},
 	})

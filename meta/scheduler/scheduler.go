@@ -45,9 +45,6 @@ type Config struct {
 	Seed uint64
 	// Index is the keyspace of the index range, root or meta. Nodes report the ranges that it may list.
 	Index base.KeyspaceID
-	// First means that these ranges never had a scheduler whose assignments could still be in effect. Decisions then
-	// start as soon as every node has reported, so a new cluster gets its replicas at once.
-	First bool
 	// KeepPasses makes the passes of the planner available to TakePass.
 	KeepPasses bool
 }
@@ -155,7 +152,7 @@ type Scheduler struct {
 }
 
 // New returns an empty Scheduler. It decides nothing before SetNodes was called and DecideGrace has passed since the
-// first Step.
+// first Step. In a new cluster, it starts as soon as every node has reported.
 func New(cfg Config) *Scheduler {
 	s := &Scheduler{
 		cfg:         cfg,

@@ -14,7 +14,7 @@ import (
 // Clients start on all shards at once, and one of three nodes reports each second.
 func TestShardsMoveOnlyForLastingImbalance(t *testing.T) {
 	for _, skew := range []float64{0, 2} {
-		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
+		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta})
 		nodes, replicas := threeNodes()
 		s.SetNodes(nodes, nil)
 		var led [3][]*kvpb.RangeReport
@@ -47,7 +47,7 @@ func TestShardsMoveOnlyForLastingImbalance(t *testing.T) {
 // One node leads all six results of some splits.
 func TestNewShardsMoveOnlyWhenSettledAndMeasured(t *testing.T) {
 	for _, unsettled := range []bool{false, true} {
-		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
+		s := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta})
 		nodes, replicas := threeNodes()
 		s.SetNodes(nodes, nil)
 		var led []*kvpb.RangeReport

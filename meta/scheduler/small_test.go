@@ -41,7 +41,7 @@ func TestSmallReplicasShareASlot(t *testing.T) {
 // TestSlowTimeCountsFromSchedulerStart: a new scheduler counts the time for which a node is slow from its own start,
 // not from that of its process. So its replicas stay for as long as the policy requires.
 func TestSlowTimeCountsFromSchedulerStart(t *testing.T) {
-	d := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: true})
+	d := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta})
 	active, voter := metapb.NodeState_NODE_STATE_ACTIVE, metapb.ReplicaRole_REPLICA_ROLE_VOTER
 	r := &metapb.RangeDescriptor{
 		RangeId:       4,
@@ -125,13 +125,27 @@ func TestNewLeaderIsNotTreatedAsIdle(t *testing.T) {
 	}
 }
 
-// TestFirstSchedulerStartsWithoutGracePeriod: the first scheduler of an index range only waits for the reports of all
-// nodes. A later one also waits until the assignments of its predecessor have expired.
-func TestFirstSchedulerStartsWithoutGracePeriod(t *testing.T) {
-	for _, first := range []bool{true, false} {
-		d := scheduler.New(scheduler.Config{Node: 1, Instance: 1 << 16, Index: base.KeyspaceMeta, First: first})
-		r := &metapb.RangeDescriptor{RangeId: 4, KeyspaceId: 4, Generation: 1, NextReplicaId: 2,
-			Replicas: []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}}}
+// The founders of a cluster do not serve until the first ranges have a second voter. So a scheduler that finds such a
+// range unchanged only waits for the reports of all nodes, even if it has taken over from another node. Otherwise it
+// also waits until the assignments of its predecessor have expired.
+func TestSchedulerOfNewClusterSkipsGracePeriod(t *testing.T) {
+	for name, c := range map[string]struct {
+		id         base.RangeID
+		generation uint64
+		skips      bool
+	}{
+		"unchanged first range": {base.RangeDefault, 1, true},
+		"changed first range":   {base.RangeDefault, 9, false},
+		"later range":           {100, 1, false},
+	} {
+		d := scheduler.New(scheduler.Config{Node: 2, Instance: 1 << 16, Index: base.KeyspaceMeta})
+		r := &metapb.RangeDescriptor{
+			RangeId:       uint64(c.id),
+			KeyspaceId:    uint64(c.id),
+			Generation:    c.generation,
+			NextReplicaId: 2,
+			Replicas:      []*metapb.Replica{{ReplicaId: 1, NodeId: 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}},
+		}
 		d.Update(r)
 		active := metapb.NodeState_NODE_STATE_ACTIVE
 		d.SetNodes([]*metapb.NodeRecord{
@@ -143,7 +157,7 @@ func TestFirstSchedulerStartsWithoutGracePeriod(t *testing.T) {
 		actions, _ := d.Step(now)
 		for i, a := range actions {
 			if a.Report == nil {
-				t.Fatalf("first %v: got %v before any node has reported its ranges", first, a)
+				t.Fatalf("%s: got %v before any node has reported its ranges", name, a)
 			}
 			report := &kvpb.ReportResponse{All: true, Version: 1, Incarnation: 1}
 			if a.Node == 1 {
@@ -152,17 +166,17 @@ func TestFirstSchedulerStartsWithoutGracePeriod(t *testing.T) {
 			d.OnReport(a.Node, report, nil, now)
 			if i+1 < len(actions) {
 				if more, _ := d.Step(now); len(more) > 0 {
-					t.Fatalf("first %v: got %v before all nodes have reported their ranges", first, more)
+					t.Fatalf("%s: got %v before all nodes have reported their ranges", name, more)
 				}
 			}
 		}
 		actions, _ = d.Step(now)
-		if decided := len(actions) > 0; decided != first {
-			t.Errorf("first %v: got %v after all nodes have reported their ranges", first, actions)
+		if decided := len(actions) > 0; decided != c.skips {
+			t.Errorf("%s: got %v after all nodes have reported their ranges", name, actions)
 		}
 		actions, _ = d.Step(now.Add(scheduler.DecideGrace))
-		if !first && len(actions) == 0 {
-			t.Error("no decision after the grace period")
+		if !c.skips && len(actions) == 0 {
+			t.Errorf("%s: no decision after the grace period", name)
 		}
 	}
 }

@@ -20,7 +20,7 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	s.requestReports()
 	s.applyPendingLoads()
 	s.applyShardLoads()
-	if !s.hasPlanned && s.cfg.First && s.allReported() {
+	if !s.hasPlanned && s.isClusterNew() && s.allReported() {
 		s.nextPass = now
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.pauses)) {
@@ -45,6 +45,17 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	out, s.queue = s.queue, nil
 	events, s.events = s.events, nil
 	return out, events
+}
+
+// isClusterNew reports whether one of the first ranges still has only the replica with which it was created. The
+// founders of the cluster do not serve until that changes, so no scheduler may keep them waiting for DecideGrace.
+func (s *Scheduler) isClusterNew() bool {
+	for id := base.RangeRoot; id <= base.RangeDefault; id++ {
+		if r := s.ranges[id]; r != nil && r.desc.Generation == 1 && len(r.desc.Replicas) == 1 {
+			return true
+		}
+	}
+	return len(s.ranges) == 0 // the index of a new cluster lists the first ranges only after a moment
 }
 
 // allReported reports whether every node has reported the ranges that it leads.

@@ -67,3 +67,27 @@ func TestSoleFounderWithoutItsStoreFoundsNoSecondCluster(t *testing.T) {
 		})
 	}
 }
+
+// Tutorials and scripts start the founders together, and run their first command without waiting. The nodes hold that
+// command for only a few seconds, so no retry or grace period may delay the creation of the cluster. The order of the
+// first messages varies, so the test creates many clusters.
+func TestNewClusterServesWithoutDelay(t *testing.T) {
+	needMachines(t) // only virtual time makes the duration reliable
+	// It takes 0.55 to 0.95 s. A scheduler that has to repeat a request adds a second.
+	const limit = 1400 * time.Millisecond
+	for round := range 100 {
+		t.Run(fmt.Sprint(round), func(t *testing.T) {
+			addrs := freeAddrs(t, 3)
+			flags := []string{"--join", strings.Join(addrs, ","), "--bootstrap-expect", "3"}
+			began := time.Now()
+			for i, addr := range addrs {
+				newProc(t, fmt.Sprint("node", i+1), addr, flags...).start()
+			}
+			_, err := run(time.Minute, "keyspace", "create", "first", "--single", "--host", addrs[0])
+			mustDo(t, err)
+			if took := time.Since(began); took > limit {
+				t.Errorf("the first command took %s, want at most %s", took, limit)
+			}
+		})
+	}
+}

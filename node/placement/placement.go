@@ -74,12 +74,11 @@ type Placement struct {
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
 
-	mu           sync.Mutex
-	started      uint64 // number of schedulers started
-	sysState     *sysState
-	changed      map[base.RangeID]struct{} // index ranges to check
-	runners      map[base.RangeID]*runner
-	hadScheduler map[base.RangeID]struct{} // newly created index ranges whose first scheduler has started
+	mu       sync.Mutex
+	started  uint64 // number of schedulers started
+	sysState *sysState
+	changed  map[base.RangeID]struct{} // index ranges to check
+	runners  map[base.RangeID]*runner
 }
 
 // New returns a Placement. Start runs it.
@@ -89,20 +88,19 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members, sh Shards) *P
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &Placement{
-		cfg:          cfg,
-		store:        s,
-		router:       rt,
-		members:      m,
-		shards:       sh,
-		wake:         make(chan struct{}, 1),
-		sysWake:      make(chan struct{}, 1),
-		loaded:       make(chan struct{}),
-		ctx:          ctx,
-		cancel:       cancel,
-		sysState:     &sysState{},
-		changed:      make(map[base.RangeID]struct{}),
-		runners:      make(map[base.RangeID]*runner),
-		hadScheduler: make(map[base.RangeID]struct{}),
+		cfg:      cfg,
+		store:    s,
+		router:   rt,
+		members:  m,
+		shards:   sh,
+		wake:     make(chan struct{}, 1),
+		sysWake:  make(chan struct{}, 1),
+		loaded:   make(chan struct{}),
+		ctx:      ctx,
+		cancel:   cancel,
+		sysState: &sysState{},
+		changed:  make(map[base.RangeID]struct{}),
+		runners:  make(map[base.RangeID]*runner),
 	}
 	p.admission = newAdmission(p.capacity, s.Now)
 	return p
@@ -210,18 +208,11 @@ func (p *Placement) syncRunner(id base.RangeID) {
 	case leads && r == nil:
 		p.mu.Lock()
 		p.started++
-		// An index range created by this process has never had a scheduler on another node.
-		created := p.store.Incarnation() == 1 && view.Descriptor.Generation == 1
-		_, hadScheduler := p.hadScheduler[id]
-		if created {
-			p.hadScheduler[id] = struct{}{}
-		}
 		r = newRunner(p, view.Descriptor, scheduler.Config{
 			Node:       p.cfg.Node,
 			Instance:   uint64(p.store.Incarnation())<<16 | p.started&0xffff,
 			Index:      base.KeyspaceID(view.Descriptor.KeyspaceId),
 			Seed:       uint64(p.store.Incarnation())<<32 ^ uint64(p.cfg.Node)<<16 ^ p.started,
-			First:      created && !hadScheduler,
 			KeepPasses: p.cfg.Passes != nil,
 		})
 		p.runners[id] = r
