@@ -47,8 +47,8 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	return out, events
 }
 
-// isClusterNew reports whether one of the first ranges still has only the replica with which it was created. The
-// founders of the cluster do not serve until that changes, so no scheduler may keep them waiting for DecideGrace.
+// isClusterNew reports whether the index is empty, or one of the first ranges still has only the replica with which it
+// was created. The founders of the cluster do not serve until that changes, so they must not wait for DecideGrace.
 func (s *Scheduler) isClusterNew() bool {
 	for id := base.RangeRoot; id <= base.RangeDefault; id++ {
 		if r := s.ranges[id]; r != nil && r.desc.Generation == 1 && len(r.desc.Replicas) == 1 {

@@ -295,8 +295,8 @@ func (r *Requester) Distance(from base.NodeID) time.Duration {
 	return 0
 }
 
-// IsSilent reports whether a peer should have answered by now, but does not support this node. It is false for a node
-// that is no peer. A new peer has Config.Duration for its first answer.
+// IsSilent reports whether a peer does not support this node, although it has been a peer for at least Config.Duration.
+// It is false for a node that is not a peer.
 func (r *Requester) IsSilent(now base.Instant, node base.NodeID) bool {
 	p := r.peers[node]
 	return p != nil && now >= max(p.until, p.addedAt.Add(r.cfg.Duration))
