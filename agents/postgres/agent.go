@@ -8,7 +8,7 @@
 // In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an
 // LSN. Do not compare it with shard.Copy.Epoch, which is Cairn's epoch.
 //
-// A copy is whole if it has every commit that it has acknowledged (see local.Phase). The module is a library that the
+// A copy is whole if it has every commit that it has acknowledged (see durable.Phase). The module is a library that the
 // server loads, and that keeps clients out of a primary without a lease. A hand-over is a switchover.
 //
 // This package only receives Cairn's calls (agent.go; start here), connects the parts of each copy (copy.go), and
@@ -35,6 +35,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/primary"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -66,7 +67,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		return nil, err
 	}
 	for _, m := range a.allCopies() {
-		if m.local.State.Load().Released {
+		if m.local.State().Released {
 			continue
 		}
 		if err := errors.Join(m.local.KillPrimary(ctx), m.replacer.TidyStaged(ctx)); err != nil {
@@ -168,9 +169,9 @@ func (a *Agent) Close(ctx context.Context) error {
 	for i, m := range all {
 		m.promoter.InterruptPromotion(primary.AfterAllEpochs)
 		wg.Go(func() {
-			errs[i] = m.local.Calls.RunExclusive(ctx, func() error { return m.close(ctx) })
+			errs[i] = m.local.Calls().RunExclusive(ctx, func() error { return m.close(ctx) })
 			m.router.Close()
-			m.local.Disks.Stop()
+			m.local.Disks().Stop()
 		})
 	}
 	wg.Wait()
@@ -194,7 +195,7 @@ func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.He
 	err := a.call(ctx, id, e, func(ctx context.Context, m *managedCopy) (err error) {
 		held, err = m.local.Fence(ctx, e)
 		// If only the disk of the WAL hangs, the copy answers, but cannot lead.
-		return cmp.Or(err, m.local.Disks.Check())
+		return cmp.Or(err, m.local.Disks().Check())
 	})
 	if err != nil {
 		return shard.Held{}, err
@@ -238,7 +239,7 @@ func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 		return err
 	}
 	// Give up sooner than other calls, because a forced transfer waits for this error.
-	err = m.local.Disks.AbandonAfter(ctx, m.local.UnresponsiveAfter(), func(ctx context.Context) error {
+	err = m.local.Disks().AbandonAfter(ctx, m.local.UnresponsiveAfter(), func(ctx context.Context) error {
 		return a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary.Task) error {
 			return p.PrepareYield(ctx, to)
 		})
@@ -266,10 +267,10 @@ func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.
 // SetPaused implements shard.Supervisor.
 func (a *Agent) SetPaused(_ context.Context, id shard.ID, paused bool) error {
 	m, err := a.copyOf(id)
-	if err != nil || m.local.State.Load().Paused == paused { // update would wait for any write that hangs
+	if err != nil || m.local.State().Paused == paused { // update would wait for any write that hangs
 		return err
 	}
-	return m.local.State.Update(func(s *local.State) { s.Paused = paused })
+	return m.local.UpdateState(func(s *durable.State) { s.Paused = paused })
 }
 
 // Drop implements shard.Storage. It deletes only data that the agent has created or adopted, and has not released.
@@ -279,14 +280,14 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 		return err
 	}
 	m.promoter.InterruptPromotion(primary.AfterAllEpochs)
-	return m.local.Calls.RunExclusive(ctx, func() error { return m.drop(ctx) })
+	return m.local.Calls().RunExclusive(ctx, func() error { return m.drop(ctx) })
 }
 
 // Status implements shard.Storage. It includes a missing copy that has something to report: warnings, or the followers
 // of a primary that is being adopted.
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
 	for _, m := range a.allCopies() {
-		if st := m.local.Status(); (len(ids) == 0 || slices.Contains(ids, m.local.ID)) &&
+		if st := m.local.Status(); (len(ids) == 0 || slices.Contains(ids, m.local.ID())) &&
 			(!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {
 			st.Archive = m.archive.Status()
 			all = append(all, st)
@@ -305,7 +306,7 @@ func (a *Agent) AdvanceStamps(context.Context) (map[shard.ID]shard.Stamp, error)
 	copies := a.allCopies()
 	results := make(chan result, len(copies))
 	for _, m := range copies {
-		go func() { results <- result{m.local.ID, m.local.AdvanceStamp()} }()
+		go func() { results <- result{m.local.ID(), m.local.AdvanceStamp()} }()
 	}
 	stamps, timeout := map[shard.ID]shard.Stamp{}, time.After(stampWait)
 	for range copies {
@@ -341,14 +342,14 @@ func (a *Agent) call(
 	}
 	m.local.WatchDisks()
 	m.promoter.InterruptPromotion(e)
-	patience := local.DiskPatience(a.cfg, m.local.Leadership.Load())
-	return m.local.Disks.AbandonAfter(ctx, patience, func(ctx context.Context) error {
-		return m.local.Calls.RunExclusive(ctx, func() error {
-			switch st := m.local.State.Load(); {
+	patience := local.DiskPatience(a.cfg, m.local.Leadership())
+	return m.local.Disks().AbandonAfter(ctx, patience, func(ctx context.Context) error {
+		return m.local.Calls().RunExclusive(ctx, func() error {
+			switch st := m.local.State(); {
 			case st.Released:
 				return local.ErrReleased
 			case e < st.Epoch:
-				return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, m.local.Dir, st.Epoch)
+				return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, m.local.Dir(), st.Epoch)
 			}
 			return f(ctx, m)
 		})
@@ -386,7 +387,7 @@ func (a *Agent) allCopies() []*managedCopy {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return slices.SortedFunc(maps.Values(a.copies), func(x, y *managedCopy) int {
-		return cmp.Compare(x.local.ID, y.local.ID)
+		return cmp.Compare(x.local.ID(), y.local.ID())
 	})
 }
 
@@ -400,16 +401,16 @@ func (a *Agent) Release(ctx context.Context) error {
 	defer cancel()
 	for _, m := range a.allCopies() {
 		mayRelease := func() (bool, error) {
-			st := m.local.State.Load()
-			return st.Phase == local.Absent || st.Paused, nil
+			st := m.local.State()
+			return st.Phase == durable.Absent || st.Paused, nil
 		}
 		if supervisor.Poll(pausing, mayRelease) != nil {
-			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", m.local.ID, a.cfg.Group)
+			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", m.local.ID(), a.cfg.Group)
 		}
 	}
 	for _, m := range a.allCopies() {
-		if err := m.local.Calls.RunExclusive(ctx, func() error { return m.local.Release() }); err != nil {
-			return fmt.Errorf("shard %d: %w", m.local.ID, err)
+		if err := m.local.Calls().RunExclusive(ctx, func() error { return m.local.Release() }); err != nil {
+			return fmt.Errorf("shard %d: %w", m.local.ID(), err)
 		}
 	}
 	return nil
@@ -420,7 +421,7 @@ func (a *Agent) Release(ctx context.Context) error {
 func (a *Agent) programsInUse(ctx context.Context) ([]server.Programs, error) {
 	var used []server.Programs
 	for _, m := range a.allCopies() {
-		if p := m.local.Server.Programs(); p.Major != 0 && !slices.Contains(used, p) {
+		if p := m.local.Server().Programs(); p.Major != 0 && !slices.Contains(used, p) {
 			used = append(used, p)
 		}
 	}

@@ -50,7 +50,7 @@ func TestCopyAfterADropHasTimeToBecomeHealthy(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if since := time.Since(in.Observed.Load().HealthyAt); since > unhealthyAfter {
+	if since := time.Since(in.Observed().HealthyAt); since > unhealthyAfter {
 		t.Errorf("a new copy would count as unhealthy for %v already", since)
 	}
 }

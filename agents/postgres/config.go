@@ -33,7 +33,7 @@ func LocalSocket(cfg Config, id shard.ID) (dir string, port int, _ error) {
 	if err != nil {
 		return "", 0, err
 	}
-	p := in.Server.ReadPIDFile()
+	p := in.Server().ReadPIDFile()
 	if p.SocketDir == "" {
 		return "", 0, fmt.Errorf("this machine runs no server for %s: see cairn shard show %[1]s", in.Name())
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/primary"
 	"github.com/cairndb/cairn/agents/postgres/internal/replace"
@@ -46,61 +47,59 @@ func manage(in *local.Instance) *managedCopy {
 
 // close stops the copy because the agent exits.
 func (m *managedCopy) close(ctx context.Context) error {
-	m.local.Calls.StopTask()
+	m.local.Calls().StopTask()
 	_ = m.replacer.Reset(ctx) // if a step does not end, the next agent cleans up after it
-	if st := m.local.State.Load(); !st.HasData() || st.Released || st.Paused && !st.Primary {
+	if st := m.local.State(); !st.HasData() || st.Released || st.Paused && !st.Primary {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, server.StopTimeout+session.QueryTimeout)
 	defer cancel()
-	return errors.Join(m.local.Server.Stop(ctx), m.local.KillPrimary(ctx))
+	return errors.Join(m.local.Server().Stop(ctx), m.local.KillPrimary(ctx))
 }
 
 func (m *managedCopy) drop(ctx context.Context) error {
-	m.local.Calls.StopTask()
-	defer m.local.Self.Stop()
+	m.local.Calls().StopTask()
+	defer m.local.StopSelfStandby()
 	if err := m.replacer.Drop(ctx); err != nil {
 		return err
 	}
-	if st := m.local.State.Load(); !st.Released && (st.HasData() || st.Phase == local.Partial) {
+	if st := m.local.State(); !st.Released && (st.HasData() || st.Phase == durable.Partial) {
 		if err := m.deleteData(ctx, st); err != nil {
 			return err
 		}
 	}
-	if st := m.local.State.Load(); st.Upstream != "" && !st.Released {
+	if st := m.local.State(); st.Upstream != "" && !st.Released {
 		m.follower.DropUpstreamSlot(ctx, st.Upstream)
 	}
-	if err := errors.Join(m.local.Dirs.RemoveNewData(), m.local.State.RemoveFile()); err != nil {
+	if err := m.local.Dirs().RemoveNewData(); err != nil {
 		return err
 	}
-	m.local.ForgetServer()
-	m.local.State.Reset()
-	return nil
+	return m.local.Forget()
 }
 
 // deleteData stops the server, and deletes its data directory. A directory that may have commits that no other copy has
 // is renamed instead. That is the case if it holds another database cluster, if the server was promoted by hand, if a
 // recovery has superseded it, or if it was an asynchronous primary.
-func (m *managedCopy) deleteData(ctx context.Context, st *local.State) error {
-	if err := m.local.Server.Stop(ctx); err != nil {
+func (m *managedCopy) deleteData(ctx context.Context, st durable.State) error {
+	if err := m.local.Server().Stop(ctx); err != nil {
 		return err
 	}
-	dir, id := m.local.Server.RealPath(), m.local.Server.SystemID()
+	dir, id := m.local.Server().RealPath(), m.local.Server().SystemID()
 	if id != 0 &&
 		(id != st.SystemID || m.local.PromotedByHand() || st.Superseded || st.Async && st.Unverified && !st.Primary) {
-		suffix := m.local.Dirs.KeptSuffix()
-		m.local.Log.Warn("keeping the data of a dropped copy, because it may have commits that no other copy has",
+		suffix := m.local.Dirs().KeptSuffix()
+		m.local.Log().Warn("keeping the data of a dropped copy, because it may have commits that no other copy has",
 			"path", dir+suffix)
 		if err := m.local.MoveAside(suffix); err != nil {
 			return err
 		}
 	} else if err := m.archive.SpoolBeforeDrop(); err != nil {
-		m.local.Log.Warn("cannot keep the unarchived WAL of a dropped copy", "error", err)
+		m.local.Log().Warn("cannot keep the unarchived WAL of a dropped copy", "error", err)
 	}
-	m.local.Log.Info("deleting the copy", "path", dir)
-	if err := m.local.State.Update(func(s *local.State) { s.Phase, s.Primary = local.Partial, false }); err != nil {
+	m.local.Log().Info("deleting the copy", "path", dir)
+	if err := m.local.UpdateState(func(s *durable.State) { s.Phase, s.Primary = durable.Partial, false }); err != nil {
 		return err
 	}
-	return errors.Join(m.local.Dirs.VacateTablespaces(local.KeepNothing), m.local.Dirs.RemoveDataDir(dir),
-		m.local.Dirs.RemoveOldData(), m.local.Dialer.RemoveFiles())
+	return errors.Join(m.local.Dirs().VacateTablespaces(local.KeepNothing), m.local.Dirs().RemoveDataDir(dir),
+		m.local.Dirs().RemoveOldData(), m.local.Dialer().RemoveFiles())
 }

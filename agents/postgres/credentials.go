@@ -21,9 +21,9 @@ func (a *Agent) SetCredentials(_ context.Context, c shard.Credentials) error {
 		a.log.Info("received a certificate or a CA")
 		for _, m := range a.allCopies() {
 			// The certificate of a paused shard would expire too.
-			if st := m.local.State.Load(); st.HasData() && !st.Released && a.settings.TLS() != conf.TLSOff {
-				err = errors.Join(err, m.local.Dialer.RefreshReceiver())
-				m.local.Server.Signal(syscall.SIGHUP)
+			if st := m.local.State(); st.HasData() && !st.Released && a.settings.TLS() != conf.TLSOff {
+				err = errors.Join(err, m.local.Dialer().RefreshReceiver())
+				m.local.Server().Signal(syscall.SIGHUP)
 			}
 		}
 	}
@@ -56,7 +56,7 @@ func (a *Agent) installBackupToolsAtStart() error {
 // checkLogins returns an error if a version of the document would lock out the agents and the standbys.
 func (a *Agent) checkLogins(ctx context.Context, version uint64, document *Settings) error {
 	copies := a.allCopies()
-	hasData := slices.ContainsFunc(copies, func(m *managedCopy) bool { return m.local.State.Load().HasData() })
+	hasData := slices.ContainsFunc(copies, func(m *managedCopy) bool { return m.local.State().HasData() })
 	if version == 0 && !hasData { // the agent merely waits for its first document
 		return nil
 	}
@@ -69,7 +69,7 @@ func (a *Agent) checkLogins(ctx context.Context, version uint64, document *Setti
 		if !m.local.IsHealthy() {
 			continue
 		}
-		if err := m.local.Dialer.CheckPassword(ctx); err != nil {
+		if err := m.local.Dialer().CheckPassword(ctx); err != nil {
 			return err
 		}
 	}

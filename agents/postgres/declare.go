@@ -33,8 +33,8 @@ func (a *Agent) Declare(ctx context.Context, id shard.ID, o shard.Objects) (shar
 	if err != nil {
 		return shard.Declared{}, err
 	}
-	if !m.local.Leadership.Load().Serves() {
+	if !m.local.Leadership().Serves() {
 		return shard.Declared{}, fmt.Errorf("%s is not the primary", m.local.Name())
 	}
-	return declare.Objects(ctx, m.local.Dialer, o)
+	return declare.Objects(ctx, m.local.Dialer(), o)
 }

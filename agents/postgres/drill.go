@@ -15,11 +15,11 @@ func (a *Agent) Drill(ctx context.Context, call shard.DrillCall) (answer shard.D
 	if err != nil {
 		return answer, err
 	}
-	area := drill.Area{Dialer: m.local.Dialer, ID: call.ID}
+	area := drill.Area{Dialer: m.local.Dialer(), ID: call.ID}
 	switch call.Step {
 	case shard.DrillCheck:
 		answer.Refusal = m.verifier.Refusal()
-		answer.Loss, err = drill.Loss(ctx, m.local.Server)
+		answer.Loss, err = drill.Loss(ctx, m.local.Server())
 	case shard.DrillBegin:
 		err = area.Create(ctx)
 	case shard.DrillWrite:

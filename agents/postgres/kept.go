@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/primary"
 	"github.com/cairndb/cairn/shard"
 )
@@ -16,11 +16,11 @@ func (a *Agent) SetAside(ctx context.Context, id shard.ID, _ []byte) error {
 		return err
 	}
 	m.promoter.InterruptPromotion(primary.AfterAllEpochs)
-	return m.local.Calls.RunExclusive(ctx, func() error {
-		if st := m.local.State.Load(); st.Released || st.Phase == local.Absent && m.local.Adopts {
+	return m.local.Calls().RunExclusive(ctx, func() error {
+		if st := m.local.State(); st.Released || st.Phase == durable.Absent && m.local.Adopts() {
 			return nil
 		}
-		m.local.Calls.StopTask()
+		m.local.Calls().StopTask()
 		m.follower.ForgetClones()
 		return m.local.SetAside(ctx)
 	})

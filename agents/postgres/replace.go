@@ -26,7 +26,7 @@ func (a *Agent) Discard(ctx context.Context, id shard.ID, replacement uint64) er
 
 // Switch implements shard.Replacer.
 func (a *Agent) Switch(ctx context.Context, id shard.ID, e shard.Epoch, l shard.Lineage) error {
-	if m, err := a.copyOf(id); err != nil || m.local.State.Load().Lineage == l.ID {
+	if m, err := a.copyOf(id); err != nil || m.local.State().Lineage == l.ID {
 		return err
 	}
 	return a.call(ctx, id, e, func(ctx context.Context, m *managedCopy) error {

@@ -3,7 +3,7 @@ package postgres
 import (
 	"net/http"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -16,7 +16,7 @@ type Report = supervisor.Report
 func (a *Agent) Reports() []Report {
 	all := []Report{}
 	for _, m := range a.allCopies() {
-		if m.local.State.Load().Phase != local.Absent {
+		if m.local.State().Phase != durable.Absent {
 			all = append(all, m.report())
 		}
 	}
@@ -27,11 +27,11 @@ func (a *Agent) Reports() []Report {
 func (a *Agent) Handler() http.Handler { return a.cfg.Handler(a.Reports) }
 
 func (m *managedCopy) report() Report {
-	st, o := m.local.State.Load(), m.local.Observed.Load()
+	st, o := m.local.State(), m.local.Observed()
 	at := o.Held.Position
 	r := Report{
-		Shard:    m.local.ID,
-		Port:     m.local.Port,
+		Shard:    m.local.ID(),
+		Port:     m.local.Port(),
 		State:    o.Activity,
 		Epoch:    uint64(st.Epoch),
 		Paused:   st.Paused,
@@ -48,18 +48,18 @@ func (m *managedCopy) report() Report {
 		},
 	}
 	if st.Delayed {
-		delay := supervisor.Field{Key: "replay_delay_seconds", Value: m.local.Cfg.ReplayDelay.Seconds()}
+		delay := supervisor.Field{Key: "replay_delay_seconds", Value: m.local.Config().ReplayDelay.Seconds()}
 		r.Fields = append(r.Fields, delay)
 	}
-	diskStalls := m.local.Disks.Check() != nil // if so, the cases that read files must not be reached
-	switch p := m.local.Leadership.Load(); {
+	diskStalls := m.local.Disks().Check() != nil // if so, the cases that read files must not be reached
+	switch p := m.local.Leadership(); {
 	case st.Released:
 		r.State = "released"
 	case o.Logins.RefusesAll, p != nil && p.DiskHung.Load():
 		r.State = supervisor.StateUnresponsive
 	case diskStalls && p.Serves(): // a load balancer would end the sessions, and has no other primary yet
 		r.State = supervisor.StatePrimary
-	case diskStalls, m.local.IsHung(), (p != nil || o.Streaming) && m.local.Server.IsStopping():
+	case diskStalls, m.local.IsHung(), (p != nil || o.Streaming) && m.local.Server().IsStopping():
 		r.State = supervisor.StateUnresponsive
 	case p.Serves():
 		r.State = supervisor.StatePrimary
@@ -72,7 +72,7 @@ func (m *managedCopy) report() Report {
 		r.State = supervisor.StateStandby
 		r.LagBytes = o.Lag
 	case p == nil && r.State != "": // report the standby's activity, such as "cloning"
-	case m.local.Server.Running():
+	case m.local.Server().Running():
 		r.State = supervisor.StateFenced
 	default:
 		r.State = supervisor.StateStopped

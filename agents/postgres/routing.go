@@ -18,26 +18,26 @@ func routingOf(in *local.Instance) supervisor.RouterConfig {
 		Copy:         routedCopy{in},
 		Name:         in.Name(),
 		Addresses:    in.VirtualIPs(),
-		Hook:         in.Cfg.OnRoleChange,
-		HookTimeout:  in.Cfg.OnRoleChangeTimeout,
-		Warnings:     in.Warnings,
+		Hook:         in.Config().OnRoleChange,
+		HookTimeout:  in.Config().OnRoleChangeTimeout,
+		Warnings:     in.Warnings(),
 		AddressTopic: local.TopicVirtualIP,
 		HookTopic:    local.TopicHook,
-		Log:          in.Log,
+		Log:          in.Log(),
 	}
 }
 
-func (r routedCopy) Epoch() shard.Epoch { return r.local.State.Load().Epoch }
+func (r routedCopy) Epoch() shard.Epoch { return r.local.State().Epoch }
 
 func (r routedCopy) ObserveRole(last supervisor.Role) supervisor.Role {
-	switch st := r.local.State.Load(); {
-	case r.local.Leadership.Load().Serves():
+	switch st := r.local.State(); {
+	case r.local.Leadership().Serves():
 		return supervisor.RolePrimary
 	case !st.HasData() || st.Released:
 		return supervisor.RoleNone
-	case r.local.Observed.Load().Streaming && r.local.IsObserver():
+	case r.local.Observed().Streaming && r.local.IsObserver():
 		return supervisor.RoleObserver
-	case r.local.Observed.Load().Streaming:
+	case r.local.Observed().Streaming:
 		return supervisor.RoleStandby
 	case last == supervisor.RoleStandby || last == supervisor.RoleObserver:
 		// It reconnects, restarts or is being promoted.
@@ -47,22 +47,22 @@ func (r routedCopy) ObserveRole(last supervisor.Role) supervisor.Role {
 }
 
 func (r routedCopy) HasLease() bool {
-	p := r.local.Leadership.Load()
+	p := r.local.Leadership()
 	return p != nil && p.Established.Load() && p.HasLease()
 }
 
 // Patience keeps the addresses for as long as the module lets sessions wait for the lease. It also covers a shutdown,
 // so that clients receive the server's last answers.
 func (r routedCopy) Patience() time.Duration {
-	failed := r.local.Observed.Load().Failure != "" // the state stays Primary for as long as the disk hangs
-	if c := r.local.LatestCopy.Load(); c != nil && r.local.State.Load().Primary && !failed {
+	failed := r.local.Observed().Failure != "" // the state stays Primary for as long as the disk hangs
+	if c := r.local.LatestCopy(); c != nil && r.local.State().Primary && !failed {
 		return max(c.FailoverAfter(), minLeaseWait)
 	}
 	return 0
 }
 
 func (r routedCopy) Peers() []netip.Addr {
-	if c := r.local.LatestCopy.Load(); c != nil {
+	if c := r.local.LatestCopy(); c != nil {
 		return supervisor.PeerAddresses(c.Members)
 	}
 	return nil

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
@@ -40,7 +41,7 @@ func (a *Agent) apply(ctx context.Context, present *conf.Layers, next conf.Layer
 	previous := a.settings.Load()
 	a.settings.Store(s)
 	servers := slices.DeleteFunc(a.allCopies(), func(m *managedCopy) bool {
-		st := m.local.State.Load()
+		st := m.local.State()
 		return !st.HasData() || st.Paused || st.Released
 	})
 	defer func() {
@@ -65,7 +66,7 @@ func (a *Agent) apply(ctx context.Context, present *conf.Layers, next conf.Layer
 	}
 	for _, m := range servers {
 		// The new settings may let a failing server start.
-		m.local.Observed.Update(func(o *local.Observation) { o.Starts = 0 })
+		m.local.Observe(func(o *local.Observation) { o.Starts = 0 })
 	}
 	*present = next
 	return nil
@@ -158,17 +159,17 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	want := conf.Layers{File: present.File, Document: document}.Merged()
 	var inconclusive error
 	for _, m := range a.allCopies() {
-		st, o := m.local.State.Load(), m.local.Observed.Load()
+		st, o := m.local.State(), m.local.Observed()
 		switch {
-		case st.Phase != local.Whole || st.Released: // a new copy starts with the present settings
+		case st.Phase != durable.Whole || st.Released: // a new copy starts with the present settings
 		case m.local.IsHealthy():
 			if err := m.watcher.Verify(ctx, want, &v); err != nil {
 				inconclusive = fmt.Errorf("%s: %w", m.local.Name(), err)
 			}
-		case o.Starts >= maxStarts && !m.local.Server.Running():
+		case o.Starts >= maxStarts && !m.local.Server().Running():
 			v.Differences[m.local.Name()], v.Problem = "stopped", m.local.Name()+" does not start"
-			v.Refusal = fmt.Sprintf("%s: %v", v.Problem, m.local.Server.ExitError(server.StartFailure))
-		case time.Since(o.HealthyAt) > unhealthyAfter && !st.Paused && m.local.Server.FinalCheckpointer().PID == 0:
+			v.Refusal = fmt.Sprintf("%s: %v", v.Problem, m.local.Server().ExitError(server.StartFailure))
+		case time.Since(o.HealthyAt) > unhealthyAfter && !st.Paused && m.local.Server().FinalCheckpointer().PID == 0:
 			v.Differences[m.local.Name()], v.Problem = m.report().State, m.local.Name()+" neither leads nor streams"
 		default:
 			inconclusive = fmt.Errorf("%s is %s", m.local.Name(), m.report().State)

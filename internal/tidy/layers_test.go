@@ -219,12 +219,12 @@ func ruleAgents(t *tree) (found []finding) {
 
 // postgresLayers lists the packages of the PostgreSQL agent, lowest first. Those in one row do not import each other.
 var postgresLayers = [][]string{
-	{"backup", "pgurl"},
+	{"backup", "durable", "pgurl"},
 	{"server"},
 	{"wal", "conf"},
 	{"session"},
 	{"local", "drill"},
-	{"archive"},
+	{"archive", "localtest"},
 	{"checks", "rebuild", "replace", "declare"},
 	{"standby", "primary"},
 	{"postgres"},

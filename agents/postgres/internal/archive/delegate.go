@@ -43,23 +43,23 @@ type deputy struct {
 
 // ServeBackups takes the backups that the leader of c asks for, until ctx ends. A primary returns at once.
 func (k *Keeper) ServeBackups(ctx context.Context, c shard.Copy) {
-	if !k.local.Cfg.Backup.BacksUpStandbys() || c.Upstream != "" || c.Replica == c.Leader.Replica {
+	if !k.local.Config().Backup.BacksUpStandbys() || c.Upstream != "" || c.Replica == c.Leader.Replica {
 		return
 	}
 	open := func(ctx context.Context) (*pgx.Conn, error) {
-		return k.local.Dialer.ConnectPeer(ctx, c.Leader.Endpoint)
+		return k.local.Dialer().ConnectPeer(ctx, c.Leader.Endpoint)
 	}
 	d := deputy{local: k.local, copy: c, primary: session.Session{Open: open}}
 	defer d.primary.Close()
 	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
-		if !k.local.Observed.Load().Streaming || k.local.State.Load().Paused || k.local.IsObserver() {
+		if !k.local.Observed().Streaming || k.local.State().Paused || k.local.IsObserver() {
 			continue
 		}
 		// The standby's task reports a primary that does not answer.
 		if request, err := d.readRequest(ctx); err != nil || request == 0 || request == d.answered {
 			continue
 		} else if err := d.backUp(ctx, request); err != nil {
-			k.local.Log.Warn("abandoned the backup for the primary", "error", err)
+			k.local.Log().Warn("abandoned the backup for the primary", "error", err)
 		}
 	}
 }
@@ -78,7 +78,7 @@ func (d *deputy) backUp(ctx context.Context, request int64) error {
 	if err := session.BackupRunning.Post(ctx, d.primary.Conn, d.copy.Replica, request); err != nil {
 		return err
 	}
-	d.local.Log.Info("taking a backup for the primary")
+	d.local.Log().Info("taking a backup for the primary")
 	checkRequest := func() error {
 		wanted, err := session.BackupWanted.Read(ctx, d.primary.Conn, d.copy.Replica)
 		if err == nil && wanted != request {
@@ -93,7 +93,7 @@ func (d *deputy) backUp(ctx context.Context, request int64) error {
 
 // backUpStandby returns nil if a standby of the primary c has added a backup that can be restored.
 func (k *Keeper) backUpStandby(ctx context.Context, c shard.Copy) error {
-	conn, err := k.local.Dialer.Connect(ctx)
+	conn, err := k.local.Dialer().Connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func (k *Keeper) backUpStandby(ctx context.Context, c shard.Copy) error {
 	if err != nil {
 		return err
 	}
-	k.local.Log.Info("asking a standby for the backup", "standby", donor.Endpoint)
+	k.local.Log().Info("asking a standby for the backup", "standby", donor.Endpoint)
 	d := delegation{keeper: k, conn: conn, copy: c}
 	if err := d.awaitCopying(ctx, donor); err != nil {
 		return err
@@ -162,7 +162,7 @@ func (d delegation) secureWAL(ctx context.Context, timeline shard.Epoch) error {
 		return err
 	}
 	return supervisor.Poll(ctx, func() (bool, error) {
-		p, _ := d.keeper.local.WAL.ReadProgress() // a new primary may not have the file yet
+		p, _ := d.keeper.local.WAL().ReadProgress() // a new primary may not have the file yet
 		return p.Timeline == timeline && p.Next >= lsn, nil
 	})
 }

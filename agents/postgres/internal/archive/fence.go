@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
@@ -28,24 +29,24 @@ func (k *Keeper) permitArchiving(term *local.Leadership) (bool, error) {
 	if term == nil || !term.Established.Load() {
 		return false, nil
 	}
-	if k.local.Archiving.Load().Permit.Epoch == term.Epoch {
+	if k.local.Archiving().Permit.Epoch == term.Epoch {
 		return true, nil
 	}
-	permit := local.ArchivePermit{Epoch: term.Epoch, Postmaster: k.local.Server.ReadPIDFile().PID}
+	permit := local.ArchivePermit{Epoch: term.Epoch, Postmaster: k.local.Server().ReadPIDFile().PID}
 	if !term.HasLease() || permit.Postmaster == 0 {
 		return false, nil
 	}
-	k.local.Archiving.Update(func(a *local.ArchiveSettings) { a.Permit = permit })
+	k.local.PermitArchiving(permit)
 	return true, k.local.Reconfigure()
 }
 
-// recordArchivedTimeline updates local.State.ArchivedTimeline.
+// recordArchivedTimeline updates durable.State.ArchivedTimeline.
 func (a *archiveTask) recordArchivedTimeline(ctx context.Context, info backup.Info) error {
 	ctx, cancel := context.WithTimeout(ctx, RepositoryTimeout)
 	defer cancel()
 	newest := wal.SegmentTimeline(info.NewestSegment)
 	for range MaxTimelineGap { // a promotion by hand takes the next free number
-		next := max(newest, a.local.WAL.NewestHistory(), 1) + 1
+		next := max(newest, a.local.WAL().NewestHistory(), 1) + 1
 		if _, err := a.local.Repository().History(ctx, uint32(next)); errors.Is(err, backup.ErrNotFound) {
 			break
 		} else if err != nil {
@@ -53,7 +54,7 @@ func (a *archiveTask) recordArchivedTimeline(ctx context.Context, info backup.In
 		}
 		newest = next
 	}
-	return a.local.State.Update(func(s *local.State) {
+	return a.local.UpdateState(func(s *durable.State) {
 		if s.HasData() && ctx.Err() == nil {
 			s.ArchivedTimeline = newest
 		}
@@ -66,7 +67,7 @@ func (a *archiveTask) skipTakenNames(ctx context.Context) error {
 	if a.local.Repository() == nil || a.keeper.ArchiverFailure() == "" {
 		return nil
 	}
-	for _, name := range a.local.WAL.ReadyFiles() {
+	for _, name := range a.local.WAL().ReadyFiles() {
 		isSegment := filepath.Ext(name) == ""
 		if wal.SegmentTimeline(name) != a.branch.Timeline || !isSegment && name != wal.HistoryName(a.branch.Timeline) {
 			continue
@@ -82,7 +83,7 @@ func (a *archiveTask) skipTakenNames(ctx context.Context) error {
 				return err
 			}
 		}
-		err = os.Rename(a.local.WAL.StatusFile(name, wal.ReadySuffix), a.local.WAL.StatusFile(name, wal.DoneSuffix))
+		err = os.Rename(a.local.WAL().StatusFile(name, wal.ReadySuffix), a.local.WAL().StatusFile(name, wal.DoneSuffix))
 		if err != nil {
 			return err
 		}
@@ -91,20 +92,20 @@ func (a *archiveTask) skipTakenNames(ctx context.Context) error {
 }
 
 func (a *archiveTask) recordForeignSegment(name string) error {
-	start, _, err := wal.ReadSegmentStart(a.local.Server.Path("pg_wal", name))
+	start, _, err := wal.ReadSegmentStart(a.local.Server().Path("pg_wal", name))
 	if err != nil {
 		return err
 	}
-	a.local.Log.Warn("cannot archive a segment, because another server has used its name", "file", name)
+	a.local.Log().Warn("cannot archive a segment, because another server has used its name", "file", name)
 	a.progress.AddGap(wal.ArchiveGap{From: start.Offset, To: start.Offset + a.branch.SegmentBytes, Foreign: true})
-	return a.local.WAL.WriteProgress(a.progress)
+	return a.local.WAL().WriteProgress(a.progress)
 }
 
 // matchesArchive compares a file in pg_wal with the archived one. The errors are those of FindArchived.
 func (a *archiveTask) matchesArchive(ctx context.Context, name string) (same bool, _ error) {
 	err := a.keeper.readArchived(ctx, a.local.Repository(), name, func(path string) error {
 		theirs, err := os.ReadFile(path)
-		ours, ourErr := os.ReadFile(a.local.Server.Path("pg_wal", name))
+		ours, ourErr := os.ReadFile(a.local.Server().Path("pg_wal", name))
 		same = bytes.Equal(ours, theirs)
 		return errors.Join(err, ourErr)
 	})

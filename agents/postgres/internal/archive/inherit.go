@@ -63,24 +63,25 @@ func (k *Keeper) Run(ctx context.Context, c shard.Copy) {
 		before := k.state.Load()
 		if err != nil || before.ready.failure != "" {
 			interval, t.checkedAt = ArchiveRetryInterval, time.Time{}
-			k.local.Server.WakeArchiver()
+			k.local.Server().WakeArchiver()
 		}
 		k.state.Update(func(a *archiveState) { a.missing, a.until = missing, t.progress.Until })
 		if missing.failure != before.missing.failure {
-			k.local.Log.Info("the state of the archive has changed", "error", err)
+			k.local.Log().Info("the state of the archive has changed", "error", err)
 			c.Notify()
 		}
 	}
 }
 
 func (a *archiveTask) step(ctx context.Context) error {
-	p, archive := a.local.Leadership.Load(), a.keeper.destination()
+	p, archive := a.local.Leadership(), a.keeper.destination()
 	leads, err := a.keeper.permitArchiving(p)
 	if err != nil {
 		return err
 	}
 	// A standby has the file once its primary has set up the repository.
-	if archive == nil || !leads && (a.local.IsObserver() || !supervisor.Exists(a.local.Server.Path(wal.ProgressFile))) {
+	if archive == nil ||
+		!leads && (a.local.IsObserver() || !supervisor.Exists(a.local.Server().Path(wal.ProgressFile))) {
 		return nil
 	}
 	recheck := time.Since(a.checkedAt) > repositoryCheckInterval
@@ -97,13 +98,13 @@ func (a *archiveTask) step(ctx context.Context) error {
 	if recheck {
 		a.checkedAt = time.Now()
 	}
-	if !leads || a.keeper.state.Load().archiver.Mode != "on" || a.local.Observed.Load().Held.Position.Offset == 0 {
+	if !leads || a.keeper.state.Load().archiver.Mode != "on" || a.local.ObservedPosition().Offset == 0 {
 		return nil
 	}
 	if err := a.resume(); err != nil {
 		return err
 	}
-	a.progress.ArchivedTimeline = a.local.State.Load().ArchivedTimeline
+	a.progress.ArchivedTimeline = a.local.State().ArchivedTimeline
 	skipErr := a.skipTakenNames(ctx)
 	if a.progress.Timeline != a.branch.Timeline {
 		err = a.archiveInherited(ctx, p, archive)
@@ -117,7 +118,8 @@ func (a *archiveTask) step(ctx context.Context) error {
 	if ctx.Err() != nil { // the data directory may have been replaced
 		return ctx.Err()
 	}
-	return errors.Join(cmp.Or(err, skipErr), a.local.WAL.WriteProgress(a.progress), a.gapError(), a.secondWriterError())
+	return errors.Join(cmp.Or(err, skipErr), a.local.WAL().WriteProgress(a.progress),
+		a.gapError(), a.secondWriterError())
 }
 
 // resume continues from the progress that the server has copied from its former primary. If there is none, all local
@@ -126,18 +128,18 @@ func (a *archiveTask) resume() error {
 	if a.branch.Timeline != 0 {
 		return nil
 	}
-	at := a.local.Observed.Load().Held.Position
-	b, err := a.local.WAL.ReadBranch(at.Epoch)
+	at := a.local.ObservedPosition()
+	b, err := a.local.WAL().ReadBranch(at.Epoch)
 	if err != nil {
 		return err
 	}
-	p, _ := a.local.WAL.ReadProgress()
+	p, _ := a.local.WAL().ReadProgress()
 	if end := b.End(p.Timeline); end != 0 {
 		p.Next = min(p.Next, b.RoundDown(end)) // the former primary may have archived WAL that was discarded
 	} else {
 		p.Timeline = 0
 		p.Next = b.RoundDown(at.Offset)
-		for p.Next > 0 && a.local.WAL.HasSegment(b.Segment(p.Next-1)) {
+		for p.Next > 0 && a.local.WAL().HasSegment(b.Segment(p.Next-1)) {
 			p.Next -= b.SegmentBytes
 		}
 	}
@@ -181,12 +183,12 @@ func (a *archiveTask) archiveInherited(ctx context.Context, p *local.Leadership,
 // that the archiver is working on such a file, or on the history of its own timeline.
 func (a *archiveTask) relieveArchiver() (busy bool, _ error) {
 	own, fails := wal.HistoryName(a.branch.Timeline), a.keeper.ArchiverFailure() != ""
-	if supervisor.Exists(a.local.WAL.StatusFile(own, wal.ReadySuffix)) && !fails {
+	if supervisor.Exists(a.local.WAL().StatusFile(own, wal.ReadySuffix)) && !fails {
 		return true, nil
 	}
-	for _, path := range a.local.WAL.Files("[0-9A-F]???????*") {
+	for _, path := range a.local.WAL().Files("[0-9A-F]???????*") {
 		name := filepath.Base(path)
-		ready, done := a.local.WAL.StatusFile(name, wal.ReadySuffix), a.local.WAL.StatusFile(name, wal.DoneSuffix)
+		ready, done := a.local.WAL().StatusFile(name, wal.ReadySuffix), a.local.WAL().StatusFile(name, wal.DoneSuffix)
 		var err error
 		switch {
 		case name[:8] >= own[:8]:
@@ -201,16 +203,16 @@ func (a *archiveTask) relieveArchiver() (busy bool, _ error) {
 			return false, err
 		}
 	}
-	return busy || supervisor.Exists(a.local.WAL.StatusFile(own, wal.ReadySuffix)), nil
+	return busy || supervisor.Exists(a.local.WAL().StatusFile(own, wal.ReadySuffix)), nil
 }
 
 // predecessorMayRun reports whether a former primary may still be archiving. Its agent stops it within
 // server.StopTimeout.
 func (a *archiveTask) predecessorMayRun(ctx context.Context, p *local.Leadership) bool {
-	c, followers := p.Members.Load(), a.local.Observed.Load().Followers
+	c, followers := p.Members.Load(), a.local.Observed().Followers
 	return time.Since(a.started) < server.StopTimeout && slices.ContainsFunc(c.Members, func(m shard.Member) bool {
 		follows := slices.ContainsFunc(followers, func(f shard.Follower) bool { return f.Replica == m.Replica })
-		host, port, err := supervisor.Address(m.Endpoint, a.local.ID)
+		host, port, err := supervisor.Address(m.Endpoint, a.local.ID())
 		if follows || m.Replica == c.Replica || m.Observer || err != nil {
 			return false
 		}
@@ -226,7 +228,7 @@ func (a *archiveTask) predecessorMayRun(ctx context.Context, p *local.Leadership
 // pushHistories gives the archive a history file for each new timeline number, because a recovery stops searching at
 // the first missing one. It starts with the newest, so that the search never ends at a placeholder.
 func (a *archiveTask) pushHistories(ctx context.Context, archive backup.Archive) error {
-	dir, err := os.MkdirTemp(a.local.Dir, scratchPattern)
+	dir, err := os.MkdirTemp(a.local.Dir(), scratchPattern)
 	if err != nil {
 		return err
 	}
@@ -250,22 +252,23 @@ func (a *archiveTask) pushHistories(ctx context.Context, archive backup.Archive)
 // pushSegment archives an inherited segment. If the server lacks it, the result is that of FindArchived.
 func (a *archiveTask) pushSegment(ctx context.Context, archive backup.Archive, lsn uint64) error {
 	name := a.branch.Segment(lsn)
-	if !a.local.WAL.HasSegment(name) {
+	if !a.local.WAL().HasSegment(name) {
 		return a.keeper.FindArchived(ctx, archive, name)
 	}
-	return a.push(ctx, archive, a.local.Server.Path("pg_wal", name))
+	return a.push(ctx, archive, a.local.Server().Path("pg_wal", name))
 }
 
 // push archives a file. A plain archive_command may refuse a file that the archive already has, and nothing can look
 // into that archive. So a refusal is ignored if the command has accepted another file since its first refusal.
 func (a *archiveTask) push(ctx context.Context, archive backup.Archive, path string) error {
 	err := a.keeper.pushUnlessArchived(ctx, archive, path)
-	if err == nil || a.local.Repository() != nil || a.local.WAL.Archiving() ||
+	if err == nil || a.local.Repository() != nil || a.local.WAL().Archiving() ||
 		errors.Is(err, context.DeadlineExceeded) {
 		return err
 	}
 	if !a.failedAt.IsZero() && a.keeper.state.Load().archiver.LastSuccess.After(a.failedAt) {
-		a.local.Log.Warn("assuming that the archive has a file, because archive_command refuses it and accepts others",
+		a.local.Log().Warn(
+			"assuming that the archive has a file, because archive_command refuses it and accepts others",
 			"error", err)
 		return nil
 	}
@@ -278,11 +281,11 @@ func (a *archiveTask) push(ctx context.Context, archive backup.Archive, path str
 // before the flushed LSN passes its end.
 func (a *archiveTask) followArchiver() {
 	b, p := a.branch, &a.progress
-	for end := b.RoundDown(a.local.Observed.Load().Held.Position.Offset); p.Next < end; p.Next += b.SegmentBytes {
-		if supervisor.Exists(a.local.WAL.StatusFile(b.Segment(p.Next), wal.ReadySuffix)) {
+	for end := b.RoundDown(a.local.ObservedPosition().Offset); p.Next < end; p.Next += b.SegmentBytes {
+		if supervisor.Exists(a.local.WAL().StatusFile(b.Segment(p.Next), wal.ReadySuffix)) {
 			return
 		}
-		if status, err := os.Stat(a.local.WAL.StatusFile(b.Segment(p.Next), wal.DoneSuffix)); err == nil {
+		if status, err := os.Stat(a.local.WAL().StatusFile(b.Segment(p.Next), wal.DoneSuffix)); err == nil {
 			p.Until = status.ModTime()
 		}
 	}
@@ -317,7 +320,7 @@ func (a *archiveTask) reviewHistory(ctx context.Context, archive backup.Archive)
 	same, err := a.matchesArchive(ctx, wal.HistoryName(t))
 	switch {
 	case isAbsent(err):
-		return a.keeper.pushUnlessArchived(ctx, archive, a.local.Server.Path("pg_wal", wal.HistoryName(t)))
+		return a.keeper.pushUnlessArchived(ctx, archive, a.local.Server().Path("pg_wal", wal.HistoryName(t)))
 	case err == nil && !same:
 		return foreignTimelineError(t)
 	}
@@ -347,7 +350,7 @@ func (a *archiveTask) gapError() error {
 // secondWriterError describes an archived timeline above the primary's own, such as that of a backup that was started
 // by hand. Cairn cannot fence such a server.
 func (a *archiveTask) secondWriterError() error {
-	if newest := a.local.State.Load().ArchivedTimeline; newest > a.branch.Timeline && a.local.Repository() != nil {
+	if newest := a.local.State().ArchivedTimeline; newest > a.branch.Timeline && a.local.Repository() != nil {
 		return foreignTimelineError(newest)
 	}
 	return nil

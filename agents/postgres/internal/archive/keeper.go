@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -100,23 +101,23 @@ func (k *Keeper) destination() backup.Archive {
 		return repository
 	}
 	archiver := k.state.Load().archiver
-	if p := k.local.Settings.Load().Parameters; archiver.Mode == "" || !k.local.State.Load().HasData() {
+	if p := k.local.Settings().Load().Parameters; archiver.Mode == "" || !k.local.State().HasData() {
 		archiver.Mode = cmp.Or(p["archive_mode"], archiver.Mode)
 		archiver.Command = cmp.Or(p["archive_command"], archiver.Command)
 	}
 	// See local.ArchivePermit.
-	archiver.Command = cmp.Or(k.local.Settings.Load().PlainArchiveCommand(), archiver.Command)
+	archiver.Command = cmp.Or(k.local.Settings().Load().PlainArchiveCommand(), archiver.Command)
 	if archiver.Mode != "on" || archiver.Command == "" {
 		return nil
 	}
-	return backup.PushOnly(archiver.Command, k.local.BackupServer(k.local.Server))
+	return backup.PushOnly(archiver.Command, k.local.BackupServer(k.local.Server()))
 }
 
 // KeepUnarchived makes the server keep the WAL from p.Next to end, and as much again for the time until the next call.
 // The next upkeep applies the result.
 func (k *Keeper) KeepUnarchived(p wal.ArchiveProgress, end uint64) error {
-	keep := walToKeep(end-min(p.Next, end), k.local.Machine.DiskBytes)
-	return k.local.State.Update(func(s *local.State) {
+	keep := walToKeep(end-min(p.Next, end), k.local.Machine().DiskBytes)
+	return k.local.UpdateState(func(s *durable.State) {
 		if s.HasData() {
 			s.KeepWALBytes = keep
 		}
@@ -138,23 +139,23 @@ func (k *Keeper) ObserveArchiver(ctx context.Context, conn *pgx.Conn) error {
 	var ready backlog
 	if stats.Runs {
 		ready = k.readyBacklog(stats)
-	} else if stats.Mode == "off" && k.local.Repository() != nil && k.local.Leadership.Load() != nil {
+	} else if stats.Mode == "off" && k.local.Repository() != nil && k.local.Leadership() != nil {
 		ready.failure = "archive_mode is off until the primary restarts: run cairn shard transfer " +
 			k.local.Name() + " --to NODE"
 	}
 	k.state.Update(func(a *archiveState) { a.archiver, a.ready = stats, ready })
 	if stats.Mode == "on" && stats.Runs && k.destination() == nil {
-		k.local.Warnings.Setf(local.TopicArchive,
+		k.local.Warnings().Setf(local.TopicArchive,
 			"the agent cannot archive without a command, so a failover may leave a gap in the archive: "+
 				"add the section backup to the agent's file")
 	} else {
-		k.local.Warnings.Clear(local.TopicArchive)
+		k.local.Warnings().Clear(local.TopicArchive)
 	}
 	if stats.Mode != "on" || k.destination() == nil {
-		return errors.Join(os.RemoveAll(k.local.Server.Path(wal.ProgressFile)),
-			k.local.State.Update(func(s *local.State) { s.KeepWALBytes = 0 }))
-	} else if p, ok := k.local.WAL.ReadProgress(); ok && stats.Runs {
-		return k.KeepUnarchived(p, k.local.Observed.Load().Held.Position.Offset)
+		return errors.Join(os.RemoveAll(k.local.Server().Path(wal.ProgressFile)),
+			k.local.UpdateState(func(s *durable.State) { s.KeepWALBytes = 0 }))
+	} else if p, ok := k.local.WAL().ReadProgress(); ok && stats.Runs {
+		return k.KeepUnarchived(p, k.local.ObservedPosition().Offset)
 	}
 	return nil
 }
@@ -162,19 +163,19 @@ func (k *Keeper) ObserveArchiver(ctx context.Context, conn *pgx.Conn) error {
 // readyBacklog returns the files that wait for the archiver. The statistics do not count all failures, such as a
 // missing program or a command that hangs, so an archiver also fails if it completes nothing for archiveOverdue.
 func (k *Keeper) readyBacklog(stats archiverStats) (b backlog) {
-	for _, name := range k.local.WAL.ReadyFiles() {
-		status, err := os.Stat(k.local.WAL.StatusFile(name, wal.ReadySuffix))
+	for _, name := range k.local.WAL().ReadyFiles() {
+		status, err := os.Stat(k.local.WAL().StatusFile(name, wal.ReadySuffix))
 		// Or it was just archived.
-		if file, fileErr := os.Stat(k.local.Server.Path("pg_wal", name)); err == nil && fileErr == nil {
+		if file, fileErr := os.Stat(k.local.Server().Path("pg_wal", name)); err == nil && fileErr == nil {
 			b.add(backlog{bytes: file.Size(), since: status.ModTime()})
 		}
 	}
 	if b.bytes > 0 && (stats.Fails || min(time.Since(b.since), time.Since(stats.LastSuccess)) > archiveOverdue) {
-		b.failure = "archive_command fails or hangs: see " + k.local.Server.LogFile
-		tail, _ := supervisor.ReadLogTail(k.local.Server.LogFile) // the reason is optional
+		b.failure = "archive_command fails or hangs: see " + k.local.Server().LogFile
+		tail, _ := supervisor.ReadLogTail(k.local.Server().LogFile) // the reason is optional
 		if all := archiveFailure.FindAllSubmatch(tail, -1); len(all) > 0 && stats.Fails {
 			b.failure = fmt.Sprintf("archive_command fails: %s (see %s)",
-				backup.Summarize(string(all[len(all)-1][1])), k.local.Server.LogFile)
+				backup.Summarize(string(all[len(all)-1][1])), k.local.Server().LogFile)
 		}
 	}
 	return b
@@ -195,16 +196,16 @@ func (k *Keeper) Status() *shard.Archive {
 	for _, b := range []backlog{a.missing, a.ready, a.spooled} { // the agent's failures have the better explanation
 		all.add(b)
 	}
-	if k.local.Cfg.Backup == nil && !a.archiver.Runs && all.bytes == 0 {
+	if k.local.Config().Backup == nil && !a.archiver.Runs && all.bytes == 0 {
 		return nil
 	}
-	if k.local.Leadership.Load() == nil && !a.unusedSince.IsZero() &&
+	if k.local.Leadership() == nil && !a.unusedSince.IsZero() &&
 		time.Since(a.unusedSince) > unusedRepositoryAfter {
 		all.add(backlog{failure: fmt.Sprintf("the primary does not archive to %s: "+
 			"check that its agent's file has the section backup", k.local.Repository())})
 	}
 	status := &shard.Archive{Until: a.until, PendingBytes: all.bytes, PendingSince: all.since, Failure: all.failure}
-	if k.local.Cfg.Backup.TakesBackups() {
+	if k.local.Config().Backup.TakesBackups() {
 		status.Repository = k.local.Repository().String()
 	}
 	return status
@@ -213,7 +214,7 @@ func (k *Keeper) Status() *shard.Archive {
 // switchSegment completes the current segment of a primary, and returns the end of its last record. That segment has a
 // commit, so a recovery to any earlier time can tell that it has reached its target.
 func (k *Keeper) switchSegment(ctx context.Context) (lsn uint64, _ error) {
-	conn, err := k.local.Dialer.ConnectWithLockTimeout(ctx)
+	conn, err := k.local.Dialer().ConnectWithLockTimeout(ctx)
 	if err != nil {
 		return 0, err
 	}

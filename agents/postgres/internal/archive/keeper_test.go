@@ -3,16 +3,16 @@ package archive
 import (
 	"errors"
 	"os"
-	"path/filepath"
 	"testing"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
-	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
+	"github.com/cairndb/cairn/agents/postgres/internal/local/localtest"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 )
 
 func TestArchiveFailureNamesTheCause(t *testing.T) {
-	s := server.Server{Data: t.TempDir(), LogFile: filepath.Join(t.TempDir(), "log")}
+	in := localtest.New(t, durable.State{})
+	s := in.Server()
 	const log = "2026-12-28 LOG:  checkpoint complete\nERROR: [103]: no repository:\n   Permission denied\n" +
 		"   HINT: use --no-archive-check\n2026-12-28 LOG:  archive command failed with exit code 103\n"
 	err := os.MkdirAll(s.Path("pg_wal", "archive_status"), 0o700)
@@ -20,7 +20,7 @@ func TestArchiveFailureNamesTheCause(t *testing.T) {
 		err = errors.Join(err, os.WriteFile(path, []byte(log), 0o600))
 	}
 	want := "archive_command fails: ERROR: [103]: no repository: Permission denied (see " + s.LogFile + ")"
-	k := NewKeeper(&local.Instance{Server: s, WAL: wal.Of(s)})
+	k := NewKeeper(in)
 	if got := k.readyBacklog(archiverStats{Fails: true}).failure; got != want || err != nil {
 		t.Errorf("got %q and the error %v, want %q", got, err, want)
 	}

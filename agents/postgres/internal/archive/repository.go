@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -22,10 +23,10 @@ var ErrNoRepository = errors.New("the agent's configuration file selects no back
 
 // BackUp takes a backup of the primary of epoch e, or of one of its standbys.
 func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) error {
-	if !k.local.Cfg.Backup.TakesBackups() {
+	if !k.local.Config().Backup.TakesBackups() {
 		return ErrNoRepository
 	}
-	term := k.local.Leadership.Load()
+	term := k.local.Leadership()
 	if !term.IsEstablishedAt(e) {
 		return fmt.Errorf("the server does not lead at epoch %d", e)
 	}
@@ -44,7 +45,7 @@ func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) er
 	if err := k.backUpAnyCopy(ctx, *term.Members.Load(), incremental); err != nil {
 		return err
 	}
-	k.local.Log.Info("the backup is complete", "took", time.Since(start).Round(time.Second))
+	k.local.Log().Info("the backup is complete", "took", time.Since(start).Round(time.Second))
 	if err := k.local.Repository().Expire(ctx); err != nil {
 		return fmt.Errorf("the backup is complete, but older ones cannot be deleted: %w", err)
 	}
@@ -53,14 +54,14 @@ func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) er
 
 // backUpAnyCopy backs up a standby if it can, and otherwise the primary c.
 func (k *Keeper) backUpAnyCopy(ctx context.Context, c shard.Copy, incremental bool) error {
-	if k.local.Cfg.Backup.BacksUpStandbys() {
+	if k.local.Config().Backup.BacksUpStandbys() {
 		err := k.backUpStandby(ctx, c)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
-		k.local.Log.Info("not backing up a standby", "reason", err)
+		k.local.Log().Info("not backing up a standby", "reason", err)
 	}
-	conn, err := k.local.Dialer.Connect(ctx)
+	conn, err := k.local.Dialer().Connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -68,20 +69,20 @@ func (k *Keeper) backUpAnyCopy(ctx context.Context, c shard.Copy, incremental bo
 	if err := errors.Join(session.CheckpointAfterPromotion(ctx, conn), conn.Close(ctx)); err != nil {
 		return err
 	}
-	k.local.Log.Info("taking a backup", "incremental", incremental)
+	k.local.Log().Info("taking a backup", "incremental", incremental)
 	return k.local.Repository().BackUp(ctx, incremental)
 }
 
 // ListBackups returns the backups in the repository, and marks those that do not lead to the copy's data.
 func (k *Keeper) ListBackups(ctx context.Context) (all []shard.Backup, _ error) {
-	if !k.local.Cfg.Backup.TakesBackups() {
+	if !k.local.Config().Backup.TakesBackups() {
 		return nil, ErrNoRepository
 	}
 	info, err := k.ReadRepository(ctx)
-	present := wal.Source{SystemID: k.local.State.Load().SystemID, Timeline: max(1, k.local.WAL.NewestHistory())}
-	history, _ := os.ReadFile(k.local.Server.Path("pg_wal", wal.HistoryName(present.Timeline))) // timeline 1 has none
+	present := wal.Source{SystemID: k.local.State().SystemID, Timeline: max(1, k.local.WAL().NewestHistory())}
+	history, _ := os.ReadFile(k.local.Server().Path("pg_wal", wal.HistoryName(present.Timeline))) // timeline 1 has none
 	present.History = string(history)
-	progress, _ := k.local.WAL.ReadProgress()
+	progress, _ := k.local.WAL().ReadProgress()
 	for _, b := range info.Backups {
 		all = append(all, shard.Backup{
 			Name:        b.Name,
@@ -89,7 +90,7 @@ func (k *Keeper) ListBackups(ctx context.Context) (all []shard.Backup, _ error) 
 			Started:     b.Started,
 			Finished:    b.Finished,
 			Bytes:       b.StoredBytes,
-			Outdated: k.local.State.Load().HasData() && !present.DescendsFrom(b) ||
+			Outdated: k.local.State().HasData() && !present.DescendsFrom(b) ||
 				progress.HasGapAfter(uint64(b.StartLSN)),
 		})
 	}
@@ -101,7 +102,7 @@ func (k *Keeper) ReadRepository(ctx context.Context) (backup.Info, error) {
 	ctx, cancel := context.WithTimeout(ctx, RepositoryTimeout)
 	defer cancel()
 	info, err := k.local.Repository().Info(ctx)
-	k.local.Server.MarkFormerBackups(info.Backups)
+	k.local.Server().MarkFormerBackups(info.Backups)
 	return info, err
 }
 
@@ -114,20 +115,20 @@ func (k *Keeper) prepareRepository(ctx context.Context) (backup.Info, error) {
 		return backup.Info{}, fmt.Errorf("%s does not answer: %w", k.local.Repository(), err)
 	}
 	defer k.preparing.Release(1)
-	repository, ours := k.local.Repository(), k.local.State.Load().SystemID
+	repository, ours := k.local.Repository(), k.local.State().SystemID
 	info, err := repository.Info(ctx)
 	if len(info.IgnoredOptions) > 0 {
-		k.local.Warnings.Setf(local.TopicBackupOptions,
+		k.local.Warnings().Setf(local.TopicBackupOptions,
 			"the backup tool ignores unknown options (%s): correct them, and restart the agent",
 			strings.Join(info.IgnoredOptions, ", "))
 	} else {
-		k.local.Warnings.Clear(local.TopicBackupOptions)
+		k.local.Warnings().Clear(local.TopicBackupOptions)
 	}
 	switch {
 	case err != nil:
 		return info, fmt.Errorf("cannot read the repository: %w", err)
-	case k.local.Server.WasUpgradedFrom(info.SystemID):
-		if k.local.Leadership.Load() != nil {
+	case k.local.Server().WasUpgradedFrom(info.SystemID):
+		if k.local.Leadership() != nil {
 			if err := repository.Upgrade(ctx); err != nil {
 				return info, fmt.Errorf("cannot prepare the repository for the new version: %w", err)
 			}
@@ -140,26 +141,26 @@ func (k *Keeper) prepareRepository(ctx context.Context) (backup.Info, error) {
 			"restore that database, or name another repository under backup", repository, info.SystemID, ours)
 	case !info.Missing:
 		return info, k.acceptRepository(ctx, info)
-	case k.local.Leadership.Load() == nil:
+	case k.local.Leadership() == nil:
 		return info, fmt.Errorf("this node does not find %s: all nodes must share one repository", repository)
 	}
 	// A new repository in an empty mount point, or at a mistyped path, would take WAL that the real one then lacks.
-	if progress, _ := k.local.WAL.ReadProgress(); progress.InRepository {
+	if progress, _ := k.local.WAL().ReadProgress(); progress.InRepository {
 		return info, fmt.Errorf("%s is missing, although the database has archived before: check the mount and the "+
 			"agent's file, or start a new repository with pgbackrest stanza-create", repository)
 	}
 	if err := repository.Create(ctx); err != nil {
 		return info, fmt.Errorf("cannot create the repository: %w", err)
 	}
-	k.local.Log.Info("created the repository", "repository", repository.String())
+	k.local.Log().Info("created the repository", "repository", repository.String())
 	info.SystemID = ours
 	return info, k.acceptRepository(ctx, info)
 }
 
 // acceptRepository lets the server archive, now or after its promotion.
 func (k *Keeper) acceptRepository(ctx context.Context, info backup.Info) error {
-	ours := k.local.State.Load().SystemID
-	if k.local.Archiving.Load().Accepted == ours {
+	ours := k.local.State().SystemID
+	if k.local.Archiving().Accepted == ours {
 		return nil
 	}
 	if info.SystemID == 0 {
@@ -167,8 +168,8 @@ func (k *Keeper) acceptRepository(ctx context.Context, info backup.Info) error {
 			return err
 		}
 	}
-	k.local.Archiving.Update(func(a *local.ArchiveSettings) { a.Accepted = ours })
-	if k.local.Leadership.Load() == nil {
+	k.local.AcceptRepository(ours)
+	if k.local.Leadership() == nil {
 		return nil
 	}
 	return k.local.Reconfigure()
@@ -177,7 +178,7 @@ func (k *Keeper) acceptRepository(ctx context.Context, info backup.Info) error {
 // checkArchiveOwner compares the system identifier in an archived segment, for a tool that reports none. It looks at
 // the first segment of the last backup, or else at the segment with which every database starts.
 func (k *Keeper) checkArchiveOwner(ctx context.Context, backups []backup.Backup) error {
-	b, err := k.local.WAL.ReadBranch(1)
+	b, err := k.local.WAL().ReadBranch(1)
 	if err != nil {
 		return err
 	}
@@ -188,7 +189,7 @@ func (k *Keeper) checkArchiveOwner(ctx context.Context, backups []backup.Backup)
 	}
 	err = k.FindArchived(ctx, k.local.Repository(), b.Segment(lsn))
 	other, _ := errors.AsType[wal.OtherDatabase](err)
-	if err != nil && !isAbsent(err) && !k.local.Server.WasUpgradedFrom(other.Found) {
+	if err != nil && !isAbsent(err) && !k.local.Server().WasUpgradedFrom(other.Found) {
 		return fmt.Errorf("%w: correct the section backup", err)
 	}
 	return nil
@@ -199,7 +200,7 @@ const scratchPattern = "scratch-*"
 
 // RemoveScratch deletes the temporary directories of an agent that was killed.
 func (k *Keeper) RemoveScratch() {
-	dirs, _ := filepath.Glob(filepath.Join(k.local.Dir, scratchPattern)) // the pattern is valid
+	dirs, _ := filepath.Glob(filepath.Join(k.local.Dir(), scratchPattern)) // the pattern is valid
 	for _, dir := range dirs {
 		_ = os.RemoveAll(dir) // it only takes space
 	}
@@ -216,12 +217,12 @@ func (k *Keeper) readArchived(
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, TransferTimeout)
 	defer cancel()
-	dir, err := os.MkdirTemp(k.local.Dir, scratchPattern)
+	dir, err := os.MkdirTemp(k.local.Dir(), scratchPattern)
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	path, id := filepath.Join(dir, name), k.local.State.Load().SystemID
+	path, id := filepath.Join(dir, name), k.local.State().SystemID
 	if err := archive.Fetch(ctx, name, path); err != nil {
 		return err
 	}
@@ -244,7 +245,7 @@ func isAbsent(err error) bool {
 func (k *Keeper) pushUnlessArchived(ctx context.Context, archive backup.Archive, path string) error {
 	name := filepath.Base(path)
 	err := k.FindArchived(ctx, archive, name)
-	if err == nil || !isAbsent(err) && k.local.State.Load().Phase != local.Absent {
+	if err == nil || !isAbsent(err) && k.local.State().Phase != durable.Absent {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, TransferTimeout)
@@ -252,6 +253,6 @@ func (k *Keeper) pushUnlessArchived(ctx context.Context, archive backup.Archive,
 	if err := archive.Push(ctx, path); err != nil {
 		return fmt.Errorf("cannot archive %s: %w", name, err)
 	}
-	k.local.Log.Info("archived a file of a former primary", "file", name)
+	k.local.Log().Info("archived a file of a former primary", "file", name)
 	return nil
 }

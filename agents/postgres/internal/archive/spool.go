@@ -7,7 +7,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -20,19 +20,19 @@ import (
 // that have such segments put them in a directory outside their data, which outlasts a rewind, a clone and a drop. The
 // agent deletes each file there when it has archived it.
 
-func (k *Keeper) spoolDir() string { return filepath.Join(k.local.Dir, "unarchived") }
+func (k *Keeper) spoolDir() string { return filepath.Join(k.local.Dir(), "unarchived") }
 
 // SpoolBeforeDrop moves the unarchived segments of a stopped server to the spool. It leaves out those that a standby
 // has received from its last primary, whose own archiver is responsible for them.
 func (k *Keeper) SpoolBeforeDrop() error {
-	p, ok := k.local.WAL.ReadProgress()
+	p, ok := k.local.WAL().ReadProgress()
 	if !ok {
 		return nil
 	}
-	timeline := k.local.WAL.NewestHistory()
-	segments, err := k.local.WAL.CompleteSegments()
+	timeline := k.local.WAL().NewestHistory()
+	segments, err := k.local.WAL().CompleteSegments()
 	for name, start := range segments {
-		orphaned := start.Epoch < timeline || supervisor.Exists(k.local.WAL.StatusFile(name, wal.ReadySuffix))
+		orphaned := start.Epoch < timeline || supervisor.Exists(k.local.WAL().StatusFile(name, wal.ReadySuffix))
 		if orphaned && (start.Offset >= p.Next || p.IsInGap(start.Offset)) {
 			err = errors.Join(err, k.Spool(name, true /* move */))
 		}
@@ -42,20 +42,20 @@ func (k *Keeper) SpoolBeforeDrop() error {
 
 // Spool copies or moves a segment to the spool. A hard link would not do, because the server recycles its files.
 func (k *Keeper) Spool(name string, move bool) error {
-	from, to := k.local.Server.Path("pg_wal", name), filepath.Join(k.spoolDir(), name)
-	err := errors.Join(os.MkdirAll(k.spoolDir(), 0o700), supervisor.SyncDir(k.local.Dir))
+	from, to := k.local.Server().Path("pg_wal", name), filepath.Join(k.spoolDir(), name)
+	err := errors.Join(os.MkdirAll(k.spoolDir(), 0o700), supervisor.SyncDir(k.local.Dir()))
 	if err != nil || supervisor.Exists(to) {
 		return err
 	}
 	if !move || os.Rename(from, to) != nil { // pg_wal may be on another file system
-		if full := server.CheckDisk(k.local.Dir); full != "" {
+		if full := server.CheckDisk(k.local.Dir()); full != "" {
 			return errors.New(full)
 		}
 		if err := supervisor.CopyFile(from, to); err != nil {
 			return err
 		}
 	}
-	k.local.Log.Info("keeping a segment until it is archived", "path", to)
+	k.local.Log().Info("keeping a segment until it is archived", "path", to)
 	return supervisor.SyncDir(k.spoolDir())
 }
 
@@ -67,7 +67,7 @@ func (k *Keeper) DrainSpool(ctx context.Context) {
 		left.failure = fmt.Sprintf("cannot archive the WAL in %s: %v", k.spoolDir(), err)
 	}
 	if err != nil && k.state.Load().spooled.failure == "" {
-		k.local.Log.Warn("cannot archive the WAL of a former primary", "path", k.spoolDir(), "error", err)
+		k.local.Log().Warn("cannot archive the WAL of a former primary", "path", k.spoolDir(), "error", err)
 	}
 	k.state.Update(func(a *archiveState) { a.spooled = left })
 }
@@ -75,7 +75,7 @@ func (k *Keeper) DrainSpool(ctx context.Context) {
 // readSpool returns the spooled segments in order. It ignores those of a database that the shard no longer has.
 func (k *Keeper) readSpool() (paths []string, b backlog) {
 	all, _ := filepath.Glob(filepath.Join(k.spoolDir(), wal.SegmentPattern)) // the pattern is valid
-	id := k.local.State.Load().SystemID
+	id := k.local.State().SystemID
 	for _, path := range all {
 		if info, err := os.Stat(path); err == nil && (id == 0 || wal.CheckSegment(path, id) == nil) {
 			paths = append(paths, path)
@@ -91,9 +91,9 @@ func (k *Keeper) pushSpooled(ctx context.Context) error {
 	if len(paths) == 0 || archive == nil {
 		return nil
 	}
-	if c := k.local.LatestCopy.Load(); c != nil && k.local.State.Load().Phase != local.Absent {
+	if c := k.local.LatestCopy(); c != nil && k.local.State().Phase != durable.Absent {
 		// Several copies may have the same segments. A lock on the primary lets one of them push at a time.
-		leader, err := k.local.Dialer.ConnectPeer(ctx, c.Leader.Endpoint)
+		leader, err := k.local.Dialer().ConnectPeer(ctx, c.Leader.Endpoint)
 		if err != nil {
 			return err
 		}

@@ -51,11 +51,11 @@ func (p loginProbe) run(ctx context.Context, c shard.Copy, due <-chan struct{}) 
 		} else {
 			failures++
 		}
-		if failures > 0 && failures < minLoginFailures || result == p.local.Observed.Load().Logins {
+		if failures > 0 && failures < minLoginFailures || result == p.local.Observed().Logins {
 			continue
 		}
-		p.local.Log.Warn("the result of the test login has changed", "problem", result.Warning)
-		p.local.Observed.Update(func(o *local.Observation) {
+		p.local.Log().Warn("the result of the test login has changed", "problem", result.Warning)
+		p.local.Observe(func(o *local.Observation) {
 			if ctx.Err() == nil { // otherwise the end of the task has cleared the result
 				o.Logins = result
 			}
@@ -74,12 +74,13 @@ func (p loginProbe) test(ctx context.Context) local.LoginResult {
 	if ctx.Err() != nil {
 		return local.LoginResult{Warning: warning}
 	}
-	err := p.local.Dialer.LoginAsClient(ctx, p.local.Dialer.PeerConninfo(p.local.Cfg.Listen, p.local.Dialer.Password()))
-	other := p.local.Dialer.LocalConninfo(p.local.Server.ReadPIDFile()) + " dbname=template1"
-	if concernsAllLogins(err) && concernsAllLogins(p.local.Dialer.LoginAsClient(ctx, other)) {
+	dialer := p.local.Dialer()
+	err := dialer.LoginAsClient(ctx, dialer.PeerConninfo(p.local.Config().Listen, dialer.Password()))
+	other := p.local.Dialer().LocalConninfo(p.local.Server().ReadPIDFile()) + " dbname=template1"
+	if concernsAllLogins(err) && concernsAllLogins(p.local.Dialer().LoginAsClient(ctx, other)) {
 		return local.LoginResult{
 			Warning: fmt.Sprintf("the server refuses every login: %s (see %s)", loginReason(err),
-				p.local.Server.LogFile),
+				p.local.Server().LogFile),
 			RefusesAll: true,
 		}
 	}
@@ -93,7 +94,7 @@ func (p loginProbe) test(ctx context.Context) local.LoginResult {
 // inspectAsAgent logs in as the agent does, and looks for limits from which the agent is exempt. It returns a warning,
 // or "".
 func (p loginProbe) inspectAsAgent(ctx context.Context) string {
-	conn, err := p.local.Dialer.ConnectWithLockTimeout(ctx)
+	conn, err := p.local.Dialer().ConnectWithLockTimeout(ctx)
 	if err != nil {
 		return "the agent cannot log in, so clients may be unable to: " + loginReason(err)
 	}
@@ -174,7 +175,7 @@ func (w *Watcher) TestStandbys(ctx context.Context, c shard.Copy) error {
 func (w *Watcher) testStandby(ctx context.Context, m shard.Member, e shard.Epoch) error {
 	ctx, cancel := context.WithTimeout(ctx, server.InspectTimeout)
 	defer cancel()
-	conn, err := w.local.Dialer.ConnectPeer(ctx, m.Endpoint)
+	conn, err := w.local.Dialer().ConnectPeer(ctx, m.Endpoint)
 	if err != nil {
 		return err
 	}
@@ -186,5 +187,5 @@ func (w *Watcher) testStandby(ctx context.Context, m shard.Member, e shard.Epoch
 	} else if !isWhole {
 		return fmt.Errorf("the standby at %s is not complete", m.Endpoint)
 	}
-	return w.local.Dialer.LoginAsClient(ctx, w.local.Dialer.PeerConninfo(m.Endpoint, w.local.Dialer.Password()))
+	return w.local.Dialer().LoginAsClient(ctx, w.local.Dialer().PeerConninfo(m.Endpoint, w.local.Dialer().Password()))
 }

@@ -27,21 +27,21 @@ func (l *loopbackCheck) run(ctx context.Context, in *local.Instance) {
 	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
 		own := l.address.Load()
 		if !own.IsValid() {
-			own = resolveHost(ctx, in.Cfg.Listen)
+			own = resolveHost(ctx, in.Config().Listen)
 			l.address.Update(func(a *netip.Addr) { *a = own })
 		}
 		if own.IsValid() && !own.IsLoopback() {
 			return
 		}
-		c := in.LatestCopy.Load()
-		if p := in.Leadership.Load(); p != nil {
+		c := in.LatestCopy()
+		if p := in.Leadership(); p != nil {
 			c = p.Members.Load()
 		}
 		isRemote := func(m shard.Member) bool { return resolveHost(ctx, m.Endpoint).IsGlobalUnicast() }
 		if own.IsLoopback() && slices.ContainsFunc(c.Members, isRemote) {
-			_, overridden := in.Settings.Load().Parameters["listen_addresses"]
-			overridden = overridden || len(in.VirtualIPs()) > 0 || in.Adopts
-			in.Warnings.Set(local.TopicLoopback, loopbackWarning(in.Cfg, own, overridden))
+			_, overridden := in.Settings().Load().Parameters["listen_addresses"]
+			overridden = overridden || len(in.VirtualIPs()) > 0 || in.Adopts()
+			in.Warnings().Set(local.TopicLoopback, loopbackWarning(in.Config(), own, overridden))
 		}
 	}
 }

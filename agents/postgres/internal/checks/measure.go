@@ -15,9 +15,9 @@ import (
 func (w *Watcher) measure(ctx context.Context) {
 	// The first pauses are short, because a new copy grows.
 	for interval := supervisor.Tick; ; interval = supervisor.NextPause(interval, supervisor.Tick, measureInterval) {
-		hadData := w.local.State.Load().HasData()
+		hadData := w.local.State().HasData()
 		bytes, unreadable, full := int64(0), "", ""
-		for _, dir := range append([]string{w.local.Server.RealPath()}, w.local.Server.TablespaceDirs()...) {
+		for _, dir := range append([]string{w.local.Server().RealPath()}, w.local.Server().TablespaceDirs()...) {
 			n, path := server.WalkFiles(ctx, dir)
 			bytes += n
 			unreadable = cmp.Or(unreadable, path)
@@ -26,25 +26,25 @@ func (w *Watcher) measure(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		w.local.Observed.Update(func(o *local.Observation) {
+		w.local.Observe(func(o *local.Observation) {
 			o.Bytes = bytes
-			o.CopyTime = w.local.Machine.CloneTime(bytes)
+			o.CopyTime = w.local.Machine().CloneTime(bytes)
 		})
-		w.local.Warnings.Set(local.TopicDisk, cmp.Or(full, server.CheckDisk(w.local.Server.Path("pg_wal"))))
+		w.local.Warnings().Set(local.TopicDisk, cmp.Or(full, server.CheckDisk(w.local.Server().Path("pg_wal"))))
 		if unreadable == "" {
-			w.local.Warnings.Clear(local.TopicUnreadable)
+			w.local.Warnings().Clear(local.TopicUnreadable)
 		} else {
-			w.local.Warnings.Setf(local.TopicUnreadable, "the server cannot read %s, so clones and rewinds fail: "+
+			w.local.Warnings().Setf(local.TopicUnreadable, "the server cannot read %s, so clones and rewinds fail: "+
 				"move it away, or give it to the user %s",
-				unreadable, w.local.Account.Superuser)
+				unreadable, w.local.Machine().Account.Superuser)
 		}
-		w.local.Warnings.Set(local.TopicSecrets, w.local.Cfg.ExposedSecrets())
-		w.local.Warnings.Set(local.TopicStopped, w.local.Server.CheckProcesses())
-		if err := supervisor.RotateLog(w.local.Server.LogFile); err != nil {
-			w.local.Log.Warn("cannot rotate the server's log", "error", err)
+		w.local.Warnings().Set(local.TopicSecrets, w.local.Config().ExposedSecrets())
+		w.local.Warnings().Set(local.TopicStopped, w.local.Server().CheckProcesses())
+		if err := supervisor.RotateLog(w.local.Server().LogFile); err != nil {
+			w.local.Log().Warn("cannot rotate the server's log", "error", err)
 		}
 		// The end of a clone ends the pause, so that a new standby does not report the size of an empty directory.
-		for start := time.Now(); time.Since(start) < interval && w.local.State.Load().HasData() == hadData; {
+		for start := time.Now(); time.Since(start) < interval && w.local.State().HasData() == hadData; {
 			if supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) != nil {
 				return
 			}

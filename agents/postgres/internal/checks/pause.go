@@ -35,7 +35,7 @@ func (w *Watcher) QueryPause(ctx context.Context, conn *pgx.Conn) (PauseCause, e
 	if err != nil || !paused {
 		return NotPaused, err
 	}
-	control, err := w.local.Server.ControlData(ctx)
+	control, err := w.local.Server().ControlData(ctx)
 	if err != nil {
 		return NotPaused, err
 	}
@@ -71,6 +71,6 @@ func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, er
 
 // ReportResumed tells the operator that the agent has ended a pause of the replay.
 func (w *Watcher) ReportResumed() {
-	w.local.Warnings.SetTemporarily(local.TopicResumed,
+	w.local.Warnings().SetTemporarily(local.TopicResumed,
 		"the paused replay was resumed, because the shard needed this copy")
 }

@@ -9,12 +9,12 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// watchPostmaster keeps local.Instance.HungPID up to date until ctx ends. The agent's sessions cannot show that the
+// watchPostmaster keeps local.Instance.IsHung up to date until ctx ends. The agent's sessions cannot show that the
 // postmaster hangs: they are open already. It sends to loginsDue when the logins need a test.
 func (w *Watcher) watchPostmaster(ctx context.Context, loginsDue chan<- struct{}) {
 	var schedule probeSchedule
 	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
-		port, logins := schedule.next(time.Now(), w.local.Server.ReadPostmaster())
+		port, logins := schedule.next(time.Now(), w.local.Server().ReadPostmaster())
 		if logins {
 			select {
 			case loginsDue <- struct{}{}:
@@ -24,7 +24,7 @@ func (w *Watcher) watchPostmaster(ctx context.Context, loginsDue chan<- struct{}
 		if port {
 			w.testPort(ctx)
 			_ = supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) // the processes of the tests exit
-			schedule.settle(w.local.Server.ReadPostmaster())
+			schedule.settle(w.local.Server().ReadPostmaster())
 		}
 	}
 }
@@ -38,10 +38,10 @@ func (w *Watcher) testPort(ctx context.Context) {
 		}
 	}()
 	if pid, hung := w.awaitPostmaster(answered); hung {
-		w.local.HungPID.Store(int64(pid))
+		w.local.MarkHung(pid)
 		<-answered
 	}
-	w.local.HungPID.Store(0)
+	w.local.MarkResponsive()
 }
 
 // awaitPostmaster waits for the answer to a probe, and reports whether the postmaster hangs. It counts ticks instead of
@@ -49,7 +49,7 @@ func (w *Watcher) testPort(ctx context.Context) {
 // connections, gets local.BusyFactor times as long. That does not apply during a shutdown, when its only work is to
 // refuse clients.
 func (w *Watcher) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
-	before := server.ReadProcess(w.local.Server.ReadPIDFile().PID)
+	before := server.ReadProcess(w.local.Server().ReadPIDFile().PID)
 	for waited := time.Duration(0); waited < w.local.UnresponsiveAfter(); {
 		select {
 		case <-answered:
@@ -57,7 +57,7 @@ func (w *Watcher) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool)
 		case <-time.After(supervisor.Tick):
 		}
 		now := server.ReadProcess(before.PID)
-		if (now.State == "R" || now.Work != before.Work) && !w.local.Server.IsStopping() {
+		if (now.State == "R" || now.Work != before.Work) && !w.local.Server().IsStopping() {
 			waited += supervisor.Tick / local.BusyFactor
 		} else {
 			waited += supervisor.Tick

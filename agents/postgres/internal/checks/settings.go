@@ -28,7 +28,7 @@ type difference struct {
 func (w *Watcher) CheckReload(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
-	conn, err := w.local.Dialer.ConnectReloaded(ctx)
+	conn, err := w.local.Dialer().ConnectReloaded(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
 	}
@@ -40,7 +40,7 @@ func (w *Watcher) CheckReload(ctx context.Context) error {
 		                 from pg_file_settings f join pg_settings s on lower(s.name) = f.name
 		                 where error is not null and context <> 'postmaster' and f.name = any($1)
 		                 having count(*) > 0), '')`,
-		slices.Collect(maps.Keys(w.local.Settings.Load().Parameters))).Scan(&problem); err != nil {
+		slices.Collect(maps.Keys(w.local.Settings().Load().Parameters))).Scan(&problem); err != nil {
 		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
 	} else if problem != "" {
 		return errors.New(problem)
@@ -52,7 +52,7 @@ func (w *Watcher) CheckReload(ctx context.Context) error {
 func (w *Watcher) Verify(ctx context.Context, want *conf.Settings, v *shard.Verification) error {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
-	conn, err := w.local.Dialer.Connect(ctx)
+	conn, err := w.local.Dialer().Connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -60,18 +60,18 @@ func (w *Watcher) Verify(ctx context.Context, want *conf.Settings, v *shard.Veri
 	if err := session.CheckConfigFiles(ctx, conn); err != nil {
 		return err
 	}
-	st, leads := w.local.State.Load(), w.local.Leadership.Load() != nil
+	st, leads := w.local.State(), w.local.Leadership() != nil
 	parameters := maps.Clone(want.Parameters)
 	if libraries, ok := parameters["shared_preload_libraries"]; ok {
-		parameters["shared_preload_libraries"] = w.local.Server.Programs().WithModule(libraries)
+		parameters["shared_preload_libraries"] = w.local.Server().Programs().WithModule(libraries)
 	}
-	if st.RaisesWALKeepSize(parameters["wal_keep_size"]) {
+	if local.RaisesWALKeepSize(st, parameters["wal_keep_size"]) {
 		delete(parameters, "wal_keep_size")
 	}
-	for name := range w.local.Archiving.Load().Budget.Limits(parameters) {
+	for name := range w.local.Archiving().Budget.Limits(parameters) {
 		delete(parameters, name)
 	}
-	if w.local.Machine.FencesArchive() {
+	if w.local.Machine().FencesArchive() {
 		delete(parameters, "archive_command")
 	}
 	differences, err := queryDifferences(ctx, conn, parameters, leads)
@@ -94,7 +94,7 @@ func (w *Watcher) Verify(ctx context.Context, want *conf.Settings, v *shard.Veri
 			v.Problem = w.local.Name() + " would not start"
 			v.Refusal = v.Problem + ": " + obstacle
 		case leads:
-			v.HandOver = append(v.HandOver, w.local.ID)
+			v.HandOver = append(v.HandOver, w.local.ID())
 		}
 	}
 	return errors.Join(w.verifyRules(ctx, conn, want, v), w.verifyCertificate(ctx, want, v), w.reportSizing(v))
@@ -120,7 +120,7 @@ func (w *Watcher) verifyRules(ctx context.Context, conn *pgx.Conn, want *conf.Se
 	err := conn.QueryRow(ctx,
 		"select pg_read_file(current_setting('hba_file')), coalesce(min(error), '') from pg_hba_file_rules").
 		Scan(&rules, &problem)
-	if err == nil && (problem != "" || !strings.HasPrefix(rules, w.local.Machine.HBARules(want))) {
+	if err == nil && (problem != "" || !strings.HasPrefix(rules, w.local.Machine().HBARules(want))) {
 		v.Differences["pg_hba"] = "(" + cmp.Or(problem, "other rules") + ")"
 	}
 	return err
@@ -168,15 +168,15 @@ func (w *Watcher) InspectSettings(
 	}
 	hasModule, weakened := rows[0].HasModule, rows[0].Weakened
 	if weakened != "" {
-		w.local.Warnings.Setf(local.TopicSettings, "%s, so a failover may lose acknowledged commits", weakened)
+		w.local.Warnings().Setf(local.TopicSettings, "%s, so a failover may lose acknowledged commits", weakened)
 	} else {
-		w.local.Warnings.Clear(local.TopicSettings)
+		w.local.Warnings().Clear(local.TopicSettings)
 	}
 	fencing := shard.FencingWatchdog
 	if hasModule {
 		fencing = shard.FencingModule
 	}
-	w.local.Observed.Update(func(o *local.Observation) {
+	w.local.Observe(func(o *local.Observation) {
 		o.Requests += requests
 		o.Guarantees.Fencing = fencing
 	})
@@ -184,20 +184,20 @@ func (w *Watcher) InspectSettings(
 		"and a cancelled commit can become visible before a standby has it"
 	switch {
 	case hasModule:
-		w.local.Warnings.Clear(local.TopicModule)
-	case w.local.Server.Programs().Module == "":
-		w.local.Warnings.Setf(local.TopicModule, risks+": run cairn-postgres install-module, and restart the agent")
+		w.local.Warnings().Clear(local.TopicModule)
+	case w.local.Server().Programs().Module == "":
+		w.local.Warnings().Setf(local.TopicModule, risks+": run cairn-postgres install-module, and restart the agent")
 	default:
-		w.local.Warnings.Setf(local.TopicModule, risks+": it is loaded at the next restart")
+		w.local.Warnings().Setf(local.TopicModule, risks+": it is loaded at the next restart")
 	}
 	pending, err := session.PendingRestart(ctx, conn)
-	if w.local.Server.BinaryReplaced() {
+	if w.local.Server().BinaryReplaced() {
 		pending = append(pending, "an update of PostgreSQL")
 	}
 	if len(pending) == 0 {
-		w.local.Warnings.Clear(local.TopicRestart)
+		w.local.Warnings().Clear(local.TopicRestart)
 	} else {
-		w.local.Warnings.Setf(local.TopicRestart, "%s: applied when the server restarts %s",
+		w.local.Warnings().Setf(local.TopicRestart, "%s: applied when the server restarts %s",
 			strings.Join(pending, ", "), restartHint)
 	}
 	return hasModule, err

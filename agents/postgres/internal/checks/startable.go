@@ -27,12 +27,12 @@ func (c *FileChecker) Check(
 	if err != nil {
 		return "", err
 	}
-	if f.OverriddenDelay && !in.State.Load().Delayed {
-		in.Warnings.Setf(local.TopicDelay,
+	if f.OverriddenDelay && !in.State().Delayed {
+		in.Warnings().Setf(local.TopicDelay,
 			"recovery_min_apply_delay has no effect, because every copy must be able to take over: "+
 				"remove it, and set replay_delay for the agent of an observer")
 	} else {
-		in.Warnings.Clear(local.TopicDelay)
+		in.Warnings().Clear(local.TopicDelay)
 	}
 	if f.Errors != c.parsed {
 		c.rejection, err = in.ParseSettings(ctx, conn)
@@ -53,6 +53,6 @@ func (c *FileChecker) Check(
 		return "", err
 	}
 	rules, err := session.CheckRules(ctx, conn)
-	return cmp.Or(c.rejection, rules, in.Server.CheckInstallation(), f.CheckLibraries(in.Server, c.libDir),
-		f.CheckTLS(in.Server, in.Cfg.RequireTLS), f.CheckReplication(members, userSlots)), err
+	return cmp.Or(c.rejection, rules, in.Server().CheckInstallation(), f.CheckLibraries(in.Server(), c.libDir),
+		f.CheckTLS(in.Server(), in.Config().RequireTLS), f.CheckReplication(members, userSlots)), err
 }

@@ -28,7 +28,7 @@ func (w *Watcher) serveTablespaceChecks(ctx context.Context) {
 	_ = os.Remove(w.local.ModuleSocket()) // if this fails, ListenUnix returns an error
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: w.local.ModuleSocket()})
 	if err != nil {
-		w.local.Log.Warn("cannot check new tablespaces, so they are refused", "error", err)
+		w.local.Log().Warn("cannot check new tablespaces, so they are refused", "error", err)
 		return
 	}
 	l.SetUnlinkOnClose(false) // the file may belong to the next primary by then
@@ -58,7 +58,7 @@ func (w *Watcher) serveTablespaceChecks(ctx context.Context) {
 func (w *Watcher) checkLocation(ctx context.Context, location string) error {
 	ctx, cancel := context.WithTimeout(ctx, server.InspectTimeout)
 	defer cancel()
-	p := w.local.Leadership.Load()
+	p := w.local.Leadership()
 	if p == nil {
 		return errors.New("this server does not lead")
 	}
@@ -84,7 +84,7 @@ func (w *Watcher) checkLocation(ctx context.Context, location string) error {
 }
 
 func (w *Watcher) checkLocationOn(ctx context.Context, endpoint, location, marker string) error {
-	conn, err := w.local.Dialer.ConnectPeer(ctx, endpoint)
+	conn, err := w.local.Dialer().ConnectPeer(ctx, endpoint)
 	if err != nil {
 		return fmt.Errorf("cannot check the directory: %w", err)
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -47,24 +48,25 @@ type inspector struct {
 // inspectRegularly runs until ctx ends. It also tells Cairn when the result changes.
 func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 	i := &inspector{local: w.local, archive: w.archive, watcher: w, copy: c}
-	i.session.Open = w.local.Dialer.ConnectWithLockTimeout
+	i.session.Open = w.local.Dialer().ConnectWithLockTimeout
 	defer i.session.Close()
 	if c.Leader.Replica == c.Replica {
-		w.local.Warnings.Clear(local.TopicDifferences)
+		w.local.Warnings().Clear(local.TopicDifferences)
 		go w.serveTablespaceChecks(ctx)
 	}
 	checkedAt := time.Now()
 	for last := w.local.Status(); supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil; {
 		w.checkExpiry()
 		var err error
-		if w.local.State.Load().Phase == local.Whole {
+		if w.local.State().Phase == durable.Whole {
 			err = i.inspect(ctx)
 		}
 		if err == nil || !w.local.IsHealthy() || w.local.IsObserver() { // a copy that is down has another warning
 			checkedAt = time.Now()
-			w.local.Warnings.Clear(local.TopicUnchecked)
+			w.local.Warnings().Clear(local.TopicUnchecked)
 		} else if ctx.Err() == nil && time.Since(checkedAt) > uncheckedAfter {
-			w.local.Warnings.Setf(local.TopicUnchecked, "the agent cannot check whether a failover would work: %v", err)
+			w.local.Warnings().Setf(local.TopicUnchecked,
+				"the agent cannot check whether a failover would work: %v", err)
 		}
 		if now := w.local.Status(); now.Obstacle != last.Obstacle || now.AtRisk != last.AtRisk {
 			last = now
@@ -97,7 +99,7 @@ func (i *inspector) inspect(task context.Context) error {
 		i.probeStandbys(ctx)
 	}
 	return errors.Join(i.repeatReload(ctx, conn), i.archive.ObserveArchiver(ctx, conn), i.checkSubscriptions(ctx, conn),
-		i.local.Dirs.RecordLinkedTablespaces())
+		i.local.Dirs().RecordLinkedTablespaces())
 }
 
 // obstacleCheck returns why the copy could not take over, or "".
@@ -111,15 +113,15 @@ func (i *inspector) checks() []obstacleCheck {
 }
 
 func (i *inspector) setObstacle(obstacle string) {
-	i.local.Observed.Update(func(o *local.Observation) { o.Obstacle = obstacle })
+	i.local.Observe(func(o *local.Observation) { o.Obstacle = obstacle })
 	switch {
 	case obstacle == "":
-		i.local.Warnings.Clear(local.TopicObstacle)
-	case i.local.State.Load().Primary:
-		i.local.Warnings.Setf(local.TopicObstacle, "would be unable to rejoin as a standby after a failover: %s",
+		i.local.Warnings().Clear(local.TopicObstacle)
+	case i.local.State().Primary:
+		i.local.Warnings().Setf(local.TopicObstacle, "would be unable to rejoin as a standby after a failover: %s",
 			obstacle)
 	default:
-		i.local.Warnings.Setf(local.TopicObstacle, "cannot take over: %s", obstacle)
+		i.local.Warnings().Setf(local.TopicObstacle, "cannot take over: %s", obstacle)
 	}
 }
 
@@ -138,17 +140,17 @@ func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, e
 // WAL of a new timeline, or for new rows.
 func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 	const writeOK = 2 // W_OK of access(2)
-	for _, dir := range []string{i.local.Dir, i.local.Server.Data, i.local.Server.Path("pg_wal")} {
+	for _, dir := range []string{i.local.Dir(), i.local.Server().Data, i.local.Server().Path("pg_wal")} {
 		if err := syscall.Access(dir, writeOK); errors.Is(err, syscall.EACCES) || errors.Is(err, syscall.EROFS) {
-			return fmt.Sprintf("the user %s cannot write to %s: %v", i.local.Account.Superuser, dir, err), nil
+			return fmt.Sprintf("the user %s cannot write to %s: %v", i.local.Machine().Account.Superuser, dir, err), nil
 		}
 	}
-	for _, l := range i.local.Server.TablespaceLinks() {
+	for _, l := range i.local.Server().TablespaceLinks() {
 		if !supervisor.Exists(l.Location) {
 			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", l.Location), nil
 		}
 	}
-	for _, dir := range []string{i.local.Server.Path("pg_wal"), i.local.Server.Data} {
+	for _, dir := range []string{i.local.Server().Path("pg_wal"), i.local.Server().Data} {
 		if server.HasLessSpaceThan(dir, archive.FullDiskBytes) {
 			return fmt.Sprintf("less than %d MiB are free for %s: make room", archive.FullDiskBytes>>20, dir), nil
 		}
@@ -168,10 +170,10 @@ func (i *inspector) checkSubscriptions(ctx context.Context, conn *pgx.Conn) erro
 		return err
 	}
 	if len(names) == 0 {
-		i.local.Warnings.Clear(local.TopicSubscriptions)
+		i.local.Warnings().Clear(local.TopicSubscriptions)
 		return nil
 	}
-	i.local.Warnings.Setf(local.TopicSubscriptions,
+	i.local.Warnings().Setf(local.TopicSubscriptions,
 		"a failover may lose rows of subscription %s, because the server lacks the current "+
 			"module: run ALTER SUBSCRIPTION … SET (synchronous_commit = on)", strings.Join(names, ", "))
 	return nil
@@ -184,8 +186,8 @@ func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
 		select name from pg_file_settings
 		where applied and case when name in ('primary_conninfo', 'primary_slot_name', 'synchronous_standby_names')
 		                       then setting <> current_setting(name) end`)
-	if len(outdated) > 0 && !i.local.State.Load().Paused {
-		i.local.Server.Signal(syscall.SIGHUP)
+	if len(outdated) > 0 && !i.local.State().Paused {
+		i.local.Server().Signal(syscall.SIGHUP)
 	}
 	return err
 }
@@ -193,9 +195,9 @@ func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
 // probeStandbys lets a primary log in to its standbys, as it would have to after a failover. Only the second failure in
 // a row is reported, because a standby may be restarting.
 func (i *inspector) probeStandbys(ctx context.Context) {
-	p := i.local.Leadership.Load()
+	p := i.local.Leadership()
 	if p == nil {
-		i.local.Warnings.Clear(local.TopicPeers)
+		i.local.Warnings().Clear(local.TopicPeers)
 		return
 	} else if time.Since(i.probedAt) < peerProbeInterval {
 		return
@@ -209,14 +211,14 @@ func (i *inspector) probeStandbys(ctx context.Context) {
 		}
 		if m.Observer {
 			i.watcher.probeObserver(ctx, m)
-		} else if conn, err := i.local.Dialer.ConnectPeer(ctx, m.Endpoint); err != nil {
+		} else if conn, err := i.local.Dialer().ConnectPeer(ctx, m.Endpoint); err != nil {
 			problem = fmt.Sprintf("would be unable to follow the standby at %s after a failover: %v", m.Endpoint, err)
 		} else {
 			_ = conn.Close(ctx) // only the login was being tested
 		}
 	}
 	if ctx.Err() == nil && (problem == "" || i.unreachable) {
-		i.local.Warnings.Set(local.TopicPeers, problem)
+		i.local.Warnings().Set(local.TopicPeers, problem)
 	}
 	i.unreachable = problem != ""
 }
@@ -244,10 +246,10 @@ func (i *inspector) checkVirtualIPs(ctx context.Context, conn *pgx.Conn) (proble
 			problem = supervisor.VirtualIPProblem(address, fmt.Errorf("listen_addresses is %q: set it to '*'", listen))
 		}
 	}
-	if i.local.State.Load().Primary {
-		i.local.Warnings.Set(local.TopicVirtualIPSetup, problem)
+	if i.local.State().Primary {
+		i.local.Warnings().Set(local.TopicVirtualIPSetup, problem)
 		return "", nil
 	}
-	i.local.Warnings.Clear(local.TopicVirtualIPSetup)
+	i.local.Warnings().Clear(local.TopicVirtualIPSetup)
 	return problem, nil
 }

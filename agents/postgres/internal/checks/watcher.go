@@ -33,10 +33,10 @@ func NewWatcher(in *local.Instance, k *archive.Keeper) *Watcher {
 // StartTask runs f in the background, and the checks beside it. If f returns before it is cancelled, its error is
 // reported to Cairn as the copy's failure.
 func (w *Watcher) StartTask(c shard.Copy, f func(context.Context) error) {
-	w.local.Observed.Update(func(o *local.Observation) { o.Failure = "" })
+	w.local.Observe(func(o *local.Observation) { o.Failure = "" })
 	run := func(ctx context.Context) error {
 		failure := w.runWithChecks(ctx, c, f)
-		w.local.Observed.Update(func(o *local.Observation) {
+		w.local.Observe(func(o *local.Observation) {
 			o.Activity = ""
 			o.Streaming = false
 			o.Followers = nil
@@ -49,8 +49,8 @@ func (w *Watcher) StartTask(c shard.Copy, f func(context.Context) error) {
 		})
 		return failure
 	}
-	w.local.Calls.StartTask(c.Epoch, run, func(failure error) {
-		w.local.Warnings.Set(local.TopicProblem, failure.Error())
+	w.local.Calls().StartTask(c.Epoch, run, func(failure error) {
+		w.local.Warnings().Set(local.TopicProblem, failure.Error())
 		c.Notify()
 	})
 }
@@ -87,7 +87,7 @@ func (w *Watcher) runWithChecks(ctx context.Context, c shard.Copy, f func(contex
 func (w *Watcher) probeObserver(ctx context.Context, m shard.Member) {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
-	conn, err := w.local.Dialer.ConnectPeer(ctx, m.Endpoint)
+	conn, err := w.local.Dialer().ConnectPeer(ctx, m.Endpoint)
 	if err != nil {
 		return
 	}

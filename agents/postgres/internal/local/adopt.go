@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
@@ -40,17 +41,17 @@ type ForeignServer struct {
 // InspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage
 // that server.
 func (in *Instance) InspectForeign(ctx context.Context) (_ *pgx.Conn, f ForeignServer, err error) {
-	if err := in.Server.CheckVersion(); err != nil {
+	if err := in.server.CheckVersion(); err != nil {
 		return nil, f, err
 	}
-	if !in.Server.Running() {
+	if !in.server.Running() {
 		return nil, f, supervisor.Refuse("adopt: no server of user %s runs in %s: start it",
-			in.Account.Superuser, in.Server.Data)
+			in.machine.Account.Superuser, in.server.Data)
 	}
-	conn, err := in.Dialer.Connect(ctx)
+	conn, err := in.dialer.Connect(ctx)
 	if err != nil {
 		return nil, f, supervisor.Refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`",
-			err, in.Account.Superuser)
+			err, in.machine.Account.Superuser)
 	}
 	// The agent must remember the server's addresses if they come from one of two sources that will not last. The
 	// command line is lost at the next start. postgresql.auto.conf may have entries of an earlier agent, for example
@@ -67,32 +68,32 @@ func (in *Instance) InspectForeign(ctx context.Context) (_ *pgx.Conn, f ForeignS
 		       coalesce((select setting from transient where name = 'unix_socket_directories'), ''),
 		       exists (select from pg_stat_activity where application_name ~ '^Patroni( heartbeat| restapi)?$')
 		from pg_control_system()`)
-	_, listed := in.Settings.Load().Parameters["shared_preload_libraries"]
+	_, listed := in.machine.Settings.Load().Parameters["shared_preload_libraries"]
 	switch {
 	case err != nil:
 	case f.HasPatroni: // even a paused Patroni rewrites the settings for replication
 		err = supervisor.Refuse(
 			"adopt: Patroni still manages the server in %s: run patronictl pause --wait, then stop Patroni",
-			in.Server.Data)
-	case f.Port != in.Port:
+			in.server.Data)
+	case f.Port != in.port:
 		err = supervisor.Refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen",
-			in.Server.Data, f.Port, in.ID, in.Port)
+			in.server.Data, f.Port, in.id, in.port)
 	case in.CheckPort() == nil: // the port is free, so the server is not listening there
 		err = supervisor.Refuse(
 			"adopt: the server in %s does not listen on %s: change its listen_addresses, and restart it",
-			in.Server.Data, in.Host)
+			in.server.Data, in.host)
 	case f.RecoveryTarget != "":
 		err = supervisor.Refuse(
 			"adopt: the server in %s has a %s, at which a standby would stop: remove it, and restart the server",
-			in.Server.Data, f.RecoveryTarget)
+			in.server.Data, f.RecoveryTarget)
 	case f.Libraries != "" && !listed && !strings.Contains(f.Libraries, "cairn"):
 		err = supervisor.Refuse(
 			"adopt: the server in %s loads libraries: add `shared_preload_libraries: %s` to parameters",
-			in.Server.Data, f.Libraries)
-	case !f.Standby && supervisor.Exists(in.Server.Path("standby.signal")):
+			in.server.Data, f.Libraries)
+	case !f.Standby && supervisor.Exists(in.server.Path("standby.signal")):
 		err = supervisor.Refuse(
 			"adopt: the primary in %s is managed by another agent, or %s was deleted: stop the server, and start it again",
-			in.Server.Data, in.Dir)
+			in.server.Data, in.dir)
 	}
 	if err != nil {
 		return nil, f, errors.Join(err, conn.Close(ctx))
@@ -103,8 +104,8 @@ func (in *Instance) InspectForeign(ctx context.Context) (_ *pgx.Conn, f ForeignS
 // foreignPrimary returns the position of a running primary that has yet to be adopted. ok is false if there is no such
 // primary.
 func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok bool, err error) {
-	if phase := in.State.Load().Phase; !in.Adopts || phase != Absent && phase != Empty ||
-		supervisor.IsEmpty(in.Server.Data) {
+	if phase := in.State().Phase; !in.adopts || phase != durable.Absent && phase != durable.Empty ||
+		supervisor.IsEmpty(in.server.Data) {
 		return held, false, nil
 	}
 	conn, f, err := in.InspectForeign(ctx)
@@ -114,11 +115,11 @@ func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 	defer conn.Close(ctx)
 	if f.Standby {
 		return held, false, nil
-	} else if in.State.Load().Phase == Empty {
+	} else if in.State().Phase == durable.Empty {
 		// Cairn has already told this copy to follow another leader. This primary has an unrelated history, so its
 		// position must not be compared with the positions of the other copies.
 		return held, false, supervisor.Refuse("%s is not a standby of the shard's leader: it was left alone",
-			in.Server.Data)
+			in.server.Data)
 	}
 	err = conn.QueryRow(ctx, "select "+session.SQLTimeline+", "+session.SQLFlushed).
 		Scan(&held.Position.Epoch, &held.Position.Offset)
@@ -128,7 +129,7 @@ func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 }
 
 // Record stores in s what the agent must remember about a server that it adopts at epoch e.
-func (f *ForeignServer) Record(s *State, p Phase, e shard.Epoch) {
+func (f *ForeignServer) Record(s *durable.State, p durable.Phase, e shard.Epoch) {
 	s.Phase = p
 	s.SystemID = f.SystemID
 	s.Adopted = e
@@ -140,23 +141,23 @@ func (f *ForeignServer) Record(s *State, p Phase, e shard.Epoch) {
 
 // Release stops the task, and leaves the server with settings that work without the agent.
 func (in *Instance) Release() error {
-	st := in.State.Load()
-	if st.Phase == Absent {
+	st := in.State()
+	if st.Phase == durable.Absent {
 		return nil
 	}
-	in.Calls.StopTask()
-	if err := in.State.Update(func(s *State) { s.Released = true }); err != nil || !st.HasData() {
+	in.calls.StopTask()
+	if err := in.UpdateState(func(s *durable.State) { s.Released = true }); err != nil || !st.HasData() {
 		return err
 	}
-	defer in.Self.Stop()
-	in.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
-	in.Warnings.Setf(TopicProblem, "%v", ErrReleased)
+	defer in.self.Stop()
+	in.server.SignalAll(server.AnyTitle, syscall.SIGCONT)
+	in.warnings.Setf(TopicProblem, "%v", ErrReleased)
 	if st.Primary {
-		if err := os.RemoveAll(in.Server.Path("standby.signal")); err != nil {
+		if err := os.RemoveAll(in.server.Path("standby.signal")); err != nil {
 			return err
 		}
 	}
-	if c := in.LatestCopy.Load(); c != nil && st.Delayed { // the server has to receive its WAL itself from now on
+	if c := in.LatestCopy(); c != nil && st.Delayed { // the server has to receive its WAL itself from now on
 		return in.Configure(Role{
 			Primary: c.Leader.Endpoint,
 			Name:    conf.NonVoterName(c.Replica),

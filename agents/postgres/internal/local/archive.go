@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
 )
@@ -27,8 +28,26 @@ type ArchivePermit struct {
 	Postmaster int
 }
 
+// Archiving returns the present decisions about the archive. The next Reconfigure applies a change of them.
+func (in *Instance) Archiving() ArchiveSettings { return in.archiving.Load() }
+
+// AcceptRepository records that the repository is ready for the WAL of a database.
+func (in *Instance) AcceptRepository(systemID uint64) {
+	in.archiving.Update(func(a *ArchiveSettings) { a.Accepted = systemID })
+}
+
+// PermitArchiving names the server that may archive.
+func (in *Instance) PermitArchiving(p ArchivePermit) {
+	in.archiving.Update(func(a *ArchiveSettings) { a.Permit = p })
+}
+
+// SetWALBudget limits the WAL that a standby keeps. The zero value lifts the limit.
+func (in *Instance) SetWALBudget(b conf.WALBudget) {
+	in.archiving.Update(func(a *ArchiveSettings) { a.Budget = b })
+}
+
 // command returns the archive_command for a server in state st. With an empty one, the server keeps its segments.
-func (p ArchivePermit) command(st *State, push string) string {
+func (p ArchivePermit) command(st durable.State, push string) string {
 	switch {
 	case st.Released:
 		return push
@@ -40,13 +59,13 @@ func (p ArchivePermit) command(st *State, push string) string {
 }
 
 // setArchiveParameters adds the parameters for the archive to p.
-func (in *Instance) setArchiveParameters(p map[string]string, st *State) {
-	if st.RaisesWALKeepSize(p["wal_keep_size"]) {
+func (in *Instance) setArchiveParameters(p map[string]string, st durable.State) {
+	if RaisesWALKeepSize(st, p["wal_keep_size"]) {
 		p["wal_keep_size"] = fmt.Sprint(st.KeepWALBytes>>20, "MB")
 	}
-	a := in.Archiving.Load()
+	a := in.Archiving()
 	maps.Copy(p, a.Budget.Limits(p))
-	if plain := in.Settings.Load().PlainArchiveCommand(); plain != "" {
+	if plain := in.machine.Settings.Load().PlainArchiveCommand(); plain != "" {
 		p["archive_command"] = a.Permit.command(st, plain)
 	}
 	repository := in.Repository()
@@ -62,11 +81,11 @@ func (in *Instance) setArchiveParameters(p map[string]string, st *State) {
 }
 
 // Repository returns the shard's repository, or nil if the configuration has none.
-func (in *Instance) Repository() backup.Repository { return in.RepositoryFor(in.Server) }
+func (in *Instance) Repository() backup.Repository { return in.RepositoryFor(in.server) }
 
 // RepositoryFor is like repository, for a server on another data directory.
 func (in *Instance) RepositoryFor(s server.Server) backup.Repository {
-	cfg := in.Cfg
+	cfg := in.machine.Cfg
 	if cfg.Backup == nil {
 		return nil
 	}
@@ -76,12 +95,12 @@ func (in *Instance) RepositoryFor(s server.Server) backup.Repository {
 // BackupServer describes a server of this shard to the backup tool.
 func (in *Instance) BackupServer(s server.Server) backup.Server {
 	return backup.Server{
-		Group:     in.Cfg.Group,
-		Shard:     uint32(in.ID),
+		Group:     in.machine.Cfg.Group,
+		Shard:     uint32(in.id),
 		DataDir:   s.Data,
 		SocketDir: s.ReadPIDFile().SocketDir,
-		Port:      in.Port,
-		User:      in.Account.Superuser,
+		Port:      in.port,
+		User:      in.machine.Account.Superuser,
 	}
 }
 
@@ -90,7 +109,7 @@ func (m *Machine) FencesArchive() bool {
 	return m.Cfg.Backup != nil || m.Settings.Load().PlainArchiveCommand() != ""
 }
 
-// RaisesWALKeepSize reports whether the unarchived WAL needs more than a value of wal_keep_size.
-func (s *State) RaisesWALKeepSize(value string) bool {
+// RaisesWALKeepSize reports whether the unarchived WAL of a copy needs more than a value of wal_keep_size.
+func RaisesWALKeepSize(s durable.State, value string) bool {
 	return !s.Released && float64(s.KeepWALBytes) > conf.ParseWALSize(value)
 }

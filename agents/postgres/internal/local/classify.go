@@ -3,6 +3,7 @@ package local
 import (
 	"errors"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -35,11 +36,11 @@ const (
 
 // classify compares a data directory with the state. The only identity of a directory is its system identifier, which
 // all copies of a database share. An older directory of the same database is recognized by its stamp instead.
-func classify(st State, dir directoryFacts) finding {
+func classify(st durable.State, dir directoryFacts) finding {
 	switch {
-	case st.Phase == Absent && !dir.adopts && !dir.empty:
+	case st.Phase == durable.Absent && !dir.adopts && !dir.empty:
 		return unknownData
-	case st.Phase == Lost && st.WasWhole && dir.systemID == st.SystemID && dir.hasVersion:
+	case st.Phase == durable.Lost && st.WasWhole && dir.systemID == st.SystemID && dir.hasVersion:
 		return returned
 	case !st.HasData():
 		return asExpected
@@ -56,37 +57,31 @@ func classify(st State, dir directoryFacts) finding {
 }
 
 // record changes the phase according to a finding.
-func (f finding) record(s *State) {
+func (f finding) record(s *durable.State) {
 	switch f {
 	case returned:
-		s.Phase = Whole
+		s.Phase = durable.Whole
 		s.WasWhole = false
 	case gone:
-		s.WasWhole = s.Phase == Whole
-		s.Phase = Lost
+		s.WasWhole = s.Phase == durable.Whole
+		s.Phase = durable.Lost
 		s.Attached = 0
 		s.Rewinds = 0
 	}
 }
 
-// BeginRewind records that the files of a copy at a position are about to become unusable. A copy that is not whole has
-// acknowledged nothing since it got its floor, and keeps that floor.
-func (s *State) BeginRewind(at shard.Position) {
-	if s.Phase == Whole {
-		s.Floor = at
-	}
-	s.Phase = Partial
-	s.Rewinds++
-}
-
 // heldByState returns what a copy reports whose phase is not Whole. Only a whole copy has to ask its server.
-func heldByState(st State, adopts bool) (shard.Held, error) {
+func heldByState(st durable.State, adopts bool) (shard.Held, error) {
 	switch st.Phase {
-	case Absent, Empty:
+	case durable.Absent, durable.Empty:
 		// An empty copy has everything up to the zero position, so it may become the first leader and run initdb,
 		// unless there is data to adopt.
-		return shard.Held{Missing: st.Phase == Absent, CannotCreate: adopts, Whole: st.Phase == Empty && !adopts}, nil
-	case Lost:
+		return shard.Held{
+			Missing:      st.Phase == durable.Absent,
+			CannotCreate: adopts,
+			Whole:        st.Phase == durable.Empty && !adopts,
+		}, nil
+	case durable.Lost:
 		return shard.Held{}, errors.New("the copy has lost its data, and has not reached a leader since")
 	}
 	return shard.Held{Position: st.Floor, History: uint64(st.Floor.Epoch)}, nil

@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -15,7 +16,7 @@ import (
 
 // Fence refuses all epochs below e, and returns what the copy holds.
 func (in *Instance) Fence(ctx context.Context, e shard.Epoch) (shard.Held, error) {
-	if in.Calls.TaskRuns(e) { // a late call must not stop the task that already runs at this epoch
+	if in.calls.TaskRuns(e) { // a late call must not stop the task that already runs at this epoch
 		return shard.Held{}, fmt.Errorf("epoch %d has a leader already", e)
 	}
 	if err := in.Accept(ctx, e); err != nil {
@@ -25,21 +26,21 @@ func (in *Instance) Fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 	if err != nil {
 		return held, err
 	}
-	in.Observed.Update(func(o *Observation) {
+	in.Observe(func(o *Observation) {
 		held.Heard = o.Held.Heard
 		o.Failure = ""
 		o.Held.Position = held.Position
 	})
 	in.files.Lock() // AdvanceStamp may be writing the file
 	defer in.files.Unlock()
-	held.Stamp, err = in.readStamp(in.State.Load())
+	held.Stamp, err = in.readStamp(in.State())
 	return held, err
 }
 
 // Accept ends the replication of earlier epochs, in both directions, and then records the epoch.
 func (in *Instance) Accept(ctx context.Context, e shard.Epoch) error {
-	term := in.Leadership.Load()
-	in.Calls.StopTask()
+	term := in.Leadership()
+	in.calls.StopTask()
 	in.ShutDownFenced(ctx, term)
 	if err := in.KillPrimary(ctx); err != nil {
 		return err
@@ -47,12 +48,12 @@ func (in *Instance) Accept(ctx context.Context, e shard.Epoch) error {
 	if err := in.CheckData(ctx); err != nil {
 		return err
 	}
-	if st := in.State.Load(); st.HasData() && st.Attached != e {
+	if st := in.State(); st.HasData() && st.Attached != e {
 		if err := in.Disconnect(ctx); err != nil {
 			return err
 		}
 	}
-	return in.State.Update(func(s *State) {
+	return in.UpdateState(func(s *durable.State) {
 		s.Superseded = s.Superseded || s.HasData() && e.Recoveries() > s.Epoch.Recoveries()
 		s.Epoch = e
 	})
@@ -65,9 +66,9 @@ func (in *Instance) Disconnect(ctx context.Context) error {
 		return err
 	}
 	err := supervisor.Poll(ctx, func() (bool, error) {
-		gone := in.Server.SignalAll("walreceiver", syscall.SIGTERM) == 0
+		gone := in.server.SignalAll("walreceiver", syscall.SIGTERM) == 0
 		if !gone {
-			in.Server.SignalAll("walreceiver", syscall.SIGCONT) // a suspended process cannot handle SIGTERM
+			in.server.SignalAll("walreceiver", syscall.SIGCONT) // a suspended process cannot handle SIGTERM
 		}
 		return gone, nil
 	})
@@ -84,7 +85,7 @@ func (in *Instance) Disconnect(ctx context.Context) error {
 // A commit that waits for standbys never ends by itself, and the next leader may need this copy. So the sessions get
 // only sessionsExitTimeout, and the last checkpoint only fencedStopTimeout.
 func (in *Instance) ShutDownFenced(ctx context.Context, term *Leadership) {
-	if term == nil || !term.HasModule.Load() || term.HasLease() || !in.Server.Running() || in.State.Load().Paused {
+	if term == nil || !term.HasModule.Load() || term.HasLease() || !in.server.Running() || in.State().Paused {
 		return // the shutdown checkpoint would make a rewind necessary, and a paused shard refuses rewinds
 	}
 	if in.Configure(Role{keepsWAL: true}) != nil {
@@ -94,44 +95,44 @@ func (in *Instance) ShutDownFenced(ctx context.Context, term *Leadership) {
 	if deadline, ok := ctx.Deadline(); ok { // leave most of the time for the caller's remaining steps
 		limit = min(limit, time.Until(deadline)/4)
 	}
-	in.Log.Info("shutting down the primary", "reason", "its epoch has ended")
+	in.log.Info("shutting down the primary", "reason", "its epoch has ended")
 	in.killed = true
-	in.Server.Signal(syscall.SIGINT)
+	in.server.Signal(syscall.SIGINT)
 	start := time.Now()
 	_ = supervisor.Poll(ctx, func() (bool, error) { // after an error, the server is killed
-		in.Server.SignalAll("walsender", syscall.SIGTERM) // they would wait for standbys that follow another primary
+		in.server.SignalAll("walsender", syscall.SIGTERM) // they would wait for standbys that follow another primary
 		stuck := time.Since(start) > sessionsExitTimeout &&
-			slices.ContainsFunc(in.Server.ReadProcesses(), server.Process.IsSession)
-		return !in.Server.Running() || stuck || time.Since(start) > limit, nil
+			slices.ContainsFunc(in.server.ReadProcesses(), server.Process.IsSession)
+		return !in.server.Running() || stuck || time.Since(start) > limit, nil
 	})
 }
 
 // KillPrimary kills the server if it may be a primary. A shutdown would wait for sessions and standbys.
 func (in *Instance) KillPrimary(ctx context.Context) error {
-	in.Self.Stop()
-	switch st := in.State.Load(); {
+	in.self.Stop()
+	switch st := in.State(); {
 	case !st.Primary:
 		return nil
-	case st.Paused && !supervisor.Exists(in.Server.Path("postmaster.pid")) &&
-		supervisor.Exists(in.Server.Path("standby.signal")):
+	case st.Paused && !supervisor.Exists(in.server.Path("postmaster.pid")) &&
+		supervisor.Exists(in.server.Path("standby.signal")):
 		// An operator has stopped the server. Any processes belong to the operator's restart, which comes up as a
 		// standby, so do not kill them.
-		return in.State.Update(func(s *State) { s.Primary = false })
+		return in.UpdateState(func(s *durable.State) { s.Primary = false })
 	}
-	if in.Server.Running() {
-		in.Log.Info("killing the primary", "reason", "its epoch has ended")
+	if in.server.Running() {
+		in.log.Info("killing the primary", "reason", "its epoch has ended")
 		in.killed = true
 	}
-	if err := in.Server.Kill(ctx); err != nil {
+	if err := in.server.Kill(ctx); err != nil {
 		return err
 	}
 	in.lastStart = time.Time{}
-	if in.Server.SystemID() == in.State.Load().SystemID {
-		if err := in.Server.MarkStandby(); err != nil {
+	if in.server.SystemID() == in.State().SystemID {
+		if err := in.server.MarkStandby(); err != nil {
 			return err
 		}
 	}
-	return in.State.Update(func(s *State) { s.Primary = false })
+	return in.UpdateState(func(s *durable.State) { s.Primary = false })
 }
 
 // KillPostmaster kills the server's first process without any access to the disk.
@@ -142,8 +143,8 @@ func (in *Instance) Held(ctx context.Context) (shard.Held, error) {
 	if held, ok, err := in.foreignPrimary(ctx); ok || err != nil {
 		return held, err
 	}
-	if st := in.State.Load(); st.Phase != Whole {
-		return heldByState(*st, in.Adopts)
+	if st := in.State(); st.Phase != durable.Whole {
+		return heldByState(st, in.adopts)
 	}
 	if err := in.EnsureRunning(ctx); err != nil {
 		return shard.Held{}, err
@@ -152,11 +153,11 @@ func (in *Instance) Held(ctx context.Context) (shard.Held, error) {
 	if err != nil {
 		return shard.Held{}, err
 	}
-	progress, _ := in.WAL.ReadProgress() // zero without an archive
+	progress, _ := in.wal.ReadProgress() // zero without an archive
 	return shard.Held{
 		Position:  end.Position,
 		Whole:     true,
-		History:   uint64(max(end.Epoch, in.State.Load().ArchivedTimeline, progress.ArchivedTimeline)),
+		History:   uint64(max(end.Epoch, in.State().ArchivedTimeline, progress.ArchivedTimeline)),
 		LeadDelay: in.leadDelay(end),
 	}, nil
 }

@@ -5,15 +5,16 @@ import (
 	"os"
 	"testing"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
 )
 
 // testStandby returns a whole copy that may stream at epoch 1.
 func testStandby(t *testing.T) *Instance {
 	t.Helper()
-	in := testInstance(t, State{Phase: Whole, Epoch: 1, Attached: 1})
-	err := errors.Join(os.WriteFile(in.Server.Path("PG_VERSION"), nil, 0o600), in.Server.MarkStandby(),
-		os.Mkdir(in.Server.Path("pg_replslot"), 0o700), in.Configure(Role{Primary: "db2:5432"}))
+	in := testInstance(t, durable.State{Phase: durable.Whole, Epoch: 1, Attached: 1})
+	err := errors.Join(os.WriteFile(in.server.Path("PG_VERSION"), nil, 0o600), in.server.MarkStandby(),
+		os.Mkdir(in.server.Path("pg_replslot"), 0o700), in.Configure(Role{Primary: "db2:5432"}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -26,7 +27,7 @@ func TestNewEpochRevokesPasswordForFormerPrimary(t *testing.T) {
 		if err := in.Accept(t.Context(), e); err != nil {
 			t.Fatal(err)
 		}
-		if got, err := os.ReadFile(in.Dialer.Passfile()); err != nil || (len(got) > 0) != want {
+		if got, err := os.ReadFile(in.dialer.Passfile()); err != nil || (len(got) > 0) != want {
 			t.Errorf("epoch %d: got %q and error %v, want a password: %t", e, got, err, want)
 		}
 	}
@@ -35,8 +36,8 @@ func TestNewEpochRevokesPasswordForFormerPrimary(t *testing.T) {
 func TestOnlyRecoverySupersedesData(t *testing.T) {
 	for e, want := range map[shard.Epoch]bool{2: false, 1 << 63: true} { // the high bits count the recoveries
 		in := testStandby(t)
-		if err := in.Accept(t.Context(), e); err != nil || in.State.Load().Superseded != want {
-			t.Errorf("epoch %d: got %+v and error %v, want Superseded = %t", e, in.State.Load(), err, want)
+		if err := in.Accept(t.Context(), e); err != nil || in.State().Superseded != want {
+			t.Errorf("epoch %d: got %+v and error %v, want Superseded = %t", e, in.State(), err, want)
 		}
 	}
 }

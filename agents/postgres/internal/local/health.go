@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -21,28 +22,34 @@ var recoveringTitle = regexp.MustCompile(` recovering ([0-9A-F]{24})$`)
 
 // UnresponsiveAfter returns how long the server may fail to answer. For a primary, the group's failover_after is added.
 func (in *Instance) UnresponsiveAfter() time.Duration {
-	return in.Cfg.UnresponsiveAfter + in.Leadership.Load().FailoverAfter()
+	return in.machine.Cfg.UnresponsiveAfter + in.Leadership().FailoverAfter()
 }
+
+// MarkHung records that a postmaster has accepted no connection for too long.
+func (in *Instance) MarkHung(pid int) { in.hungPID.Store(int64(pid)) }
+
+// MarkResponsive records that the postmaster has accepted a connection.
+func (in *Instance) MarkResponsive() { in.hungPID.Store(0) }
 
 // IsHung reports whether the present postmaster has accepted no connection for too long.
 func (in *Instance) IsHung() bool {
-	pid := in.HungPID.Load()
-	return pid != 0 && pid == int64(in.Server.ReadPIDFile().PID) && in.Server.Running()
+	pid := in.hungPID.Load()
+	return pid != 0 && pid == int64(in.server.ReadPIDFile().PID) && in.server.Running()
 }
 
 // AcceptsConnection connects to the clients' port, sends nothing, and waits until the server closes the connection.
 // That needs the postmaster and a new process, but no login, which a lock could block. If the port is unreachable from
 // this machine, it tries the Unix socket instead. The result is true if the agent cannot tell.
 func (in *Instance) AcceptsConnection(ctx context.Context) bool {
-	file := in.Server.ReadPIDFile()
+	file := in.server.ReadPIDFile()
 	switch {
-	case !in.Server.Running() || file.Status == "" || file.Status == "starting":
+	case !in.server.Running() || file.Status == "" || file.Status == "starting":
 		return true
 	case file.Status == "stopping": // a smart shutdown refuses logins, and lasts as long as any session
 		return false
 	}
 	dialer := net.Dialer{Timeout: ProbeInterval}
-	conn, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.Host, fmt.Sprint(in.Port)))
+	conn, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
 	if err != nil {
 		conn, err = dialer.DialContext(ctx, "unix", filepath.Join(file.SocketDir, fmt.Sprint(".s.PGSQL.", file.Port)))
 	}
@@ -62,13 +69,13 @@ func (in *Instance) AcceptsConnection(ctx context.Context) bool {
 func (in *Instance) CheckListening(ctx context.Context, conn *pgx.Conn) error {
 	var addresses string
 	if err := conn.QueryRow(ctx, "show listen_addresses").Scan(&addresses); err != nil ||
-		addresses == in.Host || addresses == "*" {
+		addresses == in.host || addresses == "*" {
 		return err
 	}
 	dialer := net.Dialer{Timeout: supervisor.Tick}
-	probe, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.Host, fmt.Sprint(in.Port)))
+	probe, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
 	if errors.Is(err, syscall.ECONNREFUSED) {
-		return fmt.Errorf("the server does not listen on %s, but on %q: correct listen_addresses", in.Host, addresses)
+		return fmt.Errorf("the server does not listen on %s, but on %q: correct listen_addresses", in.host, addresses)
 	} else if err == nil {
 		_ = probe.Close()
 	}
@@ -78,11 +85,11 @@ func (in *Instance) CheckListening(ctx context.Context, conn *pgx.Conn) error {
 // ObserveLocalReplay counts a standby as healthy whenever its replay reaches a further segment. After a restart, it
 // must replay all WAL since its last restartpoint before it streams, and may accept no session until then.
 func (in *Instance) ObserveLocalReplay() {
-	if time.Since(in.Observed.Load().HealthyAt) < StuckAfter { // listing the processes would slow down a failover
+	if time.Since(in.Observed().HealthyAt) < StuckAfter { // listing the processes would slow down a failover
 		return
 	}
-	m := recoveringTitle.FindStringSubmatch(in.Server.StartupProcess().Title)
-	in.Observed.Update(func(o *Observation) {
+	m := recoveringTitle.FindStringSubmatch(in.server.StartupProcess().Title)
+	in.Observe(func(o *Observation) {
 		if m != nil && m[1] > o.ReplayedSegment {
 			o.HealthyAt = time.Now()
 			o.ReplayedSegment = m[1]
@@ -92,25 +99,25 @@ func (in *Instance) ObserveLocalReplay() {
 
 // WatchDisks starts the tests of the copy's disks. Only the first call has an effect.
 func (in *Instance) WatchDisks() {
-	in.Disks.Start(supervisor.DiskConfig{
-		Essential: func() []string { return []string{in.Server.Data, in.Server.Path("pg_wal"), in.Dir} },
+	in.disks.Start(supervisor.DiskConfig{
+		Essential: func() []string { return []string{in.server.Data, in.server.Path("pg_wal"), in.dir} },
 		Secondary: func() (dirs []string) {
-			for _, l := range in.Server.TablespaceLinks() {
+			for _, l := range in.server.TablespaceLinks() {
 				dirs = append(dirs, l.Location)
 			}
 			return dirs
 		},
 		HasFiles: func() bool {
-			st := in.State.Load()
-			return st.Phase != Absent && !st.Released
+			st := in.State()
+			return st.Phase != durable.Absent && !st.Released
 		},
-		OverdueAfter: in.Cfg.UnresponsiveAfter,
+		OverdueAfter: in.machine.Cfg.UnresponsiveAfter,
 		Notify: func() {
-			if c := in.LatestCopy.Load(); c != nil {
+			if c := in.LatestCopy(); c != nil {
 				c.Notify()
 			}
 		},
-		Log: in.Log,
+		Log: in.log,
 	})
 }
 

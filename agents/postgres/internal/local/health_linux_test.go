@@ -36,11 +36,11 @@ func TestStandbyIsHealthyOnlyWhileItsReplayAdvances(t *testing.T) {
 		segment int
 		healthy bool
 	}{{9, true}, {10, true}, {10, false}, {9, false}, {11, true}} {
-		in.Server.Data = t.TempDir()
-		in.Observed.Update(func(o *Observation) { o.HealthyAt = time.Time{} })
-		startTitledShell(t, in.Server, fmt.Sprintf("postgres: startup recovering 00000001%016X", step.segment))
+		in.server.Data = t.TempDir()
+		in.Observe(func(o *Observation) { o.HealthyAt = time.Time{} })
+		startTitledShell(t, in.server, fmt.Sprintf("postgres: startup recovering 00000001%016X", step.segment))
 		in.ObserveLocalReplay()
-		if got := !in.Observed.Load().HealthyAt.IsZero(); got != step.healthy {
+		if got := !in.Observed().HealthyAt.IsZero(); got != step.healthy {
 			t.Errorf("step %d: got healthy=%t, want %t", i, got, step.healthy)
 		}
 	}

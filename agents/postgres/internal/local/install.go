@@ -9,6 +9,7 @@ import (
 	"regexp"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -24,46 +25,46 @@ var authenticationFileLine = regexp.MustCompile(`(?m)^\s*(hba|ident)_file\s*=\s*
 
 // Initdb creates the shard's first copy.
 func (in *Instance) Initdb(ctx context.Context) error {
-	next := in.Dirs.NewData()
+	next := in.dirs.NewData()
 	if err := errors.Join(in.CheckPort(), os.RemoveAll(next.Data)); err != nil {
 		return err
 	}
-	in.Log.Info("creating the database", "path", in.Server.Data)
-	args := append(in.Settings.Load().Initdb.Args(), "-D", next.Data)
-	if file := in.Cfg.SuperuserPasswordFile; file != "" {
+	in.log.Info("creating the database", "path", in.server.Data)
+	args := append(in.machine.Settings.Load().Initdb.Args(), "-D", next.Data)
+	if file := in.machine.Cfg.SuperuserPasswordFile; file != "" {
 		args = append(args, "--pwfile", file)
 	}
-	if _, err := in.Server.Run(ctx, "initdb", args...); err != nil {
+	if _, err := in.server.Run(ctx, "initdb", args...); err != nil {
 		return err
 	}
-	return in.Install(next, Whole)
+	return in.Install(next, durable.Whole)
 }
 
 // Install replaces the data directory of a stopped server.
-func (in *Instance) Install(next server.Server, p Phase) error {
+func (in *Instance) Install(next server.Server, p durable.Phase) error {
 	id := next.SystemID()
 	if err := in.forgetSourcePaths(next); err != nil {
 		return err
 	}
-	if err := errors.Join(conf.WriteFiles(next, conf.ReadFiles(in.Server)), next.MarkStandby()); err != nil {
+	if err := errors.Join(conf.WriteFiles(next, conf.ReadFiles(in.server)), next.MarkStandby()); err != nil {
 		return err
 	}
-	dir := in.Server.RealPath()
+	dir := in.server.RealPath()
 	suffix := OldSuffix
-	if previous := in.Server.SystemID(); previous != 0 && (previous != id || in.State.Load().Superseded) {
-		suffix = in.Dirs.KeptSuffix()
-		in.Observed.Update(func(o *Observation) {
+	if previous := in.server.SystemID(); previous != 0 && (previous != id || in.State().Superseded) {
+		suffix = in.dirs.KeptSuffix()
+		in.Observe(func(o *Observation) {
 			o.SetAsideDir = dir + suffix
 			o.SetAside = "a database that the leader does not have is in " + dir + suffix
 		})
 	}
-	if err := in.Dirs.RemoveSibling(suffix); err != nil {
+	if err := in.dirs.RemoveSibling(suffix); err != nil {
 		return err
 	}
-	if err := in.Dirs.VacateTablespaces(suffix); err != nil {
+	if err := in.dirs.VacateTablespaces(suffix); err != nil {
 		return err
 	}
-	if err := in.Dirs.InstallTablespaces(next, NewSuffix); err != nil {
+	if err := in.dirs.InstallTablespaces(next, NewSuffix); err != nil {
 		return err
 	}
 	if err := os.Rename(dir, dir+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -73,7 +74,7 @@ func (in *Instance) Install(next server.Server, p Phase) error {
 		return err
 	}
 	in.ForgetWritten()
-	return in.State.Update(func(s *State) {
+	return in.UpdateState(func(s *durable.State) {
 		s.Phase = p
 		s.SystemID = id
 		s.Attached = 0
@@ -87,7 +88,7 @@ func (in *Instance) Install(next server.Server, p Phase) error {
 // forgetSourcePaths makes a clone read the pg_hba.conf and pg_ident.conf in its own data directory, if that is where
 // the agent writes its rules. Patroni puts their absolute paths into postgresql.conf, and those suit only the source.
 func (in *Instance) forgetSourcePaths(clone server.Server) error {
-	if file := in.State.Load().HBAFile; file != "" && file != in.Server.Path("pg_hba.conf") {
+	if file := in.State().HBAFile; file != "" && file != in.server.Path("pg_hba.conf") {
 		return nil
 	}
 	content, err := os.ReadFile(clone.Path("postgresql.conf"))

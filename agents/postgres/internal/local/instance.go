@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -26,33 +27,29 @@ import (
 // Instance is the copy of one shard: its server, its files and its state. Calls from Cairn run one at a time. Between
 // them, one background task watches the primary or keeps the standby streaming.
 type Instance struct {
-	Machine  *Machine
-	Cfg      *conf.Config       // the machine's
-	Settings *conf.LiveSettings // the machine's
-	Account  *session.Account   // the machine's
+	// These fields never change after New.
+	machine  *Machine
+	id       shard.ID
+	dir      string
+	host     string
+	port     int
+	adopts   bool
+	log      *slog.Logger
+	server   server.Server
+	wal      wal.Dir
+	dirs     *Directories
+	dialer   *session.Dialer
+	calls    *supervisor.Calls
+	warnings *supervisor.Warnings
+	state    *supervisor.Store[durable.State]
 
-	ID     shard.ID
-	Dir    string // for the agent's files
-	Host   string
-	Port   int
-	Adopts bool // the data directory existed before the group, and is listed in Config.Adopt
-	Log    *slog.Logger
-
-	Server   server.Server
-	WAL      wal.Dir
-	Dirs     *Directories
-	Dialer   *session.Dialer
-	Self     session.SelfStandby // a primary starts it, and fencing stops it
-	State    *supervisor.Store[State]
-	Calls    *supervisor.Calls // serializes the calls from Cairn
-	Disks    supervisor.DiskWatch
-	Warnings *supervisor.Warnings
-
-	LatestCopy atomic.Pointer[shard.Copy] // from the latest Follow or promotion; nil before the first
-	Leadership atomic.Pointer[Leadership] // nil unless the primary's task is running
-	HungPID    atomic.Int64               // pid of a postmaster that accepts no connections, or 0
-	Archiving  supervisor.Guarded[ArchiveSettings]
-	Observed   supervisor.Guarded[Observation]
+	self       session.SelfStandby // a primary starts it, and fencing stops it
+	disks      supervisor.DiskWatch
+	latestCopy atomic.Pointer[shard.Copy]
+	leadership atomic.Pointer[Leadership]
+	hungPID    atomic.Int64 // pid of a postmaster that accepts no connections, or 0
+	archiving  supervisor.Guarded[ArchiveSettings]
+	observed   supervisor.Guarded[Observation]
 
 	stamping  sync.Mutex                     // held by AdvanceStamp
 	stampedAt atomic.Pointer[shard.Position] // the observed position at the last stamp; nil if a stamp is due anyway
@@ -60,7 +57,7 @@ type Instance struct {
 	// Used by the task, and by calls that have stopped it.
 	lastStart    time.Time
 	killed       bool     // the agent has killed the server, so it starts it again even if the shard is paused
-	MissingSlots []string // logical slots of the primary that this standby lacks
+	missingSlots []string // logical slots of the primary that this standby lacks
 
 	files   sync.Mutex        // orders changes of the state and of the server's settings
 	role    *Role             // nil until configure is first called
@@ -87,26 +84,23 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 		LogFile:   filepath.Join(dir, "server.log"),
 	}
 	in := &Instance{
-		Machine:  m,
-		Cfg:      m.Cfg,
-		Settings: m.Settings,
-		Account:  m.Account,
-		ID:       id,
-		Dir:      dir,
-		Host:     host,
-		Port:     port,
-		Adopts:   m.Cfg.Adopt[id] != "",
-		Log:      log,
-		Server:   s,
-		WAL:      wal.Of(s),
-		Calls:    supervisor.NewCalls(),
-		Warnings: supervisor.NewWarnings(log),
+		machine:  m,
+		id:       id,
+		dir:      dir,
+		host:     host,
+		port:     port,
+		adopts:   m.Cfg.Adopt[id] != "",
+		log:      log,
+		server:   s,
+		wal:      wal.Of(s),
+		calls:    supervisor.NewCalls(),
+		warnings: supervisor.NewWarnings(log),
 	}
-	in.State, err = supervisor.OpenStore[State](dir, &in.files)
+	in.state, err = supervisor.OpenStore[durable.State](dir, &in.files)
 	if err != nil {
 		return nil, err
 	}
-	in.Dialer = &session.Dialer{
+	in.dialer = &session.Dialer{
 		Cfg:       m.Cfg,
 		Settings:  m.Settings,
 		Account:   m.Account,
@@ -116,8 +110,8 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 		Log:       log,
 		IsForeign: in.isUpstream,
 	}
-	in.Dirs = &Directories{id: id, server: s, state: in.State, account: m.Account, log: log}
-	in.Observed.Update(func(o *Observation) { o.HealthyAt = time.Now() })
+	in.dirs = &Directories{id: id, server: s, state: in.state, account: m.Account, log: log}
+	in.Observe(func(o *Observation) { o.HealthyAt = time.Now() })
 	return in, nil
 }
 
@@ -126,18 +120,40 @@ func (in *Instance) ForgetServer() {
 	in.files.Lock()
 	in.role = nil
 	in.written = nil
-	in.Dialer.ForgetReceiver()
+	in.dialer.ForgetReceiver()
 	in.files.Unlock()
-	in.Observed.Update(func(o *Observation) { *o = Observation{HealthyAt: time.Now()} })
-	in.Warnings.ClearAll()
+	in.Observe(func(o *Observation) { *o = Observation{HealthyAt: time.Now()} })
+	in.warnings.ClearAll()
 }
 
 // Name returns the name of the shard, such as pg/0.
-func (in *Instance) Name() string { return fmt.Sprintf("%s/%d", in.Cfg.Group, in.ID) }
+func (in *Instance) Name() string { return fmt.Sprintf("%s/%d", in.machine.Cfg.Group, in.id) }
+
+// State returns the durable state. It never waits for the disk.
+func (in *Instance) State() durable.State { return *in.state.Load() }
+
+// UpdateState changes the state durably.
+func (in *Instance) UpdateState(change func(*durable.State)) error { return in.state.Update(change) }
+
+// Forget removes the state of a copy that was dropped.
+func (in *Instance) Forget() error {
+	if err := in.state.RemoveFile(); err != nil {
+		return err
+	}
+	in.ForgetServer()
+	in.state.Reset()
+	return nil
+}
+
+// LatestCopy returns the argument of the latest Follow or promotion, or nil before the first.
+func (in *Instance) LatestCopy() *shard.Copy { return in.latestCopy.Load() }
+
+// SetLatestCopy records the argument of a Follow or a promotion.
+func (in *Instance) SetLatestCopy(c shard.Copy) { in.latestCopy.Store(&c) }
 
 // member returns the local copy's entry among the members, as of the latest Follow or promotion.
 func (in *Instance) member() shard.Member {
-	if c := in.LatestCopy.Load(); c != nil {
+	if c := in.LatestCopy(); c != nil {
 		for _, m := range c.Members {
 			if m.Replica == c.Replica {
 				return m
@@ -149,8 +165,8 @@ func (in *Instance) member() shard.Member {
 
 // isUpstream reports whether an endpoint is that of the foreign primary that the copy follows, or has last followed.
 func (in *Instance) isUpstream(endpoint string) bool {
-	c := in.LatestCopy.Load()
-	return c != nil && c.Upstream == endpoint || in.State.Load().Upstream == endpoint
+	c := in.LatestCopy()
+	return c != nil && c.Upstream == endpoint || in.State().Upstream == endpoint
 }
 
 // IsObserver reports whether the copy is a member that never leads.
@@ -159,67 +175,67 @@ func (in *Instance) IsObserver() bool { return in.member().Observer }
 // CheckData verifies that the data directory is the one that the state describes. If it has disappeared, the copy is
 // lost.
 func (in *Instance) CheckData(ctx context.Context) error {
-	st := in.State.Load()
+	st := in.State()
 	dir := in.inspectDirectory(st)
-	switch found := classify(*st, dir); found {
+	switch found := classify(st, dir); found {
 	case unknownData:
 		return supervisor.Refuse(
 			"%s contains data that this agent has not created: move it away, or list it under adopt",
-			in.Server.Data)
+			in.server.Data)
 	case returned:
-		in.Log.Info("the data directory has returned", "path", in.Server.Data)
-		return errors.Join(in.State.Update(found.record), in.Disconnect(ctx))
+		in.log.Info("the data directory has returned", "path", in.server.Data)
+		return errors.Join(in.UpdateState(found.record), in.Disconnect(ctx))
 	case goneInPause:
 		return ErrPaused
 	case gone:
-		in.Log.Error("the data directory has disappeared", "path", in.Server.Data)
-		if err := in.Server.Kill(ctx); err != nil {
+		in.log.Error("the data directory has disappeared", "path", in.server.Data)
+		if err := in.server.Kill(ctx); err != nil {
 			return err
 		}
-		return in.State.Update(found.record)
+		return in.UpdateState(found.record)
 	case otherCluster:
 		return supervisor.Refuse(
 			"%s belongs to another cluster (system identifier %d, not %d): move it away, or run cairn shard rebuild",
-			in.Server.Data, dir.systemID, st.SystemID)
+			in.server.Data, dir.systemID, st.SystemID)
 	case promotedByHand:
 		// Its timeline may collide with one that Cairn assigns, so the server must neither lead nor follow.
 		refused := supervisor.Refuse("%s was promoted by hand, and was stopped: "+
-			"run cairn shard rebuild, which keeps this data", in.Server.Data)
-		return errors.Join(refused, in.Server.Stop(ctx))
+			"run cairn shard rebuild, which keeps this data", in.server.Data)
+		return errors.Join(refused, in.server.Stop(ctx))
 	}
 	return nil
 }
 
 // inspectDirectory reads only the facts that matter in a state. A copy without data must be able to accept an epoch
 // even if the volume of its data directory hangs.
-func (in *Instance) inspectDirectory(st *State) directoryFacts {
-	dir := directoryFacts{adopts: in.Adopts}
+func (in *Instance) inspectDirectory(st durable.State) directoryFacts {
+	dir := directoryFacts{adopts: in.adopts}
 	switch {
-	case st.Phase == Absent && !in.Adopts:
-		dir.empty = supervisor.IsEmpty(in.Server.Data)
-	case st.HasData(), st.Phase == Lost && st.WasWhole:
-		dir.systemID = in.Server.SystemID()
-		dir.isStandby = supervisor.Exists(in.Server.Path("standby.signal"))
-		dir.hasVersion = supervisor.Exists(in.Server.Path("PG_VERSION")) // last, in case the directory is disappearing
+	case st.Phase == durable.Absent && !in.adopts:
+		dir.empty = supervisor.IsEmpty(in.server.Data)
+	case st.HasData(), st.Phase == durable.Lost && st.WasWhole:
+		dir.systemID = in.server.SystemID()
+		dir.isStandby = supervisor.Exists(in.server.Path("standby.signal"))
+		dir.hasVersion = supervisor.Exists(in.server.Path("PG_VERSION")) // last, in case the directory is disappearing
 	}
 	return dir
 }
 
 // PromotedByHand reports whether a standby has left recovery without the agent.
 func (in *Instance) PromotedByHand() bool {
-	st := in.State.Load()
-	return st.HasData() && !st.Primary && !supervisor.Exists(in.Server.Path("standby.signal"))
+	st := in.State()
+	return st.HasData() && !st.Primary && !supervisor.Exists(in.server.Path("standby.signal"))
 }
 
 // WantsDelay reports whether the copy should be delayed once it is whole.
 func (in *Instance) WantsDelay() bool {
-	return in.IsObserver() && in.Cfg.ReplayDelay > 0 && in.LatestCopy.Load().Upstream == ""
+	return in.IsObserver() && in.machine.Cfg.ReplayDelay > 0 && in.LatestCopy().Upstream == ""
 }
 
 // VirtualIPs returns the addresses that the copy holds as the primary.
-func (in *Instance) VirtualIPs() []netip.Addr { return in.Cfg.VirtualIPs[in.ID] }
+func (in *Instance) VirtualIPs() []netip.Addr { return in.machine.Cfg.VirtualIPs[in.id] }
 
 // UpstreamSlot derives the name from the copy's address, because several clusters may follow one primary.
 func (in *Instance) UpstreamSlot() string {
-	return fmt.Sprintf("%s%08x", conf.UpstreamSlotPrefix, crc32.ChecksumIEEE([]byte(in.Cfg.Listen)))
+	return fmt.Sprintf("%s%08x", conf.UpstreamSlotPrefix, crc32.ChecksumIEEE([]byte(in.machine.Cfg.Listen)))
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -45,13 +46,13 @@ func (d *Directories) KeptSuffix() string {
 // MoveAside renames the data directory of a stopped server and its tablespaces.
 func (in *Instance) MoveAside(suffix string) error {
 	// The data may be damaged.
-	if err := conf.AutoConfOf(in.Server).AppendParameters(keptParameters); err != nil {
-		in.Log.Warn("cannot change the settings of the former data", "error", err)
+	if err := conf.AutoConfOf(in.server).AppendParameters(keptParameters); err != nil {
+		in.log.Warn("cannot change the settings of the former data", "error", err)
 	}
-	if err := in.Dirs.VacateTablespaces(suffix); err != nil {
+	if err := in.dirs.VacateTablespaces(suffix); err != nil {
 		return err
 	}
-	dir := in.Server.RealPath()
+	dir := in.server.RealPath()
 	return errors.Join(os.Rename(dir, dir+suffix), supervisor.SyncDir(filepath.Dir(dir)))
 }
 
@@ -60,19 +61,19 @@ func (in *Instance) SetAside(ctx context.Context) error {
 	if err := in.KillPrimary(ctx); err != nil {
 		return err
 	}
-	if err := in.Server.Stop(ctx); err != nil {
+	if err := in.server.Stop(ctx); err != nil {
 		return err
 	}
-	if !supervisor.IsEmpty(in.Server.Data) {
-		suffix := in.Dirs.KeptSuffix()
-		in.Log.Warn("setting the copy aside", "path", in.Server.RealPath()+suffix)
+	if !supervisor.IsEmpty(in.server.Data) {
+		suffix := in.dirs.KeptSuffix()
+		in.log.Warn("setting the copy aside", "path", in.server.RealPath()+suffix)
 		if err := in.MoveAside(suffix); err != nil {
 			return err
 		}
 	}
 	in.ForgetServer()
-	return in.State.Update(func(s *State) {
-		if s.Phase != Absent {
+	return in.UpdateState(func(s *durable.State) {
+		if s.Phase != durable.Absent {
 			gone.record(s)
 		}
 		s.WasWhole = false
@@ -82,7 +83,7 @@ func (in *Instance) SetAside(ctx context.Context) error {
 
 // KeptWALDir returns the directory for the discarded WAL that ends at a position.
 func (in *Instance) KeptWALDir(end shard.Position) string {
-	return filepath.Join(in.Dir, "set-aside", fmt.Sprintf("%d-%X", end.Epoch, end.Offset))
+	return filepath.Join(in.dir, "set-aside", fmt.Sprintf("%d-%X", end.Epoch, end.Offset))
 }
 
 // ListKept describes the data that was set aside.
@@ -103,12 +104,12 @@ func (in *Instance) DeleteKept(name string) error {
 	if i < 0 {
 		return err
 	}
-	if in.Server.At(all[i].Location).Running() {
+	if in.server.At(all[i].Location).Running() {
 		return fmt.Errorf("a server is running on %s: stop it first", all[i].Location)
 	}
-	in.Log.Info("deleting data that was set aside", "path", all[i].Location)
+	in.log.Info("deleting data that was set aside", "path", all[i].Location)
 	for _, dir := range in.keptDirs(all[i]) {
-		if err := in.Dirs.RemoveDataDir(dir); err != nil {
+		if err := in.dirs.RemoveDataDir(dir); err != nil {
 			return err
 		}
 	}
@@ -117,7 +118,7 @@ func (in *Instance) DeleteKept(name string) error {
 
 // findKept is ListKept without the sizes.
 func (in *Instance) findKept() (all []shard.Kept, _ error) {
-	data := in.Server.RealPath()
+	data := in.server.RealPath()
 	for _, place := range []struct{ kind, parent, prefix string }{
 		{"data", filepath.Dir(data), filepath.Base(data) + keptInfix},
 		{"wal", filepath.Dir(in.KeptWALDir(shard.Position{})), ""},
@@ -132,8 +133,8 @@ func (in *Instance) findKept() (all []shard.Kept, _ error) {
 			if !ok || err != nil { // it has just been deleted
 				continue
 			}
-			k := shard.Kept{Shard: in.ID, Location: filepath.Join(place.parent, e.Name()), Since: info.ModTime()}
-			k.Name = fmt.Sprintf("%d-%s-%s", in.ID, place.kind, id)
+			k := shard.Kept{Shard: in.id, Location: filepath.Join(place.parent, e.Name()), Since: info.ModTime()}
+			k.Name = fmt.Sprintf("%d-%s-%s", in.id, place.kind, id)
 			if at, err := strconv.ParseInt(id, 10, 64); err == nil {
 				k.Since = time.Unix(at, 0)
 			}
@@ -146,9 +147,9 @@ func (in *Instance) findKept() (all []shard.Kept, _ error) {
 // keptDirs returns the directories of kept data. The tablespaces come first, because only the data directory knows
 // them. A tablespace that has stayed in its location belongs to another server.
 func (in *Instance) keptDirs(k shard.Kept) (dirs []string) {
-	if suffix, ok := strings.CutPrefix(k.Location, in.Server.RealPath()); ok {
-		for _, l := range in.Server.At(k.Location).TablespaceLinks() {
-			if filepath.Base(l.Location) == fmt.Sprint(in.ID, suffix) {
+	if suffix, ok := strings.CutPrefix(k.Location, in.server.RealPath()); ok {
+		for _, l := range in.server.At(k.Location).TablespaceLinks() {
+			if filepath.Base(l.Location) == fmt.Sprint(in.id, suffix) {
 				dirs = append(dirs, l.Location)
 			}
 		}

@@ -42,3 +42,18 @@ func (l *Leadership) Serves() bool {
 	leasedAt := l.LeasedAt.Load()
 	return l.HasLease() || leasedAt != nil && time.Since(*leasedAt) < l.FailoverAfter()
 }
+
+// Leadership returns the present term of the primary, or nil unless the primary's task is running.
+func (in *Instance) Leadership() *Leadership { return in.leadership.Load() }
+
+// BeginLeadership publishes the term of a primary whose task is about to start.
+func (in *Instance) BeginLeadership(term *Leadership) { in.leadership.Store(term) }
+
+// EndLeadership withdraws the term of a primary whose task is ending.
+func (in *Instance) EndLeadership() { in.leadership.Store(nil) }
+
+// UpdateSelfStandby starts or stops the session.SelfStandby of a primary, as the members of c require.
+func (in *Instance) UpdateSelfStandby(c shard.Copy) { in.self.Update(in.dialer, c) }
+
+// StopSelfStandby stops the session.SelfStandby, so that it acknowledges no more commits.
+func (in *Instance) StopSelfStandby() { in.self.Stop() }

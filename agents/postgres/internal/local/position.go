@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
@@ -24,16 +25,16 @@ var rejectedFiles = regexp.MustCompile(`(syntax error|unrecognized configuration
 
 // FinalPosition returns the end of the WAL of a whole copy whose server runs but no longer receives WAL.
 func (in *Instance) FinalPosition(ctx context.Context) (wal.End, error) {
-	if in.State.Load().Delayed { // the server knows only the WAL that it has replayed
-		return in.WAL.ReceivedEnd(ctx)
+	if in.State().Delayed { // the server knows only the WAL that it has replayed
+		return in.wal.ReceivedEnd(ctx)
 	}
-	queryCtx, cancel := in.Server.WithTimeoutOrLockWait(ctx, positionQueryTimeout)
+	queryCtx, cancel := in.server.WithTimeoutOrLockWait(ctx, positionQueryTimeout)
 	defer cancel()
-	end, err := in.Dialer.QueryEnd(queryCtx)
+	end, err := in.dialer.QueryEnd(queryCtx)
 	if err == nil || ctx.Err() != nil || errors.Is(err, server.ErrNotRunning) {
 		return end, err
 	}
-	end, fileErr := in.WAL.ReadEnd(ctx)
+	end, fileErr := in.wal.ReadEnd(ctx)
 	if fileErr != nil {
 		return end, fmt.Errorf("%w, and its WAL cannot be read: %w", err, fileErr)
 	}
@@ -45,14 +46,14 @@ func (in *Instance) FinalPosition(ctx context.Context) (wal.End, error) {
 // ObservePosition updates the position in the status of a whole copy that does not stream. Cairn compares these
 // positions before a recovery or a promotion.
 func (in *Instance) ObservePosition(ctx context.Context) (at shard.Position, ok bool) {
-	if in.State.Load().Phase != Whole {
+	if in.State().Phase != durable.Whole {
 		return at, false
 	}
-	ctx, cancel := in.Server.WithTimeoutOrLockWait(ctx, positionQueryTimeout)
+	ctx, cancel := in.server.WithTimeoutOrLockWait(ctx, positionQueryTimeout)
 	defer cancel()
-	at, err := in.Dialer.Position(ctx)
+	at, err := in.dialer.Position(ctx)
 	if err == nil {
-		in.Observed.Update(func(o *Observation) { o.Held.Position = at })
+		in.Observe(func(o *Observation) { o.Held.Position = at })
 	}
 	return at, err == nil
 }
@@ -61,12 +62,12 @@ func (in *Instance) ObservePosition(ctx context.Context) (at shard.Position, ok 
 func (in *Instance) leadDelay(end wal.End) time.Duration {
 	backlog := end.Offset - min(end.Replayed, end.Offset)
 	delay := time.Duration(float64(backlog) / replayRate * float64(time.Second))
-	stuck := in.Observed.Load().StuckAt
+	stuck := in.Observed().StuckAt
 	switch {
 	case end.CannotLoad:
 		return delay + cannotLeadDelay
 	case backlog > 0 && stuck == end.Replayed,
-		slices.ContainsFunc(in.Server.ReadProcesses(), server.Process.IsSuspended):
+		slices.ContainsFunc(in.server.ReadProcesses(), server.Process.IsSuspended):
 		return delay + stuckDelay
 	case end.NoSession != nil:
 		return delay + positionQueryTimeout

@@ -18,6 +18,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
@@ -71,8 +72,8 @@ func (in *Instance) Reconfigure() error {
 	if in.role == nil {
 		return nil
 	}
-	st := in.State.Load()
-	if err := in.Dialer.AdmitReceiver(in.role.Primary); err != nil {
+	st := in.State()
+	if err := in.dialer.AdmitReceiver(in.role.Primary); err != nil {
 		return err
 	}
 	hbaChanged, err := in.writeHBA(st.HBAFile)
@@ -81,23 +82,23 @@ func (in *Instance) Reconfigure() error {
 	}
 	changed, err := in.writeParameters(in.Parameters(*in.role, st))
 	if changed || hbaChanged {
-		in.Server.Signal(syscall.SIGHUP)
+		in.server.Signal(syscall.SIGHUP)
 	}
 	return err
 }
 
 // Parameters returns all parameters that the agent manages.
-func (in *Instance) Parameters(r Role, st *State) map[string]string {
+func (in *Instance) Parameters(r Role, st durable.State) map[string]string {
 	p := map[string]string{ // defaults
 		"hot_standby_feedback":   "on", // keeps the catalog rows that copies of logical slots need
-		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", in.Machine.DiskBytes/SlotDiskDivisor>>20),
+		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", in.machine.DiskBytes/SlotDiskDivisor>>20),
 		// A standby has no slots for the other copies until it is promoted, so this setting retains WAL for them.
-		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, in.Machine.DiskBytes/SlotDiskDivisor/2>>20)),
+		"wal_keep_size":        fmt.Sprintf("%dMB", min(1024, in.machine.DiskBytes/SlotDiskDivisor/2>>20)),
 		"wal_receiver_timeout": "10s",
 		"wal_sender_timeout":   "10s",
 	}
 	p["update_process_title"] = "on" // shows that a login waits for a lock
-	p["listen_addresses"], p["unix_socket_directories"] = in.Host, in.Cfg.Directory
+	p["listen_addresses"], p["unix_socket_directories"] = in.host, in.machine.Cfg.Directory
 	if st.Adopted != 0 {
 		p["listen_addresses"], p["unix_socket_directories"] = st.Addresses, st.Sockets
 		// An empty value means that the adopted server's own configuration files set the parameter.
@@ -106,13 +107,13 @@ func (in *Instance) Parameters(r Role, st *State) map[string]string {
 	if len(in.VirtualIPs()) > 0 {
 		p["listen_addresses"] = "*" // see checks.listensOnAll
 	}
-	settings := in.Settings.Load()
-	maps.Copy(p, st.sizedParameters())
+	settings := in.machine.Settings.Load()
+	maps.Copy(p, sizedParameters(st))
 	maps.Copy(p, settings.Parameters)
-	maps.Copy(p, in.Cfg.TLSParameters(settings))
+	maps.Copy(p, in.machine.Cfg.TLSParameters(settings))
 	maps.Copy(p, conf.FixedParameters)
 	in.setArchiveParameters(p, st)
-	if in.Cfg.RestoreFrom != nil { // the backup's postgresql.conf may have the archive_command of the original
+	if in.machine.Cfg.RestoreFrom != nil { // the backup's postgresql.conf may have the archive_command of the original
 		p["archive_mode"], p["archive_command"], p["archive_cleanup_command"] = "off", "", ""
 		p["max_logical_replication_workers"] = "0" // a subscription would take the changes from the original's slot
 	}
@@ -120,16 +121,16 @@ func (in *Instance) Parameters(r Role, st *State) map[string]string {
 		p["hot_standby_feedback"] = "off" // see startDelay
 	}
 	if st.Delayed {
-		p["recovery_min_apply_delay"] = fmt.Sprint(in.Cfg.ReplayDelay.Milliseconds())
+		p["recovery_min_apply_delay"] = fmt.Sprint(in.machine.Cfg.ReplayDelay.Milliseconds())
 		p["wal_retrieve_retry_interval"] = fmt.Sprint(delayedRetryInterval.Milliseconds())
 	}
 	if r.keepsWAL {
 		p["wal_keep_size"], p["max_slot_wal_keep_size"] = "1TB", "-1"
 	}
-	p["port"], p["synchronous_standby_names"] = fmt.Sprint(in.Port), conf.NoStandby
+	p["port"], p["synchronous_standby_names"] = fmt.Sprint(in.port), conf.NoStandby
 	p["primary_conninfo"], p["primary_slot_name"] = "", r.Slot
 	if r.Primary != "" {
-		p["primary_conninfo"] = in.Dialer.ReceiverConninfo(r.Primary, r.Name)
+		p["primary_conninfo"] = in.dialer.ReceiverConninfo(r.Primary, r.Name)
 	}
 	p[conf.GroupParameter], p["cairn.epoch"] = "", ""
 	if r.Epoch != 0 {
@@ -139,12 +140,12 @@ func (in *Instance) Parameters(r Role, st *State) map[string]string {
 	if st.Released {
 		return conf.ReleasedParameters(p)
 	}
-	if version := in.Server.Programs(); version.Module != "" {
+	if version := in.server.Programs(); version.Module != "" {
 		p["shared_preload_libraries"] = version.WithModule(p["shared_preload_libraries"])
 	}
 	p[conf.ObserversParameter], p[conf.GroupNamesParameter] = r.Observers, "on"
-	p["cairn.lease_file"] = in.Cfg.LeaseFile()
-	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.ID), fmt.Sprint(st.Unverified)
+	p["cairn.lease_file"] = in.machine.Cfg.LeaseFile()
+	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
 	p[conf.TablespaceParameter] = in.ModuleSocket()
 	return conf.WithManagedList(p)
 }
@@ -152,15 +153,15 @@ func (in *Instance) Parameters(r Role, st *State) map[string]string {
 // writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. An empty path means the file in the
 // data directory. in.files is held.
 func (in *Instance) writeHBA(path string) (changed bool, err error) {
-	path = cmp.Or(path, in.Server.Path("pg_hba.conf"))
+	path = cmp.Or(path, in.server.Path("pg_hba.conf"))
 	old, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return false, err
 	}
-	rules := in.Machine.HBARules(in.Settings.Load())
+	rules := in.machine.HBARules(in.machine.Settings.Load())
 	// in.written is nil if the agent has replaced the files since it wrote them.
 	if found := hbaBlock.FindString(string(old)); in.written != nil && found != "" && found != in.writtenRules {
-		in.Warnings.SetTemporarily(TopicRules, "reverted a change of pg_hba.conf in the agent's block: "+
+		in.warnings.SetTemporarily(TopicRules, "reverted a change of pg_hba.conf in the agent's block: "+
 			"add rules below it, or to pg_hba in the agent's file")
 	}
 	withRules := func(old string) string { return rules + hbaBlock.ReplaceAllString(old, "") }
@@ -175,7 +176,7 @@ func (in *Instance) writeHBA(path string) (changed bool, err error) {
 
 // writeParameters updates conf.AutoFile and conf.PrivateFile. in.files is held.
 func (in *Instance) writeParameters(p map[string]string) (changed bool, err error) {
-	auto, private, err := conf.AutoConfOf(in.Server).ReadBoth()
+	auto, private, err := conf.AutoConfOf(in.server).ReadBoth()
 	if err != nil {
 		return false, err
 	}
@@ -186,8 +187,8 @@ func (in *Instance) writeParameters(p map[string]string) (changed bool, err erro
 			tampered = append(tampered, name)
 		}
 	}
-	ours := conf.FormatParameters(in.Machine.portableParameters(p)) + conf.IncludePrivate
-	if in.State.Load().Released { // the operator expects one ordinary file
+	ours := conf.FormatParameters(in.machine.portableParameters(p)) + conf.IncludePrivate
+	if in.State().Released { // the operator expects one ordinary file
 		ours = conf.FormatParameters(p)
 	}
 	withOurs := func(auto string) string {
@@ -199,24 +200,24 @@ func (in *Instance) writeParameters(p map[string]string) (changed bool, err erro
 	if !urgent && withOurs(auto) == auto {
 		return false, nil
 	}
-	unlock, err := conf.AutoConfOf(in.Server).Lock(urgent, in.Log)
+	unlock, err := conf.AutoConfOf(in.server).Lock(urgent, in.log)
 	if errors.Is(err, conf.ErrLocked) { // the next upkeep tries again
 		return false, nil
 	} else if err != nil {
 		return false, err
 	}
 	defer unlock()
-	if changed, err = supervisor.WriteFile(in.Server.Path(conf.PrivateFile), conf.FormatParameters(p)); err != nil {
+	if changed, err = supervisor.WriteFile(in.server.Path(conf.PrivateFile), conf.FormatParameters(p)); err != nil {
 		return false, err
 	}
-	autoChanged, err := conf.EditFile(in.Server.Path(conf.AutoFile), urgent, withOurs)
+	autoChanged, err := conf.EditFile(in.server.Path(conf.AutoFile), urgent, withOurs)
 	if err != nil {
 		return changed, err
 	}
 	in.written = p
 	if len(tampered) > 0 {
 		slices.Sort(tampered)
-		in.Warnings.Setf(TopicDrift,
+		in.warnings.Setf(TopicDrift,
 			"reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead",
 			strings.Join(tampered, ", "))
 	}
@@ -234,7 +235,7 @@ func (in *Instance) ForgetWritten() {
 // ModuleSocket returns the path of the socket that the module connects to. The path is no longer than that of the
 // server's own socket, whose length Config.Validate has checked.
 func (in *Instance) ModuleSocket() string {
-	return filepath.Join(in.Cfg.Directory, fmt.Sprint(".module.", in.ID))
+	return filepath.Join(in.machine.Cfg.Directory, fmt.Sprint(".module.", in.id))
 }
 
 // HBARules returns the agent's block of pg_hba.conf.
@@ -280,8 +281,8 @@ func (m *Machine) portableParameters(managed map[string]string) map[string]strin
 // ParseConfigFiles finds the same mistakes as session.CheckConfigFiles, but runs the postgres program instead of a
 // query.
 func (in *Instance) ParseConfigFiles(ctx context.Context) error {
-	args := append([]string{"-C", "port", "-D", in.Server.Data}, in.ConfigOption()...)
-	_, err := in.Server.Run(ctx, "postgres", args...)
+	args := append([]string{"-C", "port", "-D", in.server.Data}, in.ConfigOption()...)
+	_, err := in.server.Run(ctx, "postgres", args...)
 	if problem := rejectedFiles.FindString(server.StderrOf(err)); problem != "" {
 		return fmt.Errorf("PostgreSQL cannot reload its configuration: %s", problem)
 	}
@@ -290,8 +291,8 @@ func (in *Instance) ParseConfigFiles(ctx context.Context) error {
 
 // ParseSettings returns why PostgreSQL rejects the server's configuration files, or "".
 func (in *Instance) ParseSettings(ctx context.Context, conn *pgx.Conn) (string, error) {
-	args := append([]string{"-C", "port", "-D", in.Server.Data}, in.ConfigOption()...)
-	_, err := in.Server.Run(ctx, "postgres", args...)
+	args := append([]string{"-C", "port", "-D", in.server.Data}, in.ConfigOption()...)
+	_, err := in.server.Run(ctx, "postgres", args...)
 	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || !exit.Exited() {
 		return "", err
 	}

@@ -11,15 +11,16 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 func TestUpkeepKeepsConcurrentEditsOfHBA(t *testing.T) {
-	in := testInstance(t, State{})
+	in := testInstance(t, durable.State{})
 	if _, err := in.writeHBA(""); err != nil {
 		t.Fatal(err)
 	}
-	file, err := os.OpenFile(in.Server.Path("pg_hba.conf"), os.O_WRONLY|os.O_APPEND, 0)
+	file, err := os.OpenFile(in.server.Path("pg_hba.conf"), os.O_WRONLY|os.O_APPEND, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -45,7 +46,7 @@ func TestUpkeepKeepsConcurrentEditsOfHBA(t *testing.T) {
 }
 
 func TestUnarchivedWALNeverLowersWALKeepSize(t *testing.T) {
-	s := State{KeepWALBytes: 256 << 20}
+	s := durable.State{KeepWALBytes: 256 << 20}
 	for value, want := range map[string]bool{
 		"0":      true,
 		"255":    true,
@@ -56,21 +57,21 @@ func TestUnarchivedWALNeverLowersWALKeepSize(t *testing.T) {
 		"4096kB": true,
 		"1TB":    false,
 	} {
-		if got := s.RaisesWALKeepSize(value); got != want {
+		if got := RaisesWALKeepSize(s, value); got != want {
 			t.Errorf("wal_keep_size = %s: got %t, want %t", value, got, want)
 		}
 	}
 }
 
 // testInstance returns a copy in the given state, with an empty data directory and no server.
-func testInstance(t *testing.T, st State) *Instance {
+func testInstance(t *testing.T, st durable.State) *Instance {
 	t.Helper()
 	cfg := supervisor.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second}
 	m := NewMachine(conf.Config{Config: cfg})
 	m.Settings.Store(&conf.Settings{})
 	in, err := New(m, 0, slog.New(slog.DiscardHandler))
 	if err == nil {
-		err = errors.Join(os.MkdirAll(in.Server.Data, 0o700), in.State.Update(func(s *State) { *s = st }))
+		err = errors.Join(os.MkdirAll(in.server.Data, 0o700), in.UpdateState(func(s *durable.State) { *s = st }))
 	}
 	if err != nil {
 		t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -17,7 +18,7 @@ func (in *Instance) DescribeSizing() (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	return conf.DescribeSizing(in.Name(), in.State.Load().sizedParameters(), next, in.Settings.Load()), nil
+	return conf.DescribeSizing(in.Name(), sizedParameters(in.State()), next, in.machine.Settings.Load()), nil
 }
 
 // resize computes the defaults of "sizing: auto" for a server that is about to start. They are part of the state, so
@@ -31,16 +32,16 @@ func (in *Instance) resize() error {
 	if parameters != nil {
 		sized, _ = json.Marshal(parameters) // strings always have an encoding
 	}
-	if string(sized) == in.State.Load().Sized {
+	if string(sized) == in.State().Sized {
 		return nil
 	}
-	in.Log.Info("sizing the server", "defaults", string(sized))
-	return in.State.Update(func(s *State) { s.Sized = string(sized) })
+	in.log.Info("sizing the server", "defaults", string(sized))
+	return in.UpdateState(func(s *durable.State) { s.Sized = string(sized) })
 }
 
 // nextSizing returns the defaults with which the server would start now, or nil if sizing is off.
 func (in *Instance) nextSizing() (map[string]string, error) {
-	s := in.Settings.Load()
+	s := in.machine.Settings.Load()
 	if s.Sizing != conf.SizingAuto {
 		return nil, nil
 	}
@@ -52,10 +53,10 @@ func (in *Instance) nextSizing() (map[string]string, error) {
 // leaves.
 func (in *Instance) resources() (conf.Resources, error) {
 	var disk syscall.Statfs_t
-	if err := syscall.Statfs(in.Server.Path("pg_wal"), &disk); err != nil {
+	if err := syscall.Statfs(in.server.Path("pg_wal"), &disk); err != nil {
 		return conf.Resources{}, err
 	}
-	entries, err := os.ReadDir(in.Cfg.Directory)
+	entries, err := os.ReadDir(in.machine.Cfg.Directory)
 	var copies int64
 	for _, e := range entries {
 		if _, err := strconv.ParseUint(e.Name(), 10, 32); err == nil {
@@ -70,7 +71,7 @@ func (in *Instance) resources() (conf.Resources, error) {
 }
 
 // sizedParameters decodes State.Sized.
-func (s *State) sizedParameters() (p map[string]string) {
+func sizedParameters(s durable.State) (p map[string]string) {
 	_ = json.Unmarshal([]byte(s.Sized), &p) // fails only if it is empty
 	return p
 }

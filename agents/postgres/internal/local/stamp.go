@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -34,22 +35,22 @@ func (in *Instance) AdvanceStamp() shard.Stamp {
 	defer in.stamping.Unlock()
 	stamp, err := in.advanceIfActive()
 	if err != nil {
-		in.Warnings.Setf(TopicStamp, "a restored backup of this copy may go unnoticed: %v", err)
+		in.warnings.Setf(TopicStamp, "a restored backup of this copy may go unnoticed: %v", err)
 		return 0
 	}
-	in.Warnings.Clear(TopicStamp)
+	in.warnings.Clear(TopicStamp)
 	return stamp
 }
 
 func (in *Instance) advanceIfActive() (shard.Stamp, error) {
-	at, previous := in.Observed.Load().Held.Position, in.stampedAt.Load()
+	at, previous := in.ObservedPosition(), in.stampedAt.Load()
 	if previous != nil && *previous == at {
 		return 0, nil
 	}
 	in.files.Lock() // the phase must not change meanwhile
 	defer in.files.Unlock()
-	st := in.State.Load()
-	if st.Phase != Whole || st.Released {
+	st := in.State()
+	if st.Phase != durable.Whole || st.Released {
 		return 0, nil
 	}
 	stamp, err := in.readStamp(st)
@@ -65,11 +66,11 @@ func (in *Instance) advanceIfActive() (shard.Stamp, error) {
 }
 
 // BeginRebuild is State.Update for a change that may end the phase Whole. It moves the stamp to the state.
-func (in *Instance) BeginRebuild(change func(*State)) error {
+func (in *Instance) BeginRebuild(change func(*durable.State)) error {
 	var readErr error
-	err := in.State.Update(func(s *State) {
+	err := in.UpdateState(func(s *durable.State) {
 		var stamp shard.Stamp
-		if stamp, readErr = in.readStamp(s); readErr == nil {
+		if stamp, readErr = in.readStamp(*s); readErr == nil {
 			s.Stamp = stamp
 			change(s)
 		}
@@ -78,15 +79,15 @@ func (in *Instance) BeginRebuild(change func(*State)) error {
 }
 
 // RestoreStamp moves the stamp back to the data directory, before the copy becomes whole again.
-func (in *Instance) RestoreStamp() error { return in.writeStamp(in.State.Load().Stamp) }
+func (in *Instance) RestoreStamp() error { return in.writeStamp(in.State().Stamp) }
 
 // readStamp returns the stamp of a copy that is in the state st. A file that is missing or invalid proves nothing, so
 // it counts as 0.
-func (in *Instance) readStamp(st *State) (shard.Stamp, error) {
-	if st.Phase != Whole {
+func (in *Instance) readStamp(st durable.State) (shard.Stamp, error) {
+	if st.Phase != durable.Whole {
 		return st.Stamp, nil
 	}
-	text, err := os.ReadFile(in.Server.Path(stampFile))
+	text, err := os.ReadFile(in.server.Path(stampFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return 0, err
 	}
@@ -97,7 +98,7 @@ func (in *Instance) readStamp(st *State) (shard.Stamp, error) {
 // writeStamp overwrites the file in place, so it needs only one sync, and no free space. That is atomic, because the
 // text has a fixed length, and fits into a sector.
 func (in *Instance) writeStamp(stamp shard.Stamp) error {
-	path, text := in.Server.Path(stampFile), fmt.Sprintf("%016x\n", uint64(stamp))
+	path, text := in.server.Path(stampFile), fmt.Sprintf("%016x\n", uint64(stamp))
 	f, err := os.OpenFile(path, os.O_WRONLY, 0)
 	if errors.Is(err, fs.ErrNotExist) {
 		_, err = supervisor.WriteFile(path, text)

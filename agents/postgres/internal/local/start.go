@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -18,11 +19,11 @@ import (
 
 // EnsureRunning starts the server as a standby, unless it is already running.
 func (in *Instance) EnsureRunning(ctx context.Context) error {
-	if in.Server.Running() {
+	if in.server.Running() {
 		return nil
 	}
 	if time.Since(in.lastStart) < startInterval {
-		return supervisor.AsRefusal(in.Server.ExitError(server.StartFailure))
+		return supervisor.AsRefusal(in.server.ExitError(server.StartFailure))
 	}
 	control, err := in.PrepareStart(ctx)
 	if err != nil {
@@ -37,36 +38,36 @@ func (in *Instance) EnsureRunning(ctx context.Context) error {
 
 // PrepareStart checks a stopped server, and returns its control data.
 func (in *Instance) PrepareStart(ctx context.Context) (control map[string]string, err error) {
-	if in.State.Load().Paused && !in.killed {
+	if in.State().Paused && !in.killed {
 		return nil, ErrPaused
 	}
-	if err := in.Server.CheckVersion(); err != nil {
+	if err := in.server.CheckVersion(); err != nil {
 		return nil, err
 	}
-	if control, err = in.Server.ControlData(ctx); err != nil {
+	if control, err = in.server.ControlData(ctx); err != nil {
 		return nil, err
 	}
-	if err := in.Server.Kill(ctx); err != nil {
+	if err := in.server.Kill(ctx); err != nil {
 		return nil, err
 	}
-	walDir := in.Server.Path("pg_wal")
+	walDir := in.server.Path("pg_wal")
 	if target, err := os.Readlink(walDir); err == nil && !supervisor.Exists(walDir) {
 		return nil, supervisor.Refuse("the WAL is in %s, which is missing: mount its disk", target)
 	}
 	// The server can run without either of these steps.
-	in.Warnings.Clear(TopicWALDirectory)
+	in.warnings.Clear(TopicWALDirectory)
 	if err := in.placeWAL(); err != nil {
-		in.Warnings.Setf(TopicWALDirectory, "the WAL stays in the data directory until the next start: %v", err)
+		in.warnings.Setf(TopicWALDirectory, "the WAL stays in the data directory until the next start: %v", err)
 	}
 	if err := in.resize(); err != nil {
-		in.Log.Warn("cannot size the server", "error", err)
+		in.log.Warn("cannot size the server", "error", err)
 	}
-	return control, errors.Join(in.CheckPort(), in.WAL.LinkIncoming(), in.WAL.TrimHistories(), in.Reconfigure())
+	return control, errors.Join(in.CheckPort(), in.wal.LinkIncoming(), in.wal.TrimHistories(), in.Reconfigure())
 }
 
 // CheckPort returns a refusal unless the server's port is free.
 func (in *Instance) CheckPort() error {
-	l, err := net.Listen("tcp", net.JoinHostPort(in.Host, fmt.Sprint(in.Port)))
+	l, err := net.Listen("tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
 	if err != nil {
 		return supervisor.Refuse("%w: stop the process that uses the port, or change listen", err)
 	}
@@ -78,11 +79,11 @@ func (in *Instance) CheckPort() error {
 func (in *Instance) StandbyOptions(ctx context.Context, control map[string]string) (options []string, err error) {
 	for _, limit := range conf.StandbyLimits {
 		needed, _ := strconv.Atoi(control[limit.Control])
-		if _, set := in.Settings.Load().Parameters[limit.Name]; !set && needed <= limit.ByDefault {
+		if _, set := in.machine.Settings.Load().Parameters[limit.Name]; !set && needed <= limit.ByDefault {
 			continue
 		}
-		out, err := in.Server.Run(ctx, "postgres",
-			append([]string{"-C", limit.Name, "-D", in.Server.Data}, in.ConfigOption()...)...)
+		out, err := in.server.Run(ctx, "postgres",
+			append([]string{"-C", limit.Name, "-D", in.server.Data}, in.ConfigOption()...)...)
 		if err != nil {
 			return nil, supervisor.AsRefusal(err)
 		}
@@ -95,7 +96,7 @@ func (in *Instance) StandbyOptions(ctx context.Context, control map[string]strin
 
 // ConfigOption returns the option that names the configuration file of an adopted server, or nil.
 func (in *Instance) ConfigOption() []string {
-	if file := in.State.Load().ConfigFile; file != "" {
+	if file := in.State().ConfigFile; file != "" {
 		return []string{"--config-file=" + file}
 	}
 	return nil
@@ -103,11 +104,11 @@ func (in *Instance) ConfigOption() []string {
 
 // Start starts the server. The caller has called PrepareStart.
 func (in *Instance) Start(ctx context.Context, options ...string) error {
-	in.Log.Info("starting the server", "options", options)
+	in.log.Info("starting the server", "options", options)
 	in.lastStart = time.Now()
 	in.killed = false
-	in.Observed.Update(func(o *Observation) { o.Starts++ })
-	if err := in.Server.Start(ctx, append(in.ConfigOption(), options...)); err != nil {
+	in.Observe(func(o *Observation) { o.Starts++ })
+	if err := in.server.Start(ctx, append(in.ConfigOption(), options...)); err != nil {
 		return supervisor.AsRefusal(err)
 	}
 	return nil
@@ -121,43 +122,43 @@ func (in *Instance) ExpectRestart() { in.lastStart = time.Time{} }
 
 // Stop shuts down a standby.
 func (in *Instance) Stop(ctx context.Context, reason string) error {
-	if in.State.Load().Paused {
+	if in.State().Paused {
 		return ErrPaused
 	}
-	if in.Server.Running() {
-		in.Log.Info("stopping the server", "reason", reason)
+	if in.server.Running() {
+		in.log.Info("stopping the server", "reason", reason)
 	}
 	in.lastStart = time.Time{}
 	start := time.Now()
-	in.Observed.Update(func(o *Observation) { o.Starts = 0 })
+	in.Observe(func(o *Observation) { o.Starts = 0 })
 	// The time of a planned shutdown does not count towards postgres.unhealthyAfter.
-	defer in.Observed.Update(func(o *Observation) { o.HealthyAt = o.HealthyAt.Add(time.Since(start)) })
-	return in.Server.Stop(ctx)
+	defer in.Observe(func(o *Observation) { o.HealthyAt = o.HealthyAt.Add(time.Since(start)) })
+	return in.server.Stop(ctx)
 }
 
 // StopServer stops the copy's task, and shuts its server down. Only the next Fence or Follow starts them again.
 func (in *Instance) StopServer(ctx context.Context) error {
-	return in.Calls.RunExclusive(ctx, func() error {
-		in.Calls.StopTask()
+	return in.calls.RunExclusive(ctx, func() error {
+		in.calls.StopTask()
 		in.lastStart = time.Time{}
-		return errors.Join(in.Server.Stop(ctx), in.KillPrimary(ctx))
+		return errors.Join(in.server.Stop(ctx), in.KillPrimary(ctx))
 	})
 }
 
 // SetDelayed starts or ends the delay. It stops the server, which must not assume that it knows the files in pg_wal.
 func (in *Instance) SetDelayed(ctx context.Context, delayed bool) error {
-	if in.State.Load().Delayed == delayed {
+	if in.State().Delayed == delayed {
 		return nil
 	}
-	in.Observed.Update(func(o *Observation) { o.Streaming = false })
+	in.MarkNotStreaming()
 	if err := in.Stop(ctx, "its replay delay starts or ends"); err != nil {
 		return err
 	}
-	if err := in.WAL.LinkIncoming(); err != nil {
+	if err := in.wal.LinkIncoming(); err != nil {
 		return err
 	}
-	if err := os.RemoveAll(in.Server.Path("pg_wal", wal.IncomingDir)); err != nil {
+	if err := os.RemoveAll(in.server.Path("pg_wal", wal.IncomingDir)); err != nil {
 		return err
 	}
-	return in.State.Update(func(s *State) { s.Delayed, s.Attached = delayed, 0 })
+	return in.UpdateState(func(s *durable.State) { s.Delayed, s.Attached = delayed, 0 })
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -82,23 +83,50 @@ type ReplayProgress struct {
 	since time.Time
 }
 
+// Observed returns what the agent has last seen of the copy.
+func (in *Instance) Observed() Observation { return in.observed.Load() }
+
+// ObservedPosition returns where the copy's WAL ended when the agent last looked.
+func (in *Instance) ObservedPosition() shard.Position { return in.Observed().Held.Position }
+
+// Observe records what the agent has seen. change runs under a lock, so it must not wait.
+func (in *Instance) Observe(change func(*Observation)) { in.observed.Update(change) }
+
+// SetActivity records what the agent does with the copy, such as "cloning".
+func (in *Instance) SetActivity(activity string) {
+	in.Observe(func(o *Observation) { o.Activity = activity })
+}
+
+// MarkNotStreaming records that a standby has stopped receiving WAL, or is about to stop.
+func (in *Instance) MarkNotStreaming() { in.Observe(func(o *Observation) { o.Streaming = false }) }
+
+// SetMissingSlots records the logical slots of the primary that this standby lacks. Only the task may call it.
+func (in *Instance) SetMissingSlots(names []string) { in.missingSlots = names }
+
+// TakeMissingSlots returns those slots, and forgets them. No task may be running.
+func (in *Instance) TakeMissingSlots() []string {
+	names := in.missingSlots
+	in.missingSlots = nil
+	return names
+}
+
 // Status describes the copy, except for its archive. It does not touch a disk that hangs, because Cairn learns of a
 // failure only from here.
 func (in *Instance) Status() shard.Status {
-	s, o := in.State.Load(), in.Observed.Load()
+	s, o := in.State(), in.Observed()
 	st := o.Status
-	st.ID = in.ID
+	st.ID = in.id
 	st.Database = "postgres"
 	st.UpstreamShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
 	st.Followers = markStalled(st.Followers, o.Stalled)
-	st.Held.Whole = s.Phase == Whole
-	st.Held.Missing = s.Phase == Absent || s.Phase == Lost
-	diskAnswers := in.Disks.Check() == nil
-	st.Held.Missing = st.Held.Missing || diskAnswers && in.Dirs.DataIsGone()
+	st.Held.Whole = s.Phase == durable.Whole
+	st.Held.Missing = s.Phase == durable.Absent || s.Phase == durable.Lost
+	diskAnswers := in.disks.Check() == nil
+	st.Held.Missing = st.Held.Missing || diskAnswers && in.dirs.DataIsGone()
 	if st.SetAside != "" && (!diskAnswers || !supervisor.Exists(o.SetAsideDir)) {
 		st.SetAside = ""
 	}
-	hungDisk := in.Disks.Warning()
+	hungDisk := in.disks.Warning()
 	for _, text := range []string{hungDisk, o.Logins.Warning} {
 		if text != "" {
 			st.Warnings = append(st.Warnings, text)
@@ -109,11 +137,12 @@ func (in *Instance) Status() shard.Status {
 		st.Obstacle = cmp.Or(st.Obstacle, o.Logins.Warning)
 	}
 	st.Obstacle = cmp.Or(hungDisk, st.Obstacle)
-	texts := in.Warnings.ByTopic()
+	texts := in.warnings.ByTopic()
 	for _, t := range slices.Sorted(maps.Keys(texts)) {
 		st.Warnings = append(st.Warnings, texts[t])
 		// On a primary, TopicSlots reports slots that are already lost, which is no risk for the next failover.
-		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == TopicSlots && !s.Primary && s.Phase == Whole
+		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) ||
+			t == TopicSlots && !s.Primary && s.Phase == durable.Whole
 	}
 	st.AtRisk = st.AtRisk && !in.IsObserver() // no failover involves an observer
 	return st
@@ -143,5 +172,5 @@ func (r *ReplayProgress) Observe(replayed, flushed uint64) (stuck bool) {
 
 // IsHealthy reports whether the copy leads or streams.
 func (in *Instance) IsHealthy() bool {
-	return in.Leadership.Load() != nil || in.Observed.Load().Streaming
+	return in.Leadership() != nil || in.Observed().Streaming
 }

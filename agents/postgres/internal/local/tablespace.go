@@ -10,6 +10,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
@@ -34,7 +35,7 @@ import (
 type Directories struct {
 	id      shard.ID
 	server  server.Server
-	state   *supervisor.Store[State]
+	state   *supervisor.Store[durable.State]
 	account *session.Account
 	log     *slog.Logger
 }
@@ -47,19 +48,9 @@ type Tablespace struct {
 	Local string `db:"-"` // the location on this machine; it differs if an adopted standby has mapped it
 }
 
-// OwnedDirs splits State.Tablespaces. The separator is NUL, the only byte that a path cannot contain.
-func (s *State) OwnedDirs() []string {
-	return strings.FieldsFunc(s.Tablespaces, func(r rune) bool { return r == 0 })
-}
-
-func (s *State) setOwnedDirs(dirs []string) {
-	slices.Sort(dirs)
-	s.Tablespaces = strings.Join(slices.Compact(dirs), "\x00")
-}
-
 // RecordOwnedDir adds a directory to State.Tablespaces.
 func (d *Directories) RecordOwnedDir(dir string) error {
-	return d.state.Update(func(s *State) { s.setOwnedDirs(append(s.OwnedDirs(), dir)) })
+	return d.state.Update(func(s *durable.State) { s.SetOwnedDirs(append(s.OwnedDirs(), dir)) })
 }
 
 // IsVersionDir tells a version directory from the sibling directories in a location.
@@ -71,9 +62,9 @@ func (d *Directories) RecordLinkedTablespaces() error {
 	before := d.state.Load()
 	dirs := append(before.OwnedDirs(), d.server.TablespaceDirs()...)
 	dirs = slices.DeleteFunc(dirs, func(dir string) bool { return !supervisor.Exists(dir) })
-	return d.state.Update(func(s *State) {
-		if s.Phase == Whole && s.Tablespaces == before.Tablespaces && !d.DataIsGone() {
-			s.setOwnedDirs(dirs)
+	return d.state.Update(func(s *durable.State) {
+		if s.Phase == durable.Whole && s.Tablespaces == before.Tablespaces && !d.DataIsGone() {
+			s.SetOwnedDirs(dirs)
 		}
 	})
 }
@@ -90,7 +81,7 @@ func (d *Directories) RemoveOwned(matches func(dir string) bool) error {
 			return err
 		}
 	}
-	return d.state.Update(func(s *State) { s.setOwnedDirs(kept) })
+	return d.state.Update(func(s *durable.State) { s.SetOwnedDirs(kept) })
 }
 
 // RemoveSibling deletes the sibling of the data directory with the given suffix, such as data.cairn-old, and its

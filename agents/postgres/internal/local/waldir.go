@@ -34,27 +34,27 @@ const (
 // placeWAL moves the pg_wal of a stopped server to the WAL directory, unless it is a link already. A crash leaves
 // either the old directory or the link.
 func (in *Instance) placeWAL() error {
-	path, moving := in.Server.Path("pg_wal"), in.Server.Path(movingWAL)
+	path, moving := in.server.Path("pg_wal"), in.server.Path(movingWAL)
 	if err := removeWithWAL(moving, moving); err != nil {
 		return err
 	}
 	info, err := os.Lstat(path)
 	// The files of a delayed server are linked with those of its receiver.
-	if err != nil || !info.IsDir() || in.Cfg.WALDirectory == "" || in.State.Load().Delayed {
+	if err != nil || !info.IsDir() || in.machine.Cfg.WALDirectory == "" || in.State().Delayed {
 		return err
 	}
 	if err := in.checkWALDisk(); err != nil {
 		return err
 	}
-	target := filepath.Join(in.Cfg.WALDirectory, fmt.Sprintf("%s%d-%s", walDirPrefix, in.ID, rand.Text()[:8]))
-	in.Log.Info("moving the WAL", "to", target)
-	if err := errors.Join(os.Symlink(target, moving), supervisor.SyncDir(in.Server.Data)); err != nil {
+	target := filepath.Join(in.machine.Cfg.WALDirectory, fmt.Sprintf("%s%d-%s", walDirPrefix, in.id, rand.Text()[:8]))
+	in.log.Info("moving the WAL", "to", target)
+	if err := errors.Join(os.Symlink(target, moving), supervisor.SyncDir(in.server.Data)); err != nil {
 		return err
 	}
-	if err := errors.Join(copyTree(path, target), supervisor.SyncDir(in.Cfg.WALDirectory)); err != nil {
+	if err := errors.Join(copyTree(path, target), supervisor.SyncDir(in.machine.Cfg.WALDirectory)); err != nil {
 		return errors.Join(err, removeWithWAL(moving, moving))
 	}
-	if err := errors.Join(exchange(moving, path), supervisor.SyncDir(in.Server.Data)); err != nil {
+	if err := errors.Join(exchange(moving, path), supervisor.SyncDir(in.server.Data)); err != nil {
 		return err
 	}
 	return os.RemoveAll(moving)
@@ -62,7 +62,8 @@ func (in *Instance) placeWAL() error {
 
 // checkWALDisk refuses a WAL directory that is not the one that the agent has used before.
 func (in *Instance) checkWALDisk() error {
-	marker, link := filepath.Join(in.Cfg.WALDirectory, walMarker), filepath.Join(in.Cfg.Directory, walMarker)
+	marker := filepath.Join(in.machine.Cfg.WALDirectory, walMarker)
+	link := filepath.Join(in.machine.Cfg.Directory, walMarker)
 	if used, _ := os.Readlink(link); used == marker { // there is no link before the first use
 		if !supervisor.Exists(marker) {
 			return fmt.Errorf("%s is missing: mount the disk of wal_directory, or create that file on a new disk",
@@ -71,7 +72,7 @@ func (in *Instance) checkWALDisk() error {
 		return nil
 	}
 	if _, err := supervisor.WriteFile(marker, ""); err != nil {
-		return fmt.Errorf("wal_directory: %w: create or mount it, for the user %s", err, in.Account.Superuser)
+		return fmt.Errorf("wal_directory: %w: create or mount it, for the user %s", err, in.machine.Account.Superuser)
 	}
 	return errors.Join(os.RemoveAll(link), os.Symlink(marker, link))
 }

@@ -53,7 +53,7 @@ func (p *Task) Confirm(ctx context.Context, c shard.Copy) error {
 		return err
 	}
 	p.reserveSession(ctx, c)
-	p.local.Log.Info("members confirmed", "generation", c.Generation, "rule", rule)
+	p.local.Log().Info("members confirmed", "generation", c.Generation, "rule", rule)
 	return nil
 }
 
@@ -71,7 +71,7 @@ func (p *Task) holdCommits(ctx context.Context, c shard.Copy) error {
 		err = p.replication.awaitUnlisted(ctx, conn)
 	}
 	if err != nil {
-		err = fmt.Errorf("the server has not loaded its settings (see %s): %w", p.local.Server.LogFile, err)
+		err = fmt.Errorf("the server has not loaded its settings (see %s): %w", p.local.Server().LogFile, err)
 		return errors.Join(err, p.local.Configure(primaryRole(c, p.rule)))
 	}
 	return nil

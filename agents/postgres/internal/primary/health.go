@@ -18,13 +18,13 @@ import (
 // baseFacts returns the facts that all watchers need. It reads only memory.
 func (p *Task) baseFacts() facts {
 	return facts{
-		paused:            p.local.State.Load().Paused,
+		paused:            p.local.State().Paused,
 		async:             p.term.Members.Load().Async,
 		awaitsDisk:        p.awaitsDisk.Load(),
 		failoverAfter:     p.term.FailoverAfter(),
 		unresponsiveAfter: p.local.UnresponsiveAfter(),
-		spacePatience:     p.local.Cfg.UnresponsiveAfter,
-		diskPatience:      local.DiskPatience(p.local.Cfg, p.term),
+		spacePatience:     p.local.Config().UnresponsiveAfter,
+		diskPatience:      local.DiskPatience(p.local.Config(), p.term),
 	}
 }
 
@@ -42,11 +42,14 @@ func (p *Task) watchConnections(ctx context.Context) error {
 }
 
 func (p *Task) takeTimeoutSnapshot() *timeoutSnapshot {
-	s := &timeoutSnapshot{processes: p.local.Server.ReadProcesses(), inconclusive: p.local.Server.AgentWaitsForLock()}
-	if titles, set := p.local.Settings.Load().Parameters["update_process_title"]; set && titles != "on" {
+	s := &timeoutSnapshot{
+		processes:    p.local.Server().ReadProcesses(),
+		inconclusive: p.local.Server().AgentWaitsForLock(),
+	}
+	if titles, set := p.local.Settings().Load().Parameters["update_process_title"]; set && titles != "on" {
 		s.inconclusive = true
 	}
-	for _, path := range p.local.WAL.Files(strings.Repeat("?", 24)) {
+	for _, path := range p.local.WAL().Files(strings.Repeat("?", 24)) {
 		if info, err := os.Stat(path); err == nil && info.ModTime().After(s.walTime) {
 			s.walTime = info.ModTime()
 		}
@@ -79,8 +82,8 @@ func (p *Task) endStoppedSenders(senders []session.Sender) {
 	for _, s := range senders {
 		if process := server.ReadProcess(s.PID); strings.HasPrefix(s.Name, "cairn_") && process.IsSuspended() {
 			stopped[s.PID] = p.stoppedSenders[s.PID] + supervisor.Tick
-			if stopped[s.PID] > p.local.Cfg.UnresponsiveAfter && !p.local.State.Load().Paused {
-				p.local.Log.Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
+			if stopped[s.PID] > p.local.Config().UnresponsiveAfter && !p.local.State().Paused {
+				p.local.Log().Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
 				process.Terminate()
 				delete(stopped, s.PID)
 			}
@@ -97,13 +100,13 @@ func (p *Task) watchDisk(ctx context.Context) error {
 	var excused time.Duration // the part of the present stall that precedes the latest flush
 	var grace time.Duration   // outlasts the stall, so that the other watchers first see the server answer again
 	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) == nil {
-		stall, offset := p.local.Disks.Stall(), p.local.Observed.Load().Held.Position.Offset
+		stall, offset := p.local.Disks().Stall(), p.local.ObservedPosition().Offset
 		if offset != flushed || stall.Waited < excused {
 			flushed, excused = offset, stall.Waited
 		}
 		grace = max(0, grace-supervisor.Tick)
 		if stall.Waited >= supervisor.DiskProbeInterval {
-			grace = p.local.Cfg.UnresponsiveAfter
+			grace = p.local.Config().UnresponsiveAfter
 		}
 		p.awaitsDisk.Store(grace > 0 && len(conf.OtherVoters(*p.term.Members.Load())) == 0)
 		f := p.baseFacts()
@@ -120,7 +123,7 @@ func (p *Task) watchDisk(ctx context.Context) error {
 func (p *Task) watchLogins(ctx context.Context) error {
 	refused, logged := time.Duration(0), false
 	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
-		logins, f := p.local.Observed.Load().Logins, p.baseFacts()
+		logins, f := p.local.Observed().Logins, p.baseFacts()
 		if !logins.RefusesAll || !f.mayResignForLogins() {
 			refused, logged = 0, false
 			continue
@@ -135,14 +138,14 @@ func (p *Task) watchLogins(ctx context.Context) error {
 			return v.reason
 		} else if v.action == warn && !logged {
 			logged = true
-			p.local.Log.Warn("keeping a primary that refuses logins, because a failover may not help", "reason",
+			p.local.Log().Warn("keeping a primary that refuses logins, because a failover may not help", "reason",
 				v.reason)
 		}
 	}
 	return ctx.Err()
 }
 
-func (p *Task) isDiskFull() bool { return server.HasLessSpaceThan(p.local.Server.Data, noSpaceBytes) }
+func (p *Task) isDiskFull() bool { return server.HasLessSpaceThan(p.local.Server().Data, noSpaceBytes) }
 
 // watchSpace asks for a hand-over while the disk of the data stays full. The server then fails each statement that
 // extends a table. It reuses its WAL segments, so it crashes only at its next checkpoint, or never if a block is left
@@ -158,15 +161,15 @@ func (p *Task) watchSpace(ctx context.Context) error {
 		f.fullFor = fullFor
 		impairment := ""
 		if f.isImpaired() {
-			impairment = "the disk of " + p.local.Server.Data + " is full"
+			impairment = "the disk of " + p.local.Server().Data + " is full"
 		}
-		if impairment == p.local.Observed.Load().Impairment {
+		if impairment == p.local.Observed().Impairment {
 			continue
 		}
 		if impairment != "" {
-			p.local.Log.Warn("asking for a hand-over", "reason", impairment)
+			p.local.Log().Warn("asking for a hand-over", "reason", impairment)
 		}
-		p.local.Observed.Update(func(o *local.Observation) { o.Impairment = impairment })
+		p.local.Observe(func(o *local.Observation) { o.Impairment = impairment })
 		p.term.Members.Load().Notify()
 	}
 	return ctx.Err()

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
@@ -47,7 +48,7 @@ func NewPromoter(in *local.Instance, k *archive.Keeper, w *checks.Watcher) *Prom
 
 // LeadingAt returns the task of the primary, or an error unless Lead has succeeded at that epoch.
 func (p *Promoter) LeadingAt(e shard.Epoch) (*Task, error) {
-	if !p.local.Leadership.Load().IsEstablishedAt(e) {
+	if !p.local.Leadership().IsEstablishedAt(e) {
 		return nil, fmt.Errorf("the server does not lead at epoch %d", e)
 	}
 	return p.task, nil
@@ -58,7 +59,7 @@ func (p *Promoter) LeadingAt(e shard.Epoch) (*Task, error) {
 //
 // With an in-sync set, Cairn interrupts the call to remove a standby, and repeats it. The server keeps running then.
 func (p *Promoter) Lead(ctx context.Context, c shard.Copy) (err error) {
-	if term := p.local.Leadership.Load(); term != nil && term.Epoch == c.Epoch {
+	if term := p.local.Leadership(); term != nil && term.Epoch == c.Epoch {
 		// Lead was interrupted, or a hand-over was cancelled.
 		if err = p.task.Confirm(ctx, c); err == nil {
 			term.Established.Store(true)
@@ -67,7 +68,7 @@ func (p *Promoter) Lead(ctx context.Context, c shard.Copy) (err error) {
 	}
 	// The server has already been promoted at this epoch. A second promotion would need a new timeline, and each epoch
 	// has only one.
-	if p.local.State.Load().Attached == c.Epoch {
+	if p.local.State().Attached == c.Epoch {
 		return fmt.Errorf("the server has stopped during epoch %d", c.Epoch)
 	}
 	start := time.Now()
@@ -87,13 +88,13 @@ func (p *Promoter) Lead(ctx context.Context, c shard.Copy) (err error) {
 		return errors.Join(err, p.abortLead(ctx))
 	}
 	p.task.term.Established.Store(true)
-	p.local.Log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", conf.QuorumRule(c),
+	p.local.Log().Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", conf.QuorumRule(c),
 		"took", time.Since(start).Round(time.Millisecond))
 	return nil
 }
 
 func (p *Promoter) abortLead(ctx context.Context) error {
-	p.local.Calls.StopTask()
+	p.local.Calls().StopTask()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), session.QueryTimeout)
 	defer cancel()
 	return p.local.KillPrimary(ctx)
@@ -111,7 +112,7 @@ func (p *Promoter) startPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	if err := p.local.Accept(ctx, c.Epoch); err != nil {
 		return nil, err
 	}
-	p.local.LatestCopy.Store(&c)
+	p.local.SetLatestCopy(c)
 	if err := p.local.SetDelayed(ctx, false); err != nil { // a recovery has chosen an observer
 		return nil, err
 	}
@@ -119,9 +120,9 @@ func (p *Promoter) startPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	if err != nil {
 		return nil, err
 	}
-	p.local.Self.Update(p.local.Dialer, c)
-	if err := errors.Join(p.local.Server.MarkStandby(),
-		p.local.Dialer.EnsureAgentRole(ctx, conn, p.local.State.Load().Restored),
+	p.local.UpdateSelfStandby(c)
+	if err := errors.Join(p.local.Server().MarkStandby(),
+		p.local.Dialer().EnsureAgentRole(ctx, conn, p.local.State().Restored),
 		ensureSlots(ctx, conn, c)); err != nil {
 		return nil, errors.Join(err, conn.Close(ctx))
 	}
@@ -144,12 +145,12 @@ func (p *Promoter) InterruptPromotion(e shard.Epoch) {
 
 // becomePrimary returns a session on the server after it has left recovery, on the timeline c.History.
 func (p *Promoter) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
-	switch phase := p.local.State.Load().Phase; {
-	case phase == local.Whole:
+	switch phase := p.local.State().Phase; {
+	case phase == durable.Whole:
 		return p.promote(ctx, c)
-	case phase != local.Absent && phase != local.Empty:
+	case phase != durable.Absent && phase != durable.Empty:
 		return nil, fmt.Errorf("the copy is %s", phase)
-	case p.local.Adopts:
+	case p.local.Adopts():
 		return p.adoptPrimary(ctx, c)
 	}
 	if err := p.local.Initdb(ctx); err != nil {
@@ -164,10 +165,10 @@ func (p *Promoter) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 	if _, err := p.local.PrepareStart(ctx); err != nil {
 		return nil, err
 	}
-	if err := errors.Join(os.Remove(p.local.Server.Path("standby.signal")), p.local.Start(ctx)); err != nil {
+	if err := errors.Join(os.Remove(p.local.Server().Path("standby.signal")), p.local.Start(ctx)); err != nil {
 		return nil, err
 	}
-	return p.local.Dialer.AwaitSession(ctx)
+	return p.local.Dialer().AwaitSession(ctx)
 }
 
 // commitBarrier commits a WAL record, and waits until a quorum of c's members has it. The commit itself waits for no
@@ -203,21 +204,21 @@ func (p *Promoter) watchPrimary(c shard.Copy) *Task {
 		term:        &local.Leadership{Epoch: c.Epoch, HasLease: c.HasLease},
 		quorumAt:    time.Now(),
 		rule:        conf.QuorumRule(c),
-		reserved:    session.Session{Open: p.local.Dialer.ConnectWithLockTimeout},
+		reserved:    session.Session{Open: p.local.Dialer().ConnectWithLockTimeout},
 	}
 	t.commitsWait = t.rule != ""
-	if pid := p.local.Server.ReadPIDFile().PID; pid > 0 {
+	if pid := p.local.Server().ReadPIDFile().PID; pid > 0 {
 		t.postmaster, _ = os.FindProcess(pid) // never fails on Unix; on Linux, the handle is immune to a reused pid
 	}
 	t.term.Members.Store(&c)
-	p.local.Leadership.Store(t.term)
-	p.local.Observed.Update(func(o *local.Observation) {
+	p.local.BeginLeadership(t.term)
+	p.local.Observe(func(o *local.Observation) {
 		o.Activity = "leading"
 		o.Held.Position.Epoch = shard.Epoch(c.History)
 	})
 	p.reportLostSlots()
 	p.watcher.StartTask(c, t.run)
-	p.local.Calls.OnStopTask(t.reserved.Close)
+	p.local.Calls().OnStopTask(t.reserved.Close)
 	return t
 }
 
@@ -229,14 +230,14 @@ func (p *Promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	}
 	defer conn.Close(ctx)
 	if f.Standby {
-		return nil, fmt.Errorf("adopt: the server in %s is a standby", p.local.Server.Data)
+		return nil, fmt.Errorf("adopt: the server in %s is a standby", p.local.Server().Data)
 	}
-	p.local.Log.Info("adopting the primary; waiting for its standbys", "path", p.local.Server.Data)
+	p.local.Log().Info("adopting the primary; waiting for its standbys", "path", p.local.Server().Data)
 	if err := p.local.AdmitAgents(f.HBAFile); err != nil {
 		return nil, err
 	}
-	p.local.Server.Signal(syscall.SIGHUP)
-	err = errors.Join(p.local.Dialer.EnsureAgentRole(ctx, conn, p.local.State.Load().Restored),
+	p.local.Server().Signal(syscall.SIGHUP)
+	err = errors.Join(p.local.Dialer().EnsureAgentRole(ctx, conn, p.local.State().Restored),
 		ensureSlots(ctx, conn, c))
 	if err != nil {
 		return nil, err
@@ -252,8 +253,8 @@ func (p *Promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	if err != nil {
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)
 	}
-	if err := p.local.State.Update(func(s *local.State) {
-		f.Record(s, local.Whole, c.Epoch)
+	if err := p.local.UpdateState(func(s *durable.State) {
+		f.Record(s, durable.Whole, c.Epoch)
 		s.Primary = true
 	}); err != nil {
 		return nil, err

@@ -61,14 +61,14 @@ func (p *Task) run(task context.Context) error {
 	g.Go(func() error { return p.watchLogins(ctx) })
 	g.Go(func() error { return p.watchSpace(ctx) })
 	<-ctx.Done()
-	p.local.Leadership.Store(nil)
+	p.local.EndLeadership()
 	return p.resign(task, context.Cause(ctx), g)
 }
 
 // resign waits for the watchers, and stops the server unless the task was cancelled. Both take as long as a disk hangs,
 // so resign reports the cause to Cairn without waiting for them. Cairn then revokes the lease, and elects a successor.
 func (p *Task) resign(task context.Context, cause error, watchers *errgroup.Group) error {
-	if task.Err() == nil && p.local.Disks.Check() != nil && p.postmaster != nil { // KillPrimary reads files first
+	if task.Err() == nil && p.local.Disks().Check() != nil && p.postmaster != nil { // KillPrimary reads files first
 		p.local.KillPostmaster(p.postmaster)
 	}
 	stopped := make(chan error, 1)
@@ -88,12 +88,12 @@ func (p *Task) resign(task context.Context, cause error, watchers *errgroup.Grou
 		return errors.Join(cause, err)
 	case <-task.Done():
 	case <-time.After(resignDelay):
-		p.local.Observed.Update(func(o *local.Observation) {
+		p.local.Observe(func(o *local.Observation) {
 			o.Activity = ""
 			o.Followers = nil
 			o.Failure = cause.Error()
 		})
-		p.local.Warnings.Set(local.TopicProblem, cause.Error())
+		p.local.Warnings().Set(local.TopicProblem, cause.Error())
 		p.term.Members.Load().Notify()
 	}
 	return errors.Join(cause, <-stopped)
@@ -117,13 +117,13 @@ func (p *Task) watchdog(ctx context.Context) error {
 			waited = 0
 			if frozen {
 				frozen = false
-				p.local.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
+				p.local.Server().SignalAll(server.AnyTitle, syscall.SIGCONT)
 			}
 		case v.action == resign:
 			return v.reason
 		case !p.term.HasModule.Load():
 			frozen = true
-			p.local.Server.SignalAll(server.AnyTitle, syscall.SIGSTOP)
+			p.local.Server().SignalAll(server.AnyTitle, syscall.SIGSTOP)
 		}
 		interval = watchdogInterval
 		if p.term.HasModule.Load() {
@@ -154,11 +154,11 @@ func (p *Task) awaitEstablished(ctx context.Context) error {
 
 // monitor returns when the server has exited or hangs.
 func (p *Task) monitor(ctx context.Context) error {
-	own := session.Session{Open: p.local.Dialer.ConnectWithLockTimeout}
+	own := session.Session{Open: p.local.Dialer().ConnectWithLockTimeout}
 	defer own.Close()
 	var lastUpkeep time.Time
 	var snapshot *timeoutSnapshot // set if the previous attempt timed out
-	postmaster := p.local.Server.ReadPIDFile().PID
+	postmaster := p.local.Server().ReadPIDFile().PID
 	for answered := time.Now(); ctx.Err() == nil; {
 		attempt, cancel := context.WithTimeout(ctx, p.local.UnresponsiveAfter()/2)
 		conn, err := own.Get(attempt)
@@ -191,10 +191,10 @@ func (p *Task) monitor(ctx context.Context) error {
 			continue
 		}
 		query := queryFacts{err: err, unanswered: time.Since(answered), snapshot: snapshot, previous: previous}
-		if p.local.Server.Running() {
-			query.restarted = p.local.Server.ReadPIDFile().PID != postmaster
+		if p.local.Server().Running() {
+			query.restarted = p.local.Server().ReadPIDFile().PID != postmaster
 		} else {
-			query.exit = p.local.Server.ExitError(server.Crash)
+			query.exit = p.local.Server().ExitError(server.Crash)
 		}
 		f := p.baseFacts()
 		f.query = query
@@ -203,7 +203,7 @@ func (p *Task) monitor(ctx context.Context) error {
 		case v.action == resign:
 			return v.reason
 		case v.action == warn:
-			p.local.Warnings.Set(local.TopicProblem, v.reason.Error())
+			p.local.Warnings().Set(local.TopicProblem, v.reason.Error())
 		case f.mayHang():
 			interval = supervisor.Tick
 		}
@@ -227,12 +227,12 @@ func (p *Task) sample(ctx context.Context, conn *pgx.Conn) error {
 	}
 	if quorate {
 		p.quorumAt = time.Now()
-		p.local.Warnings.Clear(local.TopicProblem)
+		p.local.Warnings().Clear(local.TopicProblem)
 	} else if time.Since(p.quorumAt) > local.StuckAfter {
-		p.local.Warnings.Setf(local.TopicProblem, "commits wait, because too few standbys stream")
+		p.local.Warnings().Setf(local.TopicProblem, "commits wait, because too few standbys stream")
 	}
 	if !quorate && (!p.term.Established.Load() || time.Since(p.quorumAt) > local.StuckAfter) &&
-		!p.local.State.Load().Paused {
+		!p.local.State().Paused {
 		if err := p.freeSenders(ctx, conn, *c, senders); err != nil {
 			return err
 		}
@@ -261,7 +261,7 @@ func (p *Task) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy, se
 		excess++ // for conf.SelfName
 	}
 	for _, s := range others[:min(max(excess, 0), len(others))] {
-		p.local.Log.Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
+		p.local.Log().Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
 			"pid", s.PID, "application", s.Name)
 		server.ReadProcess(s.PID).Terminate()
 	}
@@ -274,7 +274,7 @@ func (p *Task) upkeep(task context.Context, conn *pgx.Conn, canQuery bool) {
 	ctx, cancel := context.WithTimeout(task, session.QueryTimeout)
 	defer cancel()
 	var err error
-	paused := p.local.State.Load().Paused
+	paused := p.local.State().Paused
 	if canQuery {
 		var module bool
 		module, err = p.watcher.InspectSettings(ctx, conn,
@@ -286,10 +286,10 @@ func (p *Task) upkeep(task context.Context, conn *pgx.Conn, canQuery bool) {
 			err = p.repairSlots(ctx, conn)
 		}
 	}
-	if !paused && p.local.Server.Running() {
+	if !paused && p.local.Server().Running() {
 		err = errors.Join(err, p.local.Reconfigure())
 	}
 	if err != nil && ctx.Err() == nil {
-		p.local.Log.Warn("upkeep of the primary failed", "error", err)
+		p.local.Log().Warn("upkeep of the primary failed", "error", err)
 	}
 }

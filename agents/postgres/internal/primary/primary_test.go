@@ -2,8 +2,6 @@ package primary
 
 import (
 	"context"
-	"errors"
-	"log/slog"
 	"os"
 	"os/exec"
 	"syscall"
@@ -13,8 +11,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/local/localtest"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -59,7 +58,7 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 		"no other voter": {writeTakes: time.Minute, alone: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			in := testInstance(t, local.State{Paused: tc.paused})
+			in := localtest.New(t, durable.State{Paused: tc.paused})
 			p := &Task{local: in, term: &local.Leadership{}}
 			p.term.Members.Store(&shard.Copy{
 				Members:       []shard.Member{{Voter: true}, {Replica: 1, Voter: !tc.alone}},
@@ -71,12 +70,16 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 			go func() { ended <- p.watchDisk(ctx) }()
 			go func() {
 				for tc.flushes && supervisor.Wait(ctx, 20*time.Second) == nil {
-					in.Observed.Update(func(o *local.Observation) { o.Held.Position.Offset++ })
+					in.Observe(func(o *local.Observation) { o.Held.Position.Offset++ })
 				}
 			}()
-			disks := supervisor.DiskConfig{OverdueAfter: in.Cfg.UnresponsiveAfter, Notify: func() {}, Log: in.Log}
+			disks := supervisor.DiskConfig{
+				OverdueAfter: in.Config().UnresponsiveAfter,
+				Notify:       func() {},
+				Log:          in.Log(),
+			}
 			for range 3 {
-				in.Disks.TimeWrite(disks, "data", func() { _ = supervisor.Wait(ctx, tc.writeTakes) })
+				in.Disks().TimeWrite(disks, "data", func() { _ = supervisor.Wait(ctx, tc.writeTakes) })
 			}
 			if got := len(ended) > 0; got != tc.ends {
 				t.Errorf("%s: got ended=%t, want %t", name, got, tc.ends)
@@ -86,12 +89,12 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 }
 
 func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
-	in := testInstance(t, local.State{Primary: true})
+	in := localtest.New(t, durable.State{Primary: true})
 	overdue := make(chan struct{})
-	disks := supervisor.DiskConfig{Notify: func() { close(overdue) }, Log: in.Log}
-	go in.Disks.TimeWrite(disks, "data", func() { select {} })
+	disks := supervisor.DiskConfig{Notify: func() { close(overdue) }, Log: in.Log()}
+	go in.Disks().TimeWrite(disks, "data", func() { select {} })
 	<-overdue
-	if err := syscall.Mkfifo(in.Server.Path("postmaster.pid"), 0o600); err != nil { // a read blocks for good
+	if err := syscall.Mkfifo(in.Server().Path("postmaster.pid"), 0o600); err != nil { // a read blocks for good
 		t.Fatal(err)
 	}
 	postmaster := exec.Command("sleep", "20")
@@ -106,20 +109,4 @@ func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
 	if postmaster.Wait() == nil {
 		t.Error("the postmaster was not killed")
 	}
-}
-
-// testInstance returns a copy in the given state, with an empty data directory and no server.
-func testInstance(t *testing.T, st local.State) *local.Instance {
-	t.Helper()
-	cfg := supervisor.Config{Directory: t.TempDir(), Listen: "db1:5432", UnresponsiveAfter: 5 * time.Second}
-	m := local.NewMachine(conf.Config{Config: cfg})
-	m.Settings.Store(&conf.Settings{})
-	in, err := local.New(m, 0, slog.New(slog.DiscardHandler))
-	if err == nil {
-		err = errors.Join(os.MkdirAll(in.Server.Data, 0o700), in.State.Update(func(s *local.State) { *s = st }))
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	return in
 }

@@ -26,8 +26,8 @@ func (p *Promoter) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err 
 		return nil, err
 	}
 	// Resume any suspended process: no other copy can lead at this epoch.
-	p.local.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
-	own := session.Session{Open: p.local.Dialer.ConnectEvictingClients}
+	p.local.Server().SignalAll(server.AnyTitle, syscall.SIGCONT)
+	own := session.Session{Open: p.local.Dialer().ConnectEvictingClients}
 	defer func() {
 		if err != nil {
 			own.Close()
@@ -39,13 +39,13 @@ func (p *Promoter) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err 
 	}
 	// A server that has the history file of a timeline that it never reached would record that timeline as the
 	// parent of the new one.
-	if restart || p.local.WAL.NewestHistory() > at.Epoch {
+	if restart || p.local.WAL().NewestHistory() > at.Epoch {
 		own.Close()
 		if err := p.restartForPromotion(ctx, at.Epoch); err != nil {
 			return nil, err
 		}
 	}
-	err = errors.Join(p.replication.markPrimary(c), p.local.WAL.ReserveTimelines(at.Epoch, shard.Epoch(c.History)))
+	err = errors.Join(p.replication.markPrimary(c), p.local.WAL().ReserveTimelines(at.Epoch, shard.Epoch(c.History)))
 	if err != nil {
 		return nil, err
 	}
@@ -76,7 +76,7 @@ func freeConnectionSlots(ctx context.Context, conn *pgx.Conn, slots int) error {
 func (p *Promoter) inspectStandby(
 	ctx context.Context, own *session.Session,
 ) (at shard.Position, restart bool, err error) {
-	queryCtx, cancel := p.local.Server.WithTimeoutOrLockWait(ctx, session.QueryTimeout)
+	queryCtx, cancel := p.local.Server().WithTimeoutOrLockWait(ctx, session.QueryTimeout)
 	defer cancel()
 	_ = supervisor.Poll(queryCtx, func() (bool, error) {
 		_, err = own.Get(queryCtx)
@@ -91,8 +91,8 @@ func (p *Promoter) inspectStandby(
 	if err == nil && !restart {
 		err = p.local.CheckListening(queryCtx, own.Conn)
 	}
-	if err != nil && (own.Conn == nil || own.Conn.IsClosed()) && p.local.Server.Running() {
-		p.local.Log.Warn("promoting the server without a session", "reason", err)
+	if err != nil && (own.Conn == nil || own.Conn.IsClosed()) && p.local.Server().Running() {
+		p.local.Log().Warn("promoting the server without a session", "reason", err)
 		err = p.local.ParseConfigFiles(ctx)
 	}
 	if err != nil {
@@ -107,14 +107,14 @@ func (p *Promoter) inspectStandby(
 // standby: lowered conf.StandbyLimits, and the settings that have been pending since its adoption. Other parameters
 // wait for the next hand-over.
 func (p *Promoter) shouldRestart(ctx context.Context, conn *pgx.Conn) (bool, error) {
-	st := p.local.State.Load()
+	st := p.local.State()
 	session.ForgetConfig(conn)
 	if pending, err := session.PendingRestart(ctx, conn); err != nil || len(pending) == 0 || st.Paused {
 		return false, err
 	}
 	obstacle, err := new(checks.FileChecker).Check(ctx, p.local, conn, nil /* members */)
 	if err != nil || obstacle != "" {
-		p.local.Log.Warn("promoting the server without its pending restart", "obstacle", obstacle, "error", err)
+		p.local.Log().Warn("promoting the server without its pending restart", "obstacle", obstacle, "error", err)
 		return false, nil
 	}
 	if p.local.CheckListening(ctx, conn) != nil { // the server cannot lead with its current listen_addresses
@@ -174,7 +174,7 @@ func (p *Promoter) awaitPromotion(ctx context.Context, c shard.Copy, own *sessio
 	if timeline != c.History {
 		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.History)
 	}
-	return os.RemoveAll(p.local.Server.Path("promote"))
+	return os.RemoveAll(p.local.Server().Path("promote"))
 }
 
 // drivePromotion requests the promotion, and terminates client sessions that may block it. It runs until ctx ends. It
@@ -188,28 +188,28 @@ func (p *Promoter) drivePromotion(ctx context.Context) error {
 	return supervisor.Poll(ctx, func() (bool, error) {
 		// The promotion deletes this file. Repeat the request until then, because a server that is starting ignores the
 		// request.
-		if supervisor.Exists(p.local.Server.Path("standby.signal")) {
-			if err := os.WriteFile(p.local.Server.Path("promote"), nil, 0o600); err != nil {
+		if supervisor.Exists(p.local.Server().Path("standby.signal")) {
+			if err := os.WriteFile(p.local.Server().Path("promote"), nil, 0o600); err != nil {
 				return false, err
 			}
-			p.local.Server.Signal(syscall.SIGUSR1)
+			p.local.Server().Signal(syscall.SIGUSR1)
 		}
 		if time.Since(lastCheck) < supervisor.Tick {
 			return false, nil
 		}
-		now := p.local.Server.StartupProcess()
+		now := p.local.Server().StartupProcess()
 		works := func(p server.Process) bool { return p.IsActive() && (!p.IsSession() || now.PID == 0) }
 		idle += supervisor.Tick
-		if now.Work != before.Work || slices.ContainsFunc(p.local.Server.ReadProcesses(), works) {
+		if now.Work != before.Work || slices.ContainsFunc(p.local.Server().ReadProcesses(), works) {
 			idle = 0
 		}
 		before, lastCheck = now, time.Now()
 		if idle == maxPromotionIdle && now.PID != 0 {
-			p.local.Log.Warn("ending the sessions of clients", "reason", "the promotion may wait for one of them")
-			p.local.Server.EndClientSessions()
+			p.local.Log().Warn("ending the sessions of clients", "reason", "the promotion may wait for one of them")
+			p.local.Server().EndClientSessions()
 		}
-		if limit := maxPromotionIdle + p.local.Cfg.UnresponsiveAfter; idle > limit {
-			return false, fmt.Errorf("it has made no progress for %s: see %s", limit, p.local.Server.LogFile)
+		if limit := maxPromotionIdle + p.local.Config().UnresponsiveAfter; idle > limit {
+			return false, fmt.Errorf("it has made no progress for %s: see %s", limit, p.local.Server().LogFile)
 		}
 		return false, nil
 	})

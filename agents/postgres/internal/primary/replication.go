@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -34,7 +35,7 @@ type replication struct {
 
 // markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see conf.QuorumRule).
 func (r *replication) markPrimary(c shard.Copy) error {
-	err := r.local.State.Update(func(s *local.State) {
+	err := r.local.UpdateState(func(s *durable.State) {
 		s.Primary = true
 		s.Unverified = true
 		s.Async = c.Async
@@ -67,7 +68,7 @@ func (r *replication) evictOtherGroups(c shard.Copy, senders []session.Sender) {
 		}
 		if !r.evictionLogs.IsWaiting() {
 			r.evictionLogs.Extend()
-			r.local.Log.Warn("disconnecting a standby of a dropped group: stop it",
+			r.local.Log().Warn("disconnecting a standby of a dropped group: stop it",
 				"standby", s.Name, "process", server.ReadProcess(s.PID).Title)
 		}
 		server.ReadProcess(s.PID).Terminate()
@@ -84,7 +85,7 @@ func (r *replication) reportFollowers(
 	if err != nil {
 		return err
 	}
-	before := r.local.Observed.Load()
+	before := r.local.Observed()
 	var followers []shard.Follower
 	replays := map[int]local.ReplayProgress{}
 	for _, m := range c.Members {
@@ -121,8 +122,8 @@ func (r *replication) reportFollowers(
 		followers = append(followers, f)
 	}
 	r.replays = replays
-	connection := r.local.Cfg.ClientURL(r.local.Settings.Load(), r.local.ID, c.Members)
-	r.local.Observed.Update(func(o *local.Observation) {
+	connection := r.local.Config().ClientURL(r.local.Settings().Load(), r.local.ID(), c.Members)
+	r.local.Observe(func(o *local.Observation) {
 		o.Held.Position = at
 		o.Followers = followers
 		o.Connection = connection
@@ -139,11 +140,11 @@ func (r *replication) reportFollowers(
 // setRule sets synchronous_standby_names to the quorum rule for c, and returns a session that started after the server
 // had loaded the rule. commitsWait is false if the setting may have been empty before.
 func (r *replication) setRule(ctx context.Context, c shard.Copy, commitsWait bool) (*pgx.Conn, error) {
-	r.local.Self.Update(r.local.Dialer, c)
+	r.local.UpdateSelfStandby(c)
 	if err := r.markPrimary(c); err != nil {
 		return nil, err
 	}
-	conn, err := r.local.Dialer.ConnectReloaded(ctx)
+	conn, err := r.local.Dialer().ConnectReloaded(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -162,7 +163,7 @@ func (r *replication) checkRule(ctx context.Context, conn *pgx.Conn, c shard.Cop
 	if loaded, err := queryRule(ctx, conn); err != nil || loaded == conf.QuorumRule(c) {
 		return err
 	}
-	return fmt.Errorf("the server has not loaded its settings: see %s", r.local.Server.LogFile)
+	return fmt.Errorf("the server has not loaded its settings: see %s", r.local.Server().LogFile)
 }
 
 func queryRule(ctx context.Context, conn *pgx.Conn) (rule string, err error) {

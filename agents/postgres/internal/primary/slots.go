@@ -47,11 +47,11 @@ func (p *Task) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
 	err := ensureSlots(ctx, conn, *p.term.Members.Load())
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(e.Code, insufficientResources) {
 		p.lacksSlots.Store(true)
-		p.local.Warnings.Setf(local.TopicSlots, "a new copy waits for its slot: %s", e.Message)
+		p.local.Warnings().Setf(local.TopicSlots, "a new copy waits for its slot: %s", e.Message)
 		return nil
 	}
 	if err == nil && p.lacksSlots.Swap(false) {
-		p.local.Warnings.Clear(local.TopicSlots)
+		p.local.Warnings().Clear(local.TopicSlots)
 	}
 	return err
 }
@@ -69,16 +69,16 @@ func (p *Task) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	if len(lost) > 0 {
-		p.local.Warnings.Setf(local.TopicSlots,
+		p.local.Warnings().Setf(local.TopicSlots,
 			"the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: "+
 				"a standby is cloned again, other consumers must resynchronize",
 			strings.Join(lost, ", "))
 	} else if len(missing) == 0 && !p.lacksSlots.Load() {
 		return nil
 	}
-	return p.local.Calls.RunIfIdle(func() error { // Confirm changes the slots too
+	return p.local.Calls().RunIfIdle(func() error { // Confirm changes the slots too
 		if len(missing) > 0 && !p.lacksSlots.Load() {
-			p.local.Log.Warn("creating a slot again: it was dropped, but a standby needs it", "slots", missing)
+			p.local.Log().Warn("creating a slot again: it was dropped, but a standby needs it", "slots", missing)
 		}
 		return errors.Join(session.DropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
 	})
@@ -86,12 +86,12 @@ func (p *Task) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 
 // reportLostSlots warns about the logical slots that a new primary lacks.
 func (p *Promoter) reportLostSlots() {
-	if len(p.local.MissingSlots) == 0 {
-		p.local.Warnings.Clear(local.TopicSlots)
+	missing := p.local.TakeMissingSlots()
+	if len(missing) == 0 {
+		p.local.Warnings().Clear(local.TopicSlots)
 		return
 	}
-	p.local.Warnings.Setf(local.TopicSlots,
+	p.local.Warnings().Setf(local.TopicSlots,
 		"logical slot %s was lost in the failover: a new slot would skip changes, so resynchronize its consumer",
-		strings.Join(p.local.MissingSlots, ", "))
-	p.local.MissingSlots = nil
+		strings.Join(missing, ", "))
 }

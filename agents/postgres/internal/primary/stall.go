@@ -54,7 +54,7 @@ func (d *stallDetector) observe(c shard.Copy, s stallSample) (stalled []uint64) 
 // watchStalls reports stalled voters to Cairn until ctx ends. It has its own session, because commits wait for its
 // result, and the monitor may be busy with its upkeep.
 func (p *Task) watchStalls(ctx context.Context) error {
-	own := session.Session{Open: p.local.Dialer.ConnectWithLockTimeout}
+	own := session.Session{Open: p.local.Dialer().ConnectWithLockTimeout}
 	defer own.Close()
 	var detector stallDetector
 	for interval := stallInterval; supervisor.Wait(ctx, interval) == nil; {
@@ -70,9 +70,9 @@ func (p *Task) watchStalls(ctx context.Context) error {
 				continue // this says nothing about the standbys, and the monitor reports a primary that does not answer
 			}
 		}
-		if stalled := detector.observe(*c, sample); !slices.Equal(stalled, p.local.Observed.Load().Stalled) {
-			p.local.Log.Info("the stalled standbys have changed", "replicas", stalled)
-			p.local.Observed.Update(func(o *local.Observation) { o.Stalled = stalled })
+		if stalled := detector.observe(*c, sample); !slices.Equal(stalled, p.local.Observed().Stalled) {
+			p.local.Log().Info("the stalled standbys have changed", "replicas", stalled)
+			p.local.Observe(func(o *local.Observation) { o.Stalled = stalled })
 			c.Notify()
 		}
 	}

@@ -11,7 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -22,7 +22,7 @@ import (
 // PrepareYield runs while the primary still serves. It checks the successor, writes a checkpoint, and waits for the
 // successor to replay it, so that the shutdown and the promotion will be short.
 func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
-	successor, err := p.local.Dialer.ConnectPeer(ctx, to.Endpoint)
+	successor, err := p.local.Dialer().ConnectPeer(ctx, to.Endpoint)
 	if err != nil {
 		return err
 	}
@@ -32,7 +32,7 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 	}
 	login, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
-	conn, err := p.local.Dialer.AwaitSession(login)
+	conn, err := p.local.Dialer().AwaitSession(login)
 	if err != nil {
 		return p.prepareWithoutSession(ctx, to, err)
 	}
@@ -45,17 +45,17 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 	if !sender.Streaming {
 		return fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 	}
-	p.local.Server.SignalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
+	p.local.Server().SignalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
 	// On a full disk, the checkpoint would fail, or crash the server while it still has clients.
 	if p.isDiskFull() {
-		p.local.Log.Warn("skipping the checkpoint before a hand-over", "reason", "the disk is full")
+		p.local.Log().Warn("skipping the checkpoint before a hand-over", "reason", "the disk is full")
 		p.successorPID = sender.PID
 		return nil
 	}
 	archived, cancel := context.WithTimeout(ctx, archiveWait)
 	defer cancel()
 	_ = supervisor.Poll(archived, func() (bool, error) {
-		return !p.local.WAL.Archiving() || p.archive.ArchiverFailure() != "", nil
+		return !p.local.WAL().Archiving() || p.archive.ArchiverFailure() != "", nil
 	})
 	return repeatUntilQuick(ctx, func() error { return p.replicateCheckpoint(ctx, conn, to) })
 }
@@ -65,10 +65,10 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 func (p *Task) prepareWithoutSession(ctx context.Context, to shard.Member, loginErr error) error {
 	if ctx.Err() != nil || errors.Is(loginErr, server.ErrNotRunning) {
 		return loginErr
-	} else if stall := p.local.Disks.Stall(); stall.Waited > 0 {
+	} else if stall := p.local.Disks().Stall(); stall.Waited > 0 {
 		return supervisor.HungDiskError{Dir: stall.Dir}
 	}
-	p.local.Log.Warn("skipping the checkpoint before a hand-over", "reason", loginErr)
+	p.local.Log().Warn("skipping the checkpoint before a hand-over", "reason", loginErr)
 	p.successorPID = session.FindVoter(p.senders.Load(), *p.term.Members.Load(), to.Replica).PID
 	// The monitor may have lost its session too.
 	if !server.SenderTitle.MatchString(server.ReadProcess(p.successorPID).Title) {
@@ -125,20 +125,20 @@ func checkSuccessor(ctx context.Context, successor *pgx.Conn, to shard.Member, e
 // Yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow
 // without a rewind.
 func (p *Task) Yield(ctx context.Context, to shard.Member) (shard.Position, error) {
-	p.local.Calls.StopTask()
-	p.local.Self.Stop()
-	p.local.Log.Info("handing over", "to", to.Endpoint)
+	p.local.Calls().StopTask()
+	p.local.StopSelfStandby()
+	p.local.Log().Info("handing over", "to", to.Endpoint)
 	at, err := p.shutDown(ctx, to)
-	if err == nil && p.local.Server.Running() && p.local.WAL.Archiving() {
+	if err == nil && p.local.Server().Running() && p.local.WAL().Archiving() {
 		// Let the archiver finish, but not for long if the successor can archive the rest: its commits may need this
 		// copy. The server writes no WAL any more.
-		pid, limit := p.local.Server.ReadPIDFile().PID, server.StopTimeout
+		pid, limit := p.local.Server().ReadPIDFile().PID, server.StopTimeout
 		if p.local.Repository() != nil {
 			limit = lastArchiveWait
 		}
 		time.AfterFunc(limit, func() {
-			if p.local.Server.ReadPIDFile().PID == pid {
-				p.local.Server.Signal(syscall.SIGQUIT)
+			if p.local.Server().ReadPIDFile().PID == pid {
+				p.local.Server().Signal(syscall.SIGQUIT)
 			}
 		})
 	} else {
@@ -150,14 +150,14 @@ func (p *Task) Yield(ctx context.Context, to shard.Member) (shard.Position, erro
 		}
 	}
 	p.local.ExpectRestart()
-	return at, p.local.State.Update(func(s *local.State) { s.Primary, s.Unverified = false, false })
+	return at, p.local.UpdateState(func(s *durable.State) { s.Primary, s.Unverified = false, false })
 }
 
 func (p *Task) shutDown(ctx context.Context, to shard.Member) (at shard.Position, err error) {
-	s := p.local.Server
+	s := p.local.Server()
 	s.Signal(syscall.SIGINT)
 	s.SignalAll(server.AnyTitle, syscall.SIGCONT) // the watchdog may have frozen it
-	successor, err := p.local.Dialer.ConnectPeer(ctx, to.Endpoint)
+	successor, err := p.local.Dialer().ConnectPeer(ctx, to.Endpoint)
 	if err != nil {
 		return at, err
 	}

@@ -43,7 +43,7 @@ func (r *Rebuilder) prepareClone(ctx context.Context) (all []local.Tablespace, e
 	}
 	c.unreadable = ""
 	if all, err = r.placeTablespaces(ctx); err == nil {
-		err = errors.Join(r.local.Dirs.RemoveNewData(), r.checkSpace(ctx, all))
+		err = errors.Join(r.local.Dirs().RemoveNewData(), r.checkSpace(ctx, all))
 	}
 	if supervisor.IsRefusal(err) {
 		c.cause = err

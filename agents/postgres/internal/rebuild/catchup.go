@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -44,7 +45,7 @@ func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 		return errors.New("the server does not replay its segments")
 	}
 	// The position of a whole copy must be final once the copy is fenced. With fetched segments, it would still grow.
-	if r.local.State.Load().Phase == local.Whole {
+	if r.local.State().Phase == durable.Whole {
 		if err := r.archive.FindArchived(ctx, r.local.Repository(), b.Segment(lsn)); err != nil {
 			return err
 		}
@@ -52,12 +53,12 @@ func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 		if err != nil {
 			return err
 		}
-		r.local.Log.Info("catching up from the archive", "lsn", wal.FormatLSN(lsn))
-		return r.local.State.Update(func(s *local.State) { s.Phase, s.Floor = local.Recovering, floor })
+		r.local.Log().Info("catching up from the archive", "lsn", wal.FormatLSN(lsn))
+		return r.local.UpdateState(func(s *durable.State) { s.Phase, s.Floor = durable.Recovering, floor })
 	}
 	next := max(b.RoundDown(lsn), r.fetched.to)
 	for ; next < lsn+fetchAheadBytes+b.SegmentBytes && !slices.Contains(theirs, b.Segment(next)); next = r.fetched.to {
-		if err := r.fetchSegment(ctx, r.local.Server, b.Segment(next)); err != nil {
+		if err := r.fetchSegment(ctx, r.local.Server(), b.Segment(next)); err != nil {
 			return err
 		}
 		r.fetched.to = next + b.SegmentBytes
@@ -96,26 +97,26 @@ func (r *Rebuilder) MayUseRepository(ctx context.Context) bool {
 	}
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
-	c := *r.local.LatestCopy.Load()
+	c := *r.local.LatestCopy()
 	c.Replica = c.Leader.Replica
 	senders, err := session.QuerySenders(ctx, r.leader.Session.Conn)
-	return r.local.State.Load().FromBackup || r.fetched.to != 0 || c.All ||
+	return r.local.State().FromBackup || r.fetched.to != 0 || c.All ||
 		err == nil && session.MajorityStreams(c, senders, session.FindVoter)
 }
 
 // cloneBackup fills a new data directory from the last backup, and reports whether it has done so. It tries only once
 // until the copy is whole, so the caller falls back to the leader whatever is wrong with the backup.
 func (r *Rebuilder) cloneBackup(ctx context.Context, to server.Server, tablespaces []local.Tablespace) bool {
-	if !r.local.Cfg.Backup.TakesBackups() || r.local.State.Load().FromBackup || !r.MayUseRepository(ctx) {
+	if !r.local.Config().Backup.TakesBackups() || r.local.State().FromBackup || !r.MayUseRepository(ctx) {
 		return false
 	}
 	b, err := r.chooseBackup(ctx)
 	if err == nil {
-		r.local.Log.Info("restoring a backup", "backup", b.Name)
+		r.local.Log().Info("restoring a backup", "backup", b.Name)
 		err = r.restoreBackup(ctx, b, to, tablespaces)
 	}
 	if err != nil {
-		r.local.Log.Info("not cloning from a backup", "reason", errors.Join(err, r.local.Dirs.RemoveNewData()))
+		r.local.Log().Info("not cloning from a backup", "reason", errors.Join(err, r.local.Dirs().RemoveNewData()))
 	}
 	return err == nil
 }
@@ -189,9 +190,9 @@ func (r *Rebuilder) stageBackupTablespaces(
 		return nil, fmt.Errorf("backup %s does not have the leader's tablespaces", b.Name)
 	}
 	for _, t := range present {
-		locations[t.OID] = r.local.Dirs.SiblingDir(t.Local, local.NewSuffix)
+		locations[t.OID] = r.local.Dirs().SiblingDir(t.Local, local.NewSuffix)
 	}
-	_, err = r.local.Dirs.StageTablespaces(present)
+	_, err = r.local.Dirs().StageTablespaces(present)
 	return locations, err
 }
 

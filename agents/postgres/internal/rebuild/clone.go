@@ -12,6 +12,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -29,16 +30,16 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	switch {
 	case err != nil:
 		return err
-	case r.local.State.Load().Paused:
+	case r.local.State().Paused:
 		return local.ErrPaused
 	case rate == 0:
 		return errors.New("copying is paused")
-	case !r.local.Server.Running():
+	case !r.local.Server().Running():
 		if err := r.local.CheckPort(); err != nil {
 			return err
 		}
 	}
-	version, err := r.local.Machine.Installed.Matching(ctx, r.leader.Session.Conn)
+	version, err := r.local.Machine().Installed.Matching(ctx, r.leader.Session.Conn)
 	if err != nil {
 		return err
 	}
@@ -46,10 +47,10 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	if err != nil {
 		return err
 	}
-	r.local.Log.Info("cloning the leader",
+	r.local.Log().Info("cloning the leader",
 		"reason", reason, "leader", r.copy.Leader.Endpoint, "max_bytes_per_second", rate)
-	r.local.Observed.Update(func(o *local.Observation) { o.Activity = "cloning" })
-	next := r.local.Dirs.NewData()
+	r.local.SetActivity("cloning")
+	next := r.local.Dirs().NewData()
 	next.Bin = version.Bin
 	r.FollowArchive(ctx)
 	fromBackup := r.cloneBackup(ctx, next, tablespaces)
@@ -58,13 +59,13 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 		err = r.clonePrimary(ctx, next, tablespaces, rate)
 	}
 	if err := r.onCloneEnded(ctx, err); err != nil {
-		return errors.Join(err, r.local.Dirs.RemoveNewData())
+		return errors.Join(err, r.local.Dirs().RemoveNewData())
 	}
 	if err := r.local.Stop(ctx, "replace its data"); err != nil {
 		return err
 	}
-	err = r.local.BeginRebuild(func(s *local.State) {
-		s.Phase = local.Partial
+	err = r.local.BeginRebuild(func(s *durable.State) {
+		s.Phase = durable.Partial
 		s.Floor = floor
 		s.FromBackup = fromBackup
 		s.FromStandby = fromStandby
@@ -72,7 +73,7 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	if err != nil {
 		return supervisor.AsRefusal(err)
 	}
-	if err := r.local.Install(next, local.Recovering); err != nil {
+	if err := r.local.Install(next, durable.Recovering); err != nil {
 		return supervisor.AsRefusal(err)
 	}
 	r.rebuiltAt = time.Now()
@@ -83,7 +84,7 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 // checkSpace refuses a clone that would fail only after it has copied everything, or would fill the disk of other
 // shards.
 func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespace) error {
-	dir := r.local.Server.RealPath()
+	dir := r.local.Server().RealPath()
 	var inside, outside syscall.Stat_t
 	if err := syscall.Stat(filepath.Dir(dir), &outside); err != nil {
 		return supervisor.Refuse("cannot clone into %s: %w", dir, err)
@@ -138,7 +139,7 @@ func (r *Rebuilder) clonePrimary(ctx context.Context, to server.Server, all []lo
 func (r *Rebuilder) baseBackup(
 	ctx context.Context, from string, to server.Server, all []local.Tablespace, bytesPerSecond int64, options ...string,
 ) error {
-	args, err := r.local.Dirs.StageTablespaces(all)
+	args, err := r.local.Dirs().StageTablespaces(all)
 	if err != nil {
 		return err
 	}
@@ -153,7 +154,7 @@ func (r *Rebuilder) baseBackup(
 func (r *Rebuilder) awaitCopyRate(ctx context.Context) (rate int64, _ error) {
 	err := supervisor.Poll(ctx, func() (bool, error) {
 		var known bool
-		rate, known = r.local.Machine.CopyLimit()
+		rate, known = r.local.Machine().CopyLimit()
 		return known || time.Since(r.started) > copyRateWait, nil
 	})
 	return rate, err
@@ -165,12 +166,12 @@ func (r *Rebuilder) placeTablespaces(ctx context.Context) ([]local.Tablespace, e
 	for i := range all {
 		t := &all[i]
 		t.Local = t.Location
-		for _, l := range r.local.Server.TablespaceLinks() {
+		for _, l := range r.local.Server().TablespaceLinks() {
 			if filepath.Base(l.Path) == strconv.Itoa(int(t.OID)) && !strings.HasSuffix(l.Location, local.OldSuffix) {
 				t.Local = l.Location
 			}
 		}
-		if err := r.local.Dirs.CheckPlace("tablespace "+t.Name, t.Local, t.VersionDir); err != nil {
+		if err := r.local.Dirs().CheckPlace("tablespace "+t.Name, t.Local, t.VersionDir); err != nil {
 			return nil, err
 		}
 	}

@@ -31,19 +31,19 @@ type donation struct {
 // cloneStandby fills a new data directory from another standby, and reports whether it has done so. It copies only once
 // until the copy is whole, so the caller falls back to the leader whatever is wrong with the standby.
 func (r *Rebuilder) cloneStandby(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) bool {
-	if r.copy.Upstream != "" || !r.leader.Source.Managed || r.clones.usedDonor || r.local.State.Load().FromStandby {
+	if r.copy.Upstream != "" || !r.leader.Source.Managed || r.clones.usedDonor || r.local.State().FromStandby {
 		return false
 	}
 	err := r.copyDonor(ctx, to, all, rate)
 	if err != nil {
-		r.local.Log.Info("not cloning from a standby", "reason", errors.Join(err, r.local.Dirs.RemoveNewData()))
+		r.local.Log().Info("not cloning from a standby", "reason", errors.Join(err, r.local.Dirs().RemoveNewData()))
 	}
 	return err == nil
 }
 
 func (r *Rebuilder) copyDonor(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) (err error) {
 	d := donation{copy: r.copy}
-	d.copy.Members = r.local.LatestCopy.Load().Members
+	d.copy.Members = r.local.LatestCopy().Members
 	d.primary, err = r.leader.Session.Open(ctx)
 	if err != nil {
 		return err
@@ -54,7 +54,7 @@ func (r *Rebuilder) copyDonor(ctx context.Context, to server.Server, all []local
 	if err != nil {
 		return err
 	}
-	d.standby, err = r.local.Dialer.ConnectPeer(ctx, d.donor.Endpoint)
+	d.standby, err = r.local.Dialer().ConnectPeer(ctx, d.donor.Endpoint)
 	if err != nil {
 		return err
 	}
@@ -62,7 +62,7 @@ func (r *Rebuilder) copyDonor(ctx context.Context, to server.Server, all []local
 	if err := d.checkTablespaces(ctx, all); err != nil {
 		return err
 	}
-	r.local.Log.Info("copying the files of a standby", "standby", d.donor.Endpoint)
+	r.local.Log().Info("copying the files of a standby", "standby", d.donor.Endpoint)
 	r.clones.usedDonor = true
 	upkeep := func() error { return d.upkeep(ctx) }
 	err = supervisor.RunWatched(ctx, supervisor.UpkeepInterval, upkeep, func(ctx context.Context) error {

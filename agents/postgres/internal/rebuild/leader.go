@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -34,14 +35,14 @@ const SQLDropSlot = "select pg_drop_replication_slot(slot_name) from pg_replicat
 
 // NewLeader returns the leader of c. It does not connect yet.
 func NewLeader(in *local.Instance, c shard.Copy) *Leader {
-	open := func(ctx context.Context) (*pgx.Conn, error) { return in.Dialer.ConnectPeer(ctx, c.Leader.Endpoint) }
+	open := func(ctx context.Context) (*pgx.Conn, error) { return in.Dialer().ConnectPeer(ctx, c.Leader.Endpoint) }
 	return &Leader{Session: session.Session{Open: open}, local: in, copy: c}
 }
 
 // RefuseOtherCluster returns the refusal for local data whose system identifier is not the leader's.
 func (l *Leader) RefuseOtherCluster(id uint64) error {
 	return supervisor.Refuse("%s belongs to another cluster (system identifier %d, not %d): it was left alone",
-		l.local.Server.Data, id, l.Source.SystemID)
+		l.local.Server().Data, id, l.Source.SystemID)
 }
 
 // cannotRead reports whether the leader's server lacks the permission for a file or directory.
@@ -76,8 +77,8 @@ func (l *Leader) refreshConfig(ctx context.Context, to server.Server) error {
 
 // RunTool runs a program that connects with toolConninfo, and writes to the directory of target.
 func (l *Leader) RunTool(ctx context.Context, target server.Server, program string, args ...string) error {
-	_, err := supervisor.WriteFile(l.local.Dialer.ToolPassfile(),
-		session.PassfileLine("*", "*", l.local.Dialer.Password()))
+	_, err := supervisor.WriteFile(l.local.Dialer().ToolPassfile(),
+		session.PassfileLine("*", "*", l.local.Dialer().Password()))
 	if err == nil {
 		_, err = target.Run(ctx, program, args...)
 	}
@@ -85,7 +86,7 @@ func (l *Leader) RunTool(ctx context.Context, target server.Server, program stri
 }
 
 func (l *Leader) toolConninfo(endpoint string) string {
-	return l.local.Dialer.ToolConninfo(endpoint, conf.NonVoterName(l.copy.Replica)) +
+	return l.local.Dialer().ToolConninfo(endpoint, conf.NonVoterName(l.copy.Replica)) +
 		" dbname=" + session.QuoteOption(l.Session.Conn.Config().Database) + ToolTimeouts
 }
 
@@ -127,7 +128,7 @@ func (l *Leader) fetchConfig(ctx context.Context, to server.Server) error {
 
 // ForkPoint returns the position up to which a timeline of this copy and that of the leader have the same WAL.
 func (l *Leader) ForkPoint(timeline shard.Epoch) shard.Position {
-	history, _ := os.ReadFile(l.local.Server.Path("pg_wal", wal.HistoryName(timeline))) // timeline 1 has none
+	history, _ := os.ReadFile(l.local.Server().Path("pg_wal", wal.HistoryName(timeline))) // timeline 1 has none
 	for t := timeline; t > 0; t-- {
 		if lsn := min(wal.ForkLSN(string(history), timeline, t), l.Source.ForkOf(t)); lsn > 0 {
 			return shard.Position{Epoch: t, Offset: lsn}
@@ -200,7 +201,7 @@ func (l *Leader) Inspect(ctx context.Context) error {
 	}
 	// A copy becomes whole only after the adoption of its leader. So a whole copy that finds an adoption in progress
 	// may belong to a dropped group, and the server does not show its group yet.
-	if err == nil && !l.Source.Managed && l.local.State.Load().Phase == local.Whole {
+	if err == nil && !l.Source.Managed && l.local.State().Phase == durable.Whole {
 		return InProgress("the leader is not ready")
 	}
 	return err
@@ -241,7 +242,7 @@ func (l *Leader) prepareUpstream(ctx context.Context, conn *pgx.Conn) error {
 	case found.Standby:
 		return errors.New("it is a standby, and only a primary can be followed")
 	}
-	if _, err := l.local.Machine.Installed.Matching(ctx, conn); err != nil {
+	if _, err := l.local.Machine().Installed.Matching(ctx, conn); err != nil {
 		return err
 	}
 	if _, err := conn.Exec(ctx, SQLDropSlot+" and wal_status = 'lost'", l.Slot()); err != nil {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -51,27 +52,27 @@ func (p InProgress) Error() string { return string(p) }
 // that floor, and can answer in an election again.
 func (r *Rebuilder) Freeze(ctx context.Context) (shard.Position, error) {
 	floor, err := r.freezeFloor(ctx)
-	if err != nil || r.local.State.Load().Phase != local.Lost {
+	if err != nil || r.local.State().Phase != durable.Lost {
 		return floor, err
 	}
-	if err := r.local.State.Update(func(s *local.State) { s.Phase, s.Floor = local.Partial, floor }); err != nil {
+	if err := r.local.UpdateState(func(s *durable.State) { s.Phase, s.Floor = durable.Partial, floor }); err != nil {
 		return floor, supervisor.AsRefusal(err)
 	}
 	return floor, nil
 }
 
-// freezeFloor returns the value for local.State.Floor: a position that covers everything that the copy has
+// freezeFloor returns the value for durable.State.Floor: a position that covers everything that the copy has
 // acknowledged. It also stops a whole copy from acknowledging more.
 func (r *Rebuilder) freezeFloor(ctx context.Context) (shard.Position, error) {
-	st := r.local.State.Load()
+	st := r.local.State()
 	if st.HasData() && st.Superseded { // it has acknowledged nothing since the recovery
 		return shard.Position{}, nil
 	}
 	switch st.Phase {
-	case local.Lost:
+	case durable.Lost:
 		return shard.Position{Epoch: r.leader.Source.Timeline, Offset: r.leader.Source.Flushed}, nil
-	case local.Whole:
-		err := r.local.State.Update(func(s *local.State) { s.Attached = 0 })
+	case durable.Whole:
+		err := r.local.UpdateState(func(s *durable.State) { s.Attached = 0 })
 		if err := errors.Join(err, r.local.Disconnect(ctx)); err != nil {
 			return shard.Position{}, err
 		}
@@ -91,13 +92,13 @@ func (r *Rebuilder) AdoptStandby(ctx context.Context) error {
 	defer conn.Close(ctx)
 	if !f.Standby {
 		return supervisor.Refuse("%s is not a standby of the leader at %s: it was left alone",
-			r.local.Server.Data, r.copy.Leader.Endpoint)
+			r.local.Server().Data, r.copy.Leader.Endpoint)
 	} else if f.SystemID != r.leader.Source.SystemID {
 		return r.leader.RefuseOtherCluster(f.SystemID)
 	}
-	r.local.Log.Info("adopting the standby", "path", r.local.Server.Data)
-	err = r.local.State.Update(func(st *local.State) {
-		f.Record(st, local.Recovering, r.copy.Epoch)
+	r.local.Log().Info("adopting the standby", "path", r.local.Server().Data)
+	err = r.local.UpdateState(func(st *durable.State) {
+		f.Record(st, durable.Recovering, r.copy.Epoch)
 		st.Attached = r.copy.Epoch
 		st.Floor = shard.Position{Epoch: r.leader.Source.Timeline, Offset: r.leader.Source.Flushed}
 	})

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -33,9 +34,9 @@ func (r *Rebuilder) PrepareRewind(ctx context.Context, fork uint64, at shard.Pos
 // Rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the
 // copy stays partial and is cloned.
 func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
-	r.local.Log.Info("rewinding",
+	r.local.Log().Info("rewinding",
 		"timeline", at.Epoch, "lsn", wal.FormatLSN(at.Offset), "leader_timeline", r.leader.Source.Timeline)
-	r.local.Observed.Update(func(o *local.Observation) { o.Activity = "rewinding" })
+	r.local.SetActivity("rewinding")
 	if err := session.CheckpointAfterPromotion(ctx, r.leader.Session.Conn); err != nil {
 		return err
 	}
@@ -43,24 +44,24 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	if err := r.local.Stop(ctx, "rewind"); err != nil {
 		return err
 	}
-	err := r.local.BeginRebuild(func(s *local.State) { s.BeginRewind(at) })
+	err := r.local.BeginRebuild(func(s *durable.State) { s.BeginRewind(at) })
 	if err != nil {
 		return supervisor.AsRefusal(err)
 	}
 	r.rebuiltAt = time.Now()
-	files := conf.ReadFiles(r.local.Server)
+	files := conf.ReadFiles(r.local.Server())
 	if err = r.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
-		err = r.leader.RunTool(ctx, r.local.Server, "pg_rewind", "--target-pgdata", r.local.Server.Data,
-			"--source-server", r.leader.toolConninfo(r.copy.Leader.Endpoint)+" "+r.local.Dialer.SessionOptions(),
+		err = r.leader.RunTool(ctx, r.local.Server(), "pg_rewind", "--target-pgdata", r.local.Server().Data,
+			"--source-server", r.leader.toolConninfo(r.copy.Leader.Endpoint)+" "+r.local.Dialer().SessionOptions(),
 			"--no-ensure-shutdown")
 	}
 	r.local.ForgetWritten()
-	if err := errors.Join(err, conf.WriteFiles(r.local.Server, files), r.leader.fetchConfig(ctx, r.local.Server),
-		r.local.Server.MarkStandby()); err != nil {
-		r.local.Warnings.Setf(local.TopicProblem, "the rewind failed, so the copy is cloned: %v", err)
+	if err := errors.Join(err, conf.WriteFiles(r.local.Server(), files), r.leader.fetchConfig(ctx, r.local.Server()),
+		r.local.Server().MarkStandby()); err != nil {
+		r.local.Warnings().Setf(local.TopicProblem, "the rewind failed, so the copy is cloned: %v", err)
 		return InProgress("cloning")
 	}
-	err = r.local.State.Update(func(s *local.State) { s.Phase = local.Recovering })
+	err = r.local.UpdateState(func(s *durable.State) { s.Phase = durable.Recovering })
 	return errors.Join(InProgress("starting after the rewind"), err)
 }
 
@@ -68,31 +69,32 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 // last replayed. If the primary of that timeline died before its first checkpoint, pg_rewind would look for the fork on
 // an earlier one, and fail. A standby cannot write a checkpoint, but a crash recovery does.
 func (r *Rebuilder) checkpointOwnTimeline(ctx context.Context, timeline shard.Epoch) error {
-	control, err := r.local.Server.ControlData(ctx)
+	control, err := r.local.Server().ControlData(ctx)
 	if err != nil || control["Latest checkpoint's TimeLineID"] == fmt.Sprint(timeline) {
 		return err
 	}
-	if err := os.Remove(r.local.Server.Path("standby.signal")); err != nil {
+	if err := os.Remove(r.local.Server().Path("standby.signal")); err != nil {
 		return err
 	}
 	// The checkpoint must keep the WAL since the fork.
-	args := []string{"--single", "-D", r.local.Server.Data, "--wal_keep_size=1TB"}
-	_, err = r.local.Server.Run(ctx, "postgres", slices.Concat(args, r.local.ConfigOption(), []string{"template1"})...)
+	args := []string{"--single", "-D", r.local.Server().Data, "--wal_keep_size=1TB"}
+	args = slices.Concat(args, r.local.ConfigOption(), []string{"template1"})
+	_, err = r.local.Server().Run(ctx, "postgres", args...)
 	return err
 }
 
 // SetAside saves the WAL that a rewind discards, if it may contain acknowledged commits. That WAL runs from the LSN of
 // the fork to the copy's position, and may span several timelines.
 func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
-	if !r.copy.Async && r.local.State.Load().Upstream == "" {
+	if !r.copy.Async && r.local.State().Upstream == "" {
 		return nil
 	}
 	dir := r.local.KeptWALDir(at)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	saved := r.local.WAL.Files(wal.HistoryName(at.Epoch))
-	for _, path := range r.local.WAL.Files(strings.Repeat("?", 24)) {
+	saved := r.local.WAL().Files(wal.HistoryName(at.Epoch))
+	for _, path := range r.local.WAL().Files(strings.Repeat("?", 24)) {
 		var high, segment uint64
 		info, err := os.Stat(path)
 		if _, scanErr := fmt.Sscanf(filepath.Base(path)[8:], "%8X%8X", &high, &segment); err != nil || scanErr != nil {
@@ -107,7 +109,7 @@ func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
 			return err
 		}
 	}
-	r.local.Observed.Update(func(o *local.Observation) {
+	r.local.Observe(func(o *local.Observation) {
 		o.SetAsideDir = dir
 		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump",
 			wal.FormatLSN(from), wal.FormatLSN(at.Offset), at.Epoch, dir)

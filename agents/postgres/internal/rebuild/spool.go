@@ -18,11 +18,11 @@ func (r *Rebuilder) FollowArchive(ctx context.Context) {
 	if !r.archive.IsInUse() || r.copy.Upstream != "" {
 		return
 	}
-	if st := r.local.State.Load(); !st.HasData() || st.SystemID != r.leader.Source.SystemID {
+	if st := r.local.State(); !st.HasData() || st.SystemID != r.leader.Source.SystemID {
 		return
 	}
 	if err := r.copyProgress(ctx); err != nil && ctx.Err() == nil {
-		r.local.Log.Debug("cannot follow the leader's archive", "error", err)
+		r.local.Log().Debug("cannot follow the leader's archive", "error", err)
 	}
 }
 
@@ -44,8 +44,8 @@ func (r *Rebuilder) copyProgress(ctx context.Context) error {
 			return err
 		}
 	}
-	end := max(r.leader.Source.Flushed, r.local.Observed.Load().Held.Heard.Offset)
-	return errors.Join(r.local.WAL.WriteProgress(*p), r.archive.KeepUnarchived(*p, end))
+	end := max(r.leader.Source.Flushed, r.local.Observed().Held.Heard.Offset)
+	return errors.Join(r.local.WAL().WriteProgress(*p), r.archive.KeepUnarchived(*p, end))
 }
 
 // spoolMissing spools the segments that the leader has inherited, but neither has nor has archived.
@@ -54,7 +54,7 @@ func (r *Rebuilder) spoolMissing(ctx context.Context, leader *pgx.Conn, p wal.Ar
 	if err != nil {
 		return err
 	}
-	ours, err := r.local.WAL.CompleteSegments()
+	ours, err := r.local.WAL().CompleteSegments()
 	for _, name := range slices.Sorted(maps.Keys(ours)) {
 		lsn := ours[name].Offset
 		missing := p.IsInGap(lsn) || lsn >= p.Next && !slices.Contains(theirs, name)

@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/shard"
 )
@@ -70,7 +71,7 @@ func (r *Replacer) Poll(ctx context.Context, req shard.Replacement) (shard.Progr
 			result, err := r.runStep(ctx, s)
 			result.Done = true
 			if err != nil {
-				r.local.Log.Warn("a step of the replacement has failed",
+				r.local.Log().Warn("a step of the replacement has failed",
 					"kind", req.Kind, "step", req.Step, "error", err)
 				result = shard.Progress{Failure: err.Error()}
 			}
@@ -84,8 +85,8 @@ func (r *Replacer) Poll(ctx context.Context, req shard.Replacement) (shard.Progr
 func (r *Replacer) Discard(ctx context.Context, replacement uint64) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	switch staged := r.local.State.Load().Staged; {
-	case staged == local.Staging{Replacement: replacement, Discarded: true}:
+	switch staged := r.local.State().Staged; {
+	case staged == durable.Staging{Replacement: replacement, Discarded: true}:
 		return nil
 	case replacement >= r.id:
 		r.id = replacement
@@ -98,7 +99,7 @@ func (r *Replacer) Discard(ctx context.Context, replacement uint64) error {
 	if err := r.stop(ctx); err != nil {
 		return err
 	}
-	if built := r.local.State.Load().Staged.Replacement; built == 0 || built > replacement {
+	if built := r.local.State().Staged.Replacement; built == 0 || built > replacement {
 		return nil
 	}
 	return r.discardStaged(ctx)
@@ -145,7 +146,7 @@ func (r *Replacer) Reset(ctx context.Context) error {
 
 // Drop ends the replacement of a copy that is being dropped, and deletes the staged data.
 func (r *Replacer) Drop(ctx context.Context) error {
-	if err := r.Reset(ctx); err != nil || r.local.State.Load().Staged.Replacement == 0 {
+	if err := r.Reset(ctx); err != nil || r.local.State().Staged.Replacement == 0 {
 		return err
 	}
 	return r.stage.remove(ctx)
@@ -153,18 +154,18 @@ func (r *Replacer) Drop(ctx context.Context) error {
 
 // runStep returns the outcome of a step. The caller sets Done and Failure.
 func (r *Replacer) runStep(ctx context.Context, s *step) (result shard.Progress, err error) {
-	if r.local.State.Load().Released {
+	if r.local.State().Released {
 		return result, local.ErrReleased
 	}
-	if s.Step != shard.StepCheck && s.Step != shard.StepFinish && r.local.State.Load().Staged.Replacement != s.ID {
+	if s.Step != shard.StepCheck && s.Step != shard.StepFinish && r.local.State().Staged.Replacement != s.ID {
 		if err := r.stage.reclaimData(ctx); err != nil { // the Discard of an earlier attempt may not have arrived
 			return result, err
 		}
 		if err := r.stage.remove(ctx); err != nil {
 			return result, err
 		}
-		err := r.local.State.Update(func(st *local.State) {
-			st.Staged = local.Staging{Replacement: s.ID}
+		err := r.local.UpdateState(func(st *durable.State) {
+			st.Staged = durable.Staging{Replacement: s.ID}
 		})
 		if err != nil {
 			return result, err
@@ -179,7 +180,7 @@ func (r *Replacer) runStep(ctx context.Context, s *step) (result shard.Progress,
 		err = fmt.Errorf("this agent does not know the operation %q: update it", s.Kind)
 	}
 	if err == nil && s.Step == shard.StepComplete && !result.Skipped {
-		err = r.local.State.Update(func(st *local.State) { st.Staged.Complete = true })
+		err = r.local.UpdateState(func(st *durable.State) { st.Staged.Complete = true })
 	}
 	return result, err
 }

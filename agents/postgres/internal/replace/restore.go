@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -40,7 +41,7 @@ type restore struct {
 	staged   server.Server
 	target   restoreTarget
 	takeOver bool
-	plan     local.RestorePlan
+	plan     durable.RestorePlan
 	// reserve returns the bytes that must stay free on a disk of the given size.
 	reserve func(size uint64) uint64
 }
@@ -83,7 +84,7 @@ func (r *restore) run(ctx context.Context) (result shard.Progress, err error) {
 	}
 	switch s.Step {
 	case shard.StepCheck:
-		if r.origin(r.local.Server) == nil && r.local.IsObserver() {
+		if r.origin(r.local.Server()) == nil && r.local.IsObserver() {
 			return shard.Progress{Skipped: true}, nil
 		}
 		result.Notes, err = r.check(ctx)
@@ -112,7 +113,7 @@ func (r *restore) run(ctx context.Context) (result shard.Progress, err error) {
 // origin returns the repository from which a server is restored, or nil. Nothing else opens Config.RestoreFrom,
 // and the result has no method that writes.
 func (r *restore) origin(s server.Server) backup.Reader {
-	if cfg := r.local.Cfg; cfg.RestoreFrom != nil {
+	if cfg := r.local.Config(); cfg.RestoreFrom != nil {
 		return cfg.RestoreFrom.Open(cfg.RestoreFromDir(), r.local.BackupServer(s))
 	}
 	return r.local.RepositoryFor(s)
@@ -120,7 +121,7 @@ func (r *restore) origin(s server.Server) backup.Reader {
 
 // prepare restores the backup, and replays the WAL. After a restart of the agent, it continues the replay.
 func (r *restore) prepare(ctx context.Context) error {
-	saved := r.local.State.Load().Staged.Restore
+	saved := r.local.State().Staged.Restore
 	if saved.Backup != "" && r.step.isSource() {
 		r.plan = saved
 	}
@@ -141,8 +142,8 @@ func (r *restore) prepare(ctx context.Context) error {
 	return r.savePlan(r.plan)
 }
 
-func (r *restore) savePlan(plan local.RestorePlan) error {
-	return r.local.State.Update(func(s *local.State) { s.Staged.Restore = plan })
+func (r *restore) savePlan(plan durable.RestorePlan) error {
+	return r.local.UpdateState(func(s *durable.State) { s.Staged.Restore = plan })
 }
 
 // restoreBackup writes the files of the backup to the staged directories.
@@ -150,7 +151,7 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 	if r.step.isSource() && r.plan.InPlace {
 		archived, err := r.flushArchive(ctx)
 		if err != nil { // the archive may have the target all the same
-			r.local.Log.Warn("restoring without the primary's latest WAL", "reason", err)
+			r.local.Log().Warn("restoring without the primary's latest WAL", "reason", err)
 		}
 		if err := r.makePlan(ctx, archived); err != nil {
 			return err
@@ -167,14 +168,15 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 	}
 	dirs := map[uint32]string{}
 	for oid, location := range locations {
-		dirs[oid] = r.local.Dirs.SiblingDir(location, stagedSuffix)
-		if err := errors.Join(os.MkdirAll(dirs[oid], 0o700), r.local.Dirs.RecordOwnedDir(dirs[oid])); err != nil {
+		dirs[oid] = r.local.Dirs().SiblingDir(location, stagedSuffix)
+		if err := errors.Join(os.MkdirAll(dirs[oid], 0o700), r.local.Dirs().RecordOwnedDir(dirs[oid])); err != nil {
 			return err
 		}
 	}
-	r.local.Log.Info("restoring a backup", "backup", r.plan.Backup, "target", r.target.String(), "path", r.staged.Data)
+	r.local.Log().Info("restoring a backup",
+		"backup", r.plan.Backup, "target", r.target.String(), "path", r.staged.Data)
 	err = r.watch(ctx, func(ctx context.Context) error {
-		return r.origin(r.local.Server).Restore(ctx, r.plan.Backup, r.staged.Data, dirs)
+		return r.origin(r.local.Server()).Restore(ctx, r.plan.Backup, r.staged.Data, dirs)
 	})
 	if err != nil {
 		return err
@@ -184,7 +186,7 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 			return err
 		}
 	}
-	if _, err := r.local.Machine.Installed.Find(r.staged.Major()); err != nil {
+	if _, err := r.local.Machine().Installed.Find(r.staged.Major()); err != nil {
 		return fmt.Errorf("backup %s needs other programs: %w", r.plan.Backup, err)
 	}
 	if err := errors.Join(r.checkOwner(r.staged.SystemID()),
@@ -199,8 +201,8 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 // copyLocalFiles gives the staged data the node's configuration files, so that a restore takes back no change of a rule
 // or a certificate. Another database keeps its own settings and rules, if its backup has them.
 func (r *restore) copyLocalFiles() error {
-	files := conf.ReadFiles(r.local.Server)
-	if r.staged.SystemID() != r.local.Server.SystemID() {
+	files := conf.ReadFiles(r.local.Server())
+	if r.staged.SystemID() != r.local.Server().SystemID() {
 		maps.DeleteFunc(files, func(name, _ string) bool {
 			return filepath.Ext(name) == ".conf" && supervisor.Exists(r.staged.Path(name))
 		})
@@ -213,11 +215,11 @@ func (r *restore) copyLocalFiles() error {
 
 // connectPrimary opens a session on the shard's latest leader.
 func (r *restore) connectPrimary(ctx context.Context) (*pgx.Conn, error) {
-	c := r.local.LatestCopy.Load()
+	c := r.local.LatestCopy()
 	if c == nil {
 		return nil, errors.New("the shard has no primary")
 	}
-	return r.local.Dialer.ConnectPeer(ctx, c.Leader.Endpoint)
+	return r.local.Dialer().ConnectPeer(ctx, c.Leader.Endpoint)
 }
 
 // flushArchive waits until the primary has archived all its WAL, including what it has inherited. It returns the
@@ -253,14 +255,14 @@ func (r *restore) flushArchive(ctx context.Context) (uint64, error) {
 // stopShard shuts the primary down, which archives its last segment. A later restore can then undo this one. A
 // damaged primary may be the reason for the restore, so the step fails only if the restore needs that segment.
 func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
-	if !r.plan.Lossless && (!r.plan.InPlace || !r.local.State.Load().Primary) {
+	if !r.plan.Lossless && (!r.plan.InPlace || !r.local.State().Primary) {
 		return nil, nil
 	}
 	stopErr := r.local.StopServer(ctx)
-	control, err := r.local.Server.ControlData(ctx)
+	control, err := r.local.Server().ControlData(ctx)
 	switch {
 	case errors.Join(stopErr, err) == nil && control["Database cluster state"] == "shut down" &&
-		!r.local.WAL.Archiving():
+		!r.local.WAL().Archiving():
 		if r.target.isLatest() && !r.step.isSource() {
 			return nil, r.checkArchivedUpTo(ctx, wal.ParseLSN(control["Latest checkpoint location"]))
 		}
@@ -274,7 +276,7 @@ func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
 
 // complete finishes the staged data while the shard is stopped.
 func (r *restore) complete(ctx context.Context) (notes []string, _ error) {
-	if staged := r.local.State.Load().Staged; staged.Complete { // the agent has restarted
+	if staged := r.local.State().Staged; staged.Complete { // the agent has restarted
 		r.plan = staged.Restore
 	} else if err := r.completeOnce(ctx); err != nil {
 		return nil, err
@@ -285,7 +287,7 @@ func (r *restore) complete(ctx context.Context) (notes []string, _ error) {
 }
 
 func (r *restore) completeOnce(ctx context.Context) error {
-	if r.local.State.Load().Staged.Restore.End == (shard.Position{}) || r.staged.SystemID() == 0 {
+	if r.local.State().Staged.Restore.End == (shard.Position{}) || r.staged.SystemID() == 0 {
 		return fmt.Errorf("%s has disappeared: repeat the restore", r.staged.Data)
 	}
 	if r.target.isLatest() && r.plan.InPlace { // add what the shard has committed during the restore

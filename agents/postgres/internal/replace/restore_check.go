@@ -13,7 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
@@ -23,12 +23,12 @@ import (
 // check returns the reason why the restore cannot succeed on this copy, or a description of the plan. It changes
 // nothing.
 func (r *restore) check(ctx context.Context) (notes []string, _ error) {
-	origin := r.origin(r.local.Server)
-	switch phase := r.local.State.Load().Phase; {
+	origin := r.origin(r.local.Server())
+	switch phase := r.local.State().Phase; {
 	case origin == nil:
 		return nil, errors.New("the agent's configuration file names no repository: add backup or restore_from")
-	case (phase == local.Absent || phase == local.Empty) && !supervisor.IsEmpty(r.local.Server.Data):
-		return nil, fmt.Errorf("%s contains data that this agent does not manage: move it away", r.local.Server.Data)
+	case (phase == durable.Absent || phase == durable.Empty) && !supervisor.IsEmpty(r.local.Server().Data):
+		return nil, fmt.Errorf("%s contains data that this agent does not manage: move it away", r.local.Server().Data)
 	}
 	if r.step.isSource() {
 		if err := r.makePlan(ctx, 0 /* flushed */); err != nil {
@@ -43,7 +43,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 		return nil, err
 	}
 	locations := slices.Sorted(maps.Values(byOID))
-	if err := r.checkPlaces(locations, r.local.Server.VersionDir()); err != nil {
+	if err := r.checkPlaces(locations, r.local.Server().VersionDir()); err != nil {
 		return nil, err
 	}
 	notes = []string{fmt.Sprintf("Each copy restores backup %s from %s, and replays the WAL up to %s.",
@@ -57,7 +57,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 	if !r.plan.InPlace {
 		notes = append(notes, fmt.Sprintf("The replay follows timeline %d.", r.plan.Timeline))
 	}
-	if r.local.Cfg.RestoreFrom != nil {
+	if r.local.Config().RestoreFrom != nil {
 		notes = append(notes, "The repository is only read. The restored database will not archive its WAL.")
 	} else if !r.plan.InPlace {
 		notes = append(notes, "The restored database takes the repository over. No other server may archive to it.")
@@ -72,7 +72,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 func (r *restore) makePlan(ctx context.Context, flushed uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, planTimeout)
 	defer cancel()
-	origin := r.origin(r.local.Server)
+	origin := r.origin(r.local.Server())
 	info, err := origin.Info(ctx)
 	if err != nil {
 		return fmt.Errorf("cannot read the repository (%w): make it available, and repeat the restore", err)
@@ -82,13 +82,13 @@ func (r *restore) makePlan(ctx context.Context, flushed uint64) error {
 	if err := r.checkOwner(info.SystemID); err != nil {
 		return err
 	}
-	if r.local.Cfg.RestoreFrom == nil && !r.takeOver {
-		r.local.Server.MarkFormerBackups(info.Backups)
+	if r.local.Config().RestoreFrom == nil && !r.takeOver {
+		r.local.Server().MarkFormerBackups(info.Backups)
 	}
 	facts := restoreFacts{info: info, histories: map[shard.Epoch]string{}, flushed: flushed}
-	inPlace := r.local.Cfg.RestoreFrom == nil && (!r.takeOver || info.SystemID == r.local.State.Load().SystemID)
+	inPlace := r.local.Config().RestoreFrom == nil && (!r.takeOver || info.SystemID == r.local.State().SystemID)
 	if inPlace {
-		progress, _ := r.local.WAL.ReadProgress() // a copy without data knows no gaps
+		progress, _ := r.local.WAL().ReadProgress() // a copy without data knows no gaps
 		facts.present = r.presentBranch(ctx)
 		facts.gaps = progress.Gaps
 	}
@@ -110,14 +110,14 @@ func (r *restore) makePlan(ctx context.Context, flushed uint64) error {
 // repository. The original may still be running, and the two would then write different timelines with the same number.
 // SystemID is 0 if the tool does not report it.
 func (r *restore) checkOwner(systemID uint64) error {
-	ours := r.local.State.Load().SystemID
-	if systemID == 0 || systemID == ours || r.takeOver || r.local.Cfg.RestoreFrom != nil || !r.step.isSource() {
+	ours := r.local.State().SystemID
+	if systemID == 0 || systemID == ours || r.takeOver || r.local.Config().RestoreFrom != nil || !r.step.isSource() {
 		return nil
 	}
 	return fmt.Errorf("%s belongs to another database (system identifier %d, not %d): "+
 		"if none of its servers will run again, add --option %s=true; "+
 		"for a test, rename backup to restore_from in the agents' files",
-		r.origin(r.local.Server), systemID, ours, takeOverOption)
+		r.origin(r.local.Server()), systemID, ours, takeOverOption)
 }
 
 // checkTargetIsPast refuses a target that the database has not reached. Whether the archive reaches the target is known
@@ -162,12 +162,13 @@ func (r *restore) primaryPosition(ctx context.Context) (shard.Position, error) {
 func (r *restore) tablespaceLocations(ctx context.Context) (map[uint32]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, archive.RepositoryTimeout)
 	defer cancel()
-	locations, err := r.origin(r.local.Server).Tablespaces(ctx, r.plan.Backup)
+	locations, err := r.origin(r.local.Server()).Tablespaces(ctx, r.plan.Backup)
 	if err != nil {
 		return nil, fmt.Errorf("this node cannot use backup %s: %w", r.plan.Backup, err)
 	}
 	for oid := range locations { // an adopted standby may have its own locations
-		if local, err := os.Readlink(r.local.Server.Path("pg_tblspc", fmt.Sprint(oid))); err == nil && r.plan.InPlace {
+		link := r.local.Server().Path("pg_tblspc", fmt.Sprint(oid))
+		if local, err := os.Readlink(link); err == nil && r.plan.InPlace {
 			locations[oid] = local
 		}
 	}
@@ -177,7 +178,7 @@ func (r *restore) tablespaceLocations(ctx context.Context) (map[uint32]string, e
 // checkPlaces returns an error unless the switch could move a version directory into each location.
 func (r *restore) checkPlaces(locations []string, version string) error {
 	for _, location := range locations {
-		if err := r.local.Dirs.CheckPlace("a tablespace of the backup", location, version); err != nil {
+		if err := r.local.Dirs().CheckPlace("a tablespace of the backup", location, version); err != nil {
 			return err
 		}
 	}
@@ -187,7 +188,7 @@ func (r *restore) checkPlaces(locations []string, version string) error {
 // checkFreeSpace refuses a backup that is larger than the free space. The tools report no sizes of tablespaces, so it
 // adds up all file systems. restore.watch guards each of them later.
 func (r *restore) checkFreeSpace(locations []string) error {
-	dir := r.local.Server.RealPath()
+	dir := r.local.Server().RealPath()
 	parent := filepath.Dir(dir)
 	if !supervisor.Exists(parent) { // the node has never had a copy
 		parent = filepath.Dir(parent)

@@ -12,7 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 )
@@ -120,7 +120,7 @@ func (t restoreTarget) String() string {
 }
 
 // planRestore chooses the timeline and the backup for a target. It does no I/O.
-func planRestore(f restoreFacts, target restoreTarget) (plan local.RestorePlan, err error) {
+func planRestore(f restoreFacts, target restoreTarget) (plan durable.RestorePlan, err error) {
 	plan.NewestTimeline, err = f.newestTimeline()
 	if err != nil {
 		return plan, err
@@ -167,7 +167,7 @@ func planRestore(f restoreFacts, target restoreTarget) (plan local.RestorePlan, 
 }
 
 // checkEnd refuses a replay that has ended outside the bounds of the plan.
-func checkEnd(p local.RestorePlan, lsn uint64) error {
+func checkEnd(p durable.RestorePlan, lsn uint64) error {
 	switch {
 	case p.MaxEnd != 0 && lsn > p.MaxEnd:
 		return foreignWALError(p.MaxEnd)
@@ -267,7 +267,7 @@ func (f restoreFacts) branchAt(branch wal.Source, at time.Time) (_ wal.Source, e
 
 // useArchivedTimeline limits a plan to the newest timeline of its branch whose history the archive has, because
 // PostgreSQL reads the history from there. The file may be missing since a failover, or be that of another server.
-func (f restoreFacts) useArchivedTimeline(plan *local.RestorePlan, latest wal.Source) error {
+func (f restoreFacts) useArchivedTimeline(plan *durable.RestorePlan, latest wal.Source) error {
 	ours := wal.Branch{Timeline: latest.Timeline, History: latest.History}
 	for ; plan.Timeline > 1; plan.Timeline-- {
 		t := plan.Timeline

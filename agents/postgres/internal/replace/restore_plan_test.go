@@ -11,7 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 )
@@ -52,7 +52,7 @@ func TestRestoreChoosesBranchAndBackup(t *testing.T) {
 }
 
 // planWith gives planRestore the history files that it asks for.
-func planWith(f restoreFacts, archived map[shard.Epoch]string, target restoreTarget) (local.RestorePlan, error) {
+func planWith(f restoreFacts, archived map[shard.Epoch]string, target restoreTarget) (durable.RestorePlan, error) {
 	f.histories = map[shard.Epoch]string{}
 	for {
 		plan, err := planRestore(f, target)

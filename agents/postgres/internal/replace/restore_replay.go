@@ -18,6 +18,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -231,18 +232,18 @@ func (r *restore) spaceGuard(dir, segmentBytes string) (string, error) {
 // runStaged starts the staged server with an empty log, calls f, and kills what is left of the server. The server has
 // the settings that it will have after the switch, except for stagedParameters and extra.
 func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func() error) error {
-	p := r.local.Parameters(local.Role{}, &local.State{})
+	p := r.local.Parameters(local.Role{}, durable.State{})
 	maps.Copy(p, stagedParameters)
 	maps.Copy(p, extra)
-	libraries := r.local.Settings.Load().Parameters["shared_preload_libraries"]
+	libraries := r.local.Settings().Load().Parameters["shared_preload_libraries"]
 	libraries = r.staged.Programs().WithModule(libraries)
 	if libraries != "" { // the version may differ
 		p["shared_preload_libraries"] = libraries
 	}
 	// The configuration file of an adopted server may name the paths of the running server.
-	p["data_directory"], p["unix_socket_directories"] = r.staged.Data, r.local.Dir
-	p["hba_file"] = filepath.Join(r.local.Dir, "staged.hba")
-	p["external_pid_file"] = filepath.Join(r.local.Dir, "staged.pid")
+	p["data_directory"], p["unix_socket_directories"] = r.staged.Data, r.local.Dir()
+	p["hba_file"] = filepath.Join(r.local.Dir(), "staged.hba")
+	p["external_pid_file"] = filepath.Join(r.local.Dir(), "staged.pid")
 	options := r.local.ConfigOption()
 	for _, name := range slices.Sorted(maps.Keys(p)) {
 		options = append(options, "--"+name+"="+p[name])
@@ -264,7 +265,7 @@ func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func
 // allowTablespaces lets the replay create tablespaces, if it cannot overwrite any of the present data that way. The
 // record at lsn has tried to create the first one.
 func (r *restore) allowTablespaces(lsn, location string) error {
-	if len(r.local.Server.TablespaceLinks()) > 0 {
+	if len(r.local.Server().TablespaceLinks()) > 0 {
 		return advisedError{
 			fmt.Errorf("the tablespace in %s was created after backup %s, and its replay could overwrite the "+
 				"present data", location, r.plan.Backup),
@@ -272,7 +273,7 @@ func (r *restore) allowTablespaces(lsn, location string) error {
 		}
 	}
 	if version := r.staged.VersionDir(); !slices.Contains(r.staged.TablespaceDirs(), filepath.Join(location, version)) {
-		if err := r.local.Dirs.CheckPlace("a tablespace in the WAL", location, version); err != nil {
+		if err := r.local.Dirs().CheckPlace("a tablespace in the WAL", location, version); err != nil {
 			return err
 		}
 	}
@@ -288,7 +289,7 @@ func (r *restore) tryStart(ctx context.Context) error {
 		err := session.CloseIfOpen(r.logIn(login, "postgres"))
 		if session.HasCode(err, session.InvalidAuthorization, session.NoPermission) {
 			return fmt.Errorf("the restored database has no superuser %s that may log in (%w): "+
-				"set user in the agent's file as on the original machines", r.local.Account.Superuser, err)
+				"set user in the agent's file as on the original machines", r.local.Machine().Account.Superuser, err)
 		}
 		return r.staged.Stop(ctx)
 	})
@@ -329,6 +330,7 @@ func (r *restore) logIn(ctx context.Context, database string) (*pgx.Conn, error)
 		return nil, err
 	}
 	// Only a superuser may set log_statement.
-	return r.local.Account.Login(ctx, fmt.Sprintf("host=%s port=%d user=%s dbname=%s log_statement=none",
-		session.QuoteOption(r.local.Dir), r.local.Port, session.QuoteOption(r.local.Account.Superuser), database))
+	return r.local.Machine().Account.Login(ctx, fmt.Sprintf("host=%s port=%d user=%s dbname=%s log_statement=none",
+		session.QuoteOption(r.local.Dir()), r.local.Port(),
+		session.QuoteOption(r.local.Machine().Account.Superuser), database))
 }

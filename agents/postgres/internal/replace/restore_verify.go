@@ -7,7 +7,7 @@ import (
 	"os"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 )
@@ -23,7 +23,7 @@ func (r *restore) presentBranch(ctx context.Context) wal.Source {
 	if at, err := r.primaryPosition(ctx); err == nil { // the leader may have changed since the step began
 		present.Timeline = max(present.Timeline, at.Epoch)
 	}
-	history, err := os.ReadFile(r.local.Server.Path("pg_wal", wal.HistoryName(present.Timeline)))
+	history, err := os.ReadFile(r.local.Server().Path("pg_wal", wal.HistoryName(present.Timeline)))
 	if err == nil && r.hasShardData() && string(history) != wal.Placeholder {
 		present.History = string(history)
 	}
@@ -32,9 +32,9 @@ func (r *restore) presentBranch(ctx context.Context) wal.Source {
 
 // hasShardData reports whether the copy's WAL was written by the shard's primaries.
 func (r *restore) hasShardData() bool {
-	st := r.local.State.Load()
-	return st.Phase == local.Whole && !st.Superseded && !r.local.PromotedByHand() &&
-		r.local.Server.SystemID() == st.SystemID
+	st := r.local.State()
+	return st.Phase == durable.Whole && !st.Superseded && !r.local.PromotedByHand() &&
+		r.local.Server().SystemID() == st.SystemID
 }
 
 // checkNothingIsLost refuses the result of --latest if the present data of this copy has later commits.
@@ -42,14 +42,14 @@ func (r *restore) checkNothingIsLost(ctx context.Context) error {
 	if !r.hasShardData() {
 		return nil
 	}
-	present, err := r.local.WAL.ReadEnd(ctx)
+	present, err := r.local.WAL().ReadEnd(ctx)
 	if err != nil && !r.step.isSource() { // a damaged copy needs the restored data most
-		r.local.Log.Warn("cannot compare the restored data with this copy", "error", err)
+		r.local.Log().Warn("cannot compare the restored data with this copy", "error", err)
 		return ctx.Err()
 	}
 	lost := false
 	if err == nil {
-		lost, err = r.local.WAL.MayHaveCommits(ctx, r.plan.End, present.Position)
+		lost, err = r.local.WAL().MayHaveCommits(ctx, r.plan.End, present.Position)
 	}
 	if err != nil {
 		return fmt.Errorf("cannot tell whether the present data has later commits than the archive (%w): "+
@@ -66,7 +66,7 @@ func (r *restore) checkArchivedUpTo(ctx context.Context, checkpoint uint64) erro
 	if r.local.Repository() == nil {
 		return archive.ErrNoRepository
 	}
-	b, err := r.local.WAL.ReadBranch(shard.Epoch(r.step.History))
+	b, err := r.local.WAL().ReadBranch(shard.Epoch(r.step.History))
 	if err != nil {
 		return err
 	}

@@ -86,7 +86,7 @@ func (r *restore) stagedDirs() []string {
 }
 
 func (r *restore) reportProgress(ctx context.Context) {
-	if r.local.State.Load().Staged.Restore.Backup != "" {
+	if r.local.State().Staged.Restore.Backup != "" {
 		r.step.report("replaying WAL"+segmentInTitle.FindString(r.staged.StartupProcess().Title), 0, 0)
 		return
 	}

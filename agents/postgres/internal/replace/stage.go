@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -22,8 +23,8 @@ const stagedSuffix = ".cairn-staged"
 
 // server returns the server on the staged data.
 func (s stage) server() server.Server {
-	staged := s.local.Server.At(s.local.Server.RealPath() + stagedSuffix)
-	staged.LogFile = filepath.Join(s.local.Dir, "staged.log")
+	staged := s.local.Server().At(s.local.Server().RealPath() + stagedSuffix)
+	staged.LogFile = filepath.Join(s.local.Dir(), "staged.log")
 	return staged
 }
 
@@ -35,7 +36,7 @@ func (s stage) remove(ctx context.Context) error {
 	}
 	_ = os.Chmod(staged.Path("pg_tblspc"), 0o700) // an interrupted restore leaves it read-only
 	// A tablespace is staged directly in its location if the present data does not use that version directory.
-	present := append(s.local.Server.TablespaceDirs(), s.local.State.Load().OwnedDirs()...)
+	present := append(s.local.Server().TablespaceDirs(), s.local.State().OwnedDirs()...)
 	for _, dir := range staged.TablespaceDirs() {
 		if !strings.HasSuffix(filepath.Dir(dir), stagedSuffix) && !slices.Contains(present, dir) &&
 			!staged.SharesTablespace(dir) {
@@ -44,7 +45,7 @@ func (s stage) remove(ctx context.Context) error {
 			}
 		}
 	}
-	return s.local.Dirs.RemoveSibling(stagedSuffix)
+	return s.local.Dirs().RemoveSibling(stagedSuffix)
 }
 
 // removeDiscarded deletes staged data that is no longer needed, and then forgets it. It continues after ctx has ended,
@@ -54,33 +55,33 @@ func (s stage) removeDiscarded(ctx context.Context) {
 	defer cancel()
 	err := s.remove(ctx)
 	if err == nil {
-		err = s.local.State.Update(func(st *local.State) { st.Staged = local.Staging{} })
+		err = s.local.UpdateState(func(st *durable.State) { st.Staged = durable.Staging{} })
 	}
 	if err != nil {
-		s.local.Log.Warn("cannot delete the staged data", "path", s.server().Data, "error", err)
+		s.local.Log().Warn("cannot delete the staged data", "path", s.server().Data, "error", err)
 	}
 }
 
 // reclaimData makes the present data a stopped standby again, wherever pg_upgrade has ended. That program runs a
 // primary on the data, and then renames the control file. reclaimData does nothing outside of an upgrade.
 func (s stage) reclaimData(ctx context.Context) error {
-	if st := s.local.State.Load(); !st.Staged.Linked || !st.HasData() {
+	if st := s.local.State(); !st.Staged.Linked || !st.HasData() {
 		return nil
 	}
-	if err := errors.Join(s.server().Kill(ctx), s.local.Server.Kill(ctx)); err != nil || s.local.Dirs.DataIsGone() {
+	if err := errors.Join(s.server().Kill(ctx), s.local.Server().Kill(ctx)); err != nil || s.local.Dirs().DataIsGone() {
 		return err
 	}
-	if control := s.local.Server.Path("global", "pg_control"); !supervisor.Exists(control) {
+	if control := s.local.Server().Path("global", "pg_control"); !supervisor.Exists(control) {
 		if err := os.Rename(control+".old", control); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
-	return errors.Join(supervisor.SyncDir(s.local.Server.Path("global")), s.local.Server.MarkStandby())
+	return errors.Join(supervisor.SyncDir(s.local.Server().Path("global")), s.local.Server().MarkStandby())
 }
 
 // removeCheckData deletes the database of a check, even if ctx has ended.
 func (s stage) removeCheckData(ctx context.Context) error {
-	trial := s.local.Server.At(s.local.Server.RealPath() + checkSuffix)
+	trial := s.local.Server().At(s.local.Server().RealPath() + checkSuffix)
 	if !supervisor.Exists(trial.Data) {
 		return nil
 	}

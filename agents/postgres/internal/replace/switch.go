@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
@@ -18,7 +19,7 @@ import (
 // A switch renames several directories, so a crash can interrupt it. Each of its three parts can be repeated, and ends
 // with an update of the state:
 //
-//  1. Stop the server. The copy becomes partial, so that nothing starts it again, and local.State.KeepAs is set.
+//  1. Stop the server. The copy becomes partial, so that nothing starts it again, and durable.State.KeepAs is set.
 //  2. Rename the present data to data.cairn-kept-TIME. The copy becomes absent.
 //  3. Rename the staged data, if it is complete. The copy becomes whole, and has the new lineage.
 
@@ -27,7 +28,7 @@ import (
 func (r *Replacer) SwitchLineage(ctx context.Context, e shard.Epoch, l shard.Lineage) (switched bool, _ error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.local.State.Load().Lineage == l.ID {
+	if r.local.State().Lineage == l.ID {
 		return false, nil
 	}
 	if err := r.stop(ctx); err != nil {
@@ -39,18 +40,19 @@ func (r *Replacer) SwitchLineage(ctx context.Context, e shard.Epoch, l shard.Lin
 
 // switchData does the work of SwitchLineage. r.mu is held.
 func (r *Replacer) switchData(ctx context.Context, e shard.Epoch, l shard.Lineage) error {
-	r.local.Calls.StopTask()
-	staged, st := r.stage.server(), r.local.State.Load()
+	r.local.Calls().StopTask()
+	staged, st := r.stage.server(), r.local.State()
 	// An earlier call may have been interrupted after its last rename.
-	installed := st.Staged.Complete && st.Phase == local.Absent && st.KeepAs != "" && !supervisor.Exists(staged.Data) &&
-		r.local.Server.SystemID() != 0
+	installed := st.Staged.Complete && st.Phase == durable.Absent && st.KeepAs != "" &&
+		!supervisor.Exists(staged.Data) &&
+		r.local.Server().SystemID() != 0
 	install := l.Prepared && st.Staged.Replacement == l.ID && st.Staged.Complete &&
 		(installed || staged.SystemID() != 0)
 	linked := install && st.Staged.Linked
 	if err := r.stage.reclaimData(ctx); err != nil {
 		return err
 	}
-	if st.Phase != local.Absent && st.Phase != local.Empty || installed && !install {
+	if st.Phase != durable.Absent && st.Phase != durable.Empty || installed && !install {
 		if err := r.setDataAside(ctx, e, linked); err != nil {
 			return err
 		}
@@ -70,9 +72,9 @@ func (r *Replacer) switchData(ctx context.Context, e shard.Epoch, l shard.Lineag
 		}
 	}
 	r.forgetServer()
-	r.local.Log.Info("switching to new data", "lineage", l.ID, "prepared", install)
-	return r.local.State.Update(func(s *local.State) {
-		next := local.State{
+	r.local.Log().Info("switching to new data", "lineage", l.ID, "prepared", install)
+	return r.local.UpdateState(func(s *durable.State) {
+		next := durable.State{
 			Epoch:       e,
 			Lineage:     l.ID,
 			Staged:      s.Staged,
@@ -85,9 +87,9 @@ func (r *Replacer) switchData(ctx context.Context, e shard.Epoch, l shard.Lineag
 			Sockets:     s.Sockets,
 		}
 		if install {
-			next.Phase = local.Whole
-			next.SystemID = r.local.Server.SystemID()
-			next.Staged = local.Staging{}
+			next.Phase = durable.Whole
+			next.SystemID = r.local.Server().SystemID()
+			next.Staged = durable.Staging{}
 			next.Restored = s.Staged.Restore.Backup != ""
 		}
 		*s = next
@@ -98,45 +100,45 @@ func (r *Replacer) switchData(ctx context.Context, e shard.Epoch, l shard.Lineag
 // unless they are linked with the staged data.
 func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool) error {
 	// The shard is down until the switch has ended, so it does not wait for the last checkpoint of a standby.
-	if err := errors.Join(r.local.KillPrimary(ctx), r.local.Server.Kill(ctx)); err != nil {
+	if err := errors.Join(r.local.KillPrimary(ctx), r.local.Server().Kill(ctx)); err != nil {
 		return err
 	}
-	err := r.local.State.Update(func(s *local.State) {
+	err := r.local.UpdateState(func(s *durable.State) {
 		if linked {
 			s.KeepAs = local.OldSuffix
-		} else if s.Phase != local.Partial || s.KeepAs == "" {
-			s.KeepAs = r.local.Dirs.KeptSuffix()
+		} else if s.Phase != durable.Partial || s.KeepAs == "" {
+			s.KeepAs = r.local.Dirs().KeptSuffix()
 		}
-		s.Phase = local.Partial
+		s.Phase = durable.Partial
 		s.Epoch = e
 	})
 	if err != nil {
 		return err
 	}
-	if !supervisor.IsEmpty(r.local.Server.RealPath()) {
-		if err := r.local.MoveAside(r.local.State.Load().KeepAs); err != nil {
+	if !supervisor.IsEmpty(r.local.Server().RealPath()) {
+		if err := r.local.MoveAside(r.local.State().KeepAs); err != nil {
 			return err
 		}
-	} else if err := r.local.Dirs.RemoveOwned(local.IsVersionDir); err != nil {
+	} else if err := r.local.Dirs().RemoveOwned(local.IsVersionDir); err != nil {
 		// They are useless without their data directory.
 		return err
 	}
-	return r.local.State.Update(func(s *local.State) { s.Phase = local.Absent })
+	return r.local.UpdateState(func(s *durable.State) { s.Phase = durable.Absent })
 }
 
 // installStaged moves the staged data to the place of the data directory, which must be missing or empty.
 func (r *Replacer) installStaged(staged server.Server) error {
-	err := r.local.State.Update(func(s *local.State) {
-		s.Phase = local.Absent
-		s.KeepAs = cmp.Or(s.KeepAs, r.local.Dirs.KeptSuffix())
+	err := r.local.UpdateState(func(s *durable.State) {
+		s.Phase = durable.Absent
+		s.KeepAs = cmp.Or(s.KeepAs, r.local.Dirs().KeptSuffix())
 	})
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(staged.MarkStandby(), r.local.Dirs.InstallTablespaces(staged, stagedSuffix)); err != nil {
+	if err := errors.Join(staged.MarkStandby(), r.local.Dirs().InstallTablespaces(staged, stagedSuffix)); err != nil {
 		return err
 	}
-	dir := r.local.Server.RealPath()
+	dir := r.local.Server().RealPath()
 	_ = os.Remove(dir) // succeeds only if it is empty
 	return errors.Join(os.Rename(staged.Data, dir), supervisor.SyncDir(filepath.Dir(dir)))
 }
@@ -145,10 +147,10 @@ func (r *Replacer) installStaged(staged server.Server) error {
 func (r *Replacer) forgetServer() {
 	r.local.ForgetServer()
 	r.local.ExpectRestart()
-	suffix := r.local.State.Load().KeepAs
-	dir := r.local.Server.RealPath() + suffix
+	suffix := r.local.State().KeepAs
+	dir := r.local.Server().RealPath() + suffix
 	if suffix != "" && suffix != local.OldSuffix {
-		r.local.Observed.Update(func(o *local.Observation) {
+		r.local.Observe(func(o *local.Observation) {
 			o.SetAside = "the former data is in " + dir
 			o.SetAsideDir = dir
 		})
@@ -161,8 +163,8 @@ func (r *Replacer) discardStaged(ctx context.Context) error {
 	if err := r.stage.reclaimData(ctx); err != nil {
 		return err
 	}
-	err := r.local.State.Update(func(s *local.State) {
-		s.Staged = local.Staging{Replacement: s.Staged.Replacement, Discarded: true}
+	err := r.local.UpdateState(func(s *durable.State) {
+		s.Staged = durable.Staging{Replacement: s.Staged.Replacement, Discarded: true}
 	})
 	if err != nil { // the staged data may have filled the disk
 		return errors.Join(err, r.stage.remove(ctx))
@@ -178,7 +180,7 @@ func (r *Replacer) TidyStaged(ctx context.Context) error {
 	if err := r.stage.removeCheckData(ctx); err != nil {
 		return err
 	}
-	switch staged := r.local.State.Load().Staged; {
+	switch staged := r.local.State().Staged; {
 	case staged.Discarded:
 		return r.discardStaged(ctx)
 	case staged.Replacement != 0:

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -31,8 +32,8 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 			return in
 		}
 		in := open()
-		data := in.Server.Data
-		directory := func(suffix string) string { return in.Dirs.SiblingDir(location, suffix) }
+		data := in.Server().Data
+		directory := func(suffix string) string { return in.Dirs().SiblingDir(location, suffix) }
 		link := func(data, location string) {
 			must(os.RemoveAll(data + "/pg_tblspc"))
 			must(os.MkdirAll(data+"/pg_tblspc", 0o700))
@@ -54,17 +55,17 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 		}
 		create(data, location, "old")
 		create(data+stagedSuffix, directory(stagedSuffix), "new")
-		must(in.State.Update(func(s *local.State) {
-			s.Phase, s.Staged = local.Whole, local.Staging{Replacement: 9, Complete: true}
+		must(in.UpdateState(func(s *durable.State) {
+			s.Phase, s.Staged = durable.Whole, durable.Staging{Replacement: 9, Complete: true}
 		}))
-		must(in.Dirs.RecordOwnedDir(filepath.Join(location, version)))
-		must(in.Dirs.RecordOwnedDir(directory(stagedSuffix)))
+		must(in.Dirs().RecordOwnedDir(filepath.Join(location, version)))
+		must(in.Dirs().RecordOwnedDir(directory(stagedSuffix)))
 		steps := []func(){
-			func() { must(in.State.Update(func(s *local.State) { s.Phase, s.KeepAs = local.Partial, kept })) },
+			func() { must(in.UpdateState(func(s *durable.State) { s.Phase, s.KeepAs = durable.Partial, kept })) },
 			func() { move(location, directory(kept)) },
 			func() { link(data, directory(kept)) },
 			func() { must(os.Rename(data, data+kept)) },
-			func() { must(in.State.Update(func(s *local.State) { s.Phase = local.Absent })) },
+			func() { must(in.UpdateState(func(s *durable.State) { s.Phase = durable.Absent })) },
 			func() { move(directory(stagedSuffix), location) },
 			func() { link(data+stagedSuffix, location) },
 			func() { must(os.Rename(data+stagedSuffix, data)) },
@@ -83,7 +84,7 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 				t.Fatalf("after step %d: got switched = %t and error %v, want %t", taken, switched, err, want)
 			}
 		}
-		if st := in.State.Load(); st.Phase != local.Whole || st.Lineage != 9 || st.Epoch != 5 {
+		if st := in.State(); st.Phase != durable.Whole || st.Lineage != 9 || st.Epoch != 5 {
 			t.Errorf("after step %d: got %+v, want a whole copy of lineage 9 at epoch 5", taken, st)
 		}
 		for dir, want := range map[string]string{data: "new", data + kept: "old"} {
@@ -108,13 +109,13 @@ func TestDiscardAfterLaterCheck(t *testing.T) {
 	in, err := local.New(local.NewMachine(cfg), 0, slog.New(slog.DiscardHandler))
 	must(err)
 	r := New(in, archive.NewKeeper(in))
-	data := in.Server.Data
+	data := in.Server().Data
 	must(os.MkdirAll(data+"/global", 0o700))
 	must(os.MkdirAll(data+stagedSuffix, 0o700))
 	must(os.WriteFile(data+"/PG_VERSION", []byte("15"), 0o600))
 	must(os.WriteFile(data+"/global/pg_control.old", []byte("renamed by pg_upgrade"), 0o600))
-	must(in.State.Update(func(s *local.State) {
-		s.Phase, s.Staged = local.Whole, local.Staging{Replacement: 9, Linked: true}
+	must(in.UpdateState(func(s *durable.State) {
+		s.Phase, s.Staged = durable.Whole, durable.Staging{Replacement: 9, Linked: true}
 	}))
 	_, err = r.Poll(t.Context(), shard.Replacement{ID: 10, Kind: shard.Restore, Step: shard.StepCheck,
 		Options: map[string]string{"latest": "true"}})
@@ -122,7 +123,7 @@ func TestDiscardAfterLaterCheck(t *testing.T) {
 	must(r.Discard(t.Context(), 9))
 	<-r.last.done
 	if supervisor.Exists(data + stagedSuffix) {
-		t.Errorf("Discard has returned nil, but the staged data remains: %+v", in.State.Load().Staged)
+		t.Errorf("Discard has returned nil, but the staged data remains: %+v", in.State().Staged)
 	}
 	if !supervisor.Exists(data + "/global/pg_control") {
 		t.Error("the present data has no pg_control, and cannot start")

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -90,7 +91,7 @@ func (r *Replacer) newUpgrade(ctx context.Context, s *step) (u *upgrade, err err
 				name, value)
 		}
 	}
-	u.to, err = r.local.Machine.Installed.InspectRemote(ctx, filepath.Clean(s.Options["bin-dir"]))
+	u.to, err = r.local.Machine().Installed.InspectRemote(ctx, filepath.Clean(s.Options["bin-dir"]))
 	return u, err
 }
 
@@ -104,10 +105,10 @@ func (u *upgrade) clonesLater() bool {
 
 // prepare shortens the time without writes. The checkpoint leaves less for the shutdown to write.
 func (u *upgrade) prepare(ctx context.Context) error {
-	if err := u.local.Machine.Installed.Remember(u.to); err != nil || u.clonesLater() {
+	if err := u.local.Machine().Installed.Remember(u.to); err != nil || u.clonesLater() {
 		return err
 	}
-	if err := u.local.Dirs.RemoveOldData(); err != nil { // the switch needs that name
+	if err := u.local.Dirs().RemoveOldData(); err != nil { // the switch needs that name
 		return err
 	}
 	if u.step.isSource() {
@@ -121,7 +122,7 @@ func (u *upgrade) prepare(ctx context.Context) error {
 		return err
 	}
 	u.step.report("writing a checkpoint", 0, 0)
-	conn, err := u.local.Dialer.Connect(ctx)
+	conn, err := u.local.Dialer().Connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -132,7 +133,7 @@ func (u *upgrade) prepare(ctx context.Context) error {
 
 // catchUp waits until a standby has replayed the WAL that the primary has now.
 func (u *upgrade) catchUp(ctx context.Context) error {
-	primary, err := u.local.Dialer.ConnectPeer(ctx, u.step.Source.Endpoint)
+	primary, err := u.local.Dialer().ConnectPeer(ctx, u.step.Source.Endpoint)
 	if err != nil {
 		return err
 	}
@@ -147,7 +148,7 @@ func (u *upgrade) catchUp(ctx context.Context) error {
 // awaitReplay waits until a standby has replayed up to an LSN. It fails if the replay stands still.
 func (u *upgrade) awaitReplay(ctx context.Context, lsn uint64) error {
 	u.step.report("replaying WAL", 0, 0)
-	conn, err := u.local.Dialer.Connect(ctx)
+	conn, err := u.local.Dialer().Connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -162,7 +163,7 @@ func (u *upgrade) awaitReplay(ctx context.Context, lsn uint64) error {
 			previous, movedAt = replayed, time.Now()
 		case time.Since(movedAt) > upgradeReplayIdle:
 			return false, fmt.Errorf("the standby's replay stands still at %s, before %s: see %s",
-				wal.FormatLSN(replayed), wal.FormatLSN(lsn), u.local.Server.LogFile)
+				wal.FormatLSN(replayed), wal.FormatLSN(lsn), u.local.Server().LogFile)
 		case u.step.Step == shard.StepComplete: // the server is about to end all sessions anyway
 			return false, session.UnblockReplay(ctx, conn)
 		}
@@ -177,15 +178,15 @@ func (u *upgrade) stopPrimary(ctx context.Context) (string, error) {
 	if err := u.local.StopServer(ctx); err != nil {
 		return "", err
 	}
-	control, err := u.local.Server.ControlData(ctx)
+	control, err := u.local.Server().ControlData(ctx)
 	switch {
 	case err != nil:
 		return "", err
 	case control["Database cluster state"] != "shut down":
-		return "", fmt.Errorf("the primary has not shut down in order: see %s", u.local.Server.LogFile)
-	case u.local.WAL.Archiving():
+		return "", fmt.Errorf("the primary has not shut down in order: see %s", u.local.Server().LogFile)
+	case u.local.WAL().Archiving():
 		return "", fmt.Errorf("the last WAL of version %d has not reached the archive: see %s",
-			u.local.Server.Major(), u.local.Server.LogFile)
+			u.local.Server().Major(), u.local.Server().LogFile)
 	}
 	return control["Latest checkpoint location"], nil
 }
@@ -193,17 +194,17 @@ func (u *upgrade) stopPrimary(ctx context.Context) (string, error) {
 // convertPrimary runs pg_upgrade. It leaves the staged server running, so that the standbys can fetch the skeleton.
 func (u *upgrade) convertPrimary(ctx context.Context) error {
 	staged := u.stage.server()
-	if u.local.State.Load().Staged.Linked {
+	if u.local.State().Staged.Linked {
 		return errors.New("the agent has restarted during the upgrade: try again")
 	}
 	if err := u.checkLastCheckpoint(ctx); err != nil {
 		return err
 	}
-	if err := u.local.State.Update(func(s *local.State) { s.Staged.Linked = true }); err != nil {
+	if err := u.local.UpdateState(func(s *durable.State) { s.Staged.Linked = true }); err != nil {
 		return err
 	}
 	u.step.report("running pg_upgrade", 0, 0)
-	err := os.Remove(u.local.Server.Path("standby.signal"))
+	err := os.Remove(u.local.Server().Path("standby.signal"))
 	if err == nil {
 		err = u.pgUpgradeUnlessHung(ctx, staged)
 	}
@@ -215,7 +216,8 @@ func (u *upgrade) convertPrimary(ctx context.Context) error {
 		return err
 	}
 	buffer := bufio.NewWriter(f)
-	err = writeSkeleton(ctx, buffer, dataDirectory{Path: u.local.Server.Data, VersionDir: u.local.Server.VersionDir()},
+	present := u.local.Server()
+	err = writeSkeleton(ctx, buffer, dataDirectory{Path: present.Data, VersionDir: present.VersionDir()},
 		dataDirectory{Path: staged.Data, VersionDir: staged.VersionDir()})
 	if err := errors.Join(err, buffer.Flush(), f.Close()); err != nil {
 		return err
@@ -225,7 +227,7 @@ func (u *upgrade) convertPrimary(ctx context.Context) error {
 
 // checkLastCheckpoint proves that the files of the stopped server have the effects of exactly the primary's WAL.
 func (u *upgrade) checkLastCheckpoint(ctx context.Context) error {
-	control, err := u.local.Server.ControlData(ctx)
+	control, err := u.local.Server().ControlData(ctx)
 	lsn, timeline := control["Latest checkpoint location"], control["Latest checkpoint's TimeLineID"]
 	if err == nil && (lsn != u.step.Result || timeline != fmt.Sprint(u.step.History)) {
 		return fmt.Errorf("the last checkpoint is at %s on timeline %s, but the primary shut down at %s on timeline %d",
@@ -236,10 +238,10 @@ func (u *upgrade) checkLastCheckpoint(ctx context.Context) error {
 
 // convertStandby builds the staged data from the source's skeleton. It can be repeated after a restart.
 func (u *upgrade) convertStandby(ctx context.Context) error {
-	if u.local.State.Load().Staged.Complete { // the source may have switched already
+	if u.local.State().Staged.Complete { // the source may have switched already
 		return nil
 	}
-	if u.local.Server.Running() {
+	if u.local.Server().Running() {
 		if err := u.awaitReplay(ctx, wal.ParseLSN(u.step.Result)+1); err != nil {
 			return err
 		}
@@ -269,16 +271,16 @@ func (u *upgrade) buildFromSkeleton(ctx context.Context, staged server.Server) e
 		transfer, activity = copyContent, "copying the tables"
 	}
 	u.step.report(activity, 0, 0)
-	if err := u.local.State.Update(func(s *local.State) { s.Staged.Linked = !u.keepFormer }); err != nil {
+	if err := u.local.UpdateState(func(s *durable.State) { s.Staged.Linked = !u.keepFormer }); err != nil {
 		return err
 	}
-	source, err := u.local.Dialer.ConnectPeer(ctx, u.step.Source.Endpoint)
+	source, err := u.local.Dialer().ConnectPeer(ctx, u.step.Source.Endpoint)
 	if err != nil {
 		return err
 	}
 	defer source.Close(ctx)
 	file := bufio.NewReaderSize(&remoteFile{ctx: ctx, conn: source, path: skeletonFile}, remoteReadBytes)
-	return buildSkeleton(ctx, file, u.local.Server.Data, staged.Data, transfer)
+	return buildSkeleton(ctx, file, u.local.Server().Data, staged.Data, transfer)
 }
 
 // Read implements io.Reader.
@@ -297,15 +299,15 @@ func (f *remoteFile) Read(p []byte) (int, error) {
 // removeLinkedData deletes the former data after a switch, because the new server is about to change its tables. The
 // control file goes first, so that no server can start on what a crash leaves behind. r.mu is held.
 func (r *Replacer) removeLinkedData() error {
-	former := r.local.Server.At(r.local.Server.RealPath() + local.OldSuffix)
+	former := r.local.Server().At(r.local.Server().RealPath() + local.OldSuffix)
 	err := errors.Join(os.RemoveAll(former.Path("global", "pg_control")),
-		os.RemoveAll(r.local.Server.Path(skeletonFile)))
+		os.RemoveAll(r.local.Server().Path(skeletonFile)))
 	if err != nil {
 		return err
 	}
 	r.start(func(context.Context) {
-		if err := r.local.Dirs.RemoveOldData(); err != nil {
-			r.local.Log.Warn("cannot delete the former data", "path", former.Data, "error", err)
+		if err := r.local.Dirs().RemoveOldData(); err != nil {
+			r.local.Log().Warn("cannot delete the former data", "path", former.Data, "error", err)
 		}
 	})
 	return nil
@@ -318,12 +320,12 @@ func (r *Replacer) analyze(ctx context.Context, s *step) error {
 		"--all",
 		"--analyze-in-stages",
 		"--maintenance-db",
-		r.local.Dialer.LocalConninfo(r.local.Server.ReadPIDFile()) + " dbname=template1",
+		r.local.Dialer().LocalConninfo(r.local.Server().ReadPIDFile()) + " dbname=template1",
 	}
-	if r.local.Server.Major() >= 18 {
+	if r.local.Server().Major() >= 18 {
 		args = append(args, "--missing-stats-only")
 	}
-	if _, err := r.local.Server.Run(ctx, "vacuumdb", args...); err != nil {
+	if _, err := r.local.Server().Run(ctx, "vacuumdb", args...); err != nil {
 		return fmt.Errorf("%w: run vacuumdb --all --analyze-in-stages", err)
 	}
 	return nil

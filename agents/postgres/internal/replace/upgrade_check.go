@@ -46,7 +46,8 @@ func (u *upgrade) check(ctx context.Context) (notes []string, err error) {
 		return nil, err
 	}
 	if u.clonesLater() {
-		notes = append(notes, "the copy on "+u.local.Host+" is delayed or does not stream, so it is cloned afterwards")
+		notes = append(notes,
+			"the copy on "+u.local.Host()+" is delayed or does not stream, so it is cloned afterwards")
 		if !u.local.IsHealthy() {
 			return notes, nil
 		}
@@ -63,8 +64,8 @@ func (u *upgrade) check(ctx context.Context) (notes []string, err error) {
 		return nil, err
 	}
 	outdated, err := u.tryNewVersion(ctx, found.extensions)
-	if walDir, err := os.Readlink(u.local.Server.Path("pg_wal")); err == nil && u.local.Cfg.WALDirectory == "" {
-		notes = append(notes, "on "+u.local.Host+", the WAL moves from "+walDir+" into the data directory")
+	if walDir, err := os.Readlink(u.local.Server().Path("pg_wal")); err == nil && u.local.Config().WALDirectory == "" {
+		notes = append(notes, "on "+u.local.Host()+", the WAL moves from "+walDir+" into the data directory")
 	}
 	if u.step.isSource() {
 		notes = append(u.describe(found, outdated), notes...)
@@ -73,8 +74,8 @@ func (u *upgrade) check(ctx context.Context) (notes []string, err error) {
 }
 
 func (u *upgrade) checkPrograms(ctx context.Context) error {
-	from := u.local.Server.Programs()
-	configured, _ := u.local.Machine.Installed.Inspect(ctx, u.local.Cfg.BinDir) // it may have been uninstalled
+	from := u.local.Server().Programs()
+	configured, _ := u.local.Machine().Installed.Inspect(ctx, u.local.Config().BinDir) // it may have been uninstalled
 	build := "cairn-postgres install-module --bin-dir " + u.to.Bin
 	switch {
 	case u.to.Major <= from.Major:
@@ -90,7 +91,7 @@ func (u *upgrade) checkPrograms(ctx context.Context) error {
 		return fmt.Errorf("the module for PostgreSQL %d is missing: run %s --output %s",
 			u.to.Major, build, filepath.Join(filepath.Dir(from.Module), server.ModuleName(u.to.Major)))
 	}
-	if err := conf.CheckParameters(ctx, u.to, u.local.Settings.Load()); err != nil {
+	if err := conf.CheckParameters(ctx, u.to, u.local.Settings().Load()); err != nil {
 		return fmt.Errorf("PostgreSQL %d rejects the %w: change the agent's file or the document", u.to.Major, err)
 	}
 	return nil
@@ -98,7 +99,7 @@ func (u *upgrade) checkPrograms(ctx context.Context) error {
 
 func (u *upgrade) checkCopy() error {
 	switch status, archived := u.local.Status(), u.archive.Status(); {
-	case u.local.State.Load().Paused:
+	case u.local.State().Paused:
 		return local.ErrPaused
 	case u.clonesLater():
 	case !u.local.IsHealthy():
@@ -112,7 +113,7 @@ func (u *upgrade) checkCopy() error {
 }
 
 func (u *upgrade) takeInventory(ctx context.Context) (found inventory, err error) {
-	conn, err := u.local.Dialer.Connect(ctx)
+	conn, err := u.local.Dialer().Connect(ctx)
 	if err != nil {
 		return found, err
 	}
@@ -127,7 +128,7 @@ func (u *upgrade) takeInventory(ctx context.Context) (found inventory, err error
 		return found, err
 	}
 	for _, name := range databases {
-		database, err := u.local.Dialer.Connect(ctx, "dbname="+session.QuoteOption(name))
+		database, err := u.local.Dialer().Connect(ctx, "dbname="+session.QuoteOption(name))
 		if err == nil {
 			err = errors.Join(found.add(ctx, database), database.Close(ctx))
 		}
@@ -158,7 +159,7 @@ func (found *inventory) add(ctx context.Context, database *pgx.Conn) error {
 
 // checkSpace looks only at the file system of the data directory, which gets the catalogs and the WAL.
 func (u *upgrade) checkSpace(found inventory) error {
-	dir := u.local.Server.RealPath()
+	dir := u.local.Server().RealPath()
 	needed := upgradeSpareBytes + catalogCopies*found.catalogBytes
 	if u.clonesLater() || u.keepFormer && !u.step.isSource() {
 		needed += found.totalBytes
@@ -183,7 +184,7 @@ func (u *upgrade) checkSpace(found inventory) error {
 func (u *upgrade) tryNewVersion(ctx context.Context, extensions []extension) (outdated []string, err error) {
 	trial := server.Server{
 		Bin:     u.to.Bin,
-		Data:    u.local.Server.RealPath() + checkSuffix,
+		Data:    u.local.Server().RealPath() + checkSuffix,
 		LogFile: u.stage.server().LogFile,
 	}
 	if err := u.stage.removeCheckData(ctx); err != nil {
@@ -193,11 +194,13 @@ func (u *upgrade) tryNewVersion(ctx context.Context, extensions []extension) (ou
 	if err := u.initdb(ctx, trial); err != nil {
 		return nil, err
 	}
-	if err := u.local.Cfg.Backup.CheckVersion(ctx, trial.Path("repository"), u.local.BackupServer(trial)); err != nil {
+	tool := u.local.Config().Backup
+	if err := tool.CheckVersion(ctx, trial.Path("repository"), u.local.BackupServer(trial)); err != nil {
 		return nil, fmt.Errorf("the backup tool cannot handle PostgreSQL %d: update it on every node: %w",
 			u.to.Major, err)
 	}
-	options := append(u.isolated(trial, "--listen_addresses=", "--unix_socket_directories="+u.local.Dir, "--fsync=off"),
+	options := append(u.isolated(trial,
+		"--listen_addresses=", "--unix_socket_directories="+u.local.Dir(), "--fsync=off"),
 		littleMemory...)
 	if err := u.startNewVersion(ctx, trial, options); err != nil {
 		return nil, err
@@ -225,14 +228,14 @@ func (u *upgrade) tryNewVersion(ctx context.Context, extensions []extension) (ou
 func (u *upgrade) rehearseSchema(ctx context.Context, trial server.Server) error {
 	u.step.report("rehearsing the conversion of the schema", 0, 0)
 	dump := trial.Path("schema.sql")
-	_, err := trial.Run(ctx, "pg_dumpall", "--dbname", u.local.Dialer.LocalConninfo(u.local.Server.ReadPIDFile()),
+	_, err := trial.Run(ctx, "pg_dumpall", "--dbname", u.local.Dialer().LocalConninfo(u.local.Server().ReadPIDFile()),
 		"--file", dump, "--no-sync",
 		"--schema-only", "--binary-upgrade", "--quote-all-identifiers", "--no-tablespaces", "--no-role-passwords",
 		fmt.Sprint("--lock-wait-timeout=", server.InspectTimeout.Milliseconds()))
 	if err != nil {
 		return err
 	}
-	_, err = trial.Run(ctx, "psql", "--dbname", u.local.Dialer.LocalConninfo(trial.ReadPIDFile()),
+	_, err = trial.Run(ctx, "psql", "--dbname", u.local.Dialer().LocalConninfo(trial.ReadPIDFile()),
 		"--file", dump, "--no-psqlrc", "--echo-errors",
 		"--set=ON_ERROR_STOP=1", "--set=VERBOSITY=terse", "--output", os.DevNull)
 	if cause := reportedError.FindString(server.StderrOf(err)); cause != "" {
@@ -247,7 +250,7 @@ func (u *upgrade) rehearseSchema(ctx context.Context, trial server.Server) error
 func (u *upgrade) checkExtensions(
 	ctx context.Context, trial server.Server, extensions []extension,
 ) (outdated []string, err error) {
-	conn, err := u.local.Account.Login(ctx, u.local.Dialer.LocalConninfo(trial.ReadPIDFile()))
+	conn, err := u.local.Machine().Account.Login(ctx, u.local.Dialer().LocalConninfo(trial.ReadPIDFile()))
 	if err != nil {
 		return nil, err
 	}
@@ -279,7 +282,7 @@ func (u *upgrade) describe(found inventory, outdated []string) []string {
 	if u.keepFormer {
 		former = fmt.Sprintf("each standby copies %d MiB to keep its former data", found.totalBytes>>20)
 	}
-	notes := []string{fmt.Sprintf("PostgreSQL %d to %d: %s", u.local.Server.Major(), u.to.Major, former)}
+	notes := []string{fmt.Sprintf("PostgreSQL %d to %d: %s", u.local.Server().Major(), u.to.Major, former)}
 	if u.local.Repository() != nil {
 		notes = append(notes,
 			"after the switch, nothing can be restored until the next backup: run cairn shard backup create "+

@@ -45,7 +45,7 @@ func (u *upgrade) pgUpgradeUnlessHung(ctx context.Context, target server.Server)
 // awaitHang returns an error when pg_upgrade has been idle for too long, or nil when ctx ends. It adds up its intervals
 // instead of reading the clock, so that a pause of the whole machine is ignored.
 func (u *upgrade) awaitHang(ctx context.Context, target server.Server) error {
-	limit := upgradeIdleFactor * u.local.Cfg.UnresponsiveAfter
+	limit := upgradeIdleFactor * u.local.Config().UnresponsiveAfter
 	var before map[int]uint64
 	for idle := time.Duration(0); idle < limit; {
 		if supervisor.Wait(ctx, supervisor.UpkeepInterval) != nil {
@@ -68,7 +68,7 @@ func (u *upgrade) readWork(target server.Server) map[int]uint64 {
 	for _, p := range server.ProcessesIn(u.workDir()) {
 		work[p.PID] = p.Work
 	}
-	for _, p := range slices.Concat(u.local.Server.ReadProcesses(), target.ReadProcesses()) {
+	for _, p := range slices.Concat(u.local.Server().ReadProcesses(), target.ReadProcesses()) {
 		if p.IsSession() || p.IsCheckpointer() {
 			work[p.PID] = p.Work
 		}

@@ -35,7 +35,7 @@ var (
 // initdb creates the empty database cluster that pg_upgrade fills. That program sets the locale and the encoding.
 func (u *upgrade) initdb(ctx context.Context, target server.Server) error {
 	u.step.report("creating an empty database", 0, 0)
-	control, err := u.local.Server.ControlData(ctx)
+	control, err := u.local.Server().ControlData(ctx)
 	if err != nil {
 		return err
 	}
@@ -54,12 +54,12 @@ func (u *upgrade) initdb(ctx context.Context, target server.Server) error {
 
 // copyConfiguration gives target the copy's configuration files and certificates, and the settings of a fenced standby.
 func (u *upgrade) copyConfiguration(target server.Server) error {
-	err := fs.WalkDir(os.DirFS(u.local.Server.Data), ".", func(name string, e fs.DirEntry, err error) error {
+	err := fs.WalkDir(os.DirFS(u.local.Server().Data), ".", func(name string, e fs.DirEntry, err error) error {
 		if err != nil || name == "." {
 			return err
 		}
 		skip := name == e.Name() && (isData(e) || transientFile.MatchString(name))
-		switch from, to := u.local.Server.Path(name), target.Path(name); {
+		switch from, to := u.local.Server().Path(name), target.Path(name); {
 		case skip && e.IsDir():
 			return fs.SkipDir
 		case skip:
@@ -76,20 +76,21 @@ func (u *upgrade) copyConfiguration(target server.Server) error {
 	if err != nil {
 		return err
 	}
-	old, err := conf.AutoConfOf(u.local.Server).Read()
+	old, err := conf.AutoConfOf(u.local.Server()).Read()
 	if err != nil {
 		return err
 	}
-	p := u.local.Parameters(local.Role{}, u.local.State.Load())
+	p := u.local.Parameters(local.Role{}, u.local.State())
 	if u.to.Module != "" {
-		p["shared_preload_libraries"] = u.to.WithModule(u.local.Settings.Load().Parameters["shared_preload_libraries"])
+		libraries := u.local.Settings().Load().Parameters["shared_preload_libraries"]
+		p["shared_preload_libraries"] = u.to.WithModule(libraries)
 	}
 	others, _ := conf.StripParameters(old, p)
 	if _, err := supervisor.WriteFile(target.Path(conf.AutoFile), others+conf.FormatParameters(p)); err != nil {
 		return err
 	}
 	_, err = supervisor.WriteFile(target.Path(server.PredecessorFile),
-		u.local.Server.Predecessors()+fmt.Sprintln(u.local.Server.SystemID()))
+		u.local.Server().Predecessors()+fmt.Sprintln(u.local.Server().SystemID()))
 	return err
 }
 
@@ -150,16 +151,16 @@ func (u *upgrade) pgUpgrade(ctx context.Context, target server.Server, args ...s
 	}
 	defer os.RemoveAll(dir) // it has a script that would delete the data directory
 	const withoutLease = "--cairn.lease_file="
-	oldOptions := u.isolated(u.local.Server, withoutLease, "--wal_keep_size=1TB")     // the way back may need a rewind
+	oldOptions := u.isolated(u.local.Server(), withoutLease, "--wal_keep_size=1TB")   // the way back may need a rewind
 	newOptions := u.isolated(target, withoutLease, "--"+conf.TablespaceParameter+"=") // no standby replays its WAL
-	if u.local.Server.Running() {
+	if u.local.Server().Running() {
 		newOptions = append(newOptions, littleMemory...)
 	} else { // otherwise pg_upgrade has to use the socket of the running server
 		args = append(args, "--socketdir", dir)
 	}
 	out, err := server.Server{Bin: u.to.Bin}.RunIn(ctx, dir, "pg_upgrade", append(args, "--link",
-		"--old-bindir", u.local.Server.Programs().Bin, "--old-datadir", u.local.Server.Data,
-		fmt.Sprint("--old-port=", u.local.Port),
+		"--old-bindir", u.local.Server().Programs().Bin, "--old-datadir", u.local.Server().Data,
+		fmt.Sprint("--old-port=", u.local.Port()),
 		"--new-bindir", u.to.Bin, "--new-datadir", target.Data,
 		"--old-options", quoteForUpgrade(oldOptions), "--new-options", quoteForUpgrade(newOptions))...)
 	if err != nil && ctx.Err() == nil {
@@ -169,7 +170,7 @@ func (u *upgrade) pgUpgrade(ctx context.Context, target server.Server, args ...s
 }
 
 // workDir returns the working directory of pg_upgrade, and of the programs that it runs.
-func (u *upgrade) workDir() string { return filepath.Join(u.local.Dir, "upgrade") }
+func (u *upgrade) workDir() string { return filepath.Join(u.local.Dir(), "upgrade") }
 
 // quoteForUpgrade quotes the options of a server for two shells: that of pg_ctl, and before it that of pg_upgrade,
 // which puts them between double quotes.
@@ -183,7 +184,7 @@ func quoteForUpgrade(options []string) string {
 
 // explainFailure saves the output of pg_upgrade and the reports that it names, which are deleted with target.
 func (u *upgrade) explainFailure(target server.Server, output string) error {
-	path := filepath.Join(u.local.Dir, "pg_upgrade.log")
+	path := filepath.Join(u.local.Dir(), "pg_upgrade.log")
 	reason := upgradeFailure.FindStringSubmatch(output)[1]
 	for _, name := range upgradeReport.FindAllString(reason, -1) {
 		report, _ := os.ReadFile(target.Path(name)) // the reason is useful even without it

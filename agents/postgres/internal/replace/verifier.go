@@ -9,7 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/drill"
-	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
@@ -45,9 +45,9 @@ func NewVerifier(r *Replacer) *Verifier { return &Verifier{replacer: r} }
 // Refusal returns why a test restore cannot start now, or "".
 func (v *Verifier) Refusal() string {
 	r := v.newRestore(&step{})
-	r.plan.Bytes = r.local.Observed.Load().Bytes // the replay ends at the present size, and some tools report none
+	r.plan.Bytes = r.local.Observed().Bytes // the replay ends at the present size, and some tools report none
 	var locations []string
-	for _, l := range r.local.Server.TablespaceLinks() {
+	for _, l := range r.local.Server().TablespaceLinks() {
 		locations = append(locations, l.Location)
 	}
 	if err := r.checkFreeSpace(locations); err != nil {
@@ -91,10 +91,10 @@ func (v *Verifier) Cancel(id uint64) {
 // refusalLocked is Refusal for a caller that holds the replacer's mu.
 func (v *Verifier) refusalLocked() string {
 	r := v.replacer
-	switch st := r.local.State.Load(); {
+	switch st := r.local.State(); {
 	case r.local.Repository() == nil:
 		return "the agent's configuration file has no section backup"
-	case st.Released || st.Phase != local.Whole:
+	case st.Released || st.Phase != durable.Whole:
 		return "the copy is not complete"
 	case st.Staged.Replacement != 0 && !st.Staged.Discarded, r.last != nil && !r.last.isDone():
 		return "a restore, an upgrade or another drill has not ended"
@@ -111,7 +111,7 @@ func (v *Verifier) start(area drill.Area, target string) (refusal string) {
 		return refusal
 	}
 	t := &testRestore{area: area, step: &step{}} // without replicas, the local copy is the source
-	if c := r.local.LatestCopy.Load(); c != nil {
+	if c := r.local.LatestCopy(); c != nil {
 		t.step.History = c.History
 	}
 	restore := v.newRestore(t.step)
@@ -158,7 +158,7 @@ func (t *testRestore) restoreAndRead(ctx context.Context, r *restore) (rows []ui
 	if _, err := r.flushArchive(ctx); err != nil { // a real restore would continue, and fail after hours
 		return nil, obstacleError{err}
 	}
-	if err := r.local.State.Update(func(s *local.State) { s.Staged = local.Staging{Discarded: true} }); err != nil {
+	if err := r.local.UpdateState(func(s *durable.State) { s.Staged = durable.Staging{Discarded: true} }); err != nil {
 		return nil, err
 	}
 	if err := r.restoreBackup(ctx); err != nil {

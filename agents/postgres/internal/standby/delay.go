@@ -43,28 +43,28 @@ func (s *task) startDelay(ctx context.Context) error {
 
 // stepDelayed is the step of a delayed copy whose server runs. It returns when it has stopped receiving WAL.
 func (s *task) stepDelayed(ctx context.Context) error {
-	s.local.Observed.Update(func(o *local.Observation) { o.Activity = "connecting" })
+	s.local.SetActivity("connecting")
 	if !s.local.WantsDelay() {
 		return errors.Join(rebuild.InProgress("restarting"), s.local.SetDelayed(ctx, false))
 	}
 	if !s.endObserved { // if the leader is gone, a recovery needs the exact position
-		if end, err := s.local.WAL.ReceivedEnd(ctx); err == nil {
+		if end, err := s.local.WAL().ReceivedEnd(ctx); err == nil {
 			s.endObserved = true
-			s.local.Observed.Update(func(o *local.Observation) { o.Held.Position = end.Position })
+			s.local.Observe(func(o *local.Observation) { o.Held.Position = end.Position })
 		}
 	}
 	if err := s.leader.Inspect(ctx); err != nil {
 		return err
 	}
-	if s.leader.Source.SystemID != s.local.State.Load().SystemID {
-		return s.leader.RefuseOtherCluster(s.local.State.Load().SystemID)
+	if s.leader.Source.SystemID != s.local.State().SystemID {
+		return s.leader.RefuseOtherCluster(s.local.State().SystemID)
 	}
-	end, err := s.local.WAL.ReceivedEnd(ctx)
+	end, err := s.local.WAL().ReceivedEnd(ctx)
 	if err != nil {
 		return err
 	}
 	// The server may aim at an abandoned timeline even if it has no record of it.
-	shared, target := end.Position, max(end.Epoch, s.local.WAL.NewestHistory())
+	shared, target := end.Position, max(end.Epoch, s.local.WAL().NewestHistory())
 	if s.leader.Source.Diverged(shared) {
 		shared = s.leader.ForkPoint(end.Epoch)
 	}
@@ -97,51 +97,52 @@ func (s *task) leaveBranch(ctx context.Context, fork, end shard.Position) error 
 	if err := s.local.Stop(ctx, "it has WAL that the leader lacks"); err != nil {
 		return err
 	}
-	replayed, err := s.local.WAL.MinRecoveryPoint(ctx)
+	replayed, err := s.local.WAL().MinRecoveryPoint(ctx)
 	if err != nil {
 		return err
 	} else if s.leader.Source.Diverged(replayed) || end.Epoch > s.leader.Source.Timeline {
 		return s.local.SetDelayed(ctx, false)
 	}
-	if err := errors.Join(s.rebuilder.SetAside(fork.Offset, end), s.local.WAL.ResetIncoming(fork)); err != nil {
+	if err := errors.Join(s.rebuilder.SetAside(fork.Offset, end), s.local.WAL().ResetIncoming(fork)); err != nil {
 		return supervisor.AsRefusal(err)
 	}
-	s.local.Log.Info("discarding WAL that was not replayed", "timeline", fork.Epoch, "from", wal.FormatLSN(fork.Offset))
+	s.local.Log().Info("discarding WAL that was not replayed",
+		"timeline", fork.Epoch, "from", wal.FormatLSN(fork.Offset))
 	return s.runReceiver(ctx, "--endpos", wal.FormatLSN(s.leader.Source.Flushed-1)) // it stops only beyond that LSN
 }
 
 // streamDelayed receives the WAL that follows a position in the leader's history.
 func (s *task) streamDelayed(ctx context.Context, at shard.Position) error {
-	if err := s.local.WAL.ResetIncoming(at); err != nil {
+	if err := s.local.WAL().ResetIncoming(at); err != nil {
 		return err
 	}
-	defer s.local.Observed.Update(func(o *local.Observation) { o.Streaming = false })
+	defer s.local.MarkNotStreaming()
 	s.endObserved = false
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return cmp.Or(s.runReceiver(ctx), errors.New("pg_receivewal has exited")) })
 	g.Go(func() error { return s.watchDelayed(ctx) })
-	return errors.Join(g.Wait(), s.local.WAL.LinkIncoming())
+	return errors.Join(g.Wait(), s.local.WAL().LinkIncoming())
 }
 
 func (s *task) runReceiver(ctx context.Context, args ...string) error {
-	conninfo := s.local.Dialer.ToolConninfo(s.copy.Leader.Endpoint, s.voterName(s.leader.Source.ListsGroupNames))
-	args = append(args, "--directory", s.local.Server.Path("pg_wal", wal.IncomingDir), "--slot", s.leader.Slot(),
+	conninfo := s.local.Dialer().ToolConninfo(s.copy.Leader.Endpoint, s.voterName(s.leader.Source.ListsGroupNames))
+	args = append(args, "--directory", s.local.Server().Path("pg_wal", wal.IncomingDir), "--slot", s.leader.Slot(),
 		"--dbname", conninfo+rebuild.ToolTimeouts, "--no-password", "--synchronous", "--no-loop")
-	return s.leader.RunTool(ctx, s.local.Server, "pg_receivewal", args...)
+	return s.leader.RunTool(ctx, s.local.Server(), "pg_receivewal", args...)
 }
 
 // watchDelayed follows a delayed server and its receiver, and does their upkeep. It returns when step has work to do.
 func (s *task) watchDelayed(ctx context.Context) error {
 	for supervisor.Wait(ctx, supervisor.Tick) == nil {
-		if !s.local.WantsDelay() || !s.local.Server.Running() || s.local.IsHung() || s.local.Dirs.DataIsGone() ||
+		if !s.local.WantsDelay() || !s.local.Server().Running() || s.local.IsHung() || s.local.Dirs().DataIsGone() ||
 			s.local.PromotedByHand() {
 			return rebuild.InProgress("restarting")
 		}
-		if err := s.local.WAL.LinkIncoming(); err != nil {
+		if err := s.local.WAL().LinkIncoming(); err != nil {
 			return err
 		}
 		if s.observeDelayed(ctx) != nil { // the server may be starting, or may have replayed a lock on a catalog
-			s.local.Observed.Update(func(o *local.Observation) { o.Streaming = false })
+			s.local.MarkNotStreaming()
 		} else if err := s.onStreaming(ctx); err != nil {
 			return err
 		}
@@ -166,7 +167,7 @@ func (s *task) observeDelayed(ctx context.Context) error {
 	if !sender.Streaming || sender.Flushed == 0 {
 		return rebuild.InProgress("catching up")
 	}
-	s.local.Observed.Update(func(o *local.Observation) {
+	s.local.Observe(func(o *local.Observation) {
 		o.Streaming = true
 		o.HealthyAt = time.Now()
 		o.Starts = 0

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/shard"
@@ -38,23 +39,23 @@ func (f *Follower) ForgetClones() { f.clones = rebuild.CloneAttempts{} }
 
 // Follow accepts the epoch, and starts the task.
 func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
-	if old := f.local.LatestCopy.Load(); !f.local.Calls.TaskRuns(c.Epoch) || c.Generation >= old.Generation {
-		f.local.LatestCopy.Store(&c)
+	if old := f.local.LatestCopy(); !f.local.Calls().TaskRuns(c.Epoch) || c.Generation >= old.Generation {
+		f.local.SetLatestCopy(c)
 	}
-	if f.local.Calls.TaskRuns(c.Epoch) {
+	if f.local.Calls().TaskRuns(c.Epoch) {
 		return nil
 	}
-	fenced := f.local.State.Load().Epoch == c.Epoch
+	fenced := f.local.State().Epoch == c.Epoch
 	if err := f.local.Accept(ctx, c.Epoch); err != nil {
 		return err
 	}
-	err := f.local.State.Update(func(s *local.State) {
-		if s.Phase == local.Absent && c.Lost {
-			s.Phase = local.Lost
-		} else if s.Phase == local.Absent {
-			s.Phase = local.Empty
+	err := f.local.UpdateState(func(s *durable.State) {
+		if s.Phase == durable.Absent && c.Lost {
+			s.Phase = durable.Lost
+		} else if s.Phase == durable.Absent {
+			s.Phase = durable.Empty
 		}
-		if c.Lost && s.Phase == local.Lost {
+		if c.Lost && s.Phase == durable.Lost {
 			s.Stamp = c.Stamp
 		}
 		if c.Upstream != "" {
@@ -77,8 +78,8 @@ func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
 		restarts:      &f.restarts,
 		afterFailover: fenced,
 	}
-	s.session.Open = func(ctx context.Context) (*pgx.Conn, error) { return f.local.Dialer.Connect(ctx) }
-	f.local.Observed.Update(func(o *local.Observation) { o.UpstreamRunning = c.Upstream != "" })
+	s.session.Open = func(ctx context.Context) (*pgx.Conn, error) { return f.local.Dialer().Connect(ctx) }
+	f.local.Observe(func(o *local.Observation) { o.UpstreamRunning = c.Upstream != "" })
 	f.watcher.StartTask(c, s.run)
 	return nil
 }

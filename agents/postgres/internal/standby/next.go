@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -19,7 +20,7 @@ import (
 
 // facts are the input of next. A nil pointer is a fact that is not known yet.
 type facts struct {
-	state     local.State
+	state     durable.State
 	epoch     shard.Epoch // at which the copy follows
 	leader    wal.Source
 	foreign   bool // the leader is a foreign primary
@@ -91,7 +92,7 @@ const supersededReason = "the shard was recovered from another copy"
 // next returns the next action of a standby that does not stream from a leader that is ready.
 func next(f facts) decision {
 	switch st := f.state; {
-	case !st.HasData() && st.SystemID == 0 && st.Phase != local.Partial && f.adoptable:
+	case !st.HasData() && st.SystemID == 0 && st.Phase != durable.Partial && f.adoptable:
 		// A copy without data gets it by adopting a running standby, or by cloning the leader.
 		return decision{action: adopt}
 	case !st.HasData():
@@ -115,7 +116,7 @@ func next(f facts) decision {
 // diverged.
 func (f facts) attach() decision {
 	switch {
-	case f.state.Phase != local.Whole:
+	case f.state.Phase != durable.Whole:
 		return decision{action: stream}
 	case f.own == nil:
 		return decision{action: readOwnWAL}

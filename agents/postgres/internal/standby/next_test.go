@@ -10,6 +10,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
@@ -34,7 +35,7 @@ type world struct {
 func newWorld() *world {
 	return &world{
 		facts: facts{
-			state:  local.State{Phase: local.Whole, SystemID: 1},
+			state:  durable.State{Phase: durable.Whole, SystemID: 1},
 			epoch:  testEpoch,
 			leader: wal.Source{SystemID: 1, Timeline: 2, History: "1\t0/500\n"},
 		},
@@ -74,10 +75,10 @@ func (w *world) run(t rapid.TB) (all []action, last action) {
 
 // traits are the ways in which a standby can differ from newWorld.
 var traits = map[string]func(*world){
-	"new":               func(w *world) { w.state.Phase, w.state.SystemID = local.Empty, 0 },
-	"partial":           func(w *world) { w.state.Phase = local.Partial },
-	"lost":              func(w *world) { w.state.Phase = local.Lost },
-	"recovering":        func(w *world) { w.state.Phase = local.Recovering },
+	"new":               func(w *world) { w.state.Phase, w.state.SystemID = durable.Empty, 0 },
+	"partial":           func(w *world) { w.state.Phase = durable.Partial },
+	"lost":              func(w *world) { w.state.Phase = durable.Lost },
+	"recovering":        func(w *world) { w.state.Phase = durable.Recovering },
 	"adoptable":         func(w *world) { w.adoptable = true },
 	"adopted":           func(w *world) { w.state.Adopted = 1 },
 	"foreign leader":    func(w *world) { w.foreign = true },
@@ -197,7 +198,7 @@ func checkLaw(t *testing.T, given []string, holds func(w *world, all []action, l
 func TestDivergedWholeCopyNeverConnects(t *testing.T) {
 	checkLaw(t, nil, func(w *world, _ []action, last action) bool {
 		isBehind := w.wal.err == nil && w.wal.end.Epoch == 1 && w.wal.end.Offset <= testFork
-		return last != stream || w.state.Phase == local.Recovering || isBehind
+		return last != stream || w.state.Phase == durable.Recovering || isBehind
 	})
 }
 

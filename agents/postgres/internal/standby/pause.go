@@ -19,7 +19,7 @@ import (
 // administrator's pause in place, and reports whether there is such a pause.
 func (s *task) resumeUnlessPausedByHand(ctx context.Context) (byHand bool, _ error) {
 	cause, err := s.watcher.QueryPause(ctx, s.session.Conn)
-	if cause == checks.PausedByServer && !s.local.State.Load().Paused {
+	if cause == checks.PausedByServer && !s.local.State().Paused {
 		_, err = s.session.Conn.Exec(ctx, "select pg_wal_replay_resume()")
 	}
 	return cause == checks.PausedByHand, err
@@ -30,7 +30,7 @@ func (s *task) resumeUnlessPausedByHand(ctx context.Context) (byHand bool, _ err
 // replay. It waits longer after a hand-over, because the former primary is about to return as a standby.
 func (s *task) awaitResume(ctx context.Context) error {
 	// The new leader may be waiting for this standby.
-	ctx, cancel := s.local.Server.WithTimeoutOrLockWait(ctx, session.QueryTimeout)
+	ctx, cancel := s.local.Server().WithTimeoutOrLockWait(ctx, session.QueryTimeout)
 	defer cancel()
 	if s.session.Conn == nil || s.session.Conn.IsClosed() {
 		return nil
@@ -47,7 +47,7 @@ func (s *task) awaitResume(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	leader := *s.local.LatestCopy.Load()
+	leader := *s.local.LatestCopy()
 	leader.Replica = leader.Leader.Replica
 	maxWait := resumeReplayAfter
 	if s.afterFailover {

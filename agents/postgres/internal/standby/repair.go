@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -19,25 +20,25 @@ import (
 // repair observes a standby that does not stream from a leader that is ready, and does what next decides. It always
 // returns an error, which says what the copy does or waits for.
 func (s *task) repair(ctx context.Context) error {
-	switch st := s.local.State.Load(); {
+	switch st := s.local.State(); {
 	case !st.HasData() || st.Superseded || st.SystemID != s.leader.Source.SystemID: // this server will not stream
 	case st.Attached != s.copy.Epoch && !st.Paused:
 		// The new leader may need this standby for its first commit.
-		s.local.Server.SignalAll(server.AnyTitle, syscall.SIGCONT)
+		s.local.Server().SignalAll(server.AnyTitle, syscall.SIGCONT)
 	case st.Attached == s.copy.Epoch && (s.stuckSince.IsZero() || s.rebuilder.HasRebuiltSince(s.stuckSince)):
 		s.stuckSince = time.Now()
 	}
 	f := facts{
-		state:       *s.local.State.Load(),
+		state:       s.local.State(),
 		epoch:       s.copy.Epoch,
 		leader:      s.leader.Source,
 		foreign:     s.copy.Upstream != "",
-		adoptable:   s.local.Adopts && !s.local.State.Load().HasData() && !supervisor.IsEmpty(s.local.Server.Data),
+		adoptable:   s.local.Adopts() && !s.local.State().HasData() && !supervisor.IsEmpty(s.local.Server().Data),
 		restarted:   !s.local.StartedAt().Before(s.started),
 		leaderLacks: map[uint64]bool{},
 	}
 	for { // ends, because next asks for no fact twice
-		f.state.Paused = s.local.State.Load().Paused
+		f.state.Paused = s.local.State().Paused
 		f.stuckFor = time.Since(s.stuckSince)
 		f.replayed = s.replayed
 		f.replayIdle = time.Since(s.replayedAt)
@@ -56,10 +57,10 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 		if err == nil && f.leader.Diverged(end.Position) {
 			f.own.fork = s.leader.ForkPoint(end.Epoch).Offset
 		} else if err == nil && f.state.Attached == f.epoch { // listing pg_wal would slow down a failover
-			f.own.newestHistory = s.local.WAL.NewestHistory()
+			f.own.newestHistory = s.local.WAL().NewestHistory()
 		}
 	case readRecoveryPoint:
-		at, err := s.local.WAL.MinRecoveryPoint(ctx)
+		at, err := s.local.WAL().MinRecoveryPoint(ctx)
 		f.recoveryPoint = &recoveryPoint{at: at, readable: err == nil}
 	case askLeaderForWAL:
 		f.leaderLacks[d.lsn] = s.leader.LacksWAL(ctx, d.lsn)
@@ -71,7 +72,7 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 		}
 		f.isSetAside = true
 	case stream:
-		err := s.local.State.Update(func(st *local.State) {
+		err := s.local.UpdateState(func(st *durable.State) {
 			st.Attached = s.copy.Epoch
 			s.recordName(st)
 		})
@@ -80,7 +81,7 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 		return d.err
 	case logIn:
 		s.leader.Session.Close() // forces a new login at the next step
-		return fmt.Errorf("the WAL receiver does not connect: see %s", s.local.Server.LogFile)
+		return fmt.Errorf("the WAL receiver does not connect: see %s", s.local.Server().LogFile)
 	case restart:
 		if f.state.Attached == f.epoch {
 			s.stuckSince = time.Time{}
@@ -113,10 +114,10 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 // localPosition returns the end of the standby's WAL. If the WAL has diverged, it fails until the server has replayed
 // all local files: pg_rewind undoes only what the server is known to have replayed.
 func (s *task) localPosition(ctx context.Context) (wal.End, error) {
-	if s.local.State.Load().Phase != local.Whole { // its files may have gaps
+	if s.local.State().Phase != durable.Whole { // its files may have gaps
 		ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 		defer cancel()
-		return s.local.Dialer.QueryEnd(ctx)
+		return s.local.Dialer().QueryEnd(ctx)
 	}
 	end, err := s.local.FinalPosition(ctx)
 	if err != nil || end.NoSession == nil || !s.leader.Source.Diverged(end.Position) {
@@ -126,11 +127,11 @@ func (s *task) localPosition(ctx context.Context) (wal.End, error) {
 	if end.Replayed >= end.Offset {
 		return end, nil
 	}
-	before := s.local.Server.StartupProcess()
+	before := s.local.Server().StartupProcess()
 	if err := supervisor.Wait(ctx, supervisor.Tick); err != nil {
 		return end, err
 	}
-	if now := s.local.Server.StartupProcess(); now.PID == 0 || now.IsActive() || now.Work != before.Work {
+	if now := s.local.Server().StartupProcess(); now.PID == 0 || now.IsActive() || now.Work != before.Work {
 		return end, rebuild.InProgress("replaying its local WAL")
 	}
 	return end, errors.Join(rebuild.InProgress("restarting"),
@@ -140,7 +141,7 @@ func (s *task) localPosition(ctx context.Context) (wal.End, error) {
 // replaceSuperseded replaces data from before a recovery by a clone. The copy stays whole until the clone is complete,
 // so that another recovery can use it if the leader is lost meanwhile.
 func (s *task) replaceSuperseded(ctx context.Context) error {
-	if s.local.Server.Running() {
+	if s.local.Server().Running() {
 		if err := s.local.Stop(ctx, supersededReason); err != nil {
 			return err
 		}

@@ -76,17 +76,17 @@ func restartWouldApply(ctx context.Context, s server.Server, conn *pgx.Conn) (bo
 func (s *task) upkeep(task context.Context) error {
 	ctx, cancel := context.WithTimeout(task, session.QueryTimeout)
 	defer cancel()
-	st, own := s.local.State.Load(), s.session.Conn
+	st, own := s.local.State(), s.session.Conn
 	paused, err := s.resumeUnlessPausedByHand(ctx)
 	if err != nil {
 		return err
 	}
-	pending, err := restartWouldApply(ctx, s.local.Server, own)
+	pending, err := restartWouldApply(ctx, s.local.Server(), own)
 	if err != nil {
 		return err
 	}
 	facts := restartFacts{
-		useful:       pending || s.local.Server.BinaryReplaced(),
+		useful:       pending || s.local.Server().BinaryReplaced(),
 		justAdopted:  st.Adopted == s.copy.Epoch,
 		shardPaused:  st.Paused,
 		replayPaused: paused,
@@ -100,13 +100,13 @@ func (s *task) upkeep(task context.Context) error {
 	}
 	slots, err := s.syncSlots(ctx, own, leader)
 	if err != nil && !leader.IsClosed() && !own.IsClosed() && task.Err() == nil {
-		s.local.Warnings.Setf(local.TopicSlots, "logical slots may not survive a failover to this standby: %v", err)
+		s.local.Warnings().Setf(local.TopicSlots, "logical slots may not survive a failover to this standby: %v", err)
 	}
 	if err := s.local.Reconfigure(); err != nil {
 		return err
 	}
 	if err := s.compareWithPrimary(ctx, own, leader); err != nil {
-		s.local.Log.Debug("cannot compare the standby with the primary", "error", err)
+		s.local.Log().Debug("cannot compare the standby with the primary", "error", err)
 	}
 	needed := facts.useful || len(slots) > 0
 	if !needed {
@@ -115,9 +115,9 @@ func (s *task) upkeep(task context.Context) error {
 	if ok, err := s.lockRestart(ctx, leader, needed && !facts.justAdopted && !paused && s.checkRestart(ctx)); !ok {
 		return err
 	}
-	s.restarts.Extend()                  // in case the restart does not help
-	_, unlock := s.local.Settings.Lock() // the apply that has caused the restart may still be checking the server
-	s.local.Observed.Update(func(o *local.Observation) { o.Streaming = false })
+	s.restarts.Extend()                    // in case the restart does not help
+	_, unlock := s.local.Settings().Lock() // the apply that has caused the restart may still be checking the server
+	s.local.MarkNotStreaming()
 	unlock()
 	if err := s.local.Stop(task, "settings, logical slots or an update need a restart"); err != nil {
 		return err
@@ -180,13 +180,13 @@ func (s *task) compareWithPrimary(ctx context.Context, own, leader *pgx.Conn) er
 	if err != nil {
 		return err
 	}
-	document, ok := s.local.Settings.TryDocument()
+	document, ok := s.local.Settings().TryDocument()
 	if !ok {
 		return nil
 	}
 	differences := slices.DeleteFunc(ours.Shortfalls(theirs), func(name string) bool {
 		_, rolledOut := document.Parameters[name] // a rollout reaches the primary last
-		return rolledOut || name == "archive_command" && s.local.Machine.FencesArchive()
+		return rolledOut || name == "archive_command" && s.local.Machine().FencesArchive()
 	})
 	var risks []string
 	for _, name := range differences {
@@ -198,6 +198,6 @@ func (s *task) compareWithPrimary(ctx context.Context, own, leader *pgx.Conn) er
 		risks = append(risks, fmt.Sprintf("the physical slot %s would not survive a failover to this standby: "+
 			"run select pg_create_physical_replication_slot('%[1]s', true) here too, or drop the slot", name))
 	}
-	s.local.Warnings.Set(local.TopicDifferences, strings.Join(risks, "; "))
+	s.local.Warnings().Set(local.TopicDifferences, strings.Join(risks, "; "))
 	return nil
 }

@@ -49,7 +49,7 @@ func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) (files map[
 	if err != nil {
 		return nil, err
 	}
-	if s.local.State.Load().Delayed { // the slots have advanced far beyond its data
+	if s.local.State().Delayed { // the slots have advanced far beyond its data
 		originals = nil
 	}
 	copies, err := queryLogicalSlots(ctx, own)
@@ -61,7 +61,7 @@ func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) (files map[
 			return o.Name == c.Name && o.Plugin == c.Plugin && o.Database == c.Database
 		})
 		if i < 0 || c.Lost {
-			s.local.Log.Info("dropping a logical slot that the primary does not have, or that has lost its WAL",
+			s.local.Log().Info("dropping a logical slot that the primary does not have, or that has lost its WAL",
 				"slot", c.Name)
 			_, err = own.Exec(ctx, "select pg_drop_replication_slot($1)", c.Name)
 		} else {
@@ -80,11 +80,13 @@ func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) (files map[
 		len(originals)).Scan(&fits); err != nil {
 		return nil, err
 	}
-	files, s.local.MissingSlots = map[string][]byte{}, nil
+	files = map[string][]byte{}
+	var missing []string
+	defer func() { s.local.SetMissingSlots(missing) }()
 	for _, o := range originals {
-		s.local.MissingSlots = append(s.local.MissingSlots, o.Name)
+		missing = append(missing, o.Name)
 		// If the standby lacks the oldest WAL that the slot needs, the slot is copied after its consumer has advanced.
-		if !fits || len(s.local.WAL.Files("????????"+o.Segment)) == 0 {
+		if !fits || len(s.local.WAL().Files("????????"+o.Segment)) == 0 {
 			continue
 		}
 		var file []byte
@@ -94,12 +96,12 @@ func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) (files map[
 		}
 		files[o.Name] = file
 	}
-	if len(s.local.MissingSlots) == 0 {
-		s.local.Warnings.Clear(local.TopicSlots)
+	if len(missing) == 0 {
+		s.local.Warnings().Clear(local.TopicSlots)
 	} else {
-		s.local.Warnings.Setf(local.TopicSlots,
+		s.local.Warnings().Setf(local.TopicSlots,
 			"logical slot %s is not on this standby yet, and would not survive a failover to it",
-			strings.Join(s.local.MissingSlots, ", "))
+			strings.Join(missing, ", "))
 	}
 	return files, nil
 }
@@ -108,7 +110,7 @@ func (s *task) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) err
 	if slot.Confirmed >= to {
 		return nil
 	}
-	conn, err := s.local.Dialer.Connect(ctx, "dbname="+session.QuoteOption(slot.Database))
+	conn, err := s.local.Dialer().Connect(ctx, "dbname="+session.QuoteOption(slot.Database))
 	if err != nil {
 		return err
 	}
@@ -148,14 +150,14 @@ func followPhysicalSlots(ctx context.Context, own, leader *pgx.Conn) (missing []
 // server deletes when it starts.
 func (s *task) installSlots(files map[string][]byte) error {
 	for name, content := range files {
-		dir := s.local.Server.Path("pg_replslot", name)
+		dir := s.local.Server().Path("pg_replslot", name)
 		if err := os.MkdirAll(dir+".tmp", 0o700); err != nil {
 			return err
 		}
 		if _, err := supervisor.WriteFile(dir+".tmp/state", string(content)); err != nil {
 			return err
 		}
-		err := errors.Join(os.Rename(dir+".tmp", dir), supervisor.SyncDir(s.local.Server.Path("pg_replslot")))
+		err := errors.Join(os.Rename(dir+".tmp", dir), supervisor.SyncDir(s.local.Server().Path("pg_replslot")))
 		if err != nil {
 			return err
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -65,7 +66,7 @@ func (s *task) run(ctx context.Context) error {
 		if err == nil {
 			interval = supervisor.Aligned(supervisor.Tick)
 		} else if time.Since(since) > local.StuckAfter {
-			s.local.Warnings.Setf(local.TopicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
+			s.local.Warnings().Setf(local.TopicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
 		}
 		if err := supervisor.Wait(ctx, interval); err != nil {
 			return err
@@ -76,13 +77,13 @@ func (s *task) run(ctx context.Context) error {
 // step takes the next action that the copy needs in order to stream. It returns nil if the copy is whole and streams
 // from the leader.
 func (s *task) step(ctx context.Context) error {
-	if s.local.Dirs.DataIsGone() && !s.local.State.Load().Paused {
-		return supervisor.Refuse("the data directory %s has disappeared", s.local.Server.Data)
+	if s.local.Dirs().DataIsGone() && !s.local.State().Paused {
+		return supervisor.Refuse("the data directory %s has disappeared", s.local.Server().Data)
 	}
 	if err := s.local.CheckData(ctx); err != nil {
 		return err
 	}
-	st := s.local.State.Load()
+	st := s.local.State()
 	if st.HasData() && st.Superseded {
 		return s.replaceSuperseded(ctx)
 	}
@@ -116,11 +117,11 @@ func (s *task) step(ctx context.Context) error {
 }
 
 // runServer gives the server its role, and starts it.
-func (s *task) runServer(ctx context.Context, st *local.State) error {
+func (s *task) runServer(ctx context.Context, st durable.State) error {
 	var r local.Role
 	if st.Attached == s.copy.Epoch {
 		r = local.Role{Primary: s.copy.Leader.Endpoint, Name: conf.NonVoterName(s.copy.Replica), Slot: s.leader.Slot()}
-		if st.Phase == local.Whole {
+		if st.Phase == durable.Whole {
 			r.Name = s.voterName(st.GroupNameAt == s.copy.Epoch)
 		}
 	}
@@ -130,10 +131,10 @@ func (s *task) runServer(ctx context.Context, st *local.State) error {
 		}
 	}
 	if (st.Rewinds > 0 || st.FromBackup || st.FromStandby) &&
-		!s.local.StartedAt().IsZero() && !s.local.Server.Running() {
-		s.local.Log.Warn("the server has failed after a rewind, or on the files of a backup or a standby",
-			"error", s.local.Server.ExitError(server.StartFailure))
-		err := s.local.State.Update(func(s *local.State) { s.Phase = local.Partial })
+		!s.local.StartedAt().IsZero() && !s.local.Server().Running() {
+		s.local.Log().Warn("the server has failed after a rewind, or on the files of a backup or a standby",
+			"error", s.local.Server().ExitError(server.StartFailure))
+		err := s.local.UpdateState(func(s *durable.State) { s.Phase = durable.Partial })
 		return errors.Join(rebuild.InProgress("cloning"), err)
 	}
 	return s.local.EnsureRunning(ctx)
@@ -148,7 +149,7 @@ func (s *task) voterName(withGroup bool) string {
 }
 
 // recordName stores which name the leader lists. After a restart, the copy streams before it has asked the leader.
-func (s *task) recordName(st *local.State) {
+func (s *task) recordName(st *durable.State) {
 	if s.leader.Source.ListsGroupNames {
 		st.GroupNameAt = s.copy.Epoch
 	}
@@ -159,8 +160,8 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
 	// A lock of the former primary lasts until the standby streams again.
-	if s.local.State.Load().Attached != s.copy.Epoch {
-		ctx, cancel = s.local.Server.WithTimeoutOrLockWait(ctx, session.QueryTimeout)
+	if s.local.State().Attached != s.copy.Epoch {
+		ctx, cancel = s.local.Server().WithTimeoutOrLockWait(ctx, session.QueryTimeout)
 		defer cancel()
 	}
 	var r struct {
@@ -184,9 +185,9 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent, &r.IsNonVoter)
 	}
 	// A suspended receiver cannot enforce its timeout, and says "streaming" after its leader has given up on it.
-	if r.Silent && !s.local.State.Load().Paused {
+	if r.Silent && !s.local.State().Paused {
 		if receiver := server.ReadProcess(r.Receiver); receiver.IsSuspended() {
-			s.local.Log.Warn("ending the WAL receiver, which is stopped", "pid", receiver.PID)
+			s.local.Log().Warn("ending the WAL receiver, which is stopped", "pid", receiver.PID)
 			receiver.Terminate()
 		}
 	}
@@ -201,8 +202,8 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 	s.receiver = r.Receiver
 	// A copy that has just become whole is about to reconnect under its conf.VoterName. Report it as streaming only
 	// after the reconnection, so that its health check does not flap.
-	isVoter := s.local.State.Load().Phase == local.Whole && !r.IsNonVoter
-	s.local.Observed.Update(func(o *local.Observation) {
+	isVoter := s.local.State().Phase == durable.Whole && !r.IsNonVoter
+	s.local.Observe(func(o *local.Observation) {
 		o.Activity = "connecting"
 		o.Streaming = streaming && accepted && isVoter && !s.local.WantsDelay()
 		if streaming {
@@ -225,8 +226,8 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 // onStreaming completes a recovering copy, and does the upkeep of a whole one.
 func (s *task) onStreaming(ctx context.Context) error {
 	s.stuckSince = time.Time{}
-	if st := s.local.State.Load(); st.Phase == local.Recovering {
-		at, err := s.local.Dialer.Position(ctx)
+	if st := s.local.State(); st.Phase == durable.Recovering {
+		at, err := s.local.Dialer().Position(ctx)
 		// Nothing fences an unmanaged primary, so this copy must not become whole.
 		if err == nil && !s.leader.Source.Managed {
 			err = s.leader.Inspect(ctx)
@@ -243,35 +244,35 @@ func (s *task) onStreaming(ctx context.Context) error {
 		if err := s.local.RestoreStamp(); err != nil {
 			return err
 		}
-		s.local.Log.Info("the copy is complete")
+		s.local.Log().Info("the copy is complete")
 		s.rebuilder.ForgetAttempts()
 		s.rebuilder.FollowArchive(ctx)
 		defer s.copy.Notify()
-		err = s.local.State.Update(func(st *local.State) {
-			st.Phase = local.Whole
+		err = s.local.UpdateState(func(st *durable.State) {
+			st.Phase = durable.Whole
 			st.Floor = shard.Position{}
 			st.Rewinds = 0
 			st.FromBackup = false
 			st.FromStandby = false
 			s.recordName(st)
 		})
-		return errors.Join(rebuild.InProgress("connecting"), err, s.local.Dirs.RemoveOldData())
+		return errors.Join(rebuild.InProgress("connecting"), err, s.local.Dirs().RemoveOldData())
 	}
-	s.local.Warnings.Clear(local.TopicProblem)
-	if st := s.local.State.Load(); st.Unverified || st.Upstream != s.copy.Upstream {
-		err := s.local.State.Update(func(st *local.State) { st.Unverified, st.Upstream = false, s.copy.Upstream })
+	s.local.Warnings().Clear(local.TopicProblem)
+	if st := s.local.State(); st.Unverified || st.Upstream != s.copy.Upstream {
+		err := s.local.UpdateState(func(st *durable.State) { st.Unverified, st.Upstream = false, s.copy.Upstream })
 		if err := errors.Join(err, s.local.Reconfigure()); err != nil {
 			return supervisor.AsRefusal(err)
 		}
 	}
-	if s.local.WantsDelay() && !s.local.State.Load().Delayed {
+	if s.local.WantsDelay() && !s.local.State().Delayed {
 		return s.startDelay(ctx)
 	}
 	if time.Since(s.lastUpkeep) >= supervisor.UpkeepInterval-supervisor.Tick/2 {
 		s.lastUpkeep = time.Now()
 		s.rebuilder.FollowArchive(ctx)
 		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {
-			s.local.Log.Debug("upkeep of the standby failed", "error", err)
+			s.local.Log().Debug("upkeep of the standby failed", "error", err)
 		}
 	}
 	return nil

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -32,47 +33,47 @@ func (s *task) trimWAL(ctx context.Context) (stop func()) {
 		defer close(done)
 		for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
 			if err := t.step(ctx); err != nil && ctx.Err() == nil {
-				s.local.Log.Warn("cannot remove replayed WAL", "error", err)
+				s.local.Log().Warn("cannot remove replayed WAL", "error", err)
 			}
 		}
 	}()
 	return func() {
 		cancel()
 		<-done
-		s.local.Warnings.Clear(local.TopicRetention)
-		s.local.Archiving.Update(func(a *local.ArchiveSettings) { a.Budget = conf.WALBudget{} })
+		s.local.Warnings().Clear(local.TopicRetention)
+		s.local.SetWALBudget(conf.WALBudget{})
 	}
 }
 
 func (t *walTrimmer) step(ctx context.Context) error {
-	st, o := t.local.State.Load(), t.local.Observed.Load()
+	st, o := t.local.State(), t.local.Observed()
 	if st.Paused {
 		return nil
 	} else if !o.Streaming {
 		return t.relieveFullDisk(ctx, st)
 	}
 	replayed := o.Held.Position.Offset - min(uint64(o.Lag), o.Held.Position.Offset)
-	space, oldest, err := t.local.WAL.Measure(replayed)
+	space, oldest, err := t.local.WAL().Measure(replayed)
 	if err != nil {
 		return err
 	}
 	budget := archive.StandbyBudget(space)
-	t.local.Archiving.Update(func(a *local.ArchiveSettings) { a.Budget = budget })
-	if p, ok := t.local.WAL.ReadProgress(); ok && p.Next < oldest && budget.Bytes < st.KeepWALBytes {
-		t.local.Warnings.Setf(local.TopicRetention, "this standby has no room for the WAL that the archive lacks, "+
+	t.local.SetWALBudget(budget)
+	if p, ok := t.local.WAL().ReadProgress(); ok && p.Next < oldest && budget.Bytes < st.KeepWALBytes {
+		t.local.Warnings().Setf(local.TopicRetention, "this standby has no room for the WAL that the archive lacks, "+
 			"so a failover may leave a gap in the archive: repair the archive, or make room")
 	} else {
-		t.local.Warnings.Clear(local.TopicRetention)
+		t.local.Warnings().Clear(local.TopicRetention)
 	}
 	if !budget.Exceeded || st.Delayed || t.checkpoints.IsWaiting() {
 		return nil
 	}
 	t.checkpoints.Extend()
-	t.local.Log.Info("removing replayed WAL, because the disk is almost full", "keep_bytes", budget.Bytes)
+	t.local.Log().Info("removing replayed WAL, because the disk is almost full", "keep_bytes", budget.Bytes)
 	if err := t.forceRestartpoint(ctx); err != nil {
 		return err
 	}
-	_, oldestNow, err := t.local.WAL.Measure(replayed)
+	_, oldestNow, err := t.local.WAL().Measure(replayed)
 	if oldestNow > oldest {
 		t.checkpoints = supervisor.Pacer{}
 	}
@@ -81,19 +82,19 @@ func (t *walTrimmer) step(ctx context.Context) error {
 
 // relieveFullDisk lets a standby stream again whose disk is already full. Such a server cannot receive the checkpoint
 // that a restartpoint needs, so the agent removes the segments that neither a restart nor a slot needs.
-func (t *walTrimmer) relieveFullDisk(ctx context.Context, st *local.State) error {
-	if st.Phase != local.Whole || st.Attached != t.copy.Epoch || st.Delayed || !t.local.Server.Running() {
+func (t *walTrimmer) relieveFullDisk(ctx context.Context, st durable.State) error {
+	if st.Phase != durable.Whole || st.Attached != t.copy.Epoch || st.Delayed || !t.local.Server().Running() {
 		return nil
 	}
-	if space, _, err := t.local.WAL.Measure(0); err != nil || space.Free >= archive.FullDiskBytes {
+	if space, _, err := t.local.WAL().Measure(0); err != nil || space.Free >= archive.FullDiskBytes {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, server.InspectTimeout)
 	defer cancel()
-	if session.CloseIfOpen(t.local.Dialer.ConnectPeer(ctx, t.copy.Leader.Endpoint)) != nil {
+	if session.CloseIfOpen(t.local.Dialer().ConnectPeer(ctx, t.copy.Leader.Endpoint)) != nil {
 		return nil // without the primary, this may be the last copy of the WAL that the archive lacks
 	}
-	own, err := t.local.Dialer.Connect(ctx)
+	own, err := t.local.Dialer().Connect(ctx)
 	if err != nil {
 		return err
 	}
@@ -105,18 +106,18 @@ func (t *walTrimmer) relieveFullDisk(ctx context.Context, st *local.State) error
 	if err := session.CloseIfOpen(own, err); err != nil {
 		return err
 	}
-	space, _, err := t.local.WAL.Measure(replayed)
+	space, _, err := t.local.WAL().Measure(replayed)
 	if err != nil {
 		return err
 	}
 	budget := archive.StandbyBudget(space)
-	t.local.Archiving.Update(func(a *local.ArchiveSettings) { a.Budget = budget })
+	t.local.SetWALBudget(budget)
 	return errors.Join(t.removeSegments(min(needed, replayed-min(budget.Bytes, replayed))), t.local.Reconfigure())
 }
 
 // removeSegments removes the oldest segments, up to an LSN or to one that waits for the server's own archiver.
 func (t *walTrimmer) removeSegments(before uint64) error {
-	for _, path := range t.local.WAL.Files(wal.SegmentPattern) {
+	for _, path := range t.local.WAL().Files(wal.SegmentPattern) {
 		start, used, err := wal.ReadSegmentStart(path)
 		info, statErr := os.Stat(path)
 		name := filepath.Base(path)
@@ -126,11 +127,12 @@ func (t *walTrimmer) removeSegments(before uint64) error {
 		case !used:
 			continue
 		case start.Offset+uint64(info.Size()) > before ||
-			supervisor.Exists(t.local.WAL.StatusFile(name, wal.ReadySuffix)):
+			supervisor.Exists(t.local.WAL().StatusFile(name, wal.ReadySuffix)):
 			return nil
 		}
-		t.local.Log.Info("removing a replayed segment, because the disk is full", "file", name)
-		if err := errors.Join(os.Remove(path), os.RemoveAll(t.local.WAL.StatusFile(name, wal.DoneSuffix))); err != nil {
+		t.local.Log().Info("removing a replayed segment, because the disk is full", "file", name)
+		status := t.local.WAL().StatusFile(name, wal.DoneSuffix)
+		if err := errors.Join(os.Remove(path), os.RemoveAll(status)); err != nil {
 			return err
 		}
 	}
@@ -148,13 +150,13 @@ func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	own, err := t.local.Dialer.Connect(ctx)
+	own, err := t.local.Dialer().Connect(ctx)
 	if err != nil {
 		return err
 	}
 	defer own.Close(ctx)
 	err = supervisor.Poll(ctx, func() (bool, error) {
-		if !t.local.Observed.Load().Streaming {
+		if !t.local.Observed().Streaming {
 			return false, errors.New("the standby has stopped streaming")
 		}
 		replayed, err := session.QueryReplayed(ctx, own)
@@ -172,7 +174,7 @@ func (t *walTrimmer) checkpointLeader(ctx context.Context) (lsn uint64, _ error)
 	if t.copy.Upstream != "" {
 		return 0, nil
 	}
-	conn, err := t.local.Dialer.ConnectPeer(ctx, t.copy.Leader.Endpoint)
+	conn, err := t.local.Dialer().ConnectPeer(ctx, t.copy.Leader.Endpoint)
 	if err != nil {
 		return 0, err
 	}

@@ -3,6 +3,7 @@ package standby
 import (
 	"context"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -21,7 +22,7 @@ import (
 func (f *Follower) DropUpstreamSlot(ctx context.Context, upstream string) {
 	ctx, cancel := context.WithTimeout(ctx, 2*session.QueryTimeout)
 	defer cancel()
-	conn, err := f.local.Dialer.ConnectPeer(ctx, upstream)
+	conn, err := f.local.Dialer().ConnectPeer(ctx, upstream)
 	if err == nil {
 		defer conn.Close(ctx)
 		err = supervisor.Poll(ctx, func() (bool, error) {
@@ -33,7 +34,7 @@ func (f *Follower) DropUpstreamSlot(ctx context.Context, upstream string) {
 		})
 	}
 	if err != nil {
-		f.local.Log.Warn("cannot drop the slot on the foreign primary; drop it by hand",
+		f.local.Log().Warn("cannot drop the slot on the foreign primary; drop it by hand",
 			"primary", upstream, "slot", f.local.UpstreamSlot(), "error", err)
 	}
 }
@@ -41,21 +42,21 @@ func (f *Follower) DropUpstreamSlot(ctx context.Context, upstream string) {
 // watchUpstream keeps Status.UpstreamRunning and UpstreamShutDown up to date until ctx ends. It reports that the
 // primary has stopped only together with the position that the copy had afterwards.
 func (s *task) watchUpstream(ctx context.Context, upstream string) {
-	defer s.local.Observed.Update(func(o *local.Observation) { o.UpstreamRunning, o.ShutDownAt = false, 0 })
+	defer s.local.Observe(func(o *local.Observation) { o.UpstreamRunning, o.ShutDownAt = false, 0 })
 	var end shard.Position // of the WAL, when it was last read
 	var shutDownAt uint64
 	for supervisor.Wait(ctx, supervisor.Tick) == nil {
-		running := s.local.Observed.Load().Streaming || s.local.Dialer.Answers(ctx, upstream)
+		running := s.local.Observed().Streaming || s.local.Dialer().Answers(ctx, upstream)
 		if running {
 			shutDownAt = 0 // if it has started again, an earlier shutdown record proves nothing
 		} else if at, ok := s.local.ObservePosition(ctx); ok && at != end {
 			end = at
-			if s.local.WAL.EndsWithShutdown(ctx, at) {
+			if s.local.WAL().EndsWithShutdown(ctx, at) {
 				shutDownAt = at.Offset
 			}
 		}
-		s.local.Observed.Update(func(o *local.Observation) { o.UpstreamRunning, o.ShutDownAt = running, shutDownAt })
-		if running && s.local.State.Load().Phase != local.Whole {
+		s.local.Observe(func(o *local.Observation) { o.UpstreamRunning, o.ShutDownAt = running, shutDownAt })
+		if running && s.local.State().Phase != durable.Whole {
 			_ = supervisor.Wait(ctx, local.ProbeInterval) // a clone may take hours, and each probe is a login
 		}
 	}

@@ -1,6 +1,12 @@
-package local
+// Package durable has the state that the agent stores for a copy.
+package durable
 
-import "github.com/cairndb/cairn/shard"
+import (
+	"slices"
+	"strings"
+
+	"github.com/cairndb/cairn/shard"
+)
 
 // Phase describes the data of a copy. Only a whole copy acknowledges commits.
 //
@@ -109,7 +115,28 @@ type RestorePlan struct {
 }
 
 // HasData reports whether the agent runs a server on the copy's files.
-func (s *State) HasData() bool { return s.Phase == Recovering || s.Phase == Whole }
+func (s State) HasData() bool { return s.Phase == Recovering || s.Phase == Whole }
 
 // ContinuesAfter reports whether the archive is known to have later WAL than a segment, on the plan's branch.
 func (p RestorePlan) ContinuesAfter(segment string) bool { return segment < p.NewestSegment }
+
+// OwnedDirs splits State.Tablespaces. The separator is NUL, the only byte that a path cannot contain.
+func (s State) OwnedDirs() []string {
+	return strings.FieldsFunc(s.Tablespaces, func(r rune) bool { return r == 0 })
+}
+
+// SetOwnedDirs is the inverse of OwnedDirs.
+func (s *State) SetOwnedDirs(dirs []string) {
+	slices.Sort(dirs)
+	s.Tablespaces = strings.Join(slices.Compact(dirs), "\x00")
+}
+
+// BeginRewind records that the files of a copy at a position are about to become unusable. A copy that is not whole has
+// acknowledged nothing since it got its floor, and keeps that floor.
+func (s *State) BeginRewind(at shard.Position) {
+	if s.Phase == Whole {
+		s.Floor = at
+	}
+	s.Phase = Partial
+	s.Rewinds++
+}
