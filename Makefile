@@ -165,7 +165,7 @@ test-packages: ## test the packages, the image and reproducibility; SUITE=kubern
 test-servers.default = go test -tags servers -count=1 -p 1 -timeout 3h -v -run '$(RUN)' -skip '^TestFaults' \
 	$(if $(POSTGRES)$(TLS),./agents/postgres $(POSTGRES:%=-postgres %) $(TLS:%=-tls %),./agents/...)
 test-servers.faults = go test -tags servers -count=1 -p 1 -parallel 3 -timeout 2h -v -run '$(or $(value RUN),^TestFaults)' \
-	$(or $(PACKAGES),./examples/shardkv ./agents/...) $(FAULT_FLAGS)
+	$(or $(PACKAGES),./examples/shardkv ./examples/redis ./agents/...) $(FAULT_FLAGS)
 test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^TestEndurance$$' \
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
 

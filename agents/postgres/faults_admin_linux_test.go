@@ -31,17 +31,17 @@ const (
 		WHERE application_name = 'cairn-postgres'`
 )
 
-// serverChore disturbs one server until ctx ends.
-type serverChore func(context.Context, faulttest.Machine) error
+// serverChore disturbs one server until ctx ends. It calls started once the disturbance is in effect.
+type serverChore func(ctx context.Context, m faulttest.Machine, started func()) error
 
 func adminChores() []faulttest.Chore {
 	// Most chores keep clients out, so they end after a time even if a fault lasts longer.
 	on := func(index int, name string, do serverChore) faulttest.Chore {
-		return faulttest.Chore{Name: name, Do: func(ctx context.Context, copies []faulttest.Machine) error {
+		return faulttest.Chore{Name: name, Do: func(ctx context.Context, copies []faulttest.Machine, started func()) error {
 			ctx, cancel := context.WithTimeout(ctx, faulttest.ChoreTime)
 			defer cancel()
 			defer repairFiles(copies)
-			return do(ctx, copies[index])
+			return do(ctx, copies[index], started)
 		}}
 	}
 	const primary, standby = 0, 1
@@ -65,8 +65,8 @@ func adminChores() []faulttest.Chore {
 		on(primary, "stop-helper-of-primary",
 			stopProcess("checkpointer", "background writer", "walwriter", "autovacuum launcher", "walsender")),
 		on(standby, "stop-helper-of-standby", stopProcess("checkpointer", "background writer", "walreceiver")),
-		{Name: "stop-replay", Do: func(ctx context.Context, copies []faulttest.Machine) error {
-			return stopProcess("startup")(ctx, copies[standby]) // until the failover is over
+		{Name: "stop-replay", Do: func(ctx context.Context, copies []faulttest.Machine, started func()) error {
+			return stopProcess("startup")(ctx, copies[standby], started) // until the failover is over
 		}},
 	}
 }
@@ -82,12 +82,13 @@ func adminSession(ctx context.Context, m faulttest.Machine) (*pgx.Conn, error) {
 
 // lockTable holds an exclusive lock, which the standbys replay.
 func lockTable(table string) serverChore {
-	return func(ctx context.Context, m faulttest.Machine) error {
+	return func(ctx context.Context, m faulttest.Machine, started func()) error {
 		conn, err := adminSession(ctx, m)
 		if err == nil {
 			_, err = conn.Exec(ctx, "BEGIN; LOCK "+table+"; "+endAgentSessions)
 		}
 		if err == nil {
+			started()
 			<-ctx.Done()
 		}
 		return err
@@ -96,7 +97,7 @@ func lockTable(table string) serverChore {
 
 // repeatOnTables runs a command for some tables in turn. Some runs may fail, because they deadlock with clients.
 func repeatOnTables(command string, tables ...string) serverChore {
-	return func(ctx context.Context, m faulttest.Machine) error {
+	return func(ctx context.Context, m faulttest.Machine, started func()) error {
 		conn, err := adminSession(ctx, m)
 		if err != nil {
 			return err
@@ -104,7 +105,10 @@ func repeatOnTables(command string, tables ...string) serverChore {
 		worked := false
 		for i, tick := 0, time.Tick(250*time.Millisecond); !conn.IsClosed() && ctx.Err() == nil; i++ {
 			_, err = conn.Exec(ctx, command+" "+tables[i%len(tables)])
-			worked = worked || err == nil
+			if err == nil {
+				worked = true
+				started()
+			}
 			<-tick
 		}
 		if worked {
@@ -115,13 +119,14 @@ func repeatOnTables(command string, tables ...string) serverChore {
 }
 
 // exhaustConnections takes all connection slots of a server, including those of its agent and of superusers.
-func exhaustConnections(ctx context.Context, m faulttest.Machine) error {
+func exhaustConnections(ctx context.Context, m faulttest.Machine, started func()) error {
 	first, err := adminSession(ctx, m)
 	for full := false; err == nil; {
 		if _, err = adminSession(ctx, m); sqlState(err) != tooManyConnections {
 			continue
 		}
 		if full {
+			started()
 			<-ctx.Done()
 			return nil
 		}
@@ -133,7 +138,7 @@ func exhaustConnections(ctx context.Context, m faulttest.Machine) error {
 
 // breakFile appends badLine to a configuration file, and makes the server reload the file.
 func breakFile(name string) serverChore {
-	return func(ctx context.Context, m faulttest.Machine) error {
+	return func(ctx context.Context, m faulttest.Machine, started func()) error {
 		path := filepath.Join(m.Dir, "0/data", name)
 		f, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND, 0)
 		if err != nil {
@@ -144,6 +149,7 @@ func breakFile(name string) serverChore {
 			return err
 		}
 		reloadServer(m)
+		started()
 		<-ctx.Done()
 		return nil
 	}
@@ -178,7 +184,7 @@ func processTitle(pid int) string {
 
 // stopProcess stops the server process with one of some titles.
 func stopProcess(titles ...string) serverChore {
-	return func(ctx context.Context, m faulttest.Machine) error {
+	return func(ctx context.Context, m faulttest.Machine, started func()) error {
 		title, pids := "postgres: "+titles[rand.N(len(titles))], m.ServerPIDs()
 		i := slices.IndexFunc(pids, func(pid int) bool { return strings.HasPrefix(processTitle(pid), title) })
 		if i < 0 {
@@ -187,6 +193,7 @@ func stopProcess(titles ...string) serverChore {
 		if err := syscall.Kill(pids[i], syscall.SIGSTOP); err != nil {
 			return err
 		}
+		started()
 		<-ctx.Done()
 		_ = syscall.Kill(pids[i], syscall.SIGCONT) // a fault may have killed it
 		return nil

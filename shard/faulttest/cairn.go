@@ -263,6 +263,17 @@ func (c *cairn) promises(ctx context.Context) (p promises, _ error) {
 	return p, nil
 }
 
+// failoverAfter returns the time for which the group waits for a silent leader, or an upper bound of it.
+func (c *cairn) failoverAfter(ctx context.Context) (time.Duration, error) {
+	policy, err := call(c.cluster.machines[0], func(cl clusterpb.ClusterClient) (*clusterpb.GetPolicyResponse, error) {
+		return cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: Group})
+	})
+	if placement := policy.GetEffective().GetPlacement(); placement != nil && placement.FailoverAfterMillis != nil {
+		return time.Duration(*placement.FailoverAfterMillis) * time.Millisecond, nil
+	}
+	return longestDefaultFailover, err
+}
+
 // checkLossReported returns an error unless a possible loss was recorded for the group after a time.
 func (c *cairn) checkLossReported(ctx context.Context, since time.Time) error {
 	filter := &clusterpb.Filter{

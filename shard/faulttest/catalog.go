@@ -41,7 +41,9 @@ const (
 	exclusive      // it is not combined with a random other action
 	keepsProcesses // no node or agent ends
 	replacesNode
-	hitsSite // it ends processes on the other machines of the site too
+	hitsSite  // it ends processes on the other machines of the site too
+	momentary // nothing remains to be undone, so the machine may lead again at once
+	cutsOff   // the machine cannot take part in Cairn's elections, or in those of its database
 )
 
 // action is something that can happen to machines. The package comment describes each.
@@ -75,27 +77,30 @@ func sequence(steps ...func(*scene, []*machine)) func(*scene, []*machine) {
 }
 
 func processActions() []action {
-	const ofServer = needsServer | needsDatabase
+	const (
+		ofServer = needsServer | needsDatabase | keepsProcesses
+		restarts = exclusive | momentary
+	)
 	return []action{
-		{"kill-server", anyOrAll, ofServer | keepsProcesses, kill(server)},
-		{"kill-server-parent", anyMachine, ofServer | needsChildren | keepsProcesses, (*scene).killServerParents},
+		{"kill-server", anyOrAll, ofServer | momentary, kill(server)},
+		{"kill-server-parent", anyMachine, ofServer | needsChildren | momentary, (*scene).killServerParents},
 		{"kill-agent", anyOrAll, needsDatabase | stopsAgent, kill(agent)},
 		{"kill-node", anyOrAll, needsNode, kill(node)},
-		{"kill-machine", anyOrAll, 0, kill(everything)},
-		{"restart-agent", anyOrAll, needsDatabase | stopsAgent | exclusive, sequence(kill(agent), (*scene).start)},
-		{"restart-machine", anyOrAll, exclusive, sequence(kill(everything), (*scene).start)},
-		{"power-loss", anyOrAll, needsDevice | swapsFiles | exclusive, (*scene).losePower},
-		{"stop-server", anyOrAll, ofServer | hangsServer | keepsProcesses, stop(server)},
+		{"kill-machine", anyOrAll, cutsOff, kill(everything)},
+		{"restart-agent", anyOrAll, needsDatabase | stopsAgent | restarts, sequence(kill(agent), (*scene).start)},
+		{"restart-machine", anyOrAll, restarts, sequence(kill(everything), (*scene).start)},
+		{"power-loss", anyOrAll, needsDevice | swapsFiles | exclusive | cutsOff, (*scene).losePower},
+		{"stop-server", anyOrAll, ofServer | hangsServer, stop(server)},
 		{"stop-agent", anyOrAll, needsDatabase | stopsAgent | keepsProcesses, stop(agent)},
 		{"stop-node", anyOrAll, needsNode | keepsProcesses, stop(node)},
-		{"stop-machine", anyOrAll, stopsAgent | keepsProcesses, stop(everything)},
+		{"stop-machine", anyOrAll, stopsAgent | keepsProcesses | cutsOff, stop(everything)},
 	}
 }
 
 func networkActions() []action {
 	return []action{
-		{"isolate", anyOrAll, keepsProcesses, (*scene).isolate},
-		{"unplug", anyMachine, keepsProcesses, (*scene).unplug},
+		{"isolate", anyOrAll, keepsProcesses | cutsOff, (*scene).isolate},
+		{"unplug", anyMachine, keepsProcesses | cutsOff, (*scene).unplug},
 		{"deaf", anyMachine, keepsProcesses, func(s *scene, ms []*machine) { s.cut(links(s.machines, ms)) }},
 		{"mute", anyMachine, keepsProcesses, func(s *scene, ms []*machine) { s.cut(links(ms, s.machines)) }},
 		{"cut-database", anyOrAll, needsDatabase | keepsProcesses, func(s *scene, ms []*machine) { s.cutDatabase(ms) }},
@@ -108,8 +113,8 @@ func networkActions() []action {
 func diskActions() []action {
 	const (
 		hangs      = needsDevice | hangsDisk | exclusive
-		ofData     = needsDatabase | losesData | exclusive
-		ofNodeData = needsNode | swapsFiles | exclusive | replacesNode
+		ofData     = needsDatabase | losesData | exclusive | momentary
+		ofNodeData = needsNode | swapsFiles | exclusive | replacesNode | momentary
 	)
 	return []action{
 		{"hang-disk", anyOrAll, hangs | needsDatabase, func(s *scene, ms []*machine) { s.hang(databaseDisk, ms) }},
@@ -136,14 +141,17 @@ func combinedActions() []action {
 			end()
 		}
 	}
-	const agentAndServer = needsServer | stopsAgent | exclusive
+	const (
+		agentAndServer = needsServer | stopsAgent | exclusive
+		lags           = needsMajority | exclusive
+	)
 	return []action{
-		{"stop-agent+isolate", onlyLeader, agentAndServer, sequence(stop(agent), (*scene).isolate)},
+		{"stop-agent+isolate", onlyLeader, agentAndServer | cutsOff, sequence(stop(agent), (*scene).isolate)},
 		{"stop-agent+stop-node", onlyLeader, agentAndServer | needsNode, stop(agent | node)},
 		{"kill-agent+kill-node", onlyLeader, agentAndServer | needsNode, kill(agent | node)},
 		{"stop-agent+kill-server", onlyLeader, agentAndServer, sequence(stop(agent), kill(server))},
-		{"lag-follower+kill-machine", onlyLeader, needsMajority | exclusive, afterLag((*scene).crash)},
-		{"lag-follower+replace-disk", onlyLeader, needsMajority | exclusive, afterLag((*scene).replaceDisk)},
+		{"lag-follower+kill-machine", onlyLeader, lags | cutsOff, afterLag((*scene).crash)},
+		{"lag-follower+replace-disk", onlyLeader, lags | momentary, afterLag((*scene).replaceDisk)},
 	}
 }
 
@@ -153,16 +161,19 @@ func siteActions() []action {
 		site := s.siteOf(ms[0])
 		return bothWays(site, s.others(site...))
 	}
+	const moves = needsSpare | needsNode | exclusive
 	return []action{
-		{"kill-site", oneOfEachSite, exclusive | hitsSite, func(s *scene, ms []*machine) {
+		{"kill-site", oneOfEachSite, exclusive | hitsSite | cutsOff, func(s *scene, ms []*machine) {
 			s.kill(everything, s.siteOf(ms[0]))
 		}},
-		{"isolate-site", oneOfEachSite, exclusive, func(s *scene, ms []*machine) { s.cut(aroundSite(s, ms)) }},
+		{"isolate-site", oneOfEachSite, exclusive | cutsOff, func(s *scene, ms []*machine) {
+			s.cut(aroundSite(s, ms))
+		}},
 		{"cut-site-database", onlyLeader, exclusive, func(s *scene, ms []*machine) {
 			s.cutPorts(aroundSite(s, ms), s.cfg.Port, databasePorts)
 		}},
-		{"move", anyMachine, needsSpare | needsNode | exclusive, func(s *scene, ms []*machine) { s.move(ms[0]) }},
-		{"move+kill-leader", anyMachine, needsSpare | needsNode | exclusive, func(s *scene, ms []*machine) {
+		{"move", anyMachine, moves | momentary, func(s *scene, ms []*machine) { s.move(ms[0]) }},
+		{"move+kill-leader", anyMachine, moves, func(s *scene, ms []*machine) {
 			s.move(ms[0])
 			s.kill(everything, s.find(leader))
 		}},
@@ -238,7 +249,10 @@ func (a action) at(t target, cfg Config) fault {
 		impact:       impact{agentDown: a.traits&stopsAgent != 0, destroys: a.traits&losesData != 0 && t == all},
 		needsDevice:  a.traits&needsDevice != 0,
 		mayJoinChore: t != all && a.traits&(needsMajority|needsSpare|hangsDisk|swapsFiles) == 0,
-		inject:       func(s *scene) { a.do(s, s.find(t)) },
+		inject: func(s *scene) {
+			s.hit = s.find(t)
+			a.do(s, s.hit)
+		},
 
 		keepsProcesses: a.traits&keepsProcesses != 0,
 		replacesNode:   a.traits&replacesNode != 0,
@@ -248,6 +262,8 @@ func (a action) at(t target, cfg Config) fault {
 	}
 	if t != all {
 		f.single, f.maxOutage = true, cfg.MaxOutage
+		f.lasts = a.traits&momentary == 0
+		f.deposes = a.traits&cutsOff != 0 && t == leader
 		if a.traits&hangsDisk != 0 {
 			f.maxOutage = cfg.MaxDiskOutage
 		} else if a.traits&hangsServer != 0 && t == leader {
@@ -304,7 +320,7 @@ func minorityFaults(cfg Config) []fault {
 			}))
 			harmLeader()
 			endLag()
-			s.wait(holdTime)
+			s.wait(s.holdTime)
 		}
 	}
 	return []fault{{
@@ -327,7 +343,7 @@ func choreFaults(cfg Config, others []fault, random *rand.Rand) (faults []fault)
 			name:   chore.Name + "/leader",
 			impact: impact{planned: true, keepsRole: true},
 			inject: func(s *scene) {
-				s.startChore(chore, true /* alone */)
+				s.startChore(chore)
 				s.wait(ChoreTime)
 			},
 		})
@@ -336,7 +352,7 @@ func choreFaults(cfg Config, others []fault, random *rand.Rand) (faults []fault)
 			f.name = chore.Name + "+" + f.name
 			f.maxOutage += chore.Delay
 			f.inject = func(s *scene) {
-				s.startChore(chore, false /* alone */)
+				s.startChore(chore)
 				s.wait(choreLead)
 				s.begin = s.now()
 				inject(s)
@@ -361,7 +377,7 @@ func pairs(cfg Config, from []fault, random *rand.Rand) (faults []fault) {
 				a.inject(s)
 				s.wait(warmUp)
 				b.inject(s)
-				s.wait(holdTime)
+				s.wait(s.holdTime)
 			},
 		})
 	}

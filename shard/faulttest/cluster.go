@@ -26,6 +26,7 @@ type cluster struct {
 	machines []*machine
 	cairn    *cairn // nil with a Manager
 	promises promises
+	holdTime time.Duration // the least length of a fault; Cairn has acted on a silent machine within it
 
 	started time.Time
 	numbers atomic.Int64 // see load
@@ -47,7 +48,7 @@ type layout struct {
 }
 
 func startCluster(ctx context.Context, cfg Config, cairnBinary string, onDevices bool) (_ *cluster, err error) {
-	c := &cluster{cfg: cfg, started: time.Now()}
+	c := &cluster{cfg: cfg, started: time.Now(), holdTime: 2 * leaseTime}
 	c.logs, err = os.MkdirTemp("", "faulttest-")
 	if err != nil {
 		return nil, err
@@ -161,6 +162,11 @@ func (c *cluster) createShards(ctx context.Context) error {
 	if c.cairn != nil {
 		return await(ctx, recoveryTimeout, func(ctx context.Context) (err error) {
 			c.promises, err = c.cairn.promises(ctx)
+			if err != nil {
+				return err
+			}
+			failoverAfter, err := c.cairn.failoverAfter(ctx)
+			c.holdTime = failoverAfter + leaseTime
 			return err
 		})
 	}

@@ -24,11 +24,18 @@
 //	}
 //
 // Each fault is a subtest, such as TestFaults/isolate/leader, so the flag -run selects faults. One cluster serves all
-// of them, and is replaced only if it does not recover. All faults together take about ten minutes, so raise -timeout.
+// of them, and is replaced only if it does not recover. All faults together take about 15 minutes, so raise -timeout.
 // With -v, the test prints a table. After a failure, it names the directory with the logs.
 //
 // Run needs Linux, root, iproute2 and util-linux. Without them it skips all faults. Without loop devices and
 // e2fsprogs, it skips the faults that need a block device. The table lists the skipped faults.
+//
+// # How long a fault lasts
+//
+// A fault lasts at least 1.5 s longer than the group's failover_after. If it leaves a majority unharmed, it lasts until
+// another machine has acknowledged a write, and then until the application has written. So a former leader that is not
+// fenced always gets to serve beside its successor. A leader may also outlast a fault, such as the cut of one link. The
+// fault then lasts for [Config.MaxOutage]. A restart is over at once.
 //
 // # What is measured
 //
@@ -52,7 +59,8 @@
 //   - In an asynchronous group, a confirmed write survives the failure of one machine. Unless the copies are volatile,
 //     it also survives a loss of power on all machines.
 //   - No read is stale. If a watchdog does the fencing, this holds only while the agent runs.
-//   - While a majority is unharmed, writes resume within [Config.MaxOutage].
+//   - While a majority is unharmed, writes resume within [Config.MaxOutage]. If the leader's machine is down or cut
+//     off, another machine serves them.
 //   - After the fault, all copies catch up without an operator. If the data of most machines is gone, the shard may
 //     instead refuse all requests.
 //   - No node or agent panics, and none exits unless it was killed or its disk has failed. No file below Machine.Dir

@@ -124,9 +124,11 @@ type Manager interface {
 type Chore struct {
 	Name string
 	// Do disturbs shard 0, and undoes that before it returns. Its context ends with the fault, or after ChoreTime if
-	// there is none. It returns an error if it could not start the disturbance. The first copy is the leader,
-	// and the second is the follower at which faults aim.
-	Do func(ctx context.Context, copies []Machine) error
+	// there is none. The first copy is the leader, and the second is the follower at which faults aim.
+	//
+	// Do calls started once the disturbance is in effect, which must be within ChoreTime. Only then does the fault
+	// begin. Any error fails the test, so Do must not return the errors that a fault causes in its connections.
+	Do func(ctx context.Context, copies []Machine, started func()) error
 	// Delay is the time for which the chore may rightly delay a failover.
 	Delay time.Duration
 }

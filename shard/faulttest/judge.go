@@ -18,8 +18,12 @@ type write struct {
 	number       int64
 	began, ended time.Duration
 	confirmed    bool
-	application  bool // the client that follows the leader has sent it
+	// machine is the name of the machine to which the write was sent. It is empty for a write of the application, which
+	// follows the leader.
+	machine string
 }
+
+func (w write) isOfApplication() bool { return w.machine == "" }
 
 // read is a successful read of the numbers in [from, to).
 type read struct {
@@ -92,7 +96,7 @@ func (l *ledger) measure(r *Result, h history, final []int64) {
 	r.StaleReads += staleReads(h, survives)
 	r.Outage = max(r.Outage, outage(h, func(w write) bool { return survives[w.number] }))
 	r.ApplicationOutage = max(r.ApplicationOutage,
-		outage(h, func(w write) bool { return survives[w.number] && w.application }))
+		outage(h, func(w write) bool { return survives[w.number] && w.isOfApplication() }))
 }
 
 func (r *Result) countLoss(e evidence) {
@@ -162,6 +166,8 @@ func (p promises) String() string {
 // impact is what a fault may rightly cost. The zero value is a fault that may stop all writes while it lasts.
 type impact struct {
 	maxOutage time.Duration // if it is not 0, writes must resume within this time, while the fault lasts
+	lasts     bool          // the fault continues until the tester ends it, unlike a restart
+	deposes   bool          // the leader cannot reach a majority, so another machine must serve
 	single    bool          // at most one machine fails
 	planned   bool          // nothing fails
 	keepsRole bool          // the leader has no reason to change
@@ -175,6 +181,7 @@ type observation struct {
 	leaderChanged bool
 	servedInFault bool // a request succeeded between the last step of the fault and its end
 	servedSince   bool // a request succeeded after that step
+	othersServed  bool // a machine that the fault has not hit has acknowledged a write while the fault lasted
 	problems      []string
 }
 
@@ -197,6 +204,7 @@ func judge(p promises, i impact, r Result, o observation) []string {
 	isFenced := p.Fencing != shard.FencingWatchdog || !i.agentDown
 	check(r.StaleReads > 0 && isFenced, "%d reads were stale, want none", r.StaleReads)
 	check(i.refuses && o.servedInFault, "a copy has served although it was not in sync")
+	check(i.deposes && !o.othersServed, "no other machine has served within %s", i.maxOutage)
 	check(i.keepsRole && o.leaderChanged, "the leader has changed without a fault")
 	if r.Down != "" {
 		check(!i.destroys || o.servedSince, "the cluster has not recovered: %s", r.Down)

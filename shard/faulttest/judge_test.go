@@ -16,7 +16,7 @@ const second = time.Second
 
 // acked returns a confirmed write of the application that takes no time.
 func acked(number int64, at time.Duration) write {
-	return write{number: number, began: at, ended: at, confirmed: true, application: true}
+	return write{number: number, began: at, ended: at, confirmed: true}
 }
 
 func saw(at time.Duration, from int64, numbers ...int64) read {
@@ -25,7 +25,7 @@ func saw(at time.Duration, from int64, numbers ...int64) read {
 
 func TestMeasure(t *testing.T) {
 	writes := []write{acked(1, 1*second), acked(2, 2*second), acked(3, 9*second)}
-	plain := write{number: 4, began: 5 * second, ended: 5 * second}
+	plain := write{number: 4, began: 5 * second, ended: 5 * second, machine: "m1"}
 	healthy := Result{Writes: 3, Outage: 7 * second, ApplicationOutage: 7 * second}
 	lostOne := func(r *Result) { r.Lost, r.LostConfirmed, r.Outage, r.ApplicationOutage = 1, 1, 8*second, 8*second }
 	for name, c := range map[string]struct {
@@ -175,6 +175,8 @@ func TestJudge(t *testing.T) {
 		{synchronous, impact{destroys: true}, Result{Down: "?"}, observation{servedSince: true}, "not recovered"},
 		{synchronous, impact{refuses: true}, Result{}, observation{servedInFault: true}, "not in sync"},
 		{synchronous, impact{keepsRole: true}, Result{}, observation{leaderChanged: true}, "without a fault"},
+		{async, impact{deposes: true}, Result{}, none, "no other machine"},
+		{async, impact{deposes: true}, Result{}, observation{othersServed: true}, ""},
 		{synchronous, single, Result{}, observation{problems: []string{"a crash"}}, "a crash"},
 	} {
 		got := judge(c.promises, c.impact, c.Result, c.observation)

@@ -30,10 +30,10 @@ const (
 
 	// warmUp is the time for which the load runs before a fault, and between the steps of a fault.
 	warmUp = 500 * time.Millisecond
-	// leaseTime is the time after a fault for which a write may still succeed on the former leader.
+	// leaseTime is the time after a fault for which a write may still succeed on a leader that is fenced.
 	leaseTime = 1500 * time.Millisecond
-	// holdTime is the length of a fault that may stop all writes. It exceeds the default failover_after.
-	holdTime = 3 * time.Second
+	// longestDefaultFailover is assumed if the group does not set failover_after, whose default depends on its storage.
+	longestDefaultFailover = 5 * time.Second
 	// snapshotAge is the age of a snapshot when a disk is rolled back. Cairn stamps the data once a second.
 	snapshotAge = 3 * time.Second
 	// choreLead is the time for which a chore runs before its fault.

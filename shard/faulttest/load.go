@@ -33,12 +33,12 @@ func (c *cluster) startLoad(ctx context.Context, id shard.ID, pause time.Duratio
 		return l, err
 	}
 	l.start(application, func() {
-		request := func() error { return l.write(ctx, application, requestTimeout, true /* application */) }
+		request := func() error { return l.write(ctx, application, requestTimeout, "" /* machine */) }
 		l.repeat(pause, request)
 	})
 	for _, m := range c.databaseMachines() {
 		for _, request := range []func(Client, time.Duration) error{
-			func(c Client, timeout time.Duration) error { return l.write(ctx, c, timeout, false /* application */) },
+			func(c Client, timeout time.Duration) error { return l.write(ctx, c, timeout, m.Name) },
 			func(c Client, timeout time.Duration) error { return l.read(ctx, c, timeout) },
 		} {
 			busy, err := c.cfg.Dial(m.Machine, id)
@@ -86,10 +86,10 @@ func (l *load) repeat(pauseAfterError time.Duration, request func() error) {
 	}
 }
 
-func (l *load) write(ctx context.Context, client Client, timeout time.Duration, application bool) error {
+func (l *load) write(ctx context.Context, client Client, timeout time.Duration, machine string) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	w := write{number: l.numbers.Add(1), began: l.now(), application: application}
+	w := write{number: l.numbers.Add(1), began: l.now(), machine: machine}
 	var err error
 	w.confirmed, err = client.Write(ctx, w.number)
 	w.ended = l.now()
@@ -132,7 +132,18 @@ func (l *load) hasWrittenSince(t time.Duration) bool {
 	defer l.mu.Unlock()
 	confirms := slices.ContainsFunc(l.history.writes, func(w write) bool { return w.confirmed })
 	return slices.ContainsFunc(l.history.writes, func(w write) bool {
-		return w.application && w.began >= t && w.confirmed == confirms
+		return w.isOfApplication() && w.began >= t && w.confirmed == confirms
+	})
+}
+
+// hasWrittenElsewhere reports whether a machine other than the given ones has acknowledged a write that began after a
+// time.
+func (l *load) hasWrittenElsewhere(t time.Duration, except []*machine) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.ContainsFunc(l.history.writes, func(w write) bool {
+		isExcepted := slices.ContainsFunc(except, func(m *machine) bool { return m.Name == w.machine })
+		return !w.isOfApplication() && !isExcepted && w.began >= t
 	})
 }
 

@@ -34,18 +34,18 @@ func (c *cluster) play(ctx context.Context, f fault) (Result, error) {
 	s.begin = c.now()
 	var injected, healed time.Duration
 	var after []layout
+	var o observation
 	if s.err == nil {
 		c.log.Info("fault begins", "fault", f.name, "leader", s.leader.Name)
 		f.inject(s)
 		injected = c.now()
-		s.hold(f)
+		o.othersServed = s.hold(f)
 		healed = c.now()
 		c.log.Info("fault ends", "fault", f.name)
 		after, result.Down = s.heal(f)
 		c.log.Info("recovery ends", "fault", f.name, "down", result.Down)
 	}
 	var histories []history
-	var o observation
 	for _, l := range s.loads {
 		h := l.stop(s.begin)
 		histories = append(histories, h)
@@ -98,22 +98,44 @@ func (s *scene) awaitWrites(since, timeout time.Duration) error {
 	})
 }
 
-// hold lets the fault last. If writes must resume, it lasts until they have, so a former leader has stale data when it
-// returns.
-func (s *scene) hold(f fault) {
+// hold lets the fault last, and reports whether a machine that it has not hit has served meanwhile.
+//
+// A fault lasts until Cairn has had the time to act on it. If writes must resume, it also lasts until another machine
+// has served, because only then can a former leader do harm. A write of the application does not prove that: a leader
+// that is not fenced acknowledges it too.
+func (s *scene) hold(f fault) (othersServed bool) {
 	switch {
 	case s.err != nil:
-	case f.maxOutage > 0:
-		_ = s.awaitWrites(s.now()+leaseTime, f.maxOutage+leaseTime) // judge finds an outage that is too long
 	case f.refuses:
-		s.wait(s.cfg.MaxOutage)
+		s.wait(max(s.cfg.MaxOutage, s.holdTime))
+	case f.maxOutage > 0 && f.lasts:
+		deadline := s.now() + f.maxOutage + leaseTime
+		s.wait(s.holdTime)
+		othersServed = s.awaitOtherMachine(deadline)
+		_ = s.awaitWrites(s.now(), max(deadline-s.now(), leaseTime)) // judge finds an outage that is too long
+	case f.maxOutage > 0:
+		_ = s.awaitWrites(s.now()+leaseTime, f.maxOutage+leaseTime) // likewise
 	case !f.planned:
-		s.wait(holdTime)
+		s.wait(s.holdTime)
 	}
 	for _, l := range s.loads {
 		close(l.wake)
 	}
 	s.wait(warmUp)
+	return othersServed
+}
+
+// awaitOtherMachine waits until a machine that the fault has not hit acknowledges a write to each shard. It reports
+// false if the deadline passes first. That need not be wrong, because a leader may rightly outlast a fault.
+func (s *scene) awaitOtherMachine(deadline time.Duration) bool {
+	since := s.now()
+	err := await(s.ctx, max(deadline-since, leaseTime), func(context.Context) error {
+		if slices.ContainsFunc(s.loads, func(l *load) bool { return !l.hasWrittenElsewhere(since, s.hit) }) {
+			return errors.New("no other machine serves")
+		}
+		return nil
+	})
+	return err == nil
 }
 
 // heal ends the fault, and waits for the recovery. It returns the new layouts, or the reason why there are none.

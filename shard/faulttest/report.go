@@ -23,7 +23,7 @@ type Result struct {
 	StaleReads int
 
 	// Outage is the longest time in which no server acknowledged a write that survives. If a fault hits all machines,
-	// it includes the 3 s for which the fault lasts.
+	// it includes the time for which the fault lasts, which is 1.5 s longer than failover_after.
 	Outage time.Duration
 	// ApplicationOutage is the same for the client that follows the leader. It gives up on a request after 1 s.
 	ApplicationOutage time.Duration

@@ -25,6 +25,7 @@ type scene struct {
 	ctx    context.Context
 	loads  []*load       // by shard
 	begin  time.Duration // outages count from this time
+	hit    []*machine    // the target of the fault
 
 	cutRules map[portRule]struct{}
 	undo     []func() error
@@ -202,7 +203,7 @@ func (s *scene) cutDatabase(machines []*machine) (mend func()) {
 // lagFollower keeps the latest writes from a follower. The caller ends the lag.
 func (s *scene) lagFollower() (end func()) {
 	end = s.cutDatabase(s.find(follower))
-	s.wait(leaseTime)
+	s.must(s.awaitWrites(s.now()+leaseTime, s.cfg.MaxOutage))
 	return end
 }
 
@@ -300,6 +301,7 @@ func (s *scene) snapshot(machines []*machine, disks ...diskOf) (rollBack func())
 			s.must(disk(m).Snapshot())
 		}
 	}
+	s.must(s.awaitWrites(s.now(), s.cfg.MaxOutage))
 	s.wait(snapshotAge)
 	s.begin = s.now() // writes had to wait for the snapshots
 	return func() {
@@ -393,23 +395,36 @@ func (s *scene) move(from *machine) {
 	})
 }
 
-// startChore runs a chore until the fault ends. Only a chore that runs alone must succeed, because a fault may get in
-// its way.
-func (s *scene) startChore(chore Chore, alone bool) {
-	ctx, cancel := context.WithCancel(s.ctx)
-	done := make(chan error, 1)
+// startChore runs a chore until the fault ends, and returns when the disturbance is in effect. A chore that fails also
+// fails the fault, which would otherwise pass without having been tried.
+func (s *scene) startChore(chore Chore) {
 	copies := []Machine{s.leader.Machine, s.find(follower)[0].Machine}
 	for _, m := range s.followers {
 		if m != copies[1].machine {
 			copies = append(copies, m.Machine)
 		}
 	}
-	go func() { done <- chore.Do(ctx, copies) }()
-	s.later(func() error {
+	ctx, cancel := context.WithCancel(s.ctx)
+	started, done := make(chan struct{}), make(chan error, 1)
+	go func() { done <- chore.Do(ctx, copies, sync.OnceFunc(func() { close(started) })) }()
+	stop := s.later(func() error {
 		cancel()
-		if err := <-done; err != nil && alone {
-			s.problems = append(s.problems, fmt.Sprintf("the chore %s had no effect: %v", chore.Name, err))
+		if err := <-done; err != nil {
+			return fmt.Errorf("the chore %s has failed: %w", chore.Name, err)
 		}
 		return nil
 	})
+	select {
+	case <-started:
+		return
+	case err := <-done:
+		done <- err
+	case <-time.After(ChoreTime):
+	}
+	select {
+	case <-started: // the chore has also ended
+	default:
+		stop()
+		s.must(fmt.Errorf("the chore %s has not started its disturbance", chore.Name))
+	}
 }
