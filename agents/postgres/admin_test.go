@@ -84,7 +84,7 @@ func TestSmartShutdownFailsHealthChecksAtOnce(t *testing.T) {
 	p := c.primary()
 	for path, m := range map[string]*machine{"/primary": p, "/replica": c.others(p)[0]} {
 		session := m.session() // the shutdown waits for it
-		c.must(syscall.Kill(m.postmaster(), syscall.SIGTERM))
+		m.signalPostmaster(syscall.SIGTERM)
 		c.await("a failing "+path, func() error { return contains(fmt.Sprint(m.check(path)), "unresponsive") })
 		defer session.Close(t.Context())
 	}

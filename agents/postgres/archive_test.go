@@ -106,6 +106,7 @@ func TestStandbyArchivesForPrimaryThatNeverReturns(t *testing.T) {
 		m.awaitValue("select pg_last_wal_replay_lsn() >= '"+lsn+"'", "t")
 		m.awaitValue("show wal_keep_size", "512MB")
 		m.exec("checkpoint")
+		m.MayFailOver()
 		m.write(confFile, "wrok_mem = 8MB\n") // the first promotion fails, so its timeline stays unused
 	}
 	old.kill()
@@ -306,7 +307,7 @@ func TestDatabaseOutlastsFullAndHangingRepository(t *testing.T) {
 	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=32m", "tmpfs", c.repository())); err != nil {
 		t.Skip("SKIPPED: needs the right to mount:", err)
 	}
-	t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", c.repository()).Run()) })
+	c.Cleanup(func() { c.must(exec.Command("umount", "--lazy", c.repository()).Run()) })
 	for _, m := range c.machines {
 		withRepository(m)
 		m.start()

@@ -370,7 +370,7 @@ func (a attacker) wantNoSecret(source, text, landmark string) {
 	if found := secretText.FindString(text); found != "" {
 		a.Errorf("%s has a secret: %s", source, found)
 	}
-	if strings.Contains(text, a.token) {
+	if strings.Contains(text, a.Token) {
 		a.Errorf("%s has the join token", source)
 	}
 }

@@ -33,7 +33,7 @@ func (c *cluster) startS3() map[string]any {
 		c.Skip("SKIPPED: run apt-get install barman-cli-cloud, " +
 			"and micromamba create -p /opt/seaweedfs -c conda-forge seaweedfs")
 	}
-	s3 := &machine{cluster: c, ip: c.subnet + "200", dir: filepath.Join(c.dir, "s3")}
+	s3 := c.outsider("s3", 200)
 	s3.ownDir("data")
 	s3.write("s3.json", fmt.Sprintf(`{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
 		"credentials": [{"accessKey": %q, "secretKey": %q}]}]}`, s3Key, s3Secret))
@@ -55,11 +55,7 @@ func (c *cluster) startS3() map[string]any {
 		"-volume.port VOLUME_PORT -filer.port FILER_PORT -s3.port S3_PORT " +
 		"-master.volumeSizeLimitMB 256 -volume.max 16 -volume.minFreeSpace 0 " +
 		"-s3 -s3.config s3.json -s3.key.file s3.key -s3.cert.file s3.crt")
-	c.must(server.Start())
-	c.Cleanup(func() {
-		_ = server.Process.Kill()
-		_ = server.Wait()
-	})
+	s3.Spawn(server, "s3.log")
 	c.await("the bucket", func() error {
 		out, err := run(shell("curl -s --cacert s3.crt https://ADDRESS:S3_PORT; " +
 			"echo 's3.bucket.create -name backups' | " +

@@ -45,13 +45,6 @@ const sqlStandbysWithCertificate = `
 // fastGates shorten a rollout.
 var fastGates = []string{"--settle", "1ms", "--bake", "3s", "--stages", "1", "--max-slowdown", "0"}
 
-// command returns a command of cairn with an input, for a node that is up.
-func (c *cluster) command(input string, args ...string) *exec.Cmd {
-	cmd := exec.Command(filepath.Join(tools, "cairn"), append(args, "--host", c.host())...)
-	cmd.Stdin = strings.NewReader(input)
-	return cmd
-}
-
 // apply returns both outputs of cairn apply, and its exit code.
 func (c *cluster) apply(declaration string, flags ...string) (string, int) {
 	cmd := c.command(declaration, append(append([]string{"apply", "-f", "-"}, fastGates...), flags...)...)

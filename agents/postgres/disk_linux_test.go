@@ -54,6 +54,7 @@ func (d *hangingDisk) attach(m *machine) {
 }
 
 func (d *hangingDisk) hang() (resume func()) {
+	d.MayFailOver()
 	thaw, err := d.device.Hang()
 	d.cluster.must(err)
 	resume = func() { d.cluster.must(thaw()) }

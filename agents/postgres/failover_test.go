@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 func withoutModule(m *machine) { m.config["module"] = "none" }
@@ -244,7 +246,7 @@ func TestSessionsOutlastPauseOfNode(t *testing.T) {
 			p := c.healthy()
 			session := p.session()
 			p.suspendNode()
-			resume := time.AfterFunc(3500*time.Millisecond, func() { _ = p.cairn.Process.Signal(syscall.SIGCONT) })
+			resume := time.AfterFunc(3500*time.Millisecond, func() { p.Signal(rig.Node, syscall.SIGCONT) })
 			<-time.After(1500 * time.Millisecond) // longer than any lease
 			c.must(p.check("/primary"))
 			_, err := query(session, "insert into t values ('a')")
@@ -265,7 +267,7 @@ func TestFormerPrimaryIsShutDownCleanly(t *testing.T) {
 	old := c.healthy()
 	old.suspendNode()
 	c.successor(old).exec("insert into t values ('new')")
-	c.must(old.cairn.Process.Signal(syscall.SIGCONT))
+	old.Signal(rig.Node, syscall.SIGCONT)
 	c.awaitRows("new")
 	old.wantLog("shutting down the primary", 1)
 	old.wantLog("killing the primary", 0)
@@ -279,7 +281,7 @@ func TestWokenPrimaryRefusesReads(t *testing.T) {
 	old.signal("", syscall.SIGSTOP)
 	c.successor(old).exec("insert into t values ('new')")
 	old.signal("postgres: ", syscall.SIGCONT) // only the server wakes
-	c.must(syscall.Kill(old.postmaster(), syscall.SIGCONT))
+	old.signalPostmaster(syscall.SIGCONT)
 	_, err := query(reader, "select count(*) from t")
 	c.wantRefused("a read in an open session", err)
 	_, err = query(reader, "copy t to stdout")
@@ -339,7 +341,7 @@ func TestCommitPreparedIsNotRefusedAfterItsEffect(t *testing.T) {
 func TestHungPrimaryIsReplaced(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.config["unresponsive_after"] = "4s" })
 	old := c.primary()
-	c.must(syscall.Kill(old.postmaster(), syscall.SIGSTOP))
+	old.signalPostmaster(syscall.SIGSTOP)
 	old.signal("postgres: ", syscall.SIGSTOP)
 	c.awaitOutput("shard show pg/0", "did not answer for 9s")
 	c.healthy().exec("insert into t values ('new')")
@@ -411,6 +413,8 @@ func TestAsyncLossIsReportedAndSetAside(t *testing.T) {
 		t.Errorf("%s lacks the lost row (error %v)", saved[len(saved)-1], err)
 	}
 
+	c.must(c.Violations(patience))
+	c.MayLose("acknowledged")
 	c.must(os.RemoveAll(old.path("pg/0/set-aside")))
 	old.stopCairn(syscall.SIGTERM)
 	old.start()
@@ -427,6 +431,7 @@ func TestTimelinesWithGaps(t *testing.T) {
 	c.awaitRows("")
 	unused := fmt.Sprintf("pg/0/data/pg_wal/%08s.history", old.nextTimeline())
 	for _, m := range c.others(old) {
+		m.MayFailOver()
 		m.write("pg/0/data/postgresql.conf", "wrok_mem = 8MB\n") // a promotion is refused
 	}
 	old.kill()

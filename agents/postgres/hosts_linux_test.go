@@ -28,15 +28,15 @@ func TestOwnNameOnLoopbackIsReported(t *testing.T) {
 		m.write("hosts", strings.Replace(hosts, m.ip+" ", "127.0.1.1 ", 1))
 		m.write("start", fmt.Sprintf("#!/bin/sh\n"+
 			`exec unshare --mount sh -ec 'mount --bind "$0" /etc/hosts; exec "$@"' %s %s "$@"`,
-			m.path("hosts"), m.program))
-		m.program = m.path("start")
-		c.must(os.Chmod(m.program, 0o755))
+			m.path("hosts"), m.Program))
+		m.Program = m.path("start")
+		c.must(os.Chmod(m.Program, 0o755))
 		m.start()
 	}
 	first := c.machines[0]
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	_, err := run(exec.CommandContext(ctx, "nsenter", "--net="+first.network, first.program, "start", "--insecure",
+	_, err := run(exec.CommandContext(ctx, "nsenter", "--net="+first.network, first.Program, "start", "--insecure",
 		"--store", first.path("other"), "--listen", "db1:7500", "--join", "db1:7500,db2:7500"))
 	if err := contains(fmt.Sprint(err), "db1:7500 resolves to 127.0.1.1:7500", "/etc/hosts"); err != nil {
 		t.Errorf("a node that listens on that name: %v", err)

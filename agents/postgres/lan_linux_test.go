@@ -156,6 +156,7 @@ func (c *cluster) startAddressClient(host, port string, timeout time.Duration) *
 		if err != nil {
 			a.errs = append(a.errs, err)
 		} else {
+			c.Acknowledged(w.value)
 			a.writes = append(a.writes, w)
 		}
 	})

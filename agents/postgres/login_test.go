@@ -107,8 +107,8 @@ func TestForcedTransferKeepsAsynchronousPrimary(t *testing.T) {
 	postmaster, next := old.postmaster(), c.others(old)[0]
 	appendLine([]*machine{old}, confFile, "no_such_parameter = 1")
 	c.awaitProblem("would be unable to rejoin")
-	c.must(syscall.Kill(next.postmaster(), syscall.SIGSTOP)) // it keeps streaming, but the preparation fails
-	transfer := exec.CommandContext(t.Context(), old.program,
+	next.signalPostmaster(syscall.SIGSTOP) // it keeps streaming, but the preparation fails
+	transfer := exec.CommandContext(t.Context(), old.Program,
 		"shard", "transfer", "pg/0", "--to", next.name, "--force", "--host", old.hostFlag())
 	go func() { _ = transfer.Run() }() // it would keep trying until its timeout
 	c.awaitOutput("events", "cannot hand over")
@@ -140,7 +140,7 @@ func TestStoppedPostmasterDoesNotPreventSwitchover(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.config["unresponsive_after"] = "1h" })
 	old := c.primary()
 	next := c.others(old)[0]
-	c.must(syscall.Kill(old.postmaster(), syscall.SIGSTOP))
+	old.signalPostmaster(syscall.SIGSTOP)
 	c.cairn("shard", "transfer", "pg/0", "--to", next.name)
 	next.exec("insert into t values ('a')")
 }
@@ -157,6 +157,7 @@ func TestRefusedLoginsCauseFailoverOnlyIfStandbysAcceptThem(t *testing.T) {
 	if old.postmaster() != postmaster {
 		t.Fatal("the primary was replaced")
 	}
+	old.MayFailOver()
 	c.others(old)[1].loseStream()
 	undo()
 	c.successor(old).awaitValue("select v from t", "a")

@@ -190,21 +190,21 @@ func TestFailoverToStandbysWithoutFreeSlots(t *testing.T) {
 func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
 	c := startCluster(t, impatient)
 	first := c.primary()
-	c.must(syscall.Kill(first.postmaster(), syscall.SIGSTOP))
+	first.signalPostmaster(syscall.SIGSTOP)
 	c.awaitOutput("events", "it accepts no connections")
 
 	second := c.healthy()
 	standby := c.others(second)[0]
-	c.must(syscall.Kill(standby.postmaster(), syscall.SIGSTOP))
+	standby.signalPostmaster(syscall.SIGSTOP)
 	standby.awaitLog(`msg="stopping the server" shard=0 reason="it accepts no connections"`)
 
 	c.healthy()
 	c.pause()
-	c.must(syscall.Kill(second.postmaster(), syscall.SIGSTOP))
+	second.signalPostmaster(syscall.SIGSTOP)
 	c.await("a failing health check", func() error {
 		return contains(fmt.Sprint(second.check("/primary")), "unresponsive")
 	})
-	c.must(syscall.Kill(second.postmaster(), syscall.SIGCONT))
+	second.signalPostmaster(syscall.SIGCONT)
 	c.await("a passing health check", func() error { return second.check("/primary") })
 	c.cairn("shard", "resume", "pg/0")
 
@@ -228,11 +228,11 @@ func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
 		}
 	}()
 	c.await("a process that is stopped while it writes the WAL", func() error {
-		c.must(syscall.Kill(int(writer.PgConn().PID()), syscall.SIGSTOP))
+		p.SignalPIDs(syscall.SIGSTOP, int(writer.PgConn().PID()))
 		got, err := p.query("select pg_sleep(0.3)",
 			"select count(*) > 0 from pg_stat_activity where lower(wait_event) = 'walwrite'")
 		if err = errors.Join(err, contains(got, "t")); err != nil {
-			c.must(syscall.Kill(int(writer.PgConn().PID()), syscall.SIGCONT))
+			p.SignalPIDs(syscall.SIGCONT, int(writer.PgConn().PID()))
 		}
 		return err
 	})

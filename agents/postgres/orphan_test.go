@@ -3,13 +3,11 @@
 package postgres_test
 
 import (
-	"errors"
-	"strconv"
-	"strings"
 	"syscall"
 	"testing"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // The reader never waits for its client, so only the module can tell it that the postmaster has died.
@@ -30,10 +28,9 @@ func TestCommitStaysInvisibleWhenPostmasterDies(t *testing.T) {
 	p.awaitValue(`select count(*) from pg_stat_activity
 		where wait_event = 'SyncRep' or state = 'active' and starts_with(query, 'do ')`, "2")
 	// The agent would kill the reader. The lease must outlast the agent's suspension, so nothing comes in between.
-	agent, err := strconv.Atoi(strings.TrimSpace(p.read("pg/agent.pid")))
-	c.must(err)
 	postmaster := p.postmaster()
-	c.must(errors.Join(syscall.Kill(agent, syscall.SIGSTOP), syscall.Kill(postmaster, syscall.SIGKILL)))
+	p.Suspend(rig.Agent)
+	p.SignalPIDs(syscall.SIGKILL, postmaster)
 	const postmasterExit, noLease = "57P01", "57P03" // on a busy machine, the lease may end first
 	if err := <-read; !session.HasCode(err, postmasterExit, noLease) {
 		t.Errorf("the reader got %v, want it to be fenced", err)

@@ -13,9 +13,8 @@ import (
 
 // startOutsider starts such a server with an empty table t, which it publishes.
 func (c *cluster) startOutsider() *machine {
-	m := &machine{cluster: c, name: "outsider", ip: c.subnet + "98", port: 6432, dir: filepath.Join(c.dir, "outsider")}
+	m := c.outsider("outsider", 98)
 	data := filepath.Join(m.ownDir("."), "data")
-	c.Cleanup(m.kill)
 	m.byHand("initdb", "-D", data, "--no-sync", "--auth=trust", "--encoding=UTF8")
 	m.byHand("pg_ctl", "start", "-D", data, "-l", m.path("log"), "-o",
 		"-p 6432 -h "+m.ip+" -k "+m.dir+" --wal_level=logical --wal_retrieve_retry_interval=200ms")

@@ -17,6 +17,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // patroniConfig follows Debian's template, with a shorter cycle. The ports 8008 and 8009 are swapped compared with the
@@ -82,7 +84,7 @@ pg1-socket-path={dir}/old
 type patroniCluster struct {
 	*cluster
 	members   []*machine
-	processes map[*machine]*exec.Cmd
+	processes map[*machine]*rig.Process
 }
 
 // insertLoad inserts numbers into the table t, on whichever server is the primary.
@@ -217,7 +219,7 @@ func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
 	needPgBackRest(t)
 	needTool(t, "patronictl", "patronictl version 4")
 	t.Parallel()
-	c := &patroniCluster{cluster: newCluster(t, 3), processes: map[*machine]*exec.Cmd{}}
+	c := &patroniCluster{cluster: newCluster(t, 3), processes: map[*machine]*rig.Process{}}
 	c.members, c.machines[2].withoutAgent = c.machines[:n:n], n < 3
 	primary, etcd := c.members[0], c.subnet+"9:2379"
 	primary.spawn("etcd", "--data-dir", primary.ownDir("old")+"/etcd",
@@ -246,19 +248,15 @@ func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
 	return c
 }
 
-// spawn starts a program as the user of the servers. It ends with the machine, and shares the log of the Cairn node.
-func (m *machine) spawn(args ...string) *exec.Cmd {
+// spawn starts a program as the user of the servers. It ends with the machine.
+func (m *machine) spawn(args ...string) *rig.Process {
 	if os.Geteuid() == 0 {
 		args = append([]string{"setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups", "--reset-env",
 			"env", "PATH=" + os.Getenv("PATH")}, args...)
 	}
-	log, err := os.OpenFile(m.path("cairn.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
-	m.cluster.must(err)
-	defer log.Close()
 	cmd := exec.Command(args[0], args[1:]...)
-	cmd.Dir, cmd.Stderr = m.ownDir("old"), log
-	m.cluster.must(cmd.Start())
-	return cmd
+	cmd.Dir = m.ownDir("old")
+	return m.Spawn(cmd, "patroni.log")
 }
 
 func (m *machine) onPatroniArchive(args ...string) {
@@ -272,7 +270,10 @@ func (c *patroniCluster) startMember(m *machine) {
 
 // stopMember signals only Patroni itself, as its unit does.
 func (c *patroniCluster) stopMember(m *machine) {
-	c.must(errors.Join(c.processes[m].Process.Signal(syscall.SIGTERM), c.processes[m].Wait()))
+	c.processes[m].Signal(syscall.SIGTERM)
+	if state := c.processes[m].Wait(); !state.Success() {
+		c.Fatalf("Patroni on %s: %s", m.name, state)
+	}
 }
 
 // awaitPaused asks the members, because patronictl waits for only one cycle.

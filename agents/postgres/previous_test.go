@@ -107,7 +107,7 @@ func startPreviousVersion(t *testing.T, restartAgents, secure bool) *upgradingCl
 	c.must(os.Symlink(tools, filepath.Join(c.binaries, c.release)))
 	module := c.installModule(previous.Release)
 	for _, m := range c.machines {
-		m.program = filepath.Join(c.binaries, previous.Release, "cairn")
+		m.Program = filepath.Join(c.binaries, previous.Release, "cairn")
 		m.config["module"] = module
 		m.flags = []string{"--binaries", c.binaries}
 		if restartAgents { // the package has already replaced the program in PATH
@@ -170,6 +170,7 @@ func (c *upgradingCluster) runSession(ctx context.Context, client int) {
 		if err != nil {
 			c.failures = append(c.failures, failedSession{client, timeline, err})
 		} else {
+			c.Acknowledged(row)
 			c.acknowledged = append(c.acknowledged, row)
 			c.longestPause, c.lastCommit = max(c.longestPause, time.Since(c.lastCommit)), time.Now()
 		}

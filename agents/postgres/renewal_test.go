@@ -24,7 +24,7 @@ func TestCertificatesAreRenewedUnderLoad(t *testing.T) {
 		if program == "" {
 			program = m.cluster.buildWithLifetime("45 * time.Second")
 		}
-		m.program, m.cluster.secure, m.cluster.tls = program, true, "on"
+		m.Program, m.cluster.secure, m.cluster.tls = program, true, "on"
 		delete(m.config, "password_file")
 	})
 	c.cairn("policy", "set", "balance=off")

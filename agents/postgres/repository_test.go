@@ -76,9 +76,8 @@ func (m *machine) archiveAll() {
 // startPlain restores the last backup with pgBackRest alone, and starts it on a machine that has no agent.
 func (c *cluster) startPlain(from *machine) *machine {
 	c.Helper()
-	m := &machine{cluster: c, name: "plain", ip: c.subnet + "99", port: 6432, dir: filepath.Join(c.dir, "plain")}
+	m := c.outsider("plain", 99)
 	data := filepath.Join(m.ownDir("."), "data")
-	c.Cleanup(m.kill)
 	_, err := from.pgbackrest("restore", "--pg1-path="+data)
 	c.must(err)
 	m.byHand("pg_ctl", "start", "-D", data, "-l", m.path("log"), "-o", "-p 6432 -h "+m.ip+" -k "+m.dir)

@@ -18,6 +18,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 var fullRestore = flag.Bool("full-restore", false, "change the leader 20 times, and restore to 10 random times")
@@ -42,7 +44,7 @@ var leaderChanges = []struct {
 		p.signal("", syscall.SIGSTOP)
 		c.successor(p)
 		p.signal("", syscall.SIGCONT)
-		c.must(p.cairn.Process.Signal(syscall.SIGCONT))
+		p.Signal(rig.Node, syscall.SIGCONT)
 	}},
 	{"crash after archiving unreplicated WAL", func(c *cluster, p *machine) {
 		p.diverge()
@@ -56,7 +58,7 @@ var leaderChanges = []struct {
 		p.suspendNode() // the server, its archiver and the agent keep running
 		c.successor(p).archiveAll()
 		p.signal("", syscall.SIGCONT)
-		c.must(p.cairn.Process.Signal(syscall.SIGCONT))
+		p.Signal(rig.Node, syscall.SIGCONT)
 	}},
 	{"loss of the data", func(c *cluster, p *machine) {
 		p.kill()

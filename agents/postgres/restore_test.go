@@ -3,7 +3,6 @@
 package postgres_test
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -21,12 +20,10 @@ const sqlAllRows = "select coalesce(string_agg(v, ',' order by v), '') from t"
 // present returns the present time as the target of a restore.
 func present() string { return time.Now().UTC().Format(time.RFC3339Nano) }
 
-// tryRestore restores shard 0, and waits for the result.
+// tryRestore restores shard 0 as soon as it has a primary, and waits for the result.
 func (c *cluster) tryRestore(flags ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(c.Context(), 3*patience)
-	defer cancel()
-	args := []string{"shard", "restore", "pg/0", "--wait", "--host", c.primary().hostFlag()}
-	return run(exec.CommandContext(ctx, filepath.Join(tools, "cairn"), append(args, flags...)...))
+	c.primary()
+	return c.try(append([]string{"shard", "restore", "pg/0", "--wait"}, flags...)...)
 }
 
 func (c *cluster) restore(flags ...string) {
@@ -98,6 +95,7 @@ func TestRestorePage(t *testing.T) {
 	c.awaitOutput("node ls", "suspect")
 
 	page := c.openPage("how-to/postgres/restore.md", p, "2026-03-01T14:05:00Z", early, "2026-03-01T14:20:00Z", late)
+	c.MayReportLoss()
 	page.next(nil, "Each copy restores backup", "goes back by")
 	p.awaitFiles("pg/0/data.*", 0)
 	page.next(nil)
@@ -109,6 +107,8 @@ func TestRestorePage(t *testing.T) {
 	}
 	page.next(nil) // the target is on the branch that the first restore has abandoned
 	c.awaitRows("a,b")
+	c.must(c.Violations(patience))
+	c.MayLose("c") // the last block deletes the kept data
 	page.next(nil)
 	c.machines[0].awaitFiles("pg/0/data.*", 0)
 }
@@ -125,6 +125,7 @@ func TestDisasterPage(t *testing.T) {
 	lost.transfer(p)
 	p.exec("insert into t values ('b')")
 	p.archiveAll()
+	lost.MayLoseAll()
 	for _, m := range append(lost.others(p), p) { // the primary dies last, so that no standby begins another timeline
 		m.kill()
 		lost.must(os.RemoveAll(m.dir))
@@ -142,11 +143,13 @@ func TestDisasterPage(t *testing.T) {
 	m.start()
 	trial.awaitOutput("node ls", "db1")
 	page := trial.openPage("how-to/postgres/test-restore.md", m)
+	trial.MayReportLoss()
 	page.next(nil)
 	m.awaitValue(sqlAllRows, "a,b")
 	m.exec("insert into t values ('trial')", "select pg_switch_wal()")
 	m.awaitValue("show archive_mode", "off")
 	trial.wantFailedRestore("--to-time "+present(), "the archive ends at", "choose an earlier target")
+	trial.MayLose("trial")
 	page.next(nil)
 	m.awaitFiles("pg/0/data", 0)
 	m.kill()
@@ -163,6 +166,7 @@ func TestDisasterPage(t *testing.T) {
 	page.next(nil, "full")
 	c.wantRefusal("shard restore pg/0 --latest", "belongs to another database")
 	wantUnchanged("the empty database")
+	c.MayReportLoss()
 	page.next(nil)
 	c.primary().exec("insert into t values ('c')")
 	c.awaitRows("a,b,c")
@@ -201,7 +205,7 @@ func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
 	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=300m,mode=700", "tmpfs", disk)); err != nil {
 		t.Skip("SKIPPED: needs the right to mount:", err)
 	}
-	t.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
+	c.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
 	c.must(exec.Command("chown", superuser(), disk).Run())
 	// Of the 80 MiB that will be free, 30 are reserved. So another segment of 16 MiB fits only beside 34 MiB.
 	tool, overdrawn := filepath.Join(c.dir, "pgbackrest"), filepath.Join(disk, "overdrawn")
@@ -306,7 +310,8 @@ func TestRestoreWithTablespaces(t *testing.T) {
 	m.awaitValue(sqlAllRows, "a,b")
 	m.awaitValue("select pg_tablespace_location(oid) from pg_tablespace where spcname = 'fast'", location)
 
-	former := &machine{cluster: c, name: "former", ip: m.ip, port: 6500}
+	former := *m
+	former.port = 6500
 	m.byHand("pg_ctl", "start", "-D", m.awaitFiles("pg/0/data.cairn-kept-*", 3)[2], "-l", os.DevNull, "-o", "-p 6500")
 	former.awaitValue(sqlAllRows, "a,b,c")
 }

@@ -82,6 +82,7 @@ func TestStandbysOutlastFullDiskOfPrimary(t *testing.T) {
 	}
 	c.awaitProblem("no room for the WAL that the archive lacks")
 	t.Logf("free MiB: %d on the primary, %d on a standby", old.freeMiB(), c.others(old)[0].freeMiB())
+	old.MayFailOver()
 	for err := error(nil); err == nil; { // until the primary crashes
 		_, err = old.query("select pg_logical_emit_message(true, 'test', '')", "select pg_switch_wal()")
 	}
@@ -114,6 +115,7 @@ func TestPrimaryWithFullDiskLeadsUntilStandbyCanTakeOver(t *testing.T) {
 	c.must(os.Remove(old.path("pg/block")))
 	c.awaitOutput("shard show pg/0", "is full, but no other copy can take over yet")
 	old.wantPrimary(postmaster, "a full disk without a successor")
+	old.MayFailOver()
 
 	for _, m := range c.others(old) {
 		m.exec("select pg_wal_replay_resume()")

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 var addressRounds = flag.Int("address-rounds", 0,
@@ -34,12 +36,13 @@ var addressFaults = []addressFault{
 	{"kill-all", func(_ *lan, m *machine) func() { m.kill(); return m.start }},
 	{"kill-node-and-agent", func(_ *lan, m *machine) func() { // the server stays reachable
 		m.stopCairn(syscall.SIGKILL)
-		m.signal(agentCommand, syscall.SIGKILL)
+		m.Signal(rig.Agent, syscall.SIGKILL)
 		return m.start
 	}},
 	{"pause-agent", func(_ *lan, m *machine) func() { return m.suspendAgent() }},
 	{"pause-node", func(_ *lan, m *machine) func() { return m.suspendNode() }},
 	{"cut-cable", func(l *lan, m *machine) func() {
+		m.MayFailOver()
 		l.ip("link set %s nomaster", l.port(m))
 		return func() { l.ip("link set %s master %s", l.port(m), l.bridge) }
 	}},
@@ -49,18 +52,10 @@ var addressFaults = []addressFault{
 				l.ip("-n %s route %s blackhole %s", l.port(m), verb, peer.ip)
 			}
 		}
+		m.MayFailOver()
 		route("add")
 		return func() { route("delete") }
 	}},
-}
-
-const agentCommand = "cairn-postgres\x00run"
-
-func (m *machine) suspendAgent() (resume func()) {
-	if n := m.signal(agentCommand, syscall.SIGSTOP); n == 0 {
-		m.cluster.Fatalf("%s has no agent", m.name)
-	}
-	return func() { m.signal(agentCommand, syscall.SIGCONT) }
 }
 
 // promotedAt returns when the server has last become a primary, according to its log.
@@ -146,7 +141,7 @@ func TestVirtualIPOutlastsShortLapse(t *testing.T) {
 	l.startAll()
 	l.cairn("policy", "set", "--keyspace", "pg", "failover_after=30s")
 	p := l.healthy()
-	for _, suspend := range []func() func(){p.suspendNode, p.suspendAgent} {
+	for _, role := range []rig.Role{rig.Node, rig.Agent} {
 		l.awaitOnlyHolder(p)
 		clients := []*addressClient{
 			l.startAddressClient(p.ip, "6432", patience), // for comparison
@@ -156,7 +151,7 @@ func TestVirtualIPOutlastsShortLapse(t *testing.T) {
 		for _, client := range clients {
 			client.awaitWrite(p, time.Now())
 		}
-		resume := suspend()
+		resume := p.Suspend(role)
 		<-time.After(3 * time.Second) // longer than the lease and the address's lifetime together
 		resume()
 		for _, client := range clients {
@@ -202,14 +197,13 @@ func TestOnlyAgentHasCapability(t *testing.T) {
 			}
 			_, err := run(agent(asServerUser))
 			l.must(contains(fmt.Sprint(err), "needs the capability CAP_NET_ADMIN"))
-			cmd := agent(launch)
-			l.startService(cmd)
+			process := m.Spawn(agent(launch), "agent.log")
 			l.await("the agent", func() error { return m.check("/liveness") })
 			l.startAll("replicas=1")
 			l.awaitOnlyHolder(m)
 
 			const none, netAdmin = "\t0000000000000000", "\t0000000000001000"
-			threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", cmd.Process.Pid))
+			threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", process.PID()))
 			l.must(err)
 			for _, path := range threads {
 				status, err := os.ReadFile(path)
@@ -222,20 +216,6 @@ func TestOnlyAgentHasCapability(t *testing.T) {
 }
 
 const asServerUser = "setpriv --reuid postgres --regid postgres --init-groups"
-
-// startService runs a program until the end of the test.
-func (c *cluster) startService(cmd *exec.Cmd) {
-	var log strings.Builder
-	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &log, &log, time.Second
-	c.must(cmd.Start())
-	c.Cleanup(func() {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
-		if c.Failed() {
-			c.Logf("%s:\n%s", cmd, tail(log.String(), 40))
-		}
-	})
-}
 
 func TestHookAndAddressWithWitnessAndObserver(t *testing.T) {
 	t.Parallel()
@@ -329,12 +309,14 @@ func needProgram(t *testing.T, name string) {
 func TestHAProxyPage(t *testing.T) {
 	needProgram(t, "haproxy")
 	c := startCluster(t, nil)
-	proxy := &machine{cluster: c, name: "haproxy", ip: c.subnet + "100", port: 5001}
+	proxy := c.outsider("haproxy", 100)
+	proxy.port = 5001
 	replacements := []string{"bind :", "bind " + proxy.ip + ":"}
 	for _, m := range c.machines {
 		replacements = append(replacements, m.name+":5432", m.ip+":6432")
 	}
-	c.startService(exec.Command("haproxy", "-db", "-f", c.exampleFile("load-balancer.md", "text", replacements...)))
+	file := c.exampleFile("load-balancer.md", "text", replacements...)
+	c.machines[0].Spawn(exec.Command("haproxy", "-db", "-f", file), "haproxy.log")
 	client := c.startAddressClient(proxy.ip, "5000", time.Hour) // only HAProxy can end its wait for a frozen machine
 	client.awaitWrite(c.primary(), time.Now())
 	second := c.others(c.primary())[0]
@@ -359,8 +341,8 @@ func TestPgBouncerPageHidesSwitchovers(t *testing.T) {
 	}
 	l.must(os.WriteFile(filepath.Join(l.dir, "userlist.txt"),
 		[]byte("\"hook\" \"secret\"\n\"postgres\" \"secret\"\n"), 0o644))
-	l.startService(exec.Command("pgbouncer", "-u", "postgres", l.exampleFile("pgbouncer.md", "ini",
-		append(replacements, "[pgbouncer]", "[pgbouncer]\nunix_socket_dir =")...)))
+	l.machines[0].Spawn(exec.Command("pgbouncer", "-u", "postgres", l.exampleFile("pgbouncer.md", "ini",
+		append(replacements, "[pgbouncer]", "[pgbouncer]\nunix_socket_dir =")...)), "pgbouncer.log")
 	for _, m := range l.machines {
 		m.config["on_role_change"] = l.exampleFile("pgbouncer.md", "bash", replacements...)
 		m.write("pgbouncer.password", "secret\n")

@@ -26,7 +26,7 @@ func TestSecondSitePage(t *testing.T) {
 		m.withoutAgent = i%3 == 2
 		m.start()
 	}
-	c.machines = slices.Concat(us, eu) // commands go to the first machine
+	c.Machines = slices.Concat(c.Machines[3:], c.Machines[:3]) // commands go to the first machine
 	c.awaitMatch("node ls", `(?s)(zone=\d +active.*){6}`)
 	p := c.openPage("how-to/second-site.md", us[0])
 	p.next(nil)
@@ -45,6 +45,7 @@ func TestSecondSitePage(t *testing.T) {
 	for _, m := range eu {
 		m.kill()
 	}
+	c.MayReportLoss()
 	p.next(nil, "CANDIDATE", "(not chosen)")
 	p.next(c.systemctl)
 	cut.Store(false)
@@ -122,9 +123,12 @@ func (c *cluster) wantLostSiteToExit(lost []*machine) {
 		c.Fatal("primaries no longer log that they are ready: adapt this test")
 	}
 	for _, m := range lost {
-		c.await("the exit of "+m.name, func() error { return contains(m.read("cairn.log"), "was declared lost") })
-		_ = m.cairn.Wait()
-		m.cairn = nil
+		c.await("the exit of "+m.name, func() error {
+			if m.IsUp() {
+				return errors.New("its node is running")
+			}
+			return contains(m.read("cairn.log"), "was declared lost")
+		})
 		if promotions(m) != before[m] {
 			c.Errorf("%s has become a second primary", m.name)
 		}

@@ -158,6 +158,9 @@ func TestRepairedFilesEndAnOutage(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
 	undo := appendLine(c.others(p), confFile, "wrok_mem = 8MB")
+	for _, m := range c.others(p) {
+		m.MayFailOver()
+	}
 	p.killPostmaster()
 	c.await("a promotion that waits for the standbys", func() error { return p.reports(`"promoting"`) })
 	c.await("the stall", func() error { return p.reports("commits wait") })
@@ -292,6 +295,7 @@ func TestFailingCloneSparesThePrimary(t *testing.T) {
 		m.write("pg/0/data/notes", "")
 		c.must(os.Chmod(m.path("pg/0/data/notes"), 0))
 	}
+	standby.MayLoseCopy()
 	c.await("the deletion", func() error { return os.RemoveAll(standby.path("pg/0/data")) }) // files may appear
 	c.awaitOutput("shard show pg/0", `could not open file "./notes"`)
 	c.await("the back-off", func() error { return standby.reports("the next attempt") })

@@ -2,22 +2,23 @@
 
 package postgres_test
 
-import "testing"
+import (
+	"slices"
+	"testing"
+)
 
 // newTwoClusters returns two clusters with TLS whose machines have not started. Each machine has a network namespace,
 // because all connections over the loopback interface have the same source address.
 func newTwoClusters(t *testing.T) (first, second *cluster) {
-	all := newCluster(t, 6)
-	all.newLAN()
-	part := func(machines []*machine) *cluster {
-		c := &cluster{T: t, dir: all.dir, founders: len(machines), machines: machines, secure: true, tls: "on"}
-		for _, m := range machines {
-			m.cluster, m.flags = c, nil
-			delete(m.config, "virtual_ips")
-		}
-		return c
+	first, second = newCluster(t, 3), newCluster(t, 3)
+	both := *second
+	both.machines = slices.Concat(first.machines, second.machines)
+	both.newLAN()
+	for _, m := range both.machines {
+		m.cluster.secure, m.cluster.tls, m.flags = true, "on", nil
+		delete(m.config, "virtual_ips")
 	}
-	return part(all.machines[:3]), part(all.machines[3:])
+	return first, second
 }
 
 // This test follows "Admit a second cluster" in docs/how-to/postgres/tls.md. As after cairn setup, the first cluster

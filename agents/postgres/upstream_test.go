@@ -15,9 +15,7 @@ import (
 func startForeignPrimary(t *testing.T, machines int, settings string) (c *cluster, old *machine) {
 	t.Parallel()
 	c = newCluster(t, machines)
-	old = c.add()
-	c.machines = c.others(old)
-	t.Cleanup(old.kill)
+	old = c.outsider("foreign", 97)
 	for _, m := range c.machines {
 		m.start()
 	}

@@ -73,6 +73,7 @@ func TestFormerPrimaryRefusesClientsAndSavesItsWrites(t *testing.T) {
 	old.agent("cli", "--", "client", "kill", "type", "replica")
 	_, err = conn.Do("SET", "unreplicated", "yes")
 	c.must(err)
+	c.Acknowledged("unreplicated")
 	pid := old.pids("valkey/0/server.pid")
 	old.signal("valkey/0/server.pid", syscall.SIGSTOP)
 	c.awaitPrimary(old)
@@ -115,6 +116,7 @@ func TestSeedFileDoesNotPassForLaterData(t *testing.T) {
 	for _, m := range c.machines {
 		c.must(os.MkdirAll(m.path("valkey/0/data"), 0o700))
 		m.write("valkey/0/data/dump.rdb", string(file))
+		m.MayLoseCopy() // a replica sets the file aside
 	}
 	c.start()
 	c.create()
@@ -197,6 +199,7 @@ func TestCrashOfAllServersWithoutFiles(t *testing.T) {
 	c.startWriter().stop()
 	old := c.settle(0)
 	epoch := old.report(0).Epoch
+	c.MayLoseAll()
 	for _, m := range c.machines {
 		m.signal("valkey/0/server.pid", syscall.SIGSTOP)
 	}
@@ -225,13 +228,14 @@ func TestFullDiskOfPrimaryCausesFailover(t *testing.T) {
 		c.must(os.MkdirAll(data, 0o700))
 		_, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", data))
 		c.must(err)
-		t.Cleanup(func() { _ = exec.Command("umount", "--lazy", data).Run() })
+		c.Cleanup(func() { _ = exec.Command("umount", "--lazy", data).Run() })
 	}
 	c.start()
 	c.create()
 	old := c.settle(0)
 	w := c.startWriter()
 	old.awaitJournal(writerKey)
+	old.MayFailOver()
 	if os.WriteFile(old.path("valkey/0/data/ballast"), make([]byte, 16<<20), 0o600) == nil {
 		t.Fatal("the disk is not full")
 	}

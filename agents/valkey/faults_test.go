@@ -34,7 +34,7 @@ var endurance = flag.Duration("endurance", 0, "run TestEndurance for this long")
 
 // TestFaults produces the table in docs/reference/valkey.md. The same faults and clients meet three systems at once.
 func TestFaults(t *testing.T) {
-	prepareFaults(t)
+	logging.Disable()
 	systems := []string{"cairn", "sentinel", "tuned"}
 	reports := make([]faulttest.Report, len(systems))
 	t.Cleanup(func() { t.Log("\n" + compareReports(systems, reports)) })
@@ -55,18 +55,11 @@ func TestEndurance(t *testing.T) {
 	if *endurance == 0 {
 		t.Skip("needs -endurance")
 	}
-	prepareFaults(t)
+	logging.Disable()
 	cfg := cairnConfig()
 	cfg.Pause = 100 * time.Millisecond
 	faulttest.Endure(t, cfg,
 		faulttest.Endurance{Length: *endurance, MetricsPort: 8009, Charts: "../../out/endurance/valkey.svg"})
-}
-
-func prepareFaults(t *testing.T) {
-	logging.Disable()
-	if err := os.Chmod(tools, 0o755); err != nil { // the servers run as another user
-		t.Fatal(err)
-	}
 }
 
 // checkAims checks what Cairn promises for Valkey, whatever guarantees the agent reports. The times depend on the host,

@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"os"
@@ -26,13 +25,11 @@ import (
 	"github.com/gomodule/redigo/redis"
 
 	"github.com/cairndb/cairn/agents/valkey"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-const (
-	patience = 90 * time.Second // limits every wait; a passing test never reaches it
-	password = "s3cret"         // in each machine's password_file
-)
+const password = "s3cret" // in each machine's password_file
 
 var (
 	binDir string // has Valkey's programs
@@ -61,13 +58,7 @@ func TestMain(m *testing.M) {
 }
 
 func build() (err error) {
-	tools, err = os.MkdirTemp("", "vk")
-	if err != nil {
-		return err
-	}
-	cmd := exec.Command("go", "build", "-trimpath", "-o", tools+"/", "../../cmd/cairn", "../../cmd/cairn-valkey")
-	cmd.Env = append([]string{"CGO_ENABLED=0"}, os.Environ()...) // CGO_ENABLED=1 GOFLAGS=-race finds races in the agent
-	if _, err := run(cmd); err != nil {
+	if tools, err = rig.Build("" /* moduleDir */, rig.Commands+"cairn", rig.Commands+"cairn-valkey"); err != nil {
 		return err
 	}
 	return valkey.InstallModule(context.Background(), filepath.Join(tools, "cairn-valkey.so"))
@@ -75,10 +66,9 @@ func build() (err error) {
 
 // cluster runs Cairn, the agent and Valkey as processes. It has a loopback network, so its ports are the usual ones.
 type cluster struct {
-	*testing.T
-	dir, subnet string
-	machines    []*machine
-	token       string // of the founders of a secure cluster; set it with secure
+	*rig.Cluster
+	legacyCluster
+	machines []*machine
 
 	// name, login and roots are what the test's clients use.
 	name  string // of shard 0
@@ -88,27 +78,30 @@ type cluster struct {
 
 // machine has a Cairn node, which starts the agent. Change its configuration before it starts.
 type machine struct {
-	cluster       *cluster
-	name, ip, dir string
-	config        map[string]any
-	flags         []string  // additional flags of cairn start
-	node          *exec.Cmd // nil while it is down
+	*rig.Machine
+	legacyMachine
+	cluster *cluster
+	config  map[string]any
 }
 
 // newCluster returns n machines that have not started. The first three found the cluster.
 func newCluster(t *testing.T, n int) *cluster {
 	t.Parallel()
-	dir, err := os.MkdirTemp("", "vk") // t.TempDir is too long for Unix sockets
-	c := &cluster{T: t, dir: dir, subnet: fmt.Sprintf("127.%d.%d.", 1+rand.N(250), rand.N(250))}
-	c.must(err)
-	c.name = "valkey"
-	c.login = []redis.DialOption{redis.DialPassword(password)}
+	c := &cluster{name: "valkey", login: []redis.DialOption{redis.DialPassword(password)}}
+	c.Cluster = rig.New(t, rig.Config{
+		Tools:    tools,
+		Shard:    "valkey/0",
+		Founders: 3,
+		Logs:     []string{"valkey/agent.log", "valkey/*/server.log"},
+		Database: keyspace{c},
+		Volatile: true,
+	})
+	c.initLegacy()
 	self, err := user.Current()
 	c.must(err)
-	for i := range n {
-		m := &machine{cluster: c, name: fmt.Sprint("db", i+1), ip: fmt.Sprint(c.subnet, i+1)}
-		m.dir = filepath.Join(dir, m.name)
-		c.must(os.Mkdir(m.dir, 0o755))
+	for range n {
+		m := &machine{Machine: c.Add(), cluster: c}
+		m.initLegacy()
 		m.write("password", password+"\n")
 		m.config = map[string]any{
 			"directory":     "valkey",
@@ -120,17 +113,6 @@ func newCluster(t *testing.T, n int) *cluster {
 		}
 		c.machines = append(c.machines, m)
 	}
-	t.Cleanup(func() {
-		for _, m := range c.machines {
-			m.crash()
-		}
-		if t.Failed() {
-			t.Logf("the logs and the data are in %s", dir)
-			c.logEnds("*/node.log", "*/valkey/*/server.log")
-		} else {
-			_ = os.RemoveAll(dir)
-		}
-	})
 	return c
 }
 
@@ -140,13 +122,6 @@ func startCluster(t *testing.T, n int) *cluster {
 	c.start()
 	c.create()
 	return c
-}
-
-// secure makes the nodes use TLS. Call it before they start.
-func (c *cluster) secure() {
-	token, err := run(exec.Command(filepath.Join(tools, "cairn"), "token", "create", "--bootstrap"))
-	c.must(err)
-	c.token = strings.TrimSpace(token)
 }
 
 func (c *cluster) start() {
@@ -217,67 +192,6 @@ func (c *cluster) transfer(to *machine) {
 	})
 }
 
-// command returns a command of cairn with an input, for a node that is up.
-func (c *cluster) command(input string, args ...string) *exec.Cmd {
-	m := c.machines[max(0, slices.IndexFunc(c.machines, func(m *machine) bool { return m.node != nil }))]
-	ctx, cancel := context.WithTimeout(context.Background(), 3*patience)
-	c.Cleanup(cancel)
-	cmd := exec.CommandContext(ctx, filepath.Join(tools, "cairn"), append(args, "--host", m.host())...)
-	cmd.Stdin = strings.NewReader(input)
-	return cmd
-}
-
-func (c *cluster) try(args ...string) (string, error) { return run(c.command("", args...)) }
-
-func (c *cluster) cairn(args ...string) string {
-	c.Helper()
-	out, err := c.try(args...)
-	c.must(err)
-	return out
-}
-
-// awaitOutput repeats a command of cairn until its output contains a text.
-func (c *cluster) awaitOutput(text string, args ...string) (out string) {
-	c.Helper()
-	c.await(fmt.Sprintf("%q from cairn %s", text, strings.Join(args, " ")), func() (err error) {
-		if out, err = c.try(args...); !strings.Contains(out, text) {
-			return errors.Join(err, fmt.Errorf("got %s", out))
-		}
-		return nil
-	})
-	return out
-}
-
-// await polls a condition, because no event covers the state of several processes.
-func (c *cluster) await(what string, holds func() error) {
-	c.Helper()
-	ctx, cancel := context.WithTimeout(c.Context(), patience)
-	defer cancel()
-	for err := holds(); err != nil; err = holds() {
-		if supervisor.Wait(ctx, 200*time.Millisecond) != nil {
-			out, _ := c.try("shard", "show", "valkey/0")
-			c.Fatalf("waiting for %s: %v\n%s", what, err, out)
-		}
-	}
-}
-
-func (c *cluster) must(err error) {
-	c.Helper()
-	if err != nil {
-		c.Fatal(err)
-	}
-}
-
-func (c *cluster) logEnds(patterns ...string) {
-	for _, pattern := range patterns {
-		files, _ := filepath.Glob(filepath.Join(c.dir, pattern))
-		for _, name := range files {
-			text, _ := os.ReadFile(name)
-			c.Logf("end of %s:\n%s", name, text[max(0, len(text)-2500):])
-		}
-	}
-}
-
 func (c *cluster) dial(address string, options ...redis.DialOption) (redis.Conn, error) {
 	timeouts := []redis.DialOption{redis.DialConnectTimeout(5 * time.Second), redis.DialReadTimeout(5 * time.Second)}
 	return redis.Dial("tcp", address, append(timeouts, options...)...)
@@ -315,36 +229,14 @@ func (c *cluster) do(command string, args ...any) (reply any) {
 		reply, err = conn.Do(command, args...)
 		return err
 	})
+	c.Acknowledged(rowsOf(command, args...)...)
 	return reply
 }
 
-// start starts the node. Leases are long, so that a busy machine causes no failover.
 func (m *machine) start() {
-	c := m.cluster
+	m.cluster.syncLegacy()
 	m.writeConfig()
-	log, err := os.OpenFile(m.path("node.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
-	c.must(err)
-	defer log.Close()
-	m.node = exec.Command(filepath.Join(tools, "cairn"), "start", "--name", m.name, "--store", m.path("cairn"),
-		"--listen", m.ip+":7400", "--join", fmt.Sprintf("%s1:7400,%[1]s2:7400,%[1]s3:7400", c.subnet),
-		"--support-duration", "1s", "--valkey", m.path("valkey.yaml"))
-	if slices.Index(c.machines, m) < 3 {
-		m.node.Args = append(m.node.Args, "--bootstrap-expect", "3")
-	}
-	m.node.Args = append(m.node.Args, m.flags...)
-	m.node.Stderr = log
-	m.node.Env = os.Environ()
-	if c.token != "" {
-		m.node.Env = append(m.node.Env, "CAIRN_TOKEN="+c.token)
-	}
-	c.must(m.node.Start())
-}
-
-// crash kills all processes of the machine, as a loss of power does. The node goes first, so that it starts no agent.
-func (m *machine) crash() {
-	m.stopNode(syscall.SIGKILL)
-	m.signal("valkey/agent.pid", syscall.SIGKILL)
-	m.signal("valkey/*/server.pid", syscall.SIGKILL)
+	m.StartNode("--valkey", m.path("valkey.yaml"))
 }
 
 // shutDown stops the machine as systemd does.
@@ -353,21 +245,7 @@ func (m *machine) shutDown() {
 	m.agent("stop")
 }
 
-func (m *machine) stopNode(signal syscall.Signal) {
-	if m.node != nil {
-		_ = m.node.Process.Signal(signal)
-		_ = m.node.Wait() // the signal is its result
-		m.node = nil
-	}
-}
-
-// signal signals the processes of this machine whose pids are in the files that match a pattern.
-func (m *machine) signal(pattern string, signal syscall.Signal) {
-	for _, pid := range m.pids(pattern) {
-		_ = syscall.Kill(pid, signal) // it may have exited
-	}
-}
-
+// pids returns the processes of this machine whose ids are in the files that match a pattern.
 func (m *machine) pids(pattern string) (all []int) {
 	files, _ := filepath.Glob(m.path(pattern))
 	for _, name := range files {
@@ -390,6 +268,9 @@ func (m *machine) agent(command string, args ...string) string {
 }
 
 func (m *machine) tryAgent(command string, args ...string) (string, error) {
+	if command == "stop" {
+		m.MayFailOver()
+	}
 	args = append([]string{command, m.path("valkey.yaml")}, args...)
 	return run(exec.Command(filepath.Join(tools, "cairn-valkey"), args...))
 }
@@ -411,6 +292,9 @@ func (m *machine) report(shard int) (r supervisor.Report) {
 		_ = json.NewDecoder(resp.Body).Decode(&all) // the agent may have been killed
 	}
 	for _, r := range all {
+		if r.State == supervisor.StatePrimary {
+			m.cluster.Established()
+		}
 		if int(r.Shard) == shard {
 			return r
 		}
@@ -427,25 +311,11 @@ func (m *machine) askSentinel(args ...any) (any, error) {
 	return conn.Do("SENTINEL", args...)
 }
 
-// host returns the value of --host for this machine's node.
-func (m *machine) host() string {
-	if m.cluster.token != "" {
-		return m.path("cairn")
-	}
-	return m.ip + ":7400"
-}
-
 func (m *machine) writeConfig() {
 	text, err := json.Marshal(m.config) // JSON is YAML
 	m.cluster.must(err)
 	m.write("valkey.yaml", strings.ReplaceAll(string(text), `"0":`, `0: `))
 }
-
-func (m *machine) write(name, content string) {
-	m.cluster.must(os.WriteFile(m.path(name), []byte(content), 0o600))
-}
-
-func (m *machine) path(name string) string { return filepath.Join(m.dir, name) }
 
 // writer adds one number after the other to a set on the primary, and finds that primary as an application does.
 type writer struct {
@@ -487,6 +357,7 @@ func (w *writer) write(ctx context.Context, conn redis.Conn, n int) int {
 		if _, err := conn.Do("SADD", writerKey, n); err != nil {
 			return n
 		}
+		w.cluster.Acknowledged(rowsOf("SADD", writerKey, n)...)
 		var replicas int
 		if n%10 == 0 {
 			replicas, _ = redis.Int(conn.Do("WAIT", 1, 1000)) // the next write fails too
@@ -525,10 +396,16 @@ func (w *writer) wantAll() {
 	w.cluster.wantNumbers(w.acked)
 }
 
-// wantConfirmed fails unless the primary has every write that WAIT 1 has confirmed. It stops the writer.
+// wantConfirmed fails unless the primary has every write that WAIT 1 has confirmed. It stops the writer, and
+// declares that the test may have lost the other writes.
 func (w *writer) wantConfirmed() {
 	w.cluster.Helper()
 	w.stop()
+	for _, n := range w.acked {
+		if !slices.Contains(w.confirmed, n) {
+			w.cluster.MayLose(rowsOf("SADD", writerKey, n)...)
+		}
+	}
 	w.cluster.wantNumbers(w.confirmed)
 }
 
@@ -544,14 +421,4 @@ func (c *cluster) wantNumbers(want []int) {
 	if len(lost) > 0 || len(want) == 0 {
 		c.Fatalf("of %d writes, %d are lost: %v", len(want), len(lost), lost[:min(len(lost), 20)])
 	}
-}
-
-func run(cmd *exec.Cmd) (string, error) {
-	var stderr strings.Builder
-	cmd.Stderr = &stderr
-	out, err := cmd.Output()
-	if err != nil {
-		return string(out), fmt.Errorf("%s: %w: %s%s", cmd, err, out, stderr.String())
-	}
-	return string(out), nil
 }

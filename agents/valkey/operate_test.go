@@ -237,7 +237,7 @@ func TestUsersAndTLS(t *testing.T) {
 	if _, err := c.dial(address, append(withTLS, redis.DialPassword("another one"))...); err == nil {
 		t.Error("the user default is on")
 	}
-	for _, name := range []string{"node.log", "valkey/0/server.log", "valkey/0/valkey.conf"} {
+	for _, name := range []string{"cairn.log", "valkey/agent.log", "valkey/0/server.log", "valkey/0/valkey.conf"} {
 		if text, _ := os.ReadFile(primary.path(name)); strings.Contains(string(text), "s3cret") {
 			t.Errorf("%s contains a password", name)
 		}

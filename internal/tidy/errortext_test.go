@@ -35,7 +35,7 @@ var (
 // words of another message. The test harnesses may, because they see the product as its users do.
 func ruleErrorText(t *tree) (found []finding) {
 	t.written(func(s *source) {
-		if errorTextAllowed[s.path] == "" && !under(s.dir, "linearizability") {
+		if errorTextAllowed[s.path] == "" && !under(s.dir, "linearizability") && s.dir != "internal/rig" {
 			found = append(found, t.errorTextMatches(s)...)
 		}
 	})

@@ -58,9 +58,10 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"linearizability/elastic"}},
 	{layer: 5, packages: []string{"node/router"}},
+	{layer: 5, packages: []string{"internal/rig"}, sees: []string{"api", "internal/platform", "node/events"}},
 	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"api", "shard", "internal", "examples/shardkv"}},
 	{
-		layer:    5,
+		layer:    6,
 		packages: []string{"shard/faulttest"},
 		sees:     []string{"api", "client", "shard", "internal", "linearizability/growth"},
 	},
@@ -104,6 +105,9 @@ var sameLayer = map[string][]string{
 	"node/server":     {"node/service", "node/etcdapi", "node/admin"},
 	"node/store":      {"internal/periodic"},
 }
+
+// harnesses are the packages that exist only to run tests, so they may import internal/rig like a test.
+var harnesses = []string{"shard/faulttest", "linearizability/jepsen"}
 
 // raftValues are the packages of Raft that contain only values and pure functions.
 var raftValues = []string{
@@ -174,6 +178,10 @@ func ruleLayers(t *tree) (found []finding) {
 			to, toEntry, _ := layerOf(dir)
 			switch {
 			case toEntry == entry:
+			case dir == "internal/rig":
+				if !s.test && !underAny(s.dir, harnesses) {
+					found = append(found, t.at(spec.Pos(), "%s imports %s, which is only for tests", s.dir, dir))
+				}
 			case s.test && dir == "internal/freeport": // any test may reserve ports
 			case s.test && dir == "internal/previous": // or run the previous version
 			case s.test && dir == "internal/loopdisk": // or let a disk hang

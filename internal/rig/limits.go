@@ -1,0 +1,24 @@
+package rig
+
+import "time"
+
+const (
+	// Patience limits every wait. A passing test never reaches it.
+	Patience = 90 * time.Second
+	// commandTimeout limits a command of cairn. A rollout waits for each machine in turn.
+	commandTimeout = 5 * Patience
+	// pollInterval is short enough to catch a passing state, and leaves the CPU to the servers.
+	pollInterval = 50 * time.Millisecond
+	// signalPoll is the interval at which the rig checks whether a signal has taken effect.
+	signalPoll = 2 * time.Millisecond
+
+	// rowTimeout is the time that a missing row gets to appear, because a test may end while an agent sets data aside.
+	rowTimeout = 30 * time.Second
+	// readTimeout limits one read of a server or of the list of kept data. A test may leave both suspended.
+	readTimeout = 5 * time.Second
+	// maxRowsShown limits the lost rows in a message.
+	maxRowsShown = 20
+
+	// supportDuration makes leases long, so that a busy host causes no failover.
+	supportDuration = "1s"
+)
