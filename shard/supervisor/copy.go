@@ -37,7 +37,6 @@ type managedCopy struct {
 	detachedAt shard.Epoch    // the present server was detached when this was the accepted epoch
 	answered   shard.Epoch    // of the latest answer to Fence
 	answer     shard.Position // in that answer
-	ledAt      shard.Epoch    // of the latest promotion
 }
 
 // view is the state of a copy in memory. Reading it never waits for the server or the disk.
@@ -175,7 +174,7 @@ func (m *managedCopy) fence(ctx context.Context, e shard.Epoch) (shard.Held, err
 		return shard.Held{}, errors.New(v.seen.Fault)
 	}
 	m.answered, m.answer = e, v.ledger.Reached
-	if m.ledAt != e { // a late call must not hide the failure of this epoch's leader
+	if v.ledger.Led != e { // a late call must not hide the failure of this epoch's leader
 		m.view.Update(func(v *view) { v.failure = "" })
 	}
 	return v.ledger.held()
@@ -288,7 +287,6 @@ func (m *managedCopy) forget(next ledger) error {
 	m.view.Update(func(v *view) { *v = view{ledger: next} })
 	m.warnings.ClearAll()
 	m.answered = 0
-	m.ledAt = 0
 	return m.save()
 }
 

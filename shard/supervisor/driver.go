@@ -32,7 +32,8 @@ type Driver interface {
 	// If it returns the result of Refuse, Cairn hears of the failure, and may place the copy elsewhere.
 	Follow(ctx context.Context, c shard.Copy, at shard.Position) (leader shard.Position, _ error)
 	// Lead promotes the server, whose position is at. From now on, its records belong to c.Epoch, and only the
-	// followers of that epoch may replicate from it.
+	// followers of that epoch may replicate from it. Clients can write as soon as Lead has returned, so it must first
+	// wait until the server's settings are in force, above all those that make writes durable.
 	Lead(ctx context.Context, c shard.Copy, at shard.Position) error
 	// PositionOf asks the server of another member for its position. The kit calls it on the leader, for a hand-over.
 	PositionOf(context.Context, shard.Member) (shard.Position, error)
@@ -63,7 +64,7 @@ type Observation struct {
 	// it has caught up. It never restarts a leader.
 	NeedsRestart bool
 	// Fault is the reason why the server cannot accept writes, such as a full disk. A leader with a fault resigns if
-	// the other copies can do without it.
+	// the other copies can do without it. A copy whose promotion has failed is not elected while its fault lasts.
 	Fault string
 	// Warnings, Requests and the state of a foreign primary are as in shard.Status.
 	Warnings                          []string

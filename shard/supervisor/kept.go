@@ -76,7 +76,7 @@ func (m *managedCopy) setAside(ctx context.Context) error {
 			return err
 		}
 	}
-	return m.forget(ledger{Epoch: v.ledger.Epoch, Paused: v.ledger.Paused})
+	return m.forget(ledger{Epoch: v.ledger.Epoch, Led: v.ledger.Led, Paused: v.ledger.Paused})
 }
 
 // setRecordsAside is Server.SetAside.

@@ -17,7 +17,7 @@ var errLeaseEnded = errors.New("the server has become a replica: its lease was l
 
 // lead is the first half of shard.Storage.Lead: it promotes the server.
 func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
-	if m.ledAt == c.Epoch { // a second promotion would give two histories the same epoch
+	if m.view.Load().ledger.Led == c.Epoch { // a second promotion would give two histories the same epoch
 		return m.setMembers(c)
 	}
 	m.endRole()
@@ -39,14 +39,16 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 	case m.answered == c.Epoch && held.Position.Compare(m.answer) < 0, m.answered != c.Epoch && held.RolledBack:
 		return errors.New("the server has restarted, and lacks data that it had when it was elected")
 	}
-	m.ledAt = c.Epoch
+	if err := m.record(func(l *ledger) { l.lead(c) }); err != nil {
+		return err
+	}
 	m.detachedAt = 0
 	if err := v.driver.Lead(ctx, c, held.Position); err != nil {
 		m.stopServing(ctx)
+		m.view.Update(func(v *view) { v.resigned = v.seen.Fault != "" && ctx.Err() == nil })
 		return fmt.Errorf("promote the server: %w", err)
 	}
 	m.log.Info("promoted the server", "epoch", c.Epoch, "offset", held.Position.Offset)
-	m.view.Update(func(v *view) { v.ledger.lead(c) })
 	m.startRole(leading, c, m.runLeader)
 	return nil
 }
@@ -107,7 +109,7 @@ func (m *managedCopy) checkSuccessor(ctx context.Context, e shard.Epoch, to shar
 
 // yield is shard.Storage.Yield. It may be repeated.
 func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member) (shard.Position, error) {
-	if v := m.view.Load(); m.ledAt != e || !v.running() || v.ledger.RolledBack {
+	if v := m.view.Load(); v.ledger.Led != e || !v.running() || v.ledger.RolledBack {
 		return shard.Position{}, m.notLeading(e)
 	}
 	m.endRole()
@@ -128,7 +130,7 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 		return shard.Position{}, fmt.Errorf("the server at %s has not received offset %d: %w",
 			addressOf(to, m.id), o.Position.Offset, errors.Join(err, last))
 	}
-	m.view.Update(func(v *view) { v.ledger.Unverified = false })
+	m.view.Update(func(v *view) { v.ledger.yield() })
 	return o.Position, nil
 }
 

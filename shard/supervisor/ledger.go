@@ -9,12 +9,14 @@ import (
 // ledger is what the kit knows about the data of a copy. It is stored in state.json, so fields may only be added. Its
 // methods decide what the copy answers in an election, and do no I/O.
 //
-// A change of Epoch, Exists, Lost or Orderly is synced before it has any effect. The positions are stored about once a
-// second. A stored position that is too low cannot hide a crash, because Orderly is then unset.
+// A change of Epoch, Led, Exists, Lost or Orderly is synced before it has any effect. The positions are stored about
+// once a second. A stored position that is too low cannot hide a crash, because Orderly is then unset.
 type ledger struct {
 	Epoch  shard.Epoch `json:"epoch"`  // the highest that the copy has accepted
 	Exists bool        `json:"exists"` // Lead or Follow has created the copy
 	Paused bool        `json:"paused,omitempty"`
+	// Led is the epoch of the latest promotion, whether or not that has succeeded. Invariant: Led <= Epoch.
+	Led shard.Epoch `json:"led,omitempty"`
 	// Orderly is set while no server runs, if the last one has exited on request, or if there was none.
 	Orderly bool `json:"orderly,omitempty"`
 
@@ -31,6 +33,10 @@ type ledger struct {
 	Lost       bool `json:"lost,omitempty"`        // see shard.Copy.Lost
 	RolledBack bool `json:"rolled_back,omitempty"` // see shard.Held.RolledBack
 	Unverified bool `json:"unverified,omitempty"`  // the copy may have writes that the next leader lacks
+
+	// Ahead is set while the copy may have acknowledged records of the epoch Led that Reached does not show. It ends
+	// when the copy has yielded, or has caught up with another leader. Invariant: Ahead implies Unverified.
+	Ahead bool `json:"ahead,omitempty"`
 
 	SetAside string `json:"set_aside,omitempty"` // see shard.Status.SetAside
 }
@@ -60,7 +66,7 @@ func (l *ledger) follow(c shard.Copy, volatile bool) {
 
 func (l *ledger) create() {
 	if !l.Exists {
-		*l = ledger{Epoch: l.Epoch, Paused: l.Paused, Exists: true, Orderly: true, New: true}
+		*l = ledger{Epoch: l.Epoch, Led: l.Led, Paused: l.Paused, Exists: true, Orderly: true, New: true}
 	}
 }
 
@@ -74,6 +80,10 @@ func (l *ledger) start(volatile bool) {
 func (l *ledger) observe(o Observation) {
 	if o.PositionLost {
 		l.RolledBack = true
+		if l.Ahead { // otherwise a follower with the data of the previous epoch could win a tie against this copy
+			l.Reached.Epoch = l.Led
+			l.hear(l.Reached)
+		}
 		return
 	}
 	l.RolledBack = l.RolledBack || o.Position.Compare(l.Reached) < 0
@@ -94,13 +104,23 @@ func (l *ledger) catchUp() {
 	l.Lost = false
 	l.RolledBack = false
 	l.Unverified = false
+	l.Ahead = false
 	l.Heard = l.Reached
 }
 
-// lead records a promotion. An asynchronous leader acknowledges writes that no other copy has, until it has yielded.
+// lead records that the server is about to be promoted. An asynchronous leader acknowledges writes that no other copy
+// has, until it has yielded.
 func (l *ledger) lead(c shard.Copy) {
 	l.catchUp()
+	l.Led = c.Epoch
 	l.Unverified = c.Async
+	l.Ahead = c.Async
+}
+
+// yield records that a successor has all records of this leader.
+func (l *ledger) yield() {
+	l.Unverified = false
+	l.Ahead = false
 }
 
 // held returns the answer to Fence. A new copy is whole, because it keeps its position until it has all data.

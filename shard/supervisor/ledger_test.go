@@ -43,6 +43,26 @@ func TestLedgerKnowsWhenDataWasRolledBack(t *testing.T) {
 	}
 }
 
+func TestLeaderWithoutPositionOutranksItsFollowersUntilItYields(t *testing.T) {
+	promotedAt := shard.Position{Epoch: 3, Offset: 100}
+	for name, c := range map[string]struct {
+		event     func(*ledger)
+		wantEpoch shard.Epoch
+	}{
+		"crash":                        {func(*ledger) {}, 5},
+		"crash after a hand-over":      {(*ledger).yield, 3},
+		"crash after it has caught up": {(*ledger).catchUp, 3},
+	} {
+		l := ledger{Epoch: 5, Exists: true, Reached: promotedAt}
+		l.lead(shard.Copy{Epoch: 5, Async: true})
+		c.event(&l)
+		l.observe(Observation{PositionLost: true})
+		if want := (shard.Position{Epoch: c.wantEpoch, Offset: 100}); l.Reached != want {
+			t.Errorf("%s: got %v, want %v", name, l.Reached, want)
+		}
+	}
+}
+
 func TestLostCopyDoesNotCountUntilItHasCaughtUp(t *testing.T) {
 	for _, volatile := range []bool{false, true} {
 		var l ledger
