@@ -5,6 +5,7 @@
 // Package supervisor stores the epochs, runs the servers and decides when one has failed. This package adds:
 //
 //   - The driver, which speaks to one server (driver.go; start here). history.go turns its offsets into positions.
+//   - The choice of the file that a server loads, and of the time from which its writes are durable (journal.go).
 //   - The module, which keeps clients out of a primary without a lease (module/cairn.c).
 //   - The settings, users and certificates of the servers (settings.go).
 //   - Answers to the discovery commands of Sentinel, so that applications need no change (sentinel.go).

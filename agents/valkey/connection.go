@@ -146,6 +146,8 @@ func (i info) number(key string) uint64 {
 
 func (i info) isPrimary() bool { return i["role"] == "master" }
 
+func (i info) hasBacklog() bool { return i["repl_backlog_active"] == "1" }
+
 // isStreaming reports whether the server is a replica that receives the log of its primary.
 func (i info) isStreaming() bool { return i["master_link_status"] == "up" }
 

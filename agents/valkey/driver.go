@@ -13,10 +13,10 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
-	"sync"
 	"sync/atomic"
 
 	"github.com/gomodule/redigo/redis"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -35,6 +35,9 @@ const (
 	snapshotFile = "dump.rdb"
 )
 
+// checkDisk ends each message about a file that the server cannot write.
+const checkDisk = ": check the disk, and the server's log"
+
 // driver implements supervisor.Driver for one Valkey server.
 type driver struct {
 	machine  *machine
@@ -47,19 +50,19 @@ type driver struct {
 
 	needsRestart atomic.Bool
 
-	updating        sync.Mutex   // guards the fields below
-	settings        *settings    // that are in force; nil before the first update
-	certificate     *certificate // likewise
-	replicationUser string       // that the server has, or ""
+	updating        *semaphore.Weighted // guards the fields below
+	settings        *settings           // that are in force; nil before the first update
+	certificate     *certificate        // likewise
+	replicationUser string              // that the server has, or ""
 }
 
 // record describes the data of a copy. It is stored beside that data.
 type record struct {
 	History history `json:"history"`
-	// Journaled reports that the append-only file was complete when the server was last observed.
-	Journaled bool `json:"journaled,omitempty"`
-	// FromJournal reports that the data was loaded from that file, or from a snapshot that was saved of such data at an
-	// orderly stop. Unlike any other data with an unknown replication ID, it is about as recent as the last position.
+	journalRecord
+	// FromJournal reports that the data was loaded from the append-only file, or from a snapshot that was saved of such
+	// data at an orderly stop. Unlike any other data with an unknown replication ID, it is about as recent as the last
+	// position.
 	FromJournal bool `json:"from_journal,omitempty"`
 	// SetAsideAt is the position of the latest snapshot that was set aside.
 	SetAsideAt *shard.Position `json:"set_aside_at,omitempty"`
@@ -82,7 +85,7 @@ func newDriver(m *machine, s supervisor.Server) (*driver, error) {
 		return nil, err
 	}
 	local := connectLocally(filepath.Join(s.Dir, socketFile), password)
-	d := &driver{machine: m, server: s, password: password, local: local}
+	d := &driver{machine: m, server: s, password: password, local: local, updating: semaphore.NewWeighted(1)}
 	path = filepath.Join(s.DataDir, recordFile)
 	text, err := os.ReadFile(path)
 	if err == nil {
@@ -94,16 +97,16 @@ func newDriver(m *machine, s supervisor.Server) (*driver, error) {
 	return d, nil
 }
 
-// Command implements supervisor.Driver. After an orderly stop, the server loads its snapshot, because only that has a
-// position. After a crash, it loads its append-only file if that is complete. update then sets appendonly.
+// Command implements supervisor.Driver. appendonly only selects the file that the server loads: Lead and Follow then
+// put the operator's value in force.
 func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 	s, cfg := d.machine.settings.Load(), &d.machine.cfg
 	listening, err := d.listening(s)
 	if err != nil {
 		return nil, err
 	}
-	loadsJournal := d.record.Load().Journaled && !orderly
-	if err := d.store(func(r *record) { r.FromJournal = loadsJournal || orderly && r.FromJournal }); err != nil {
+	loadsJournal, err := d.chooseFile(orderly)
+	if err != nil {
 		return nil, err
 	}
 	directives := slices.Concat(d.machine.modules(cfg.LeaseFile(), fmt.Sprint(d.server.Shard)), listening, []directive{
@@ -148,20 +151,28 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		Requests:     d.load.update(i),
 	}
 	d.follower.observe(i, unplaced, &o)
-	if err := d.trackJournal(i); err != nil {
+	if err := d.trackJournal(ctx, i); err != nil {
 		o.Warnings = append(o.Warnings, err.Error())
 	}
-	const advice = ": check the disk, and the server's log"
+	if o.Primary { // it has missed any change that arrived while it was being promoted, or did not answer
+		if err := d.update(ctx); err != nil {
+			o.Warnings = append(o.Warnings, "cannot put the settings in force: "+err.Error())
+		}
+	}
 	refusesWithoutSnapshot := d.machine.settings.Load().normal.parameters["stop-writes-on-bgsave-error"] == "yes"
 	switch snapshotFailed := i["rdb_last_bgsave_status"] != "ok"; {
-	case i["aof_enabled"] == "1" && i["aof_last_write_status"] != "ok":
-		o.Fault = "the server refuses writes, because it cannot write its append-only file" + advice
+	case i.hasJournal() && i["aof_last_write_status"] != "ok":
+		o.Fault = "the server refuses writes, because it cannot write its append-only file" + checkDisk
 	case snapshotFailed && refusesWithoutSnapshot:
-		o.Fault = "the server refuses writes, because it cannot save a snapshot" + advice
+		o.Fault = "the server refuses writes, because it cannot save a snapshot" + checkDisk
+	case !o.Primary && i.hasJournal() && d.checkJournal() != nil && i.rewriteFailed():
+		o.Fault = errJournalFailed.Error()
+	case !o.Primary && i.hasJournal() && d.checkJournal() != nil: // clients would have to wait for it in a hand-over
+		o.Fault = errJournalIncomplete.Error()
 	case snapshotFailed:
-		o.Warnings = append(o.Warnings, "the server's last snapshot has failed"+advice)
-	case i["aof_enabled"] == "1" && i["aof_last_bgrewrite_status"] != "ok":
-		o.Warnings = append(o.Warnings, "the last rewrite of the append-only file has failed"+advice)
+		o.Warnings = append(o.Warnings, "the server's last snapshot has failed"+checkDisk)
+	case i.hasJournal() && i.rewriteFailed():
+		o.Warnings = append(o.Warnings, "the last rewrite of the append-only file has failed"+checkDisk)
 	}
 	return o, nil
 }
@@ -179,19 +190,19 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 	if d.machine.settings.Load().password == "" && len(c.Members) > 1 {
 		return errNoPassword
 	}
-	if err := errors.Join(d.update(ctx), d.setReplicationUser(ctx, replicationUser(c))); err != nil {
+	if err := errors.Join(d.awaitDurable(ctx), d.setReplicationUser(ctx, replicationUser(c))); err != nil {
 		return err
 	}
-	before, err := d.local.info(ctx, "replication")
+	before, err := d.restoreBacklog(ctx)
 	if err != nil {
 		return err
 	}
-	after, err := d.promote(ctx, c.Epoch, before["repl_backlog_active"] == "1")
+	after, err := d.promote(ctx, c.Epoch, before.hasBacklog())
 	if err != nil {
 		return err
 	}
 	own := branch{ID: after["master_replid"], Epoch: c.Epoch, Start: before.number("master_repl_offset"), After: at}
-	if err := d.store(func(r *record) { r.History = r.History.extend(at, own) }); err != nil {
+	if err := d.learn(at, own); err != nil {
 		return err
 	}
 	ancestry := append(d.record.Load().History.ancestry(at), own)
@@ -228,6 +239,18 @@ func (d *driver) Close() {
 	d.follower.close()
 }
 
+// restoreBacklog gives a server that has loaded a snapshot with a position its backlog, and returns its state.
+func (d *driver) restoreBacklog(ctx context.Context) (info, error) {
+	i, err := d.local.info(ctx, "replication")
+	if _, known := d.record.Load().History.positionOf(i); err != nil || !known || i.hasBacklog() {
+		return i, err
+	}
+	if err := d.resumeAs(ctx, i, i["master_replid"]); err != nil {
+		return nil, err
+	}
+	return d.local.info(ctx, "replication")
+}
+
 // promote makes the server a primary with a backlog, and returns its state.
 //
 // A server has no backlog before its first replica or primary. Until then it counts no offsets, and the first replica
@@ -257,7 +280,7 @@ func (d *driver) promote(ctx context.Context, e shard.Epoch, hasBacklog bool) (i
 	}
 	err := supervisor.Poll(ctx, func() (_ bool, err error) {
 		i, err = d.local.info(ctx, "replication")
-		return i.isPrimary() && i["repl_backlog_active"] == "1", err
+		return i.isPrimary() && i.hasBacklog(), err
 	})
 	return i, err
 }
@@ -265,8 +288,10 @@ func (d *driver) promote(ctx context.Context, e shard.Epoch, hasBacklog bool) (i
 // setReplicationUser lets only one user replicate from the server, or none if name is empty. It disconnects the
 // replicas of all earlier epochs.
 func (d *driver) setReplicationUser(ctx context.Context, name string) error {
-	d.updating.Lock()
-	defer d.updating.Unlock()
+	if err := d.updating.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer d.updating.Release(1)
 	users, err := redis.Strings(d.local.do(ctx, "ACL", "USERS"))
 	if err != nil {
 		return err
@@ -289,18 +314,6 @@ func (d *driver) admitReplicas(ctx context.Context, s *settings) error {
 	rules := append(passwordRules(s.password), "on", "+psync", "+replconf", "+ping")
 	_, err := d.local.do(ctx, "ACL", redis.Args{"SETUSER", d.replicationUser, "reset"}.AddFlat(rules)...)
 	return err
-}
-
-// trackJournal records whether the append-only file is complete. It is not while appendonly is off, or before the
-// first rewrite after that has ended.
-func (d *driver) trackJournal(i info) error {
-	was := d.record.Load().Journaled
-	rewritten := i["aof_rewrite_in_progress"] == "0" && i["aof_rewrite_scheduled"] == "0" &&
-		i["aof_last_bgrewrite_status"] == "ok"
-	if is := i["aof_enabled"] == "1" && (was || rewritten); is != was && i["master_sync_in_progress"] != "1" {
-		return d.store(func(r *record) { r.Journaled = is })
-	}
-	return nil
 }
 
 // store changes the record durably.

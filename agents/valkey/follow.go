@@ -86,12 +86,27 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 				return shard.Position{}, err
 			}
 		}
+		if err := d.adoptID(ctx, at, leader, theirs); err != nil {
+			return shard.Position{}, err
+		}
 		if err := d.replicate(ctx, want, at, theirs...); err != nil {
 			return shard.Position{}, err
 		}
 	}
 	position, _ := d.record.Load().History.positionOf(leader)
 	return position, nil
+}
+
+// adoptID gives a detached server the leader's replication ID, if only its own ID keeps it from continuing.
+func (d *driver) adoptID(ctx context.Context, at shard.Position, leader info, theirs history) error {
+	f, own := &d.follower, theirs[len(theirs)-1]
+	if f.source != (source{}) || !d.record.Load().History.lacksOnlyID(f.seen, leader, own) {
+		return nil
+	}
+	if err := errors.Join(d.learn(at, theirs...), d.setReplicationUser(ctx, "")); err != nil {
+		return err
+	}
+	return d.resumeAs(ctx, f.seen, own.ID)
 }
 
 // followUpstream is Follow for a foreign primary. Valkey's log has no record of a shutdown. Instead, an operator
@@ -164,12 +179,16 @@ func (d *driver) replicateOnce(ctx context.Context, from source, at shard.Positi
 	return d.replicate(ctx, from, at, foreign)
 }
 
-// replicate connects the server to a primary. It first stores that primary's branches, because the server adopts their
-// ID at once, and its position would be unknown without them.
+// learn stores further branches. Without them, the position of a server that adopts their ID would be unknown.
+func (d *driver) learn(at shard.Position, more ...branch) error {
+	return d.store(func(r *record) { r.History = r.History.extend(at, more...) })
+}
+
+// replicate connects the server to a primary with the given branches. The server adopts their ID at once.
 func (d *driver) replicate(ctx context.Context, from source, at shard.Position, theirs ...branch) error {
 	ctx, cancel := context.WithTimeout(ctx, updateTimeout)
 	defer cancel()
-	if err := d.store(func(r *record) { r.History = r.History.extend(at, theirs...) }); err != nil {
+	if err := d.learn(at, theirs...); err != nil {
 		return err
 	}
 	if err := d.setReplicationUser(ctx, ""); err != nil {

@@ -14,6 +14,9 @@ const (
 	updateTimeout = 8 * time.Second
 	// promoteTimeout limits the promotion itself, which does not wait for the disk or the network.
 	promoteTimeout = 5 * time.Second
+	// handshakeTimeout limits the agent's handshake with its own server. A server that misses its first chance to
+	// connect tries again after a second.
+	handshakeTimeout = 2 * time.Second
 	// peerTimeout limits a request to the leader. Each attempt to follow a leader that is cut off takes this long.
 	peerTimeout = 2 * time.Second
 	// maxAckAge is the number of seconds after which a replica counts as silent. It acknowledges once a second.

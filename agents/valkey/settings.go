@@ -1,6 +1,7 @@
 package valkey
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -69,7 +70,7 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 }
 
 // Verify implements shard.Configurable. It returns an error while a server neither leads nor streams, as during a
-// failover or a restart.
+// failover or a restart, and until an append-only file is complete.
 func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
 	v := shard.Verification{Differences: map[string]string{}}
 	want := a.machine.settings.Load()
@@ -81,7 +82,7 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 			return v, fmt.Errorf("%s/%d is %s", a.machine.cfg.Group, r.Shard, r.State)
 		}
 		d := a.driverOf(r.Shard)
-		if err := d.verify(ctx, want, v.Differences); err != nil {
+		if err := cmp.Or(d.verify(ctx, want, v.Differences), d.checkJournal()); err != nil {
 			return v, fmt.Errorf("%s/%d: %w", a.machine.cfg.Group, r.Shard, err)
 		}
 		if r.State == supervisor.StatePrimary && d.needsRestart.Load() {
@@ -197,8 +198,10 @@ func isHealthy(r supervisor.Report) bool {
 
 // update puts the present settings and certificate in force on the server, unless that has been done.
 func (d *driver) update(ctx context.Context) error {
-	d.updating.Lock()
-	defer d.updating.Unlock()
+	if err := d.updating.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer d.updating.Release(1)
 	want, certificate := d.machine.settings.Load(), d.machine.certificate.Load()
 	if want == d.settings && certificate == d.certificate {
 		return nil

@@ -1,0 +1,132 @@
+//go:build servers
+
+package valkey_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/cairndb/cairn/shard/supervisor"
+)
+
+// slowKeys is the number of keys that make a snapshot, or a rewrite of the append-only file, last two seconds.
+const slowKeys = 10
+
+// startDurableCluster returns a cluster that syncs each write, and whose servers are as slow to save as large ones.
+func startDurableCluster(t *testing.T) *cluster {
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		m.config["parameters"] = map[string]string{
+			"appendonly":               "yes",
+			"appendfsync":              "always",
+			"aof-use-rdb-preamble":     "no", // otherwise Valkey 9.1 needs no rewrite after a full copy
+			"save":                     "",
+			"rdb-key-save-delay":       "200000",
+			"repl-ping-replica-period": "50", // so that the offsets do not move while the machines stop
+		}
+	}
+	c.start()
+	c.create()
+	for i := range slowKeys {
+		c.do("SET", fmt.Sprint("slow", i), "yes")
+	}
+	c.awaitEqualOffsets()
+	return c
+}
+
+func (c *cluster) awaitEqualOffsets() {
+	c.Helper()
+	c.await("the replicas to have all writes", func() error {
+		offsets := map[string]bool{}
+		for _, m := range c.machines {
+			out, err := m.tryAgent("cli", "--", "info", "replication")
+			if err != nil {
+				return err
+			}
+			_, rest, _ := strings.Cut(out, "\nmaster_repl_offset:")
+			offsets[strings.Fields(rest)[0]] = true
+		}
+		if len(offsets) > 1 {
+			return fmt.Errorf("got the offsets %v", offsets)
+		}
+		return nil
+	})
+}
+
+// restartInOrder stops the machines one after the other, and starts them. The primary moves in between, so the
+// snapshots have different replication IDs.
+func (c *cluster) restartInOrder() {
+	first := c.settle(0)
+	for _, m := range append([]*machine{first}, c.others(first)...) {
+		m.shutDown()
+	}
+	c.start()
+}
+
+func TestCrashRightAfterOrderlyRestartLosesNothing(t *testing.T) {
+	c := startDurableCluster(t)
+	c.restartInOrder()
+	var acked []int
+	for n := range 20 {
+		c.do("SADD", writerKey, n)
+		acked = append(acked, n)
+	}
+	primary := c.awaitPrimary()
+	for _, m := range append([]*machine{primary}, c.others(primary)...) {
+		m.crash()
+	}
+	c.start()
+	c.wantNumbers(acked)
+}
+
+func TestOrderlyRestartCopiesNothing(t *testing.T) {
+	c := startDurableCluster(t)
+	c.restartInOrder()
+	c.do("SET", "after", "yes")
+	if got := c.settle(0).info("sync_full"); got != "0" {
+		t.Errorf("the primary has sent %s full copies, want none", got)
+	}
+	c.awaitEqualOffsets()
+	for _, m := range c.machines {
+		m.wantKeys(slowKeys + 1)
+	}
+}
+
+// After a full copy, the replica's append-only file still has the former data, until a rewrite has ended.
+func TestCrashAfterFullCopyKeepsCopiedData(t *testing.T) {
+	c := startDurableCluster(t)
+	primary := c.settle(0)
+	replica := c.others(primary)[0]
+	replica.crash()
+	c.do("SET", "missed", "yes")
+	replica.start()
+	c.await("the rewrite after the full copy", func() error {
+		if replica.report(0).State != supervisor.StateStandby || replica.info("aof_rewrite_in_progress") != "1" {
+			return errors.New("it does not run")
+		}
+		return nil
+	})
+	primary.signal("valkey/0/server.pid", syscall.SIGSTOP) // so that the replica has only its own files
+	other := c.others(primary, replica)[0]
+	other.signal("valkey/0/server.pid", syscall.SIGSTOP)
+	crashed := replica.info("run_id")
+	replica.signal("valkey/0/server.pid", syscall.SIGKILL)
+	c.await("the next server", func() error {
+		out, err := replica.tryAgent("cli", "--", "info", "server", "persistence")
+		if strings.Contains(out, crashed) || !strings.Contains(out, "\nloading:0") {
+			return errors.Join(err, errors.New("it has not loaded its data"))
+		}
+		return nil
+	})
+	replica.wantKeys(slowKeys + 1)
+}
+
+func (m *machine) wantKeys(count int) {
+	m.cluster.Helper()
+	if got, want := m.info("db0"), fmt.Sprintf("keys=%d,", count); !strings.HasPrefix(got, want) {
+		m.cluster.Errorf("%s: got %q, want %q", m.name, got, want)
+	}
+}
