@@ -18,12 +18,13 @@ import (
 // managedCopy is the copy of one shard in a Storage. This file runs its server, leader.go and follower.go have its
 // roles, and status.go reports on it.
 type managedCopy struct {
-	cfg    *Config
-	opts   *Options
-	id     shard.ID
-	name   string // such as cache/0
-	server Server
-	log    *slog.Logger
+	cfg     *Config
+	opts    *Options
+	id      shard.ID
+	name    string // such as cache/0
+	server  Server
+	logFile string // of the server
+	log     *slog.Logger
 
 	calls    *Calls
 	store    *Store[ledger]
@@ -33,7 +34,7 @@ type managedCopy struct {
 	router   *Router
 
 	// These fields belong to the task, or to the running call if there is no task.
-	launcher   Launcher
+	launcher   launcher
 	detachedAt shard.Epoch    // the present server was detached when this was the accepted epoch
 	answered   shard.Epoch    // of the latest answer to Fence
 	answer     shard.Position // in that answer
@@ -42,8 +43,8 @@ type managedCopy struct {
 // view is the state of a copy in memory. Reading it never waits for the server or the disk.
 type view struct {
 	ledger  ledger
-	process *Process // nil before the first start
-	driver  Driver   // of process
+	process process // nil before the first start
+	driver  Driver  // of process
 
 	seen        Observation
 	seenAt      time.Time // when the request for seen was sent; zero if process has never answered
@@ -79,7 +80,8 @@ const (
 
 var errPaused = errors.New("the server is stopped, and the shard is paused: run cairn shard resume")
 
-func openCopy(cfg *Config, opts *Options, id shard.ID, log *slog.Logger) (*managedCopy, error) {
+func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
+	cfg := &s.cfg
 	host, port, err := Address(cfg.Listen, id)
 	if err != nil {
 		return nil, err
@@ -90,15 +92,16 @@ func openCopy(cfg *Config, opts *Options, id shard.ID, log *slog.Logger) (*manag
 		return nil, err
 	}
 	m := &managedCopy{
-		cfg:      cfg,
-		opts:     opts,
-		id:       id,
-		name:     fmt.Sprintf("%s/%d", cfg.Group, id),
-		calls:    NewCalls(),
-		store:    store,
-		launcher: Launcher{LogFile: filepath.Join(dir, "server.log"), PIDFile: filepath.Join(dir, "server.pid")},
+		cfg:     cfg,
+		opts:    &s.opts,
+		id:      id,
+		name:    fmt.Sprintf("%s/%d", cfg.Group, id),
+		calls:   NewCalls(),
+		store:   store,
+		logFile: filepath.Join(dir, "server.log"),
 	}
-	m.log = log.With("shard", m.name)
+	m.launcher = s.newLauncher(&Launcher{LogFile: m.logFile, PIDFile: filepath.Join(dir, "server.pid")})
+	m.log = s.log.With("shard", m.name)
 	m.warnings = NewWarnings(m.log)
 	m.server = Server{
 		Shard:    id,
@@ -214,7 +217,7 @@ func (m *managedCopy) close(ctx context.Context) error {
 			return nil
 		}
 		if err := m.stop(ctx); err != nil {
-			return fmt.Errorf("%s: the server has not exited, see %s: %w", m.name, m.launcher.LogFile, err)
+			return fmt.Errorf("%s: the server has not exited, see %s: %w", m.name, m.logFile, err)
 		}
 		return nil
 	})
@@ -336,7 +339,7 @@ func (m *managedCopy) ensureRunning(ctx context.Context) error {
 	return nil
 }
 
-func (m *managedCopy) launch(ctx context.Context, driver Driver, orderly bool) (*Process, error) {
+func (m *managedCopy) launch(ctx context.Context, driver Driver, orderly bool) (process, error) {
 	cmd, err := driver.Command(orderly)
 	if err != nil {
 		return nil, err
@@ -351,7 +354,7 @@ func (m *managedCopy) launch(ctx context.Context, driver Driver, orderly bool) (
 }
 
 // attach replaces the process and its driver.
-func (m *managedCopy) attach(p *Process, driver Driver) {
+func (m *managedCopy) attach(p process, driver Driver) {
 	if previous := m.view.Load().driver; previous != nil {
 		previous.Close()
 	}
@@ -454,7 +457,7 @@ func (m *managedCopy) stop(ctx context.Context) error {
 			return ctx.Err()
 		} else if err != nil {
 			m.warnings.Setf(topicStop, "the server was asked to exit, and has not saved its data yet: see %s",
-				m.launcher.LogFile)
+				m.logFile)
 		}
 	}
 	return m.record(func(l *ledger) { l.Orderly = unknown == nil && v.process.Succeeded() })

@@ -58,7 +58,7 @@ func (f *follower) run(ctx context.Context) error {
 			m.warnings.Setf(topicFollow, "the copy does not follow its leader: %v", err)
 		case time.Since(healthyAt) > connectWithin && !m.view.Load().seen.Cloning: // it remains while the server clones
 			m.warnings.Setf(topicFollow, "the server does not replicate from its leader: see %s, and the leader's log",
-				m.launcher.LogFile)
+				m.logFile)
 		}
 		if err := m.pause(ctx, pause); err != nil {
 			return err

@@ -69,7 +69,7 @@ func (m *managedCopy) setAside(ctx context.Context) error {
 		}
 	}
 	if err := m.stop(ctx); err != nil {
-		return fmt.Errorf("the server has not saved its data and exited yet, see %s: %w", m.launcher.LogFile, err)
+		return fmt.Errorf("the server has not saved its data and exited yet, see %s: %w", m.logFile, err)
 	}
 	if !IsEmpty(m.server.DataDir) {
 		if _, err := m.keep(m.server.DataDir); err != nil {

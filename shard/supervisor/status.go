@@ -108,7 +108,7 @@ func (m *managedCopy) state(v view) string {
 // obstacle returns why the copy could not take over now, or "".
 func (m *managedCopy) obstacle(v view) string {
 	if m.isUnresponsive(v) && !v.seen.Cloning {
-		return fmt.Sprintf("the server (pid %d) does not answer: see %s", v.process.PID(), m.launcher.LogFile)
+		return fmt.Sprintf("the server (pid %d) does not answer: see %s", v.process.PID(), m.logFile)
 	}
 	return cmp.Or(v.seen.Fault, m.disks.Warning())
 }

@@ -21,9 +21,10 @@ import (
 //
 // A server outlives an agent that is killed, and the next agent continues with it. So the data in its memory survives.
 type Storage struct {
-	cfg  Config
-	opts Options
-	log  *slog.Logger
+	cfg         Config
+	opts        Options
+	log         *slog.Logger
+	newLauncher func(*Launcher) launcher
 
 	mu     sync.Mutex
 	copies map[shard.ID]*managedCopy
@@ -32,6 +33,10 @@ type Storage struct {
 // OpenStorage returns the storage in cfg.Directory, which must exist, and which no other agent may use. It starts no
 // server before Cairn calls it. If a former agent has left a primary running, the storage detaches it.
 func OpenStorage(cfg Config, opts Options, log *slog.Logger) (*Storage, error) {
+	return openStorage(cfg, opts, log, newOSLauncher)
+}
+
+func openStorage(cfg Config, opts Options, log *slog.Logger, newLauncher func(*Launcher) launcher) (*Storage, error) {
 	if opts.NewDriver == nil || opts.Guarantees.Fencing == 0 {
 		return nil, errors.New("the options of a storage need NewDriver and Guarantees.Fencing")
 	}
@@ -39,7 +44,7 @@ func OpenStorage(cfg Config, opts Options, log *slog.Logger) (*Storage, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Storage{cfg: cfg, opts: opts, log: log, copies: map[shard.ID]*managedCopy{}}
+	s := &Storage{cfg: cfg, opts: opts, log: log, newLauncher: newLauncher, copies: map[shard.ID]*managedCopy{}}
 	for _, e := range entries {
 		id, err := strconv.ParseUint(e.Name(), 10, 32)
 		if err != nil {
@@ -199,7 +204,7 @@ func (s *Storage) copyOf(id shard.ID) (*managedCopy, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.copies[id] == nil {
-		m, err := openCopy(&s.cfg, &s.opts, id, s.log)
+		m, err := s.openCopy(id)
 		if err != nil {
 			return nil, err
 		}
