@@ -38,14 +38,14 @@ var layers = []struct {
 	{
 		layer:    7,
 		packages: []string{"agents/postgres"},
-		sees:     []string{"shard", "internal/base"}, // ruleAgents leaves internal/base to the tests
+		sees:     []string{"shard", "internal/assert", "internal/base"}, // ruleAgents leaves internal/base to tests
 	},
 	{
 		layer:    7,
 		packages: []string{"agents/etcd"},
-		sees:     []string{"api", "client", "shard"},
+		sees:     []string{"api", "client", "shard", "internal/assert"},
 	},
-	{layer: 7, packages: []string{"agents/valkey"}, sees: []string{"shard"}},
+	{layer: 7, packages: []string{"agents/valkey"}, sees: []string{"shard", "internal/assert"}},
 	{layer: 4, packages: []string{"internal/periodic"}, sees: []string{"internal/base"}},
 	{layer: 4, packages: []string{"internal/testnet"}, sees: []string{"internal/base", "internal/platform"}},
 	{layer: 4, packages: []string{"node/store"}},
@@ -208,6 +208,7 @@ func ruleLayers(t *tree) (found []finding) {
 }
 
 // ruleAgents: the shipped agents and their commands import nothing that an agent in another module could not import.
+// Assertions are exempt, because they let an agent do nothing that another one could not do.
 func ruleAgents(t *tree) (found []finding) {
 	t.written(func(s *source) {
 		command, isCommand := strings.CutPrefix(s.dir, "cmd/cairn-")
@@ -217,7 +218,7 @@ func ruleAgents(t *tree) (found []finding) {
 			return
 		}
 		s.imports(func(p string, spec *ast.ImportSpec) {
-			if under(p, modulePath+"/internal") {
+			if under(p, modulePath+"/internal") && p != modulePath+"/internal/assert" {
 				found = append(found, t.at(spec.Pos(), "an agent imports %s: use or extend shard/supervisor", p))
 			}
 		})
