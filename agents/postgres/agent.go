@@ -270,7 +270,7 @@ func (a *Agent) SetPaused(_ context.Context, id shard.ID, paused bool) error {
 	if err != nil || m.local.State().Paused == paused { // update would wait for any write that hangs
 		return err
 	}
-	return m.local.UpdateState(func(s *durable.State) { s.Paused = paused })
+	return m.local.Record(durable.PauseSet{Paused: paused})
 }
 
 // Drop implements shard.Storage. It deletes only data that the agent has created or adopted, and has not released.

@@ -100,6 +100,7 @@ func newCluster(t *testing.T, n int) *cluster {
 		Logs:     []string{"pg/agent.log", "old/log", "pg/0/server.log", "pg/0/pg_upgrade.log"},
 		Database: tableT{c},
 	})
+	c.Cleanup(c.recordTransitions)
 	c.initLegacy()
 	c.secure = *tlsMode != ""
 	for range n {

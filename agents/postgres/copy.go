@@ -49,7 +49,7 @@ func manage(in *local.Instance) *managedCopy {
 func (m *managedCopy) close(ctx context.Context) error {
 	m.local.Calls().StopTask()
 	_ = m.replacer.Reset(ctx) // if a step does not end, the next agent cleans up after it
-	if st := m.local.State(); !st.HasData() || st.Released || st.Paused && !st.Primary {
+	if st := m.local.State(); !st.HasData() || st.Released || st.Paused && !st.IsPrimary() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, server.StopTimeout+session.QueryTimeout)
@@ -86,7 +86,7 @@ func (m *managedCopy) deleteData(ctx context.Context, st durable.State) error {
 	}
 	dir, id := m.local.Server().RealPath(), m.local.Server().SystemID()
 	if id != 0 &&
-		(id != st.SystemID || m.local.PromotedByHand() || st.Superseded || st.Async && st.Unverified && !st.Primary) {
+		(id != st.SystemID || m.local.PromotedByHand() || st.MayHaveOnlyCopy()) {
 		suffix := m.local.Dirs().KeptSuffix()
 		m.local.Log().Warn("keeping the data of a dropped copy, because it may have commits that no other copy has",
 			"path", dir+suffix)
@@ -97,7 +97,7 @@ func (m *managedCopy) deleteData(ctx context.Context, st durable.State) error {
 		m.local.Log().Warn("cannot keep the unarchived WAL of a dropped copy", "error", err)
 	}
 	m.local.Log().Info("deleting the copy", "path", dir)
-	if err := m.local.UpdateState(func(s *durable.State) { s.Phase, s.Primary = durable.Partial, false }); err != nil {
+	if err := m.local.Record(durable.DropBegan{}); err != nil {
 		return err
 	}
 	return errors.Join(m.local.Dirs().VacateTablespaces(local.KeepNothing), m.local.Dirs().RemoveDataDir(dir),

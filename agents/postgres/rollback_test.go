@@ -82,3 +82,28 @@ func TestStampOutlastsRewindAndClone(t *testing.T) {
 		t.Errorf("a copy counts as rolled back:\n%s", events)
 	}
 }
+
+// One standby catches up from the archive, the other is healthy, and the primary dies.
+func TestFailoverDuringArchiveCatchUp(t *testing.T) {
+	c := startCluster(t, func(m *machine) {
+		withLittleWAL(m)
+		withCommands(m)
+		commands := m.config["backup"].(map[string]any)["commands"].(map[string]string)
+		commands["fetch"] = "test ! -e " + m.path("slow") + " || sleep 2; " + commands["fetch"]
+	})
+	p := c.primary()
+	healthy, late := c.others(p)[0], c.others(p)[1]
+	c.awaitStamp(late, p)
+	late.kill()
+	p.writeSegments(11)
+	p.archiveAll()
+	p.awaitValue("show wal_keep_size", "128MB")
+	p.exec("checkpoint")
+	late.write("slow", "")
+	late.start()
+	c.await("the catch-up", func() error { return contains(late.read("pg/0/state.json"), `"Phase": "recovering"`) })
+	p.kill()
+	c.must(os.Remove(late.path("slow")))
+	c.await("a failover", func() error { return healthy.check("/primary") })
+	healthy.exec("insert into t values ('x')")
+}

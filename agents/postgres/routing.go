@@ -55,7 +55,7 @@ func (r routedCopy) HasLease() bool {
 // so that clients receive the server's last answers.
 func (r routedCopy) Patience() time.Duration {
 	failed := r.local.Observed().Failure != "" // the state stays Primary for as long as the disk hangs
-	if c := r.local.LatestCopy(); c != nil && r.local.State().Primary && !failed {
+	if c := r.local.LatestCopy(); c != nil && r.local.State().IsPrimary() && !failed {
 		return max(c.FailoverAfter(), minLeaseWait)
 	}
 	return 0

@@ -11,6 +11,7 @@ import (
 // core lists the deterministic packages: they take events and return effects, so a run can be replayed from its seed.
 var core = []string{
 	"raftgroup", "meta", "allocator", "kv/eval", "kv/keys", "internal/base", "cmd/cairn-kube/internal/decide",
+	"agents/postgres/internal/durable",
 }
 
 // coreImports are banned in the core, except in its tests.

@@ -54,11 +54,11 @@ func (a *archiveTask) recordArchivedTimeline(ctx context.Context, info backup.In
 		}
 		newest = next
 	}
-	return a.local.UpdateState(func(s *durable.State) {
-		if s.HasData() && ctx.Err() == nil {
-			s.ArchivedTimeline = newest
-		}
-	})
+	lineage := a.local.State().Lineage
+	if ctx.Err() != nil { // a switch ends ctx before it changes the lineage
+		return nil
+	}
+	return a.local.Record(durable.ArchiveInspected{Lineage: lineage, Timeline: newest})
 }
 
 // skipTakenNames unblocks an archiver that fails because the archive already has a file of the same name. The archiver

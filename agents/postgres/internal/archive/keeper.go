@@ -117,11 +117,7 @@ func (k *Keeper) destination() backup.Archive {
 // The next upkeep applies the result.
 func (k *Keeper) KeepUnarchived(p wal.ArchiveProgress, end uint64) error {
 	keep := walToKeep(end-min(p.Next, end), k.local.Machine().DiskBytes)
-	return k.local.UpdateState(func(s *durable.State) {
-		if s.HasData() {
-			s.KeepWALBytes = keep
-		}
-	})
+	return k.local.Record(durable.WALRetained{Bytes: keep})
 }
 
 // ObserveArchiver observes the server's archiver. It never waits for the repository.
@@ -153,7 +149,7 @@ func (k *Keeper) ObserveArchiver(ctx context.Context, conn *pgx.Conn) error {
 	}
 	if stats.Mode != "on" || k.destination() == nil {
 		return errors.Join(os.RemoveAll(k.local.Server().Path(wal.ProgressFile)),
-			k.local.UpdateState(func(s *durable.State) { s.KeepWALBytes = 0 }))
+			k.local.Record(durable.WALRetained{Bytes: 0}))
 	} else if p, ok := k.local.WAL().ReadProgress(); ok && stats.Runs {
 		return k.KeepUnarchived(p, k.local.ObservedPosition().Offset)
 	}

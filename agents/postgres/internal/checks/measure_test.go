@@ -35,7 +35,7 @@ func TestCopyIsMeasuredWhenItsCloneEnds(t *testing.T) {
 		if err := os.WriteFile(in.Server().Path("table"), make([]byte, 100), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := in.UpdateState(func(s *durable.State) { s.Phase = durable.Recovering }); err != nil {
+		if err := in.Record(durable.CloneInstalled{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(2 * supervisor.Tick)

@@ -54,8 +54,11 @@ func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, erro
 	case !role.Login || !role.Super: // a superuser needs no REPLICATION, and has no connection limit
 		return "role cairn has lost an attribute: ALTER ROLE cairn LOGIN SUPERUSER", nil
 	}
-	// A switch ends ctx first.
-	return "", i.local.UpdateState(func(s *durable.State) { s.Restored = s.Restored && ctx.Err() != nil })
+	lineage := i.local.State().Lineage
+	if ctx.Err() != nil { // a switch ends ctx before it changes the lineage
+		return "", nil
+	}
+	return "", i.local.Record(durable.PasswordVerified{Lineage: lineage})
 }
 
 // checkPassword reports whether the agent's password matches that of its role. It switches to a new password in the

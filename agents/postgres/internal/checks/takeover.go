@@ -117,7 +117,7 @@ func (i *inspector) setObstacle(obstacle string) {
 	switch {
 	case obstacle == "":
 		i.local.Warnings().Clear(local.TopicObstacle)
-	case i.local.State().Primary:
+	case i.local.State().IsPrimary():
 		i.local.Warnings().Setf(local.TopicObstacle, "would be unable to rejoin as a standby after a failover: %s",
 			obstacle)
 	default:
@@ -246,7 +246,7 @@ func (i *inspector) checkVirtualIPs(ctx context.Context, conn *pgx.Conn) (proble
 			problem = supervisor.VirtualIPProblem(address, fmt.Errorf("listen_addresses is %q: set it to '*'", listen))
 		}
 	}
-	if i.local.State().Primary {
+	if i.local.State().IsPrimary() {
 		i.local.Warnings().Set(local.TopicVirtualIPSetup, problem)
 		return "", nil
 	}

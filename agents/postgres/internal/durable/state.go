@@ -1,8 +1,15 @@
-// Package durable has the state that the agent stores for a copy.
+// Package durable has the state that the agent stores for a copy, and the only function that changes it: Next. It does
+// no I/O. docs/explanation/postgres-copy.md has a diagram, and the reasons for the rules.
+//
+// The caller of Next has three duties, which local.Instance.Record fulfils:
+//
+//  1. If Next returns ErrNeedsStamp, read the stamp in the data directory, and call Next again with it.
+//  2. If ReturnsStamp reports true, write the former State.Stamp to the data directory.
+//  3. Store the new state before any server or file is changed because of it.
 package durable
 
 import (
-	"slices"
+	"errors"
 	"strings"
 
 	"github.com/cairndb/cairn/shard"
@@ -10,10 +17,11 @@ import (
 
 // Phase describes the data of a copy. Only a whole copy acknowledges commits.
 //
-//	first copy     absent → whole
-//	new copy       absent → empty → partial → recovering → whole
-//	rewind, clone  whole → partial → recovering → whole
-//	lost data      whole → lost → partial → recovering → whole
+//	first copy      absent → whole
+//	new copy        absent → empty → partial → recovering → whole
+//	rewind, clone   whole → partial → recovering → whole
+//	archive         whole → recovering → whole
+//	lost data       whole → lost → partial → recovering → whole
 type Phase string
 
 // The phases of a copy.
@@ -26,117 +34,190 @@ const (
 	Whole      Phase = "whole"      // it has every commit that it has acknowledged
 )
 
+// Role says whether the server may write WAL, or has written WAL that no other copy is known to have.
+type Role string
+
+// The roles of a copy.
+const (
+	Standby       Role = ""
+	Primary       Role = "primary"        // the server may be running as a primary
+	FormerPrimary Role = "former-primary" // it was one, and has not streamed from a later leader as a whole copy
+)
+
+// Origin says where a clone has got its files.
+type Origin string
+
+// The origins of a clone.
+const (
+	FromLeader  Origin = ""
+	FromBackup  Origin = "from-backup"
+	FromStandby Origin = "from-standby"
+)
+
 // State is what the agent remembers about a copy across restarts. It is stored outside the data directory, which clones
-// and rewinds overwrite.
+// and rewinds overwrite. Check verifies the invariants of its fields.
 type State struct {
 	Phase Phase
-	Epoch shard.Epoch // lower epochs are refused
+	// Invariant: Role == Primary implies Phase == Whole, and !Delayed.
+	Role Role `json:"-"`
+	// Async is set if the copy may have acknowledged commits alone, as the primary of an asynchronous group.
+	//
+	// Invariant: Async implies Role != Standby.
+	Async bool
+
+	// Epoch is the latest epoch that the copy has accepted. It never falls.
+	Epoch shard.Epoch
 	// Attached is the epoch at which the copy became the primary, or was allowed to stream from the primary (see
-	// standby/next.go).
+	// standby/next.go). It is 0 after the permission was withdrawn.
+	//
+	// Invariant: Attached <= Epoch.
 	Attached shard.Epoch
 	// GroupNameAt is the latest epoch whose leader is known to list this copy's conf.GroupVoterName.
+	//
+	// Invariant: GroupNameAt <= Epoch.
 	GroupNameAt shard.Epoch `json:",omitempty"`
-	// Floor is an upper bound of what the copy has acknowledged. Fence reports it while the copy is partial or
-	// recovering. After a rewind, it may be on the discarded timeline.
-	Floor    shard.Position
-	Stamp    shard.Stamp `json:",omitempty"` // while the copy is not whole; see stamp.go
-	SystemID uint64      // of the data directory
-	// WasWhole is set if a lost copy was whole before. Such a copy is whole again if its directory returns, for example
-	// with a volume that is mounted late.
+
+	// Floor is an upper bound of what the copy has acknowledged, which Fence reports. After a rewind, it may be on the
+	// discarded timeline.
+	//
+	// Invariant: Floor is zero unless the phase is Partial or Recovering.
+	Floor shard.Position
+	// FloorSuperseded is set if the shard was recovered after the copy got its floor. The floor still counts in the
+	// choice of the next leader. That leader may lack it and reuse its timeline, so FollowBegan resets the floor.
+	//
+	// Invariant: FloorSuperseded implies that the phase is Partial or Recovering.
+	FloorSuperseded bool `json:"-"`
+	// Stamp is the stamp of a copy that is not whole. A whole copy has it in its data directory: see local/stamp.go.
+	//
+	// Invariant: Phase == Whole implies Stamp == 0.
+	Stamp shard.Stamp `json:",omitempty"`
+
+	SystemID uint64 // of the data directory
+	// WasWhole is set if the copy was whole when its directory disappeared, and nothing has replaced that directory. A
+	// lost copy is then whole again if the directory returns, for example with a volume that is mounted late.
+	//
+	// Invariant: WasWhole implies !HasData().
 	WasWhole bool
-	Rewinds  int // the number of rewinds since the copy was last cloned or whole
-
-	FromBackup   bool   `json:",omitempty"` // the copy was cloned from a backup, and has not been whole since
-	FromStandby  bool   `json:",omitempty"` // the same for a clone of another standby
-	KeepWALBytes uint64 `json:",omitempty"` // the wal_keep_size that covers the unarchived WAL
-	// ArchivedTimeline is the highest timeline that the agent has found in the archive. The next leader gets a higher
-	// one, because another server may have written it.
-	ArchivedTimeline shard.Epoch `json:",omitempty"`
-
 	// Superseded is set if the shard was recovered without a quorum, and this data has not led since. It may have
 	// acknowledged commits that the leader lacks, even on a timeline with the same number. So it is never rewound or
 	// deleted: the copy is cloned, and this data is kept beside the clone.
+	//
+	// Invariant: Superseded implies that the copy is not attached at Epoch.
 	Superseded bool `json:",omitempty"`
+
+	// Rewinds is the number of rewinds since the copy was last cloned. Origin is that of the last clone.
+	//
+	// Invariant: Phase == Whole implies Rewinds == 0, and Origin == FromLeader.
+	Rewinds int
+	Origin  Origin `json:"-"`
+
 	// Upstream is the foreign primary that the copy has followed, until the copy leads or streams from a leader.
 	Upstream string `json:",omitempty"`
-
-	Lineage uint64  `json:",omitempty"` // shard.Lineage.ID of the data
-	Staged  Staging `json:",omitzero"`
-	KeepAs  string  `json:",omitempty"` // during a switch of the lineage: the suffix for the former data
-	// Restored is set from a restore until the role of the agents has their present password. The backup may have an
-	// older one.
-	Restored bool `json:",omitempty"`
-
-	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see OwnedDirs
-
-	Sized string `json:",omitempty"` // the defaults with which the server has started, in JSON; see resize
-
-	Primary    bool // the server may be running as a primary
-	Unverified bool // it was a primary, and may have commits that no other copy has
-	Async      bool // such commits may have been acknowledged
-	// Its replay is delayed, and pg_receivewal receives its WAL; see package standby.
+	// Delayed is set if the replay is delayed, and pg_receivewal receives the WAL: see package standby.
 	Delayed  bool `json:",omitempty"`
 	Paused   bool
 	Released bool // handed back to the operator
 
-	// Only for a server that was adopted.
-	Adopted             shard.Epoch // the epoch of the adoption, during which new settings cause no restart
+	Lineage uint64  `json:",omitempty"` // shard.Lineage.ID of the data
+	Staged  Staging `json:",omitzero"`
+	KeepAs  string  `json:",omitempty"` // during a switch of the lineage: the suffix for the former data
+
+	// Adopted is the epoch at which the server was adopted, during which new settings cause no restart. It is 0 if the
+	// agent has created the server.
+	//
+	// Invariant: Adopted <= Epoch.
+	Adopted shard.Epoch
+	ServerFiles
+
+	// The remaining fields are notes, on which no transition depends: see notes.go.
+
+	KeepWALBytes uint64 `json:",omitempty"` // the wal_keep_size that covers the unarchived WAL
+	// ArchivedTimeline is the highest timeline that the agent has found in the archive. The next leader gets a higher
+	// one, because another server may have written it.
+	ArchivedTimeline shard.Epoch `json:",omitempty"`
+	// Restored is set from a restore until the role of the agents has their present password. The backup may have an
+	// older one.
+	Restored    bool   `json:",omitempty"`
+	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see OwnedDirs
+	Sized       string `json:",omitempty"` // the defaults with which the server has started, in JSON
+}
+
+// ServerFiles says where an adopted server has its configuration and its sockets.
+type ServerFiles struct {
 	ConfigFile, HBAFile string
 	Addresses, Sockets  string // listen_addresses and unix_socket_directories, if a start by the agent would lose them
-}
-
-// Staging is the durable state of the staged data.
-type Staging struct {
-	Replacement uint64 // which has built the data; 0 for a test restore
-	Complete    bool   `json:",omitempty"` // the data may become a whole copy
-	Linked      bool   `json:",omitempty"` // the data shares files with the present data; see replace/upgrade.go
-	Discarded   bool   `json:",omitempty"` // the data will be deleted
-
-	Restore RestorePlan `json:",omitzero"` // set when the files of the backup are complete
-}
-
-// RestorePlan is what the source of a restore decides for all copies.
-type RestorePlan struct {
-	Backup   string
-	Bytes    int64       // the size of the backup's data, or 0 if it is unknown
-	Timeline shard.Epoch // the replay follows the history of this timeline
-	InPlace  bool        // the shard's present data archives to the same repository
-	// Lossless is set for --latest if the shard has a primary. The result must then have all acknowledged commits.
-	Lossless bool
-
-	NewestTimeline shard.Epoch // in the archive, used or not
-	NewestSegment  string      // see backup.Info; empty if it is on another branch
-
-	// Invariant: MinEnd <= End.Offset <= MaxEnd, where 0 is no bound. The primary has archived its WAL up to MinEnd.
-	// After MaxEnd, the archive may have WAL that is not part of the shard's history.
-	MinEnd, MaxEnd uint64
-
-	End shard.Position // of the restored WAL; zero until the replay has reached the target
 }
 
 // HasData reports whether the agent runs a server on the copy's files.
 func (s State) HasData() bool { return s.Phase == Recovering || s.Phase == Whole }
 
-// ContinuesAfter reports whether the archive is known to have later WAL than a segment, on the plan's branch.
-func (p RestorePlan) ContinuesAfter(segment string) bool { return segment < p.NewestSegment }
+// IsPrimary reports whether the server may be running as a primary.
+func (s State) IsPrimary() bool { return s.Role == Primary }
 
-// OwnedDirs splits State.Tablespaces. The separator is NUL, the only byte that a path cannot contain.
-func (s State) OwnedDirs() []string {
-	return strings.FieldsFunc(s.Tablespaces, func(r rune) bool { return r == 0 })
-}
+// IsUnverified reports whether the copy is or was a primary, and may have commits that no other copy has.
+func (s State) IsUnverified() bool { return s.Role != Standby }
 
-// SetOwnedDirs is the inverse of OwnedDirs.
-func (s *State) SetOwnedDirs(dirs []string) {
-	slices.Sort(dirs)
-	s.Tablespaces = strings.Join(slices.Compact(dirs), "\x00")
-}
+// MayHaveOnlyCopy reports whether the data may have acknowledged commits that the shard's leader lacks.
+func (s State) MayHaveOnlyCopy() bool { return s.Superseded || s.Role == FormerPrimary && s.Async }
 
-// BeginRewind records that the files of a copy at a position are about to become unusable. A copy that is not whole has
-// acknowledged nothing since it got its floor, and keeps that floor.
-func (s *State) BeginRewind(at shard.Position) {
-	if s.Phase == Whole {
-		s.Floor = at
+// Check returns an error if the state breaks an invariant.
+func (s State) Check() error {
+	switch {
+	case s.IsPrimary() && (s.Phase != Whole || s.Delayed):
+		return errors.New("a primary is delayed, or is not whole")
+	case s.Async && s.Role == Standby:
+		return errors.New("a standby has acknowledged commits alone")
+	case max(s.Attached, s.GroupNameAt, s.Adopted) > s.Epoch:
+		return errors.New("the copy has used an epoch that it has not accepted")
+	case !s.hasFloor() && (s.Floor != shard.Position{} || s.FloorSuperseded):
+		return errors.New("the copy has a floor that it does not report")
+	case s.Phase == Whole && (s.Stamp != 0 || s.Rewinds != 0 || s.Origin != FromLeader):
+		return errors.New("a whole copy has the remains of a repair")
+	case s.WasWhole && s.HasData():
+		return errors.New("a copy with data waits for its data")
+	case s.Superseded && s.isAttached():
+		return errors.New("superseded data may stream")
 	}
-	s.Phase = Partial
-	s.Rewinds++
+	return nil
 }
+
+// Summary names the phase, and the other conditions on which transitions depend, such as "whole primary attached".
+func (s State) Summary() string {
+	words := []string{string(s.Phase)}
+	if s.Phase == Absent {
+		words[0] = "absent"
+	}
+	for _, c := range []struct {
+		holds bool
+		word  string
+	}{
+		{s.Role != Standby, string(s.Role)},
+		{s.Async, "async"},
+		{s.isAttached(), "attached"},
+		{s.WasWhole, "was-whole"},
+		{s.Superseded, "superseded"},
+		{s.FloorSuperseded, "floor-superseded"},
+		{s.Rewinds > 0, "rewound"},
+		{s.Origin != FromLeader, string(s.Origin)},
+		{s.Upstream != "", "upstream"},
+		{s.Delayed, "delayed"},
+		{s.Paused, "paused"},
+		{s.Released, "released"},
+		{s.Staged.Complete, "staged"},
+		{s.KeepAs != "", "switching"},
+	} {
+		if c.holds {
+			words = append(words, c.word)
+		}
+	}
+	return strings.Join(words, " ")
+}
+
+// isNew reports whether the copy has neither data nor acknowledged commits.
+func (s State) isNew() bool { return s.Phase == Absent || s.Phase == Empty }
+
+// hasFloor reports whether the copy answers in an election with Floor and Stamp.
+func (s State) hasFloor() bool { return s.Phase == Partial || s.Phase == Recovering }
+
+// isAttached reports whether the copy may lead or stream at its present epoch.
+func (s State) isAttached() bool { return s.Attached != 0 && s.Attached == s.Epoch }

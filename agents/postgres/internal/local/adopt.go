@@ -34,7 +34,7 @@ type ForeignServer struct {
 	Port                           int
 	ConfigFile, HBAFile, Libraries string
 	RecoveryTarget                 string // the name of a recovery_target parameter that is set, if any
-	Addresses, Sockets             string // see State.Addresses
+	Addresses, Sockets             string // see durable.ServerFiles
 	HasPatroni                     bool   // Patroni has a session, which it keeps for as long as it runs
 }
 
@@ -128,15 +128,18 @@ func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 	return held, err == nil, err
 }
 
-// Record stores in s what the agent must remember about a server that it adopts at epoch e.
-func (f *ForeignServer) Record(s *durable.State, p durable.Phase, e shard.Epoch) {
-	s.Phase = p
-	s.SystemID = f.SystemID
-	s.Adopted = e
-	s.ConfigFile = f.ConfigFile
-	s.HBAFile = f.HBAFile
-	s.Addresses = f.Addresses
-	s.Sockets = f.Sockets
+// Adoption returns what the agent must remember about a server that it adopts at epoch e.
+func (f *ForeignServer) Adoption(e shard.Epoch) durable.Adoption {
+	return durable.Adoption{
+		Epoch:    e,
+		SystemID: f.SystemID,
+		Files: durable.ServerFiles{
+			ConfigFile: f.ConfigFile,
+			HBAFile:    f.HBAFile,
+			Addresses:  f.Addresses,
+			Sockets:    f.Sockets,
+		},
+	}
 }
 
 // Release stops the task, and leaves the server with settings that work without the agent.
@@ -146,13 +149,13 @@ func (in *Instance) Release() error {
 		return nil
 	}
 	in.calls.StopTask()
-	if err := in.UpdateState(func(s *durable.State) { s.Released = true }); err != nil || !st.HasData() {
+	if err := in.Record(durable.Released{}); err != nil || !st.HasData() {
 		return err
 	}
 	defer in.self.Stop()
 	in.server.SignalAll(server.AnyTitle, syscall.SIGCONT)
 	in.warnings.Setf(TopicProblem, "%v", ErrReleased)
-	if st.Primary {
+	if st.IsPrimary() {
 		if err := os.RemoveAll(in.server.Path("standby.signal")); err != nil {
 			return err
 		}

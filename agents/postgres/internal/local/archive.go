@@ -51,7 +51,7 @@ func (p ArchivePermit) command(st durable.State, push string) string {
 	switch {
 	case st.Released:
 		return push
-	case !st.Primary || p.Epoch == 0 || p.Epoch != st.Attached:
+	case !st.IsPrimary() || p.Epoch == 0 || p.Epoch != st.Attached:
 		return ""
 	}
 	// The setting stays in the files of a primary that has died, and an operator may start and promote that server.
@@ -75,7 +75,7 @@ func (in *Instance) setArchiveParameters(p map[string]string, st durable.State) 
 	p["archive_mode"], p["archive_library"] = "on", ""
 	p["archive_command"] = a.Permit.command(st, repository.ArchiveCommand())
 	p["archive_timeout"] = cmp.Or(p["archive_timeout"], "60s")
-	if st.Primary && !st.Released && a.Accepted != st.SystemID {
+	if st.IsPrimary() && !st.Released && a.Accepted != st.SystemID {
 		p["archive_command"] = "" // the server keeps its segments meanwhile
 	}
 }

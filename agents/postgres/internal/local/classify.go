@@ -9,8 +9,8 @@ import (
 
 // What the data of a copy is worth
 //
-// This file decides whether a data directory is the one that the state describes, how the state changes if it is not,
-// and what the copy may claim in an election. It does no I/O.
+// This file decides whether a data directory is the one that the state describes, and what the copy may claim in an
+// election. It does no I/O.
 
 // directoryFacts describe what is in the place of the data directory. inspectDirectory reads them.
 type directoryFacts struct {
@@ -50,24 +50,10 @@ func classify(st durable.State, dir directoryFacts) finding {
 		return gone
 	case dir.systemID != st.SystemID:
 		return otherCluster
-	case !st.Primary && !dir.isStandby:
+	case !st.IsPrimary() && !dir.isStandby:
 		return promotedByHand
 	}
 	return asExpected
-}
-
-// record changes the phase according to a finding.
-func (f finding) record(s *durable.State) {
-	switch f {
-	case returned:
-		s.Phase = durable.Whole
-		s.WasWhole = false
-	case gone:
-		s.WasWhole = s.Phase == durable.Whole
-		s.Phase = durable.Lost
-		s.Attached = 0
-		s.Rewinds = 0
-	}
 }
 
 // heldByState returns what a copy reports whose phase is not Whole. Only a whole copy has to ask its server.

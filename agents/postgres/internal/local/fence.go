@@ -31,9 +31,7 @@ func (in *Instance) Fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 		o.Failure = ""
 		o.Held.Position = held.Position
 	})
-	in.files.Lock() // AdvanceStamp may be writing the file
-	defer in.files.Unlock()
-	held.Stamp, err = in.readStamp(in.State())
+	held.Stamp, err = in.currentStamp()
 	return held, err
 }
 
@@ -53,10 +51,7 @@ func (in *Instance) Accept(ctx context.Context, e shard.Epoch) error {
 			return err
 		}
 	}
-	return in.UpdateState(func(s *durable.State) {
-		s.Superseded = s.Superseded || s.HasData() && e.Recoveries() > s.Epoch.Recoveries()
-		s.Epoch = e
-	})
+	return in.Record(durable.EpochAccepted{Epoch: e})
 }
 
 // Disconnect stops a standby's WAL receiver, and keeps it from reconnecting. Configuring the zero role removes the
@@ -111,13 +106,13 @@ func (in *Instance) ShutDownFenced(ctx context.Context, term *Leadership) {
 func (in *Instance) KillPrimary(ctx context.Context) error {
 	in.self.Stop()
 	switch st := in.State(); {
-	case !st.Primary:
+	case !st.IsPrimary():
 		return nil
 	case st.Paused && !supervisor.Exists(in.server.Path("postmaster.pid")) &&
 		supervisor.Exists(in.server.Path("standby.signal")):
 		// An operator has stopped the server. Any processes belong to the operator's restart, which comes up as a
 		// standby, so do not kill them.
-		return in.UpdateState(func(s *durable.State) { s.Primary = false })
+		return in.Record(durable.PrimaryStopped{})
 	}
 	if in.server.Running() {
 		in.log.Info("killing the primary", "reason", "its epoch has ended")
@@ -132,7 +127,7 @@ func (in *Instance) KillPrimary(ctx context.Context) error {
 			return err
 		}
 	}
-	return in.UpdateState(func(s *durable.State) { s.Primary = false })
+	return in.Record(durable.PrimaryStopped{})
 }
 
 // KillPostmaster kills the server's first process without any access to the disk.

@@ -37,11 +37,11 @@ func (in *Instance) Initdb(ctx context.Context) error {
 	if _, err := in.server.Run(ctx, "initdb", args...); err != nil {
 		return err
 	}
-	return in.Install(next, durable.Whole)
+	return in.Install(next, durable.Initialized{SystemID: next.SystemID()})
 }
 
-// Install replaces the data directory of a stopped server.
-func (in *Instance) Install(next server.Server, p durable.Phase) error {
+// Install replaces the data directory of a stopped server, and then records an event.
+func (in *Instance) Install(next server.Server, installed durable.Event) error {
 	id := next.SystemID()
 	if err := in.forgetSourcePaths(next); err != nil {
 		return err
@@ -74,15 +74,7 @@ func (in *Instance) Install(next server.Server, p durable.Phase) error {
 		return err
 	}
 	in.ForgetWritten()
-	return in.UpdateState(func(s *durable.State) {
-		s.Phase = p
-		s.SystemID = id
-		s.Attached = 0
-		s.Rewinds = 0
-		s.WasWhole = false
-		s.Superseded = false
-		s.Delayed = false
-	})
+	return in.Record(installed)
 }
 
 // forgetSourcePaths makes a clone read the pg_hba.conf and pg_ident.conf in its own data directory, if that is where

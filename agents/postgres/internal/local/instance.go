@@ -41,7 +41,7 @@ type Instance struct {
 	dialer   *session.Dialer
 	calls    *supervisor.Calls
 	warnings *supervisor.Warnings
-	state    *supervisor.Store[durable.State]
+	recorder *recorder
 
 	self       session.SelfStandby // a primary starts it, and fencing stops it
 	disks      supervisor.DiskWatch
@@ -96,10 +96,11 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 		calls:    supervisor.NewCalls(),
 		warnings: supervisor.NewWarnings(log),
 	}
-	in.state, err = supervisor.OpenStore[durable.State](dir, &in.files)
+	store, err := supervisor.OpenStore[durable.State](dir, &in.files)
 	if err != nil {
 		return nil, err
 	}
+	in.recorder = &recorder{store: store, stamp: stampFile(s.Path(stampPath)), log: log}
 	in.dialer = &session.Dialer{
 		Cfg:       m.Cfg,
 		Settings:  m.Settings,
@@ -110,7 +111,7 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 		Log:       log,
 		IsForeign: in.isUpstream,
 	}
-	in.dirs = &Directories{id: id, server: s, state: in.state, account: m.Account, log: log}
+	in.dirs = &Directories{id: id, server: s, recorder: in.recorder, account: m.Account, log: log}
 	in.Observe(func(o *Observation) { o.HealthyAt = time.Now() })
 	return in, nil
 }
@@ -128,22 +129,6 @@ func (in *Instance) ForgetServer() {
 
 // Name returns the name of the shard, such as pg/0.
 func (in *Instance) Name() string { return fmt.Sprintf("%s/%d", in.machine.Cfg.Group, in.id) }
-
-// State returns the durable state. It never waits for the disk.
-func (in *Instance) State() durable.State { return *in.state.Load() }
-
-// UpdateState changes the state durably.
-func (in *Instance) UpdateState(change func(*durable.State)) error { return in.state.Update(change) }
-
-// Forget removes the state of a copy that was dropped.
-func (in *Instance) Forget() error {
-	if err := in.state.RemoveFile(); err != nil {
-		return err
-	}
-	in.ForgetServer()
-	in.state.Reset()
-	return nil
-}
 
 // LatestCopy returns the argument of the latest Follow or promotion, or nil before the first.
 func (in *Instance) LatestCopy() *shard.Copy { return in.latestCopy.Load() }
@@ -177,14 +162,14 @@ func (in *Instance) IsObserver() bool { return in.member().Observer }
 func (in *Instance) CheckData(ctx context.Context) error {
 	st := in.State()
 	dir := in.inspectDirectory(st)
-	switch found := classify(st, dir); found {
+	switch classify(st, dir) {
 	case unknownData:
 		return supervisor.Refuse(
 			"%s contains data that this agent has not created: move it away, or list it under adopt",
 			in.server.Data)
 	case returned:
 		in.log.Info("the data directory has returned", "path", in.server.Data)
-		return errors.Join(in.UpdateState(found.record), in.Disconnect(ctx))
+		return errors.Join(in.Record(durable.DataReturned{}), in.Disconnect(ctx))
 	case goneInPause:
 		return ErrPaused
 	case gone:
@@ -192,7 +177,7 @@ func (in *Instance) CheckData(ctx context.Context) error {
 		if err := in.server.Kill(ctx); err != nil {
 			return err
 		}
-		return in.UpdateState(found.record)
+		return in.Record(durable.DataVanished{})
 	case otherCluster:
 		return supervisor.Refuse(
 			"%s belongs to another cluster (system identifier %d, not %d): move it away, or run cairn shard rebuild",
@@ -224,7 +209,7 @@ func (in *Instance) inspectDirectory(st durable.State) directoryFacts {
 // PromotedByHand reports whether a standby has left recovery without the agent.
 func (in *Instance) PromotedByHand() bool {
 	st := in.State()
-	return st.HasData() && !st.Primary && !supervisor.Exists(in.server.Path("standby.signal"))
+	return st.HasData() && !st.IsPrimary() && !supervisor.Exists(in.server.Path("standby.signal"))
 }
 
 // WantsDelay reports whether the copy should be delayed once it is whole.

@@ -64,7 +64,8 @@ func (in *Instance) SetAside(ctx context.Context) error {
 	if err := in.server.Stop(ctx); err != nil {
 		return err
 	}
-	if !supervisor.IsEmpty(in.server.Data) {
+	hasFiles := !supervisor.IsEmpty(in.server.Data)
+	if hasFiles {
 		suffix := in.dirs.KeptSuffix()
 		in.log.Warn("setting the copy aside", "path", in.server.RealPath()+suffix)
 		if err := in.MoveAside(suffix); err != nil {
@@ -72,13 +73,7 @@ func (in *Instance) SetAside(ctx context.Context) error {
 		}
 	}
 	in.ForgetServer()
-	return in.UpdateState(func(s *durable.State) {
-		if s.Phase != durable.Absent {
-			gone.record(s)
-		}
-		s.WasWhole = false
-		s.Superseded = false
-	})
+	return in.Record(durable.SetAside{Moved: hasFiles})
 }
 
 // KeptWALDir returns the directory for the discarded WAL that ends at a position.

@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -43,6 +44,9 @@ var hbaBlock = regexp.MustCompile(`(?s)# BEGIN cairn-postgres.*?# END cairn-post
 
 // Configure sets the server's role, and reloads the server if its files have changed.
 func (in *Instance) Configure(r Role) error {
+	st := in.State()
+	assert.Debug(r.Epoch == 0 || r.Epoch == st.Attached, "a server gets a primary's role that the state does not have")
+	assert.Debug(r.Primary == "" || st.Attached == st.Epoch || st.Released, "a fenced server may stream")
 	in.files.Lock()
 	in.role = &r
 	in.files.Unlock()
@@ -145,7 +149,7 @@ func (in *Instance) Parameters(r Role, st durable.State) map[string]string {
 	}
 	p[conf.ObserversParameter], p[conf.GroupNamesParameter] = r.Observers, "on"
 	p["cairn.lease_file"] = in.machine.Cfg.LeaseFile()
-	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
+	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.id), fmt.Sprint(st.IsUnverified())
 	p[conf.TablespaceParameter] = in.ModuleSocket()
 	return conf.WithManagedList(p)
 }

@@ -71,7 +71,8 @@ func testInstance(t *testing.T, st durable.State) *Instance {
 	m.Settings.Store(&conf.Settings{})
 	in, err := New(m, 0, slog.New(slog.DiscardHandler))
 	if err == nil {
-		err = errors.Join(os.MkdirAll(in.server.Data, 0o700), in.UpdateState(func(s *durable.State) { *s = st }))
+		err = errors.Join(os.MkdirAll(in.server.Data, 0o700),
+			in.recorder.store.Update(func(s *durable.State) { *s = st }))
 	}
 	if err != nil {
 		t.Fatal(err)

@@ -36,7 +36,7 @@ func (in *Instance) resize() error {
 		return nil
 	}
 	in.log.Info("sizing the server", "defaults", string(sized))
-	return in.UpdateState(func(s *durable.State) { s.Sized = string(sized) })
+	return in.Record(durable.ServerSized{Defaults: string(sized)})
 }
 
 // nextSizing returns the defaults with which the server would start now, or nil if sizing is off.

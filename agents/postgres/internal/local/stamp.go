@@ -18,10 +18,13 @@ import (
 //
 // A whole copy has its shard.Stamp in a file of the data directory. A snapshot of the directory includes that file,
 // and a backup omits it, so both are recognized when they return. Clones and rewinds lose the file too. So while a copy
-// is not whole, its stamp is in the state, beside State.Floor.
+// is not whole, its stamp is in the state, beside State.Floor. durable.Next decides when it moves.
 
-// stampFile is in a directory whose contents PostgreSQL's tools do not copy. The server ignores plain files there.
-const stampFile = "pg_replslot/cairn-stamp"
+// stampPath is in a directory whose contents PostgreSQL's tools do not copy. The server ignores plain files there.
+const stampPath = "pg_replslot/cairn-stamp"
+
+// stampFile is the path of the stamp in a data directory.
+type stampFile string
 
 // MarkActive makes the next call of AdvanceStamp advance the stamp, even if the position has not changed.
 func (in *Instance) MarkActive() { in.stampedAt.Store(nil) }
@@ -53,52 +56,45 @@ func (in *Instance) advanceIfActive() (shard.Stamp, error) {
 	if st.Phase != durable.Whole || st.Released {
 		return 0, nil
 	}
-	stamp, err := in.readStamp(st)
+	stamp, err := in.recorder.stamp.read()
 	if err != nil {
 		return 0, err
 	}
 	stamp = stamp.Next(rand.Uint64())
-	if err := in.writeStamp(stamp); err != nil {
+	if err := in.recorder.stamp.write(stamp); err != nil {
 		return 0, err
 	}
 	in.stampedAt.CompareAndSwap(previous, &at)
 	return stamp, nil
 }
 
-// BeginRebuild is State.Update for a change that may end the phase Whole. It moves the stamp to the state.
-func (in *Instance) BeginRebuild(change func(*durable.State)) error {
-	var readErr error
-	err := in.UpdateState(func(s *durable.State) {
-		var stamp shard.Stamp
-		if stamp, readErr = in.readStamp(*s); readErr == nil {
-			s.Stamp = stamp
-			change(s)
-		}
-	})
-	return errors.Join(readErr, err)
-}
-
-// RestoreStamp moves the stamp back to the data directory, before the copy becomes whole again.
-func (in *Instance) RestoreStamp() error { return in.writeStamp(in.State().Stamp) }
-
-// readStamp returns the stamp of a copy that is in the state st. A file that is missing or invalid proves nothing, so
-// it counts as 0.
-func (in *Instance) readStamp(st durable.State) (shard.Stamp, error) {
-	if st.Phase != durable.Whole {
+// currentStamp returns the stamp of the copy, from wherever its phase keeps it.
+func (in *Instance) currentStamp() (shard.Stamp, error) {
+	in.files.Lock() // AdvanceStamp may be writing the file
+	defer in.files.Unlock()
+	if st := in.State(); st.Phase != durable.Whole {
 		return st.Stamp, nil
 	}
-	text, err := os.ReadFile(in.server.Path(stampFile))
+	return in.recorder.stamp.read()
+}
+
+// read returns the stamp in the file. A file that is missing or invalid proves nothing, so it counts as 0.
+func (file stampFile) read() (shard.Stamp, error) {
+	text, err := os.ReadFile(string(file))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return 0, err
 	}
-	stamp, _ := strconv.ParseUint(strings.TrimSpace(string(text)), 16, 63)
+	stamp, err := strconv.ParseUint(strings.TrimSpace(string(text)), 16, 63)
+	if err != nil {
+		return 0, nil
+	}
 	return shard.Stamp(stamp), nil
 }
 
-// writeStamp overwrites the file in place, so it needs only one sync, and no free space. That is atomic, because the
+// write overwrites the file in place, so it needs only one sync, and no free space. That is atomic, because the
 // text has a fixed length, and fits into a sector.
-func (in *Instance) writeStamp(stamp shard.Stamp) error {
-	path, text := in.server.Path(stampFile), fmt.Sprintf("%016x\n", uint64(stamp))
+func (file stampFile) write(stamp shard.Stamp) error {
+	path, text := string(file), fmt.Sprintf("%016x\n", uint64(stamp))
 	f, err := os.OpenFile(path, os.O_WRONLY, 0)
 	if errors.Is(err, fs.ErrNotExist) {
 		_, err = supervisor.WriteFile(path, text)

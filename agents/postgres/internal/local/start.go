@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -104,6 +105,7 @@ func (in *Instance) ConfigOption() []string {
 
 // Start starts the server. The caller has called PrepareStart.
 func (in *Instance) Start(ctx context.Context, options ...string) error {
+	assert.Debug(in.State().HasData(), "a server starts on files that the state calls unusable")
 	in.log.Info("starting the server", "options", options)
 	in.lastStart = time.Now()
 	in.killed = false
@@ -160,5 +162,5 @@ func (in *Instance) SetDelayed(ctx context.Context, delayed bool) error {
 	if err := os.RemoveAll(in.server.Path("pg_wal", wal.IncomingDir)); err != nil {
 		return err
 	}
-	return in.UpdateState(func(s *durable.State) { s.Delayed, s.Attached = delayed, 0 })
+	return in.Record(durable.DelaySet{Delayed: delayed})
 }

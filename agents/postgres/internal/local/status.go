@@ -142,7 +142,7 @@ func (in *Instance) Status() shard.Status {
 		st.Warnings = append(st.Warnings, texts[t])
 		// On a primary, TopicSlots reports slots that are already lost, which is no risk for the next failover.
 		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) ||
-			t == TopicSlots && !s.Primary && s.Phase == durable.Whole
+			t == TopicSlots && !s.IsPrimary() && s.Phase == durable.Whole
 	}
 	st.AtRisk = st.AtRisk && !in.IsObserver() // no failover involves an observer
 	return st

@@ -33,11 +33,11 @@ import (
 
 // Directories are the data directory of a copy, its siblings such as data.cairn-new, and their version directories.
 type Directories struct {
-	id      shard.ID
-	server  server.Server
-	state   *supervisor.Store[durable.State]
-	account *session.Account
-	log     *slog.Logger
+	id       shard.ID
+	server   server.Server
+	recorder *recorder
+	account  *session.Account
+	log      *slog.Logger
 }
 
 // Tablespace is a tablespace of the leader.
@@ -50,7 +50,7 @@ type Tablespace struct {
 
 // RecordOwnedDir adds a directory to State.Tablespaces.
 func (d *Directories) RecordOwnedDir(dir string) error {
-	return d.state.Update(func(s *durable.State) { s.SetOwnedDirs(append(s.OwnedDirs(), dir)) })
+	return d.recorder.record(durable.DirClaimed{Dir: dir})
 }
 
 // IsVersionDir tells a version directory from the sibling directories in a location.
@@ -59,29 +59,26 @@ func IsVersionDir(dir string) bool { return strings.HasPrefix(filepath.Base(dir)
 // RecordLinkedTablespaces keeps State.Tablespaces up to date while a server creates and drops tablespaces. An entry
 // stays for as long as its directory exists, because the links disappear first if the data directory is deleted.
 func (d *Directories) RecordLinkedTablespaces() error {
-	before := d.state.Load()
+	before := d.recorder.state()
 	dirs := append(before.OwnedDirs(), d.server.TablespaceDirs()...)
 	dirs = slices.DeleteFunc(dirs, func(dir string) bool { return !supervisor.Exists(dir) })
-	return d.state.Update(func(s *durable.State) {
-		if s.Phase == durable.Whole && s.Tablespaces == before.Tablespaces && !d.DataIsGone() {
-			s.SetOwnedDirs(dirs)
-		}
-	})
+	if d.DataIsGone() {
+		return nil
+	}
+	return d.recorder.record(durable.DirsListed{Before: before, Dirs: dirs})
 }
 
 // RemoveOwned deletes the directories of State.Tablespaces that match, unless another server uses them.
 func (d *Directories) RemoveOwned(matches func(dir string) bool) error {
-	var kept []string
-	for _, dir := range d.state.Load().OwnedDirs() {
-		if !matches(dir) {
-			kept = append(kept, dir)
-		} else if d.server.SharesTablespace(dir) {
+	disowned := slices.DeleteFunc(d.recorder.state().OwnedDirs(), func(dir string) bool { return !matches(dir) })
+	for _, dir := range disowned {
+		if d.server.SharesTablespace(dir) {
 			d.log.Warn("keeping a tablespace that another server uses", "path", dir)
 		} else if err := os.RemoveAll(dir); err != nil {
 			return err
 		}
 	}
-	return d.state.Update(func(s *durable.State) { s.SetOwnedDirs(kept) })
+	return d.recorder.record(durable.DirsDisowned{Dirs: disowned})
 }
 
 // RemoveSibling deletes the sibling of the data directory with the given suffix, such as data.cairn-old, and its
@@ -99,7 +96,7 @@ func (d *Directories) SiblingDir(location, suffix string) string {
 
 // CheckPlace refuses a location in which this copy cannot have a version directory. subject names the tablespace.
 func (d *Directories) CheckPlace(subject, location, version string) error {
-	owned := append(d.state.Load().OwnedDirs(), d.server.TablespaceDirs()...)
+	owned := append(d.recorder.state().OwnedDirs(), d.server.TablespaceDirs()...)
 	var file syscall.Stat_t
 	switch dir := filepath.Join(location, version); {
 	case syscall.Stat(location, &file) != nil || int(file.Uid) != os.Geteuid():
@@ -187,5 +184,5 @@ func (d *Directories) RemoveNewData() error { return d.RemoveSibling(NewSuffix) 
 
 // DataIsGone reports whether the state promises data that the directory does not have.
 func (d *Directories) DataIsGone() bool {
-	return d.state.Load().HasData() && !supervisor.Exists(d.server.Path("PG_VERSION"))
+	return d.recorder.state().HasData() && !supervisor.Exists(d.server.Path("PG_VERSION"))
 }

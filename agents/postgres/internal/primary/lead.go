@@ -253,10 +253,7 @@ func (p *Promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	if err != nil {
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)
 	}
-	if err := p.local.UpdateState(func(s *durable.State) {
-		f.Record(s, durable.Whole, c.Epoch)
-		s.Primary = true
-	}); err != nil {
+	if err := p.local.Record(durable.PrimaryAdopted{Adoption: f.Adoption(c.Epoch), Async: c.Async}); err != nil {
 		return nil, err
 	}
 	return p.replication.setRule(ctx, c, false /* commitsWait */)

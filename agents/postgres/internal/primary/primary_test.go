@@ -89,7 +89,7 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 }
 
 func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
-	in := localtest.New(t, durable.State{Primary: true})
+	in := localtest.New(t, durable.State{Role: durable.Primary})
 	overdue := make(chan struct{})
 	disks := supervisor.DiskConfig{Notify: func() { close(overdue) }, Log: in.Log()}
 	go in.Disks().TimeWrite(disks, "data", func() { select {} })

@@ -35,15 +35,7 @@ type replication struct {
 
 // markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see conf.QuorumRule).
 func (r *replication) markPrimary(c shard.Copy) error {
-	err := r.local.UpdateState(func(s *durable.State) {
-		s.Primary = true
-		s.Unverified = true
-		s.Async = c.Async
-		s.Attached = c.Epoch
-		s.Superseded = false
-		s.Upstream = ""
-	})
-	if err != nil {
+	if err := r.local.Record(durable.Promoted{Epoch: c.Epoch, Async: c.Async}); err != nil {
 		return err
 	}
 	return r.local.Configure(primaryRole(c, conf.QuorumRule(c)))

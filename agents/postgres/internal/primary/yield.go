@@ -150,7 +150,7 @@ func (p *Task) Yield(ctx context.Context, to shard.Member) (shard.Position, erro
 		}
 	}
 	p.local.ExpectRestart()
-	return at, p.local.UpdateState(func(s *durable.State) { s.Primary, s.Unverified = false, false })
+	return at, p.local.Record(durable.HandedOver{})
 }
 
 func (p *Task) shutDown(ctx context.Context, to shard.Member) (at shard.Position, err error) {

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -44,17 +45,16 @@ func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 	} else if time.Since(r.fetched.at) > fetchedReplayTimeout {
 		return errors.New("the server does not replay its segments")
 	}
-	// The position of a whole copy must be final once the copy is fenced. With fetched segments, it would still grow.
 	if r.local.State().Phase == durable.Whole {
 		if err := r.archive.FindArchived(ctx, r.local.Repository(), b.Segment(lsn)); err != nil {
 			return err
 		}
-		floor, err := r.freezeFloor(ctx)
+		at, err := r.detach(ctx)
 		if err != nil {
 			return err
 		}
 		r.local.Log().Info("catching up from the archive", "lsn", wal.FormatLSN(lsn))
-		return r.local.UpdateState(func(s *durable.State) { s.Phase, s.Floor = durable.Recovering, floor })
+		return r.local.Record(durable.CatchUpBegan{At: at})
 	}
 	next := max(b.RoundDown(lsn), r.fetched.to)
 	for ; next < lsn+fetchAheadBytes+b.SegmentBytes && !slices.Contains(theirs, b.Segment(next)); next = r.fetched.to {
@@ -69,6 +69,8 @@ func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 
 // fetchSegment copies a segment from the archive to a server's pg_wal.
 func (r *Rebuilder) fetchSegment(ctx context.Context, to server.Server, name string) error {
+	assert.Debug(to.Data != r.local.Server().Data || r.local.State().Phase == durable.Recovering,
+		"a whole copy gets WAL from the archive")
 	ctx, cancel := context.WithTimeout(ctx, archive.TransferTimeout)
 	defer cancel()
 	path := to.Path("pg_wal", "cairn_fetched", name)
@@ -100,14 +102,15 @@ func (r *Rebuilder) MayUseRepository(ctx context.Context) bool {
 	c := *r.local.LatestCopy()
 	c.Replica = c.Leader.Replica
 	senders, err := session.QuerySenders(ctx, r.leader.Session.Conn)
-	return r.local.State().FromBackup || r.fetched.to != 0 || c.All ||
+	return r.local.State().Origin == durable.FromBackup || r.fetched.to != 0 || c.All ||
 		err == nil && session.MajorityStreams(c, senders, session.FindVoter)
 }
 
 // cloneBackup fills a new data directory from the last backup, and reports whether it has done so. It tries only once
 // until the copy is whole, so the caller falls back to the leader whatever is wrong with the backup.
 func (r *Rebuilder) cloneBackup(ctx context.Context, to server.Server, tablespaces []local.Tablespace) bool {
-	if !r.local.Config().Backup.TakesBackups() || r.local.State().FromBackup || !r.MayUseRepository(ctx) {
+	hasTried := r.local.State().Origin == durable.FromBackup
+	if !r.local.Config().Backup.TakesBackups() || hasTried || !r.MayUseRepository(ctx) {
 		return false
 	}
 	b, err := r.chooseBackup(ctx)

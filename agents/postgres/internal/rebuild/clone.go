@@ -22,7 +22,7 @@ import (
 // Clone copies the leader's data from a backup, from another standby, or else from the leader itself. The copy's
 // present data stays in use until that has succeeded.
 func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
-	floor, err := r.Freeze(ctx)
+	at, err := r.Freeze(ctx)
 	if err != nil {
 		return err
 	}
@@ -53,9 +53,13 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	next := r.local.Dirs().NewData()
 	next.Bin = version.Bin
 	r.FollowArchive(ctx)
-	fromBackup := r.cloneBackup(ctx, next, tablespaces)
-	fromStandby := !fromBackup && r.cloneStandby(ctx, next, tablespaces, rate)
-	if !fromBackup && !fromStandby {
+	origin := durable.FromLeader
+	switch {
+	case r.cloneBackup(ctx, next, tablespaces):
+		origin = durable.FromBackup
+	case r.cloneStandby(ctx, next, tablespaces, rate):
+		origin = durable.FromStandby
+	default:
 		err = r.clonePrimary(ctx, next, tablespaces, rate)
 	}
 	if err := r.onCloneEnded(ctx, err); err != nil {
@@ -64,16 +68,10 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	if err := r.local.Stop(ctx, "replace its data"); err != nil {
 		return err
 	}
-	err = r.local.BeginRebuild(func(s *durable.State) {
-		s.Phase = durable.Partial
-		s.Floor = floor
-		s.FromBackup = fromBackup
-		s.FromStandby = fromStandby
-	})
-	if err != nil {
+	if err := r.local.Record(durable.CloneWritten{At: at, Origin: origin}); err != nil {
 		return supervisor.AsRefusal(err)
 	}
-	if err := r.local.Install(next, durable.Recovering); err != nil {
+	if err := r.local.Install(next, durable.CloneInstalled{SystemID: next.SystemID()}); err != nil {
 		return supervisor.AsRefusal(err)
 	}
 	r.rebuiltAt = time.Now()

@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -31,7 +32,8 @@ type donation struct {
 // cloneStandby fills a new data directory from another standby, and reports whether it has done so. It copies only once
 // until the copy is whole, so the caller falls back to the leader whatever is wrong with the standby.
 func (r *Rebuilder) cloneStandby(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) bool {
-	if r.copy.Upstream != "" || !r.leader.Source.Managed || r.clones.usedDonor || r.local.State().FromStandby {
+	hasTried := r.clones.usedDonor || r.local.State().Origin == durable.FromStandby
+	if r.copy.Upstream != "" || !r.leader.Source.Managed || hasTried {
 		return false
 	}
 	err := r.copyDonor(ctx, to, all, rate)

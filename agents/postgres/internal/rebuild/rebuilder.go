@@ -48,39 +48,33 @@ func (r *Rebuilder) ForgetAttempts() {
 
 func (p InProgress) Error() string { return string(p) }
 
-// Freeze is the first step of a clone, and touches no data. It returns the result of freezeFloor. A lost copy records
-// that floor, and can answer in an election again.
-func (r *Rebuilder) Freeze(ctx context.Context) (shard.Position, error) {
-	floor, err := r.freezeFloor(ctx)
-	if err != nil || r.local.State().Phase != durable.Lost {
-		return floor, err
+// Freeze is the first step of a clone, and touches no data. It stops a whole copy from acknowledging more commits, and
+// returns a position that covers those that the copy has acknowledged. A lost copy takes the leader's position as its
+// floor, and can answer in an election again. Any other copy has its floor already.
+func (r *Rebuilder) Freeze(ctx context.Context) (at shard.Position, _ error) {
+	switch st := r.local.State(); {
+	case st.Phase == durable.Lost:
+		if err := r.local.Record(durable.FloorLearned{Floor: r.leaderPosition()}); err != nil {
+			return at, supervisor.AsRefusal(err)
+		}
+	case st.Phase == durable.Whole && !st.Superseded: // superseded data has acknowledged nothing since the recovery
+		return r.detach(ctx)
 	}
-	if err := r.local.UpdateState(func(s *durable.State) { s.Phase, s.Floor = durable.Partial, floor }); err != nil {
-		return floor, supervisor.AsRefusal(err)
-	}
-	return floor, nil
+	return at, nil
 }
 
-// freezeFloor returns the value for durable.State.Floor: a position that covers everything that the copy has
-// acknowledged. It also stops a whole copy from acknowledging more.
-func (r *Rebuilder) freezeFloor(ctx context.Context) (shard.Position, error) {
-	st := r.local.State()
-	if st.HasData() && st.Superseded { // it has acknowledged nothing since the recovery
-		return shard.Position{}, nil
+// detach stops a whole copy from acknowledging more commits, and returns its final position.
+func (r *Rebuilder) detach(ctx context.Context) (shard.Position, error) {
+	if err := errors.Join(r.local.Record(durable.Detached{}), r.local.Disconnect(ctx)); err != nil {
+		return shard.Position{}, err
 	}
-	switch st.Phase {
-	case durable.Lost:
-		return shard.Position{Epoch: r.leader.Source.Timeline, Offset: r.leader.Source.Flushed}, nil
-	case durable.Whole:
-		err := r.local.UpdateState(func(s *durable.State) { s.Attached = 0 })
-		if err := errors.Join(err, r.local.Disconnect(ctx)); err != nil {
-			return shard.Position{}, err
-		}
-		held, err := r.local.Held(ctx)
-		return held.Position, err
-	default:
-		return st.Floor, nil
-	}
+	held, err := r.local.Held(ctx)
+	return held.Position, err
+}
+
+// leaderPosition returns a position that covers all commits that any copy had acknowledged at the last inspection.
+func (r *Rebuilder) leaderPosition() shard.Position {
+	return shard.Position{Epoch: r.leader.Source.Timeline, Offset: r.leader.Source.Flushed}
 }
 
 // AdoptStandby takes over a running standby. The next call of step points the standby at the leader.
@@ -97,10 +91,6 @@ func (r *Rebuilder) AdoptStandby(ctx context.Context) error {
 		return r.leader.RefuseOtherCluster(f.SystemID)
 	}
 	r.local.Log().Info("adopting the standby", "path", r.local.Server().Data)
-	err = r.local.UpdateState(func(st *durable.State) {
-		f.Record(st, durable.Recovering, r.copy.Epoch)
-		st.Attached = r.copy.Epoch
-		st.Floor = shard.Position{Epoch: r.leader.Source.Timeline, Offset: r.leader.Source.Flushed}
-	})
+	err = r.local.Record(durable.StandbyAdopted{Adoption: f.Adoption(r.copy.Epoch), Floor: r.leaderPosition()})
 	return errors.Join(InProgress("connecting"), err)
 }

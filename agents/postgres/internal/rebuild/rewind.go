@@ -44,7 +44,7 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	if err := r.local.Stop(ctx, "rewind"); err != nil {
 		return err
 	}
-	err := r.local.BeginRebuild(func(s *durable.State) { s.BeginRewind(at) })
+	err := r.local.Record(durable.RewindBegan{At: at})
 	if err != nil {
 		return supervisor.AsRefusal(err)
 	}
@@ -61,7 +61,7 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 		r.local.Warnings().Setf(local.TopicProblem, "the rewind failed, so the copy is cloned: %v", err)
 		return InProgress("cloning")
 	}
-	err = r.local.UpdateState(func(s *durable.State) { s.Phase = durable.Recovering })
+	err = r.local.Record(durable.RewindEnded{})
 	return errors.Join(InProgress("starting after the rewind"), err)
 }
 

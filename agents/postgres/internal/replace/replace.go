@@ -164,9 +164,7 @@ func (r *Replacer) runStep(ctx context.Context, s *step) (result shard.Progress,
 		if err := r.stage.remove(ctx); err != nil {
 			return result, err
 		}
-		err := r.local.UpdateState(func(st *durable.State) {
-			st.Staged = durable.Staging{Replacement: s.ID}
-		})
+		err := r.local.Record(durable.StagingBegan{Replacement: s.ID})
 		if err != nil {
 			return result, err
 		}
@@ -180,7 +178,7 @@ func (r *Replacer) runStep(ctx context.Context, s *step) (result shard.Progress,
 		err = fmt.Errorf("this agent does not know the operation %q: update it", s.Kind)
 	}
 	if err == nil && s.Step == shard.StepComplete && !result.Skipped {
-		err = r.local.UpdateState(func(st *durable.State) { st.Staged.Complete = true })
+		err = r.local.Record(durable.StagingCompleted{})
 	}
 	return result, err
 }

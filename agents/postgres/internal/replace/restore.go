@@ -143,7 +143,7 @@ func (r *restore) prepare(ctx context.Context) error {
 }
 
 func (r *restore) savePlan(plan durable.RestorePlan) error {
-	return r.local.UpdateState(func(s *durable.State) { s.Staged.Restore = plan })
+	return r.local.Record(durable.RestorePlanned{Plan: plan})
 }
 
 // restoreBackup writes the files of the backup to the staged directories.
@@ -255,7 +255,7 @@ func (r *restore) flushArchive(ctx context.Context) (uint64, error) {
 // stopShard shuts the primary down, which archives its last segment. A later restore can then undo this one. A
 // damaged primary may be the reason for the restore, so the step fails only if the restore needs that segment.
 func (r *restore) stopShard(ctx context.Context) (notes []string, _ error) {
-	if !r.plan.Lossless && (!r.plan.InPlace || !r.local.State().Primary) {
+	if !r.plan.Lossless && (!r.plan.InPlace || !r.local.State().IsPrimary()) {
 		return nil, nil
 	}
 	stopErr := r.local.StopServer(ctx)

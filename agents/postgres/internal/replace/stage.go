@@ -55,7 +55,7 @@ func (s stage) removeDiscarded(ctx context.Context) {
 	defer cancel()
 	err := s.remove(ctx)
 	if err == nil {
-		err = s.local.UpdateState(func(st *durable.State) { st.Staged = durable.Staging{} })
+		err = s.local.Record(durable.StagingRemoved{})
 	}
 	if err != nil {
 		s.local.Log().Warn("cannot delete the staged data", "path", s.server().Data, "error", err)

@@ -1,7 +1,6 @@
 package replace
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -73,27 +72,11 @@ func (r *Replacer) switchData(ctx context.Context, e shard.Epoch, l shard.Lineag
 	}
 	r.forgetServer()
 	r.local.Log().Info("switching to new data", "lineage", l.ID, "prepared", install)
-	return r.local.UpdateState(func(s *durable.State) {
-		next := durable.State{
-			Epoch:       e,
-			Lineage:     l.ID,
-			Staged:      s.Staged,
-			Paused:      s.Paused,
-			Tablespaces: s.Tablespaces,
-			Adopted:     s.Adopted,
-			ConfigFile:  s.ConfigFile,
-			HBAFile:     s.HBAFile,
-			Addresses:   s.Addresses,
-			Sockets:     s.Sockets,
-		}
-		if install {
-			next.Phase = durable.Whole
-			next.SystemID = r.local.Server().SystemID()
-			next.Staged = durable.Staging{}
-			next.Restored = s.Staged.Restore.Backup != ""
-		}
-		*s = next
-	})
+	ended := durable.SwitchEnded{Epoch: e, Lineage: l.ID, Installed: install}
+	if install {
+		ended.SystemID = r.local.Server().SystemID()
+	}
+	return r.local.Record(ended)
 }
 
 // setDataAside stops the server, and renames its data directory and tablespaces. Only an operator deletes them,
@@ -103,15 +86,7 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 	if err := errors.Join(r.local.KillPrimary(ctx), r.local.Server().Kill(ctx)); err != nil {
 		return err
 	}
-	err := r.local.UpdateState(func(s *durable.State) {
-		if linked {
-			s.KeepAs = local.OldSuffix
-		} else if s.Phase != durable.Partial || s.KeepAs == "" {
-			s.KeepAs = r.local.Dirs().KeptSuffix()
-		}
-		s.Phase = durable.Partial
-		s.Epoch = e
-	})
+	err := r.local.Record(durable.SwitchBegan{Epoch: e, KeepAs: r.keepAs(linked)})
 	if err != nil {
 		return err
 	}
@@ -123,15 +98,23 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 		// They are useless without their data directory.
 		return err
 	}
-	return r.local.UpdateState(func(s *durable.State) { s.Phase = durable.Absent })
+	return r.local.Record(durable.SwitchVacated{})
+}
+
+// keepAs returns the suffix for the present data. An interrupted switch continues with the suffix that it has chosen.
+func (r *Replacer) keepAs(linked bool) string {
+	switch st := r.local.State(); {
+	case linked:
+		return local.OldSuffix
+	case st.Phase == durable.Partial && st.KeepAs != "":
+		return st.KeepAs
+	}
+	return r.local.Dirs().KeptSuffix()
 }
 
 // installStaged moves the staged data to the place of the data directory, which must be missing or empty.
 func (r *Replacer) installStaged(staged server.Server) error {
-	err := r.local.UpdateState(func(s *durable.State) {
-		s.Phase = durable.Absent
-		s.KeepAs = cmp.Or(s.KeepAs, r.local.Dirs().KeptSuffix())
-	})
+	err := r.local.Record(durable.SwitchVacated{KeepAs: r.local.Dirs().KeptSuffix()})
 	if err != nil {
 		return err
 	}
@@ -163,9 +146,7 @@ func (r *Replacer) discardStaged(ctx context.Context) error {
 	if err := r.stage.reclaimData(ctx); err != nil {
 		return err
 	}
-	err := r.local.UpdateState(func(s *durable.State) {
-		s.Staged = durable.Staging{Replacement: s.Staged.Replacement, Discarded: true}
-	})
+	err := r.local.Record(durable.StagingDiscarded{})
 	if err != nil { // the staged data may have filled the disk
 		return errors.Join(err, r.stage.remove(ctx))
 	}

@@ -55,17 +55,17 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 		}
 		create(data, location, "old")
 		create(data+stagedSuffix, directory(stagedSuffix), "new")
-		must(in.UpdateState(func(s *durable.State) {
-			s.Phase, s.Staged = durable.Whole, durable.Staging{Replacement: 9, Complete: true}
-		}))
+		must(in.Record(durable.Initialized{}))
+		must(in.Record(durable.StagingBegan{Replacement: 9}))
+		must(in.Record(durable.StagingCompleted{}))
 		must(in.Dirs().RecordOwnedDir(filepath.Join(location, version)))
 		must(in.Dirs().RecordOwnedDir(directory(stagedSuffix)))
 		steps := []func(){
-			func() { must(in.UpdateState(func(s *durable.State) { s.Phase, s.KeepAs = durable.Partial, kept })) },
+			func() { must(in.Record(durable.SwitchBegan{Epoch: 5, KeepAs: kept})) },
 			func() { move(location, directory(kept)) },
 			func() { link(data, directory(kept)) },
 			func() { must(os.Rename(data, data+kept)) },
-			func() { must(in.UpdateState(func(s *durable.State) { s.Phase = durable.Absent })) },
+			func() { must(in.Record(durable.SwitchVacated{})) },
 			func() { move(directory(stagedSuffix), location) },
 			func() { link(data+stagedSuffix, location) },
 			func() { must(os.Rename(data+stagedSuffix, data)) },
@@ -114,9 +114,9 @@ func TestDiscardAfterLaterCheck(t *testing.T) {
 	must(os.MkdirAll(data+stagedSuffix, 0o700))
 	must(os.WriteFile(data+"/PG_VERSION", []byte("15"), 0o600))
 	must(os.WriteFile(data+"/global/pg_control.old", []byte("renamed by pg_upgrade"), 0o600))
-	must(in.UpdateState(func(s *durable.State) {
-		s.Phase, s.Staged = durable.Whole, durable.Staging{Replacement: 9, Linked: true}
-	}))
+	must(in.Record(durable.Initialized{}))
+	must(in.Record(durable.StagingBegan{Replacement: 9}))
+	must(in.Record(durable.UpgradeBegan{Linked: true}))
 	_, err = r.Poll(t.Context(), shard.Replacement{ID: 10, Kind: shard.Restore, Step: shard.StepCheck,
 		Options: map[string]string{"latest": "true"}})
 	must(err)

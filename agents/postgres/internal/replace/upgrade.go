@@ -200,7 +200,7 @@ func (u *upgrade) convertPrimary(ctx context.Context) error {
 	if err := u.checkLastCheckpoint(ctx); err != nil {
 		return err
 	}
-	if err := u.local.UpdateState(func(s *durable.State) { s.Staged.Linked = true }); err != nil {
+	if err := u.local.Record(durable.UpgradeBegan{Linked: true}); err != nil {
 		return err
 	}
 	u.step.report("running pg_upgrade", 0, 0)
@@ -271,7 +271,7 @@ func (u *upgrade) buildFromSkeleton(ctx context.Context, staged server.Server) e
 		transfer, activity = copyContent, "copying the tables"
 	}
 	u.step.report(activity, 0, 0)
-	if err := u.local.UpdateState(func(s *durable.State) { s.Staged.Linked = !u.keepFormer }); err != nil {
+	if err := u.local.Record(durable.UpgradeBegan{Linked: !u.keepFormer}); err != nil {
 		return err
 	}
 	source, err := u.local.Dialer().ConnectPeer(ctx, u.step.Source.Endpoint)

@@ -158,7 +158,7 @@ func (t *testRestore) restoreAndRead(ctx context.Context, r *restore) (rows []ui
 	if _, err := r.flushArchive(ctx); err != nil { // a real restore would continue, and fail after hours
 		return nil, obstacleError{err}
 	}
-	if err := r.local.UpdateState(func(s *durable.State) { s.Staged = durable.Staging{Discarded: true} }); err != nil {
+	if err := r.local.Record(durable.TestRestoreBegan{}); err != nil {
 		return nil, err
 	}
 	if err := r.restoreBackup(ctx); err != nil {

@@ -49,20 +49,7 @@ func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
 	if err := f.local.Accept(ctx, c.Epoch); err != nil {
 		return err
 	}
-	err := f.local.UpdateState(func(s *durable.State) {
-		if s.Phase == durable.Absent && c.Lost {
-			s.Phase = durable.Lost
-		} else if s.Phase == durable.Absent {
-			s.Phase = durable.Empty
-		}
-		if c.Lost && s.Phase == durable.Lost {
-			s.Stamp = c.Stamp
-		}
-		if c.Upstream != "" {
-			s.Upstream = c.Upstream
-			s.Superseded = false
-		}
-	})
+	err := f.local.Record(durable.FollowBegan{Lost: c.Lost, Stamp: c.Stamp, Upstream: c.Upstream})
 	if err != nil {
 		return err
 	}

@@ -189,7 +189,7 @@ func (f facts) diagnose() decision {
 // reported.
 func (f facts) awaitConsistency() decision {
 	rewound := f.state.Rewinds > 0
-	if !rewound && !f.state.FromBackup {
+	if !rewound && f.state.Origin != durable.FromBackup {
 		return waitFor(f.own.err)
 	} else if f.recoveryPoint == nil {
 		return decision{action: readRecoveryPoint}

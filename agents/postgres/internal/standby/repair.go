@@ -72,10 +72,7 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 		}
 		f.isSetAside = true
 	case stream:
-		err := s.local.UpdateState(func(st *durable.State) {
-			st.Attached = s.copy.Epoch
-			s.recordName(st)
-		})
+		err := s.local.Record(durable.Attached{Epoch: s.copy.Epoch, ListsGroupName: s.leader.Source.ListsGroupNames})
 		return errors.Join(rebuild.InProgress("connecting"), err)
 	case wait:
 		return d.err

@@ -130,11 +130,11 @@ func (s *task) runServer(ctx context.Context, st durable.State) error {
 			return supervisor.AsRefusal(err)
 		}
 	}
-	if (st.Rewinds > 0 || st.FromBackup || st.FromStandby) &&
+	if (st.Rewinds > 0 || st.Origin != durable.FromLeader) &&
 		!s.local.StartedAt().IsZero() && !s.local.Server().Running() {
 		s.local.Log().Warn("the server has failed after a rewind, or on the files of a backup or a standby",
 			"error", s.local.Server().ExitError(server.StartFailure))
-		err := s.local.UpdateState(func(s *durable.State) { s.Phase = durable.Partial })
+		err := s.local.Record(durable.RepairFailed{})
 		return errors.Join(rebuild.InProgress("cloning"), err)
 	}
 	return s.local.EnsureRunning(ctx)
@@ -146,13 +146,6 @@ func (s *task) voterName(withGroup bool) string {
 		return conf.GroupVoterName(s.copy.Replica, s.copy.Epoch, s.copy.GroupID)
 	}
 	return conf.VoterName(s.copy.Replica, s.copy.Epoch)
-}
-
-// recordName stores which name the leader lists. After a restart, the copy streams before it has asked the leader.
-func (s *task) recordName(st *durable.State) {
-	if s.leader.Source.ListsGroupNames {
-		st.GroupNameAt = s.copy.Epoch
-	}
 }
 
 // observeStreaming records the state of the server, and reports whether it streams the leader's timeline.
@@ -241,26 +234,18 @@ func (s *task) onStreaming(ctx context.Context) error {
 			at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
 			return rebuild.InProgress("catching up")
 		}
-		if err := s.local.RestoreStamp(); err != nil {
+		s.rebuilder.FollowArchive(ctx)
+		if err := s.local.Record(durable.CaughtUp{ListsGroupName: s.leader.Source.ListsGroupNames}); err != nil {
 			return err
 		}
 		s.local.Log().Info("the copy is complete")
 		s.rebuilder.ForgetAttempts()
-		s.rebuilder.FollowArchive(ctx)
 		defer s.copy.Notify()
-		err = s.local.UpdateState(func(st *durable.State) {
-			st.Phase = durable.Whole
-			st.Floor = shard.Position{}
-			st.Rewinds = 0
-			st.FromBackup = false
-			st.FromStandby = false
-			s.recordName(st)
-		})
-		return errors.Join(rebuild.InProgress("connecting"), err, s.local.Dirs().RemoveOldData())
+		return errors.Join(rebuild.InProgress("connecting"), s.local.Dirs().RemoveOldData())
 	}
 	s.local.Warnings().Clear(local.TopicProblem)
-	if st := s.local.State(); st.Unverified || st.Upstream != s.copy.Upstream {
-		err := s.local.UpdateState(func(st *durable.State) { st.Unverified, st.Upstream = false, s.copy.Upstream })
+	if st := s.local.State(); st.IsUnverified() || st.Upstream != s.copy.Upstream {
+		err := s.local.Record(durable.Streamed{Upstream: s.copy.Upstream})
 		if err := errors.Join(err, s.local.Reconfigure()); err != nil {
 			return supervisor.AsRefusal(err)
 		}
