@@ -92,8 +92,8 @@ func TestFormerPrimaryRefusesClientsAndSavesItsWrites(t *testing.T) {
 		t.Errorf("the former primary has the pid %v, want still %v", now, pid)
 	}
 	c.awaitOutput("a snapshot at", "events", "--kind", "possible-loss")
-	c.awaitOutput(old.path("valkey/kept/0-"), "shard", "kept", "ls")
-	snapshots, _ := filepath.Glob(filepath.Join(c.dir, "*/valkey/kept/*/dump.rdb"))
+	c.awaitOutput(old.path("valkey/0/data.cairn-kept-"), "shard", "kept", "ls")
+	snapshots, _ := filepath.Glob(filepath.Join(c.dir, "*/valkey/0/data.cairn-kept-*/dump.rdb"))
 	if len(snapshots) != 1 {
 		t.Fatalf("got the snapshots %v, want one", snapshots)
 	}

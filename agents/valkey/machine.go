@@ -89,11 +89,11 @@ func (m *machine) resolve(ctx context.Context, file map[string]string, doc Docum
 func (m *machine) withTrialServer(ctx context.Context, s *settings, f func(*connection) error) error {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
-	dir, err := os.MkdirTemp(m.cfg.Directory, ".t")
+	dir, err := supervisor.MakeScratch(m.cfg.Directory, "") // the path of a socket must be short
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
+	defer supervisor.RemoveScratch(dir)
 	password, file, socket := rand.Text(), filepath.Join(dir, configFile), filepath.Join(dir, socketFile)
 	directives := append(m.modules(), directive{"dir", dir}, directive{"port", "0"}, directive{"unixsocket", socket})
 	if err := os.WriteFile(file, []byte(s.render(password, directives)), 0o600); err != nil {

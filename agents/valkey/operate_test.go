@@ -36,7 +36,7 @@ func TestMoveRebuildAndObserver(t *testing.T) {
 
 	replica := c.others(old, c.settle(0))[0]
 	c.cairn("shard", "rebuild", "valkey/0", "--node", replica.name, "--wait")
-	if kept, _ := filepath.Glob(replica.path("valkey/kept/0-*/dump.rdb")); len(kept) != 1 {
+	if kept, _ := filepath.Glob(replica.path("valkey/0/data.cairn-kept-*/dump.rdb")); len(kept) != 1 {
 		t.Errorf("after a rebuild, got the snapshots %v, want one", kept)
 	}
 

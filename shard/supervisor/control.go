@@ -56,7 +56,7 @@ func (c *Config) control(ctx context.Context, path string, request, result any) 
 
 // listenForControl opens the control socket. The members of the Unix group gid may run the commands that use it.
 func (c *Config) listenForControl(gid int) (net.Listener, error) {
-	if err := os.RemoveAll(c.controlSocket()); err != nil {
+	if err := RemoveFile(c.controlSocket()); err != nil {
 		return nil, err
 	}
 	l, err := net.Listen("unix", c.controlSocket())

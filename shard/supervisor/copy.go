@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"strconv"
 	"sync"
@@ -16,7 +15,7 @@ import (
 )
 
 // managedCopy is the copy of one shard in a Storage. This file runs its server, leader.go and follower.go have its
-// roles, and status.go reports on it.
+// roles, copy_data.go deletes or keeps its data, and status.go reports on it.
 type managedCopy struct {
 	cfg     *Config
 	opts    *Options
@@ -28,6 +27,7 @@ type managedCopy struct {
 
 	calls    *Calls
 	store    *Store[ledger]
+	data     *DataDir
 	view     Guarded[view]
 	warnings *Warnings
 	disks    DiskWatch
@@ -112,6 +112,7 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		Log:      m.log,
 		SetAside: m.setRecordsAside,
 	}
+	m.data = dataDirOf(cfg, m.server)
 	m.view.Update(func(v *view) { v.ledger = *store.Load() })
 	m.disks.Start(DiskConfig{
 		Essential:    func() []string { return []string{dir} },
@@ -181,29 +182,6 @@ func (m *managedCopy) fence(ctx context.Context, e shard.Epoch) (shard.Held, err
 		m.view.Update(func(v *view) { v.failure = "" })
 	}
 	return v.ledger.held()
-}
-
-// drop is shard.Storage.Drop.
-func (m *managedCopy) drop(ctx context.Context) error {
-	v := m.view.Load()
-	m.endRole()
-	if v.ledger.Unverified && !v.leads() { // a copy that still leads is dropped only with its whole group
-		m.log.Warn("keeping the data of a dropped copy, because it may have writes that no other copy has")
-		if err := m.setAside(ctx); err != nil {
-			return err
-		}
-	}
-	if err := m.kill(ctx); err != nil {
-		return err
-	}
-	m.log.Info("deleting the copy", "path", m.server.Dir)
-	if err := os.RemoveAll(m.server.DataDir); err != nil { // first, so that no later copy can find it after a crash
-		return err
-	}
-	if err := m.forget(ledger{}); err != nil {
-		return err
-	}
-	return os.RemoveAll(m.server.Dir)
 }
 
 // close stops the copy because the agent exits.
@@ -329,7 +307,7 @@ func (m *managedCopy) ensureRunning(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	p, err := m.launch(ctx, driver, v.ledger.Orderly)
+	p, err := m.launch(ctx, driver)
 	if err != nil {
 		driver.Close()
 		return fmt.Errorf("start the server: %w", err)
@@ -339,8 +317,15 @@ func (m *managedCopy) ensureRunning(ctx context.Context) error {
 	return nil
 }
 
-func (m *managedCopy) launch(ctx context.Context, driver Driver, orderly bool) (process, error) {
-	cmd, err := driver.Command(orderly)
+func (m *managedCopy) launch(ctx context.Context, driver Driver) (process, error) {
+	wasEmpty := !m.data.HasFiles()
+	if !wasEmpty && !m.data.IsFamiliar() {
+		m.log.Warn("the data directory is not the one that the last server has used", "path", m.server.DataDir)
+		if err := m.record((*ledger).findOtherData); err != nil {
+			return nil, err
+		}
+	}
+	cmd, err := driver.Command(m.view.Load().ledger.Orderly)
 	if err != nil {
 		return nil, err
 	}
@@ -350,6 +335,7 @@ func (m *managedCopy) launch(ctx context.Context, driver Driver, orderly bool) (
 	if err := m.record(func(l *ledger) { l.start(m.opts.Guarantees.Volatile) }); err != nil {
 		return nil, err
 	}
+	m.data.Claim(m.view.Load().ledger.Epoch, wasEmpty)
 	return m.launcher.Start(context.WithoutCancel(ctx), cmd)
 }
 

@@ -44,6 +44,7 @@
 //
 //   - [Calls] runs the calls for a copy one at a time, and one background task between them.
 //   - [Store] keeps a copy's state durably, and [Warnings] what its operator should know.
+//   - [DataDir] deletes data that is proven to be redundant, and keeps all other data for an operator.
 //   - [Launcher] starts a server with back-off, and finds it again after a restart of the agent.
 //   - [DiskWatch] notices a disk that hangs.
 //   - [Router] holds the virtual IP addresses, and runs the hook for each change of a role.

@@ -99,6 +99,9 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 		v.leaderAt = leaderAt
 		v.leaderSeenAt = time.Now()
 	})
+	if caughtUp {
+		m.label(Redundant)
+	}
 	if caughtUp && (before.ledger.New || before.ledger.RolledBack) {
 		m.log.Info("the copy has caught up", "epoch", before.assignment.Epoch)
 		m.notify()

@@ -12,112 +12,138 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
 
-// Data that was set aside lies in DIRECTORY/kept/SHARD-TIME. Such a directory appears only when it is complete.
-const keptTimeLayout = "20060102T150405.000Z"
+// This file lists and deletes the data that was set aside. The directory data.cairn-kept-TIME is listed as
+// SHARD-data-TIME, with TIME in seconds since 1970. It appears only when it is complete.
 
-// SetAside implements shard.Keeper. It lets the server save what it has in memory, unless the server does not answer.
-func (s *Storage) SetAside(ctx context.Context, id shard.ID, _ []byte) error {
-	return s.call(ctx, id, anyEpoch, func(m *managedCopy) error {
-		m.endRole()
-		return m.setAside(ctx)
-	})
+// KeptInfix is the part of a name that marks data which only an operator may delete.
+const KeptInfix = scratchInfix + "kept-"
+
+// KeptPlace describes directories, or links to directories, that are listed as SHARD-KIND-REST.
+type KeptPlace struct {
+	Kind   string
+	Parent string
+	Prefix string // of their names; REST is what follows it
 }
 
-// ListKept implements shard.Keeper.
-func (s *Storage) ListKept(context.Context) (all []shard.Kept, _ error) {
-	entries, err := os.ReadDir(s.cfg.keptDir())
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, err
-	}
-	for _, e := range entries {
-		number, stamp, _ := strings.Cut(e.Name(), "-")
-		id, numberErr := strconv.ParseUint(number, 10, 32)
-		since, timeErr := time.Parse(keptTimeLayout, stamp)
-		if numberErr != nil || timeErr != nil {
-			continue
+// keptEntry is kept data, and the entry of its place, which may be a link to it.
+type keptEntry struct {
+	shard.Kept
+	path string
+}
+
+// IsKept reports whether a name or a suffix is that of data which was set aside.
+func IsKept(name string) bool { return strings.Contains(name, KeptInfix) }
+
+// KeptSuffix returns a suffix that no kept data of the copy has.
+func (d *DataDir) KeptSuffix() string {
+	for at := time.Now().Unix(); ; at++ {
+		isTaken := func(p KeptPlace) bool {
+			_, err := os.Lstat(filepath.Join(p.Parent, fmt.Sprint(p.Prefix, at)))
+			return err == nil
 		}
-		dir := filepath.Join(s.cfg.keptDir(), e.Name())
-		kept := shard.Kept{Name: e.Name(), Shard: shard.ID(id), Location: dir, Bytes: sizeOf(dir), Since: since}
-		all = append(all, kept)
+		if !slices.ContainsFunc(d.keptPlaces(), isTaken) {
+			return fmt.Sprint(KeptInfix, at)
+		}
+	}
+}
+
+// KeepRecords calls save with an empty directory on the volume of the data, and then keeps that directory. save must
+// sync its files. KeepRecords returns their path.
+func (d *DataDir) KeepRecords(save func(dir string) error) (kept string, _ error) {
+	dir := RealPath(d.cfg.Path)
+	scratch := dir + scratchInfix + "saving"
+	if err := errors.Join(RemoveScratch(scratch), os.Mkdir(scratch, 0o700)); err != nil {
+		return "", err
+	}
+	if err := errors.Join(save(scratch), SyncDir(scratch)); err != nil {
+		return "", errors.Join(err, RemoveScratch(scratch))
+	}
+	kept = dir + d.KeptSuffix()
+	if err := os.Rename(scratch, kept); err != nil {
+		return "", err
+	}
+	d.cfg.Log.Warn("set data aside", "path", kept, "reason", "the leader lacks these records")
+	return kept, SyncDir(filepath.Dir(dir))
+}
+
+// ListKept describes the data that was set aside, as in shard.Keeper.
+func (d *DataDir) ListKept(ctx context.Context) (all []shard.Kept, _ error) {
+	entries, err := d.findKept()
+	for _, e := range entries {
+		for _, dir := range append(d.partsOf(e.Location), e.Location) {
+			e.Bytes += sizeOf(ctx, dir)
+		}
+		all = append(all, e.Kept)
+	}
+	return all, errors.Join(err, ctx.Err())
+}
+
+// DeleteKept deletes the data that ListKept reports under a name, if there is any. Only an operator may ask for that.
+func (d *DataDir) DeleteKept(name string) error {
+	entries, err := d.findKept()
+	i := slices.IndexFunc(entries, func(e keptEntry) bool { return e.Name == name })
+	if i < 0 {
+		return err
+	}
+	e := entries[i]
+	if d.cfg.InUse != nil && d.cfg.InUse(e.Location) {
+		return fmt.Errorf("a server is running on %s: stop it first", e.Location)
+	}
+	d.cfg.Log.Info("deleting data that was set aside", "path", e.Location)
+	if err := d.removeWithParts(e.Location); err != nil {
+		return err
+	}
+	return RemoveFile(e.path)
+}
+
+func (d *DataDir) keptPlaces() []KeptPlace {
+	dir := RealPath(d.cfg.Path)
+	beside := KeptPlace{Kind: "data", Parent: filepath.Dir(dir), Prefix: filepath.Base(dir) + KeptInfix}
+	return append([]KeptPlace{beside}, d.cfg.OtherKept...)
+}
+
+// findKept is ListKept without the sizes.
+func (d *DataDir) findKept() (all []keptEntry, _ error) {
+	for _, place := range d.keptPlaces() {
+		entries, err := os.ReadDir(place.Parent)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, err
+		}
+		for _, e := range entries {
+			rest, ok := strings.CutPrefix(e.Name(), place.Prefix)
+			info, err := e.Info()
+			if !ok || err != nil { // it has just been deleted
+				continue
+			}
+			k := keptEntry{path: filepath.Join(place.Parent, e.Name())}
+			k.Name = fmt.Sprintf("%d-%s-%s", d.cfg.Shard, place.Kind, rest)
+			k.Shard = d.cfg.Shard
+			k.Location = k.path
+			if target, _ := os.Readlink(k.path); filepath.IsAbs(target) && IsKept(filepath.Base(target)) {
+				k.Location = target
+			}
+			k.Since = info.ModTime()
+			if at, err := strconv.ParseInt(rest, 10, 64); err == nil {
+				k.Since = time.Unix(at, 0)
+			}
+			all = append(all, k)
+		}
 	}
 	return all, nil
 }
 
-// DeleteKept implements shard.Keeper.
-func (s *Storage) DeleteKept(ctx context.Context, name string) error {
-	all, err := s.ListKept(ctx)
-	i := slices.IndexFunc(all, func(k shard.Kept) bool { return k.Name == name })
-	if i < 0 {
-		return err
-	}
-	return os.RemoveAll(all[i].Location)
-}
-
-// setAside stops the server, and moves its data out of the way. The copy has no task.
-func (m *managedCopy) setAside(ctx context.Context) error {
-	v := m.view.Load()
-	if !v.ledger.Exists {
-		return nil
-	}
-	if v.running() && v.process.State().IsSuspended() || v.ledger.New {
-		if err := m.kill(ctx); err != nil {
-			return err
+// sizeOf returns the bytes in the readable files of a directory.
+func sizeOf(ctx context.Context, dir string) (bytes int64) {
+	_ = filepath.WalkDir(dir, func(_ string, e fs.DirEntry, err error) error { // the caller checks ctx
+		if err == nil && e.Type().IsRegular() {
+			if info, err := e.Info(); err == nil {
+				bytes += info.Size()
+			}
 		}
-	}
-	if err := m.stop(ctx); err != nil {
-		return fmt.Errorf("the server has not saved its data and exited yet, see %s: %w", m.logFile, err)
-	}
-	if !IsEmpty(m.server.DataDir) {
-		if _, err := m.keep(m.server.DataDir); err != nil {
-			return err
-		}
-	}
-	return m.forget(ledger{Epoch: v.ledger.Epoch, Led: v.ledger.Led, Paused: v.ledger.Paused})
-}
-
-// setRecordsAside is Server.SetAside.
-func (m *managedCopy) setRecordsAside(what string, save func(dir string) error) error {
-	scratch := filepath.Join(m.server.Dir, "keeping")
-	if err := errors.Join(os.RemoveAll(scratch), os.Mkdir(scratch, 0o700)); err != nil {
-		return err
-	}
-	if err := errors.Join(save(scratch), platform.SyncDir(scratch)); err != nil {
-		return errors.Join(err, os.RemoveAll(scratch))
-	}
-	dir, err := m.keep(scratch)
-	if err != nil {
-		return err
-	}
-	defer m.notify()
-	return m.record(func(l *ledger) { l.SetAside = fmt.Sprintf("%s: see %s", what, dir) })
-}
-
-// keep moves a directory to the kept data, and returns its new path.
-func (m *managedCopy) keep(from string) (string, error) {
-	if err := platform.MkdirAll(m.cfg.keptDir(), 0o700); err != nil {
-		return "", err
-	}
-	to := filepath.Join(m.cfg.keptDir(), fmt.Sprintf("%d-%s", m.id, time.Now().UTC().Format(keptTimeLayout)))
-	if err := os.Rename(from, to); err != nil {
-		return "", err
-	}
-	m.log.Warn("set data aside", "path", to)
-	return to, errors.Join(platform.SyncDir(m.cfg.keptDir()), platform.SyncDir(m.server.Dir))
-}
-
-// sizeOf returns the size of the files below a directory, as far as they can be read.
-func sizeOf(dir string) (bytes int64) {
-	_ = filepath.Walk(dir, func(_ string, info fs.FileInfo, err error) error {
-		if err == nil && !info.IsDir() {
-			bytes += info.Size()
-		}
-		return nil
+		return ctx.Err()
 	})
 	return bytes
 }
-
-func (c *Config) keptDir() string { return filepath.Join(c.Directory, "kept") }

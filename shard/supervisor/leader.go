@@ -42,6 +42,7 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 	if err := m.record(func(l *ledger) { l.lead(c) }); err != nil {
 		return err
 	}
+	m.label(WorthOfLeader(c))
 	m.detachedAt = 0
 	if err := v.driver.Lead(ctx, c, held.Position); err != nil {
 		m.stopServing(ctx)
@@ -131,6 +132,7 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 			addressOf(to, m.id), o.Position.Offset, errors.Join(err, last))
 	}
 	m.view.Update(func(v *view) { v.ledger.yield() })
+	m.label(Redundant)
 	return o.Position, nil
 }
 

@@ -33,6 +33,7 @@ type ledger struct {
 	Lost       bool `json:"lost,omitempty"`        // see shard.Copy.Lost
 	RolledBack bool `json:"rolled_back,omitempty"` // see shard.Held.RolledBack
 	Unverified bool `json:"unverified,omitempty"`  // the copy may have writes that the next leader lacks
+	OtherData  bool `json:"other_data,omitempty"`  // Reached may describe another directory than the present one
 
 	// Ahead is set while the copy may have acknowledged records of the epoch Led that Reached does not show. It ends
 	// when the copy has yielded, or has caught up with another leader. Invariant: Ahead implies Unverified.
@@ -70,6 +71,13 @@ func (l *ledger) create() {
 	}
 }
 
+// findOtherData records that the data directory was swapped or rolled back, so that the ledger says nothing about it.
+func (l *ledger) findOtherData() {
+	l.OtherData = true
+	l.Orderly = false
+	l.Unverified = true
+}
+
 // start records that a server is about to start.
 func (l *ledger) start(volatile bool) {
 	l.RolledBack = l.RolledBack || volatile && !l.Orderly
@@ -80,7 +88,9 @@ func (l *ledger) start(volatile bool) {
 func (l *ledger) observe(o Observation) {
 	if o.PositionLost {
 		l.RolledBack = true
-		if l.Ahead { // otherwise a follower with the data of the previous epoch could win a tie against this copy
+		if l.OtherData { // with the last position, the driver would take its records for those of the leader
+			l.Reached = shard.Position{}
+		} else if l.Ahead { // otherwise a follower with the data of the previous epoch could win a tie against this copy
 			l.Reached.Epoch = l.Led
 			l.hear(l.Reached)
 		}
@@ -105,6 +115,7 @@ func (l *ledger) catchUp() {
 	l.RolledBack = false
 	l.Unverified = false
 	l.Ahead = false
+	l.OtherData = false
 	l.Heard = l.Reached
 }
 

@@ -147,3 +147,12 @@ func TestFollowerCatchesUpUnderLoad(t *testing.T) {
 		t.Error("one of three voters counts as a majority")
 	}
 }
+
+func TestOtherDataDoesNotGetTheLastPosition(t *testing.T) {
+	l := ledger{Exists: true, Orderly: true, Reached: shard.Position{Epoch: 4, Offset: 100}}
+	l.findOtherData()
+	l.observe(Observation{PositionLost: true})
+	if l.hasRecords() || l.Orderly || !l.Unverified {
+		t.Errorf("got %+v, want an unverified copy without a position", l)
+	}
+}

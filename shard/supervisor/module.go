@@ -21,11 +21,11 @@ var LeaseHeader string
 // CompileModule compiles C source, which may include "cairn_lease.h", into the shared library output. It runs $CC or cc
 // with the given additional flags. It replaces output atomically, so running servers keep the module that they have.
 func CompileModule(ctx context.Context, source []byte, output string, flags ...string) error {
-	headers, err := os.MkdirTemp("", "cairn-module")
+	headers, err := MakeScratch("", "module")
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(headers)
+	defer RemoveScratch(headers)
 	if err := os.WriteFile(filepath.Join(headers, "cairn_lease.h"), []byte(LeaseHeader), 0o644); err != nil {
 		return err
 	}

@@ -7,9 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
-	"os"
 	"slices"
-	"strconv"
 	"sync"
 
 	"github.com/cairndb/cairn/shard"
@@ -40,17 +38,13 @@ func openStorage(cfg Config, opts Options, log *slog.Logger, newLauncher func(*L
 	if opts.NewDriver == nil || opts.Guarantees.Fencing == 0 {
 		return nil, errors.New("the options of a storage need NewDriver and Guarantees.Fencing")
 	}
-	entries, err := os.ReadDir(cfg.Directory)
+	ids, err := shardsIn(cfg.Directory)
 	if err != nil {
 		return nil, err
 	}
 	s := &Storage{cfg: cfg, opts: opts, log: log, newLauncher: newLauncher, copies: map[shard.ID]*managedCopy{}}
-	for _, e := range entries {
-		id, err := strconv.ParseUint(e.Name(), 10, 32)
-		if err != nil {
-			continue
-		}
-		m, err := s.copyOf(shard.ID(id))
+	for _, id := range ids {
+		m, err := s.copyOf(id)
 		if err != nil {
 			return nil, err
 		}
@@ -151,7 +145,7 @@ func (s *Storage) SetPaused(_ context.Context, id shard.ID, paused bool) error {
 	return m.record(func(l *ledger) { l.Paused = paused })
 }
 
-// Drop implements shard.Storage. If the copy may have writes that its leader lacks, Drop sets it aside instead.
+// Drop implements shard.Storage. Data that is not known to be redundant is set aside instead: see DataDir.
 func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 	return s.call(ctx, id, anyEpoch, func(m *managedCopy) error { return m.drop(ctx) })
 }

@@ -66,7 +66,7 @@ func (s *Store[T]) Update(change func(*T)) error {
 }
 
 // RemoveFile deletes the file. The state in memory stays until Reset is called.
-func (s *Store[T]) RemoveFile() error { return os.RemoveAll(s.path) }
+func (s *Store[T]) RemoveFile() error { return RemoveFile(s.path) }
 
 // Reset sets the state in memory to the zero value.
 func (s *Store[T]) Reset() {

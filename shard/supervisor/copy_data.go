@@ -1,0 +1,133 @@
+package supervisor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// This file labels, deletes and sets aside the data of the copies of a Storage.
+
+// formerKeptDir is where version 0.4 has set data aside, under the names SHARD-TIME.
+const formerKeptDir = "kept"
+
+// SetAside implements shard.Keeper. It lets the server save what it has in memory, unless the server does not answer.
+func (s *Storage) SetAside(ctx context.Context, id shard.ID, _ []byte) error {
+	return s.call(ctx, id, anyEpoch, func(m *managedCopy) error {
+		m.endRole()
+		return m.setAside(ctx, "Cairn has asked for it")
+	})
+}
+
+// ListKept implements shard.Keeper.
+func (s *Storage) ListKept(ctx context.Context) (all []shard.Kept, _ error) {
+	var errs []error
+	for _, m := range s.allCopies() {
+		kept, err := m.data.ListKept(ctx)
+		all = append(all, kept...)
+		errs = append(errs, err)
+	}
+	return all, errors.Join(errs...)
+}
+
+// DeleteKept implements shard.Keeper.
+func (s *Storage) DeleteKept(_ context.Context, name string) error {
+	var errs []error
+	for _, m := range s.allCopies() {
+		errs = append(errs, m.data.DeleteKept(name))
+	}
+	return errors.Join(errs...)
+}
+
+// shardsIn returns the shards of which an agent's directory has a copy, or kept data.
+func shardsIn(directory string) (ids []shard.ID, _ error) {
+	entries, err := os.ReadDir(directory)
+	kept, _ := os.ReadDir(filepath.Join(directory, formerKeptDir)) // usually missing
+	for _, e := range append(entries, kept...) {
+		number, _, _ := strings.Cut(e.Name(), "-")
+		if id, err := strconv.ParseUint(number, 10, 32); err == nil {
+			ids = append(ids, shard.ID(id))
+		}
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids), err
+}
+
+func dataDirOf(cfg *Config, s Server) *DataDir {
+	former := KeptPlace{Kind: "data", Parent: filepath.Join(cfg.Directory, formerKeptDir)}
+	former.Prefix = fmt.Sprint(s.Shard, "-")
+	return NewDataDir(DataDirConfig{
+		Shard:     s.Shard,
+		Path:      s.DataDir,
+		StateDir:  s.Dir,
+		Log:       s.Log,
+		OtherKept: []KeptPlace{former},
+	})
+}
+
+// label records what the data of the running server is worth. It leaves a volume alone that was mounted over the files
+// of that server.
+func (m *managedCopy) label(w Worth) {
+	if m.data.IsFamiliar() {
+		m.data.SetLabel(m.view.Load().ledger.Epoch, w)
+	}
+}
+
+// drop is shard.Storage.Drop.
+func (m *managedCopy) drop(ctx context.Context) error {
+	v := m.view.Load()
+	m.endRole()
+	if v.leads() { // a copy that still leads is dropped only with its whole group
+		m.label(Redundant)
+	} else if v.ledger.Unverified {
+		if err := m.setAside(ctx, "it may have writes that no other copy has"); err != nil {
+			return err
+		}
+	}
+	if err := m.kill(ctx); err != nil {
+		return err
+	}
+	m.log.Info("deleting the copy", "path", m.server.Dir)
+	// The data goes first, so that no later copy can find it after a crash.
+	if _, err := m.data.Discard(RedundantAt(v.ledger.Epoch)); err != nil {
+		return err
+	}
+	if err := m.forget(ledger{}); err != nil {
+		return err
+	}
+	return m.data.RemoveStateFiles()
+}
+
+// setAside stops the server, and moves its data out of the way. The copy has no task.
+func (m *managedCopy) setAside(ctx context.Context, reason string) error {
+	v := m.view.Load()
+	if v.running() && v.process.State().IsSuspended() || v.ledger.New {
+		if err := m.kill(ctx); err != nil {
+			return err
+		}
+	}
+	if err := m.stop(ctx); err != nil {
+		return fmt.Errorf("the server has not saved its data and exited yet, see %s: %w", m.logFile, err)
+	}
+	if _, err := m.data.SetAside(m.data.KeptSuffix(), reason); err != nil {
+		return err
+	}
+	return m.forget(ledger{Epoch: v.ledger.Epoch, Led: v.ledger.Led, Paused: v.ledger.Paused})
+}
+
+// setRecordsAside is Server.SetAside.
+func (m *managedCopy) setRecordsAside(what string, save func(dir string) error) error {
+	dir, err := m.data.KeepRecords(save)
+	if err != nil {
+		return err
+	}
+	defer m.notify()
+	return m.record(func(l *ledger) { l.SetAside = fmt.Sprintf("%s: see %s", what, dir) })
+}
