@@ -20,18 +20,17 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"sync"
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// Storage implements supervisor.Agent. It runs one etcd server for each copy.
+// Storage implements supervisor.Agent and shard.Keeper. It runs one etcd server for each copy.
 type Storage struct {
 	cfg       Config
 	log       *slog.Logger
-	following sync.Mutex // serializes Follow, and the deletion in Drop
+	following sync.Mutex // serializes Follow, and remove
 
 	mu      sync.Mutex // never held during I/O, so that Status answers while a disk hangs
 	servers map[shard.ID]*server
@@ -48,24 +47,20 @@ func Open(cfg Config, log *slog.Logger) (*Storage, error) {
 	if err := os.MkdirAll(cfg.Directory, 0o700); err != nil {
 		return nil, err
 	}
-	dirs, err := os.ReadDir(cfg.Directory)
+	s := &Storage{cfg: cfg, log: log, servers: map[shard.ID]*server{}}
+	ids, err := s.shardsOnDisk()
 	if err != nil {
 		return nil, err
 	}
-	s := &Storage{cfg: cfg, log: log, servers: map[shard.ID]*server{}}
-	for _, d := range dirs {
-		id, err := strconv.ParseUint(d.Name(), 10, 32)
-		if err != nil {
-			continue
-		}
-		srv := s.newServer(shard.ID(id))
+	for _, id := range ids {
+		srv := s.newServer(id)
 		if err := srv.load(); errors.Is(err, os.ErrNotExist) {
 			continue
 		} else if err != nil {
 			return nil, errors.Join(fmt.Errorf("shard %d: %w", id, err), s.Close(context.Background()))
 		}
 		srv.status.Held.Missing = !srv.hasData()
-		s.servers[shard.ID(id)] = srv
+		s.servers[id] = srv
 		srv.start()
 	}
 	return s, nil
@@ -160,22 +155,16 @@ func (s *Storage) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shar
 	return shard.Position{}, moveLeader(ctx, srv.currentPlacement().Self, e, successor)
 }
 
-// Drop implements shard.Storage.
+// Drop implements shard.Storage. It keeps data that is not known to have been that of a working member.
 func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 	if srv, err := s.server(id); err == nil {
 		if err := srv.leave(ctx); err != nil {
 			return fmt.Errorf(
-				"the cluster may still need this member: %w (if the whole group was dropped, stop the agent and delete %s)",
+				"the cluster may still need this member: %w (if the whole group was dropped, stop the agent, and move %s away)",
 				err, srv.dir)
 		}
-		srv.stop()
 	}
-	s.following.Lock()
-	defer s.following.Unlock()
-	s.mu.Lock()
-	delete(s.servers, id)
-	s.mu.Unlock()
-	return os.RemoveAll(s.dir(id))
+	return s.remove(id, func(data *supervisor.DataDir) (string, error) { return data.Discard(isReplicated) })
 }
 
 // Describe implements shard.Describer.
@@ -204,6 +193,7 @@ func (s *Storage) newServer(id shard.ID) *server {
 		cfg:        &s.cfg,
 		name:       fmt.Sprint(s.cfg.Group, "/", id),
 		dir:        s.dir(id),
+		data:       s.dataDir(id),
 		virtualIPs: s.cfg.VirtualIPs[id],
 		log:        log,
 		warnings:   supervisor.NewWarnings(log),

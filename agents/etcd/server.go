@@ -28,6 +28,7 @@ type server struct {
 	cfg        *Config
 	name       string // of the shard
 	dir        string
+	data       *supervisor.DataDir
 	virtualIPs []netip.Addr
 	log        *slog.Logger
 	warnings   *supervisor.Warnings // of the router
@@ -138,7 +139,8 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 			}
 		}
 	}
-	return p.initialCluster("existing", peerURLs), os.RemoveAll(s.path("data"))
+	_, err = s.data.Discard(isReplicated)
+	return p.initialCluster("existing", peerURLs), err
 }
 
 // run runs etcd, and reports why it has stopped.
@@ -190,6 +192,10 @@ func (s *server) supervise(ctx context.Context, flags []string) error {
 	if err := s.save(); err != nil {
 		return err
 	}
+	if err := supervisor.MkdirAll(s.path("data")); err != nil {
+		return err
+	}
+	s.data.Claim(labelEpoch, !s.data.HasFiles())
 	process, err := s.launcher.Start(ctx, s.command(flags))
 	if err != nil {
 		return err
@@ -252,6 +258,9 @@ func (s *server) poll(ctx context.Context) error {
 	}
 	if !s.hasData() { // etcd would continue to acknowledge writes to deleted files
 		return errDataLost
+	}
+	if own.Leader != 0 && s.data.IsFamiliar() {
+		s.data.SetLabel(labelEpoch, supervisor.Redundant)
 	}
 	var members []*pb.Member
 	if !own.IsLearner {
@@ -348,10 +357,10 @@ func (s *server) setPlacement(p placement, notify func()) error {
 	defer s.mu.Unlock()
 	switch old := s.placement; {
 	case old.Self.ID != 0 && old.Self.ID != p.Self.ID:
-		return fmt.Errorf("%s belongs to replica %d, not %d: stop the agent and delete it",
-			s.dir, old.Self.ID, p.Self.ID)
+		return fmt.Errorf("%s belongs to replica %d, not %d, as after cairn recover: keep it, because it may be the "+
+			"last copy, and see docs/how-to/etcd-agent.md", s.dir, old.Self.ID, p.Self.ID)
 	case old.GroupID != 0 && old.GroupID != p.GroupID:
-		return fmt.Errorf("%s belongs to an earlier group with this name: stop the agent and delete it", s.dir)
+		return fmt.Errorf("%s belongs to an earlier group with this name: stop the agent, and move it away", s.dir)
 	case p.Generation < old.Generation:
 		return fmt.Errorf("generation %d is outdated", p.Generation)
 	}
