@@ -273,7 +273,7 @@ func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRe
 	if theirs, own := n.answer.StartId, n.node.Start.GetId(); theirs != 0 && own != 0 && theirs != own {
 		return nil, Refusef(
 			"another process, which runs on a copy of this store, responds at address %s: stop one of the two, and "+
-				"delete its store directory", address)
+				"move its store directory away", address)
 	}
 	if id := n.answer.ClusterId; id != 0 && id != n.cluster {
 		return nil, Refusef("the store at %s belongs to cluster %x, not to cluster %x: "+

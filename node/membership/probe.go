@@ -108,6 +108,6 @@ func (j *Joiner) CheckAlone(ctx context.Context, former string) error {
 	}
 	return Refusef(
 		"%s is already running at %s (incarnation %d), so this store is a copy: "+
-			"stop one of the two and delete its store directory; start new nodes with an empty one",
+			"stop one of the two and move its store directory away; start new nodes with an empty one",
 		base.NodeID(id.NodeId), former, id.Incarnation)
 }

@@ -283,7 +283,8 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 			"the storage supports only asynchronous groups, which needs a node of version 0.4 or later")
 	case owner != 0 && owner != req.NodeId:
 		return status.Errorf(codes.PermissionDenied,
-			"the storage belongs to node %d, not %d: use another socket, or stop the database and delete its data and %s",
+			"the storage belongs to node %d, not %d: use another socket, or stop the database, move its data away, "+
+				"and delete %s",
 			owner, req.NodeId, a.file.file.Name())
 	case a.stopping:
 		return status.Error(codes.Unavailable, "the database is stopping")
