@@ -98,7 +98,8 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	}
 	ctx, a.stopDraining = context.WithCancel(context.WithoutCancel(ctx))
 	go a.drainSpools(ctx)
-	return a, os.RemoveAll(filepath.Join(cfg.Directory, "pgpass")) // agents before 0.3 kept the password there
+	// Agents before 0.3 kept the password in this file.
+	return a, supervisor.RemoveFile(filepath.Join(cfg.Directory, "pgpass"))
 }
 
 // Check returns the error that Open would return for the programs, files and settings in cfg. It changes nothing.

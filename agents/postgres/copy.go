@@ -63,12 +63,14 @@ func (m *managedCopy) drop(ctx context.Context) error {
 	if err := m.replacer.Drop(ctx); err != nil {
 		return err
 	}
-	if st := m.local.State(); !st.Released && (st.HasData() || st.Phase == durable.Partial) {
+	// The directory of a lost copy may have returned. Without a system identifier, it was never the agent's.
+	st := m.local.State()
+	if !st.Released && (st.HasData() || st.Phase == durable.Partial || st.Phase == durable.Lost && st.SystemID != 0) {
 		if err := m.deleteData(ctx, st); err != nil {
 			return err
 		}
 	}
-	if st := m.local.State(); st.Upstream != "" && !st.Released {
+	if st.Upstream != "" && !st.Released {
 		m.follower.DropUpstreamSlot(ctx, st.Upstream)
 	}
 	if err := m.local.Dirs().RemoveNewData(); err != nil {
@@ -77,29 +79,25 @@ func (m *managedCopy) drop(ctx context.Context) error {
 	return m.local.Forget()
 }
 
-// deleteData stops the server, and deletes its data directory. A directory that may have commits that no other copy has
-// is renamed instead. That is the case if it holds another database cluster, if the server was promoted by hand, if a
-// recovery has superseded it, or if it was an asynchronous primary.
+// deleteData stops the server, and deletes its data directory. It keeps a directory that is not known to be redundant.
 func (m *managedCopy) deleteData(ctx context.Context, st durable.State) error {
+	if st.IsPrimary() && m.local.Server().Running() { // a copy that still leads is dropped only with its whole group
+		m.local.LabelRedundant()
+	}
 	if err := m.local.Server().Stop(ctx); err != nil {
 		return err
 	}
-	dir, id := m.local.Server().RealPath(), m.local.Server().SystemID()
-	if id != 0 &&
-		(id != st.SystemID || m.local.PromotedByHand() || st.MayHaveOnlyCopy()) {
-		suffix := m.local.Dirs().KeptSuffix()
-		m.local.Log().Warn("keeping the data of a dropped copy, because it may have commits that no other copy has",
-			"path", dir+suffix)
-		if err := m.local.MoveAside(suffix); err != nil {
-			return err
+	if m.local.Data().Check(m.local.ProveRedundant) == nil {
+		if err := m.archive.SpoolBeforeDrop(); err != nil {
+			m.local.Log().Warn("cannot keep the unarchived WAL of a dropped copy", "error", err)
 		}
-	} else if err := m.archive.SpoolBeforeDrop(); err != nil {
-		m.local.Log().Warn("cannot keep the unarchived WAL of a dropped copy", "error", err)
 	}
-	m.local.Log().Info("deleting the copy", "path", dir)
+	m.local.Log().Info("deleting the copy", "path", m.local.Server().RealPath())
 	if err := m.local.Record(durable.DropBegan{}); err != nil {
 		return err
 	}
-	return errors.Join(m.local.Dirs().VacateTablespaces(local.KeepNothing), m.local.Dirs().RemoveDataDir(dir),
-		m.local.Dirs().RemoveOldData(), m.local.Dialer().RemoveFiles())
+	if _, err := m.local.Vacate(m.local.ProveRedundant); err != nil {
+		return err
+	}
+	return errors.Join(m.local.Dirs().RemoveOldData(), m.local.Dialer().RemoveFiles())
 }

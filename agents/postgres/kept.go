@@ -30,7 +30,7 @@ func (a *Agent) SetAside(ctx context.Context, id shard.ID, _ []byte) error {
 func (a *Agent) ListKept(ctx context.Context) (all []shard.Kept, _ error) {
 	var errs []error
 	for _, m := range a.allCopies() {
-		kept, err := m.local.ListKept(ctx)
+		kept, err := m.local.Data().ListKept(ctx)
 		all, errs = append(all, kept...), append(errs, err)
 	}
 	return all, errors.Join(errs...)
@@ -40,7 +40,7 @@ func (a *Agent) ListKept(ctx context.Context) (all []shard.Kept, _ error) {
 func (a *Agent) DeleteKept(_ context.Context, name string) error {
 	var errs []error
 	for _, m := range a.allCopies() {
-		errs = append(errs, m.local.DeleteKept(name))
+		errs = append(errs, m.local.Data().DeleteKept(name))
 	}
 	return errors.Join(errs...)
 }

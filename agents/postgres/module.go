@@ -30,11 +30,11 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	}
 	// A server that was built with an old glibc, as conda-forge's is, includes xlocale.h. Since glibc 2.26, locale.h
 	// has its contents, so an empty file can stand in for it.
-	fallback, err := os.MkdirTemp("", "cairn-module")
+	fallback, err := supervisor.MakeScratch("", "module")
 	if err != nil {
 		return "", err
 	}
-	defer os.RemoveAll(fallback)
+	defer supervisor.RemoveScratch(fallback)
 	if err := os.WriteFile(filepath.Join(fallback, "xlocale.h"), nil, 0o644); err != nil {
 		return "", err
 	}

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -48,13 +49,16 @@ func TestTablespaces(t *testing.T) {
 	p.exec(create, "alter table t set tablespace fast", "insert into t values ('a')")
 	c.awaitRows("a")
 
-	// A clone replaces the files that a deleted data directory has left.
+	// A clone keeps the files of a missing data directory, whose volume may only be late.
 	c.await("the record of the tablespace", func() error { return contains(standby.read("pg/0/state.json"), mount) })
 	standby.kill()
 	c.must(os.RemoveAll(standby.path("pg/0/data")))
 	standby.start()
 	c.await("the clone", func() error { return contains(standby.read("pg/agent.log"), "the copy is lost") })
 	c.awaitRows("a")
+	wantFiles(standby, 2)
+	kept := regexp.MustCompile(`pg/0-tablespace-\d+`).FindString(c.cairn("shard", "kept", "ls"))
+	c.cairn("shard", "kept", "rm", kept, "--node", standby.name)
 	wantFiles(standby, 1)
 
 	p.diverge()

@@ -110,7 +110,7 @@ func TestForeignPrimaryThatRestartsEmptyWipesNothing(t *testing.T) {
 	old.startByHand("valkey-server", settings)
 	for _, m := range c.machines {
 		c.await("a snapshot with the key", func() error {
-			return exec.Command("grep", "-rqa", "precious", m.path("valkey/kept")).Run()
+			return exec.Command("sh", "-c", "grep -rqa precious $0/data.cairn-kept-*", m.path("valkey/0")).Run()
 		})
 	}
 }

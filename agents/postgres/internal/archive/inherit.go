@@ -228,11 +228,11 @@ func (a *archiveTask) predecessorMayRun(ctx context.Context, p *local.Leadership
 // pushHistories gives the archive a history file for each new timeline number, because a recovery stops searching at
 // the first missing one. It starts with the newest, so that the search never ends at a placeholder.
 func (a *archiveTask) pushHistories(ctx context.Context, archive backup.Archive) error {
-	dir, err := os.MkdirTemp(a.local.Dir(), scratchPattern)
+	dir, err := supervisor.MakeScratch(a.local.Dir(), scratchName)
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
+	defer supervisor.RemoveScratch(dir)
 	for t := a.branch.Timeline; t > max(1, a.progress.Timeline); t-- {
 		path, history := filepath.Join(dir, wal.HistoryName(t)), a.branch.HistoryOf(t)
 		// Without a repository, the agent cannot tell whether it would replace a file.

@@ -148,7 +148,7 @@ func (k *Keeper) ObserveArchiver(ctx context.Context, conn *pgx.Conn) error {
 		k.local.Warnings().Clear(local.TopicArchive)
 	}
 	if stats.Mode != "on" || k.destination() == nil {
-		return errors.Join(os.RemoveAll(k.local.Server().Path(wal.ProgressFile)),
+		return errors.Join(supervisor.RemoveFile(k.local.Server().Path(wal.ProgressFile)),
 			k.local.Record(durable.WALRetained{Bytes: 0}))
 	} else if p, ok := k.local.WAL().ReadProgress(); ok && stats.Runs {
 		return k.KeepUnarchived(p, k.local.ObservedPosition().Offset)

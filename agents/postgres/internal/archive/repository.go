@@ -195,14 +195,14 @@ func (k *Keeper) checkArchiveOwner(ctx context.Context, backups []backup.Backup)
 	return nil
 }
 
-// scratchPattern names the temporary directories in local.Instance.Dir.
-const scratchPattern = "scratch-*"
+// scratchName starts the names of the temporary directories in local.Instance.Dir.
+const scratchName = "archive"
 
 // RemoveScratch deletes the temporary directories of an agent that was killed.
 func (k *Keeper) RemoveScratch() {
-	dirs, _ := filepath.Glob(filepath.Join(k.local.Dir(), scratchPattern)) // the pattern is valid
+	dirs, _ := filepath.Glob(filepath.Join(k.local.Dir(), scratchName+".*")) // the pattern is valid
 	for _, dir := range dirs {
-		_ = os.RemoveAll(dir) // it only takes space
+		_ = supervisor.RemoveScratch(dir) // it only takes space
 	}
 }
 
@@ -217,11 +217,11 @@ func (k *Keeper) readArchived(
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, TransferTimeout)
 	defer cancel()
-	dir, err := os.MkdirTemp(k.local.Dir(), scratchPattern)
+	dir, err := supervisor.MakeScratch(k.local.Dir(), scratchName)
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
+	defer supervisor.RemoveScratch(dir)
 	path, id := filepath.Join(dir, name), k.local.State().SystemID
 	if err := archive.Fetch(ctx, name, path); err != nil {
 		return err

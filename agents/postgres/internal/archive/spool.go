@@ -110,7 +110,7 @@ func (k *Keeper) pushSpooled(ctx context.Context) error {
 		if err := k.pushUnlessArchived(ctx, archive, path); err != nil {
 			return err
 		}
-		if err := os.Remove(path); err != nil {
+		if err := supervisor.RemoveFile(path); err != nil {
 			return err
 		}
 	}

@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Commands are shell commands that run a tool such as WAL-G. Each gets CAIRN_GROUP and CAIRN_SHARD in its
@@ -74,11 +76,11 @@ func (t commandTool) Fetch(ctx context.Context, name, path string) error {
 }
 
 func (t commandTool) History(ctx context.Context, timeline uint32) (string, error) {
-	dir, err := os.MkdirTemp("", "cairn-postgres")
+	dir, err := supervisor.MakeScratch("", "postgres")
 	if err != nil {
 		return "", err
 	}
-	defer os.RemoveAll(dir)
+	defer supervisor.RemoveScratch(dir)
 	name := fmt.Sprintf("%08X.history", timeline)
 	if err := t.Fetch(ctx, name, filepath.Join(dir, name)); err != nil {
 		return "", err

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -93,6 +92,6 @@ func stopOnError(command, notFoundPattern string) string {
 }
 
 func removeSignalFiles(dir string) error {
-	return errors.Join(os.RemoveAll(filepath.Join(dir, "recovery.signal")),
-		os.RemoveAll(filepath.Join(dir, "standby.signal")))
+	return errors.Join(supervisor.RemoveFile(filepath.Join(dir, "recovery.signal")),
+		supervisor.RemoveFile(filepath.Join(dir, "standby.signal")))
 }

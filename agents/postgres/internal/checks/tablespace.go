@@ -25,7 +25,7 @@ const tablespaceAccepted = "ok"
 
 // serveTablespaceChecks answers the module until ctx ends.
 func (w *Watcher) serveTablespaceChecks(ctx context.Context) {
-	_ = os.Remove(w.local.ModuleSocket()) // if this fails, ListenUnix returns an error
+	_ = supervisor.RemoveFile(w.local.ModuleSocket()) // if this fails, ListenUnix returns an error
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: w.local.ModuleSocket()})
 	if err != nil {
 		w.local.Log().Warn("cannot check new tablespaces, so they are refused", "error", err)
@@ -67,7 +67,7 @@ func (w *Watcher) checkLocation(ctx context.Context, location string) error {
 	if err != nil {
 		return fmt.Errorf("on the primary: %w", errors.Unwrap(err))
 	}
-	defer os.Remove(marker.Name())
+	defer supervisor.RemoveFile(marker.Name())
 	defer marker.Close()
 	c := p.Members.Load()
 	for _, m := range c.Members {

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Settings
@@ -105,11 +106,11 @@ func checkParameter(name, value string) error {
 
 // CheckParameters lets one version of PostgreSQL parse the parameters.
 func CheckParameters(ctx context.Context, p server.Programs, s *Settings) error {
-	dir, err := os.MkdirTemp("", "cairn-postgres")
+	dir, err := supervisor.MakeScratch("", "postgres")
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
+	defer supervisor.RemoveScratch(dir)
 	for name, content := range map[string]string{
 		"postgresql.conf":      FormatParameters(s.Parameters),
 		"postgresql.auto.conf": "",

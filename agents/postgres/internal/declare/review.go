@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -97,11 +96,11 @@ func (r Reviewer) checkInitdb(ctx context.Context, old, next *conf.Settings, exi
 }
 
 func (r Reviewer) tryInitdb(ctx context.Context, options conf.Initdb) error {
-	dir, err := os.MkdirTemp("", "cairn-postgres")
+	dir, err := supervisor.MakeScratch("", "postgres")
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
+	defer supervisor.RemoveScratch(dir)
 	options.WALSegmentSize = 1
 	_, err = server.Server{Bin: r.Versions[0].Bin}.Run(ctx, "initdb", append(options.Args(), "--no-sync", "-D", dir)...)
 	return err

@@ -3,7 +3,6 @@ package local
 import (
 	"context"
 	"errors"
-	"os"
 	"strings"
 	"syscall"
 
@@ -156,7 +155,7 @@ func (in *Instance) Release() error {
 	in.server.SignalAll(server.AnyTitle, syscall.SIGCONT)
 	in.warnings.Setf(TopicProblem, "%v", ErrReleased)
 	if st.IsPrimary() {
-		if err := os.RemoveAll(in.server.Path("standby.signal")); err != nil {
+		if err := supervisor.RemoveFile(in.server.Path("standby.signal")); err != nil {
 			return err
 		}
 	}

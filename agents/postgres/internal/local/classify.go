@@ -16,9 +16,10 @@ import (
 type directoryFacts struct {
 	adopts     bool // it is listed in Config.Adopt
 	empty      bool
-	systemID   uint64 // 0 if pg_control cannot be read
-	isStandby  bool   // it has standby.signal
-	hasVersion bool   // it has PG_VERSION
+	systemID   uint64      // 0 if pg_control cannot be read
+	isStandby  bool        // it has standby.signal
+	hasVersion bool        // it has PG_VERSION
+	labelledAt shard.Epoch // the epoch of its label, or 0
 }
 
 // finding is the result of classify.
@@ -32,10 +33,12 @@ const (
 	goneInPause    finding = "gone in a pause" // an operator may be working on it
 	otherCluster   finding = "other cluster"
 	promotedByHand finding = "promoted by hand"
+	beforeRecovery finding = "before a recovery" // its volume was rolled back
 )
 
 // classify compares a data directory with the state. The only identity of a directory is its system identifier, which
-// all copies of a database share. An older directory of the same database is recognized by its stamp instead.
+// all copies of a database share. An older directory of the same database is recognized by its stamp and
+// its label.
 func classify(st durable.State, dir directoryFacts) finding {
 	switch {
 	case st.Phase == durable.Absent && !dir.adopts && !dir.empty:
@@ -52,6 +55,9 @@ func classify(st durable.State, dir directoryFacts) finding {
 		return otherCluster
 	case !st.IsPrimary() && !dir.isStandby:
 		return promotedByHand
+	case dir.labelledAt != 0 && dir.labelledAt.Recoveries() < st.Epoch.Recoveries() &&
+		!st.Superseded && !st.IsPrimary() && st.Upstream == "":
+		return beforeRecovery
 	}
 	return asExpected
 }

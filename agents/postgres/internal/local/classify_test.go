@@ -15,6 +15,7 @@ var (
 
 func TestClassify(t *testing.T) {
 	other := directoryFacts{systemID: 2, isStandby: true, hasVersion: true}
+	early := directoryFacts{systemID: 1, isStandby: true, hasVersion: true, labelledAt: 3}
 	promoted := directoryFacts{systemID: 1, hasVersion: true}
 	for name, c := range map[string]struct {
 		state durable.State
@@ -31,6 +32,8 @@ func TestClassify(t *testing.T) {
 		"partly back":           {state{Phase: durable.Lost, WasWhole: true}, directoryFacts{systemID: 1}, asExpected},
 		"wrong volume":          {state{Phase: durable.Lost, WasWhole: true}, other, asExpected},
 		"incomplete is back":    {state{Phase: durable.Lost}, intact, asExpected},
+		"from an earlier epoch": {state{Phase: durable.Whole, Epoch: 4}, early, asExpected},
+		"before a recovery":     {state{Phase: durable.Whole, Epoch: 1<<40 + 1}, early, beforeRecovery},
 		"replaced":              {state{Phase: durable.Whole}, other, otherCluster},
 		"promoted by hand":      {state{Phase: durable.Whole}, promoted, promotedByHand},
 		"promoted by the agent": {state{Phase: durable.Whole, Role: durable.Primary}, promoted, asExpected},

@@ -3,22 +3,22 @@ package local
 import (
 	"context"
 	"errors"
-	"io/fs"
+	"fmt"
 	"os"
-	"path/filepath"
 	"regexp"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// Suffixes of the directories beside the data directory: new data while it is written, and the previous data until the
+// Suffixes of the scratch directories beside the data directory. The previous data has supervisor.OldSuffix until the
 // new copy is whole.
 const (
-	NewSuffix = ".cairn-new"
-	OldSuffix = ".cairn-old"
+	NewSuffix    = ".cairn-new"    // while initdb or a clone writes it
+	StagedSuffix = ".cairn-staged" // while a restore or an upgrade builds it
 )
 
 var authenticationFileLine = regexp.MustCompile(`(?m)^\s*(hba|ident)_file\s*=\s*'.*/pg_(hba|ident)\.conf'.*\n`)
@@ -26,7 +26,7 @@ var authenticationFileLine = regexp.MustCompile(`(?m)^\s*(hba|ident)_file\s*=\s*
 // Initdb creates the shard's first copy.
 func (in *Instance) Initdb(ctx context.Context) error {
 	next := in.dirs.NewData()
-	if err := errors.Join(in.CheckPort(), os.RemoveAll(next.Data)); err != nil {
+	if err := errors.Join(in.CheckPort(), in.dirs.RemoveNewData()); err != nil {
 		return err
 	}
 	in.log.Info("creating the database", "path", in.server.Data)
@@ -49,32 +49,45 @@ func (in *Instance) Install(next server.Server, installed durable.Event) error {
 	if err := errors.Join(conf.WriteFiles(next, conf.ReadFiles(in.server)), next.MarkStandby()); err != nil {
 		return err
 	}
-	dir := in.server.RealPath()
-	suffix := OldSuffix
-	if previous := in.server.SystemID(); previous != 0 && (previous != id || in.State().Superseded) {
-		suffix = in.dirs.KeptSuffix()
+	if err := in.dirs.RemoveOldData(); err != nil {
+		return err
+	}
+	kept, err := in.Vacate(func(l supervisor.Label) error {
+		if in.server.SystemID() != id {
+			return errors.New("the leader has another database")
+		}
+		return in.ProveReplaceable(l)
+	})
+	if kept != "" {
 		in.Observe(func(o *Observation) {
-			o.SetAsideDir = dir + suffix
-			o.SetAside = "a database that the leader does not have is in " + dir + suffix
+			o.SetAsideDir = kept
+			o.SetAside = "a database that the leader does not have is in " + kept
 		})
 	}
-	if err := in.dirs.RemoveSibling(suffix); err != nil {
+	if err != nil {
 		return err
 	}
-	if err := in.dirs.VacateTablespaces(suffix); err != nil {
-		return err
-	}
-	if err := in.dirs.InstallTablespaces(next, NewSuffix); err != nil {
-		return err
-	}
-	if err := os.Rename(dir, dir+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	if err := errors.Join(os.Rename(next.Data, dir), supervisor.SyncDir(filepath.Dir(dir))); err != nil {
+	if err := in.MoveIn(next, NewSuffix, in.State().Epoch); err != nil {
 		return err
 	}
 	in.ForgetWritten()
 	return in.Record(installed)
+}
+
+// MoveIn makes the sibling with a suffix the data directory, after Vacate or MoveAside. It labels that
+// directory with the epoch e.
+func (in *Instance) MoveIn(next server.Server, suffix string, e shard.Epoch) error {
+	if in.Data().HasFiles() { // checked before the tablespaces move
+		return fmt.Errorf("%s has files again, as if its volume was just mounted", in.server.Data)
+	}
+	if err := in.dirs.installTablespaces(next, suffix); err != nil {
+		return err
+	}
+	if err := in.Data().Install(next.Data); err != nil {
+		return err
+	}
+	in.Data().SetLabel(e, supervisor.Redundant)
+	return nil
 }
 
 // forgetSourcePaths makes a clone read the pg_hba.conf and pg_ident.conf in its own data directory, if that is where

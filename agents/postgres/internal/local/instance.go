@@ -111,7 +111,8 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 		Log:       log,
 		IsForeign: in.isUpstream,
 	}
-	in.dirs = &Directories{id: id, server: s, recorder: in.recorder, account: m.Account, log: log}
+	in.dirs = &Directories{id: id, server: s, stateDir: dir, recorder: in.recorder, account: m.Account, log: log}
+	in.dirs.data = in.dirs.openData()
 	in.Observe(func(o *Observation) { o.HealthyAt = time.Now() })
 	return in, nil
 }
@@ -170,6 +171,9 @@ func (in *Instance) CheckData(ctx context.Context) error {
 	case returned:
 		in.log.Info("the data directory has returned", "path", in.server.Data)
 		return errors.Join(in.Record(durable.DataReturned{}), in.Disconnect(ctx))
+	case beforeRecovery:
+		in.log.Warn("the data directory is from before a recovery", "path", in.server.Data)
+		return errors.Join(in.Record(durable.DataSuperseded{}), in.Disconnect(ctx))
 	case goneInPause:
 		return ErrPaused
 	case gone:
@@ -200,6 +204,7 @@ func (in *Instance) inspectDirectory(st durable.State) directoryFacts {
 		dir.empty = supervisor.IsEmpty(in.server.Data)
 	case st.HasData(), st.Phase == durable.Lost && st.WasWhole:
 		dir.systemID = in.server.SystemID()
+		dir.labelledAt = in.Data().Label().Epoch
 		dir.isStandby = supervisor.Exists(in.server.Path("standby.signal"))
 		dir.hasVersion = supervisor.Exists(in.server.Path("PG_VERSION")) // last, in case the directory is disappearing
 	}

@@ -4,13 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"path/filepath"
-	"slices"
-	"strconv"
-	"strings"
-	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
@@ -18,15 +12,22 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// Kept data
+// Deleting and keeping data
 //
-// Data that may have commits which no other copy has is kept until an operator deletes it:
+// supervisor.DataDir decides whether a data directory is deleted or kept. This file tells it what PostgreSQL adds. Data
+// that may have commits which no other copy has is kept until an operator deletes it:
 //
 //	data.cairn-kept-TIME            a data directory, listed as SHARD-data-TIME
 //	LOCATION/SHARD.cairn-kept-TIME  one of its tablespaces
+//	tablespace.cairn-kept-TIME      a link to a tablespace without a data directory, listed as SHARD-tablespace-TIME
 //	set-aside/TIMELINE-LSN          WAL that a rewind has discarded, listed as SHARD-wal-TIMELINE-LSN
 
-const keptInfix = ".cairn-kept-"
+const (
+	// labelFile is beside the stampFile, for the same reason.
+	labelFile      = "pg_replslot/cairn-label"
+	keptWALDir     = "set-aside"
+	keptTablespace = "tablespace"
+)
 
 // keptParameters let an operator start data that was set aside, without any effect on the shard or on its archive.
 var keptParameters = map[string]string{
@@ -34,26 +35,53 @@ var keptParameters = map[string]string{
 	"cairn.lease_file": "", "recovery_min_apply_delay": "0", "max_logical_replication_workers": "0",
 }
 
-// KeptSuffix returns an unused suffix for data that only an operator may delete.
-func (d *Directories) KeptSuffix() string {
-	for at := time.Now().Unix(); ; at++ {
-		if suffix := fmt.Sprint(keptInfix, at); !supervisor.Exists(d.server.RealPath() + suffix) {
-			return suffix
-		}
+// Data returns the data directory, and what was set aside from it.
+func (in *Instance) Data() *supervisor.DataDir { return in.dirs.data }
+
+// LabelRedundant records that the leader has every commit of this copy that may have been acknowledged, or that those
+// which it lacks are saved. The caller has just found that out from the directory, or from a server that runs on it.
+func (in *Instance) LabelRedundant() { in.Data().SetLabel(in.State().Epoch, supervisor.Redundant) }
+
+// ProveRedundant is the supervisor.Proof for a copy that Cairn has removed.
+func (in *Instance) ProveRedundant(l supervisor.Label) error {
+	switch st := in.State(); {
+	case in.server.SystemID() != st.SystemID:
+		return errors.New("it belongs to another cluster, or its control file is damaged")
+	case st.Superseded:
+		return errors.New("the shard was recovered from another copy")
+	case !supervisor.Exists(in.server.Path("standby.signal")): // even a primary has that file
+		return errors.New("it was promoted by hand")
+	default:
+		return supervisor.RedundantAt(st.Epoch)(l)
 	}
 }
 
-// MoveAside renames the data directory of a stopped server and its tablespaces.
-func (in *Instance) MoveAside(suffix string) error {
-	// The data may be damaged.
-	if err := conf.AutoConfOf(in.server).AppendParameters(keptParameters); err != nil {
-		in.log.Warn("cannot change the settings of the former data", "error", err)
+// ProveReplaceable is the supervisor.Proof for a copy that is about to be rewound or cloned. Without synchronous
+// commits, even a standby may have acknowledged commits that a later leader lacks.
+func (in *Instance) ProveReplaceable(l supervisor.Label) error {
+	st, c := in.State(), in.LatestCopy()
+	if l.Epoch < st.Epoch && (c == nil || c.Async || st.Upstream != "") {
+		return errors.New("it was not compared with the present leader")
 	}
-	if err := in.dirs.VacateTablespaces(suffix); err != nil {
+	return in.ProveRedundant(l)
+}
+
+// Vacate clears the data of a stopped server, with its tablespaces, out of the way. It returns the path of the data if
+// it was kept. Otherwise, RemoveOldData deletes it.
+func (in *Instance) Vacate(proof supervisor.Proof) (kept string, _ error) {
+	kept, err := in.Data().Vacate(proof)
+	if err != nil {
+		return kept, err
+	}
+	return kept, in.dirs.keepOrphans()
+}
+
+// MoveAside is like Vacate, but always keeps the data, under a suffix from KeptSuffix.
+func (in *Instance) MoveAside(suffix, reason string) error {
+	if _, err := in.Data().SetAside(suffix, reason); err != nil {
 		return err
 	}
-	dir := in.server.RealPath()
-	return errors.Join(os.Rename(dir, dir+suffix), supervisor.SyncDir(filepath.Dir(dir)))
+	return in.dirs.keepOrphans()
 }
 
 // SetAside stops the server, and keeps its data. The copy then counts as lost. No task may be running.
@@ -64,13 +92,9 @@ func (in *Instance) SetAside(ctx context.Context) error {
 	if err := in.server.Stop(ctx); err != nil {
 		return err
 	}
-	hasFiles := !supervisor.IsEmpty(in.server.Data)
-	if hasFiles {
-		suffix := in.dirs.KeptSuffix()
-		in.log.Warn("setting the copy aside", "path", in.server.RealPath()+suffix)
-		if err := in.MoveAside(suffix); err != nil {
-			return err
-		}
+	hasFiles := in.Data().HasFiles()
+	if err := in.MoveAside(in.Data().KeptSuffix(), "Cairn has asked for it"); err != nil {
+		return err
 	}
 	in.ForgetServer()
 	return in.Record(durable.SetAside{Moved: hasFiles})
@@ -78,89 +102,35 @@ func (in *Instance) SetAside(ctx context.Context) error {
 
 // KeptWALDir returns the directory for the discarded WAL that ends at a position.
 func (in *Instance) KeptWALDir(end shard.Position) string {
-	return filepath.Join(in.dir, "set-aside", fmt.Sprintf("%d-%X", end.Epoch, end.Offset))
+	return filepath.Join(in.dir, keptWALDir, fmt.Sprintf("%d-%X", end.Epoch, end.Offset))
 }
 
-// ListKept describes the data that was set aside.
-func (in *Instance) ListKept(ctx context.Context) ([]shard.Kept, error) {
-	all, err := in.findKept()
-	for i := range all {
-		for _, dir := range in.keptDirs(all[i]) {
-			all[i].Bytes += sizeOf(ctx, dir)
-		}
-	}
-	return all, errors.Join(err, ctx.Err())
-}
-
-// DeleteKept deletes the data that ListKept reports under a name, if there is any.
-func (in *Instance) DeleteKept(name string) error {
-	all, err := in.findKept()
-	i := slices.IndexFunc(all, func(k shard.Kept) bool { return k.Name == name })
-	if i < 0 {
-		return err
-	}
-	if in.server.At(all[i].Location).Running() {
-		return fmt.Errorf("a server is running on %s: stop it first", all[i].Location)
-	}
-	in.log.Info("deleting data that was set aside", "path", all[i].Location)
-	for _, dir := range in.keptDirs(all[i]) {
-		if err := in.dirs.RemoveDataDir(dir); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// findKept is ListKept without the sizes.
-func (in *Instance) findKept() (all []shard.Kept, _ error) {
-	data := in.server.RealPath()
-	for _, place := range []struct{ kind, parent, prefix string }{
-		{"data", filepath.Dir(data), filepath.Base(data) + keptInfix},
-		{"wal", filepath.Dir(in.KeptWALDir(shard.Position{})), ""},
-	} {
-		entries, err := os.ReadDir(place.parent)
-		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return nil, err
-		}
-		for _, e := range entries {
-			id, ok := strings.CutPrefix(e.Name(), place.prefix)
-			info, err := e.Info()
-			if !ok || err != nil { // it has just been deleted
-				continue
-			}
-			k := shard.Kept{Shard: in.id, Location: filepath.Join(place.parent, e.Name()), Since: info.ModTime()}
-			k.Name = fmt.Sprintf("%d-%s-%s", in.id, place.kind, id)
-			if at, err := strconv.ParseInt(id, 10, 64); err == nil {
-				k.Since = time.Unix(at, 0)
-			}
-			all = append(all, k)
-		}
-	}
-	return all, nil
-}
-
-// keptDirs returns the directories of kept data. The tablespaces come first, because only the data directory knows
-// them. A tablespace that has stayed in its location belongs to another server.
-func (in *Instance) keptDirs(k shard.Kept) (dirs []string) {
-	if suffix, ok := strings.CutPrefix(k.Location, in.server.RealPath()); ok {
-		for _, l := range in.server.At(k.Location).TablespaceLinks() {
-			if filepath.Base(l.Location) == fmt.Sprint(in.id, suffix) {
-				dirs = append(dirs, l.Location)
-			}
-		}
-	}
-	return append(dirs, k.Location)
-}
-
-// sizeOf returns the bytes in the readable files of a directory.
-func sizeOf(ctx context.Context, dir string) (bytes int64) {
-	_ = filepath.WalkDir(dir, func(_ string, e fs.DirEntry, err error) error { // the caller checks ctx
-		if err == nil && e.Type().IsRegular() {
-			if info, err := e.Info(); err == nil {
-				bytes += info.Size()
-			}
-		}
-		return ctx.Err()
+func (d *Directories) openData() *supervisor.DataDir {
+	return supervisor.NewDataDir(supervisor.DataDirConfig{
+		Shard:      d.id,
+		Path:       d.server.Data,
+		StateDir:   d.stateDir,
+		Log:        d.log,
+		LabelFile:  labelFile,
+		Parts:      d.partsOf,
+		BeforeMove: d.beforeMove,
+		InUse:      func(dir string) bool { return d.server.At(dir).Running() },
+		OtherKept: []supervisor.KeptPlace{
+			{Kind: "wal", Parent: filepath.Join(d.stateDir, keptWALDir)},
+			{Kind: keptTablespace, Parent: d.stateDir, Prefix: keptTablespace + supervisor.KeptInfix},
+		},
 	})
-	return bytes
+}
+
+func (d *Directories) partsOf(dir string) []string {
+	return append(d.tablespacesOf(dir), d.walOf(dir)...)
+}
+
+func (d *Directories) beforeMove(suffix string) error {
+	if supervisor.IsKept(suffix) {
+		if err := conf.AutoConfOf(d.server).AppendParameters(keptParameters); err != nil { // it may be damaged
+			d.log.Warn("cannot change the settings of the former data", "error", err)
+		}
+	}
+	return d.moveTablespaces(suffix)
 }

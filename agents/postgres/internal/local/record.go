@@ -25,7 +25,7 @@ func (in *Instance) Record(e durable.Event) error { return in.recorder.record(e)
 
 // Forget removes the state of a copy that was dropped.
 func (in *Instance) Forget() error {
-	if err := in.recorder.store.RemoveFile(); err != nil {
+	if err := errors.Join(in.Data().ForgetLabel(), in.recorder.store.RemoveFile()); err != nil {
 		return err
 	}
 	in.ForgetServer()

@@ -13,7 +13,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -159,7 +158,7 @@ func (in *Instance) SetDelayed(ctx context.Context, delayed bool) error {
 	if err := in.wal.LinkIncoming(); err != nil {
 		return err
 	}
-	if err := os.RemoveAll(in.server.Path("pg_wal", wal.IncomingDir)); err != nil {
+	if err := in.wal.RemoveIncoming(); err != nil {
 		return err
 	}
 	return in.Record(durable.DelaySet{Delayed: delayed})

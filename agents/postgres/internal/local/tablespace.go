@@ -27,14 +27,16 @@ import (
 //	data               LOCATION/PG_15_202209061
 //	data.cairn-old     LOCATION/SHARD.cairn-old/PG_15_202209061
 //
-// State.Tablespaces lists these directories, so that they are known after the data directory was deleted. The agent
-// deletes nothing else in a location, and never creates a location, because a missing location may be a volume that is
-// not mounted.
+// State.Tablespaces lists these directories, so that they are known after the data directory has disappeared. The
+// agent touches nothing else in a location, and never creates a location, because a missing location may be a volume
+// that is not mounted.
 
 // Directories are the data directory of a copy, its siblings such as data.cairn-new, and their version directories.
 type Directories struct {
 	id       shard.ID
 	server   server.Server
+	data     *supervisor.DataDir
+	stateDir string
 	recorder *recorder
 	account  *session.Account
 	log      *slog.Logger
@@ -53,9 +55,6 @@ func (d *Directories) RecordOwnedDir(dir string) error {
 	return d.recorder.record(durable.DirClaimed{Dir: dir})
 }
 
-// IsVersionDir tells a version directory from the sibling directories in a location.
-func IsVersionDir(dir string) bool { return strings.HasPrefix(filepath.Base(dir), "PG_") }
-
 // RecordLinkedTablespaces keeps State.Tablespaces up to date while a server creates and drops tablespaces. An entry
 // stays for as long as its directory exists, because the links disappear first if the data directory is deleted.
 func (d *Directories) RecordLinkedTablespaces() error {
@@ -68,24 +67,17 @@ func (d *Directories) RecordLinkedTablespaces() error {
 	return d.recorder.record(durable.DirsListed{Before: before, Dirs: dirs})
 }
 
-// RemoveOwned deletes the directories of State.Tablespaces that match, unless another server uses them.
-func (d *Directories) RemoveOwned(matches func(dir string) bool) error {
-	disowned := slices.DeleteFunc(d.recorder.state().OwnedDirs(), func(dir string) bool { return !matches(dir) })
-	for _, dir := range disowned {
-		if d.server.SharesTablespace(dir) {
-			d.log.Warn("keeping a tablespace that another server uses", "path", dir)
-		} else if err := os.RemoveAll(dir); err != nil {
-			return err
-		}
+// RemoveSibling deletes the scratch directory with the given suffix, such as data.cairn-old, and its tablespaces.
+func (d *Directories) RemoveSibling(suffix string) error {
+	if err := d.data.RemoveScratch(d.server.RealPath() + suffix); err != nil {
+		return err
 	}
-	return d.recorder.record(durable.DirsDisowned{Dirs: disowned})
+	return d.release(func(dir string) bool { return strings.HasSuffix(dir, suffix) }, supervisor.RemoveScratch)
 }
 
-// RemoveSibling deletes the sibling of the data directory with the given suffix, such as data.cairn-old, and its
-// tablespaces.
-func (d *Directories) RemoveSibling(suffix string) error {
-	return errors.Join(d.RemoveDataDir(d.server.RealPath()+suffix),
-		d.RemoveOwned(func(dir string) bool { return strings.HasSuffix(dir, suffix) }))
+// IsSiblingDir reports whether a directory is a result of SiblingDir.
+func (d *Directories) IsSiblingDir(dir string) bool {
+	return strings.HasPrefix(filepath.Base(dir), fmt.Sprint(d.id, ".cairn-"))
 }
 
 // SiblingDir returns the directory in a location that corresponds to the data directory with a suffix. For example,
@@ -115,7 +107,7 @@ func (d *Directories) StageTablespaces(all []Tablespace) (options []string, _ er
 	escape := strings.NewReplacer("=", `\=`).Replace
 	for _, t := range all {
 		dir := d.SiblingDir(t.Local, NewSuffix)
-		if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), d.RecordOwnedDir(dir)); err != nil {
+		if err := errors.Join(supervisor.RemoveScratch(dir), os.Mkdir(dir, 0o700), d.RecordOwnedDir(dir)); err != nil {
 			return nil, err
 		}
 		options = append(options, "--tablespace-mapping="+escape(t.Location)+"="+escape(dir))
@@ -123,38 +115,84 @@ func (d *Directories) StageTablespaces(all []Tablespace) (options []string, _ er
 	return options, nil
 }
 
-// KeepNothing is the suffix that makes VacateTablespaces delete all version directories.
-const KeepNothing = ""
+// NewData returns the server on the directory to which initdb and clones write.
+func (d *Directories) NewData() server.Server {
+	return d.server.At(d.server.RealPath() + NewSuffix)
+}
 
-// VacateTablespaces clears the version directories of a stopped server out of their locations. Unless suffix is
-// KeepNothing, the directories that pg_tblspc links to are moved to their SiblingDir, and the data directory stays
-// usable. All other version directories of the copy are deleted.
-func (d *Directories) VacateTablespaces(suffix string) error {
+// RemoveOldData deletes the data that a clone or an upgrade has replaced.
+func (d *Directories) RemoveOldData() error { return d.RemoveSibling(supervisor.OldSuffix) }
+
+// RemoveNewData deletes what an unfinished initdb or clone has written.
+func (d *Directories) RemoveNewData() error { return d.RemoveSibling(NewSuffix) }
+
+// DataIsGone reports whether the state promises data that the directory does not have.
+func (d *Directories) DataIsGone() bool {
+	return d.recorder.state().HasData() && !supervisor.Exists(d.server.Path("PG_VERSION"))
+}
+
+// moveTablespaces moves the version directories of a stopped server from their locations to their SiblingDir. The data
+// directory stays usable.
+func (d *Directories) moveTablespaces(suffix string) error {
 	version := d.server.VersionDir()
 	for _, l := range d.server.TablespaceLinks() {
 		dir, aside := filepath.Join(l.Location, version), d.SiblingDir(l.Location, suffix)
 		var err error
 		switch {
-		case suffix != KeepNothing && strings.HasSuffix(l.Location, suffix): // an interrupted call has moved it
+		case d.IsSiblingDir(l.Location): // an interrupted call has moved it
 		case !supervisor.Exists(dir) && !supervisor.Exists(filepath.Join(aside, version)):
-		case strings.HasSuffix(l.Location, OldSuffix) || d.server.SharesTablespace(dir):
-		case suffix == KeepNothing:
-			err = d.RecordOwnedDir(dir)
-		case suffix == OldSuffix:
-			err = errors.Join(os.MkdirAll(aside, 0o700), d.RecordOwnedDir(aside), l.Move(version, aside))
-		default:
+		case d.server.SharesTablespace(dir):
+		case supervisor.IsKept(suffix):
 			err = errors.Join(os.MkdirAll(aside, 0o700), l.Move(version, aside))
+		default:
+			err = errors.Join(os.MkdirAll(aside, 0o700), d.RecordOwnedDir(aside), l.Move(version, aside))
 		}
 		if err != nil {
 			return err
 		}
 	}
-	return d.RemoveOwned(IsVersionDir)
+	return nil
 }
 
-// InstallTablespaces moves the tablespaces of the sibling with the given suffix to their locations, after
-// VacateTablespaces.
-func (d *Directories) InstallTablespaces(next server.Server, suffix string) error {
+// keepOrphans sets aside the version directories that remain after the data directory has gone. Nothing tells what they
+// are worth: their data directory may be on a volume that is not mounted.
+func (d *Directories) keepOrphans() error {
+	isVersionDir := func(dir string) bool { return !d.IsSiblingDir(dir) }
+	return d.release(isVersionDir, func(dir string) error {
+		if !supervisor.HasFiles(dir) {
+			return supervisor.RemoveEmptyDirs(dir)
+		}
+		suffix := d.data.KeptSuffix()
+		location, version := filepath.Split(dir)
+		aside, link := d.SiblingDir(location, suffix), filepath.Join(d.stateDir, keptTablespace+suffix)
+		d.log.Warn("set data aside", "path", aside, "reason", "the data directory of this tablespace is missing")
+		if err := errors.Join(os.Symlink(aside, link), supervisor.SyncDir(d.stateDir)); err != nil {
+			return err
+		}
+		if err := os.Mkdir(aside, 0o700); err != nil {
+			return errors.Join(err, supervisor.RemoveFile(link))
+		}
+		return errors.Join(os.Rename(dir, filepath.Join(aside, version)), supervisor.SyncDir(aside),
+			supervisor.SyncDir(location))
+	})
+}
+
+// release disposes of the directories of durable.State.Tablespaces that match, and forgets them. It leaves those alone
+// that another server uses.
+func (d *Directories) release(matches func(dir string) bool, dispose func(dir string) error) error {
+	released := slices.DeleteFunc(d.recorder.state().OwnedDirs(), func(dir string) bool { return !matches(dir) })
+	for _, dir := range released {
+		if d.server.SharesTablespace(dir) {
+			d.log.Warn("keeping a tablespace that another server uses", "path", dir)
+		} else if err := dispose(dir); err != nil {
+			return err
+		}
+	}
+	return d.recorder.record(durable.DirsDisowned{Dirs: released})
+}
+
+// installTablespaces moves the tablespaces of the sibling with the given suffix to their locations.
+func (d *Directories) installTablespaces(next server.Server, suffix string) error {
 	version := next.VersionDir()
 	for _, l := range next.TablespaceLinks() {
 		if !strings.HasSuffix(l.Location, suffix) { // it is in its place, as when it was created during a clone
@@ -164,25 +202,28 @@ func (d *Directories) InstallTablespaces(next server.Server, suffix string) erro
 		if err := d.RecordOwnedDir(filepath.Join(location, version)); err != nil {
 			return err
 		}
-		if err := errors.Join(l.Move(version, location), os.Remove(l.Location)); err != nil {
+		if err := errors.Join(l.Move(version, location), supervisor.RemoveFile(l.Location)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// NewData returns the server on the directory to which initdb and clones write.
-func (d *Directories) NewData() server.Server {
-	return d.server.At(d.server.RealPath() + NewSuffix)
-}
-
-// RemoveOldData deletes the data that a clone or an upgrade has replaced.
-func (d *Directories) RemoveOldData() error { return d.RemoveSibling(OldSuffix) }
-
-// RemoveNewData deletes what an unfinished initdb or clone has written.
-func (d *Directories) RemoveNewData() error { return d.RemoveSibling(NewSuffix) }
-
-// DataIsGone reports whether the state promises data that the directory does not have.
-func (d *Directories) DataIsGone() bool {
-	return d.recorder.state().HasData() && !supervisor.Exists(d.server.Path("PG_VERSION"))
+// tablespacesOf returns the directories in the locations that belong only to a sibling of the data directory. A
+// tablespace that has stayed in its location belongs to another server. The exception is staged data, which uses the
+// version directory itself if the present data does not.
+func (d *Directories) tablespacesOf(dir string) (parts []string) {
+	sibling := d.server.At(dir)
+	present := append(d.server.TablespaceDirs(), d.recorder.state().OwnedDirs()...)
+	for _, l := range sibling.TablespaceLinks() {
+		version := filepath.Join(l.Location, sibling.VersionDir())
+		switch {
+		case d.IsSiblingDir(l.Location):
+			parts = append(parts, l.Location)
+		case strings.HasSuffix(dir, StagedSuffix) && !slices.Contains(present, version) &&
+			!sibling.SharesTablespace(version):
+			parts = append(parts, version)
+		}
+	}
+	return parts
 }

@@ -35,7 +35,7 @@ const (
 // either the old directory or the link.
 func (in *Instance) placeWAL() error {
 	path, moving := in.server.Path("pg_wal"), in.server.Path(movingWAL)
-	if err := removeWithWAL(moving, moving); err != nil {
+	if err := in.Data().RemoveScratch(moving); err != nil {
 		return err
 	}
 	info, err := os.Lstat(path)
@@ -52,12 +52,12 @@ func (in *Instance) placeWAL() error {
 		return err
 	}
 	if err := errors.Join(copyTree(path, target), supervisor.SyncDir(in.machine.Cfg.WALDirectory)); err != nil {
-		return errors.Join(err, removeWithWAL(moving, moving))
+		return errors.Join(err, in.Data().RemoveScratch(moving))
 	}
 	if err := errors.Join(exchange(moving, path), supervisor.SyncDir(in.server.Data)); err != nil {
 		return err
 	}
-	return os.RemoveAll(moving)
+	return supervisor.RemoveScratch(moving)
 }
 
 // checkWALDisk refuses a WAL directory that is not the one that the agent has used before.
@@ -74,7 +74,7 @@ func (in *Instance) checkWALDisk() error {
 	if _, err := supervisor.WriteFile(marker, ""); err != nil {
 		return fmt.Errorf("wal_directory: %w: create or mount it, for the user %s", err, in.machine.Account.Superuser)
 	}
-	return errors.Join(os.RemoveAll(link), os.Symlink(marker, link))
+	return errors.Join(supervisor.RemoveFile(link), os.Symlink(marker, link))
 }
 
 // copyTree copies a directory durably.
@@ -93,34 +93,26 @@ func copyTree(from, to string) error {
 	})
 }
 
-// RemoveDataDir deletes the data directory or one of its siblings, and the WAL that placeWAL has moved out of it. It
-// keeps that WAL if another of these directories has the same link, as a restored or copied one does.
-func (d *Directories) RemoveDataDir(dir string) error {
-	data, link := d.server.RealPath(), filepath.Join(dir, "pg_wal")
-	target, _ := os.Readlink(link) // most directories have no link
-	if target == "" {
-		return os.RemoveAll(dir)
+// walOf returns the directory to which placeWAL has moved, or is moving, the WAL of a data directory or of one of its
+// siblings. It returns nothing if another of these directories has the same link, as a copied one does.
+func (d *Directories) walOf(dir string) []string {
+	link := filepath.Join(dir, "pg_wal")
+	if filepath.Base(dir) == movingWAL {
+		link = dir
+	} else if strings.HasSuffix(dir, NewSuffix) || strings.HasSuffix(dir, StagedSuffix) {
+		return nil // a backup tool has restored the link
 	}
-	siblings, err := os.ReadDir(filepath.Dir(data))
-	if err != nil {
-		return err
+	target, _ := os.Readlink(link) // most directories have no link
+	parent := filepath.Dir(d.server.RealPath())
+	siblings, err := os.ReadDir(parent)
+	if err != nil || !strings.HasPrefix(filepath.Base(target), walDirPrefix) {
+		return nil
 	}
 	for _, e := range siblings {
-		other := filepath.Join(filepath.Dir(data), e.Name(), "pg_wal")
+		other := filepath.Join(parent, e.Name(), "pg_wal")
 		if theirs, _ := os.Readlink(other); theirs == target && other != link {
-			return os.RemoveAll(dir)
+			return nil
 		}
 	}
-	return removeWithWAL(dir, link)
-}
-
-// removeWithWAL deletes a path, and the target of a link if placeWAL has created that target. The link goes last, so
-// that an interrupted call can be repeated.
-func removeWithWAL(path, link string) error {
-	if target, err := os.Readlink(link); err == nil && strings.HasPrefix(filepath.Base(target), walDirPrefix) {
-		if err := os.RemoveAll(target); err != nil {
-			return err
-		}
-	}
-	return os.RemoveAll(path)
+	return []string{target}
 }

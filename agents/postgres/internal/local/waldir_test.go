@@ -2,30 +2,40 @@ package local
 
 import (
 	"errors"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"testing"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // A backup tool that keeps symbolic links restores a pg_wal that leads to the WAL of the running server.
 func TestWALIsDeletedOnlyWithItsLastDataDirectory(t *testing.T) {
-	root := t.TempDir()
-	d := &Directories{server: server.Server{Data: filepath.Join(root, "data")}}
-	wal := filepath.Join(t.TempDir(), walDirPrefix+"0-X")
-	dirs := []string{d.server.RealPath() + NewSuffix, d.server.RealPath()}
-	for _, dir := range dirs {
-		err := errors.Join(os.MkdirAll(wal, 0o700), os.Mkdir(dir, 0o700), os.Symlink(wal, dir+"/pg_wal"))
+	for _, c := range []struct {
+		suffixes []string // of the directories with a link to the WAL; the first one is deleted
+		remains  bool
+	}{
+		{[]string{NewSuffix, ""}, true},
+		{[]string{NewSuffix}, true}, // the volume of the data directory is missing
+		{[]string{supervisor.OldSuffix, ""}, true},
+		{[]string{supervisor.OldSuffix}, false},
+	} {
+		cfg := conf.Config{Config: supervisor.Config{Directory: t.TempDir(), Listen: "db1:5432"}}
+		in, err := New(NewMachine(cfg), 0, slog.New(slog.DiscardHandler))
 		if err != nil {
 			t.Fatal(err)
 		}
-	}
-	for i, dir := range dirs {
-		err := d.RemoveDataDir(dir)
-		if got, want := supervisor.Exists(wal), i == 0; err != nil || got != want || supervisor.Exists(dir) {
-			t.Errorf("%s: got the error %v, and that the WAL exists: %t; want %t", dir, err, got, want)
+		wal := filepath.Join(t.TempDir(), walDirPrefix+"0-X")
+		for _, suffix := range c.suffixes {
+			dir := in.server.Data + suffix
+			err = errors.Join(err, os.MkdirAll(wal, 0o700), os.MkdirAll(dir, 0o700), os.Symlink(wal, dir+"/pg_wal"))
+		}
+		err = errors.Join(err, in.dirs.RemoveSibling(c.suffixes[0]))
+		got := supervisor.Exists(wal)
+		if err != nil || got != c.remains || supervisor.Exists(in.server.Data+c.suffixes[0]) {
+			t.Errorf("%q: got the error %v, and that the WAL exists: %t; want %t", c.suffixes, err, got, c.remains)
 		}
 	}
 }

@@ -165,7 +165,10 @@ func (p *Promoter) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 	if _, err := p.local.PrepareStart(ctx); err != nil {
 		return nil, err
 	}
-	if err := errors.Join(os.Remove(p.local.Server().Path("standby.signal")), p.local.Start(ctx)); err != nil {
+	if err := supervisor.RemoveFile(p.local.Server().Path("standby.signal")); err != nil {
+		return nil, err
+	}
+	if err := p.local.Start(ctx); err != nil {
 		return nil, err
 	}
 	return p.local.Dialer().AwaitSession(ctx)
@@ -253,6 +256,7 @@ func (p *Promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	if err != nil {
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)
 	}
+	p.local.Data().SetLabel(c.Epoch, supervisor.WorthOfLeader(c))
 	if err := p.local.Record(durable.PrimaryAdopted{Adoption: f.Adoption(c.Epoch), Async: c.Async}); err != nil {
 		return nil, err
 	}

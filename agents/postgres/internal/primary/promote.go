@@ -174,7 +174,7 @@ func (p *Promoter) awaitPromotion(ctx context.Context, c shard.Copy, own *sessio
 	if timeline != c.History {
 		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.History)
 	}
-	return os.RemoveAll(p.local.Server().Path("promote"))
+	return supervisor.RemoveFile(p.local.Server().Path("promote"))
 }
 
 // drivePromotion requests the promotion, and terminates client sessions that may block it. It runs until ctx ends. It

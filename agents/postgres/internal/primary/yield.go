@@ -150,6 +150,7 @@ func (p *Task) Yield(ctx context.Context, to shard.Member) (shard.Position, erro
 		}
 	}
 	p.local.ExpectRestart()
+	p.local.LabelRedundant()
 	return at, p.local.Record(durable.HandedOver{})
 }
 

@@ -73,9 +73,10 @@ func (r *Rebuilder) fetchSegment(ctx context.Context, to server.Server, name str
 		"a whole copy gets WAL from the archive")
 	ctx, cancel := context.WithTimeout(ctx, archive.TransferTimeout)
 	defer cancel()
-	path := to.Path("pg_wal", "cairn_fetched", name)
-	defer os.RemoveAll(filepath.Dir(path))
-	if err := errors.Join(os.RemoveAll(filepath.Dir(path)), os.MkdirAll(filepath.Dir(path), 0o700)); err != nil {
+	path := to.Path("pg_wal", "fetched"+supervisor.ScratchSuffix, name)
+	dir := filepath.Dir(path)
+	defer supervisor.RemoveScratch(dir)
+	if err := errors.Join(supervisor.RemoveScratch(dir), os.MkdirAll(dir, 0o700)); err != nil {
 		return err
 	}
 	if err := r.local.RepositoryFor(to).Fetch(ctx, name, path); err != nil {

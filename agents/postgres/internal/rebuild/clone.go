@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"path/filepath"
 	"strconv"
-	"strings"
 	"syscall"
 	"time"
 
@@ -118,7 +117,7 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 		}
 		if free := int64(disk.Bavail) * int64(disk.Bsize); free < needed[device] {
 			return supervisor.Refuse(
-				"a clone needs %d MiB beside %s, and %d MiB are free: make room, or delete that directory",
+				"a clone needs %d MiB beside %s, and %d MiB are free: make room, or move that directory to another disk",
 				needed[device]>>20, place, free>>20)
 		}
 	}
@@ -165,7 +164,7 @@ func (r *Rebuilder) placeTablespaces(ctx context.Context) ([]local.Tablespace, e
 		t := &all[i]
 		t.Local = t.Location
 		for _, l := range r.local.Server().TablespaceLinks() {
-			if filepath.Base(l.Path) == strconv.Itoa(int(t.OID)) && !strings.HasSuffix(l.Location, local.OldSuffix) {
+			if filepath.Base(l.Path) == strconv.Itoa(int(t.OID)) && !r.local.Dirs().IsSiblingDir(l.Location) {
 				t.Local = l.Location
 			}
 		}

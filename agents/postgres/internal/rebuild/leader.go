@@ -64,7 +64,7 @@ func (l *Leader) refreshConfig(ctx context.Context, to server.Server) error {
 		var content []byte
 		err := l.Session.Conn.QueryRow(ctx, "select pg_read_binary_file($1, 0, 1 << 24, true)", name).Scan(&content)
 		if err == nil && content == nil {
-			err = os.RemoveAll(to.Path(name))
+			err = supervisor.RemoveFile(to.Path(name))
 		} else if err == nil {
 			_, err = supervisor.WriteFile(to.Path(name), string(content))
 		}

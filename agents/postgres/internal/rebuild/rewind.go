@@ -31,8 +31,8 @@ func (r *Rebuilder) PrepareRewind(ctx context.Context, fork uint64, at shard.Pos
 	return nil
 }
 
-// Rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the
-// copy stays partial and is cloned.
+// Rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. The caller has checked
+// local.Instance.ProveReplaceable. If pg_rewind fails, the copy stays partial and is cloned.
 func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	r.local.Log().Info("rewinding",
 		"timeline", at.Epoch, "lsn", wal.FormatLSN(at.Offset), "leader_timeline", r.leader.Source.Timeline)
@@ -56,6 +56,7 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 			"--no-ensure-shutdown")
 	}
 	r.local.ForgetWritten()
+	r.local.LabelRedundant() // pg_rewind has removed the label
 	if err := errors.Join(err, conf.WriteFiles(r.local.Server(), files), r.leader.fetchConfig(ctx, r.local.Server()),
 		r.local.Server().MarkStandby()); err != nil {
 		r.local.Warnings().Setf(local.TopicProblem, "the rewind failed, so the copy is cloned: %v", err)
@@ -73,7 +74,7 @@ func (r *Rebuilder) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 	if err != nil || control["Latest checkpoint's TimeLineID"] == fmt.Sprint(timeline) {
 		return err
 	}
-	if err := os.Remove(r.local.Server().Path("standby.signal")); err != nil {
+	if err := supervisor.RemoveFile(r.local.Server().Path("standby.signal")); err != nil {
 		return err
 	}
 	// The checkpoint must keep the WAL since the fork.
@@ -84,16 +85,17 @@ func (r *Rebuilder) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 }
 
 // SetAside saves the WAL that a rewind discards, if it may contain acknowledged commits. That WAL runs from the LSN of
-// the fork to the copy's position, and may span several timelines.
+// the fork to the copy's position, and may span several timelines. If all of it was saved, the data is redundant.
 func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
-	if !r.copy.Async && r.local.State().Upstream == "" {
+	if !r.copy.Async && r.local.State().Upstream == "" && r.local.Data().Check(r.local.ProveRedundant) == nil {
 		return nil
 	}
 	dir := r.local.KeptWALDir(at)
-	if err := os.MkdirAll(dir, 0o700); err != nil {
+	if err := supervisor.MkdirAll(dir); err != nil {
 		return err
 	}
 	saved := r.local.WAL().Files(wal.HistoryName(at.Epoch))
+	ends := map[uint64]uint64{} // of the saved segments, by their start
 	for _, path := range r.local.WAL().Files(strings.Repeat("?", 24)) {
 		var high, segment uint64
 		info, err := os.Stat(path)
@@ -102,12 +104,20 @@ func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
 		}
 		if start := high<<32 + segment*uint64(info.Size()); start < at.Offset && from < start+uint64(info.Size()) {
 			saved = append(saved, path)
+			ends[max(start, from)] = start + uint64(info.Size())
 		}
 	}
 	for _, path := range saved {
 		if err := supervisor.CopyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
 			return err
 		}
+	}
+	covered := from
+	for ends[covered] > 0 {
+		covered = ends[covered]
+	}
+	if covered >= at.Offset { // otherwise a checkpoint has removed a segment, or the volume of the WAL is missing
+		r.local.LabelRedundant()
 	}
 	r.local.Observe(func(o *local.Observation) {
 		o.SetAsideDir = dir

@@ -2,6 +2,7 @@ package rebuild
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -33,5 +34,23 @@ func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
 	saved, _ := fs.Glob(os.DirFS(filepath.Join(s.local.Dir(), "set-aside", "3-401")), "*")
 	if !slices.Equal(saved, discarded) {
 		t.Errorf("saved %v, want %v", saved, discarded)
+	}
+}
+
+// A checkpoint has removed the first segment after the fork, so only the tables have its commits.
+func TestDataIsRedundantOnlyIfAllDiscardedWALWasSaved(t *testing.T) {
+	const size = 0x100
+	for first, want := range map[int]bool{2: true, 3: false} {
+		s := &Rebuilder{local: localtest.New(t, durable.State{}), copy: shard.Copy{Async: true, Notify: func() {}}}
+		server := s.local.Server()
+		err := errors.Join(os.Mkdir(server.Path("pg_wal"), 0o700), os.Mkdir(server.Path("pg_replslot"), 0o700))
+		for segment := first; segment <= 4; segment++ {
+			name := fmt.Sprintf("%08X%016X", 2, segment)
+			err = errors.Join(err, os.WriteFile(server.Path("pg_wal", name), make([]byte, size), 0o600))
+		}
+		err = errors.Join(err, server.MarkStandby(), s.SetAside(2*size+1, shard.Position{Epoch: 2, Offset: 4*size + 1}))
+		if doubt := s.local.Data().Check(s.local.ProveRedundant); err != nil || (doubt == nil) != want {
+			t.Errorf("from segment %d: got the error %v and the doubt %v, want redundant = %t", first, err, doubt, want)
+		}
 	}
 }

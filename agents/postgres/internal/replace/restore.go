@@ -168,7 +168,7 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 	}
 	dirs := map[uint32]string{}
 	for oid, location := range locations {
-		dirs[oid] = r.local.Dirs().SiblingDir(location, stagedSuffix)
+		dirs[oid] = r.local.Dirs().SiblingDir(location, local.StagedSuffix)
 		if err := errors.Join(os.MkdirAll(dirs[oid], 0o700), r.local.Dirs().RecordOwnedDir(dirs[oid])); err != nil {
 			return err
 		}
@@ -182,7 +182,7 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 		return err
 	}
 	if len(dirs) > 0 { // with this file, the server would link to the original locations again
-		if err := os.RemoveAll(r.staged.Path("tablespace_map")); err != nil {
+		if err := supervisor.RemoveFile(r.staged.Path("tablespace_map")); err != nil {
 			return err
 		}
 	}
@@ -305,7 +305,7 @@ func (r *restore) completeOnce(ctx context.Context) error {
 	}
 	for _, l := range r.staged.TablespaceLinks() { // the replay of DROP TABLESPACE could not remove the link
 		if !supervisor.Exists(filepath.Join(l.Location, r.staged.VersionDir())) {
-			if err := os.Remove(l.Path); err != nil {
+			if err := supervisor.RemoveFile(l.Path); err != nil {
 				return err
 			}
 		}

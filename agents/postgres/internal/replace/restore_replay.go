@@ -87,7 +87,8 @@ func (r *restore) replay(ctx context.Context) error {
 		return err
 	}
 	r.plan.End = end
-	if err := errors.Join(wal.Of(r.staged).Cut(end), os.Remove(r.staged.Path("recovery.signal"))); err != nil {
+	signal := r.staged.Path("recovery.signal")
+	if err := errors.Join(wal.Of(r.staged).Cut(end), supervisor.RemoveFile(signal)); err != nil {
 		return err
 	}
 	if found, err := wal.Of(r.staged).ReadEnd(ctx); err != nil {
@@ -189,7 +190,8 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 	}
 	isFirstRun := supervisor.Exists(r.staged.Path("backup_label"))
 	_, err = supervisor.WriteFile(r.staged.Path("recovery.signal"), "")
-	err = errors.Join(err, os.RemoveAll(r.staged.Path("standby.signal")), conf.AutoConfOf(r.staged).SetTarget(stop))
+	err = errors.Join(err, supervisor.RemoveFile(r.staged.Path("standby.signal")),
+		conf.AutoConfOf(r.staged).SetTarget(stop))
 	if err != nil {
 		return "", false, err
 	}
@@ -248,9 +250,9 @@ func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func
 	for _, name := range slices.Sorted(maps.Keys(p)) {
 		options = append(options, "--"+name+"="+p[name])
 	}
-	defer os.Remove(p["hba_file"])
+	defer supervisor.RemoveFile(p["hba_file"])
 	err := errors.Join(os.WriteFile(p["hba_file"], []byte("local all all peer\n"), 0o600),
-		os.RemoveAll(r.staged.LogFile))
+		supervisor.RemoveFile(r.staged.LogFile))
 	if err != nil {
 		return err
 	}

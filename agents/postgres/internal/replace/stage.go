@@ -6,8 +6,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
-	"strings"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
@@ -18,12 +16,9 @@ import (
 // stage is the place beside a copy's present data in which a replacement builds new data.
 type stage struct{ local *local.Instance }
 
-// stagedSuffix is the suffix of the directory with the staged data.
-const stagedSuffix = ".cairn-staged"
-
 // server returns the server on the staged data.
 func (s stage) server() server.Server {
-	staged := s.local.Server().At(s.local.Server().RealPath() + stagedSuffix)
+	staged := s.local.Server().At(s.local.Server().RealPath() + local.StagedSuffix)
 	staged.LogFile = filepath.Join(s.local.Dir(), "staged.log")
 	return staged
 }
@@ -35,17 +30,7 @@ func (s stage) remove(ctx context.Context) error {
 		return err
 	}
 	_ = os.Chmod(staged.Path("pg_tblspc"), 0o700) // an interrupted restore leaves it read-only
-	// A tablespace is staged directly in its location if the present data does not use that version directory.
-	present := append(s.local.Server().TablespaceDirs(), s.local.State().OwnedDirs()...)
-	for _, dir := range staged.TablespaceDirs() {
-		if !strings.HasSuffix(filepath.Dir(dir), stagedSuffix) && !slices.Contains(present, dir) &&
-			!staged.SharesTablespace(dir) {
-			if err := os.RemoveAll(dir); err != nil {
-				return err
-			}
-		}
-	}
-	return s.local.Dirs().RemoveSibling(stagedSuffix)
+	return s.local.Dirs().RemoveSibling(local.StagedSuffix)
 }
 
 // removeDiscarded deletes staged data that is no longer needed, and then forgets it. It continues after ctx has ended,
@@ -87,5 +72,5 @@ func (s stage) removeCheckData(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), server.StopTimeout)
 	defer cancel()
-	return errors.Join(trial.Stop(ctx), os.RemoveAll(trial.Data))
+	return errors.Join(trial.Stop(ctx), supervisor.RemoveScratch(trial.Data))
 }

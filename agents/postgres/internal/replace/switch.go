@@ -3,8 +3,6 @@ package replace
 import (
 	"context"
 	"errors"
-	"os"
-	"path/filepath"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
@@ -57,7 +55,7 @@ func (r *Replacer) switchData(ctx context.Context, e shard.Epoch, l shard.Lineag
 		}
 	}
 	if install && !installed {
-		if err := r.installStaged(staged); err != nil {
+		if err := r.installStaged(staged, e); err != nil {
 			return err
 		}
 	} else if !install && st.Staged.Replacement != 0 {
@@ -90,12 +88,12 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 	if err != nil {
 		return err
 	}
-	if !supervisor.IsEmpty(r.local.Server().RealPath()) {
-		if err := r.local.MoveAside(r.local.State().KeepAs); err != nil {
-			return err
-		}
-	} else if err := r.local.Dirs().RemoveOwned(local.IsVersionDir); err != nil {
-		// They are useless without their data directory.
+	if linked { // the staged data has the files of the directory that the agent knows
+		_, err = r.local.Vacate(func(supervisor.Label) error { return nil })
+	} else {
+		err = r.local.MoveAside(r.local.State().KeepAs, "a restore or an upgrade replaces it")
+	}
+	if err != nil {
 		return err
 	}
 	return r.local.Record(durable.SwitchVacated{})
@@ -105,25 +103,23 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 func (r *Replacer) keepAs(linked bool) string {
 	switch st := r.local.State(); {
 	case linked:
-		return local.OldSuffix
-	case st.Phase == durable.Partial && st.KeepAs != "":
+		return supervisor.OldSuffix
+	case st.Phase == durable.Partial && supervisor.IsKept(st.KeepAs):
 		return st.KeepAs
 	}
-	return r.local.Dirs().KeptSuffix()
+	return r.local.Data().KeptSuffix()
 }
 
 // installStaged moves the staged data to the place of the data directory, which must be missing or empty.
-func (r *Replacer) installStaged(staged server.Server) error {
-	err := r.local.Record(durable.SwitchVacated{KeepAs: r.local.Dirs().KeptSuffix()})
+func (r *Replacer) installStaged(staged server.Server, e shard.Epoch) error {
+	err := r.local.Record(durable.SwitchVacated{KeepAs: r.local.Data().KeptSuffix()})
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(staged.MarkStandby(), r.local.Dirs().InstallTablespaces(staged, stagedSuffix)); err != nil {
+	if err := staged.MarkStandby(); err != nil {
 		return err
 	}
-	dir := r.local.Server().RealPath()
-	_ = os.Remove(dir) // succeeds only if it is empty
-	return errors.Join(os.Rename(staged.Data, dir), supervisor.SyncDir(filepath.Dir(dir)))
+	return r.local.MoveIn(staged, local.StagedSuffix, e)
 }
 
 // forgetServer clears what the agent has observed of the former data, and reports where that data is.
@@ -132,7 +128,7 @@ func (r *Replacer) forgetServer() {
 	r.local.ExpectRestart()
 	suffix := r.local.State().KeepAs
 	dir := r.local.Server().RealPath() + suffix
-	if suffix != "" && suffix != local.OldSuffix {
+	if suffix != "" && suffix != supervisor.OldSuffix {
 		r.local.Observe(func(o *local.Observation) {
 			o.SetAside = "the former data is in " + dir
 			o.SetAsideDir = dir

@@ -54,21 +54,21 @@ func TestSwitchCompletesAfterCrash(t *testing.T) {
 			}
 		}
 		create(data, location, "old")
-		create(data+stagedSuffix, directory(stagedSuffix), "new")
+		create(data+local.StagedSuffix, directory(local.StagedSuffix), "new")
 		must(in.Record(durable.Initialized{}))
 		must(in.Record(durable.StagingBegan{Replacement: 9}))
 		must(in.Record(durable.StagingCompleted{}))
 		must(in.Dirs().RecordOwnedDir(filepath.Join(location, version)))
-		must(in.Dirs().RecordOwnedDir(directory(stagedSuffix)))
+		must(in.Dirs().RecordOwnedDir(directory(local.StagedSuffix)))
 		steps := []func(){
 			func() { must(in.Record(durable.SwitchBegan{Epoch: 5, KeepAs: kept})) },
 			func() { move(location, directory(kept)) },
 			func() { link(data, directory(kept)) },
 			func() { must(os.Rename(data, data+kept)) },
 			func() { must(in.Record(durable.SwitchVacated{})) },
-			func() { move(directory(stagedSuffix), location) },
-			func() { link(data+stagedSuffix, location) },
-			func() { must(os.Rename(data+stagedSuffix, data)) },
+			func() { move(directory(local.StagedSuffix), location) },
+			func() { link(data+local.StagedSuffix, location) },
+			func() { must(os.Rename(data+local.StagedSuffix, data)) },
 		}
 		if taken == len(steps) {
 			return
@@ -111,7 +111,7 @@ func TestDiscardAfterLaterCheck(t *testing.T) {
 	r := New(in, archive.NewKeeper(in))
 	data := in.Server().Data
 	must(os.MkdirAll(data+"/global", 0o700))
-	must(os.MkdirAll(data+stagedSuffix, 0o700))
+	must(os.MkdirAll(data+local.StagedSuffix, 0o700))
 	must(os.WriteFile(data+"/PG_VERSION", []byte("15"), 0o600))
 	must(os.WriteFile(data+"/global/pg_control.old", []byte("renamed by pg_upgrade"), 0o600))
 	must(in.Record(durable.Initialized{}))
@@ -122,7 +122,7 @@ func TestDiscardAfterLaterCheck(t *testing.T) {
 	must(err)
 	must(r.Discard(t.Context(), 9))
 	<-r.last.done
-	if supervisor.Exists(data + stagedSuffix) {
+	if supervisor.Exists(data + local.StagedSuffix) {
 		t.Errorf("Discard has returned nil, but the staged data remains: %+v", in.State().Staged)
 	}
 	if !supervisor.Exists(data + "/global/pg_control") {

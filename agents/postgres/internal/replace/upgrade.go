@@ -204,7 +204,7 @@ func (u *upgrade) convertPrimary(ctx context.Context) error {
 		return err
 	}
 	u.step.report("running pg_upgrade", 0, 0)
-	err := os.Remove(u.local.Server().Path("standby.signal"))
+	err := supervisor.RemoveFile(u.local.Server().Path("standby.signal"))
 	if err == nil {
 		err = u.pgUpgradeUnlessHung(ctx, staged)
 	}
@@ -299,9 +299,9 @@ func (f *remoteFile) Read(p []byte) (int, error) {
 // removeLinkedData deletes the former data after a switch, because the new server is about to change its tables. The
 // control file goes first, so that no server can start on what a crash leaves behind. r.mu is held.
 func (r *Replacer) removeLinkedData() error {
-	former := r.local.Server().At(r.local.Server().RealPath() + local.OldSuffix)
-	err := errors.Join(os.RemoveAll(former.Path("global", "pg_control")),
-		os.RemoveAll(r.local.Server().Path(skeletonFile)))
+	former := r.local.Server().At(r.local.Server().RealPath() + supervisor.OldSuffix)
+	err := errors.Join(supervisor.RemoveFile(former.Path("global", "pg_control")),
+		supervisor.RemoveFile(r.local.Server().Path(skeletonFile)))
 	if err != nil {
 		return err
 	}

@@ -66,10 +66,10 @@ func (u *upgrade) copyConfiguration(target server.Server) error {
 		case e.IsDir():
 			return os.MkdirAll(to, 0o700)
 		case e.Type().IsRegular():
-			return errors.Join(os.RemoveAll(to), copyContent(from, to))
+			return errors.Join(supervisor.RemoveFile(to), copyContent(from, to))
 		case e.Type() == fs.ModeSymlink:
 			destination, err := os.Readlink(from)
-			return errors.Join(err, os.RemoveAll(to), os.Symlink(destination, to))
+			return errors.Join(err, supervisor.RemoveFile(to), os.Symlink(destination, to))
 		}
 		return nil
 	})
@@ -146,10 +146,10 @@ func (u *upgrade) startNewVersion(ctx context.Context, s server.Server, options 
 // directory. They outlive a cancelled call.
 func (u *upgrade) pgUpgrade(ctx context.Context, target server.Server, args ...string) error {
 	dir := u.workDir()
-	if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700)); err != nil {
+	if err := errors.Join(supervisor.RemoveScratch(dir), os.Mkdir(dir, 0o700)); err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir) // it has a script that would delete the data directory
+	defer supervisor.RemoveScratch(dir) // it has a script that would delete the data directory
 	const withoutLease = "--cairn.lease_file="
 	oldOptions := u.isolated(u.local.Server(), withoutLease, "--wal_keep_size=1TB")   // the way back may need a rewind
 	newOptions := u.isolated(target, withoutLease, "--"+conf.TablespaceParameter+"=") // no standby replays its WAL
@@ -170,7 +170,9 @@ func (u *upgrade) pgUpgrade(ctx context.Context, target server.Server, args ...s
 }
 
 // workDir returns the working directory of pg_upgrade, and of the programs that it runs.
-func (u *upgrade) workDir() string { return filepath.Join(u.local.Dir(), "upgrade") }
+func (u *upgrade) workDir() string {
+	return filepath.Join(u.local.Dir(), "upgrade"+supervisor.ScratchSuffix)
+}
 
 // quoteForUpgrade quotes the options of a server for two shells: that of pg_ctl, and before it that of pg_upgrade,
 // which puts them between double quotes.

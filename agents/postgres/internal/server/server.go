@@ -102,23 +102,7 @@ func (s Server) BinaryReplaced() bool {
 }
 
 // RealPath resolves symbolic links, also if the data directory was deleted.
-func (s Server) RealPath() string {
-	if dir, err := filepath.EvalSymlinks(s.Data); err == nil {
-		return dir
-	}
-	dir := s.Data
-	if target, err := os.Readlink(dir); err == nil { // the directory behind the link is being replaced
-		dir = filepath.Clean(target)
-		if !filepath.IsAbs(target) {
-			dir = filepath.Join(filepath.Dir(s.Data), target)
-		}
-	}
-	parent, err := filepath.EvalSymlinks(filepath.Dir(dir))
-	if err != nil {
-		return dir
-	}
-	return filepath.Join(parent, filepath.Base(dir))
-}
+func (s Server) RealPath() string { return supervisor.RealPath(s.Data) }
 
 // Signal signals the postmaster, if it runs.
 func (s Server) Signal(sig syscall.Signal) {
@@ -155,9 +139,9 @@ func (s Server) Kill(ctx context.Context) error {
 	// for a running postmaster.
 	lock := filepath.Join(p.SocketDir, fmt.Sprintf(".s.PGSQL.%d.lock", p.Port))
 	if content, _ := os.ReadFile(lock); bytes.HasPrefix(content, fmt.Appendf(nil, "%d\n%s\n", p.PID, s.Data)) {
-		_ = os.Remove(lock) // if this fails, the next start reports the stale file
+		_ = supervisor.RemoveFile(lock) // if this fails, the next start reports the stale file
 	}
-	return os.RemoveAll(s.Path("postmaster.pid"))
+	return supervisor.RemoveFile(s.Path("postmaster.pid"))
 }
 
 // Stop shuts the server down, and kills it if the shutdown stalls.

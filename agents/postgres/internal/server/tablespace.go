@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -73,7 +72,7 @@ func (s Server) SharesTablespace(dir string) bool {
 func (l TablespaceLink) Move(version, location string) error {
 	from, to := filepath.Join(l.Location, version), filepath.Join(location, version)
 	if supervisor.Exists(from) || !supervisor.Exists(to) {
-		if err := os.Remove(to); err != nil && !errors.Is(err, fs.ErrNotExist) { // succeeds only if it is empty
+		if err := supervisor.RemoveFile(to); err != nil { // succeeds only if it is empty
 			return err
 		}
 		if err := os.Rename(from, to); err != nil {

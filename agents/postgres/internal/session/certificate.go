@@ -108,7 +108,8 @@ func (d *Dialer) writeReceiverFile(primary string) error {
 		return !strings.HasPrefix(e.Name(), receiverFilePrefix) || e.Name() == filepath.Base(keep)
 	})
 	for _, e := range entries {
-		if err := errors.Join(os.Remove(filepath.Join(d.Dir, e.Name())), supervisor.SyncDir(d.Dir)); err != nil {
+		path := filepath.Join(d.Dir, e.Name())
+		if err := errors.Join(supervisor.RemoveFile(path), supervisor.SyncDir(d.Dir)); err != nil {
 			return err
 		}
 	}

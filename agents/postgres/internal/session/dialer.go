@@ -241,7 +241,8 @@ func (d *Dialer) ForgetReceiver() {
 func (d *Dialer) RemoveFiles() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return errors.Join(os.RemoveAll(d.Passfile()), os.RemoveAll(d.ToolPassfile()), d.writeReceiverFile(""))
+	return errors.Join(supervisor.RemoveFile(d.Passfile()), supervisor.RemoveFile(d.ToolPassfile()),
+		d.writeReceiverFile(""))
 }
 
 func (d *Dialer) writePassfileLocked(primary string) error {
@@ -252,7 +253,7 @@ func (d *Dialer) writePassfileLocked(primary string) error {
 	}
 	_, err := supervisor.WriteFile(d.Passfile(), content)
 	if err != nil {
-		_ = os.Remove(d.Passfile()) // revokes the old password even if the disk is full
+		_ = supervisor.RemoveFile(d.Passfile()) // revokes the old password even if the disk is full
 	}
 	return err
 }

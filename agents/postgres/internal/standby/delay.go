@@ -103,7 +103,10 @@ func (s *task) leaveBranch(ctx context.Context, fork, end shard.Position) error 
 	} else if s.leader.Source.Diverged(replayed) || end.Epoch > s.leader.Source.Timeline {
 		return s.local.SetDelayed(ctx, false)
 	}
-	if err := errors.Join(s.rebuilder.SetAside(fork.Offset, end), s.local.WAL().ResetIncoming(fork)); err != nil {
+	if err := s.rebuilder.SetAside(fork.Offset, end); err != nil {
+		return supervisor.AsRefusal(err)
+	}
+	if err := s.local.WAL().ResetIncoming(fork); err != nil {
 		return supervisor.AsRefusal(err)
 	}
 	s.local.Log().Info("discarding WAL that was not replayed",
@@ -117,6 +120,7 @@ func (s *task) streamDelayed(ctx context.Context, at shard.Position) error {
 		return err
 	}
 	defer s.local.MarkNotStreaming()
+	s.local.LabelRedundant()
 	s.endObserved = false
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return cmp.Or(s.runReceiver(ctx), errors.New("pg_receivewal has exited")) })

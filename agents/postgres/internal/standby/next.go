@@ -37,6 +37,7 @@ type facts struct {
 	mayFetch      *bool           // the copy may use the repository
 	fetchErr      error           // why the action fetch has failed
 	isSetAside    bool            // the action setAside has succeeded
+	mustKeep      error           // why the data may have acknowledged commits that setAside has not saved
 }
 
 // ownWAL describes the WAL of the standby.
@@ -142,6 +143,8 @@ func (f facts) rewindOrClone() decision {
 		return waitFor(local.ErrPaused)
 	case !f.isSetAside:
 		return decision{action: setAside}
+	case f.mustKeep != nil: // a clone keeps the data, and a rewind would not
+		return f.cloneBecause(fmt.Sprint("a rewind would overwrite data that must be kept: ", f.mustKeep))
 	case f.state.Rewinds >= maxRewinds:
 		return f.cloneBecause("rewinds have not helped")
 	case !known:

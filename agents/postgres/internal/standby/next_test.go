@@ -91,6 +91,7 @@ var traits = map[string]func(*world){
 	"later timeline":    func(w *world) { w.wal.end.Epoch = 3 },
 	"restarted":         func(w *world) { w.restarted = true },
 	"rewound":           func(w *world) { w.state.Rewinds = 1 },
+	"WAL not saved":     func(w *world) { w.mustKeep = errTest },
 	"rewound too often": func(w *world) { w.state.Rewinds = maxRewinds },
 	"rewound elsewhere": func(w *world) { w.state.Rewinds, w.needed.at.Offset = 1, testFork+1 },
 	"from backup":       func(w *world) { w.state.Origin = durable.FromBackup },
@@ -119,6 +120,7 @@ func worldWith(names []string) *world {
 func TestNext(t *testing.T) {
 	for names, want := range map[string]action{
 		"new":                            clone,
+		"diverged, WAL not saved":        clone,
 		"new, adoptable":                 adopt,
 		"partial, adoptable":             clone,
 		"new, partial, adoptable":        clone,

@@ -71,6 +71,7 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 			return err
 		}
 		f.isSetAside = true
+		f.mustKeep = s.local.Data().Check(s.local.ProveReplaceable)
 	case stream:
 		err := s.local.Record(durable.Attached{Epoch: s.copy.Epoch, ListsGroupName: s.leader.Source.ListsGroupNames})
 		return errors.Join(rebuild.InProgress("connecting"), err)
@@ -94,6 +95,9 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 			return rebuild.InProgress("replaying WAL from the archive")
 		}
 	case clone:
+		if f.own != nil && f.own.err == nil && !f.leader.Diverged(f.own.end.Position) && s.local.Server().Running() {
+			s.local.LabelRedundant()
+		}
 		return s.rebuilder.Clone(ctx, d.reason)
 	case freeze:
 		_, err := s.rebuilder.Freeze(ctx)

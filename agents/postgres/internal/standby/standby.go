@@ -255,6 +255,7 @@ func (s *task) onStreaming(ctx context.Context) error {
 	}
 	if time.Since(s.lastUpkeep) >= supervisor.UpkeepInterval-supervisor.Tick/2 {
 		s.lastUpkeep = time.Now()
+		s.local.LabelRedundant()
 		s.rebuilder.FollowArchive(ctx)
 		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {
 			s.local.Log().Debug("upkeep of the standby failed", "error", err)

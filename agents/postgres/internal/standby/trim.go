@@ -132,7 +132,7 @@ func (t *walTrimmer) removeSegments(before uint64) error {
 		}
 		t.local.Log().Info("removing a replayed segment, because the disk is full", "file", name)
 		status := t.local.WAL().StatusFile(name, wal.DoneSuffix)
-		if err := errors.Join(os.Remove(path), os.RemoveAll(status)); err != nil {
+		if err := errors.Join(supervisor.RemoveFile(path), supervisor.RemoveFile(status)); err != nil {
 			return err
 		}
 	}

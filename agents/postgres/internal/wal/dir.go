@@ -71,7 +71,8 @@ func (d Dir) Cut(end shard.Position) error {
 	clear(segment[keep:])
 	doneFile := func(name string) string { return d.server.Path("pg_wal", "archive_status", name+".done") }
 	for _, path := range unwanted {
-		if err := errors.Join(os.Remove(path), os.RemoveAll(doneFile(filepath.Base(path)))); err != nil {
+		done := doneFile(filepath.Base(path))
+		if err := errors.Join(supervisor.RemoveFile(path), supervisor.RemoveFile(done)); err != nil {
 			return err
 		}
 	}

@@ -34,7 +34,7 @@ func (d Dir) ResetIncoming(end shard.Position) error {
 		return err
 	}
 	dir, last := d.server.Path("pg_wal", IncomingDir), end.Offset-1
-	err = errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), supervisor.SyncDir(d.server.Path("pg_wal")))
+	err = errors.Join(d.RemoveIncoming(), os.Mkdir(dir, 0o700), supervisor.SyncDir(d.server.Path("pg_wal")))
 	if err != nil {
 		return err
 	}
@@ -46,6 +46,18 @@ func (d Dir) ResetIncoming(end shard.Position) error {
 	return os.Link(d.server.Path("pg_wal", name), partial)
 }
 
+// RemoveIncoming deletes the directory of pg_receivewal. The files that LinkIncoming has shown to the server remain.
+func (d Dir) RemoveIncoming() error {
+	dir := d.server.Path("pg_wal", IncomingDir)
+	entries, _ := os.ReadDir(dir) // if it exists, and cannot be read, it cannot be removed either
+	for _, e := range entries {
+		if err := supervisor.RemoveFile(filepath.Join(dir, e.Name())); err != nil {
+			return err
+		}
+	}
+	return supervisor.RemoveFile(dir)
+}
+
 // LinkIncoming shows the server the files that pg_receivewal has created. It may run beside that program. It links
 // the files in order, so that the server's WAL never has a gap.
 func (d Dir) LinkIncoming() error {
@@ -54,7 +66,7 @@ func (d Dir) LinkIncoming() error {
 		err = d.linkIncomingFile(entries[i].Name())
 		// pg_receivewal has finished with a segment when it has created a later one.
 		if err == nil && i < len(entries)-1 && !strings.Contains(entries[i].Name(), ".history") {
-			err = os.Remove(d.server.Path("pg_wal", IncomingDir, entries[i].Name()))
+			err = supervisor.RemoveFile(d.server.Path("pg_wal", IncomingDir, entries[i].Name()))
 		}
 	}
 	if errors.Is(err, fs.ErrNotExist) { // the next call finds a file that was just renamed
@@ -85,7 +97,7 @@ func (d Dir) linkIncomingFile(name string) error {
 		}
 	}
 	link := d.server.Path("pg_wal", IncomingDir+".tmp") // only a rename can replace a recycled segment
-	if err := errors.Join(os.RemoveAll(link), os.Link(from, link)); err != nil {
+	if err := errors.Join(supervisor.RemoveFile(link), os.Link(from, link)); err != nil {
 		return err
 	}
 	return errors.Join(os.Rename(link, to), supervisor.SyncDir(d.server.Path("pg_wal")))

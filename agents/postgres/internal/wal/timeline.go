@@ -99,7 +99,7 @@ func (d Dir) TrimHistories() error {
 		if string(content) != Placeholder && len(d.Files(filepath.Base(path)[:8]+strings.Repeat("?", 16))) > 0 {
 			break
 		}
-		if err := os.Remove(path); err != nil {
+		if err := supervisor.RemoveFile(path); err != nil {
 			return err
 		}
 	}
