@@ -148,6 +148,26 @@ func ruleDurable(t *tree) (found []finding) {
 	return found
 }
 
+// deleters are the files of the kit through which all agents delete.
+var deleters = []string{"shard/supervisor/datadir.go", "shard/supervisor/remove.go"}
+
+// ruleDeletion: agents and their kit delete nothing by themselves, because only supervisor.DataDir looks at what it
+// deletes.
+func ruleDeletion(t *tree) (found []finding) {
+	const instead = "use supervisor.DataDir for data, RemoveScratch for a temporary directory, or RemoveFile"
+	lowLevel := []string{"Unlink", "Unlinkat", "Rmdir"}
+	t.written(func(s *source) {
+		if !underAny(s.dir, []string{"agents", "shard/supervisor"}) || strings.HasSuffix(s.dir, "test") ||
+			contains(deleters, s.path) {
+			return
+		}
+		found = append(found, t.calls(s, "os", []string{"Remove", "RemoveAll", "OpenRoot"}, instead)...)
+		found = append(found, t.calls(s, "syscall", lowLevel, instead)...)
+		found = append(found, t.calls(s, "golang.org/x/sys/unix", lowLevel, instead)...)
+	})
+	return found
+}
+
 // calls finds uses of the named functions of a package, or of all functions if names is nil. It ignores the
 // constructors of math/rand's seeded sources.
 func (t *tree) calls(s *source, pkg string, names []string, instead string) []finding {

@@ -25,6 +25,7 @@ var rules = []struct {
 	{"backoff", textOnly(ruleBackoff)},
 	{"dial", textOnly(ruleDial)},
 	{"durable", textOnly(ruleDurable)},
+	{"deletion", textOnly(ruleDeletion)},
 	{"error text", textOnly(ruleErrorText)},
 	{"init", textOnly(ruleInit)},
 	{"unfinished", textOnly(ruleUnfinished)},

@@ -52,6 +52,12 @@ func TestRules(t *testing.T) {
 			"standard library"},
 		{"foreign imports", src("allocator/a.go", "allocator", `import _ "sort"`), ""},
 
+		{"deletion", src("agents/etcd/a.go", "etcd", "import \"os\"\nvar f = os.RemoveAll"), "supervisor.DataDir"},
+		{"deletion", src("shard/supervisor/a.go", "supervisor", "import \"syscall\"\nvar f = syscall.Unlink"),
+			"supervisor.DataDir"},
+		{"deletion", src("shard/supervisor/remove.go", "supervisor", "import \"os\"\nvar f = os.RemoveAll"), ""},
+		{"deletion", src("node/a.go", "node", "import \"os\"\nvar f = os.RemoveAll"), ""},
+
 		{"packages", src("node/util/a.go", "util", "// Package util is this."), "rename the package"},
 		{"packages", src("node/a/b/c/a.go", "c", ""), "three levels deep"},
 		{"packages", map[string]string{"node/a/a.go": "package a\n"}, "comment is missing"},
