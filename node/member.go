@@ -331,6 +331,7 @@ func (n *Node) startMember(m *member) error {
 		Delivery:    m.delivery,
 		Inspector:   m.inspector,
 		Console:     m.console,
+		SyncVault:   m.vault.SyncReaders,
 		RoundTrip:   m.store.RoundTrip,
 		Bundle:      n.bundleFiles(m),
 		Warnings: []func() []*clusterpb.Warning{

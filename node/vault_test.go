@@ -5,12 +5,14 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/node/security/authn"
 	"github.com/cairndb/cairn/node/security/pki"
 	"github.com/cairndb/cairn/node/shards"
@@ -18,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// securedStorage remembers its credentials. Its group is never created, so it has no copies.
+// securedStorage remembers its credentials. It refuses to hold a copy.
 type securedStorage struct {
 	shard.Storage
 	credentials atomic.Pointer[shard.Credentials]
@@ -27,6 +29,12 @@ type securedStorage struct {
 func (s *securedStorage) Status(context.Context, ...shard.ID) ([]shard.Status, error) {
 	return nil, nil
 }
+
+func (s *securedStorage) Fence(context.Context, shard.ID, shard.Epoch) (shard.Held, error) {
+	return shard.Held{}, errors.ErrUnsupported
+}
+
+func (s *securedStorage) Drop(context.Context, shard.ID) error { return nil }
 
 func (s *securedStorage) SetCredentials(_ context.Context, c shard.Credentials) error {
 	s.credentials.Store(&c)
@@ -147,4 +155,33 @@ func TestVaultNeedsNoQuorum(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+func TestDroppedGroupLeavesNoCredentialsToItsSuccessor(t *testing.T) {
+	t.Parallel()
+	c, storages, roots := startWithVault(t, 0 /* lifetime */)
+	admin, vault := clusterpb.NewClusterClient(c.admin(0)), clusterpb.NewVaultClient(c.admin(0))
+	retry(c, admin.CreateKeyspace, &clusterpb.CreateKeyspaceRequest{Name: "a"})
+	retry(c, admin.DropKeyspace, &clusterpb.DropKeyspaceRequest{Name: "a", Force: true})
+	retry(c, admin.CreateKeyspace, &clusterpb.CreateKeyspaceRequest{
+		Name:       "a",
+		ShardGroup: &metapb.ShardGroup{Shards: 1},
+		Placement:  &metapb.PlacementPolicy{Replicas: 1},
+	})
+	if got := retry(c, vault.ListSecrets, &clusterpb.ListSecretsRequest{Group: "a"}).Secrets; len(got) != 1 {
+		t.Fatalf("got the secrets %v, want the one that was set before the group was created", got)
+	}
+	c.stop(1) // it keeps the former CA on its disk
+	retry(c, admin.DropKeyspace, &clusterpb.DropKeyspaceRequest{Name: "a", Force: true})
+	if got := retry(c, vault.ListSecrets, &clusterpb.ListSecretsRequest{Group: "a"}).Secrets; len(got) > 0 {
+		t.Fatalf("got the secrets %v after the drop, want none", got)
+	}
+	c.start(1)
+	next := retry(c, vault.GetGroupAuthority, &clusterpb.GetGroupAuthorityRequest{Group: "a"}).Authorities[0]
+	for _, s := range storages[:2] {
+		s.await(c, pki.EncodeCertificates(next.Certificate), "")
+		if _, err := s.verify(roots); err == nil || bytes.Contains(s.credentials.Load().Roots, roots) {
+			t.Error("the CA of the dropped group is still in use")
+		}
+	}
 }

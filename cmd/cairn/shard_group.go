@@ -48,7 +48,9 @@ func newShardGroupDrop(e cli.Env) *cobra.Command {
 		Short: "Delete a group of shards with all their data",
 		Long: `Delete a group of shards. Every node tells its storage to delete its copies. This cannot be undone, so
 you have to give the name twice. If the command is interrupted, run it again. Nodes that are down delete their
-copies when they return.`,
+copies when they return.
+
+The group's secrets and its CA are deleted too. Keep the keys of its backups elsewhere. Its document stays.`,
 		Example: `  cairn shard-group drop orders --yes-delete-all-of orders`,
 		Args:    cobra.ExactArgs(1),
 	}

@@ -39,6 +39,9 @@ func (s *Cluster) DropKeyspace(
 		// After an error, the keyspace's users stay until the next drop.
 		_ = s.node.Parts().Users.DeleteDroppedRealms(ctx)
 	}
+	if sync := s.node.Parts().SyncVault; err == nil && sync != nil {
+		sync(ctx, req.Name)
+	}
 	return &clusterpb.DropKeyspaceResponse{Ranges: uint64(n)}, err
 }
 

@@ -68,6 +68,11 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	t.Delete(sysrecords.PolicyKey(ks))
 	t.Delete(sysrecords.ShardCounterKey(ks))
 	t.DeleteSpan(sysrecords.DrillSpan(ks))
+	if rec.ShardGroup != nil { // they are stored by name, so the next group with this name would inherit them
+		if err := sysrecords.RetireGroupCredentials(ctx, m.cfg.Cluster, name, &t); err != nil {
+			return len(gone), err
+		}
+	}
 	if _, err := t.Commit(ctx, m.cfg.Cluster); err != nil {
 		return len(gone), err
 	}

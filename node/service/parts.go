@@ -40,6 +40,8 @@ type Parts struct {
 	Delivery    Delivery
 	Inspector   *inspect.Inspector
 	Console     *console.Console
+	// SyncVault makes the nodes of a group read its secrets and its CA again. It may be nil.
+	SyncVault func(_ context.Context, group string)
 	// Warnings are the sources of the warnings in the node's status. They must not block.
 	Warnings []func() []*clusterpb.Warning
 	// RoundTrip returns the usual round trip to other nodes. It may be nil.

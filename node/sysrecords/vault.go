@@ -4,6 +4,8 @@ import (
 	"context"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/cairndb/cairn/api/clusterpb"
 )
 
 // Prefixes of the records of package vault: ~secret/<group>/<name> and ~group-ca/<group>. Clients cannot read them.
@@ -27,6 +29,24 @@ func GroupSecrets(ctx context.Context, r Reader, group string) ([]*mvccpb.KeyVal
 
 // GroupAuthorityKey returns the key of a clusterpb.GroupAuthorityRecord.
 func GroupAuthorityKey(group string) []byte { return []byte(groupAuthorityPrefix + group) }
+
+// RetireGroupCredentials makes t delete the secrets and the CA of a group. The CA leaves a record without authorities,
+// which distrusts all numbers so far. Without that record, a node would take the CA for lost, and write its copy back.
+func RetireGroupCredentials(ctx context.Context, r Reader, group string, t *Txn) error {
+	kv, err := Get(ctx, r, GroupAuthorityKey(group))
+	if err != nil {
+		return err
+	}
+	record := &clusterpb.GroupAuthorityRecord{}
+	if err := Decode(kv, record); err != nil {
+		return err
+	}
+	if n := len(record.Authorities); n > 0 {
+		t.PutMessage(kv.Key, &clusterpb.GroupAuthorityRecord{OldestTrusted: record.Authorities[n-1].Number + 1})
+	}
+	t.DeleteSpan(span(groupSecretPrefix + group + "/"))
+	return nil
+}
 
 // DeclarationsLockKey returns the key of the clusterpb.DeclarationsLock. It is absent while no apply runs.
 func DeclarationsLockKey() []byte { return []byte(SecretPrefix + "apply") }

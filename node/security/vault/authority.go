@@ -26,6 +26,11 @@ func signer(r *clusterpb.GroupAuthorityRecord) *clusterpb.Authority {
 	return r.Authorities[len(r.Authorities)-1]
 }
 
+// lastNumber returns the number of the signer. After a drop of the group, it returns that of the next signer.
+func lastNumber(r *clusterpb.GroupAuthorityRecord) uint32 {
+	return max(signer(r).GetNumber(), r.GetOldestTrusted())
+}
+
 // trusted returns the authorities that agents trust.
 func trusted(r *clusterpb.GroupAuthorityRecord) []*clusterpb.Authority {
 	return slices.DeleteFunc(slices.Clone(r.Authorities), func(a *clusterpb.Authority) bool {
@@ -100,7 +105,7 @@ func (v *Vault) addAuthority(
 	if len(readers) == 0 {
 		return noReaders(group)
 	}
-	next := &clusterpb.Authority{Number: signer(r).GetNumber() + 1}
+	next := &clusterpb.Authority{Number: max(signer(r).GetNumber()+1, r.OldestTrusted)}
 	ca, err := pki.NewGroupAuthority(v.cfg.ClusterID, group, next.Number, v.cfg.Now())
 	if err != nil {
 		return err

@@ -153,6 +153,11 @@ func (v *Vault) RotateGroupAuthority(
 	return &clusterpb.RotateGroupAuthorityResponse{Authority: r.Wanted, Behind: behind}, nil
 }
 
+// SyncReaders makes the readers of a group notice a change of its records now. Those that are down notice it later.
+func (v *Vault) SyncReaders(ctx context.Context, group string) {
+	v.syncAll(ctx, group, readersOf(v.cfg.Nodes(), group))
+}
+
 // requireAuthority is updateAuthority for a CA that must exist.
 func (v *Vault) requireAuthority(
 	ctx context.Context, group string, change func(*clusterpb.GroupAuthorityRecord) error,

@@ -92,7 +92,7 @@ func (v *Vault) read(ctx context.Context, group string, needsAuthority bool, sta
 	}
 	authority, err := v.updateAuthority(ctx, group, func(r *clusterpb.GroupAuthorityRecord) error {
 		// A recovery of `sys` may have lost the CA that the clients know.
-		if signer(r).GetNumber() < signer(state.Authority).GetNumber() {
+		if lastNumber(r) < lastNumber(state.Authority) {
 			r.Reset()
 			proto.Merge(r, state.Authority)
 		}
