@@ -301,7 +301,12 @@ func writePlan(notices io.Writer, path string, plan *clusterpb.Plan, names *cli.
 		return err
 	}
 	part := path + ".part"
-	if err := os.WriteFile(part, append(raw, '\n'), 0o600); err != nil {
+	f, err := createPart(part)
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(append(raw, '\n'))
+	if err := errors.Join(err, f.Close()); err != nil {
 		return err
 	}
 	if err := maintenance.PlaceSnapshot(part, path); err != nil {

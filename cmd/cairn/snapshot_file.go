@@ -18,7 +18,7 @@ func writeSnapshot(path string, write func(*os.File) error) error {
 		return err
 	}
 	defer unlock()
-	f, err := os.OpenFile(part, os.O_CREATE|os.O_TRUNC|os.O_RDWR, 0o600)
+	f, err := createPart(part)
 	if err != nil {
 		return err
 	}
@@ -33,12 +33,18 @@ func writeSnapshot(path string, write func(*os.File) error) error {
 	return maintenance.PlaceSnapshot(part, path)
 }
 
+// createPart creates a temporary file whose name another user can foresee. It replaces a link instead of following it.
+func createPart(part string) (*os.File, error) {
+	_ = os.Remove(part) // if it remains, the file cannot be created
+	return os.OpenFile(part, os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o600)
+}
+
 // lockPart keeps other commands from writing the temporary file part. It locks a separate file, because bbolt locks the
 // snapshot itself while writing it, and because a locked file cannot be read on an SMB share. If the file system does
 // not support locks, lockPart succeeds without one.
 func lockPart(part string) (unlock func(), err error) {
 	name := part + ".lock"
-	f, err := os.OpenFile(name, os.O_CREATE|os.O_RDWR, 0o600)
+	f, err := os.OpenFile(name, os.O_CREATE|os.O_RDWR|platform.NoFollow, 0o600)
 	if err != nil {
 		return nil, err
 	}

@@ -42,6 +42,7 @@ func CPUTime() time.Duration               { return 0 }
 func DiskOf(string) (Disk, error)          { return Disk{}, errNoNodes }
 func Unlock(*os.File) error                { return errNoNodes }
 func ReplaceFile(string, []byte) error     { return errNoNodes }
+func OpenLog(string) (*os.File, error)     { return nil, errNoNodes }
 func Peek(uintptr, []byte) (int, error)    { return 0, errNoNodes }
 func OwnGroup() *syscall.SysProcAttr       { return nil }
 func OwnSession() *syscall.SysProcAttr     { return nil }

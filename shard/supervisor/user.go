@@ -7,6 +7,8 @@ import (
 	"os/user"
 	"strconv"
 	"syscall"
+
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // The administrator of a database can often run any program as the agent's Unix user. The node therefore runs as
@@ -19,13 +21,13 @@ const noGroup = -1
 // Config.User, and keeps only the capability that virtual IP addresses need. No child process inherits that capability.
 // Main calls BecomeUser for its own commands.
 func (c *Config) BecomeUser() error {
-	if err := os.MkdirAll(c.Directory, 0o755); err != nil {
-		return fmt.Errorf("directory: %w: create it, or start the unit %s first", err, c.database.program())
-	}
 	if os.Geteuid() == 0 {
 		if err := c.leaveRoot(); err != nil {
 			return err
 		}
+	}
+	if err := os.MkdirAll(c.Directory, 0o755); err != nil {
+		return fmt.Errorf("directory: %w: create it, or start the unit %s first", err, c.database.program())
 	}
 	if err := withholdCapability(); err != nil {
 		return fmt.Errorf("keep CAP_NET_ADMIN from the servers: %w", err)
@@ -53,11 +55,27 @@ func (c *Config) leaveRoot() error {
 	if len(c.VirtualIPs) > 0 && uid != 0 {
 		setUID = setUIDWithCapability
 	}
-	if err := errors.Join(os.Chown(c.Directory, uid, gid), syscall.Setgroups(groups), syscall.Setgid(gid),
-		setUID(uid), os.Setenv("HOME", u.HomeDir)); err != nil {
+	if err := giveDirectory(c.Directory, uid, gid); err != nil {
+		return fmt.Errorf("directory: %w: create it for the user %s", err, c.User)
+	}
+	err = errors.Join(syscall.Setgroups(groups), syscall.Setgid(gid), setUID(uid), os.Setenv("HOME", u.HomeDir))
+	if err != nil {
 		return fmt.Errorf("switch to user %s: %w", c.User, err)
 	}
 	return nil
+}
+
+// giveDirectory creates a directory as root, and gives it to a user. It does nothing if the path has a link that the
+// user may have placed, because that could lead to any directory of the system. The user's own rights then decide.
+func giveDirectory(path string, uid, gid int) error {
+	dir, err := platform.OpenDirAsRoot(path)
+	if errors.Is(err, platform.ErrForeignLink) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return dir.Chown(uid, gid)
 }
 
 // runsSeparately reports whether the agent's directory belongs to a user that this process cannot become. A service

@@ -145,7 +145,7 @@ func (a *agentProcess) supervise(ctx context.Context, log *slog.Logger) {
 }
 
 func (a *agentProcess) run(logFile string) error {
-	out, err := os.OpenFile(logFile, os.O_WRONLY|os.O_CREATE|os.O_APPEND|platform.NoFollow, 0o644)
+	out, err := platform.OpenLog(logFile) // the directory belongs to the agent's user
 	if err != nil {
 		return err
 	}
