@@ -45,17 +45,23 @@ them now. It queries all other nodes. The last lines name each problem that it f
 	cli.DescribeExit(c, cli.ExitOK, "The status was printed, even if it names problems.")
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		kept := make(chan []keptView, 1)
+		go func() { kept <- requestKept(ctx, cl) }()
 		resp, err := requestDiagnosis(ctx, cl, *ranges)
 		if err != nil {
 			return err
 		}
 		v := toStatusView(resp)
 		v.Problems = toProblemViews(resp.Diagnosis.Problems)
+		v.Kept = <-kept
 		if out.JSON {
 			return out.Encode(v)
 		}
 		out.nodes = cli.StatusNames(resp)
 		if err := out.status(v, *ranges); err != nil {
+			return err
+		}
+		if err := out.kept(v.Kept); err != nil {
 			return err
 		}
 		return out.problems(v.Problems)
@@ -71,6 +77,7 @@ type statusView struct {
 
 	ShardGroups []groupStatusView `json:"shard_groups,omitempty"`
 	Problems    []problemView     `json:"problems,omitempty"`
+	Kept        []keptView        `json:"kept,omitempty"`
 }
 
 type nodeView struct {

@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
@@ -23,7 +24,13 @@ func (s *Cluster) RebuildCopy(
 
 // ListKept asks all members what they have set aside. It needs no quorum.
 func (s *Cluster) ListKept(ctx context.Context, req *clusterpb.ListKeptRequest) (*clusterpb.ListKeptResponse, error) {
-	return s.node.Parts().Shards.FindKept(ctx, req.Group, s.memberIDs()...), ctx.Err()
+	asking := ctx
+	if deadline, ok := ctx.Deadline(); ok { // a silent node must not cost the caller the answers of the others
+		var cancel context.CancelFunc
+		asking, cancel = context.WithTimeout(ctx, time.Until(deadline)*3/4)
+		defer cancel()
+	}
+	return s.node.Parts().Shards.FindKept(asking, req.Group, s.memberIDs()...), ctx.Err()
 }
 
 // DeleteKept deletes data that a node has set aside.

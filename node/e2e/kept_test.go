@@ -19,6 +19,7 @@ func TestRebuildSetsCopyAsideUntilItIsDeleted(t *testing.T) {
 	c.wantOutput("db3 .*an operator has asked", "events --kind copy-set-aside")
 
 	name := regexp.MustCompile(`orders/set-aside-\S+`).FindString(c.cairn("shard", "kept", "ls", "orders"))
+	c.awaitOutput("KEPT: db3 has set aside .* of orders/0.*\n.*cairn shard kept rm "+name+" --node db3", "status")
 	c.wantOutput("db2 keeps no orders/set-aside.*\nexit 1", "shard kept rm "+name+" --node db2")
 	c.wantOutput("would delete .* on db3", "shard kept rm "+name+" --node db3 --dry-run")
 	c.wantOutput("deleted .* on db3", "shard kept rm "+name+" --node db3")
