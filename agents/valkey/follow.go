@@ -94,6 +94,9 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 		}
 	}
 	position, _ := d.record.Load().History.positionOf(leader)
+	if f.seen.isStreaming() && d.record.Load().SetAsideAt != nil { // later data may have the same position, or none
+		return position, d.store(func(r *record) { r.SetAsideAt = nil })
+	}
 	return position, nil
 }
 
