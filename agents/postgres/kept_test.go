@@ -13,14 +13,14 @@ const lastCopy = "the-only-copy-of-this-row"
 
 // unmount leaves a stopped machine as after a reboot at which the volume of its data directory was not mounted.
 func (m *machine) unmount() (mount func()) {
-	c, data := m.cluster, m.path("pg/0/data")
-	c.must(errors.Join(os.Rename(data, m.ownDir("disk")+"/data"), os.Mkdir(m.path("mnt"), 0o555),
-		os.Symlink(m.path("mnt/data"), data)))
-	return func() { c.must(errors.Join(os.Remove(m.path("mnt")), os.Rename(m.path("disk"), m.path("mnt")))) }
+	c, data := m.cluster, m.Path("pg/0/data")
+	c.Must(errors.Join(os.Rename(data, m.ownDir("disk")+"/data"), os.Mkdir(m.Path("mnt"), 0o555),
+		os.Symlink(m.Path("mnt/data"), data)))
+	return func() { c.Must(errors.Join(os.Remove(m.Path("mnt")), os.Rename(m.Path("disk"), m.Path("mnt")))) }
 }
 
 func (m *machine) awaitLogged(text string) {
-	m.cluster.await(text, func() error { return contains(m.read("pg/agent.log"), text) })
+	m.cluster.Await(text, func() error { return contains(m.Read("pg/agent.log"), text) })
 }
 
 func (c *cluster) filesWithRow() string {
@@ -32,26 +32,26 @@ func (c *cluster) wantRowKept(m *machine, mount func(), rows string) {
 	m.awaitLogged("ermission denied") // the clone cannot write to the empty mount point
 	mount()
 	m.awaitValue(selectRows, rows)
-	c.await("a standby", func() error { return m.check("/replica") })
+	c.Await("a standby", func() error { return m.check("/replica") })
 	if c.filesWithRow() == "" { // a standby passes its check only after it has deleted the data that it has replaced
 		c.Fatal("no file on any machine has the acknowledged row")
 	}
-	c.awaitOutput("shard kept ls", m.name, "pg/0-data-")
+	c.AwaitOutput("shard kept ls", m.name, "pg/0-data-")
 }
 
 func TestLateVolumeAfterRecovery(t *testing.T) {
 	c := startWithWitness(t)
 	primary, standby := c.awaitPair()
 	primary.exec("insert into t values ('a')")
-	standby.kill()
+	standby.Kill()
 	primary.exec("insert into t values ('" + lastCopy + "')")
-	primary.kill()
+	primary.Kill()
 	mount := primary.unmount()
 	primary.start()
 	standby.start()
 	primary.awaitLogged("the data directory has disappeared")
-	c.awaitOutput("shard recover pg/0 --accept-data-loss")
-	c.await("a primary", func() error { return standby.check("/primary") })
+	c.AwaitOutput("shard recover pg/0 --accept-data-loss")
+	c.Await("a primary", func() error { return standby.check("/primary") })
 	standby.exec("insert into t values ('d')")
 	c.wantRowKept(primary, mount, "a,d")
 }
@@ -63,7 +63,7 @@ func TestLateVolumeAfterAsyncFailover(t *testing.T) {
 	c.MayReportLoss()
 	old.stallReplication()
 	old.exec("insert into t values ('" + lastCopy + "')")
-	old.kill()
+	old.Kill()
 	mount := old.unmount()
 	c.successor(old).exec("insert into t values ('d')")
 	old.start()
@@ -74,22 +74,22 @@ func TestLateVolumeAfterAsyncFailover(t *testing.T) {
 func TestVolumeRolledBackToBeforeRecovery(t *testing.T) {
 	c := startWithWitness(t)
 	primary, standby := c.awaitPair()
-	standby.kill()
+	standby.Kill()
 	primary.exec("insert into t values ('" + lastCopy + "')")
-	primary.kill()
-	primary.byHand("cp", "-a", primary.path("pg/0/data"), primary.ownDir("snapshot"))
+	primary.Kill()
+	primary.byHand("cp", "-a", primary.Path("pg/0/data"), primary.ownDir("snapshot"))
 	standby.start()
-	c.awaitOutput("shard recover pg/0 --accept-data-loss")
-	c.await("a primary", func() error { return standby.check("/primary") })
+	c.AwaitOutput("shard recover pg/0 --accept-data-loss")
+	c.Await("a primary", func() error { return standby.check("/primary") })
 	standby.exec("insert into t values ('d')")
 	primary.start()
-	c.await("a standby", func() error { return primary.check("/replica") })
+	c.Await("a standby", func() error { return primary.check("/replica") })
 
-	primary.kill()
-	primary.byHand("sh", "-c", "rm -r $0/data* && mv $1 $0", primary.path("pg/0"), primary.path("snapshot/data"))
+	primary.Kill()
+	primary.byHand("sh", "-c", "rm -r $0/data* && mv $1 $0", primary.Path("pg/0"), primary.Path("snapshot/data"))
 	primary.start()
 	primary.awaitValue(selectRows, "d")
-	c.await("a standby", func() error { return primary.check("/replica") })
+	c.Await("a standby", func() error { return primary.check("/replica") })
 	if c.filesWithRow() == "" {
 		t.Error("no file on any machine has the acknowledged row")
 	}

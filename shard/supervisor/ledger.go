@@ -90,7 +90,7 @@ func (l *ledger) observe(o Observation) {
 		l.RolledBack = true
 		if l.OtherData { // with the last position, the driver would take its records for those of the leader
 			l.Reached = shard.Position{}
-		} else if l.Ahead { // otherwise a follower with the data of the previous epoch could win a tie against this copy
+		} else if l.Ahead { // otherwise a follower with the previous epoch's data could win a tie against this copy
 			l.Reached.Epoch = l.Led
 			l.hear(l.Reached)
 		}
