@@ -53,8 +53,9 @@ func TestMoveRebuildAndObserver(t *testing.T) {
 
 	c.cairn("shard-group", "drop", "valkey", "--yes-delete-all-of", "valkey", "--force")
 	c.await("the deletion of all copies", func() error {
-		if left, _ := filepath.Glob(filepath.Join(c.dir, "*/valkey/0")); len(left) > 0 {
-			return fmt.Errorf("%v exist", left)
+		left, _ := filepath.Glob(filepath.Join(c.dir, "*/valkey/0/*"))
+		if len(left) != 1 || !strings.HasPrefix(left[0], replica.path("valkey/0/data.cairn-kept-")) {
+			return fmt.Errorf("got %v, want only what the rebuild has kept", left)
 		}
 		return nil
 	})
