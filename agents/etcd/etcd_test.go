@@ -15,12 +15,14 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/agents/etcd"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -31,35 +33,36 @@ func TestCairnManagesMembers(t *testing.T) {
 	c.startAgent(c.add())
 	c.startAgent(c.add())
 	late := c.add()
-	c.cairn("policy set balance=off")
-	c.cairn("shard-group create kv --shards 1 --replication self-electing")
+	c.AwaitOutput("policy set balance=off")
+	c.AwaitOutput("shard-group create kv --shards 1 --replication self-electing")
 	stop := c.write()
-	c.await("two members accept writes", func() error { return unless(len(c.keys()) > 0, "no writes") })
+	c.Await("two members accept writes", func() error { return unless(len(c.keys()) > 0, "no writes") })
 	c.startAgent(late)
 	_, followers := c.settle("the third member has joined")
 
-	c.await("the leadership has moved", func() error { // an overloaded machine may cause another election
-		c.cairn("shard transfer kv/0 --to " + followers[0].name)
+	c.Await("the leadership has moved", func() error { // an overloaded machine may cause another election
+		c.AwaitOutput("shard transfer kv/0 --to " + followers[0].Name)
 		leader, _ := c.settle("the leader is published")
-		return unless(leader == followers[0], "%s leads, want %s", leader.name, followers[0].name)
+		return unless(leader == followers[0], "%s leads, want %s", leader.Name, followers[0].Name)
 	})
 
 	leaving := followers[0]
 	c.startAgent(c.add())
 	c.forget(leaving)
-	c.cairn("node decommission --wait " + leaving.name)
-	kill(leaving.cairn, leaving.agent)
+	c.AwaitOutput("node decommission --wait " + leaving.Name)
+	leaving.Kill()
 	dead, _ := c.settle("the decommissioned leader is replaced")
 
 	c.forget(dead)
-	kill(dead.cairn, dead.agent)
+	dead.Kill()
 	c.startAgent(c.add())
-	c.cairn("node rm " + dead.name + " --yes-it-is-dead " + dead.name)
+	c.AwaitOutput("node rm " + dead.Name + " --yes-it-is-dead " + dead.Name)
 	leader, _ := c.settle("the dead leader is replaced")
 
 	old := leader.member
-	c.check(os.Rename(leader.dir+"/etcd/0/data", leader.dir+"/deleted"))
-	c.await("the leader without data has a new id", func() error {
+	leader.MayLoseCopy()
+	c.Must(os.Rename(leader.Path("etcd/0/data"), leader.Path("deleted")))
+	c.Await("the leader without data has a new id", func() error {
 		c.settle("the members agree")
 		return unless(leader.member != old, "it is still member %x", old)
 	})
@@ -67,9 +70,11 @@ func TestCairnManagesMembers(t *testing.T) {
 	_, followers = c.settle("the members agree")
 	for i, deleted := range []bool{false, true} {
 		n, old := followers[i], followers[i].member
-		kill(n.agent)
+		n.Signal(rig.Agent, syscall.SIGKILL)
+		c.Await("the exit", func() error { return unless(len(n.PIDs(rig.Agent|rig.Server)) == 0, "it runs") })
 		if deleted {
-			c.check(os.Rename(n.dir+"/etcd", n.dir+"/deleted-while-down"))
+			n.MayLoseCopy()
+			c.Must(os.Rename(n.Path("etcd"), n.Path("deleted-while-down")))
 		}
 		c.startAgent(n)
 		c.settle("the agent has restarted")
@@ -83,11 +88,12 @@ func TestCairnManagesMembers(t *testing.T) {
 		c.checkKeys(n.endpoint, c.keys())
 	}
 
-	c.cairn("shard-group drop kv --yes-delete-all-of kv --force")
+	c.Must(c.Violations(rig.Patience))
+	c.AwaitOutput("shard-group drop kv --yes-delete-all-of kv --force")
 	for _, n := range c.nodes {
-		c.await("the data is deleted", func() error {
-			_, err := os.Stat(n.dir + "/etcd/0")
-			return unless(errors.Is(err, os.ErrNotExist), "%s still has it", n.name)
+		c.Await("the data is deleted", func() error {
+			_, err := os.Stat(n.Path("etcd/0"))
+			return unless(errors.Is(err, os.ErrNotExist), "%s still has it", n.Name)
 		})
 	}
 }
@@ -97,13 +103,13 @@ func TestDropBeforeConfirmKeepsQuorum(t *testing.T) {
 	h := newHarness(t)
 	members := h.members(4)
 	all := h.bootstrap(1, members, members)
-	h.check(all[1].Close(h.ctx))
-	h.check(all[2].Close(h.ctx))
+	h.Must(all[1].Close(h.ctx))
+	h.Must(all[2].Close(h.ctx))
 	if err := all[3].Drop(h.ctx, 0); err == nil {
 		t.Fatal("Drop succeeded while only one of the other three members was up")
 	}
 	h.open(all[1].dir) // without a call of Follow
-	h.await("Drop succeeds", func() error { return all[3].Drop(h.ctx, 0) })
+	h.Await("Drop succeeds", func() error { return all[3].Drop(h.ctx, 0) })
 	h.put(members[0].Endpoint) // two voters are a quorum only if the fourth was removed
 }
 
@@ -112,7 +118,7 @@ func TestAlarmIsReported(t *testing.T) {
 	h := newHarness(t)
 	members := h.members(1)
 	s := h.bootstrap(1, members, members)[0]
-	h.await("the alarm is a warning", func() error {
+	h.Await("the alarm is a warning", func() error {
 		err := h.etcd(members[0].Endpoint, func(ctx context.Context, c *clientv3.Client) error {
 			alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_NOSPACE}
 			_, err := pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(ctx, alarm)
@@ -128,7 +134,7 @@ func TestNewGroupIgnoresMemberOfDroppedOne(t *testing.T) {
 	h := newHarness(t)
 	members := h.members(3)
 	for _, s := range h.bootstrap(1, members, members)[:2] {
-		h.check(s.Drop(h.ctx, 0))
+		h.Must(s.Drop(h.ctx, 0))
 	}
 	h.bootstrap(2, members, members[:2])
 }
@@ -137,9 +143,9 @@ func TestNewMemberIgnoresLeaderOfDroppedGroup(t *testing.T) {
 	t.Parallel()
 	h := newHarness(t)
 	members := h.members(3)
-	h.check(h.bootstrap(1, members, members)[0].Drop(h.ctx, 0))
+	h.Must(h.bootstrap(1, members, members)[0].Drop(h.ctx, 0))
 	s := h.open(t.TempDir())
-	h.check(s.Follow(h.ctx, shard.Copy{
+	h.Must(s.Follow(h.ctx, shard.Copy{
 		GroupID:    2,
 		Replica:    1,
 		Epoch:      2,
@@ -147,7 +153,7 @@ func TestNewMemberIgnoresLeaderOfDroppedGroup(t *testing.T) {
 		Generation: 1,
 		Notify:     func() {},
 	}))
-	h.await("the new member has found the old leader", func() error {
+	h.Await("the new member has found the old leader", func() error {
 		return unless(s.logged("belongs to another group") || s.logged("was removed"), "it has not")
 	})
 	if s.logged("was removed") {
@@ -161,9 +167,9 @@ func TestMemberThatMissedDropOfGroup(t *testing.T) {
 	h := newHarness(t)
 	members := h.members(5)
 	all := h.bootstrap(1, members, members)
-	h.check(all[4].Close(h.ctx))
+	h.Must(all[4].Close(h.ctx))
 	for i, s := range all[:4] {
-		h.await("Drop succeeds", func() error { return s.Drop(h.ctx, 0) })
+		h.Await("Drop succeeds", func() error { return s.Drop(h.ctx, 0) })
 		if i < 2 { // the last two do not remove themselves
 			h.awaitMembers(members[2], 4-i)
 			h.awaitMembers(members[3], 4-i)
@@ -185,7 +191,7 @@ func TestMemberThatMissedDropOfGroup(t *testing.T) {
 		t.Fatal("the member of the dropped group became a member of the new one")
 	}
 	h.bootstrap(2, members, members[:3]) // proves that the first group was dropped
-	h.await("Drop succeeds", func() error { return late.Drop(h.ctx, 0) })
+	h.Await("Drop succeeds", func() error { return late.Drop(h.ctx, 0) })
 	h.awaitMembers(members[0], 5)
 }
 
@@ -194,15 +200,15 @@ func TestBootstrapIsRepeatedOnlyIfEtcdNeverStarted(t *testing.T) {
 	h := newHarness(t)
 	members := h.members(1)
 	s := h.open(t.TempDir(), "--mistyped")
-	h.check(s.Follow(h.ctx, shard.Copy{GroupID: 1, Replica: 1, Members: members, Generation: 1, Notify: func() {}}))
-	h.await("etcd has failed", func() error { return unless(s.logged("etcd has stopped"), "it has not") })
+	h.Must(s.Follow(h.ctx, shard.Copy{GroupID: 1, Replica: 1, Members: members, Generation: 1, Notify: func() {}}))
+	h.Await("etcd has failed", func() error { return unless(s.logged("etcd has stopped"), "it has not") })
 	restart := func(deleted string) (started bool) {
-		h.check(s.Close(h.ctx))
+		h.Must(s.Close(h.ctx))
 		if deleted != "" {
-			h.check(os.RemoveAll(filepath.Join(s.dir, deleted)))
+			h.Must(os.RemoveAll(filepath.Join(s.dir, deleted)))
 		}
 		s = h.open(s.dir)
-		h.await("the agent has decided", func() error {
+		h.Await("the agent has decided", func() error {
 			return unless(s.logged("starting etcd") || s.logged("waiting to join"), "it has not")
 		})
 		return s.logged("starting etcd")
@@ -226,23 +232,23 @@ type storage struct {
 }
 
 func (h harness) open(dir string, flags ...string) storage {
-	log, err := os.Create(filepath.Join(h.t.TempDir(), "log"))
-	h.check(err)
-	h.t.Cleanup(func() { _ = log.Close() })
-	logger := slog.New(slog.NewTextHandler(io.MultiWriter(h.t.Output(), log), nil)).With("dir", dir)
+	log, err := os.Create(filepath.Join(h.TempDir(), "log"))
+	h.Must(err)
+	h.Cleanup(func() { _ = log.Close() })
+	logger := slog.New(slog.NewTextHandler(io.MultiWriter(h.Output(), log), nil)).With("dir", dir)
 	s, err := etcd.Open(etcd.Config{Config: supervisor.Config{Directory: dir}, Flags: flags}, logger)
-	h.check(err)
-	h.t.Cleanup(func() { h.check(s.Close(context.Background())) })
+	h.Must(err)
+	h.Cleanup(func() { h.Must(s.Close(context.Background())) })
 	return storage{s, dir, func(text string) bool {
 		all, err := os.ReadFile(log.Name())
-		h.check(err)
+		h.Must(err)
 		return strings.Contains(string(all), text)
 	}}
 }
 
 func (h harness) members(n uint64) (all []shard.Member) {
 	for id := range n {
-		all = append(all, shard.Member{Replica: id + 1, Endpoint: fmt.Sprint(h.network, id+1, ":17500"), Voter: true})
+		all = append(all, shard.Member{Replica: id + 1, Endpoint: fmt.Sprint(h.Subnet, id+1, ":17500"), Voter: true})
 	}
 	return all
 }
@@ -250,8 +256,8 @@ func (h harness) members(n uint64) (all []shard.Member) {
 // bootstrap starts some members of a new cluster, and waits until each accepts a write.
 func (h harness) bootstrap(group uint64, members, started []shard.Member) (all []storage) {
 	for _, m := range started {
-		s := h.open(h.t.TempDir())
-		h.check(s.Follow(h.ctx, shard.Copy{
+		s := h.open(h.TempDir())
+		h.Must(s.Follow(h.ctx, shard.Copy{
 			GroupID:    group,
 			Replica:    m.Replica,
 			Members:    members,
@@ -267,8 +273,8 @@ func (h harness) bootstrap(group uint64, members, started []shard.Member) (all [
 }
 
 func (h harness) put(endpoint string) {
-	h.t.Helper()
-	h.await(endpoint+" accepts a write", func() error {
+	h.Helper()
+	h.Await(endpoint+" accepts a write", func() error {
 		return h.etcd(endpoint, func(ctx context.Context, c *clientv3.Client) error {
 			_, err := c.Put(ctx, "key", "")
 			return err
@@ -278,8 +284,8 @@ func (h harness) put(endpoint string) {
 
 // awaitMembers waits until a server lists n members.
 func (h harness) awaitMembers(at shard.Member, n int) {
-	h.t.Helper()
-	h.await(fmt.Sprintf("%s lists %d members", at.Endpoint, n), func() error {
+	h.Helper()
+	h.Await(fmt.Sprintf("%s lists %d members", at.Endpoint, n), func() error {
 		return h.etcd(at.Endpoint, func(ctx context.Context, c *clientv3.Client) error {
 			list, err := c.MemberList(ctx)
 			if err != nil {
@@ -291,9 +297,9 @@ func (h harness) awaitMembers(at shard.Member, n int) {
 }
 
 func (h harness) checkKeys(endpoint string, want []string) {
-	h.t.Helper()
+	h.Helper()
 	var resp *clientv3.GetResponse
-	h.await("a read succeeds", func() error {
+	h.Await("a read succeeds", func() error {
 		return h.etcd(endpoint, func(ctx context.Context, c *clientv3.Client) (err error) {
 			resp, err = c.Get(ctx, "", clientv3.WithPrefix())
 			return err
@@ -304,7 +310,7 @@ func (h harness) checkKeys(endpoint string, want []string) {
 		has[string(kv.Key)] = true
 	}
 	if lost := slices.DeleteFunc(slices.Clone(want), func(key string) bool { return has[key] }); len(lost) > 0 {
-		h.t.Errorf("%s lacks %d of %d acknowledged writes: %q", endpoint, len(lost), len(want), lost)
+		h.Errorf("%s lacks %d of %d acknowledged writes: %q", endpoint, len(lost), len(want), lost)
 	}
 }
 
@@ -312,18 +318,18 @@ func TestNodeStartsAgentWhoseChecksAndHookFollowLeader(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	self, err := user.Current()
-	c.check(err)
+	c.Must(err)
 	c.config = "user: " + self.Username + "\non_role_change: echo $CAIRN_SHARD $CAIRN_ROLE > role\n"
 	for range 3 {
 		c.add()
 	}
-	c.cairn("policy set balance=off")
-	c.cairn("shard-group create kv --storage etcd")
+	c.AwaitOutput("policy set balance=off")
+	c.AwaitOutput("shard-group create kv --storage etcd")
 	defer c.write()()
 	// shows returns an error unless the health check, the metrics, the command and the hook agree on a state.
 	shows := func(n *node, state, path string) error {
-		got, _ := os.ReadFile(n.dir + "/etcd/role")
-		table, err := exec.Command(c.dir+"/cairn-etcd", "status", n.dir+"/etcd.yaml").Output()
+		got, _ := os.ReadFile(n.Path("etcd/role"))
+		table, err := exec.Command(c.Tool("cairn-etcd"), "status", n.Path("etcd.yaml")).Output()
 		for _, path := range []string{path, "/metrics"} {
 			resp, err := http.Get("http://" + strings.Replace(n.endpoint, "17500", "8007", 1) + path)
 			if err != nil {
@@ -345,10 +351,10 @@ func TestNodeStartsAgentWhoseChecksAndHookFollowLeader(t *testing.T) {
 	}
 	_, followers := c.settle("the cluster runs")
 	for _, next := range followers {
-		c.await("the new leader is shown", func() error {
-			c.cairn("shard transfer kv/0 --to " + next.name)
+		c.Await("the new leader is shown", func() error {
+			c.AwaitOutput("shard transfer kv/0 --to " + next.Name)
 			leader, others := c.settle("the leader is published")
-			return errors.Join(unless(leader == next, "%s leads", leader.name), shows(leader, "primary", "/primary"),
+			return errors.Join(unless(leader == next, "%s leads", leader.Name), shows(leader, "primary", "/primary"),
 				shows(others[0], "standby", "/replica"), shows(others[1], "standby", "/replica"))
 		})
 	}

@@ -6,14 +6,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -25,50 +21,48 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/rig"
 )
+
+var tools string // the directory with cairn and cairn-etcd
+
+func TestMain(m *testing.M) {
+	var err error
+	if tools, err = rig.Build("" /* moduleDir */, rig.Commands+"cairn", rig.Commands+"cairn-etcd"); err != nil {
+		fmt.Println(err)
+		os.Exit(1)
+	}
+	defer os.RemoveAll(tools)
+	m.Run()
+}
 
 // harness has what all tests need. Each test has a loopback network, so that ports stay free while a server is down.
 type harness struct {
-	t       *testing.T
-	ctx     context.Context
-	network string
+	*rig.Cluster
+	ctx context.Context
 }
 
 func newHarness(t *testing.T) harness {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	t.Cleanup(cancel)
-	return harness{t, ctx, fmt.Sprintf("127.%d.%d.", 1+rand.N(250), rand.N(250))}
-}
-
-func (h harness) check(err error) {
-	h.t.Helper()
-	if err != nil {
-		h.t.Fatal(err)
+	cfg := rig.Config{
+		Tools:    tools,
+		Shard:    "kv/0",
+		Founders: 3,
+		Logs:     []string{"etcd/agent.log", "etcd/0/etcd.log"},
+		Database: keyspace{},
 	}
-}
-
-// await polls a condition, because no event covers the state of several processes.
-func (h harness) await(condition string, holds func() error) {
-	h.t.Helper()
-	for start, last := time.Now(), error(nil); ; {
-		err := holds()
-		if err == nil {
-			h.t.Logf("%s: after %.1f s", condition, time.Since(start).Seconds())
-			return
-		}
-		select {
-		case <-time.After(100 * time.Millisecond):
-			last = err
-		case <-h.ctx.Done():
-			h.t.Fatalf("timed out waiting until %s: %v", condition, last)
-		}
-	}
+	return harness{rig.New(t, cfg), ctx}
 }
 
 // etcd sends requests to one server.
 func (h harness) etcd(endpoint string, f func(context.Context, *clientv3.Client) error) error {
 	ctx, cancel := context.WithTimeout(h.ctx, 2*time.Second)
 	defer cancel()
+	return callEtcd(ctx, endpoint, f)
+}
+
+func callEtcd(ctx context.Context, endpoint string, f func(context.Context, *clientv3.Client) error) error {
 	c, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop()})
 	if err != nil {
 		return err
@@ -80,9 +74,8 @@ func (h harness) etcd(endpoint string, f func(context.Context, *clientv3.Client)
 // cluster runs Cairn and the agent as processes, with the group "kv" of one shard.
 type cluster struct {
 	harness
-	dir   string
-	nodes []*node // the running nodes
-	added int
+	nodes     []*node // the running nodes
+	unstarted []*rig.Machine
 	// config is optional. With it, each node starts its agent with a file that has these lines.
 	config string
 
@@ -91,103 +84,52 @@ type cluster struct {
 }
 
 type node struct {
-	id                           uint64
-	name, dir, address, endpoint string
-	admin                        clusterpb.ClusterClient
-	cairn, agent                 *exec.Cmd
-	member                       uint64 // id in etcd, as of the latest call of settle
+	*rig.Machine
+	id       uint64
+	endpoint string
+	admin    clusterpb.ClusterClient
+	member   uint64 // id in etcd, as of the latest call of settle
 }
 
+// newCluster returns a cluster whose three founders have not started.
 func newCluster(t *testing.T) *cluster {
-	dir, err := os.MkdirTemp("", "etcd") // t.TempDir is too long for Unix sockets
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		logs, _ := filepath.Glob(dir + "/db*/*.log")
-		servers, _ := filepath.Glob(dir + "/db*/etcd/0/etcd.log")
-		for _, name := range append(logs, servers...) {
-			if text, _ := os.ReadFile(name); t.Failed() {
-				t.Logf("end of %s:\n%s", name, text[max(0, len(text)-8000):])
-			}
-		}
-		_ = os.RemoveAll(dir)
-	})
-	if out, err := exec.Command("go", "build", "-o", dir, "../../cmd/cairn",
-		"../../cmd/cairn-etcd").CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v\n%s", err, out)
-	}
-	return &cluster{harness: newHarness(t), dir: dir}
+	c := &cluster{harness: newHarness(t)}
+	c.unstarted = []*rig.Machine{c.Add(), c.Add(), c.Add()}
+	return c
 }
 
-// add starts a Cairn node without its agent. The first three create the cluster.
+func endpointOf(m *rig.Machine) string { return m.IP + ":17500" }
+
+// add starts the node of the next machine without its agent.
 func (c *cluster) add() *node {
-	c.added++
-	host := fmt.Sprint(c.network, c.added)
-	n := &node{name: fmt.Sprint("db", c.added), address: host + ":17400", endpoint: host + ":17500"}
-	n.dir = filepath.Join(c.dir, n.name)
-	c.check(os.Mkdir(n.dir, 0o700))
-	join := []string{"--bootstrap-expect=3", fmt.Sprintf("--join=%s1:17400,%[1]s2:17400,%[1]s3:17400", c.network)}
-	if c.added > 3 {
-		join = []string{"--join=" + c.nodes[0].address}
+	if len(c.unstarted) == 0 {
+		c.unstarted = append(c.unstarted, c.Add())
 	}
-	agent := "group=kv,socket=" + n.dir + "/socket,endpoint=" + n.endpoint
+	m := c.unstarted[0]
+	c.unstarted = c.unstarted[1:]
+	n := &node{Machine: m, endpoint: endpointOf(m)}
+	agent := "group=kv,socket=" + n.Path("socket") + ",endpoint=" + n.endpoint
 	if c.config != "" {
-		file := n.dir + "/etcd.yaml"
-		agent = "program=cairn-etcd,file=" + file
-		c.check(os.WriteFile(file, []byte("group: kv\ndirectory: etcd\nlisten: "+n.endpoint+"\n"+c.config), 0o600))
-		c.t.Cleanup(func() { _ = exec.Command(c.dir+"/cairn-etcd", "stop", file).Run() }) // after the node has ended
+		agent = "program=cairn-etcd,file=" + n.Path("etcd.yaml")
+		n.Write("etcd.yaml", "group: kv\ndirectory: etcd\nlisten: "+n.endpoint+"\n"+c.config)
 	}
-	n.cairn = c.start(n,
-		"cairn", append([]string{"start", "--name", n.name, "--store", n.dir + "/cairn", "--listen", n.address,
-			"--agent", agent}, join...)...)
-	conn, err := grpc.NewClient(n.address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	c.check(err)
-	c.t.Cleanup(func() { _ = conn.Close() })
+	n.StartNode("--agent", agent)
+	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	c.Must(err)
+	c.Cleanup(func() { _ = conn.Close() })
 	n.admin = clusterpb.NewClusterClient(conn)
 	c.nodes = append(c.nodes, n)
 	return n
 }
 
 func (c *cluster) startAgent(n *node) {
-	n.agent = c.start(n, "cairn-etcd", "--dir", n.dir+"/etcd", "--socket", n.dir+"/socket")
-}
-
-func (c *cluster) start(n *node, program string, args ...string) *exec.Cmd {
-	log, err := os.OpenFile(filepath.Join(n.dir, program+".log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
-	c.check(err)
-	defer log.Close()
-	if strings.HasPrefix(program, "cairn") {
-		program = filepath.Join(c.dir, program)
-	}
-	cmd := exec.Command(program, args...)
-	cmd.Stderr, cmd.SysProcAttr = log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	c.check(cmd.Start())
-	c.t.Cleanup(func() { kill(cmd) })
-	return cmd
-}
-
-func kill(all ...*exec.Cmd) {
-	for _, cmd := range all {
-		_, _ = cmd.Process.Kill(), cmd.Wait() // it may have ended before
-	}
+	n.Spawn(exec.Command(c.Tool("cairn-etcd"), "--dir", n.Path("etcd"), "--socket", n.Path("socket")), "agent.log")
 }
 
 // forget stops sending requests to a node.
 func (c *cluster) forget(n *node) {
 	c.nodes = slices.DeleteFunc(c.nodes, func(o *node) bool { return o == n })
-}
-
-// cairn repeats a command until it is accepted.
-func (c *cluster) cairn(command string) {
-	c.t.Helper()
-	c.await("cairn "+command, func() error {
-		if out, err := exec.CommandContext(c.ctx, c.dir+"/cairn",
-			append(strings.Fields(command), "--host", c.nodes[0].address)...).CombinedOutput(); err != nil {
-			return fmt.Errorf("%w: %s", err, out)
-		}
-		return nil
-	})
+	c.Machines = append(slices.DeleteFunc(c.Machines, func(m *rig.Machine) bool { return m == n.Machine }), n.Machine)
 }
 
 // published returns the descriptor that clients get, if it has a leader.
@@ -202,8 +144,8 @@ func (c *cluster) published() (*metapb.RangeDescriptor, error) {
 // settle waits until Cairn and etcd agree that the three running nodes are the voters, and on their leader. Then it
 // waits for more writes.
 func (c *cluster) settle(condition string) (leader *node, followers []*node) {
-	c.t.Helper()
-	c.await(condition, func() error {
+	c.Helper()
+	c.Await(condition, func() error {
 		d, err := c.published()
 		if err != nil {
 			return err
@@ -211,7 +153,7 @@ func (c *cluster) settle(condition string) (leader *node, followers []*node) {
 		leader, followers = nil, nil
 		for _, n := range c.nodes {
 			if err := c.agrees(n, d); err != nil {
-				return fmt.Errorf("%s: %w", n.name, err)
+				return fmt.Errorf("%s: %w", n.Name, err)
 			}
 			if n.id == d.ShardLeader.NodeId {
 				leader = n
@@ -221,8 +163,9 @@ func (c *cluster) settle(condition string) (leader *node, followers []*node) {
 		}
 		return nil
 	})
+	c.Established()
 	before := len(c.keys())
-	c.await("writes succeed", func() error { return unless(len(c.keys()) > before+10, "too few writes") })
+	c.Await("writes succeed", func() error { return unless(len(c.keys()) > before+10, "too few writes") })
 	return leader, followers
 }
 
@@ -263,13 +206,13 @@ func (c *cluster) agrees(n *node, d *metapb.RangeDescriptor) error {
 // write writes to the leader that Cairn publishes, until stop is called.
 func (c *cluster) write() (stop func()) {
 	cl, err := client.New(client.Config{
-		Endpoints: []string{c.nodes[0].address, c.nodes[1].address, c.nodes[2].address},
+		Endpoints: []string{c.nodes[0].Address(), c.nodes[1].Address(), c.nodes[2].Address()},
 	})
-	c.check(err)
-	c.t.Cleanup(func() { _ = cl.Close() })
+	c.Must(err)
+	c.Cleanup(func() { _ = cl.Close() })
 	var routes *client.ShardMap
-	c.await("the client has a map", func() (err error) { routes, err = cl.ShardMap(c.ctx, "kv", ""); return err })
-	c.t.Cleanup(routes.Close)
+	c.Await("the client has a map", func() (err error) { routes, err = cl.ShardMap(c.ctx, "kv", ""); return err })
+	c.Cleanup(routes.Close)
 	ctx, cancel := context.WithCancel(c.ctx)
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -281,6 +224,7 @@ func (c *cluster) write() (stop func()) {
 				return err
 			}
 			if leader := routes.Route(0).Leader.Endpoint; leader != "" && c.etcd(leader, put) == nil {
+				c.Acknowledged(key)
 				c.mu.Lock()
 				c.acked = append(c.acked, key)
 				c.mu.Unlock()
@@ -288,7 +232,7 @@ func (c *cluster) write() (stop func()) {
 		}
 	})
 	stop = func() { cancel(); wg.Wait() }
-	c.t.Cleanup(stop)
+	c.Cleanup(stop)
 	return stop
 }
 

@@ -5,9 +5,9 @@ package etcd_test
 import (
 	"context"
 	"fmt"
-	"os"
 	"os/exec"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -18,6 +18,8 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // TestClientsContinueFromEtcdToCairnAndBack follows docs/how-to/replace-etcd.md under one client, with a writer, a
@@ -30,41 +32,48 @@ func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 			t.Skip("SKIPPED: needs etcdutl, or Debian's etcd-client")
 		}
 	}
-	c := newCluster(t)
-	n := &node{dir: c.dir + "/db1", address: c.network + "1:17400", endpoint: c.network + "1:17500"}
-	c.nodes = append(c.nodes, n)
-	c.check(os.Mkdir(n.dir, 0o700))
-	peers := "http://" + c.network + "1:17501"
+	c := newHarness(t)
+	m := c.Add()
+	endpoint := endpointOf(m)
+	cairn := func(command string) {
+		c.Await("cairn "+command, func() error {
+			_, err := rig.Output(exec.Command(m.Program, append(strings.Fields(command), "--host", m.Address())...))
+			return err
+		})
+	}
+	peers := "http://" + c.Subnet + "1:17501"
 	member := []string{"--name=one", "--initial-cluster=one=" + peers, "--initial-advertise-peer-urls=" + peers}
-	startEtcd := func(dir string) *exec.Cmd {
-		url := "http://" + n.endpoint
-		return c.start(n,
-			"etcd", append([]string{"--data-dir", dir, "--listen-peer-urls", peers, "--listen-client-urls", url,
-				"--advertise-client-urls", url, "--heartbeat-interval=10", "--election-timeout=100"}, member...)...)
+	startEtcd := func(dir string) *rig.Process {
+		url := "http://" + endpoint
+		args := []string{
+			"--data-dir", dir, "--listen-peer-urls", peers, "--listen-client-urls", url,
+			"--advertise-client-urls", url, "--heartbeat-interval=10", "--election-timeout=100",
+		}
+		return m.Spawn(exec.Command("etcd", append(args, member...)...), "etcd.log")
 	}
-	startCairn := func(args ...string) *exec.Cmd {
-		return c.start(n, "cairn",
-			append([]string{"start", "--store", n.dir + "/cairn", "--listen", n.address}, args...)...)
+	startCairn := func(args ...string) *rig.Process {
+		args = append([]string{"start", "--store", m.Path("cairn"), "--listen", m.Address()}, args...)
+		return m.Spawn(exec.Command(m.Program, args...), "cairn.log")
 	}
-	server := startEtcd(n.dir + "/old")
-	app := startApplication(c.harness, n.endpoint)
+	server := startEtcd(m.Dir + "/old")
+	app := startApplication(c, endpoint)
 
-	c.terminate(server)
-	c.run(c.dir+"/cairn", "snapshot", "convert", n.dir+"/old/member/snap/db", n.dir+"/from.snap")
-	c.run(c.dir+"/cairn", "snapshot", "restore", n.dir+"/from.snap", "--store", n.dir+"/cairn")
-	server = startCairn("--listen-keyspace", "default="+n.endpoint)
+	server.Stop(syscall.SIGTERM)
+	c.run(m.Program, "snapshot", "convert", m.Dir+"/old/member/snap/db", m.Dir+"/from.snap")
+	c.run(m.Program, "snapshot", "restore", m.Dir+"/from.snap", "--store", m.Dir+"/cairn")
+	server = startCairn("--listen-keyspace", "default="+endpoint)
 	app.continues("on Cairn")
 
-	c.cairn("keyspace convert default --sharded --yes")
-	c.cairn("keyspace convert default --finish --yes")
-	c.cairn("range split --keyspace default --key m")
+	cairn("keyspace convert default --sharded --yes")
+	cairn("keyspace convert default --finish --yes")
+	cairn("range split --keyspace default --key m")
 	app.continues("on a sharded keyspace")
 
-	c.terminate(server)
+	server.Stop(syscall.SIGTERM)
 	server = startCairn()
 	var seen int64 // a transaction over two ranges has a revision at which nothing was written
-	c.await("Cairn serves without the client's port", func() error {
-		return c.etcd(n.address, func(ctx context.Context, cairn *clientv3.Client) error {
+	c.Await("Cairn serves without the client's port", func() error {
+		return c.etcd(m.Address(), func(ctx context.Context, cairn *clientv3.Client) error {
 			resp, err := cairn.Txn(ctx).Then(clientv3.OpDelete("absent"), clientv3.OpDelete("not there")).Commit()
 			if err == nil {
 				seen = resp.Header.Revision
@@ -72,30 +81,24 @@ func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 			return err
 		})
 	})
-	c.cairn("snapshot save " + n.dir + "/back.snap")
-	kill(server)
-	c.run(c.dir+"/cairn", "snapshot", "convert", n.dir+"/back.snap", n.dir+"/back.db")
+	cairn("snapshot save " + m.Dir + "/back.snap")
+	server.Stop(syscall.SIGKILL)
+	c.run(m.Program, "snapshot", "convert", m.Dir+"/back.snap", m.Dir+"/back.db")
 	c.run(restoreTool,
-		append([]string{"snapshot", "restore", n.dir + "/back.db", "--data-dir", n.dir + "/new"}, member...)...)
-	startEtcd(n.dir + "/new")
+		append([]string{"snapshot", "restore", m.Dir + "/back.db", "--data-dir", m.Dir + "/new"}, member...)...)
+	startEtcd(m.Dir + "/new")
 	if revision := app.continues("on etcd again"); revision <= seen {
 		t.Errorf("etcd wrote at revision %d, want more than %d, which a client of Cairn has seen", revision, seen)
 	}
 
-	c.check(app.owner.Close())
-	c.check(<-app.waiter)
+	c.Must(app.owner.Close())
+	c.Must(<-app.waiter)
 }
 
 func (h harness) run(program string, args ...string) {
-	h.t.Helper()
-	if out, err := exec.CommandContext(h.ctx, program, args...).CombinedOutput(); err != nil {
-		h.t.Fatalf("%s %q: %v\n%s", program, args, err, out)
-	}
-}
-
-func (h harness) terminate(server *exec.Cmd) {
-	h.check(server.Process.Signal(syscall.SIGTERM))
-	_ = server.Wait() // etcd ends by the signal
+	h.Helper()
+	_, err := rig.Output(exec.CommandContext(h.ctx, program, args...))
+	h.Must(err)
 }
 
 // application is a client that knows only one address.
@@ -126,24 +129,24 @@ func startApplication(h harness, endpoint string) *application {
 		Logger:      zap.NewNop(),
 		DialOptions: []grpc.DialOption{grpc.WithConnectParams(reconnect)},
 	})
-	h.check(err)
+	h.Must(err)
 	a := &application{harness: h, client: client, waiter: make(chan error, 1)}
 	var wg sync.WaitGroup
 	ctx, cancel := context.WithCancel(h.ctx)
-	h.t.Cleanup(func() { cancel(); _ = client.Close(); wg.Wait() })
+	h.Cleanup(func() { cancel(); _ = client.Close(); wg.Wait() })
 
 	for _, op := range []clientv3.Op{
 		clientv3.OpPut("a", "1"), clientv3.OpPut("b", "1"), clientv3.OpPut("a", "2"), clientv3.OpDelete("b"),
 	} {
-		h.await("etcd accepts a write", func() error { _, err := client.Do(ctx, op); return err })
+		h.Await("etcd accepts a write", func() error { _, err := client.Do(ctx, op); return err })
 	}
 	_, err = client.Compact(ctx, 3)
-	h.check(err)
+	h.Must(err)
 	a.owner = a.session()
-	h.check(concurrency.NewMutex(a.owner, "lock").Lock(ctx))
+	h.Must(concurrency.NewMutex(a.owner, "lock").Lock(ctx))
 	second := concurrency.NewMutex(a.session(), "lock")
 	wg.Go(func() { a.waiter <- second.Lock(ctx) })
-	h.await("the second session waits", func() (err error) {
+	h.Await("the second session waits", func() (err error) {
 		a.before, err = client.Get(ctx, "", clientv3.WithPrefix())
 		if err != nil {
 			return err
@@ -158,9 +161,9 @@ func startApplication(h harness, endpoint string) *application {
 
 func (a *application) session() *concurrency.Session {
 	lease, err := a.client.Grant(a.ctx, 600)
-	a.check(err)
+	a.Must(err)
 	s, err := concurrency.NewSession(a.client, concurrency.WithLease(lease.ID), concurrency.WithTTL(600))
-	a.check(err)
+	a.Must(err)
 	return s
 }
 
@@ -179,6 +182,7 @@ func (a *application) write(ctx context.Context) {
 		<-tick
 		key := fmt.Sprint("write/", i)
 		if resp, err := a.client.Put(ctx, key, ""); err == nil {
+			a.Acknowledged(key)
 			a.mu.Lock()
 			a.acked = append(a.acked, write{key, resp.Header.Revision})
 			a.mu.Unlock()
@@ -195,43 +199,43 @@ func (a *application) history() (acked, watched []write) {
 // continues waits for more writes, and checks that the client has lost nothing. It returns the revision of the latest
 // write.
 func (a *application) continues(where string) int64 {
-	a.t.Helper()
+	a.Helper()
 	earlier, _ := a.history()
 	var acked, watched []write
-	a.await("writes succeed "+where, func() error {
+	a.Await("writes succeed "+where, func() error {
 		acked, _ = a.history()
 		return unless(len(acked) > len(earlier)+5, "too few writes")
 	})
 	last := acked[len(acked)-1]
-	a.await("the watch continues "+where, func() error {
+	a.Await("the watch continues "+where, func() error {
 		_, watched = a.history()
 		return unless(slices.Contains(watched, last), "no event for %v", last)
 	})
 	watched = watched[:slices.Index(watched, last)+1]
 	resp, err := a.client.Get(a.ctx, "write/", clientv3.WithPrefix(), clientv3.WithRev(last.revision),
 		clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortAscend))
-	a.check(err)
+	a.Must(err)
 	var stored []write
 	for _, kv := range resp.Kvs {
 		stored = append(stored, write{string(kv.Key), kv.ModRevision})
 	}
 	if !slices.Equal(watched, stored) ||
 		slices.ContainsFunc(acked, func(w write) bool { return !slices.Contains(stored, w) }) {
-		a.t.Fatalf("%s: writes differ:\nacknowledged %v\nwatched %v\nstored %v", where, acked, watched, stored)
+		a.Fatalf("%s: writes differ:\nacknowledged %v\nwatched %v\nstored %v", where, acked, watched, stored)
 	}
 
 	resp, err = a.client.Get(a.ctx, "", clientv3.WithPrefix(), clientv3.WithRev(a.before.Header.Revision))
-	a.check(err)
+	a.Must(err)
 	if got, want := fmt.Sprint(resp.Kvs), fmt.Sprint(a.before.Kvs); got != want {
-		a.t.Fatalf("%s: got %s at the first revision, want %s", where, got, want)
+		a.Fatalf("%s: got %s at the first revision, want %s", where, got, want)
 	}
 	if _, err := a.client.Get(a.ctx, "a", clientv3.WithRev(2)); err == nil {
-		a.t.Fatalf("%s: a compacted revision can be read", where)
+		a.Fatalf("%s: a compacted revision can be read", where)
 	}
 	lease, err := a.client.TimeToLive(a.ctx, a.owner.Lease(), clientv3.WithAttachedKeys())
-	a.check(err)
+	a.Must(err)
 	if lease.GrantedTTL != 600 || len(lease.Keys) != 1 || len(a.waiter) > 0 {
-		a.t.Fatalf("%s: the owner's lease is %+v, and %d waiters have returned; want the lock's key, and none",
+		a.Fatalf("%s: the owner's lease is %+v, and %d waiters have returned; want the lock's key, and none",
 			where, lease, len(a.waiter))
 	}
 	return last.revision
