@@ -1,13 +1,14 @@
 package faulttest
 
 import (
-	"fmt"
 	"os"
 	"os/exec"
 	"path"
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 const (
@@ -38,7 +39,7 @@ func findCairn(t testing.TB) (string, error) {
 	if _, found := prebuilt("cairn"); dir == "" && !found {
 		return exec.LookPath("cairn")
 	}
-	return build(t, dir, module+"/cmd/cairn")
+	return build(t, dir, rig.Commands+"cairn")
 }
 
 func prebuilt(name string) (file string, found bool) {
@@ -53,18 +54,10 @@ func build(t testing.TB, dir, importPath string) (string, error) {
 	if file, found := prebuilt(path.Base(importPath)); found {
 		return file, nil
 	}
-	bin, err := os.MkdirTemp("", "faulttest-bin-") // a server's user cannot enter t.TempDir
+	bin, err := rig.Build(dir, importPath)
 	if err != nil {
 		return "", err
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(bin) })
-	file := filepath.Join(bin, path.Base(importPath))
-	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-o", file, importPath)
-	if dir != "" {
-		cmd.Dir, cmd.Env = dir, append(os.Environ(), "GOWORK=off", "PWD="+dir)
-	}
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("build %s: %w\n%s", importPath, err, out)
-	}
-	return file, os.Chmod(bin, 0o755)
+	return filepath.Join(bin, path.Base(importPath)), nil
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/dial"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -60,11 +61,11 @@ func (c *cairn) command(ctx context.Context, on *machine, timeout time.Duration,
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		cmd := exec.CommandContext(ctx, c.binary, append(args, "--host", nodeAddress(on.IP))...)
-		if out, err := cmd.CombinedOutput(); err != nil {
-			c.cluster.log.Info("command failed", "command", args, "output", out)
-			return fmt.Errorf("cairn %s: %w: %s", strings.Join(args, " "), err, out)
+		_, err := rig.Output(cmd)
+		if err != nil {
+			c.cluster.log.Info("command failed", "error", err)
 		}
-		return nil
+		return err
 	})
 }
 

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/loopdisk"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/internal/testnet"
 	"github.com/cairndb/cairn/shard"
 )
@@ -82,8 +83,8 @@ func (c *cluster) createMachines(onDevices bool) (err error) {
 	}
 	// In memory, a sync takes the same time whatever else the host does.
 	mount := exec.Command("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", c.network.Dir())
-	if out, err := mount.CombinedOutput(); err != nil {
-		return fmt.Errorf("%s: %w: %s", mount, err, out)
+	if _, err := rig.Output(mount); err != nil {
+		return err
 	}
 	var peers []string
 	for i := range sites {
@@ -233,13 +234,8 @@ func (c *cluster) awaitHealth(ctx context.Context, timeout time.Duration) (layou
 	return layouts, err
 }
 
-var (
-	// bugReport matches the lines with which a Go program or a node reports a bug.
-	bugReport = regexp.MustCompile(`(?m)^(panic: |fatal error: |unexpected fault address|WARNING: DATA RACE).*` +
-		`|invariant violated.*|a replica of this node differs.*`)
-	// segfaultReport is for the logs of servers, which may rightly panic if their disk fails.
-	segfaultReport = regexp.MustCompile(`by signal:? 11\b.*`)
-)
+// segfaultReport is for the logs of servers, which may rightly panic if their disk fails.
+var segfaultReport = regexp.MustCompile(`by signal:? 11\b.*`)
 
 // takeProblems returns the unexpected exits since the last call, and the lines of the logs that prove a bug.
 func (c *cluster) takeProblems() []string {
@@ -250,14 +246,14 @@ func (c *cluster) takeProblems() []string {
 	}
 	logs, _ := filepath.Glob(filepath.Join(c.logs, "m*")) // the pattern is valid
 	for _, path := range logs {
-		report := bugReport
+		findBug := rig.FindBug
 		if strings.Contains(filepath.Base(path), "-disk-") {
-			report = segfaultReport
+			findBug = segfaultReport.Find
 		}
 		text, err := os.ReadFile(path)
 		if err != nil {
 			problems = append(problems, err.Error())
-		} else if line := report.Find(text); line != nil {
+		} else if line := findBug(text); line != nil {
 			problems = append(problems, fmt.Sprintf("%s reports a bug: %s", filepath.Base(path), line))
 		}
 	}
@@ -282,25 +278,11 @@ func (c *cluster) close() (err error) {
 	return err
 }
 
-// await repeats an attempt until it succeeds. After the timeout it returns the last error. It polls, because no event
-// covers the state of several processes.
+// await is rig.Poll with a limit on each attempt.
 func await(ctx context.Context, timeout time.Duration, attempt func(context.Context) error) error {
-	for deadline := time.Now().Add(timeout); ; {
+	return rig.Poll(ctx, timeout, pollInterval, func() error {
 		limited, cancel := context.WithTimeout(ctx, slowTimeout)
-		err := attempt(limited)
-		cancel()
-		if err == nil || time.Now().After(deadline) || !sleep(ctx, pollInterval) {
-			return err
-		}
-	}
-}
-
-// sleep lets time pass, and reports whether ctx is still running.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
+		defer cancel()
+		return attempt(limited)
+	})
 }

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/linearizability/growth"
 )
 
@@ -73,7 +74,7 @@ func Endure(t *testing.T, cfg Config, e Endurance) {
 		if err := await(t.Context(), recoveryTimeout, c.cairn.deleteKept); err != nil {
 			t.Error("delete the data that was set aside:", err)
 		}
-		sleep(t.Context(), enduranceRest)
+		rig.Sleep(t.Context(), enduranceRest)
 		if err := await(t.Context(), recoveryTimeout, watch.measure); err != nil {
 			t.Error("the run ends early, because the survivor cannot be measured:", err)
 			break

@@ -12,19 +12,15 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/internal/loopdisk"
-	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/internal/testnet"
 )
 
-// part is a set of the kinds of processes on a machine.
-type part int
+// part is a set of the kinds of processes on a machine. The tester knows which ones it has started, and all others in
+// the machine's network namespace belong to the server.
+type part = rig.Role
 
-const (
-	node part = 1 << iota
-	agent
-	server
-	everything = node | agent | server
-)
+const node, agent, server, everything = rig.Node, rig.Agent, rig.Server, rig.All
 
 // machine runs the processes of a Machine, as its service manager would.
 type machine struct {
@@ -46,18 +42,8 @@ type service struct {
 	part    part
 	command func(Machine) ([]string, error)
 
-	cmd    *exec.Cmd     // nil before the first start
-	exited chan struct{} // closed when cmd has exited
-	killed bool          // the tester has ended cmd
-}
-
-func (s *service) isRunning() bool {
-	select {
-	case <-s.exited:
-		return false
-	default:
-		return s.cmd != nil
-	}
+	process *rig.Process // nil before the first start
+	killed  bool         // the tester has ended the process
 }
 
 func (m *machine) store() string { return filepath.Join(m.nodeDisk.Dir, "store") }
@@ -70,12 +56,12 @@ func (m *machine) has(p part) bool {
 // start starts the services that are not running. It describes those that have exited without a reason.
 func (m *machine) start() (exits []string, _ error) {
 	for _, s := range m.services {
-		if s.isRunning() {
+		if s.process.Running() {
 			continue
 		}
 		switch {
-		case s.cmd == nil || s.killed || m.diskFailed:
-		case s.part == node && m.storeDamaged && s.cmd.ProcessState.ExitCode() == exitNeedsOperator:
+		case s.process == nil || s.killed || m.diskFailed:
+		case s.part == node && m.storeDamaged && s.process.Wait().ExitCode() == exitNeedsOperator:
 			m.storeDamaged, s.killed = false, true
 			if err := m.replace(); err != nil {
 				return exits, err
@@ -83,7 +69,7 @@ func (m *machine) start() (exits []string, _ error) {
 			return m.start()
 		default:
 			exits = append(exits, fmt.Sprintf("the %s of %s has ended by itself: %s",
-				s.name, m.Name, s.cmd.ProcessState))
+				s.name, m.Name, s.process.Wait()))
 		}
 		if err := m.startService(s); err != nil {
 			return exits, fmt.Errorf("start the %s of %s: %w", s.name, m.Name, err)
@@ -97,29 +83,21 @@ func (m *machine) startService(s *service) error {
 	if err != nil {
 		return err
 	}
-	log, err := os.OpenFile(m.logs+s.name+".log", os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+	args = append(m.network.Enter(m.index), args...)
+	cmd := exec.Command(args[0], args[1:]...)
+	cmd.Dir = m.Etc
+	process, err := rig.Start(cmd, m.logs+s.name+".log")
 	if err != nil {
 		return err
 	}
-	defer func() { _ = log.Close() }() // only the child writes to it
-	args = append(m.network.Enter(m.index), args...)
-	cmd, exited := exec.Command(args[0], args[1:]...), make(chan struct{})
-	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = m.Etc, log, log, platform.DependentChild()
-	if err := cmd.Start(); err != nil {
-		return err
-	}
-	s.cmd, s.exited, s.killed = cmd, exited, false
-	go func() {
-		_ = cmd.Wait() // start reads cmd.ProcessState
-		close(exited)
-	}()
+	s.process, s.killed = process, false
 	return nil
 }
 
 // servicePIDs returns the latest process of each service. All services must have been started.
 func (m *machine) servicePIDs() (pids []int) {
 	for _, s := range m.services {
-		pids = append(pids, s.cmd.Process.Pid)
+		pids = append(pids, s.process.PID())
 	}
 	return pids
 }
@@ -128,8 +106,8 @@ func (m *machine) servicePIDs() (pids []int) {
 func (m *machine) matcher(parts part) func(pid int) bool {
 	started := map[int]part{}
 	for _, s := range m.services {
-		if s.isRunning() {
-			started[s.cmd.Process.Pid] = s.part
+		if s.process.Running() {
+			started[s.process.PID()] = s.part
 		}
 	}
 	return func(pid int) bool {
@@ -157,8 +135,8 @@ func parentOf(pid int) (parent int) {
 func (m *machine) signal(parts part, sig syscall.Signal) error {
 	match := m.matcher(parts)
 	for _, s := range m.services {
-		if s.part&parts != 0 && s.isRunning() { // it may not have entered the namespace yet
-			_ = s.cmd.Process.Signal(sig) // fails only if the process has exited
+		if s.part&parts != 0 { // it may not have entered the namespace yet
+			s.process.Signal(sig)
 		}
 	}
 	return m.network.Signal(m.index, sig, match)
@@ -168,7 +146,7 @@ func (m *machine) signal(parts part, sig syscall.Signal) error {
 func (m *machine) kill(parts part) error {
 	var victims []*service
 	for _, s := range m.services {
-		if s.part&parts != 0 && s.isRunning() {
+		if s.part&parts != 0 && s.process.Running() {
 			s.killed = true
 			victims = append(victims, s)
 		}
@@ -177,7 +155,7 @@ func (m *machine) kill(parts part) error {
 		return err
 	}
 	for _, s := range victims {
-		<-s.exited
+		s.process.Wait()
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/loopdisk"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/internal/testnet"
 )
 
@@ -75,7 +76,7 @@ func (s *scene) siteOf(m *machine) []*machine {
 func (s *scene) must(err error) { s.err = cmp.Or(s.err, err) }
 
 func (s *scene) wait(d time.Duration) {
-	if !sleep(s.ctx, d) {
+	if !rig.Sleep(s.ctx, d) {
 		s.must(s.ctx.Err())
 	}
 }
