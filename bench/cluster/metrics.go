@@ -17,7 +17,7 @@ import (
 func (c *Cluster) Usage() (Usage, error) {
 	var pids []int
 	for _, node := range c.Nodes {
-		pids = append(pids, node.Pid())
+		pids = append(pids, node.PID())
 	}
 	usage, err := UsageOf(pids...)
 	return usage, cmp.Or(c.checkProcesses(), err)

@@ -33,7 +33,7 @@ func TestKilledProcessHasNoUsage(t *testing.T) {
 		t.Errorf("got error %v for a running process", err)
 	}
 	p.Kill()
-	if _, err := UsageOf(p.Pid()); err == nil || p.Err() == nil {
+	if _, err := UsageOf(p.PID()); err == nil || p.Err() == nil {
 		t.Errorf("got errors %v and %v after Kill, want two errors", err, p.Err())
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/cairndb/cairn/bench/cluster"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // sandboxScript is the first process of new namespaces. When it ends, the kernel removes their processes, networks,
@@ -45,7 +45,7 @@ func runInSandbox(ctx context.Context, programs []string) error {
 	cmd.Args = slices.Concat(cmd.Args, []string{"sh", "-c", sandboxScript, "sh", self}, os.Args[1:])
 	cmd.Env = append(os.Environ(), sandboxVariable+"=1", "NO_PROXY=*")
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
-	cmd.SysProcAttr = cluster.KillOnExit()
+	cmd.SysProcAttr = platform.DependentChild()
 	// Interrupt the suite instead of killing it, so that it prints what it has measured.
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGINT) }
 	return cmd.Run()

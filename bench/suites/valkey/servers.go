@@ -75,7 +75,7 @@ func startServers(ctx context.Context, env *suite.Env) (*servers, error) {
 		if err := errors.Join(readErr, scanErr, startUnmanaged(node, s.unmanaged)); err != nil {
 			return nil, err
 		}
-		s.nodes, s.agents = append(s.nodes, node.Pid()), append(s.agents, agent)
+		s.nodes, s.agents = append(s.nodes, node.PID()), append(s.agents, agent)
 	}
 	return s, poll(ctx, func(ctx context.Context) error {
 		_, err := s.unmanaged.cpuSeconds(ctx)
