@@ -7,8 +7,10 @@ const (
 	Patience = 90 * time.Second
 	// commandTimeout limits a command of cairn. A rollout waits for each machine in turn.
 	commandTimeout = 5 * Patience
-	// pollInterval is short enough to catch a passing state, and leaves the CPU to the servers.
-	pollInterval = 50 * time.Millisecond
+	// firstPause is the pause after the first attempt of a wait. It is short, because most waits are.
+	firstPause = 50 * time.Millisecond
+	// pollInterval is the longest pause of a wait. It leaves the CPU to the servers, although many attempts run cairn.
+	pollInterval = 300 * time.Millisecond
 	// signalPoll is the interval at which the rig checks whether a signal has taken effect.
 	signalPoll = 2 * time.Millisecond
 

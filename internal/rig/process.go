@@ -76,8 +76,6 @@ func (p *Process) Stop(sig syscall.Signal) {
 	}
 }
 
-// Exited returns a channel that is closed when the process has exited.
-func (p *Process) Exited() <-chan struct{} { return p.exited }
 
 // Wait waits for the exit of the process.
 func (p *Process) Wait() *os.ProcessState {
@@ -120,12 +118,13 @@ func Build(moduleDir string, importPaths ...string) (dir string, _ error) {
 	return dir, nil
 }
 
-// Poll repeats an attempt until it succeeds. After the timeout, or when ctx ends, it returns the last error. Tests poll
-// because no event covers the state of several processes.
-func Poll(ctx context.Context, timeout, interval time.Duration, attempt func() error) error {
-	for deadline := time.Now().Add(timeout); ; {
+// Poll repeats an attempt until it succeeds. After the timeout, or when ctx ends, it returns the last error. Its pauses
+// grow up to maxPause. Tests poll because no event covers the state of several processes.
+func Poll(ctx context.Context, timeout, maxPause time.Duration, attempt func() error) error {
+	deadline := time.Now().Add(timeout)
+	for pause := firstPause; ; pause = min(pause*5/4, maxPause) {
 		err := attempt()
-		if err == nil || time.Now().After(deadline) || !Sleep(ctx, interval) {
+		if err == nil || time.Now().After(deadline) || !Sleep(ctx, min(pause, maxPause)) {
 			return err
 		}
 	}
