@@ -34,6 +34,10 @@ type Backup struct {
 	// Outdated reports that the archived log does not lead from this backup to the present data: for example, the
 	// backup precedes a major upgrade, or a restore has abandoned its history. It then does not count for the schedule.
 	Outdated bool
+	// Damaged reports that the backup has data that has failed a check, such as a page with a wrong checksum. Such a
+	// backup satisfies no request and no schedule, and Cairn reports a problem while it is the newest. The storage must
+	// not let it displace a good backup, and must not restore it unless an operator asks for that.
+	Damaged bool
 }
 
 // Archive describes how far a copy has archived the shard's log. Any copy may report pending data or a failure, such as

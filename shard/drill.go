@@ -31,8 +31,9 @@ const (
 	DrillRead
 	// DrillEnd removes the scratch area, if there is one.
 	DrillEnd
-	// DrillRestore restores the last backup beside the copy, replays the archive up to Target, reads the scratch area,
-	// and deletes the restored data. That data must serve no client, and must not write to the archive.
+	// DrillRestore restores the last backup beside the copy, replays the archive up to Target, checks the restored data
+	// for damage, reads the scratch area, and deletes the restored data. That data must serve no client, and must not
+	// write to the archive.
 	//
 	// The first call for an ID starts the work in the background, and each call reports its state within a second. The
 	// storage abandons the work if Cairn has not asked for a minute, or if a Replacement needs the copy.
@@ -65,4 +66,6 @@ type DrillAnswer struct {
 	Activity string // what unfinished work is doing, such as "replaying WAL"
 	Backup   string // the name of the restored backup
 	Failure  string // why the backup or the archive could not be restored
+	// Unverified says why the restored data could not be checked for damage. The drill then neither passes nor fails.
+	Unverified string
 }

@@ -259,12 +259,18 @@ type Status struct {
 	// a Failure. It also counts as an Obstacle. As a follower, report that Obstacle for as long as the cause lasts, so
 	// that the copy does not get the role back.
 	Impairment string
+	// Damage describes data of this copy that is known to be corrupt. It counts as an Obstacle, and Cairn refuses to
+	// rebuild an intact copy while the leader reports damage. Repeat the text in Warnings.
+	Damage string
 	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
 	// alert, but it prevents nothing.
 	AtRisk bool
 	// SetAside describes the latest records that the copy has set aside (see Copy.Async), and where to find them. Cairn
 	// records each new text as an event.
 	SetAside string
+	// Loss describes the latest thing that the shard has lost and the copy could not set aside, such as a replication
+	// slot of a client. Cairn records each new text as an event.
+	Loss string
 	// Connection tells clients how to reach the shard's leader, for example as a URL. Cairn reads it from the leader,
 	// and shows it to every viewer, so it must not contain a secret.
 	Connection string

@@ -1492,6 +1492,8 @@ type CopyStatus struct {
 	End              []byte                  `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
 	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`
 	Impairment       string                  `protobuf:"bytes,25,opt,name=impairment,proto3" json:"impairment,omitempty"`
+	Damage           string                  `protobuf:"bytes,26,opt,name=damage,proto3" json:"damage,omitempty"`
+	Loss             string                  `protobuf:"bytes,27,opt,name=loss,proto3" json:"loss,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1676,6 +1678,20 @@ func (x *CopyStatus) GetGuarantees() *metapb.ShardGuarantees {
 func (x *CopyStatus) GetImpairment() string {
 	if x != nil {
 		return x.Impairment
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetDamage() string {
+	if x != nil {
+		return x.Damage
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetLoss() string {
+	if x != nil {
+		return x.Loss
 	}
 	return ""
 }
@@ -4313,7 +4329,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xdf\x05\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x8b\x06\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4345,7 +4361,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"guarantees\x12\x1e\n" +
 	"\n" +
 	"impairment\x18\x19 \x01(\tR\n" +
-	"impairment\"\xa3\x01\n" +
+	"impairment\x12\x16\n" +
+	"\x06damage\x18\x1a \x01(\tR\x06damage\x12\x12\n" +
+	"\x04loss\x18\x1b \x01(\tR\x04loss\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +

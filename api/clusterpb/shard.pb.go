@@ -32,6 +32,7 @@ const (
 	BackupProblemKind_BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING BackupProblemKind = 2
 	BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_FAILED   BackupProblemKind = 3 // or the repository cannot be read
 	BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_OVERDUE  BackupProblemKind = 4
+	BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_DAMAGED  BackupProblemKind = 5 // the newest backup has damaged data
 )
 
 // Enum value maps for BackupProblemKind.
@@ -42,6 +43,7 @@ var (
 		2: "BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING",
 		3: "BACKUP_PROBLEM_KIND_BACKUP_FAILED",
 		4: "BACKUP_PROBLEM_KIND_BACKUP_OVERDUE",
+		5: "BACKUP_PROBLEM_KIND_BACKUP_DAMAGED",
 	}
 	BackupProblemKind_value = map[string]int32{
 		"BACKUP_PROBLEM_KIND_UNSPECIFIED":     0,
@@ -49,6 +51,7 @@ var (
 		"BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING": 2,
 		"BACKUP_PROBLEM_KIND_BACKUP_FAILED":   3,
 		"BACKUP_PROBLEM_KIND_BACKUP_OVERDUE":  4,
+		"BACKUP_PROBLEM_KIND_BACKUP_DAMAGED":  5,
 	}
 )
 
@@ -643,6 +646,7 @@ type CopyStatus struct {
 	Connection       string                  `protobuf:"bytes,30,opt,name=connection,proto3" json:"connection,omitempty"` // on the leader only; see shard.Status
 	BackupProblems   []*BackupProblem        `protobuf:"bytes,23,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"`
 	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"` // unset: the storage reports none
+	Damage           string                  `protobuf:"bytes,25,opt,name=damage,proto3" json:"damage,omitempty"`         // see shard.Status
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -817,6 +821,13 @@ func (x *CopyStatus) GetGuarantees() *metapb.ShardGuarantees {
 	return nil
 }
 
+func (x *CopyStatus) GetDamage() string {
+	if x != nil {
+		return x.Damage
+	}
+	return ""
+}
+
 type FollowerStatus struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	ReplicaId      uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
@@ -897,7 +908,7 @@ func (x *FollowerStatus) GetStalled() bool {
 type BackupStatus struct {
 	state                     protoimpl.MessageState `protogen:"open.v1"`
 	ListedUnixMicros          int64                  `protobuf:"varint,1,opt,name=listed_unix_micros,json=listedUnixMicros,proto3" json:"listed_unix_micros,omitempty"`                           // when the leader last read the repository; the next three fields need that
-	Latest                    *metapb.ShardBackup    `protobuf:"bytes,2,opt,name=latest,proto3" json:"latest,omitempty"`                                                                          // the newest backup that is not outdated
+	Latest                    *metapb.ShardBackup    `protobuf:"bytes,2,opt,name=latest,proto3" json:"latest,omitempty"`                                                                          // the newest backup that is neither outdated nor damaged
 	RestorableFromUnixMicros  int64                  `protobuf:"varint,3,opt,name=restorable_from_unix_micros,json=restorableFromUnixMicros,proto3" json:"restorable_from_unix_micros,omitempty"` // the end of the oldest such backup
 	NextUnixMicros            int64                  `protobuf:"varint,4,opt,name=next_unix_micros,json=nextUnixMicros,proto3" json:"next_unix_micros,omitempty"`                                 // when the next scheduled backup is due, or is tried again
 	RunningSinceUnixMicros    int64                  `protobuf:"varint,5,opt,name=running_since_unix_micros,json=runningSinceUnixMicros,proto3" json:"running_since_unix_micros,omitempty"`
@@ -2961,7 +2972,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xa0\x06\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xb8\x06\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -2988,7 +2999,8 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x0fbackup_problems\x18\x17 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\x12>\n" +
 	"\n" +
 	"guarantees\x18\x18 \x01(\v2\x1e.cairn.meta.v1.ShardGuaranteesR\n" +
-	"guarantees\"\xae\x01\n" +
+	"guarantees\x12\x16\n" +
+	"\x06damage\x18\x19 \x01(\tR\x06damage\"\xae\x01\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x1b\n" +
@@ -3180,13 +3192,14 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\vunreachable\x18\x04 \x03(\x04R\vunreachable\x1a7\n" +
 	"\tNextEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01*\xd9\x01\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01*\x81\x02\n" +
 	"\x11BackupProblemKind\x12#\n" +
 	"\x1fBACKUP_PROBLEM_KIND_UNSPECIFIED\x10\x00\x12'\n" +
 	"#BACKUP_PROBLEM_KIND_ARCHIVE_FAILING\x10\x01\x12'\n" +
 	"#BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING\x10\x02\x12%\n" +
 	"!BACKUP_PROBLEM_KIND_BACKUP_FAILED\x10\x03\x12&\n" +
-	"\"BACKUP_PROBLEM_KIND_BACKUP_OVERDUE\x10\x04*\xb5\x01\n" +
+	"\"BACKUP_PROBLEM_KIND_BACKUP_OVERDUE\x10\x04\x12&\n" +
+	"\"BACKUP_PROBLEM_KIND_BACKUP_DAMAGED\x10\x05*\xb5\x01\n" +
 	"\fReshardState\x12\x1d\n" +
 	"\x19RESHARD_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15RESHARD_STATE_PLANNED\x10\x01\x12\x19\n" +

@@ -81,6 +81,7 @@ const (
 	DrillOutcome_DRILL_OUTCOME_FAILED       DrillOutcome = 3
 	DrillOutcome_DRILL_OUTCOME_SKIPPED      DrillOutcome = 4 // the part cannot run now
 	DrillOutcome_DRILL_OUTCOME_INAPPLICABLE DrillOutcome = 5 // the shard has no second copy, or no repository
+	DrillOutcome_DRILL_OUTCOME_UNVERIFIED   DrillOutcome = 6 // the restore has all rows, but its other data could not be checked
 )
 
 // Enum value maps for DrillOutcome.
@@ -92,6 +93,7 @@ var (
 		3: "DRILL_OUTCOME_FAILED",
 		4: "DRILL_OUTCOME_SKIPPED",
 		5: "DRILL_OUTCOME_INAPPLICABLE",
+		6: "DRILL_OUTCOME_UNVERIFIED",
 	}
 	DrillOutcome_value = map[string]int32{
 		"DRILL_OUTCOME_UNSPECIFIED":  0,
@@ -100,6 +102,7 @@ var (
 		"DRILL_OUTCOME_FAILED":       3,
 		"DRILL_OUTCOME_SKIPPED":      4,
 		"DRILL_OUTCOME_INAPPLICABLE": 5,
+		"DRILL_OUTCOME_UNVERIFIED":   6,
 	}
 )
 
@@ -443,6 +446,7 @@ type DrillAnswer struct {
 	Refusal       string                 `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	Failure       string                 `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
 	Loss          string                 `protobuf:"bytes,8,opt,name=loss,proto3" json:"loss,omitempty"`
+	Unverified    string                 `protobuf:"bytes,9,opt,name=unverified,proto3" json:"unverified,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -533,6 +537,13 @@ func (x *DrillAnswer) GetLoss() string {
 	return ""
 }
 
+func (x *DrillAnswer) GetUnverified() string {
+	if x != nil {
+		return x.Unverified
+	}
+	return ""
+}
+
 var File_api_metapb_drill_proto protoreflect.FileDescriptor
 
 const file_api_metapb_drill_proto_rawDesc = "" +
@@ -558,7 +569,7 @@ const file_api_metapb_drill_proto_rawDesc = "" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12,\n" +
 	"\x04step\x18\x03 \x01(\x0e2\x18.cairn.meta.v1.DrillStepR\x04step\x12\x10\n" +
 	"\x03row\x18\x04 \x01(\x04R\x03row\x12\x16\n" +
-	"\x06target\x18\x05 \x01(\tR\x06target\"\xc9\x01\n" +
+	"\x06target\x18\x05 \x01(\tR\x06target\"\xe9\x01\n" +
 	"\vDrillAnswer\x12\x12\n" +
 	"\x04rows\x18\x01 \x03(\x04R\x04rows\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x12\x12\n" +
@@ -567,18 +578,22 @@ const file_api_metapb_drill_proto_rawDesc = "" +
 	"\x06backup\x18\x05 \x01(\tR\x06backup\x12\x18\n" +
 	"\arefusal\x18\x06 \x01(\tR\arefusal\x12\x18\n" +
 	"\afailure\x18\a \x01(\tR\afailure\x12\x12\n" +
-	"\x04loss\x18\b \x01(\tR\x04loss*Z\n" +
+	"\x04loss\x18\b \x01(\tR\x04loss\x12\x1e\n" +
+	"\n" +
+	"unverified\x18\t \x01(\tR\n" +
+	"unverified*Z\n" +
 	"\tDrillPart\x12\x1a\n" +
 	"\x16DRILL_PART_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DRILL_PART_SWITCHOVER\x10\x01\x12\x16\n" +
-	"\x12DRILL_PART_RESTORE\x10\x02*\xb7\x01\n" +
+	"\x12DRILL_PART_RESTORE\x10\x02*\xd5\x01\n" +
 	"\fDrillOutcome\x12\x1d\n" +
 	"\x19DRILL_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DRILL_OUTCOME_PLANNED\x10\x01\x12\x18\n" +
 	"\x14DRILL_OUTCOME_PASSED\x10\x02\x12\x18\n" +
 	"\x14DRILL_OUTCOME_FAILED\x10\x03\x12\x19\n" +
 	"\x15DRILL_OUTCOME_SKIPPED\x10\x04\x12\x1e\n" +
-	"\x1aDRILL_OUTCOME_INAPPLICABLE\x10\x05*\xc1\x01\n" +
+	"\x1aDRILL_OUTCOME_INAPPLICABLE\x10\x05\x12\x1c\n" +
+	"\x18DRILL_OUTCOME_UNVERIFIED\x10\x06*\xc1\x01\n" +
 	"\tDrillStep\x12\x1a\n" +
 	"\x16DRILL_STEP_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10DRILL_STEP_CHECK\x10\x01\x12\x14\n" +

@@ -4124,6 +4124,7 @@ type ShardBackup struct {
 	FinishedUnixMicros int64                  `protobuf:"varint,4,opt,name=finished_unix_micros,json=finishedUnixMicros,proto3" json:"finished_unix_micros,omitempty"`
 	Bytes              uint64                 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Outdated           bool                   `protobuf:"varint,6,opt,name=outdated,proto3" json:"outdated,omitempty"` // the archived log does not lead from this backup to the present data
+	Damaged            bool                   `protobuf:"varint,7,opt,name=damaged,proto3" json:"damaged,omitempty"`   // the backup has data that has failed a check
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -4196,6 +4197,13 @@ func (x *ShardBackup) GetBytes() uint64 {
 func (x *ShardBackup) GetOutdated() bool {
 	if x != nil {
 		return x.Outdated
+	}
+	return false
+}
+
+func (x *ShardBackup) GetDamaged() bool {
+	if x != nil {
+		return x.Damaged
 	}
 	return false
 }
@@ -4992,14 +5000,15 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\bupstream\x18\b \x01(\tR\bupstream\x12\x1a\n" +
 	"\bdataless\x18\t \x01(\bR\bdataless\x12;\n" +
 	"\tpartition\x18\n" +
-	" \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\"\xd7\x01\n" +
+	" \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\"\xf1\x01\n" +
 	"\vShardBackup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vincremental\x18\x02 \x01(\bR\vincremental\x12.\n" +
 	"\x13started_unix_micros\x18\x03 \x01(\x03R\x11startedUnixMicros\x120\n" +
 	"\x14finished_unix_micros\x18\x04 \x01(\x03R\x12finishedUnixMicros\x12\x14\n" +
 	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\x12\x1a\n" +
-	"\boutdated\x18\x06 \x01(\bR\boutdated\"\xd4\x01\n" +
+	"\boutdated\x18\x06 \x01(\bR\boutdated\x12\x18\n" +
+	"\adamaged\x18\a \x01(\bR\adamaged\"\xd4\x01\n" +
 	"\fShardArchive\x12\x1e\n" +
 	"\n" +
 	"repository\x18\x01 \x01(\tR\n" +

@@ -42,7 +42,7 @@ func newDrill(e cli.Env) *cobra.Command {
 		Args: cobra.MaximumNArgs(1),
 	}
 	cli.CompleteArgs(c, e, listShards)
-	cli.DescribeExit(c, exitUntested, "A part could not run, and so has shown nothing. No part has failed.")
+	cli.DescribeExit(c, exitUntested, "A part could not run, or could not verify its data. No part has failed.")
 	cli.DescribeExit(c, exitUnsuccessful, "A part has failed.")
 	only := c.Flags().String("only", "", "run only this `PART`: switchover or restore")
 	cli.CompleteValues(c, "only", "switchover", "restore")
@@ -193,6 +193,8 @@ func (d *drillCommand) report(results []*metapb.DrillResult) error {
 		return cli.ExitErrorf(exitUnsuccessful, "the drill has failed: remove the cause, and repeat the drill")
 	case slices.Contains(outcomes, drill.Skipped) || slices.Contains(outcomes, drill.Inapplicable):
 		return cli.ExitErrorf(exitUntested, "a part cannot run: remove the cause, or leave the part out with --only")
+	case slices.Contains(outcomes, drill.Unverified):
+		return cli.ExitErrorf(exitUntested, "the restore works, but the drill cannot tell whether its data is intact")
 	}
 	return nil
 }

@@ -210,7 +210,8 @@ func (s *postgresSetup) storeSecrets(ctx context.Context) error {
 // hasBackup reports whether the repository has a backup of the database that the shard has now.
 func (s *postgresSetup) hasBackup(ctx context.Context) (bool, error) {
 	resp, err := clusterpb.NewClusterClient(s.conn).ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: s.group()})
-	return slices.ContainsFunc(resp.GetBackups(), func(b *metapb.ShardBackup) bool { return !b.Outdated }), err
+	isUsable := func(b *metapb.ShardBackup) bool { return !b.Outdated && !b.Damaged }
+	return slices.ContainsFunc(resp.GetBackups(), isUsable), err
 }
 
 // restore creates the group without its objects, so that no client can use the empty database, and then replaces that

@@ -20,6 +20,7 @@ type backupView struct {
 	Finished string `json:"finished"`
 	Bytes    uint64 `json:"bytes"`
 	Outdated bool   `json:"outdated"`
+	Damaged  bool   `json:"damaged"`
 }
 
 // backupStatusView is the part of cairn shard show about backups. Times that are unknown or do not apply are left out.
@@ -42,7 +43,8 @@ func newShardBackupLs(e cli.Env) *cobra.Command {
 		Long: `List the complete backups in the repository of a shard, oldest first. This works without a leader too.
 
 A backup is outdated if the archived log does not lead from it to the present data, for example after a major
-upgrade. cairn shard show prints the times to which the other backups can be restored.`,
+upgrade. A backup is damaged if some of its data has failed a check. cairn shard show prints the times to which the
+other backups can be restored.`,
 		Example: `  cairn shard backup ls pg/0
   cairn shard backup ls pg/0 -o json | jq -r 'last.finished'`,
 		Args: cobra.ExactArgs(1),
@@ -63,6 +65,9 @@ upgrade. cairn shard show prints the times to which the other backups can be res
 			kind := v.Kind
 			if v.Outdated {
 				kind += ", outdated"
+			}
+			if v.Damaged {
+				kind += ", damaged"
 			}
 			views, rows = append(views, v), append(rows, []string{
 				v.Name, kind, v.Started, v.Finished, byteCount(v.Bytes),
@@ -86,6 +91,7 @@ func toBackupView(b *metapb.ShardBackup) *backupView {
 		Finished: timeString(b.FinishedUnixMicros),
 		Bytes:    b.Bytes,
 		Outdated: b.Outdated,
+		Damaged:  b.Damaged,
 	}
 }
 

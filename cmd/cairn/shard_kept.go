@@ -121,7 +121,8 @@ func newShardRebuild(e cli.Env) *cobra.Command {
 		Long: `Replace a damaged copy by a new copy of the leader. The node sets its present data aside, so it
 needs disk space for both. Delete that data with cairn shard kept rm.
 
-The shard must have a leader on another node. The command is refused if writes would have to wait for the new copy.`,
+The shard must have a leader on another node. The command is refused if writes would have to wait for the new copy,
+or if the leader is known to be damaged and this copy is not.`,
 		Example: `  cairn shard rebuild pg/0 --node db3 --dry-run
   cairn shard rebuild pg/0 --node db3 --wait`,
 		Args: cobra.ExactArgs(1),

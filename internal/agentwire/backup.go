@@ -16,6 +16,7 @@ func EncodeBackup(b shard.Backup) *metapb.ShardBackup {
 		FinishedUnixMicros: encodeTime(b.Finished),
 		Bytes:              uint64(max(b.Bytes, 0)),
 		Outdated:           b.Outdated,
+		Damaged:            b.Damaged,
 	}
 }
 
@@ -28,6 +29,7 @@ func DecodeBackup(b *metapb.ShardBackup) shard.Backup {
 		Finished:    decodeTime(b.GetFinishedUnixMicros()),
 		Bytes:       int64(b.GetBytes()),
 		Outdated:    b.GetOutdated(),
+		Damaged:     b.GetDamaged(),
 	}
 }
 

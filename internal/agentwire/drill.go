@@ -30,27 +30,29 @@ func DecodeDrillCall(c *metapb.DrillCall) shard.DrillCall {
 // EncodeDrillAnswer encodes the result of shard.Driller.Drill.
 func EncodeDrillAnswer(a shard.DrillAnswer) *metapb.DrillAnswer {
 	return &metapb.DrillAnswer{
-		Rows:     a.Rows,
-		Target:   a.Target,
-		Refusal:  a.Refusal,
-		Loss:     a.Loss,
-		Done:     a.Done,
-		Activity: a.Activity,
-		Backup:   a.Backup,
-		Failure:  a.Failure,
+		Rows:       a.Rows,
+		Target:     a.Target,
+		Refusal:    a.Refusal,
+		Loss:       a.Loss,
+		Done:       a.Done,
+		Activity:   a.Activity,
+		Backup:     a.Backup,
+		Failure:    a.Failure,
+		Unverified: a.Unverified,
 	}
 }
 
 // DecodeDrillAnswer reverses EncodeDrillAnswer.
 func DecodeDrillAnswer(a *metapb.DrillAnswer) shard.DrillAnswer {
 	return shard.DrillAnswer{
-		Rows:     a.GetRows(),
-		Target:   a.GetTarget(),
-		Refusal:  a.GetRefusal(),
-		Loss:     a.GetLoss(),
-		Done:     a.GetDone(),
-		Activity: a.GetActivity(),
-		Backup:   a.GetBackup(),
-		Failure:  a.GetFailure(),
+		Rows:       a.GetRows(),
+		Target:     a.GetTarget(),
+		Refusal:    a.GetRefusal(),
+		Loss:       a.GetLoss(),
+		Done:       a.GetDone(),
+		Activity:   a.GetActivity(),
+		Backup:     a.GetBackup(),
+		Failure:    a.GetFailure(),
+		Unverified: a.GetUnverified(),
 	}
 }

@@ -112,6 +112,9 @@ func (c *checker) checkBackups(a *clusterpb.AgentStatus) {
 		switch subjects := onCopy(a, p.Shard); p.Kind {
 		case backup.Failed:
 			c.add(backupFailed, subjects, cause, check+", then cairn shard backup create "+name+" --wait")
+		case backup.Damaged:
+			c.add(backupFailed, subjects, cause, "if the leader is damaged, run cairn shard transfer "+name+
+				"; then cairn shard backup create "+name+" --wait")
 		case backup.Overdue:
 			c.add(backupOverdue, subjects, cause,
 				"cairn events --kind backup --shard "+name+" shows whether backups hang, fail or are interrupted")

@@ -40,6 +40,9 @@ func (s *sample) addKeyspaces(r *diagnosis.Records, placement *diagnosis.Placeme
 
 func (s *sample) addDrills(r *diagnosis.Records) {
 	for _, d := range r.LastDrills() {
+		if d.Result.Outcome == drill.Unverified { // it has neither passed nor failed
+			continue
+		}
 		s.view[fmt.Sprintf("drill/%s/%d/%s", d.Group, d.Shard, drill.PartName(d.Result.Part))] = drillEntry{
 			Passed:  d.Result.Outcome == drill.Passed,
 			Ended:   d.Result.UnixMicros / 1000,

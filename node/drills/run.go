@@ -136,8 +136,8 @@ func (r *run) askCopies(ctx context.Context, facts *drill.Facts) error {
 			return err
 		}
 		facts.CannotRestore[node] = answer.Refusal
-		if !r.req.AcceptDataLoss {
-			facts.Loss = cmp.Or(facts.Loss, answer.Loss)
+		if answer.Loss != "" && !r.req.AcceptDataLoss {
+			facts.Losses = append(facts.Losses, answer.Loss)
 		}
 		req := &clusterpb.TransferRangeRequest{RangeId: r.descriptor.RangeId, ToNode: uint64(node), DryRun: true}
 		if _, err := r.cfg.Admin.TransferRange(ctx, req); err != nil {
@@ -281,6 +281,10 @@ func (r *run) restore(ctx context.Context, part *metapb.DrillResult) {
 	default:
 		part.DurationMicros = r.cfg.Now().Sub(started).Microseconds()
 		r.ledger.Judge(part, answer.Rows, fmt.Sprintf("restored backup %s and the archive on %s", answer.Backup, node))
+		if part.Outcome == drill.Passed && answer.Unverified != "" {
+			drill.Conclude(part, drill.Unverified, "%s, but the data was not verified: %s",
+				part.Detail, answer.Unverified)
+		}
 	}
 }
 

@@ -157,7 +157,7 @@ func (s *sink) shardBackups(group string, b *backup.Summary) {
 		float64(b.PendingBytes), "group", group)
 	s.gauge("cairn_shard_group_backup_failed_shards",
 		"Shards led by this node whose latest backup has failed, or whose repository cannot be read.",
-		float64(b.Count(backup.Failed)), "group", group)
+		float64(b.Count(backup.Failed)+b.Count(backup.Damaged)), "group", group)
 	s.gauge("cairn_shard_group_backup_overdue_shards", "Shards led by this node that lack a scheduled backup.",
 		float64(b.Count(backup.Overdue)), "group", group)
 	s.gauge("cairn_shard_group_last_backup_timestamp_seconds",

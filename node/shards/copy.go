@@ -151,7 +151,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
 	failed := c.started && st.Failure != ""
 	st.SetAside = cmp.Or(st.SetAside, old.SetAside) // a text that disappears and returns is no new event
-	st.Obstacle = cmp.Or(st.Obstacle, st.Impairment, c.prober.obstacle())
+	st.Obstacle = cmp.Or(st.Obstacle, st.Impairment, st.Damage, c.prober.obstacle())
 	c.status, c.statusAt = st, requestedAt
 	c.started = c.started && !failed
 	mustLeave := c.inSync.onStatus()
@@ -171,6 +171,9 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 			Kind:    clusterpb.Kind_KIND_POSSIBLE_LOSS,
 			Message: "set aside: " + st.SetAside,
 		})
+	}
+	if st.Loss != "" && st.Loss != old.Loss {
+		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_POSSIBLE_LOSS, Message: st.Loss})
 	}
 	if st.Obstacle != old.Obstacle {
 		c.obstacles.onOwnChanged()

@@ -57,6 +57,7 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 	}
 	if status != nil {
 		out.Warnings, out.Guarantees = warningsOf(status), agentwire.EncodeGuarantees(status.Guarantees)
+		out.Damage = status.Damage
 		latest.Archive, latest.Database, readAt = status.Archive, status.Database, time.Now()
 		out.UpstreamRunning, out.UpstreamShutDown = status.UpstreamRunning, status.UpstreamShutDown
 	}

@@ -35,6 +35,7 @@ type Planner struct {
 
 	backups     []*metapb.ShardBackup // those that count, oldest first
 	allOutdated bool                  // the repository has backups, but all are outdated
+	damaged     *metapb.ShardBackup   // the newest backup that is not outdated, if it is damaged
 	listedAt    time.Time             // zero until the repository has been read
 	listFailure *failure              // of the latest attempt to read it
 	// postdated has the backups that were listed before the time at which they claim to have started. The clock of
@@ -151,6 +152,11 @@ func (p *Planner) OnListed(now time.Time, backups []*metapb.ShardBackup, cause s
 		return b.Outdated || finished(b).After(now.Add(maxClockSkew))
 	})
 	Sort(p.backups)
+	p.damaged = nil
+	if newest := p.newest(true /* anyKind */); newest.GetDamaged() {
+		p.damaged = newest
+	}
+	p.backups = slices.DeleteFunc(p.backups, (*metapb.ShardBackup).GetDamaged)
 	if p.failure != nil && p.find(now, p.failure.Job) != nil {
 		p.failure, p.pause, p.retryAt = nil, 0, time.Time{}
 	}
@@ -170,6 +176,9 @@ func (p *Planner) OnFinished(now time.Time, cause string) (*metapb.ShardBackup, 
 	job := *p.running
 	p.running = nil
 	if p.find(now, job) == nil {
+		if p.damaged != nil && !finished(p.damaged).Before(job.Since.Truncate(time.Second)) {
+			cause = cmp.Or(cause, "backup "+p.damaged.Name+" is damaged")
+		}
 		cause = cmp.Or(cause, "the storage has reported success, but the repository does not list the backup")
 		p.failure = &failure{job, "the " + KindName(job.Incremental) + " backup has failed: " + cause}
 		p.pause = base.Backoff{Min: minRetry, Max: maxRetry}.Next(p.pause)

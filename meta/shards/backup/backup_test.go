@@ -258,3 +258,29 @@ func TestSummaryHasWindowThatAllLeadersShare(t *testing.T) {
 		}
 	}
 }
+
+func TestDamagedBackupCountsForNothing(t *testing.T) {
+	l := newLeader(nil)
+	l.store(sunday.Add(-day), false /* incremental */)
+	job := l.Request(l.now, Job{})
+	l.now = job.Since
+	l.list()
+	l.store(l.Start(l.now).Since, false /* incremental */)
+	l.repository[1].Name = "b"
+	l.repository[1].Damaged = true
+	l.now = l.now.Add(time.Hour)
+	l.list()
+	if b, cause := l.OnFinished(l.now, "" /* cause */); b != nil || !strings.Contains(cause, "backup b is damaged") {
+		t.Errorf("got the backup %v and the cause %q, want a failure", b, cause)
+	}
+	l.failOver(nil)
+	l.list()
+	if got := l.Problems(l.now); len(got) != 1 || got[0].Kind != Damaged || l.Status(nil).Latest != l.repository[0] {
+		t.Errorf("after a failover: got the problems %v and the status %v", got, l.Status(nil))
+	}
+	l.store(l.now, false /* incremental */)
+	l.list()
+	if got := l.Problems(l.now); len(got) > 0 {
+		t.Errorf("after an intact backup: got the problems %v", got)
+	}
+}

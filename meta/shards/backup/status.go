@@ -16,6 +16,7 @@ const (
 	ArchiveLagging = clusterpb.BackupProblemKind_BACKUP_PROBLEM_KIND_ARCHIVE_LAGGING
 	Failed         = clusterpb.BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_FAILED
 	Overdue        = clusterpb.BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_OVERDUE
+	Damaged        = clusterpb.BackupProblemKind_BACKUP_PROBLEM_KIND_BACKUP_DAMAGED
 )
 
 // Summary sums up the backups and archives of one node's copies of a group.
@@ -96,7 +97,10 @@ func ArchiveProblems(readAt time.Time, a *metapb.ShardArchive) []*clusterpb.Back
 
 // Problems returns what is wrong with the backups.
 func (p *Planner) Problems(now time.Time) (problems []*clusterpb.BackupProblem) {
-	if f := cmp.Or(p.listFailure, p.failure); f != nil {
+	if p.damaged != nil && p.listFailure == nil { // a new leader, which knows of no failure, reports this too
+		cause := fmt.Sprintf("the newest backup, %s, is damaged", p.damaged.Name)
+		problems = append(problems, &clusterpb.BackupProblem{Kind: Damaged, Cause: cause})
+	} else if f := cmp.Or(p.listFailure, p.failure); f != nil {
 		problems = append(problems, &clusterpb.BackupProblem{Kind: Failed, Cause: f.cause})
 	}
 	if p.allOutdated && len(p.scheduled()) == 0 { // a schedule starts a backup at once

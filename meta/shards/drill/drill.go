@@ -29,6 +29,7 @@ const (
 	Failed       = metapb.DrillOutcome_DRILL_OUTCOME_FAILED
 	Skipped      = metapb.DrillOutcome_DRILL_OUTCOME_SKIPPED
 	Inapplicable = metapb.DrillOutcome_DRILL_OUTCOME_INAPPLICABLE
+	Unverified   = metapb.DrillOutcome_DRILL_OUTCOME_UNVERIFIED
 )
 
 // Copies has the nodes of a shard's voting copies, by their state.
@@ -45,8 +46,8 @@ type Facts struct {
 	Operations []*metapb.Operation // of the whole cluster
 	// CannotLead and CannotRestore have the reason of each node that would refuse a part.
 	CannotLead, CannotRestore map[base.NodeID]string
-	// Loss names the data that a hand-over would discard, unless the operator has accepted that.
-	Loss string
+	// Losses name what a hand-over would discard according to each copy, unless the operator has accepted that.
+	Losses []string
 }
 
 // Plan is what a drill will do. The outcome of each part is Planned, Skipped or Inapplicable.
@@ -168,8 +169,9 @@ func (f Facts) planSwitchover(c Copies) *metapb.DrillResult {
 		Conclude(r, Skipped, "%s", f.CannotLead[c.Leader])
 	case follower == 0:
 		Conclude(r, Skipped, "%s", f.CannotLead[c.CaughtUp[0]])
-	case f.Loss != "":
-		Conclude(r, Skipped, "a hand-over would discard %s: to allow that, add --accept-data-loss", f.Loss)
+	case len(f.Losses) > 0:
+		losses := strings.Join(slices.Compact(slices.Sorted(slices.Values(f.Losses))), "; ")
+		Conclude(r, Skipped, "a hand-over would discard %s: to allow that, add --accept-data-loss", losses)
 	default:
 		r.NodeId = uint64(follower)
 		Conclude(r, Planned, "hand over from %s to %s and back", c.Leader, follower)

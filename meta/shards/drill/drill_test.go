@@ -73,7 +73,7 @@ func TestPlanRunsOnlyWhatIsSafe(t *testing.T) {
 		{"no follower has room", "n2 skipped", func(f *facts) {
 			f.CannotRestore = map[base.NodeID]string{2: "full", 3: "full"}
 		}},
-		{"data is not replicated", "skipped n2", func(f *facts) { f.Loss = "unlogged tables" }},
+		{"data is not replicated", "skipped n2", func(f *facts) { f.Losses = []string{"unlogged tables"} }},
 		{"after a success", "n2 n3", func(f *facts) { f.restored(Failed, Passed) }},
 		{"after a failure", "n2 n2", func(f *facts) { f.restored(Passed, Failed, Skipped) }},
 		{"after the repository was removed", "n2 n2", func(f *facts) { f.restored(Passed, Inapplicable) }},

@@ -12,7 +12,7 @@ import (
 
 // CheckRebuild returns *base.Refused unless a node can set its copy of a shard aside, and copy the leader again. Safety
 // does not depend on this check, because such a copy counts as lost until it has caught up. The check keeps the shard
-// available.
+// available, and keeps an intact copy in use while the leader is damaged.
 func CheckRebuild(st *clusterpb.ShardStatus, node base.NodeID) error {
 	d, own := st.Descriptor_, desc.ReplicaOn(st.Descriptor_, node)
 	name := desc.ShardName(d)
@@ -30,6 +30,9 @@ func CheckRebuild(st *clusterpb.ShardStatus, node base.NodeID) error {
 			"see cairn shard show "+name)
 	case base.NodeID(st.Copies[i].NodeId) == node:
 		return refuse(fmt.Sprintf("%s leads %s", node, name), "run cairn shard transfer "+name+" first")
+	case st.Copies[i].Damage != "" && isCaughtUp(st.Copies[i], own) && !isDamaged(st, node):
+		return refuse(fmt.Sprintf("the leader's data is damaged, and the copy on %s may be the only intact one", node),
+			"run cairn shard transfer "+name+", and rebuild the former leader")
 	case isCaughtUp(st.Copies[i], own) && !servesWithout(d, st.Copies[i], own):
 		return refuse(fmt.Sprintf("writes to %s would wait until %s has copied all data", name, node),
 			"wait until the other copies have caught up, or move this one with cairn shard move")
@@ -53,6 +56,12 @@ func servesWithout(d *metapb.RangeDescriptor, leader *clusterpb.CopyStatus, abse
 		}
 	}
 	return others >= d.Shard.MinCopies || !desc.Acknowledges(d, absent)
+}
+
+func isDamaged(st *clusterpb.ShardStatus, node base.NodeID) bool {
+	return slices.ContainsFunc(st.Copies, func(c *clusterpb.CopyStatus) bool {
+		return base.NodeID(c.NodeId) == node && c.Damage != ""
+	})
 }
 
 func isCaughtUp(leader *clusterpb.CopyStatus, r *metapb.Replica) bool {
