@@ -105,7 +105,6 @@ func (d Dir) lastRecordEnd(ctx context.Context, start shard.Position, first, las
 // primary's shutdown.
 func (d Dir) EndsWithShutdown(ctx context.Context, end shard.Position) bool {
 	const (
-		pageBytes  = 8192
 		tailBytes  = 256  // more than a checkpoint record and a page header
 		maxRecords = "32" // more than fit into the tail
 	)
