@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/drill"
 	"github.com/cairndb/cairn/shard"
@@ -19,7 +20,7 @@ func (a *Agent) Drill(ctx context.Context, call shard.DrillCall) (answer shard.D
 	switch call.Step {
 	case shard.DrillCheck:
 		answer.Refusal = m.verifier.Refusal()
-		answer.Loss, err = drill.Loss(ctx, m.local.Server())
+		answer.Loss, err = m.handOverLoss(ctx)
 	case shard.DrillBegin:
 		err = area.Create(ctx)
 	case shard.DrillWrite:
@@ -39,4 +40,20 @@ func (a *Agent) Drill(ctx context.Context, call shard.DrillCall) (answer shard.D
 		return shard.DrillAnswer{Refusal: err.Error()}, nil
 	}
 	return answer, err
+}
+
+// handOverLoss returns shard.DrillAnswer.Loss.
+func (m *managedCopy) handOverLoss(ctx context.Context) (string, error) {
+	var losses []string
+	unlogged, err := drill.Loss(ctx, m.local.Server())
+	if err != nil {
+		return "", err
+	} else if unlogged != "" {
+		losses = append(losses, unlogged)
+	}
+	slots, err := m.follower.SlotsAtRisk(ctx)
+	if len(slots) > 0 {
+		losses = append(losses, "logical slot "+strings.Join(slots, ", ")+", which is not on every standby yet")
+	}
+	return strings.Join(losses, "; "), err
 }

@@ -228,11 +228,11 @@ func ruleAgents(t *tree) (found []finding) {
 
 // postgresLayers lists the packages of the PostgreSQL agent, lowest first. Those in one row do not import each other.
 var postgresLayers = [][]string{
-	{"backup", "durable", "pgurl"},
+	{"backup", "durable", "pgurl", "pagestest"},
 	{"server"},
-	{"wal", "conf"},
+	{"wal", "conf", "pages"},
 	{"session"},
-	{"local", "drill"},
+	{"local", "drill", "slots"},
 	{"archive", "localtest"},
 	{"checks", "rebuild", "replace", "declare"},
 	{"standby", "primary"},

@@ -55,9 +55,8 @@ type Instance struct {
 	stampedAt atomic.Pointer[shard.Position] // the observed position at the last stamp; nil if a stamp is due anyway
 
 	// Used by the task, and by calls that have stopped it.
-	lastStart    time.Time
-	killed       bool     // the agent has killed the server, so it starts it again even if the shard is paused
-	missingSlots []string // logical slots of the primary that this standby lacks
+	lastStart time.Time
+	killed    bool // the agent has killed the server, so it starts it again even if the shard is paused
 
 	files   sync.Mutex        // orders changes of the state and of the server's settings
 	role    *Role             // nil until configure is first called

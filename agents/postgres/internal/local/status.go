@@ -34,6 +34,7 @@ type Observation struct {
 // The topics of warnings, in the order in which the status lists them.
 const (
 	TopicProblem supervisor.Topic = iota // why the copy neither leads nor streams
+	TopicDamage
 	TopicLoopback
 	TopicObstacle
 	TopicVirtualIP
@@ -45,6 +46,7 @@ const (
 	TopicSettings
 	TopicDrift
 	TopicSlots
+	TopicOrphanedSlots
 	TopicUnreadable
 	TopicPassword
 	TopicCertificate
@@ -68,7 +70,7 @@ const (
 var riskTopics = []supervisor.Topic{
 	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
 	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
-	TopicCertificate, TopicWALDirectory,
+	TopicCertificate, TopicWALDirectory, TopicDamage,
 }
 
 // LoginResult is the result of one test. The zero value means that logins work.
@@ -100,14 +102,16 @@ func (in *Instance) SetActivity(activity string) {
 // MarkNotStreaming records that a standby has stopped receiving WAL, or is about to stop.
 func (in *Instance) MarkNotStreaming() { in.Observe(func(o *Observation) { o.Streaming = false }) }
 
-// SetMissingSlots records the logical slots of the primary that this standby lacks. Only the task may call it.
-func (in *Instance) SetMissingSlots(names []string) { in.missingSlots = names }
-
-// TakeMissingSlots returns those slots, and forgets them. No task may be running.
-func (in *Instance) TakeMissingSlots() []string {
-	names := in.missingSlots
-	in.missingSlots = nil
-	return names
+// ReportLoss makes Cairn record an event about something that the shard has lost, unless that is the latest report.
+func (in *Instance) ReportLoss(text string) {
+	if in.Observed().Loss == text {
+		return
+	}
+	in.log.Warn("reporting a loss", "loss", text)
+	in.Observe(func(o *Observation) { o.Loss = text })
+	if c := in.LatestCopy(); c != nil {
+		c.Notify()
+	}
 }
 
 // Status describes the copy, except for its archive. It does not touch a disk that hangs, because Cairn learns of a
@@ -138,6 +142,7 @@ func (in *Instance) Status() shard.Status {
 	}
 	st.Obstacle = cmp.Or(hungDisk, st.Obstacle)
 	texts := in.warnings.ByTopic()
+	st.Damage = texts[TopicDamage]
 	for _, t := range slices.Sorted(maps.Keys(texts)) {
 		st.Warnings = append(st.Warnings, texts[t])
 		// On a primary, TopicSlots reports slots that are already lost, which is no risk for the next failover.

@@ -219,7 +219,7 @@ func (p *Promoter) watchPrimary(c shard.Copy) *Task {
 		o.Activity = "leading"
 		o.Held.Position.Epoch = shard.Epoch(c.History)
 	})
-	p.reportLostSlots()
+	p.inheritSlots(shard.Epoch(c.History))
 	p.watcher.StartTask(c, t.run)
 	p.local.Calls().OnStopTask(t.reserved.Close)
 	return t

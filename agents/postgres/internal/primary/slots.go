@@ -3,6 +3,7 @@ package primary
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
@@ -11,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/slots"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -84,14 +86,20 @@ func (p *Task) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 	})
 }
 
-// reportLostSlots warns about the logical slots that a new primary lacks.
-func (p *Promoter) reportLostSlots() {
-	missing := p.local.TakeMissingSlots()
-	if len(missing) == 0 {
+// inheritSlots reports the logical slots that the new primary of a timeline lacks.
+func (p *Promoter) inheritSlots(timeline shard.Epoch) {
+	p.local.Warnings().Clear(local.TopicOrphanedSlots)
+	lost, err := slots.Inherit(p.local.Server(), timeline)
+	if err != nil { // the standbys then keep more slots than necessary
+		p.local.Log().Warn("cannot record the logical slots of the new primary", "error", err)
+	}
+	if len(lost) == 0 {
 		p.local.Warnings().Clear(local.TopicSlots)
 		return
 	}
-	p.local.Warnings().Setf(local.TopicSlots,
-		"logical slot %s was lost in the failover: a new slot would skip changes, so resynchronize its consumer",
-		strings.Join(missing, ", "))
+	text := fmt.Sprintf("logical slot %s was lost in the change to timeline %d: a new slot would skip changes, "+
+		"so hand over to a standby that reports the slot, or resynchronize its consumer",
+		strings.Join(lost, ", "), timeline)
+	p.local.Warnings().Set(local.TopicSlots, text)
+	p.local.ReportLoss(text)
 }

@@ -12,6 +12,10 @@ const (
 	// maxSlotAdvance limits the bytes of WAL that a standby decodes for one slot in one upkeep. Decoding them takes
 	// much less than session.QueryTimeout.
 	maxSlotAdvance = 128 << 20
+	// backfillPerUpkeep is how long one upkeep fetches old WAL for slots, and backfillChunkBytes is the size of one
+	// request. Together they stay within session.QueryTimeout even at 2 Mbit/s.
+	backfillPerUpkeep  = time.Second
+	backfillChunkBytes = 256 << 10
 	// trimTimeout limits the checkpoint and the restartpoint with which a standby removes WAL. It is the default of
 	// checkpoint_timeout.
 	trimTimeout = 5 * time.Minute

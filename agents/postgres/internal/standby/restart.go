@@ -122,7 +122,7 @@ func (s *task) upkeep(task context.Context) error {
 	if err := s.local.Stop(task, "settings, logical slots or an update need a restart"); err != nil {
 		return err
 	}
-	return s.installSlots(slots)
+	return s.installSlots(task, leader, slots)
 }
 
 // checkRestart reports whether a restart is worth the loss of a standby: the server must be able to start again.

@@ -2,122 +2,221 @@ package standby
 
 import (
 	"context"
-	"errors"
-	"os"
-	"slices"
+	"fmt"
 	"strings"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/slots"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // Slots
 //
-// The primary has a physical slot for each other member. Logical slots belong to users. A consumer that finds its slot
-// gone after a failover creates a new one, and silently skips the changes in between. So each standby keeps a copy of
-// every logical slot, and advances it with the original.
+// The primary has a physical slot for each other member. Logical slots belong to users, and package slots decides what
+// a standby does about them. This file carries that out.
 
-// logicalSlot is a logical replication slot whose creation has finished.
-type logicalSlot struct {
-	Name, Plugin, Database string
-	Confirmed              uint64
-	Lost                   bool
-	Segment                string // name of the first WAL file that it needs, without the timeline; only on a primary
+// readySlot is a slot of the primary that the standby can install. A server loads slots only when it starts.
+type readySlot struct {
+	slots.Slot
+	state []byte // the primary's file
 }
 
-func queryLogicalSlots(ctx context.Context, conn *pgx.Conn) ([]logicalSlot, error) {
-	return session.QueryAll[logicalSlot](ctx, conn, `
-		select slot_name, plugin, database, (confirmed_flush_lsn - '0/0')::int8, coalesce(wal_status = 'lost', true),
-		       case when pg_is_in_recovery() then '' else coalesce(substr(pg_walfile_name(restart_lsn + 1), 9), '') end
-		from pg_replication_slots where not temporary and confirmed_flush_lsn is not null
-		     and (pg_is_in_recovery() or wal_status <> 'lost')`)
-}
-
-// syncSlots makes the standby's slots follow the primary's. For the slots that the standby lacks, it returns the
-// primary's state files by slot name. The caller must install them during a restart, because a server loads slots only
-// when it starts.
-func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) (files map[string][]byte, err error) {
+// syncSlots makes the standby's slots follow the primary's. It returns the slots that the caller must install during a
+// restart.
+func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) ([]readySlot, error) {
 	if err := session.DropSlots(ctx, own, "true" /* condition */); err != nil { // a former primary still has its slots
 		return nil, err
 	}
-	originals, err := queryLogicalSlots(ctx, leader)
+	timeline := s.leader.Source.Timeline
+	originals, err := slots.Query(ctx, leader)
 	if err != nil {
 		return nil, err
 	}
-	if s.local.State().Delayed { // the slots have advanced far beyond its data
-		originals = nil
-	}
-	copies, err := queryLogicalSlots(ctx, own)
+	copies, err := slots.Query(ctx, own)
 	if err != nil {
 		return nil, err
 	}
-	for _, c := range copies {
-		i := slices.IndexFunc(originals, func(o logicalSlot) bool {
-			return o.Name == c.Name && o.Plugin == c.Plugin && o.Database == c.Database
-		})
-		if i < 0 || c.Lost {
-			s.local.Log().Info("dropping a logical slot that the primary does not have, or that has lost its WAL",
-				"slot", c.Name)
-			_, err = own.Exec(ctx, "select pg_drop_replication_slot($1)", c.Name)
-		} else {
-			err = s.advanceSlot(ctx, c, originals[i].Confirmed)
-			originals = slices.Delete(originals, i, i+1)
-		}
-		if err != nil {
-			return nil, err
-		}
+	var known []string
+	if len(copies) > 0 {
+		known, err = slots.QueryKnown(ctx, leader, timeline, s.local.Server())
 	}
-	fits := false // whether the settings allow the missing slots; if not, the server would not start with them
-	if err := own.QueryRow(ctx, `
-		select current_setting('wal_level') = 'logical'
-		       and count(*) + $1 <= current_setting('max_replication_slots')::int
-		from pg_replication_slots`,
-		len(originals)).Scan(&fits); err != nil {
+	if err != nil {
 		return nil, err
 	}
-	files = map[string][]byte{}
-	var missing []string
-	defer func() { s.local.SetMissingSlots(missing) }()
-	for _, o := range originals {
-		missing = append(missing, o.Name)
-		// If the standby lacks the oldest WAL that the slot needs, the slot is copied after its consumer has advanced.
-		if !fits || len(s.local.WAL().Files("????????"+o.Segment)) == 0 {
-			continue
-		}
-		var file []byte
-		if err := leader.QueryRow(ctx, "select pg_read_binary_file('pg_replslot/' || $1 || '/state')",
-			o.Name).Scan(&file); err != nil {
+	plan := slots.Compare(copies, originals, known)
+	if s.local.State().Delayed { // the originals have advanced far beyond its data
+		plan = slots.Compare(copies, nil /* originals */, append(known, slots.Names(originals)...))
+	}
+	s.reportSlots(plan)
+	for _, name := range plan.Drop {
+		s.local.Log().Info("dropping a logical slot that the primary has dropped, or that is unusable", "slot", name)
+		if _, err := own.Exec(ctx, "select pg_drop_replication_slot($1)", name); err != nil {
 			return nil, err
 		}
-		files[o.Name] = file
 	}
-	if len(missing) == 0 {
-		s.local.Warnings().Clear(local.TopicSlots)
-	} else {
-		s.local.Warnings().Setf(local.TopicSlots,
-			"logical slot %s is not on this standby yet, and would not survive a failover to it",
-			strings.Join(missing, ", "))
+	if err := (slots.Record{Timeline: timeline, Names: slots.Names(originals)}).Write(s.local.Server()); err != nil {
+		return nil, err
 	}
-	return files, nil
+	for _, original := range plan.Advance {
+		if err := s.advanceSlot(ctx, original); err != nil {
+			return nil, err
+		}
+	}
+	if len(plan.Missing) == 0 {
+		return nil, s.local.WAL().DiscardBackfill()
+	}
+	return s.prepareSlots(ctx, own, leader, plan.Missing)
 }
 
-func (s *task) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) error {
-	if slot.Confirmed >= to {
-		return nil
+// reportSlots tells the operator about the slots that are not on both servers.
+func (s *task) reportSlots(plan slots.Plan) {
+	missing, orphaned := "", ""
+	if len(plan.Missing) > 0 {
+		missing = fmt.Sprintf("logical slot %s is not on this standby yet, and would not survive a failover to it",
+			strings.Join(slots.Names(plan.Missing), ", "))
 	}
-	conn, err := s.local.Dialer().Connect(ctx, "dbname="+session.QuoteOption(slot.Database))
+	if len(plan.Orphaned) > 0 {
+		orphaned = fmt.Sprintf("the primary lacks logical slot %s, which this standby still has: "+
+			"run cairn shard transfer %s to this node, or drop the slot here, because it holds back vacuum",
+			strings.Join(plan.Orphaned, ", "), s.local.Name())
+	}
+	s.local.Warnings().Set(local.TopicSlots, missing)
+	s.local.Warnings().Set(local.TopicOrphanedSlots, orphaned)
+	if len(plan.Lost) > 0 {
+		s.local.ReportLoss(fmt.Sprintf("logical slot %s was lost: it is unusable both on the primary and on this "+
+			"standby, so resynchronize its consumer", strings.Join(plan.Lost, ", ")))
+	} else if orphaned != "" {
+		s.local.ReportLoss(fmt.Sprintf("on timeline %d, %s", s.leader.Source.Timeline, orphaned))
+	}
+}
+
+// advanceSlot moves the copy of a slot towards its original.
+func (s *task) advanceSlot(ctx context.Context, original slots.Slot) error {
+	conn, err := s.local.Dialer().Connect(ctx, "dbname="+session.QuoteOption(original.Database))
 	if err != nil {
 		return err
 	}
 	defer conn.Close(ctx)
-	_, err = conn.Exec(ctx, "select pg_replication_slot_advance($1, $2::pg_lsn)",
-		slot.Name, wal.FormatLSN(min(to, slot.Confirmed+maxSlotAdvance)))
+	_, err = conn.Exec(ctx, `
+		select pg_replication_slot_advance(slot_name, least($2::pg_lsn, confirmed_flush_lsn + $3::int8))
+		from pg_replication_slots where slot_name = $1`,
+		original.Name, wal.FormatLSN(original.Confirmed), maxSlotAdvance)
 	return err
+}
+
+// prepareSlots continues to fetch what the missing slots need, and returns those for which it has everything.
+func (s *task) prepareSlots(ctx context.Context, own, leader *pgx.Conn, missing []slots.Slot) ([]readySlot, error) {
+	fits := false // whether the settings allow the missing slots; if not, the server would not start with them
+	err := own.QueryRow(ctx, `
+		select current_setting('wal_level') = 'logical'
+		       and count(*) + $1 <= current_setting('max_replication_slots')::int
+		from pg_replication_slots`,
+		len(missing)).Scan(&fits)
+	if !fits || err != nil {
+		return nil, err
+	}
+	var ready []readySlot
+	pauseAt := time.Now().Add(backfillPerUpkeep)
+	for _, original := range missing {
+		_, complete, err := s.backfill(ctx, leader, original, pauseAt)
+		if err != nil {
+			return nil, err
+		} else if !complete {
+			continue
+		}
+		slot := readySlot{Slot: original}
+		const readState = "select pg_read_binary_file('pg_replslot/' || $1 || '/state')"
+		if err := leader.QueryRow(ctx, readState, original.Name).Scan(&slot.state); err != nil {
+			return nil, err
+		}
+		ready = append(ready, slot)
+	}
+	return ready, nil
+}
+
+// backfill fetches the WAL that a slot needs and the standby lacks, until the time pauseAt. It returns the names of
+// those segments, and whether it has them all.
+func (s *task) backfill(
+	ctx context.Context, leader *pgx.Conn, original slots.Slot, pauseAt time.Time,
+) (segments []string, complete bool, _ error) {
+	dir := s.local.WAL()
+	branch, err := dir.ReadBranch(s.leader.Source.Timeline)
+	if err != nil || original.Restart > s.replayed {
+		return nil, false, err
+	}
+	segments = dir.Lacking(branch, original.Restart, s.replayed)
+	space, _, err := dir.Measure(s.replayed)
+	if err != nil {
+		return nil, false, err
+	}
+	left := dir.BackfillBytesLeft(branch, segments)
+	if left > 0 && space.Free < left+archive.StandbyReserve(space.Size) {
+		return nil, false, nil // the slot is copied after its consumer has advanced
+	}
+	complete, err = dir.Backfill(branch, segments, func(name string, offset int64) (chunk []byte, err error) {
+		if time.Now().Before(pauseAt) { // the file is missing if the consumer has just advanced
+			const readChunk = "select pg_read_binary_file('pg_wal/' || $1, $2, $3, true)"
+			err = leader.QueryRow(ctx, readChunk, name, offset, backfillChunkBytes).Scan(&chunk)
+		}
+		return chunk, err
+	})
+	return segments, complete, err
+}
+
+// installSlots writes slots and their WAL into the stopped server. The shutdown may have removed more of that WAL. If
+// it cannot be fetched at once, the slot waits for the next restart.
+func (s *task) installSlots(ctx context.Context, leader *pgx.Conn, ready []readySlot) error {
+	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+	defer cancel()
+	pauseAt := time.Now().Add(backfillPerUpkeep)
+	for _, slot := range ready {
+		segments, complete, err := s.backfill(ctx, leader, slot.Slot, pauseAt)
+		if err != nil {
+			return err
+		} else if !complete {
+			continue
+		}
+		if err := s.local.WAL().InstallBackfill(segments); err != nil {
+			return err
+		}
+		if err := slots.Install(s.local.Server(), slot.Name, slot.state); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// SlotsAtRisk returns the logical slots of the primary that a hand-over to this copy would leave behind. It asks both
+// servers now. A primary returns none.
+func (f *Follower) SlotsAtRisk(ctx context.Context) ([]string, error) {
+	c := f.local.LatestCopy()
+	if c == nil || f.local.Leadership() != nil {
+		return nil, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
+	defer cancel()
+	leader, err := f.local.Dialer().ConnectPeer(ctx, c.Leader.Endpoint)
+	if err != nil {
+		return nil, err
+	}
+	defer leader.Close(ctx)
+	originals, err := slots.Query(ctx, leader)
+	if len(originals) == 0 || err != nil {
+		return nil, err
+	}
+	own, err := f.local.Dialer().Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer own.Close(ctx)
+	copies, err := slots.Query(ctx, own)
+	return slots.Names(slots.Compare(copies, originals, nil /* known */).Missing), err
 }
 
 // followPhysicalSlots advances the standby's copies of the users' physical slots, and returns the names of the slots
@@ -144,23 +243,4 @@ func followPhysicalSlots(ctx context.Context, own, leader *pgx.Conn) (missing []
 		where key not in (select slot_name::text from pg_replication_slots where restart_lsn is not null)`,
 		originals).Scan(&missing)
 	return missing, err
-}
-
-// installSlots writes slots into a stopped server. A crash leaves at most a directory with the suffix .tmp, which the
-// server deletes when it starts.
-func (s *task) installSlots(files map[string][]byte) error {
-	for name, content := range files {
-		dir := s.local.Server().Path("pg_replslot", name)
-		if err := os.MkdirAll(dir+".tmp", 0o700); err != nil {
-			return err
-		}
-		if _, err := supervisor.WriteFile(dir+".tmp/state", string(content)); err != nil {
-			return err
-		}
-		err := errors.Join(os.Rename(dir+".tmp", dir), supervisor.SyncDir(s.local.Server().Path("pg_replslot")))
-		if err != nil {
-			return err
-		}
-	}
-	return nil
 }
