@@ -35,6 +35,7 @@ type delegation struct {
 
 // deputy is a standby's side of the backups of one epoch.
 type deputy struct {
+	keeper   *Keeper
 	local    *local.Instance
 	copy     shard.Copy
 	primary  session.Session
@@ -49,7 +50,7 @@ func (k *Keeper) ServeBackups(ctx context.Context, c shard.Copy) {
 	open := func(ctx context.Context) (*pgx.Conn, error) {
 		return k.local.Dialer().ConnectPeer(ctx, c.Leader.Endpoint)
 	}
-	d := deputy{local: k.local, copy: c, primary: session.Session{Open: open}}
+	d := deputy{keeper: k, local: k.local, copy: c, primary: session.Session{Open: open}}
 	defer d.primary.Close()
 	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
 		if !k.local.Observed().Streaming || k.local.State().Paused || k.local.IsObserver() {
@@ -87,6 +88,9 @@ func (d *deputy) backUp(ctx context.Context, request int64) error {
 		return err
 	}
 	return supervisor.RunWatched(ctx, supervisor.UpkeepInterval, checkRequest, func(ctx context.Context) error {
+		if err := d.keeper.refuseDamagedCopy(ctx); err != nil {
+			return err
+		}
 		return d.local.Repository().BackUp(ctx, false /* incremental */)
 	})
 }

@@ -44,6 +44,7 @@ type Keeper struct {
 	local     *local.Instance
 	preparing *semaphore.Weighted // serializes prepareRepository
 	state     supervisor.Guarded[archiveState]
+	damage    damageRecord
 }
 
 // archiveState is what the agent knows about a copy's archive.
@@ -73,7 +74,7 @@ type archiverStats struct {
 
 // NewKeeper returns the keeper of a copy's archive.
 func NewKeeper(in *local.Instance) *Keeper {
-	return &Keeper{local: in, preparing: semaphore.NewWeighted(1)}
+	return &Keeper{local: in, preparing: semaphore.NewWeighted(1), damage: damageRecord{local: in}}
 }
 
 // ArchiverFailure returns why the server's own archiver fails, or "".

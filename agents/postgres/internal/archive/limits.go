@@ -29,6 +29,8 @@ const (
 	// acceptBackupTimeout is how long the primary waits for a standby to start a backup. The standby looks once a
 	// second, unless it has another tool or is of version 0.3.
 	acceptBackupTimeout = 10 * time.Second
+	// maxSuspectFiles limits the files of a damaged backup that the agent checks in its copy. Each may have 1 GiB.
+	maxSuspectFiles = 20
 	// MaxTimelineGap is the number of missing history files in a row after which a restore stops looking for a newer
 	// timeline. A timeline has no file if its leader failed before it had archived anything.
 	MaxTimelineGap = 10

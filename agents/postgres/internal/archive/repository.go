@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -35,17 +36,48 @@ func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) er
 	if err := supervisor.Poll(leased, func() (bool, error) { return k.permitArchiving(term) }); err != nil {
 		return fmt.Errorf("wait for the primary's lease: %w", err)
 	}
-	if _, err := k.prepareRepository(ctx); err != nil {
+	before, err := k.prepareRepository(ctx)
+	if err != nil {
 		return err
 	}
 	if k.state.Load().archiver.Mode == "off" { // Barman would list a backup whose WAL is never archived
 		return errors.New("archive_mode is off until the primary restarts: see cairn status")
 	}
 	start := time.Now()
+	incremental = incremental && !hasDamagedChain(before.Backups)
 	if err := k.backUpAnyCopy(ctx, *term.Members.Load(), incremental); err != nil {
 		return err
 	}
 	k.local.Log().Info("the backup is complete", "took", time.Since(start).Round(time.Second))
+	return k.concludeBackup(ctx, before.Backups)
+}
+
+// hasDamagedChain reports whether an incremental backup would depend on a damaged one. backups is sorted by age.
+func hasDamagedChain(backups []backup.Backup) bool {
+	for _, b := range slices.Backward(backups) {
+		if b.Damaged || !b.Incremental {
+			return b.Damaged
+		}
+	}
+	return false
+}
+
+// concludeBackup looks at what the tool has added to the backups from before. Only an intact backup lets older ones
+// expire, and the tool's exit code does not tell whether there is one.
+func (k *Keeper) concludeBackup(ctx context.Context, before []backup.Backup) error {
+	after, err := k.ReadRepository(ctx)
+	if err != nil {
+		return fmt.Errorf("cannot read the repository after the backup: %w", err)
+	}
+	added := slices.DeleteFunc(after.Backups, func(b backup.Backup) bool {
+		return slices.ContainsFunc(before, func(old backup.Backup) bool { return old.Name == b.Name })
+	})
+	if len(added) == 0 {
+		return errors.New("the tool has reported success, but the repository does not list the backup")
+	}
+	if newest := added[len(added)-1]; newest.Damaged {
+		return k.explainDamagedBackup(ctx, newest.Name)
+	}
 	if err := k.local.Repository().Expire(ctx); err != nil {
 		return fmt.Errorf("the backup is complete, but older ones cannot be deleted: %w", err)
 	}
@@ -60,6 +92,9 @@ func (k *Keeper) backUpAnyCopy(ctx context.Context, c shard.Copy, incremental bo
 			return err
 		}
 		k.local.Log().Info("not backing up a standby", "reason", err)
+	}
+	if err := k.refuseDamagedCopy(ctx); err != nil {
+		return err
 	}
 	conn, err := k.local.Dialer().Connect(ctx)
 	if err != nil {
@@ -90,6 +125,7 @@ func (k *Keeper) ListBackups(ctx context.Context) (all []shard.Backup, _ error) 
 			Started:     b.Started,
 			Finished:    b.Finished,
 			Bytes:       b.StoredBytes,
+			Damaged:     b.Damaged,
 			Outdated: k.local.State().HasData() && !present.DescendsFrom(b) ||
 				progress.HasGapAfter(uint64(b.StartLSN)),
 		})
@@ -121,6 +157,10 @@ func (k *Keeper) prepareRepository(ctx context.Context) (backup.Info, error) {
 		k.local.Warnings().Setf(local.TopicBackupOptions,
 			"the backup tool ignores unknown options (%s): correct them, and restart the agent",
 			strings.Join(info.IgnoredOptions, ", "))
+	} else if len(info.UnsafeOptions) > 0 {
+		k.local.Warnings().Setf(local.TopicBackupOptions,
+			"the agent ignores %s, which would leave gaps in the archive: remove it, and restart the agent",
+			strings.Join(info.UnsafeOptions, ", "))
 	} else {
 		k.local.Warnings().Clear(local.TopicBackupOptions)
 	}

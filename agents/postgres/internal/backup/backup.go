@@ -21,9 +21,13 @@ type Repository interface {
 	Create(ctx context.Context) error
 	// Upgrade makes the repository accept the server's database instead of the previous one, as after pg_upgrade.
 	Upgrade(ctx context.Context) error
-	// BackUp takes a backup of the server, which must be a primary unless Config.BacksUpStandbys.
+	// BackUp takes a backup of the server, which must be a primary unless Config.BacksUpStandbys. A
+	// backup that succeeds may still be Damaged.
 	BackUp(ctx context.Context, incremental bool) error
-	// Expire deletes old backups and their WAL, unless BackUp does that. Call it only after a successful backup.
+	// DamagedFiles returns the files in which the tool has found damage, relative to the data directory.
+	DamagedFiles(ctx context.Context, name string) ([]string, error)
+	// Expire deletes old backups and their WAL, unless BackUp does that. Call it only when Info lists a new backup that
+	// is not Damaged.
 	Expire(ctx context.Context) error
 }
 
@@ -44,6 +48,8 @@ type Reader interface {
 	// History returns the history file of a timeline of the database Info.SystemID, or ErrNotFound. Unlike Fetch, it
 	// needs no data directory of that database.
 	History(ctx context.Context, timeline uint32) (string, error)
+	// Fetch is Archive.Fetch.
+	Fetch(ctx context.Context, name, path string) error
 }
 
 // Archive stores WAL segments and timeline history files. All paths are absolute.
@@ -76,6 +82,7 @@ type Info struct {
 	NewestSegment  string   // the highest name among that database's archived segments; empty if unknown
 	Backups        []Backup // oldest first; includes those from before an Upgrade
 	IgnoredOptions []string // options in the configuration that the tool does not know
+	UnsafeOptions  []string // options in the configuration that the agent turns off
 }
 
 // Backup is a complete backup. Its JSON form is the output of Commands.List.
@@ -90,6 +97,8 @@ type Backup struct {
 	SystemID    uint64    `json:"system_id,string"` // 0 if unknown
 	Bytes       int64     `json:"bytes"`            // of the restored data; 0 if unknown
 	StoredBytes int64     `json:"stored_bytes"`     // in the repository, without earlier backups; 0 if unknown
+	// Damaged is set if the tool has found damage in the backup, or in a file that it takes from an earlier one.
+	Damaged bool `json:"damaged"`
 }
 
 // LSN is a position in the WAL.

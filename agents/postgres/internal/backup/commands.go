@@ -93,6 +93,8 @@ func (t commandTool) Create(context.Context) error { return nil }
 
 func (t commandTool) Upgrade(context.Context) error { return nil }
 
+func (t commandTool) DamagedFiles(context.Context, string) ([]string, error) { return nil, nil }
+
 func (t commandTool) Expire(context.Context) error { return nil }
 
 func (t commandTool) Info(ctx context.Context) (info Info, err error) {

@@ -98,6 +98,9 @@ func (c *Config) TakesBackups() bool {
 // such a backup only when the archive has its WAL. c may be nil.
 func (c *Config) BacksUpStandbys() bool { return c != nil && c.Barman != nil }
 
+// VerifiesPages reports whether the tool verifies the checksum of each page that it copies. c may be nil.
+func (c *Config) VerifiesPages() bool { return c != nil && len(c.PgBackRest) > 0 }
+
 // resolveSecrets returns a copy of the options in which each ${secret:NAME} is replaced.
 func resolveSecrets(options, secrets map[string]string) (map[string]string, error) {
 	resolved := map[string]string{}

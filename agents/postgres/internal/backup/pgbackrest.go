@@ -39,23 +39,29 @@ type stanzaInfo struct {
 		Database databaseKey
 		ID, Max  string
 	}
-	Backup []struct {
-		Label, Type string
-		Database    databaseKey
-		Archive     struct{ Start string }
-		LSN         struct{ Start, Stop LSN }
-		Timestamp   struct{ Start, Stop int64 }
-		Info        struct {
-			Size       int64
-			Repository struct{ Delta int64 }
-		}
-		Tablespace []struct { // only with --set
-			OID         uint32
-			Destination string
-		}
-	}
+	Backup []stanzaBackup // oldest first
 
 	warnings string // the standard error
+}
+
+type stanzaBackup struct {
+	Label, Type string
+	Database    databaseKey
+	Archive     struct{ Start string }
+	LSN         struct{ Start, Stop LSN }
+	Timestamp   struct{ Start, Stop int64 }
+	Info        struct {
+		Size       int64
+		Repository struct{ Delta int64 }
+	}
+	Error bool // it has pages with a wrong checksum; the command backup exits with 0 all the same
+
+	// Only with --set.
+	ErrorList  []string `json:"error-list"`
+	Tablespace []struct {
+		OID         uint32
+		Destination string
+	}
 }
 
 type databaseKey struct {
@@ -69,6 +75,10 @@ const (
 	statusMissingData = 3
 	statusError       = 99
 )
+
+// queueOption makes archive-push discard a segment and exit with 0. The agents would then take the archive for
+// complete, and all copies would remove that segment.
+const queueOption = "archive-push-queue-max"
 
 var (
 	optionName   = regexp.MustCompile(`^[a-z][a-z0-9-]*$`)
@@ -106,8 +116,9 @@ func validateOptions(options map[string]string) error {
 
 func (p pgBackRest) String() string { return "pgBackRest stanza " + p.stanza() }
 
+// ArchiveCommand overrides queueOption.
 func (p pgBackRest) ArchiveCommand() string {
-	return escapePercent(shellWords(p.argv("archive-push", p.dataOption())...)) + " %p"
+	return escapePercent(shellWords(p.argv("archive-push", p.dataOption(), "--reset-"+queueOption)...)) + " %p"
 }
 
 func (p pgBackRest) RestoreCommand() string {
@@ -117,8 +128,7 @@ func (p pgBackRest) RestoreCommand() string {
 
 // Push needs no data directory, so it also works for the segments of a copy that was dropped.
 func (p pgBackRest) Push(ctx context.Context, path string) error {
-	_, err := p.run(ctx, "archive-push", "--reset-pg1-path",
-		"--reset-archive-push-queue-max", "--no-archive-async", path)
+	_, err := p.run(ctx, "archive-push", "--reset-pg1-path", "--reset-"+queueOption, "--no-archive-async", path)
 	return err
 }
 
@@ -173,6 +183,9 @@ func (p pgBackRest) Info(ctx context.Context) (info Info, err error) {
 	for _, match := range ignoredOption.FindAllStringSubmatch(stanza.warnings, -1) {
 		info.IgnoredOptions = append(info.IgnoredOptions, match[1])
 	}
+	if p.options[queueOption] != "" {
+		info.UnsafeOptions = []string{queueOption}
+	}
 	systemIDs := map[databaseKey]uint64{}
 	for _, db := range stanza.DB {
 		systemIDs[db.databaseKey], info.SystemID = db.SystemID, db.SystemID
@@ -198,6 +211,7 @@ func (p pgBackRest) Info(ctx context.Context) (info Info, err error) {
 			SystemID:    systemIDs[b.Database],
 			Bytes:       b.Info.Size,
 			StoredBytes: b.Info.Repository.Delta,
+			Damaged:     b.Error,
 		})
 	}
 	return info, nil
@@ -205,27 +219,23 @@ func (p pgBackRest) Info(ctx context.Context) (info Info, err error) {
 
 func (p pgBackRest) BackUp(ctx context.Context, incremental bool) error {
 	_, err := p.run(ctx, "backup", "--type="+backupType(incremental), p.dataOption(),
+		"--no-expire-auto", "--reset-checksum-page", // the default verifies the pages if they have checksums
 		"--pg1-socket-path="+p.server.SocketDir, fmt.Sprint("--pg1-port=", p.server.Port), "--pg1-user="+p.server.User)
 	return err
 }
 
-func (p pgBackRest) Expire(context.Context) error { return nil }
+func (p pgBackRest) DamagedFiles(ctx context.Context, name string) ([]string, error) {
+	b, err := p.readBackup(ctx, name)
+	return b.ErrorList, err
+}
 
 func (p pgBackRest) Tablespaces(ctx context.Context, name string) (map[uint32]string, error) {
-	stanza, err := p.readInfo(ctx, "--set="+name)
-	if err != nil {
-		return nil, err
+	b, err := p.readBackup(ctx, name)
+	locations := map[uint32]string{}
+	for _, t := range b.Tablespace {
+		locations[t.OID] = t.Destination
 	}
-	for _, b := range stanza.Backup {
-		if b.Label == name {
-			locations := map[uint32]string{}
-			for _, t := range b.Tablespace {
-				locations[t.OID] = t.Destination
-			}
-			return locations, nil
-		}
-	}
-	return nil, fmt.Errorf("%s has no backup %s", p, name)
+	return locations, err
 }
 
 func (p pgBackRest) Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string) error {
@@ -281,6 +291,15 @@ func (p pgBackRest) readInfo(ctx context.Context, args ...string) (stanzaInfo, e
 	}
 	stanzas[0].warnings = stderr.String()
 	return stanzas[0], nil
+}
+
+// readBackup returns the details of one backup.
+func (p pgBackRest) readBackup(ctx context.Context, name string) (stanzaBackup, error) {
+	stanza, err := p.readInfo(ctx, "--set="+name)
+	if i := slices.IndexFunc(stanza.Backup, func(b stanzaBackup) bool { return b.Label == name }); i >= 0 {
+		return stanza.Backup[i], nil
+	}
+	return stanzaBackup{}, cmp.Or(err, fmt.Errorf("%s has no backup %s", p, name))
 }
 
 func (p pgBackRest) run(ctx context.Context, command string, args ...string) ([]byte, error) {

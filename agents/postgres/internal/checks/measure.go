@@ -40,6 +40,9 @@ func (w *Watcher) measure(ctx context.Context) {
 		}
 		w.local.Warnings().Set(local.TopicSecrets, w.local.Config().ExposedSecrets())
 		w.local.Warnings().Set(local.TopicStopped, w.local.Server().CheckProcesses())
+		if err := w.archive.ReviewDamage(ctx); err != nil && ctx.Err() == nil {
+			w.local.Log().Warn("cannot check the pages that were damaged", "error", err)
+		}
 		if err := supervisor.RotateLog(w.local.Server().LogFile); err != nil {
 			w.local.Log().Warn("cannot rotate the server's log", "error", err)
 		}

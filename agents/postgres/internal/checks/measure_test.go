@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local/localtest"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -19,7 +20,7 @@ func TestLargeCopyReportsLongCopyTime(t *testing.T) {
 		t.Fatal(err)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		go NewWatcher(in, nil).measure(t.Context())
+		go NewWatcher(in, archive.NewKeeper(in)).measure(t.Context())
 		synctest.Wait()
 	})
 	if got := in.Observed().CopyTime; got < time.Hour {
@@ -30,7 +31,7 @@ func TestLargeCopyReportsLongCopyTime(t *testing.T) {
 func TestCopyIsMeasuredWhenItsCloneEnds(t *testing.T) {
 	in := localtest.New(t, durable.State{Phase: durable.Partial})
 	synctest.Test(t, func(t *testing.T) {
-		go NewWatcher(in, nil).measure(t.Context())
+		go NewWatcher(in, archive.NewKeeper(in)).measure(t.Context())
 		time.Sleep(time.Minute)
 		if err := os.WriteFile(in.Server().Path("table"), make([]byte, 100), 0o600); err != nil {
 			t.Fatal(err)

@@ -125,7 +125,7 @@ func (r *Rebuilder) cloneBackup(ctx context.Context, to server.Server, tablespac
 	return err == nil
 }
 
-// chooseBackup returns the last backup in the leader's history, unless its recovery would take longer than a
+// chooseBackup returns the last intact backup in the leader's history, unless its recovery would take longer than a
 // clone.
 func (r *Rebuilder) chooseBackup(ctx context.Context) (b backup.Backup, _ error) {
 	p, err := archive.QueryProgress(ctx, r.leader.Session.Conn)
@@ -134,10 +134,10 @@ func (r *Rebuilder) chooseBackup(ctx context.Context) (b backup.Backup, _ error)
 	}
 	info, err := r.archive.ReadRepository(ctx)
 	usable := slices.DeleteFunc(info.Backups, func(b backup.Backup) bool {
-		return !r.leader.Source.DescendsFrom(b) || p.HasGapAfter(uint64(b.StartLSN))
+		return b.Damaged || !r.leader.Source.DescendsFrom(b) || p.HasGapAfter(uint64(b.StartLSN))
 	})
 	if len(usable) == 0 {
-		return b, errors.Join(errors.New("no backup leads to the present data"), err)
+		return b, errors.Join(errors.New("no intact backup leads to the present data"), err)
 	}
 	b = usable[len(usable)-1]
 	if wal := int64(r.leader.Source.Flushed) - int64(b.StartLSN); wal > max(b.Bytes, minReplayBytes) {
@@ -165,6 +165,9 @@ func (r *Rebuilder) restoreBackup(
 		return err
 	} else if to.SystemID() != r.leader.Source.SystemID {
 		return fmt.Errorf("backup %s belongs to another database", b.Name)
+	}
+	if err := r.verifyClone(ctx, to); err != nil {
+		return err
 	}
 	for lsn := branch.RoundDown(uint64(b.StartLSN)); lsn < uint64(b.StopLSN); lsn += branch.SegmentBytes {
 		if err := r.fetchSegment(ctx, to, branch.Segment(lsn)); err != nil {

@@ -19,7 +19,7 @@ import (
 )
 
 // Clone copies the leader's data from a backup, from another standby, or else from the leader itself. The copy's
-// present data stays in use until that has succeeded.
+// present data stays in use until that has succeeded, and the new pages are verified.
 func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	at, err := r.Freeze(ctx)
 	if err != nil {
@@ -64,6 +64,7 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	if err := r.onCloneEnded(ctx, err); err != nil {
 		return errors.Join(err, r.local.Dirs().RemoveNewData())
 	}
+	r.reportDiscardedSlots(ctx)
 	if err := r.local.Stop(ctx, "replace its data"); err != nil {
 		return err
 	}
@@ -127,6 +128,9 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 func (r *Rebuilder) clonePrimary(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) error {
 	r.leader.advanceOwnSlot(ctx)
 	if err := r.baseBackup(ctx, r.copy.Leader.Endpoint, to, all, rate, "--slot", r.leader.Slot()); err != nil {
+		return err
+	}
+	if err := r.verifyClone(ctx, to); err != nil {
 		return err
 	}
 	return r.leader.fetchConfig(ctx, to)

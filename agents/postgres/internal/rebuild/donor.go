@@ -79,6 +79,9 @@ func (r *Rebuilder) copyDonor(ctx context.Context, to server.Server, all []local
 	} else if to.SystemID() != r.leader.Source.SystemID {
 		return fmt.Errorf("the server at %s has another database", d.donor.Endpoint)
 	}
+	if err := r.verifyClone(ctx, to); err != nil {
+		return err
+	}
 	return r.leader.refreshConfig(ctx, to)
 }
 

@@ -41,6 +41,7 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 		return err
 	}
 	r.FollowArchive(ctx)
+	r.reportDiscardedSlots(ctx)
 	if err := r.local.Stop(ctx, "rewind"); err != nil {
 		return err
 	}

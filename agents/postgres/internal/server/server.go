@@ -260,6 +260,9 @@ func (s Server) RunIn(ctx context.Context, dir, program string, args ...string) 
 // ControlData returns the fields of pg_control, by the names that pg_controldata prints.
 func (s Server) ControlData(ctx context.Context) (map[string]string, error) {
 	out, err := s.Run(ctx, "pg_controldata", "-D", s.Data)
+	if strings.Contains(out, "CRC checksum does not match") { // the program still exits with 0
+		return nil, fmt.Errorf("%s is damaged, because its checksum is wrong", s.Path("global", "pg_control"))
+	}
 	fields := map[string]string{}
 	for line := range strings.Lines(out) {
 		name, value, _ := strings.Cut(line, ":")
