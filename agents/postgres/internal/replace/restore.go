@@ -42,6 +42,8 @@ type restore struct {
 	target   restoreTarget
 	takeOver bool
 	plan     durable.RestorePlan
+	skipped  string   // the name of the newest backup, if the plan avoids it because it is damaged
+	notes    []string // for the operator, about the staged data
 	// reserve returns the bytes that must stay free on a disk of the given size.
 	reserve func(size uint64) uint64
 }
@@ -90,6 +92,7 @@ func (r *restore) run(ctx context.Context) (result shard.Progress, err error) {
 		result.Notes, err = r.check(ctx)
 	case shard.StepPrepare:
 		err = r.prepare(ctx)
+		result.Notes = r.notes
 	case shard.StepStop:
 		result.Notes, err = r.stopShard(ctx)
 		return result, err
@@ -119,7 +122,8 @@ func (r *restore) origin(s server.Server) backup.Reader {
 	return r.local.RepositoryFor(s)
 }
 
-// prepare restores the backup, and replays the WAL. After a restart of the agent, it continues the replay.
+// prepare restores the backup, replays the WAL, and checks the result. After a restart of the agent, it continues the
+// replay.
 func (r *restore) prepare(ctx context.Context) error {
 	saved := r.local.State().Staged.Restore
 	if saved.Backup != "" && r.step.isSource() {
@@ -136,7 +140,7 @@ func (r *restore) prepare(ctx context.Context) error {
 	if err := r.watch(ctx, r.replay); err != nil {
 		return err
 	}
-	if err := r.tryStart(ctx); err != nil {
+	if err := r.checkResult(ctx); err != nil {
 		return err
 	}
 	return r.savePlan(r.plan)

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/slots"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -48,6 +50,13 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 	}
 	notes = []string{fmt.Sprintf("Each copy restores backup %s from %s, and replays the WAL up to %s.",
 		r.plan.Backup, origin, r.target)}
+	if r.skipped != "" {
+		notes = append(notes, fmt.Sprintf("The newest backup, %s, is damaged, and is not used.", r.skipped))
+	}
+	if names, _ := slots.OnDisk(r.local.Server()); len(names) > 0 { // the present data may be unreadable
+		notes = append(notes, fmt.Sprintf("The restored database lacks logical slot %s: resynchronize its consumer.",
+			strings.Join(names, ", ")))
+	}
 	if r.plan.InPlace && !r.target.time.IsZero() { // the duration reveals a wrong date or time zone
 		notes = append(notes, fmt.Sprintf("The database goes back by %s, and loses all commits after the target.",
 			time.Since(r.target.time).Round(time.Second)))
@@ -95,6 +104,7 @@ func (r *restore) makePlan(ctx context.Context, flushed uint64) error {
 	for {
 		r.plan, err = planRestore(facts, r.target)
 		r.plan.InPlace = inPlace
+		r.skipped = skippedBackup(info.Backups, r.plan.Backup)
 		timeline, ok := errors.AsType[unreadHistory](err)
 		if !ok {
 			return err

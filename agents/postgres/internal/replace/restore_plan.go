@@ -39,12 +39,20 @@ const timelineOption = "timeline"
 // takeOverOption lets a group restore another database from the repository to which the group itself archives.
 const takeOverOption = "take-over-repository"
 
+// backupOption names the backup to restore. allowDamageOption accepts a result that is known to be damaged.
+const (
+	backupOption      = "backup"
+	allowDamageOption = "allow-damage"
+)
+
 // restoreTarget is the point at which the replay stops. The zero value is the end of the archive.
 type restoreTarget struct {
 	time time.Time // commits up to and including this time are replayed
 	lsn  uint64    // records that start before this LSN are replayed
 
-	timeline shard.Epoch // see timelineOption; usually 0
+	timeline    shard.Epoch // see timelineOption; usually 0
+	backup      string      // see backupOption; usually empty
+	allowDamage bool
 }
 
 // restoreFacts are the input of planRestore.
@@ -90,12 +98,15 @@ func parseRestoreOptions(options map[string]string) (target restoreTarget, takeO
 			if parseErr != nil || number == 0 {
 				err = fmt.Errorf("%q is not the number of a timeline", value)
 			}
+		case backupOption:
+			target.backup = value
+		case allowDamageOption:
+			target.allowDamage, err = parseSwitch(value)
 		case takeOverOption:
-			if takeOver, err = strconv.ParseBool(value); err != nil {
-				err = fmt.Errorf("%q is neither true nor false", value)
-			}
+			takeOver, err = parseSwitch(value)
 		default:
-			err = fmt.Errorf("unknown option (valid options: %s, %s)", takeOverOption, timelineOption)
+			err = fmt.Errorf("unknown option (valid options: %s, %s, %s, %s)",
+				allowDamageOption, backupOption, takeOverOption, timelineOption)
 		}
 		if err != nil {
 			return target, false, fmt.Errorf("%s: %w", name, err)
@@ -105,6 +116,14 @@ func parseRestoreOptions(options map[string]string) (target restoreTarget, takeO
 		return target, false, errors.New("want exactly one of --to-time, --to-lsn and --latest")
 	}
 	return target, takeOver, nil
+}
+
+func parseSwitch(value string) (bool, error) {
+	isOn, err := strconv.ParseBool(value)
+	if err != nil {
+		return false, fmt.Errorf("%q is neither true nor false", value)
+	}
+	return isOn, nil
 }
 
 func (t restoreTarget) isLatest() bool { return t.lsn == 0 && t.time.IsZero() }
@@ -313,8 +332,41 @@ func lastRestore(history string) (at time.Time, abandoned shard.Epoch) {
 	return at, abandoned
 }
 
-// chooseBackup returns the newest backup of a branch that ends before the target. backups is sorted by age.
+// chooseBackup returns the backup from which a restore starts. That is a damaged one only if the operator allows it,
+// and no intact one reaches the target. backups is sorted by age.
 func chooseBackup(backups []backup.Backup, branch wal.Source, target restoreTarget) (backup.Backup, error) {
+	if target.backup != "" {
+		i := slices.IndexFunc(backups, func(b backup.Backup) bool { return b.Name == target.backup })
+		if i < 0 {
+			return backup.Backup{}, fmt.Errorf("the repository has no backup %s: "+
+				"list the backups with cairn shard backup ls", target.backup)
+		}
+		backups = backups[i : i+1]
+	}
+	intact := slices.DeleteFunc(slices.Clone(backups), func(b backup.Backup) bool { return b.Damaged })
+	if b, err := newestBackupBefore(intact, branch, target); err == nil {
+		return b, nil
+	}
+	b, err := newestBackupBefore(backups, branch, target)
+	if err == nil && b.Damaged && !target.allowDamage {
+		return b, advisedError{
+			fmt.Errorf("backup %s is damaged, and the restore has no intact one to start from", b.Name),
+			"to restore it with its damage, add --option " + allowDamageOption + "=true",
+		}
+	}
+	return b, err
+}
+
+// skippedBackup returns the name of the newest backup if that is damaged, and another one was chosen.
+func skippedBackup(backups []backup.Backup, chosen string) string {
+	if newest := backups[len(backups)-1]; newest.Damaged && newest.Name != chosen {
+		return newest.Name
+	}
+	return ""
+}
+
+// newestBackupBefore returns the newest backup of a branch that ends before the target.
+func newestBackupBefore(backups []backup.Backup, branch wal.Source, target restoreTarget) (backup.Backup, error) {
 	backups = slices.DeleteFunc(slices.Clone(backups), func(b backup.Backup) bool { return !branch.DescendsFrom(b) })
 	if len(backups) == 0 {
 		return backup.Backup{}, fmt.Errorf("the repository has no backup that leads to timeline %d: "+

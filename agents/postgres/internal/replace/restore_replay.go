@@ -67,6 +67,12 @@ func (r *restore) replay(ctx context.Context) error {
 	target := r.target
 	if !r.step.isSource() {
 		target = restoreTarget{lsn: r.plan.End.Offset}
+	} else if !target.time.IsZero() {
+		resolved, err := r.resolveTime(ctx)
+		if err != nil {
+			return err
+		}
+		target = resolved
 	}
 	end, err := r.replayTo(ctx, target)
 	if err != nil {
@@ -280,21 +286,6 @@ func (r *restore) allowTablespaces(lsn, location string) error {
 		}
 	}
 	return os.Chmod(r.staged.Path("pg_tblspc"), 0o700)
-}
-
-// tryStart starts the staged data as the switch will: as a standby without the archive. It fails if the server exits,
-// or refuses the agent's user. A login without an answer is no failure, because the promotion will release all locks.
-func (r *restore) tryStart(ctx context.Context) error {
-	return r.runAsStandby(ctx, func() error {
-		login, cancel := context.WithTimeout(ctx, session.QueryTimeout)
-		defer cancel()
-		err := session.CloseIfOpen(r.logIn(login, "postgres"))
-		if session.HasCode(err, session.InvalidAuthorization, session.NoPermission) {
-			return fmt.Errorf("the restored database has no superuser %s that may log in (%w): "+
-				"set user in the agent's file as on the original machines", r.local.Machine().Account.Superuser, err)
-		}
-		return r.staged.Stop(ctx)
-	})
 }
 
 // runAsStandby starts the staged data without the archive, and calls f when it is consistent.

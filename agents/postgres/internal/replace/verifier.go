@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/drill"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
+	"github.com/cairndb/cairn/agents/postgres/internal/pages"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
@@ -18,9 +19,9 @@ import (
 
 // Test restores
 //
-// A drill takes the first two steps of a real restore, reads its rows from the staged data, and deletes that data. The
-// work is a task of the Replacer, so a real restore, an upgrade or a drop cancels it. The staged data counts as
-// discarded from the start: no switch can install it, and an agent that restarts deletes it.
+// A drill takes the first two steps of a real restore, verifies the pages of the staged data, reads its rows there, and
+// deletes that data. The work is a task of the Replacer, so a real restore, an upgrade or a drop cancels it. The staged
+// data counts as discarded from the start: no switch can install it, and an agent that restarts deletes it.
 
 // Verifier runs the test restores of a copy, one at a time. It is safe for concurrent use.
 type Verifier struct {
@@ -37,6 +38,8 @@ type testRestore struct {
 	task    *background
 	abandon *time.Timer       // cancels the task unless Cairn keeps asking
 	answer  shard.DrillAnswer // valid when the task is done
+
+	unverified string // see shard.DrillAnswer; only the task uses it
 }
 
 // NewVerifier returns the verifier of a copy.
@@ -132,7 +135,7 @@ func (v *Verifier) newRestore(s *step) *restore {
 
 func (t *testRestore) run(ctx context.Context, r *restore) shard.DrillAnswer {
 	rows, err := t.restoreAndRead(ctx, r)
-	answer := shard.DrillAnswer{Done: true, Backup: r.plan.Backup, Rows: rows}
+	answer := shard.DrillAnswer{Done: true, Backup: r.plan.Backup, Rows: rows, Unverified: t.unverified}
 	_, isObstacle := errors.AsType[obstacleError](err)
 	advised, isAdvised := errors.AsType[advisedError](err)
 	switch {
@@ -155,6 +158,9 @@ func (t *testRestore) restoreAndRead(ctx context.Context, r *restore) (rows []ui
 	if _, err := r.check(ctx); err != nil {
 		return nil, err
 	}
+	if r.skipped != "" {
+		return nil, fmt.Errorf("the newest backup, %s, is damaged: see cairn status", r.skipped)
+	}
 	if _, err := r.flushArchive(ctx); err != nil { // a real restore would continue, and fail after hours
 		return nil, obstacleError{err}
 	}
@@ -165,6 +171,11 @@ func (t *testRestore) restoreAndRead(ctx context.Context, r *restore) (rows []ui
 		return nil, err
 	}
 	if err := r.watch(ctx, r.replay); err != nil {
+		return nil, err
+	}
+	if err := r.verifyPages(ctx); errors.Is(err, pages.ErrNoChecksums) {
+		t.unverified = err.Error()
+	} else if err != nil {
 		return nil, err
 	}
 	err := r.runAsStandby(ctx, func() error {

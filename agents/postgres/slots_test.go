@@ -1,0 +1,87 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"testing"
+)
+
+const (
+	sqlCreateSlot  = "select pg_create_logical_replication_slot('idle', 'test_decoding')"
+	sqlCountSlots  = "select count(*) from pg_replication_slots where slot_name = 'idle'"
+	sqlReadChanges = "select string_agg(substring(data from '''(.*)'''), ',') " +
+		"from pg_logical_slot_peek_changes('idle', null, null)"
+)
+
+func withLogicalWAL(m *machine) { m.parameters["wal_level"] = "logical" }
+
+func TestIdleSlotSurvivesRebuildAndDrill(t *testing.T) {
+	c := startCluster(t, withLogicalWAL)
+	c.cairn("policy", "set", "balance=off")
+	p := c.healthy()
+	p.exec(sqlCreateSlot)
+	p.writeSegments(2)
+	for _, m := range c.others(p) {
+		m.awaitValue(sqlCountSlots, "1")
+	}
+	for _, m := range c.others(c.healthy()) {
+		c.cairn("shard", "rebuild", "pg/0", "--wait", "--node", m.name)
+	}
+	c.await("a drill that passes", func() error {
+		_, err := c.try("drill", "--yes", "--only", "switchover") // it is skipped while a standby lacks the slot
+		return err
+	})
+	if got := c.healthy().exec(sqlReadChanges); got != "s,s" {
+		t.Fatalf("changes after the drill: got %q, want s,s", got)
+	}
+	next := c.others(p)[0]
+	c.transfer(next)
+	if got := next.exec(sqlReadChanges); got != "s,s" {
+		t.Errorf("changes on a rebuilt copy: got %q, want s,s", got)
+	}
+	for _, m := range c.others(next) {
+		c.await("the record of the slots", func() error {
+			return contains(m.read("pg/0/data/pg_replslot/cairn-slots.json"), "idle")
+		})
+	}
+	next.exec("select pg_drop_replication_slot('idle')")
+	for _, m := range c.machines {
+		m.awaitValue(sqlCountSlots, "0")
+	}
+	if out := c.cairn("events", "--kind", "possible-loss"); contains(out, "slot") == nil {
+		t.Errorf("got events about a slot that was not lost:\n%s", out)
+	}
+}
+
+func TestSlotThatNewPrimaryLacksIsKeptAndReported(t *testing.T) {
+	c := startCluster(t, withLogicalWAL)
+	c.cairn("policy", "set", "balance=off")
+	old := c.healthy()
+	// The standbys need this lock for the restart that installs a slot.
+	_, err := query(old.session(), "select pg_advisory_lock(hashtext('cairn-postgres restart'))")
+	c.must(err)
+	old.exec(sqlCreateSlot, "insert into t values ('a')")
+	c.wantFailure("drill --only switchover --dry-run", "logical slot idle")
+	c.MayReportLoss()
+	next := c.others(old)[0]
+	c.transfer(next)
+	c.awaitOutput("events --kind possible-loss", "logical slot idle")
+	c.awaitProblem("the primary lacks logical slot idle", "cairn shard transfer")
+	next.exec("insert into t values ('b')")
+	c.transfer(old)
+	if got := old.exec(sqlReadChanges); got != "a,b" {
+		t.Errorf("changes after the return: got %q, want a,b", got)
+	}
+}
+
+func TestSlotThatRewindRemovesIsReported(t *testing.T) {
+	c := startCluster(t, withLogicalWAL)
+	old := c.healthy()
+	c.MayReportLoss()
+	old.diverge(sqlCreateSlot)
+	old.kill()
+	c.successor(old)
+	old.start()
+	c.awaitRows("")
+	c.awaitOutput("events --kind possible-loss", "logical slot idle")
+}
