@@ -187,6 +187,7 @@ func ruleLayers(t *tree) (found []finding) {
 			case s.test && dir == "internal/loopdisk": // or let a disk hang
 			case s.test && dir == "internal/testnet": // or cut a link
 			case s.test && dir == "shard/faulttest": // or inject faults
+			case s.test && dir == "meta/shards/leadership" && entry == "shard/supervisor": // or elect the kit's copies
 			case s.test && dir == "." && isExample: // an example needs a node to run against
 			case to == layer && !underAny(dir, sameLayer[entry]):
 				found = append(found,

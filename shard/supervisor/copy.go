@@ -8,8 +8,10 @@ import (
 	"path/filepath"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
@@ -32,12 +34,14 @@ type managedCopy struct {
 	warnings *Warnings
 	disks    DiskWatch
 	router   *Router
+	// runningLeads counts the calls of Storage.Lead that have not returned. The first lease arrives only after them.
+	runningLeads atomic.Int32
 
 	// These fields belong to the task, or to the running call if there is no task.
 	launcher   launcher
-	detachedAt shard.Epoch    // the present server was detached when this was the accepted epoch
-	answered   shard.Epoch    // of the latest answer to Fence
-	answer     shard.Position // in that answer
+	detachedAt shard.Epoch // the present server was detached when this was the accepted epoch
+	answered   shard.Epoch // of the latest answer to Fence
+	answer     shard.Held  // the first at that epoch, because Cairn may have elected the copy for that
 }
 
 // view is the state of a copy in memory. Reading it never waits for the server or the disk.
@@ -56,6 +60,7 @@ type view struct {
 	resigned   bool       // the copy has resigned because of seen.Fault, which still lasts
 
 	followers    []shard.Follower // of a leader
+	generation   uint64           // of the members that a leader counted before it was last observed
 	leaderAt     shard.Position   // of a follower's leader
 	leaderSeenAt time.Time        // when the leader has last answered; zero if the latest request has failed
 }
@@ -177,11 +182,14 @@ func (m *managedCopy) fence(ctx context.Context, e shard.Epoch) (shard.Held, err
 	if v.resigned { // otherwise this copy would be elected again, because it has the most data
 		return shard.Held{}, errors.New(v.seen.Fault)
 	}
-	m.answered, m.answer = e, v.ledger.Reached
+	held, err := v.ledger.held()
+	if m.answered != e {
+		m.answered, m.answer = e, held
+	}
 	if v.ledger.Led != e { // a late call must not hide the failure of this epoch's leader
 		m.view.Update(func(v *view) { v.failure = "" })
 	}
-	return v.ledger.held()
+	return held, err
 }
 
 // close stops the copy because the agent exits.
@@ -204,6 +212,9 @@ func (m *managedCopy) close(ctx context.Context) error {
 // startRole starts the task of a leader or a follower. The task stores the ledger about once a second, in a goroutine
 // that nothing waits for, because the disk may hang.
 func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) error) {
+	before := m.view.Load()
+	assert.Debug(before.role == fenced, "a copy takes a role before its former role has ended")
+	assert.That(m.store.Load().Epoch == c.Epoch, "a copy takes a role at an epoch that it has not stored")
 	m.view.Update(func(v *view) {
 		v.role = r
 		v.assignment = c
@@ -227,13 +238,14 @@ func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) 
 	}, m.fail)
 }
 
-// endRole ends the task, and leaves the server as it is.
+// endRole ends the task. It leaves the server as it is, unless that is a primary which only the task has fenced.
 func (m *managedCopy) endRole() {
 	m.calls.StopTask()
 	m.warnings.Clear(topicFollow)
 	m.view.Update(func(v *view) {
 		v.role = fenced
 		v.followers = nil
+		v.generation = 0
 		v.leaderAt = shard.Position{}
 		v.leaderSeenAt = time.Time{}
 	})
@@ -259,11 +271,16 @@ func (m *managedCopy) record(change func(*ledger)) error {
 }
 
 func (m *managedCopy) save() error {
-	return m.store.Update(func(stored *ledger) { *stored = m.view.Load().ledger })
+	return m.store.Update(func(stored *ledger) {
+		next := m.view.Load().ledger
+		next.checkSuccessorOf(stored)
+		*stored = next
+	})
 }
 
 // forget replaces all that is known about a copy whose server has exited.
 func (m *managedCopy) forget(next ledger) error {
+	assert.Debug(!m.view.Load().running(), "a copy forgets a server that runs")
 	m.attach(nil /* process */, nil /* driver */)
 	m.view.Update(func(v *view) { *v = view{ledger: next} })
 	m.warnings.ClearAll()
@@ -410,7 +427,7 @@ func (m *managedCopy) stopServing(ctx context.Context) {
 	}
 	detaching, cancel := context.WithTimeout(context.WithoutCancel(ctx), detachTimeout)
 	defer cancel()
-	if m.opts.Guarantees.Fencing != shard.FencingWatchdog {
+	if !m.needsWatchdog() {
 		defer context.AfterFunc(ctx, cancel)()
 		_ = v.driver.Detach(detaching) // the next call repeats it
 	} else if err := v.driver.Detach(detaching); err != nil {

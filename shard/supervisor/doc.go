@@ -22,10 +22,12 @@
 //
 //   - An epoch is synced before the copy answers, and calls with an earlier one change nothing.
 //   - A server is promoted at most once in an epoch, and only with the data with which it was elected.
-//   - A copy whose server has crashed, or whose files were deleted or replaced, is reported as rolled back.
+//   - A copy is reported as rolled back if its files were deleted or replaced, or if it is volatile and has crashed.
 //   - The failure of a primary is reported before it is cleaned up, so a disk that hangs cannot delay a failover.
 //   - A server that may have the only copy of some writes is neither killed nor deleted, unless it cannot fence itself.
 //   - Status never waits for the server or its disk.
+//
+// A database that acknowledges a write only when a majority has it should also implement [Synchronous].
 //
 // Main adds the commands run, status, reload, stop and unit, the configuration file ([Config]), the switch of the Unix
 // user, health checks and metrics ([Report]). To take settings from Cairn's rollouts, embed the storage in a type that

@@ -34,11 +34,22 @@ type Driver interface {
 	// Lead promotes the server, whose position is at. From now on, its records belong to c.Epoch, and only the
 	// followers of that epoch may replicate from it. Clients can write as soon as Lead has returned, so it must first
 	// wait until the server's settings are in force, above all those that make writes durable.
+	//
+	// Unless c.Async is set, Lead also writes a first record, and the server acknowledges a write only when a majority
+	// of c.Members has it. The kit waits until a majority has that record.
 	Lead(ctx context.Context, c shard.Copy, at shard.Position) error
 	// PositionOf asks the server of another member for its position. The kit calls it on the leader, for a hand-over.
 	PositionOf(context.Context, shard.Member) (shard.Position, error)
 	// Close releases the driver's connections.
 	Close()
+}
+
+// Synchronous is an optional interface of a Driver whose database acknowledges a write only when a majority has it.
+// Without it, the server knows only the members that Lead has passed, so each change of the voters costs an election.
+type Synchronous interface {
+	// SetMembers makes the primary count the acknowledgements of c.Members (see shard.Copy.Committed), also for the
+	// writes that are waiting. It returns when that is in force.
+	SetMembers(ctx context.Context, c shard.Copy) error
 }
 
 // Observation is the state of a server.

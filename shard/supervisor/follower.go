@@ -95,7 +95,7 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 		if caughtUp {
 			v.ledger.catchUp()
 		}
-		v.ledger.hear(leaderAt)
+		v.ledger.hearLeader(leaderAt)
 		v.leaderAt = leaderAt
 		v.leaderSeenAt = time.Now()
 	})

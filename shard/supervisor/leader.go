@@ -15,6 +15,9 @@ import (
 // errLeaseEnded ends the role of a leader that no longer serves. The right to serve also ends just before Yield.
 var errLeaseEnded = errors.New("the server has become a replica: its lease was late, or it was demoted by hand")
 
+var errVotersChanged = errors.New("the voters have changed, and the server learns of that only in an election: " +
+	"implement supervisor.Synchronous in the driver")
+
 // lead is the first half of shard.Storage.Lead: it promotes the server.
 func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 	if m.view.Load().ledger.Led == c.Epoch { // a second promotion would give two histories the same epoch
@@ -34,9 +37,9 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 	v := m.view.Load()
 	held, err := v.ledger.held()
 	switch {
-	case err != nil:
-		return err
-	case m.answered == c.Epoch && held.Position.Compare(m.answer) < 0, m.answered != c.Epoch && held.RolledBack:
+	case err != nil, !held.Whole:
+		return errLost
+	case m.hasLostSinceElection(c.Epoch, held):
 		return errors.New("the server has restarted, and lacks data that it had when it was elected")
 	}
 	if err := m.record(func(l *ledger) { l.lead(c) }); err != nil {
@@ -50,8 +53,16 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 		return fmt.Errorf("promote the server: %w", err)
 	}
 	m.log.Info("promoted the server", "epoch", c.Epoch, "offset", held.Position.Offset)
-	m.startRole(leading, c, m.runLeader)
+	m.startRole(leading, c, func(ctx context.Context) error { return m.runLeader(ctx, c) })
 	return nil
+}
+
+// hasLostSinceElection reports whether the copy may hold less than Cairn has assumed when it began an epoch.
+func (m *managedCopy) hasLostSinceElection(e shard.Epoch, held shard.Held) bool {
+	if m.answered != e {
+		return held.RolledBack
+	}
+	return held.Position.Compare(m.answer.Position) < 0 || held.RolledBack && !m.answer.RolledBack
 }
 
 // setMembers passes a later generation of the members to the leader's task.
@@ -76,7 +87,7 @@ func (m *managedCopy) awaitCommit(ctx context.Context, c shard.Copy) error {
 			return false, err
 		}
 		v := m.view.Load()
-		if v.seenAt.Before(calledAt) {
+		if v.seenAt.Before(calledAt) || v.generation < c.Generation {
 			return false, nil
 		}
 		if target == nil {
@@ -113,6 +124,9 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 	if v := m.view.Load(); v.ledger.Led != e || !v.running() || v.ledger.RolledBack {
 		return shard.Position{}, m.notLeading(e)
 	}
+	if err := m.awaitSuccessor(ctx, e, to); err != nil {
+		return shard.Position{}, err
+	}
 	m.endRole()
 	if err := m.ensureDetached(ctx); err != nil {
 		return shard.Position{}, err
@@ -136,6 +150,23 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 	return o.Position, nil
 }
 
+// awaitSuccessor waits until the successor of a synchronous leader answers. If that fails, the server is still a
+// primary, so Cairn can let it continue.
+func (m *managedCopy) awaitSuccessor(ctx context.Context, e shard.Epoch, to shard.Member) error {
+	var last error
+	err := Poll(ctx, func() (bool, error) {
+		if v := m.view.Load(); v.assignment.Async || !v.leads() {
+			return true, nil
+		}
+		last = m.checkSuccessor(ctx, e, to)
+		return last == nil, nil
+	})
+	if err != nil {
+		return errors.Join(err, last)
+	}
+	return nil
+}
+
 func (m *managedCopy) checkLeads(e shard.Epoch) error {
 	if v := m.view.Load(); !v.leads() || v.assignment.Epoch != e {
 		return m.notLeading(e)
@@ -152,9 +183,12 @@ func (m *managedCopy) notLeading(e shard.Epoch) error {
 
 // runLeader is the task of a leader. It reports a failure before it cleans up, because the lease does the fencing, and
 // a server that hangs must not delay the failover.
-func (m *managedCopy) runLeader(ctx context.Context) error {
-	err := m.watchLeader(ctx)
+func (m *managedCopy) runLeader(ctx context.Context, c shard.Copy) error {
+	err := m.watchLeader(ctx, c)
 	if ctx.Err() != nil {
+		if m.needsWatchdog() { // the call that has ended the task may fail before it detaches the server
+			m.stopServing(ctx)
+		}
 		return nil
 	}
 	if errors.Is(err, errLeaseEnded) && m.view.Load().assignment.HandingOver() {
@@ -168,28 +202,35 @@ func (m *managedCopy) runLeader(ctx context.Context) error {
 	return nil
 }
 
-// watchLeader returns the reason why the copy can no longer lead.
-func (m *managedCopy) watchLeader(ctx context.Context) error {
+// watchLeader returns the reason why the copy can no longer lead. The server counts the members in counted.
+func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error {
 	interval := Tick
-	if m.opts.Guarantees.Fencing == shard.FencingWatchdog {
+	if m.needsWatchdog() {
 		interval = watchdogInterval
 	}
 	var progress progress
-	lease := leaseWatch{promotedAt: time.Now()}
+	lease := leaseWatch{copy: m, dueSince: time.Now()}
 	for {
+		next := m.view.Load().assignment
 		var o Observation
 		var last error
 		var silence silence
 		check := func() error {
 			v := m.view.Load()
-			if m.opts.Guarantees.Fencing == shard.FencingWatchdog && lease.hasEnded(v.assignment) {
+			if lease.hasEnded(v.assignment) {
 				return errLeaseEnded
 			}
 			return silence.extend(interval, v.process.State(), v.assignment.FailoverAfter(), m.cfg.UnresponsiveAfter)
 		}
 		err := RunWatched(ctx, interval, check, func(ctx context.Context) error {
 			return Poll(ctx, func() (bool, error) {
-				o, last = m.observe(ctx)
+				last = m.changeMembers(ctx, counted, next)
+				if errors.Is(last, errVotersChanged) {
+					return false, last
+				} else if last == nil {
+					counted = next
+					o, last = m.observe(ctx)
+				}
 				return last == nil, m.exitError()
 			})
 		})
@@ -201,11 +242,12 @@ func (m *managedCopy) watchLeader(ctx context.Context) error {
 			return fmt.Errorf("%w: %w", errSilent, last)
 		case err != nil:
 			return err
-		case !o.Primary, m.opts.Guarantees.Fencing == shard.FencingWatchdog && lease.hasEnded(c):
+		case !o.Primary, lease.hasEnded(c):
 			return errLeaseEnded
 		}
 		followers := progress.update(time.Now(), c, o)
 		m.publishFollowers(followers)
+		m.view.Update(func(v *view) { v.generation = counted.Generation })
 		if o.Fault != "" && canDoWithoutLeader(c, followers) {
 			m.view.Update(func(v *view) { v.resigned = true })
 			return errors.New(o.Fault)
@@ -216,6 +258,26 @@ func (m *managedCopy) watchLeader(ctx context.Context) error {
 	}
 }
 
+// changeMembers makes a synchronous primary count the members of next.
+func (m *managedCopy) changeMembers(ctx context.Context, counted, next shard.Copy) error {
+	driver, canChange := m.view.Load().driver.(Synchronous)
+	switch {
+	case next.Async || slices.Equal(counted.Members, next.Members):
+		return nil
+	case canChange:
+		return m.ask(func() error { return driver.SetMembers(ctx, next) })
+	case !slices.Equal(votersOf(counted), votersOf(next)):
+		return errVotersChanged
+	}
+	return nil
+}
+
+func votersOf(c shard.Copy) []shard.Member {
+	return slices.DeleteFunc(slices.Clone(c.Members), func(member shard.Member) bool { return !member.Voter })
+}
+
+func (m *managedCopy) needsWatchdog() bool { return m.opts.Guarantees.Fencing == shard.FencingWatchdog }
+
 func (m *managedCopy) publishFollowers(followers []shard.Follower) {
 	before := m.view.Load().followers
 	m.view.Update(func(v *view) { v.followers = followers })
@@ -224,18 +286,26 @@ func (m *managedCopy) publishFollowers(followers []shard.Follower) {
 	}
 }
 
-// leaseWatch is the watchdog's view of the lease, which arrives only after Lead has returned.
+// leaseWatch is the watchdog's view of the lease, which arrives only after Lead has returned. Lead may first wait for
+// hours, until a follower has received all data.
 type leaseWatch struct {
-	promotedAt time.Time
-	arrived    bool
+	copy     *managedCopy
+	dueSince time.Time // when Lead was last seen running
+	arrived  bool
 }
 
+// hasEnded reports whether the watchdog must fence the server.
 func (w *leaseWatch) hasEnded(c shard.Copy) bool {
-	if c.HasLease() {
+	switch {
+	case !w.copy.needsWatchdog():
+		return false
+	case c.HasLease():
 		w.arrived = true
 		return false
+	case w.copy.runningLeads.Load() > 0:
+		w.dueSince = time.Now()
 	}
-	return w.arrived || time.Since(w.promotedAt) > firstLeaseTimeout
+	return w.arrived || time.Since(w.dueSince) > firstLeaseTimeout
 }
 
 // silence measures for how long a primary has not answered. It counts the checks instead of reading the clock, so that

@@ -3,6 +3,7 @@ package supervisor
 import (
 	"errors"
 
+	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -12,10 +13,14 @@ import (
 // A change of Epoch, Led, Exists, Lost or Orderly is synced before it has any effect. The positions are stored about
 // once a second. A stored position that is too low cannot hide a crash, because Orderly is then unset.
 type ledger struct {
-	Epoch  shard.Epoch `json:"epoch"`  // the highest that the copy has accepted
-	Exists bool        `json:"exists"` // Lead or Follow has created the copy
-	Paused bool        `json:"paused,omitempty"`
-	// Led is the epoch of the latest promotion, whether or not that has succeeded. Invariant: Led <= Epoch.
+	// Epoch is the highest epoch that the copy has accepted. Invariant: it never falls, except to 0 in Drop.
+	Epoch shard.Epoch `json:"epoch"`
+	// Exists reports that Lead or Follow has created the copy. Invariant: without it, the copy has no position and none
+	// of the marks below.
+	Exists bool `json:"exists"`
+	Paused bool `json:"paused,omitempty"`
+	// Led is the epoch of the latest promotion, whether or not that has succeeded. Invariant: Led <= Epoch, and
+	// Led falls only in Drop.
 	Led shard.Epoch `json:"led,omitempty"`
 	// Orderly is set while no server runs, if the last one has exited on request, or if there was none.
 	Orderly bool `json:"orderly,omitempty"`
@@ -23,7 +28,11 @@ type ledger struct {
 	// Reached is the position that the server had when it was last observed.
 	Reached shard.Position `json:"reached"`
 	// Heard is the highest position that this copy or its leader is known to have had.
+	// Invariant: Heard >= Reached.
 	Heard shard.Position `json:"heard"`
+	// Goal is the first position that a leader has reported to a lost copy, and so covers all that the copy has ever
+	// acknowledged. Invariant: it is zero unless Lost is set.
+	Goal shard.Position `json:"goal,omitzero"`
 	// History is the epoch of the records of a foreign primary.
 	History uint64 `json:"history,omitempty"`
 
@@ -99,6 +108,18 @@ func (l *ledger) observe(o Observation) {
 	l.RolledBack = l.RolledBack || o.Position.Compare(l.Reached) < 0
 	l.Reached = o.Position
 	l.hear(o.Position)
+	if l.Goal != (shard.Position{}) && l.Reached.Compare(l.Goal) >= 0 {
+		l.Lost = false
+		l.Goal = shard.Position{}
+	}
+}
+
+// hearLeader records the present position of the copy's leader.
+func (l *ledger) hearLeader(p shard.Position) {
+	l.hear(p)
+	if l.Lost && l.Goal == (shard.Position{}) {
+		l.Goal = p
+	}
 }
 
 func (l *ledger) hear(p shard.Position) {
@@ -112,6 +133,7 @@ func (l *ledger) hear(p shard.Position) {
 func (l *ledger) catchUp() {
 	l.New = false
 	l.Lost = false
+	l.Goal = shard.Position{}
 	l.RolledBack = false
 	l.Unverified = false
 	l.Ahead = false
@@ -122,6 +144,7 @@ func (l *ledger) catchUp() {
 // lead records that the server is about to be promoted. An asynchronous leader acknowledges writes that no other copy
 // has, until it has yielded.
 func (l *ledger) lead(c shard.Copy) {
+	assert.Debug(l.Led < c.Epoch && !l.Lost, "a copy is promoted twice in an epoch, or although it was lost")
 	l.catchUp()
 	l.Led = c.Epoch
 	l.Unverified = c.Async
@@ -134,13 +157,27 @@ func (l *ledger) yield() {
 	l.Ahead = false
 }
 
+// checkSuccessorOf asserts the invariants of a ledger that is about to replace the stored one.
+func (l *ledger) checkSuccessorOf(stored *ledger) {
+	isDropped := l.Epoch == 0 && !l.Exists
+	assert.Debug(isDropped || l.Epoch >= stored.Epoch && l.Led >= stored.Led, "an epoch of the ledger falls")
+	assert.Debug(l.Led <= l.Epoch, "a copy leads at an epoch that it has not accepted")
+	assert.Debug(l.Heard.Compare(l.Reached) >= 0, "a copy has not heard of its own position")
+	assert.Debug(l.Lost || l.Goal == shard.Position{}, "a copy that is not lost has a goal")
+	assert.Debug(!l.Ahead || l.Unverified, "a leader's writes count as verified")
+	assert.Debug(l.Exists || !l.hasRecords() && !l.New && !l.Lost && !l.RolledBack && !l.Unverified,
+		"a copy that does not exist has data")
+}
+
 // held returns the answer to Fence. A new copy is whole, because it keeps its position until it has all data.
 func (l *ledger) held() (shard.Held, error) {
 	switch {
 	case !l.Exists:
 		return shard.Held{Missing: true}, nil
-	case l.Lost:
+	case l.Lost && l.Goal == shard.Position{}:
 		return shard.Held{}, errLost
+	case l.Lost:
+		return shard.Held{Position: l.Goal, Heard: l.Heard, History: l.History}, nil
 	}
 	return shard.Held{
 		Position:   l.Reached,

@@ -88,8 +88,8 @@ func TestLedgerKnowsWhenOnlyThisCopyMayHaveWrites(t *testing.T) {
 		"recovery":            {func(l *ledger) { l.accept(afterRecovery) }, true},
 		"same leader":         {func(l *ledger) { l.follow(shard.Copy{Epoch: 3}, true) }, false},
 		"new leader":          {func(l *ledger) { l.follow(shard.Copy{Epoch: 4}, true) }, true},
-		"asynchronous leader": {func(l *ledger) { l.lead(shard.Copy{Async: true}) }, true},
-		"synchronous leader":  {func(l *ledger) { l.lead(shard.Copy{}) }, false},
+		"asynchronous leader": {func(l *ledger) { l.lead(shard.Copy{Epoch: 3, Async: true}) }, true},
+		"synchronous leader":  {func(l *ledger) { l.lead(shard.Copy{Epoch: 3}) }, false},
 	} {
 		l := ledger{Epoch: 3, Exists: true, Reached: shard.Position{Epoch: 3, Offset: 100}}
 		c.event(&l)

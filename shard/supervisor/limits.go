@@ -113,7 +113,7 @@ const (
 	// watchdogInterval is how often the kit checks the lease for a server without a module. It is a fraction of a
 	// lease.
 	watchdogInterval = 50 * time.Millisecond
-	// firstLeaseTimeout is how long the watchdog waits for a new leader's first lease.
+	// firstLeaseTimeout is how long the watchdog waits for a new leader's first lease, once Lead has returned.
 	firstLeaseTimeout = 5 * time.Second
 	// yieldWait is how long a leader whose lease has ended for a hand-over waits for Yield, before it reports a
 	// failure.

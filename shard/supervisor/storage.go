@@ -92,10 +92,17 @@ func (s *Storage) Follow(ctx context.Context, c shard.Copy) error {
 	return s.call(ctx, c.ID, c.Epoch, func(m *managedCopy) error { return m.follow(ctx, c) })
 }
 
-// Lead implements shard.Storage. In an asynchronous group, a volatile storage does not wait for the followers.
+// Lead implements shard.Storage. In an asynchronous group, it does not wait for the followers, because a primary
+// without a module would acknowledge writes without a lease meanwhile.
 func (s *Storage) Lead(ctx context.Context, c shard.Copy) error {
-	err := s.call(ctx, c.ID, c.Epoch, func(m *managedCopy) error { return m.lead(ctx, c) })
-	if err != nil || c.Async && s.opts.Guarantees.Volatile {
+	m, err := s.copyOf(c.ID)
+	if err != nil {
+		return err
+	}
+	m.runningLeads.Add(1)
+	defer m.runningLeads.Add(-1)
+	err = s.call(ctx, c.ID, c.Epoch, func(m *managedCopy) error { return m.lead(ctx, c) })
+	if err != nil || c.Async {
 		return err
 	}
 	return s.Confirm(ctx, c)
@@ -126,8 +133,8 @@ func (s *Storage) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, 
 	return nil
 }
 
-// Yield implements shard.Storage. It detaches the server, so the hand-over cannot be cancelled: if Yield fails, the
-// next Lead fails too, and the epoch ends.
+// Yield implements shard.Storage. Once it has detached the server, the hand-over cannot be cancelled: if Yield then
+// fails, the next Lead fails too, and the epoch ends.
 func (s *Storage) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (at shard.Position, _ error) {
 	err := s.call(ctx, id, e, func(m *managedCopy) (err error) {
 		at, err = m.yield(ctx, e, to)

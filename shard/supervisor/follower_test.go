@@ -1,0 +1,114 @@
+package supervisor
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestFollowerRestartsServerButNeverKillsIt(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		for range 2 * maxFailedStarts {
+			g.b.crashServer()
+			g.await("a restart", Tick/10, func() bool { return g.runs(g.b) })
+			elapse(time.Second)
+		}
+		g.wantState(g.b, StateStandby)
+		g.b.set(func() { g.b.server.suspended = true })
+		elapse(time.Minute)
+		g.wantState(g.b, StateUnresponsive)
+		g.elect(g.a, g.b, g.c)
+		g.want(g.kills(g.b) == 0, "the server was killed")
+		g.b.set(func() { g.b.server.suspended = false })
+		elapse(2 * time.Second)
+		g.wantState(g.b, StateStandby)
+		g.want(len(g.b.status().Warnings) == 0, "got %q", g.b.status().Warnings)
+	})
+}
+
+func TestFollowerFailsIfServerKeepsExitingOrRefuses(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		g.b.set(func() { g.b.startFails, g.b.starts = true, 0 })
+		g.c.set(func() { g.c.refuses = true })
+		g.b.crashServer()
+		elapse(10 * time.Second)
+		g.b.set(func() { g.want(g.b.starts == maxFailedStarts+1, "got %d starts", g.b.starts) })
+		for m, text := range map[*machine]string{g.b: "does not start", g.c: "the versions differ"} {
+			g.want(strings.Contains(m.status().Failure, text), "got %q, want %q", m.status().Failure, text)
+			m.set(func() { m.conditions = conditions{} })
+			g.follow(m)
+			elapse(time.Second)
+			g.wantState(m, StateStandby)
+		}
+	})
+}
+
+func TestFollowerStopsAcknowledgingBeforeFollowReturns(t *testing.T) {
+	withGroup(t, []kind{durableModule}, func(g *group) {
+		g.epoch, g.leader = g.epoch+1, g.c
+		g.follow(g.b)
+		g.b.set(func() { g.want(g.b.server.source == nil, "the server still replicates") })
+	})
+}
+
+func TestNextAgentLetsFollowerStream(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		g.replaceAgent(g.b)
+		elapse(time.Second)
+		g.put("later")
+		g.want(g.has(g.b, "later"), "the server no longer replicates")
+		g.restart(g.b)
+		g.want(!g.b.stored().Orderly, "the unknown exit status of an adopted server counts as an orderly stop")
+	})
+}
+
+func TestFollowerKeepsDivergedWritesUntilItCanSaveThem(t *testing.T) {
+	withGroup(t, []kind{asyncWatchdog, volatileModule}, func(g *group) {
+		g.a.set(func() { g.a.isCut, g.a.saveFails = true, true })
+		g.put("alone")
+		g.elect(g.b, g.a, g.c)
+		g.a.set(func() { g.a.isCut = false })
+		elapse(2 * defaultUnresponsiveAfter)
+		g.want(g.has(g.a, "alone") && len(g.a.keptKeys()) == 0 && hasWarning(g.a, "no space"), "got %+v", g.a.status())
+
+		notified := g.a.notified.Load()
+		g.a.set(func() { g.a.saveFails, g.a.cloneTime = false, time.Minute })
+		g.await("the report", time.Second, func() bool { return g.a.status().SetAside != "" })
+		g.want(slices.Contains(g.a.keptKeys(), "alone"), "the write was not kept")
+		g.want(g.a.stored().SetAside != "" && g.a.notified.Load() > notified, "the report was not stored and sent")
+	})
+}
+
+func TestOnlyFollowerThatHasCaughtUpRestartsForSettings(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		g.c.set(func() { g.c.lags = true })
+		g.put("missed")
+		g.elect(g.a, g.b, g.c)
+		all := []*machine{g.a, g.b, g.c}
+		for _, m := range all {
+			m.set(func() { m.server.needsRestart, m.starts = true, 0 })
+		}
+		elapse(5 * time.Second)
+		g.world.do(func() {
+			starts := []int{g.a.starts, g.b.starts, g.c.starts}
+			g.want(slices.Equal(starts, []int{0, 1, 0}) && g.b.toldOrderly, "got the starts %v", starts)
+		})
+		g.wantState(g.b, StateStandby)
+	})
+}
+
+func TestPositionIsStoredWithinASecondOrWarnedAbout(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		repair := g.b.failLedger()
+		g.put("later")
+		elapse(UpkeepInterval + followInterval + Tick)
+		g.want(hasWarning(g.b, "cannot store"), "got %q", g.b.status().Warnings)
+		repair()
+		elapse(UpkeepInterval + Tick)
+		for _, m := range []*machine{g.a, g.b} {
+			got, want := m.stored().Reached, g.a.status().Held.Position
+			g.want(got == want && len(m.status().Warnings) == 0, "%s has stored %v, want %v", m.Endpoint, got, want)
+		}
+	})
+}
