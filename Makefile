@@ -168,9 +168,17 @@ test-servers.faults = go test -tags servers -count=1 -p 1 -parallel 3 -timeout 2
 	$(or $(PACKAGES),./examples/shardkv ./examples/redis ./agents/...) $(FAULT_FLAGS)
 test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^TestEndurance$$' \
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
+# These tests reach each hook of the two C modules.
+MODULE_TESTS := TestModule TestNoScriptOrTransactionIsHalfApplied TestSwitchoverLosesNothing \
+	TestHandOverAndFailover TestWokenPrimaryRefusesReads TestSessionsOutlastPauseOfNode TestCancelledCommitStaysInvisible \
+	TestCommitPreparedIsNotRefused TestCommitStaysInvisibleWhenPostmasterDies TestSubscriptionLosesNoRowInFailover \
+	TestPrimaryWithoutLeaseCommitsNothingOutside TestLogicalConsumerGetsNoDiscardedCommit TestPollOfLogicalSlot \
+	TestAgentKeepsConcurrentAlterSystem TestTablespaces
+test-servers.sanitizers = go test -tags servers -count=1 -p 1 -timeout 1h -v -exec $(CURDIR)/tools/sanitize.sh \
+	-run '$(or $(value RUN),^($(subst $() ,|,$(MODULE_TESTS))))' $(or $(PACKAGES),./agents/valkey ./agents/postgres)
 
 .PHONY: test-servers
-test-servers: ## test the agents with real servers (over an hour; select with RUN, POSTGRES=18, TLS=on); SUITE=faults or endurance
+test-servers: ## test the agents with real servers (over an hour; select with RUN, POSTGRES=18, TLS=on); SUITE=faults, endurance or sanitizers
 	$(suite) | grep --line-buffered -v '^=== '
 
 ##@ Search for bugs
