@@ -27,5 +27,6 @@
 //   - A command such as cairn shard recover explains what it announces.
 //
 // The test declares any other cause before it acts, with [Machine.MayFailOver], [Machine.MayLoseCopy] or
-// [Cluster.MayReportLoss].
+// [Cluster.MayReportLoss]. Two kinds of elections need no cause: those before [Cluster.Established], and those of a
+// database that elects its own leader.
 package rig
