@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // The statement has read the agent's former parameters, and stalls before it writes them back.
@@ -18,20 +20,20 @@ func TestStalledAlterSystemKeepsChangeOfAgent(t *testing.T) {
 	c, m := startAlone(t, func(m *machine) { m.parameters["work_mem"] = "5MB" })
 	const file = "pg/0/data/postgresql.auto.conf"
 	// A lease on the temporary file delays its opening. The agent takes so old a file for the remains of a crash.
-	temporary, longAgo := m.path(file+".tmp"), time.Now().Add(-time.Hour)
+	temporary, longAgo := m.Path(file+".tmp"), time.Now().Add(-time.Hour)
 	m.byHand("touch", temporary)
-	c.must(os.Chtimes(temporary, longAgo, longAgo))
+	c.Must(os.Chtimes(temporary, longAgo, longAgo))
 	lease, err := os.Open(temporary)
-	c.must(err)
+	c.Must(err)
 	defer lease.Close()
 	_, err = unix.FcntlInt(lease.Fd(), unix.F_SETLEASE, unix.F_RDLCK)
-	c.must(err)
+	c.Must(err)
 	altered := make(chan struct{})
 	go func() {
 		defer close(altered)
 		_, _ = m.query("alter system set lock_timeout = '77s'") // the agent may end the session
 	}()
-	c.await("ALTER SYSTEM to open the file", func() error {
+	c.Await("ALTER SYSTEM to open the file", func() error {
 		if kind, err := unix.FcntlInt(lease.Fd(), unix.F_GETLEASE, 0); err != nil || kind != unix.F_UNLCK {
 			return errors.Join(err, errors.New("the lease is not contested"))
 		}
@@ -44,16 +46,16 @@ func TestStalledAlterSystemKeepsChangeOfAgent(t *testing.T) {
 		_, err := m.agent("reload")
 		reloaded <- err
 	}()
-	c.await("the agent to wait for the statement", func() error {
+	c.Await("the agent to wait for the statement", func() error {
 		if len(reloaded) > 0 {
 			t.Fatalf("the reload returned %v during ALTER SYSTEM, want it to wait", <-reloaded)
 		}
-		return contains(m.read("pg/agent.log"), "ending a session whose ALTER SYSTEM")
+		return rig.Contains(m.Read("pg/agent.log"), "ending a session whose ALTER SYSTEM")
 	})
-	c.must(lease.Close())
+	c.Must(lease.Close())
 	<-altered
-	c.must(<-reloaded)
-	if got := m.read(file); !strings.Contains(got, "77s") || strings.Contains(got, "5MB") {
+	c.Must(<-reloaded)
+	if got := m.Read(file); !strings.Contains(got, "77s") || strings.Contains(got, "5MB") {
 		t.Errorf("got\n%s\nwant the changes of both the statement and the agent", got)
 	}
 	m.wantLog("reverted ALTER SYSTEM", 0)
@@ -64,7 +66,7 @@ func TestBlockedAlterSystemDoesNotBlockAgent(t *testing.T) {
 	c, m := startAlone(t, func(*machine) {})
 	m.exec("create role ordinary")
 	_, err := query(m.session(), "begin", "lock pg_parameter_acl")
-	c.must(err)
+	c.Must(err)
 	altered := make(chan error, 1)
 	go func() {
 		_, err := m.query("set role ordinary", "alter system set lock_timeout = '77s'")
@@ -73,7 +75,7 @@ func TestBlockedAlterSystemDoesNotBlockAgent(t *testing.T) {
 	m.awaitValue("select count(*) from pg_stat_activity where query ^@ 'alter system' and wait_event = 'relation'", "1")
 	m.parameters["work_mem"] = "6MB"
 	_, err = m.agent("reload")
-	c.must(err)
+	c.Must(err)
 	m.awaitValue("show work_mem", "6MB")
-	c.must(contains(fmt.Sprint(<-altered), "terminating connection"))
+	c.Must(rig.Contains(fmt.Sprint(<-altered), "terminating connection"))
 }

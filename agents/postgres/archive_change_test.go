@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // These tests change the repository or its users while the database runs.
@@ -17,8 +19,8 @@ import (
 func (m *machine) restartAgent() {
 	m.cluster.Helper()
 	_, err := m.agent("stop")
-	m.cluster.must(err)
-	m.cluster.await("the server on "+m.name, func() error { return m.check("/health") })
+	m.cluster.Must(err)
+	m.cluster.Await("the server on "+m.Name, func() error { return m.check("/health") })
 }
 
 // startAlone returns the only machine of a cluster whose table t is empty.
@@ -42,21 +44,21 @@ func TestBackupsAreEnabledOnRunningGroup(t *testing.T) {
 		m.restartAgent()
 		c.awaitPair()
 	}
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 
 	observer := c.add()
 	withRepository(observer)
-	observer.config["replay_delay"], observer.flags = "1h", []string{"--locality", "use=reports"}
-	c.cairn("policy", "set", "--keyspace", "pg", "constraints=-use=reports")
+	observer.config["replay_delay"], observer.Flags = "1h", []string{"--locality", "use=reports"}
+	c.Cairn("policy", "set", "--keyspace", "pg", "constraints=-use=reports")
 	observer.start()
-	c.awaitOutput("policy set --keyspace pg observers=1 observer_constraints=+use=reports")
-	c.await("the observer", func() error { return observer.check("/observer") })
+	c.AwaitOutput("policy set --keyspace pg observers=1 observer_constraints=+use=reports")
+	c.Await("the observer", func() error { return observer.check("/observer") })
 	observer.wantLog("restoring a backup", 1)
-	c.awaitOutput("status") // fails if the cluster has a problem
+	c.AwaitOutput("status") // fails if the cluster has a problem
 
 	p, _ = c.awaitPair()
 	p.writeSegments(1)
-	p.kill()
+	p.Kill()
 	c.successor(p).wantRestorable(2)
 }
 
@@ -79,25 +81,25 @@ func TestArchiveContinuesAfterRecovery(t *testing.T) {
 	p.exec("insert into t values ('a')")
 	c.awaitRows("a")
 	survivor, other := c.others(p)[0], c.others(p)[1]
-	survivor.kill()
+	survivor.Kill()
 	for _, m := range []*machine{other, p} {
-		c.await("the hand-over", func() error {
-			_, err := c.try("shard", "transfer", "pg/0", "--to", m.name)
+		c.Await("the hand-over", func() error {
+			_, err := c.Try("shard", "transfer", "pg/0", "--to", m.Name)
 			return errors.Join(err, m.check("/primary"))
 		})
 		m.exec("insert into t values ('lost')")
 		m.archiveAll()
 	}
-	p.kill()
-	other.kill()
+	p.Kill()
+	other.Kill()
 
 	survivor.start()
-	plan := survivor.path("plan.json")
-	c.awaitOutput("recover plan " + plan + " --lost " + p.name + "," + other.name)
-	survivor.stopCairn(syscall.SIGKILL)
-	_, err := run(exec.Command(filepath.Join(tools, "cairn"), "recover",
-		"apply", plan, "--store", survivor.path("cairn")))
-	c.must(err)
+	plan := survivor.Path("plan.json")
+	c.AwaitOutput("recover plan " + plan + " --lost " + p.Name + "," + other.Name)
+	survivor.StopNode(syscall.SIGKILL)
+	_, err := rig.Output(exec.Command(filepath.Join(tools, "cairn"), "recover",
+		"apply", plan, "--store", survivor.Path("cairn")))
+	c.Must(err)
 	survivor.start()
 	c.primary().exec("insert into t values ('b')")
 	survivor.archiveAll()
@@ -111,8 +113,8 @@ func TestSecondWriterOfArchiveIsReported(t *testing.T) {
 	c, m := startAlone(t, withRepository)
 	m.backUp()
 	plain := c.startPlain(m)
-	_, err := m.pgbackrest("archive-push", plain.path("data/pg_wal/"+plain.writeSegments(1)[0]))
-	c.must(err)
+	_, err := m.pgbackrest("archive-push", plain.Path("data/pg_wal/"+plain.writeSegments(1)[0]))
+	c.Must(err)
 	repair := c.breakRepository() // the agent then reads the repository without waiting for its next check
 	m.writeSegments(1)
 	c.awaitProblem("archiving fails")
@@ -124,19 +126,19 @@ func TestRestoreToLatestKeepsUnarchivedCommits(t *testing.T) {
 	c, m := startAlone(t, func(m *machine) {
 		withCommands(m)
 		commands := m.config["backup"].(map[string]any)["commands"].(map[string]string)
-		full, resume := m.ownDir("faults")+"/full", m.path("faults/resume")
+		full, resume := m.ownDir("faults")+"/full", m.Path("faults/resume")
 		commands["archive"] = "test ! -e " + full + " && " + commands["archive"]
 		commands["restore"] += " && touch " + full + " && until test -e " + resume + "; do sleep 0.1; done"
 	})
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	result := make(chan error, 1)
 	go func() {
 		out, err := c.tryRestore("--latest")
-		result <- contains(fmt.Sprint(out, err), "could not archive its last commits", "the shard keeps its data")
+		result <- rig.Contains(fmt.Sprint(out, err), "could not archive its last commits", "the shard keeps its data")
 	}()
 	m.awaitFiles("faults/full", 1)
 	m.exec("insert into t values ('a')")
-	m.write("faults/resume", "")
+	m.Write("faults/resume", "")
 	err := <-result
 	if got := c.primary().exec(sqlAllRows); got != "a" || err != nil {
 		t.Fatalf("got the rows %q, want the acknowledged row a: %v", got, err)

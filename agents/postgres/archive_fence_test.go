@@ -10,12 +10,14 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // promoteByHand promotes a standby whose agent is gone, and returns when its archiver has had its last chance.
 func (m *machine) promoteByHand() {
-	m.byHand("pg_ctl", "promote", "-D", m.path("pg/0/data"))
-	m.byHand("pg_ctl", "stop", "-D", m.path("pg/0/data"))
+	m.byHand("pg_ctl", "promote", "-D", m.Path("pg/0/data"))
+	m.byHand("pg_ctl", "stop", "-D", m.Path("pg/0/data"))
 }
 
 // archiveForeignTimeline starts the last backup by hand, and archives the timeline after that of the primary m.
@@ -23,10 +25,10 @@ func (m *machine) archiveForeignTimeline(segments int) {
 	plain := m.cluster.startPlain(m)
 	names := plain.writeSegments(segments)
 	for _, name := range append(names, names[0][:8]+".history") {
-		_, err := m.pgbackrest("archive-push", plain.path("data/pg_wal/"+name))
-		m.cluster.must(err)
+		_, err := m.pgbackrest("archive-push", plain.Path("data/pg_wal/"+name))
+		m.cluster.Must(err)
 	}
-	plain.kill()
+	plain.Kill()
 }
 
 func TestServerPromotedByHandDoesNotArchive(t *testing.T) {
@@ -43,7 +45,7 @@ func TestServerPromotedByHandDoesNotArchive(t *testing.T) {
 			c.awaitProblem("No problems found")
 			foreign := p.exec("select upper(lpad(to_hex(" + p.nextTimeline() + "), 8, '0'))")
 			wantNoForeignFile := func(server string) {
-				c.must(filepath.WalkDir(c.repository(), func(_ string, e fs.DirEntry, err error) error {
+				c.Must(filepath.WalkDir(c.repository(), func(_ string, e fs.DirEntry, err error) error {
 					if err == nil && strings.HasPrefix(e.Name(), foreign) {
 						return fmt.Errorf("%s has archived %s", server, e.Name())
 					}
@@ -51,19 +53,19 @@ func TestServerPromotedByHandDoesNotArchive(t *testing.T) {
 				}))
 			}
 			standby := c.others(p)[0]
-			standby.stopCairn(syscall.SIGKILL)
-			standby.signal("cairn-postgres\x00run", syscall.SIGKILL)
+			standby.StopNode(syscall.SIGKILL)
+			standby.Signal(rig.Agent, syscall.SIGKILL)
 			standby.promoteByHand()
 			wantNoForeignFile("the standby")
 
-			p.kill()
-			c.await("the postmaster to be reaped", func() error {
+			p.Kill()
+			c.Await("the postmaster to be reaped", func() error {
 				if syscall.Kill(p.postmaster(), 0) == nil {
 					return os.ErrExist
 				}
 				return nil
 			})
-			p.byHand("pg_ctl", "start", "-D", p.path("pg/0/data"), "-l", p.path("pg/0/server.log"))
+			p.byHand("pg_ctl", "start", "-D", p.Path("pg/0/data"), "-l", p.Path("pg/0/server.log"))
 			p.promoteByHand()
 			wantNoForeignFile("the former primary")
 		})
@@ -108,14 +110,14 @@ func TestHandOverSkipsForeignTimeline(t *testing.T) {
 func TestArchiveOutlastsFailoverToForeignTimeline(t *testing.T) {
 	c, m := startAlone(t, withRepository)
 	m.backUp()
-	m.kill()
+	m.Kill()
 	m.archiveForeignTimeline(2)
 	m.start()
 	c.primary().exec("insert into t values ('a')")
 	m.writeSegments(2)
 	c.awaitProblem("another server has used their names")
 	c.wantFailedRestore("--latest")
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.awaitProblem("No problems found")
 	c.restore("--latest")
 	m.awaitValue(sqlAllRows, "a,s,s")
@@ -126,19 +128,19 @@ func TestRestoreToLatestRefusesShortArchive(t *testing.T) {
 	c, m := startAlone(t, func(m *machine) {
 		withCommands(m)
 		commands := m.config["backup"].(map[string]any)["commands"].(map[string]string)
-		drop, resume := m.ownDir("faults")+"/drop", m.path("faults/resume")
+		drop, resume := m.ownDir("faults")+"/drop", m.Path("faults/resume")
 		commands["archive"] = "test -e " + drop + " && exit 0; " + commands["archive"]
 		commands["restore"] += " && touch " + drop + " && until test -e " + resume + "; do sleep 0.1; done"
 	})
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	result := make(chan error, 1)
 	go func() {
 		out, err := c.tryRestore("--latest")
-		result <- contains(fmt.Sprint(out, err), "but the database has reached", "the shard keeps its data")
+		result <- rig.Contains(fmt.Sprint(out, err), "but the database has reached", "the shard keeps its data")
 	}()
 	m.awaitFiles("faults/drop", 1)
 	m.exec("insert into t values ('a')")
-	m.write("faults/resume", "")
+	m.Write("faults/resume", "")
 	err := <-result
 	if got := c.primary().exec(sqlAllRows); got != "a" || err != nil {
 		t.Fatalf("got the rows %q, want the acknowledged row a: %v", got, err)
@@ -154,14 +156,14 @@ func TestRestoreWithoutPrimaryRefusesToLoseCommits(t *testing.T) {
 	m.exec("insert into t values ('archived')")
 	m.backUp()
 	m.exec("insert into t values ('late')")
-	m.kill()
-	c.must(os.RemoveAll(m.path("pg/0/data/pg_twophase"))) // the server cannot start any more
+	m.Kill()
+	c.Must(os.RemoveAll(m.Path("pg/0/data/pg_twophase"))) // the server cannot start any more
 	m.start()
-	c.awaitOutput("shard restore pg/0 --latest --dry-run", "would start")
-	out, err := c.try("shard", "restore", "pg/0", "--latest", "--wait")
-	c.must(contains(fmt.Sprint(out, err), "but the database has reached", "--to-lsn "))
+	c.AwaitOutput("shard restore pg/0 --latest --dry-run", "would start")
+	out, err := c.Try("shard", "restore", "pg/0", "--latest", "--wait")
+	c.Must(rig.Contains(fmt.Sprint(out, err), "but the database has reached", "--to-lsn "))
 	_, advice, _ := strings.Cut(fmt.Sprint(out, err), "--to-lsn ")
 	lsn, _, _ := strings.Cut(advice, ";")
-	c.cairn("shard", "restore", "pg/0", "--to-lsn", lsn, "--wait")
+	c.Cairn("shard", "restore", "pg/0", "--to-lsn", lsn, "--wait")
 	m.awaitValue(sqlAllRows, "archived")
 }

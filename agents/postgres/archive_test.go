@@ -11,6 +11,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // withLittleWAL configures the repository, and a server that would remove its WAL at each checkpoint.
@@ -44,15 +46,15 @@ func withTablespaceVolume(m *machine) {
 	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
 		m.cluster.Skip("SKIPPED: needs the right to mount:", err)
 	}
-	m.mount = filepath.Join(m.cluster.dir, "mnt")
-	m.cluster.must(os.MkdirAll(m.mount, 0o755))
+	m.mount = filepath.Join(m.cluster.Dir, "mnt")
+	m.cluster.Must(os.MkdirAll(m.mount, 0o755))
 	m.byHand("mkdir", m.ownDir("volume")+"/fast")
 }
 
 // breakRepository makes the repository unreachable until the result is called.
 func (c *cluster) breakRepository() (repair func()) {
-	c.must(os.Chmod(c.repository(), 0))
-	return func() { c.must(os.Chmod(c.repository(), 0o777)) }
+	c.Must(os.Chmod(c.repository(), 0))
+	return func() { c.Must(os.Chmod(c.repository(), 0o777)) }
 }
 
 // writeSegments completes n segments with one row each, and returns their names.
@@ -70,7 +72,7 @@ func (m *machine) wantRestorable(rows int) {
 	c.Helper()
 	m.archiveAll()
 	out, err := m.pgbackrest("verify", "--output=text", "--verbose")
-	c.must(errors.Join(err, contains(out, "status: ok")))
+	c.Must(errors.Join(err, rig.Contains(out, "status: ok")))
 	if got := c.startPlain(m).exec("select count(*) from t"); got != fmt.Sprint(rows) {
 		c.Errorf("the restored table has %s rows, want %d", got, rows)
 	}
@@ -80,12 +82,12 @@ func (m *machine) wantRestorable(rows int) {
 func (m *machine) reclone() {
 	c := m.cluster
 	c.Helper()
-	completions := func() int { return strings.Count(m.read("pg/agent.log"), "the copy is complete") }
+	completions := func() int { return strings.Count(m.Read("pg/agent.log"), "the copy is complete") }
 	before := completions()
-	m.kill()
-	c.must(os.RemoveAll(m.path("pg/0/data")))
+	m.Kill()
+	c.Must(os.RemoveAll(m.Path("pg/0/data")))
 	m.start()
-	c.await("a new copy", func() error {
+	c.Await("a new copy", func() error {
 		if completions() == before {
 			return errors.New("it is not complete")
 		}
@@ -107,16 +109,16 @@ func TestStandbyArchivesForPrimaryThatNeverReturns(t *testing.T) {
 		m.awaitValue("show wal_keep_size", "512MB")
 		m.exec("checkpoint")
 		m.MayFailOver()
-		m.write(confFile, "wrok_mem = 8MB\n") // the first promotion fails, so its timeline stays unused
+		m.Write(confFile, "wrok_mem = 8MB\n") // the first promotion fails, so its timeline stays unused
 	}
-	old.kill()
-	c.awaitOutput("events --kind leader-changed", "failover from "+old.name)
+	old.Kill()
+	c.AwaitOutput("events --kind leader-changed", "failover from "+old.Name)
 	for _, m := range c.others(old) {
-		m.write(confFile, "")
-		m.signal("postgres: ", syscall.SIGKILL)
+		m.Write(confFile, "")
+		m.SignalMatching("postgres: ", syscall.SIGKILL)
 	}
 	p := c.successor(old)
-	c.must(contains(p.read("pg/0/data/pg_wal/00000002.history"), "unused timeline"))
+	c.Must(rig.Contains(p.Read("pg/0/data/pg_wal/00000002.history"), "unused timeline"))
 	p.exec("insert into t values ('new')", "checkpoint")
 	repair()
 	p.wantRestorable(11)
@@ -137,16 +139,16 @@ func TestRewoundPrimaryFillsGapInArchive(t *testing.T) {
 	old.exec("create table t (v text)")
 	old.backUp()
 	repair := c.breakRepository()
-	next.kill()
-	c.must(os.RemoveAll(next.path("pg/0/data")))
+	next.Kill()
+	c.Must(os.RemoveAll(next.Path("pg/0/data")))
 	segments := old.writeSegments(2)
 	next.start()
 	c.awaitPair()
-	next.signal("walreceiver", syscall.SIGSTOP)
-	old.signal("cairn-postgres\x00run", syscall.SIGSTOP) // it must not remove the standby from the in-sync set
+	next.SignalMatching("walreceiver", syscall.SIGSTOP)
+	old.Signal(rig.Agent, syscall.SIGSTOP) // it must not remove the standby from the in-sync set
 	old.exec("set synchronous_commit = local", "insert into t values ('tail')")
-	old.kill()
-	next.signal("walreceiver", syscall.SIGKILL)
+	old.Kill()
+	next.SignalMatching("walreceiver", syscall.SIGKILL)
 	c.successor(old).exec("insert into t values ('new')")
 	repair()
 	c.awaitProblem("the segments "+segments[0], "were not archived")
@@ -165,11 +167,11 @@ func TestDroppedPrimaryStillArchives(t *testing.T) {
 	p.backUp()
 	repair := c.breakRepository()
 	p.writeSegments(2)
-	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.Cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
 	awaitGone := func(pattern string) {
 		t.Helper()
-		c.await("the deletion of "+pattern, func() error {
-			if left, _ := filepath.Glob(filepath.Join(c.dir, "db*", pattern)); len(left) > 0 {
+		c.Await("the deletion of "+pattern, func() error {
+			if left, _ := filepath.Glob(filepath.Join(c.Dir, "db*", pattern)); len(left) > 0 {
 				return fmt.Errorf("got %v", left)
 			}
 			return nil
@@ -182,7 +184,7 @@ func TestDroppedPrimaryStillArchives(t *testing.T) {
 
 	// The repository now belongs to another database than that of a new group.
 	before, err := p.pgbackrest("repo-ls", "--recurse")
-	c.must(err)
+	c.Must(err)
 	c.create()
 	p = c.healthy()
 	p.exec("create table t (v text)")
@@ -205,17 +207,17 @@ func TestPlainArchiveCommandSurvivesConflicts(t *testing.T) {
 	repair := c.breakRepository()
 	segments := old.writeSegments(2)
 	last := old.exec("insert into t values ('a')", "select pg_walfile_name(pg_current_wal_lsn())")
-	old.kill()
+	old.Kill()
 	p := c.successor(old)
-	p.signal("archiver", syscall.SIGSTOP)
+	p.SignalMatching("archiver", syscall.SIGSTOP)
 	repair()
 	// The former primary has archived one more segment, and a failed promotion its own version of the last one.
-	old.byHand("cp", old.path("pg/0/data/pg_wal/"+segments[0]), c.repository())
+	old.byHand("cp", old.Path("pg/0/data/pg_wal/"+segments[0]), c.repository())
 	old.byHand("touch", filepath.Join(c.repository(), last+".partial"))
-	p.signal("archiver", syscall.SIGCONT)
+	p.SignalMatching("archiver", syscall.SIGCONT)
 	p.archiveAll()
 	for _, name := range segments {
-		old.byHand("cmp", old.path("pg/0/data/pg_wal/"+name), filepath.Join(c.repository(), name))
+		old.byHand("cmp", old.Path("pg/0/data/pg_wal/"+name), filepath.Join(c.repository(), name))
 	}
 }
 
@@ -224,10 +226,10 @@ func TestStandbysUseRepository(t *testing.T) {
 	first := c.primary()
 	first.backUp()
 	p, standby := c.others(first)[0], c.others(first)[1]
-	standby.kill()
+	standby.Kill()
 	first.writeSegments(1)
-	c.await("the hand-over", func() error {
-		_, err := c.try("shard", "transfer", "pg/0", "--to", p.name)
+	c.Await("the hand-over", func() error {
+		_, err := c.Try("shard", "transfer", "pg/0", "--to", p.Name)
 		return errors.Join(err, p.check("/primary"))
 	})
 	p.writeSegments(10)
@@ -240,16 +242,16 @@ func TestStandbysUseRepository(t *testing.T) {
 	standby.wantLog("catching up from the archive", 1)
 	standby.wantLog("cloning the leader", 1) // when the group was created
 
-	p.write(hbaFile, p.read(hbaFile)+"host all guest all reject\n")
+	p.Write(hbaFile, p.Read(hbaFile)+"host all guest all reject\n")
 	standby.reclone()
 	standby.awaitValue("select count(*) from t", "11")
 	standby.wantLog("restoring a backup", 1)
 	standby.wantLog("cloning the leader", 2)
 	standby.wantLog("pgbackrest restore: ", 0)
-	c.must(contains(standby.read(hbaFile), "guest"))
+	c.Must(rig.Contains(standby.Read(hbaFile), "guest"))
 
 	bundles, _ := filepath.Glob(c.repository() + "/backup/pg-0/*F/bundle/1")
-	c.must(os.Truncate(bundles[0], 100))
+	c.Must(os.Truncate(bundles[0], 100))
 	first.reclone()
 	first.wantLog("pgbackrest restore: ", 1)
 	c.transfer(standby)
@@ -259,10 +261,10 @@ func TestStandbysUseRepository(t *testing.T) {
 func TestCloneFromBackupWithTablespace(t *testing.T) {
 	c := startCluster(t, func(m *machine) {
 		withRepository(m)
-		m.write("own.conf", fmt.Sprintf("[global]\nrepo1-path=%s\nrepo1-bundle=y\nlock-path=%s\nlog-level-file=off\n"+
-			"start-fast=y\ndelta=y\n[main]\npg1-path=/old\n", m.cluster.repository(), m.path("pg/lock")))
+		m.Write("own.conf", fmt.Sprintf("[global]\nrepo1-path=%s\nrepo1-bundle=y\nlock-path=%s\nlog-level-file=off\n"+
+			"start-fast=y\ndelta=y\n[main]\npg1-path=/old\n", m.cluster.repository(), m.Path("pg/lock")))
 		m.config["backup"] = map[string]any{
-			"pgbackrest": map[string]any{"config": m.path("own.conf"), "stanza": "main"},
+			"pgbackrest": map[string]any{"config": m.Path("own.conf"), "stanza": "main"},
 		}
 		withTablespaceVolume(m)
 	})
@@ -270,9 +272,9 @@ func TestCloneFromBackupWithTablespace(t *testing.T) {
 	standby := c.others(p)[0]
 	p.awaitValue("create tablespace fast location '"+p.mount+"/fast'", "")
 	p.exec("alter table t set tablespace fast", "insert into t values ('a')")
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	standby.reclone()
-	c.must(contains(standby.read("pg/0/data/backup_label.old"), "pgBackRest"))
+	c.Must(rig.Contains(standby.Read("pg/0/data/backup_label.old"), "pgBackRest"))
 	p.exec("insert into t values ('b')")
 	c.awaitRows("a,b")
 }
@@ -280,22 +282,22 @@ func TestCloneFromBackupWithTablespace(t *testing.T) {
 func TestBackupThroughCommands(t *testing.T) {
 	c := startCluster(t, withCommands)
 	p := c.primary()
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	p.exec("insert into t values ('a')")
 	labels, _ := filepath.Glob(c.repository() + "/base*/backup_label")
 	label, err := os.ReadFile(labels[0])
-	c.must(err)
+	c.Must(err)
 	standby := c.others(p)[0]
 	standby.reclone()
-	c.must(contains(standby.read("pg/0/data/backup_label.old"), string(label)))
+	c.Must(rig.Contains(standby.Read("pg/0/data/backup_label.old"), string(label)))
 
 	// This backup can be restored, but its server does not start.
-	c.must(os.WriteFile(labels[0], []byte("damaged"), 0o600))
+	c.Must(os.WriteFile(labels[0], []byte("damaged"), 0o600))
 	standby.reclone()
 	standby.wantLog("restoring a backup", 2)
 	c.awaitRows("a")
 
-	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.Cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
 	c.create()
 	c.awaitProblem("belongs to another database")
 	c.healthy().awaitValue("show archive_command", "")
@@ -304,10 +306,11 @@ func TestBackupThroughCommands(t *testing.T) {
 func TestDatabaseOutlastsFullAndHangingRepository(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
-	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=32m", "tmpfs", c.repository())); err != nil {
+	mount := exec.Command("mount", "-t", "tmpfs", "-o", "size=32m", "tmpfs", c.repository())
+	if _, err := rig.Output(mount); err != nil {
 		t.Skip("SKIPPED: needs the right to mount:", err)
 	}
-	c.Cleanup(func() { c.must(exec.Command("umount", "--lazy", c.repository()).Run()) })
+	c.Cleanup(func() { c.Must(exec.Command("umount", "--lazy", c.repository()).Run()) })
 	for _, m := range c.machines {
 		withRepository(m)
 		m.start()
@@ -326,15 +329,15 @@ func TestDatabaseOutlastsFullAndHangingRepository(t *testing.T) {
 
 	// Each command blocks when it opens this pipe.
 	info := filepath.Join(c.repository(), "archive/pg-0/archive.info")
-	c.must(os.Rename(info, info+".saved"))
+	c.Must(os.Rename(info, info+".saved"))
 	old.byHand("mkfifo", info)
 	p := c.others(old)[0]
 	c.transfer(p)
 	p.writeSegments(1)
 
-	c.must(errors.Join(os.Remove(filler), os.Rename(info+".saved", info)))
+	c.Must(errors.Join(os.Remove(filler), os.Rename(info+".saved", info)))
 	for _, m := range c.machines {
-		m.signal("pgbackrest\x00", syscall.SIGKILL)
+		m.SignalMatching("pgbackrest\x00", syscall.SIGKILL)
 	}
 	p.wantRestorable(2)
 }

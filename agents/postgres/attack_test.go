@@ -28,6 +28,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // secretText matches shopPassword in any quoting, a SCRAM verifier and a private key.
@@ -52,10 +53,10 @@ func TestAttackersStayWithinThreatModel(t *testing.T) {
 		options["repo1-cipher-pass"] = "${secret:shop}"
 		m.config["backup"] = backup
 	})
-	c.cairn("policy", "set", "balance=off")
-	a := attacker{cluster: c, target: c.healthy(), viewer: filepath.Join(c.dir, "viewer")}
-	c.cairn("user", "add", "cairn", "--role", "viewer", "--out", a.viewer)
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("policy", "set", "balance=off")
+	a := attacker{cluster: c, target: c.healthy(), viewer: filepath.Join(c.Dir, "viewer")}
+	c.Cairn("user", "add", "cairn", "--role", "viewer", "--out", a.viewer)
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	attack := func(name string, f func()) {
 		t.Run(name, func(subtest *testing.T) {
 			c.T = subtest
@@ -121,7 +122,7 @@ func (a attacker) trapAgent() {
 		"create view public.pg_extension as select name 'x' as extname where trap(1, 1)",
 		"alter database shop set search_path = public, pg_catalog",
 		"alter database shop set role = shop")
-	a.must(err)
+	a.Must(err)
 	_, err = a.asShop("select extname from pg_extension")
 	a.wantRefusal("a session that has the settings of the database", err, "trapped")
 	a.wantApply(0, "applied", `version: 1
@@ -148,7 +149,7 @@ groups:
 	a.target.awaitValue("show log_line_prefix", `\' archive_command = 'id`)
 	a.wantNoSecret("pg_stat_statements",
 		a.target.exec(`select string_agg(query, E'\n') from pg_stat_statements`), "create role loader")
-	a.wantNoSecret("the server's log", a.target.read("pg/0/server.log"), "show log_line_prefix")
+	a.wantNoSecret("the server's log", a.target.Read("pg/0/server.log"), "show log_line_prefix")
 	for sql, want := range map[string]string{
 		"copy (select) to program 'id'":               "COPY to or from an external program",
 		"select pg_read_file('../../tls/server.pem')": "permission denied for function",
@@ -164,20 +165,20 @@ groups:
 // borrowLoginsOfAgent lets the server connect to itself, with the agent's key or as the agent's Unix user.
 func (a attacker) borrowLoginsOfAgent() {
 	admin, err := pgx.Connect(a.Context(), fmt.Sprintf(
-		"host=%s port=6432 user=%s dbname=shop sslmode=disable role=none search_path=public", a.target.ip, superuser()))
-	a.must(err)
+		"host=%s port=6432 user=%s dbname=shop sslmode=disable role=none search_path=public", a.target.IP, superuser()))
+	a.Must(err)
 	defer admin.Close(a.Context())
 	_, err = query(admin, "create extension dblink", "create extension postgres_fdw",
 		"grant usage on foreign data wrapper postgres_fdw to shop")
-	a.must(err)
+	a.Must(err)
 	for user, options := range map[string]string{
-		"cairn":     fmt.Sprintf("host=%s sslcert=%s sslkey=%[2]s", a.target.ip, a.target.path("pg/tls/server.pem")),
-		superuser(): "host=" + a.target.path("pg"),
+		"cairn":     fmt.Sprintf("host=%s sslcert=%s sslkey=%[2]s", a.target.IP, a.target.Path("pg/tls/server.pem")),
+		superuser(): "host=" + a.target.Path("pg"),
 	} {
 		options += " port=6432 dbname=postgres"
 		link := fmt.Sprintf("select dblink_connect('%s user=%s password=x')", options, user)
 		_, err := query(admin, link) // shows that the options are right
-		a.must(err)
+		a.Must(err)
 		_, err = a.asShop(link)
 		a.wantRefusal("dblink as "+user, err, "SQLSTATE 2F003") // the server has not asked for the password
 		_, err = a.asShop("begin",
@@ -192,17 +193,17 @@ func (a attacker) borrowLoginsOfAgent() {
 // showGroupCertificateToNode uses the server's key, whose certificate has the same name as that of the viewer.
 func (a attacker) showGroupCertificateToNode() {
 	key := []byte(a.target.exec("select pg_read_file(current_setting('ssl_key_file'))"))
-	stolen := filepath.Join(a.dir, "stolen")
-	a.must(os.CopyFS(stolen, os.DirFS(a.viewer)))
+	stolen := filepath.Join(a.Dir, "stolen")
+	a.Must(os.CopyFS(stolen, os.DirFS(a.viewer)))
 	_, err := a.withCertificate(stolen, "node ls")
-	a.must(err)
-	a.must(os.WriteFile(filepath.Join(stolen, "client.crt"), key, 0o600))
-	a.must(os.WriteFile(filepath.Join(stolen, "client.key"), key, 0o600))
+	a.Must(err)
+	a.Must(os.WriteFile(filepath.Join(stolen, "client.crt"), key, 0o600))
+	a.Must(os.WriteFile(filepath.Join(stolen, "client.key"), key, 0o600))
 	// With TLS 1.3, the client may see only a closed connection, so the node's log has the reason.
 	if _, err := a.withCertificate(stolen, "node ls"); err == nil {
 		a.Fatal("the node accepts the certificate of the group")
 	}
-	a.await("the reason", func() error { return contains(a.target.read("cairn.log"), "unknown authority") })
+	a.Await("the reason", func() error { return rig.Contains(a.target.Read("cairn.log"), "unknown authority") })
 }
 
 func (a attacker) searchEnvironment() {
@@ -215,8 +216,8 @@ func (a attacker) searchEnvironment() {
 
 func (a attacker) showViewerCertificateToServer() {
 	logIn := func(options string) error {
-		_, err := run(exec.Command(filepath.Join(*binDir, "psql"), "-wc", "",
-			"port=6432 user=cairn dbname=postgres host="+a.target.ip+" "+options))
+		_, err := rig.Output(exec.Command(filepath.Join(*binDir, "psql"), "-wc", "",
+			"port=6432 user=cairn dbname=postgres host="+a.target.IP+" "+options))
 		return err
 	}
 	a.wantRefusal("no TLS", logIn("sslmode=disable"), "pg_hba.conf rejects")
@@ -224,15 +225,15 @@ func (a attacker) showViewerCertificateToServer() {
 	if logIn(fmt.Sprintf("sslmode=require sslcert=%s/client.crt sslkey=%[1]s/client.key", a.viewer)) == nil {
 		a.Fatal("the server accepts the certificate of a viewer")
 	}
-	a.await("the reason", func() error {
-		return contains(a.target.read("pg/0/server.log"), "certificate verify failed")
+	a.Await("the reason", func() error {
+		return rig.Contains(a.target.Read("pg/0/server.log"), "certificate verify failed")
 	})
 }
 
 func (a attacker) changeAsViewer() {
-	a.target.write("cluster.yaml", shopDeclaration)
+	a.target.Write("cluster.yaml", shopDeclaration)
 	for _, command := range []string{
-		"apply --dry-run -f " + a.target.path("cluster.yaml"), "export", "secret rm pg/shop", "ca rotate --group pg",
+		"apply --dry-run -f " + a.target.Path("cluster.yaml"), "export", "secret rm pg/shop", "ca rotate --group pg",
 		"token create", "user grant cairn --role admin", "shard backup create pg/0", "shard pause pg/0",
 	} {
 		_, err := a.withCertificate(a.viewer, command)
@@ -243,12 +244,12 @@ func (a attacker) changeAsViewer() {
 // readSys looks for the sealed records, whose keys start with a tilde.
 func (a attacker) readSys() {
 	creds := credentials.NewTLS(a.viewerTLS())
-	conn, err := grpc.NewClient(a.target.ip+":7400", grpc.WithTransportCredentials(creds))
-	a.must(err)
+	conn, err := grpc.NewClient(a.target.IP+":7400", grpc.WithTransportCredentials(creds))
+	a.Must(err)
 	defer conn.Close()
 	ctx, kv := metadata.AppendToOutgoingContext(a.Context(), base.KeyspaceHeader, "sys"), pb.NewKVClient(conn)
 	all, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
-	a.must(err)
+	a.Must(err)
 	a.wantNoSecret("sys", all.String(), "shop.example.com")
 	if last := string(all.Kvs[len(all.Kvs)-1].Key); last >= "~" {
 		a.Errorf("a viewer can read %s", last)
@@ -265,16 +266,16 @@ func (a attacker) readHTTP() {
 	browser := &http.Client{Transport: &http.Transport{TLSClientConfig: a.viewerTLS()}, Timeout: patience}
 	defer browser.CloseIdleConnections()
 	get := func(path, accept string) *http.Response {
-		req, err := http.NewRequest(http.MethodGet, "https://"+a.target.ip+":7400"+path, nil)
-		a.must(err)
+		req, err := http.NewRequest(http.MethodGet, "https://"+a.target.IP+":7400"+path, nil)
+		a.Must(err)
 		req.Header.Set("Accept", accept)
 		resp, err := browser.Do(req)
-		a.must(err)
+		a.Must(err)
 		return resp
 	}
 	var api struct{ Paths map[string]struct{ Get any } }
 	description := get("/api/v1/openapi.json", "*/*").Body
-	a.must(errors.Join(json.NewDecoder(description).Decode(&api), description.Close()))
+	a.Must(errors.Join(json.NewDecoder(description).Decode(&api), description.Close()))
 	if api.Paths["/api/v1/secrets"].Get == nil {
 		a.Fatal("the description of the REST API lacks /api/v1/secrets")
 	}
@@ -294,7 +295,7 @@ func (a attacker) readHTTP() {
 	for _, path := range paths {
 		resp := get(path, "*/*")
 		body, err := io.ReadAll(resp.Body)
-		a.must(errors.Join(err, resp.Body.Close()))
+		a.Must(errors.Join(err, resp.Body.Close()))
 		a.wantNoSecret(path, resp.Status+"\n"+string(body), cmp.Or(refusals[path], "200 OK"))
 	}
 
@@ -303,7 +304,7 @@ func (a attacker) readHTTP() {
 	lines, view := bufio.NewReader(stream.Body), ""
 	for !strings.Contains(view, "db3") || !strings.HasSuffix(view, "event: time\n") { // which ends an update
 		line, err := lines.ReadString('\n')
-		a.must(err)
+		a.Must(err)
 		view += line
 	}
 	a.wantNoSecret("the console", view, `"pg"`)
@@ -311,38 +312,38 @@ func (a attacker) readHTTP() {
 
 // readDiagnostics searches what an admin may pass on to a viewer, and what other accounts on a machine may see.
 func (a attacker) readDiagnostics() {
-	a.wantNoSecret("the export", a.cairn("export"), "${secret:shop}")
-	a.wantNoSecret("the events", a.cairn("events", "--limit", "5000", "-o", "json"), "SetSecret")
-	a.cairn("debug", "bundle", a.target.path("bundle.zip"))
-	bundle, err := zip.OpenReader(a.target.path("bundle.zip"))
-	a.must(err)
+	a.wantNoSecret("the export", a.Cairn("export"), "${secret:shop}")
+	a.wantNoSecret("the events", a.Cairn("events", "--limit", "5000", "-o", "json"), "SetSecret")
+	a.Cairn("debug", "bundle", a.target.Path("bundle.zip"))
+	bundle, err := zip.OpenReader(a.target.Path("bundle.zip"))
+	a.Must(err)
 	defer bundle.Close()
 	var files strings.Builder
 	for _, f := range bundle.File {
 		content, err := fs.ReadFile(bundle, f.Name)
-		a.must(err)
+		a.Must(err)
 		files.Write(content)
 	}
 	a.wantNoSecret("the bundle", files.String(), "SetSecret")
 	a.wantNoSecret("the archiver's arguments", a.target.exec("show archive_command"), "archive-push")
 	for _, m := range a.machines {
 		status, err := m.get("/status")
-		a.must(err)
-		a.wantNoSecret("the agent's status on "+m.name, status, "timeline")
-		a.wantNoSecret("the node's log on "+m.name, m.read("cairn.log"), "issued a certificate")
-		a.wantNoSecret("the agent's log on "+m.name, m.read("pg/agent.log"), "received a certificate")
-		a.wantNoSecret("the server's log on "+m.name, m.read("pg/0/server.log"), "ready to accept")
-		if all, leaking := m.signal("", 0), m.signal("s3cret", 0); all == 0 || leaking > 0 {
-			a.Errorf("%d of %d processes on %s have the secret in their arguments", leaking, all, m.name)
+		a.Must(err)
+		a.wantNoSecret("the agent's status on "+m.Name, status, "timeline")
+		a.wantNoSecret("the node's log on "+m.Name, m.Read("cairn.log"), "issued a certificate")
+		a.wantNoSecret("the agent's log on "+m.Name, m.Read("pg/agent.log"), "received a certificate")
+		a.wantNoSecret("the server's log on "+m.Name, m.Read("pg/0/server.log"), "ready to accept")
+		if all, leaking := m.Signal(rig.Agent|rig.Server, 0), m.SignalMatching("s3cret", 0); all == 0 || leaking > 0 {
+			a.Errorf("%d of %d processes on %s have the secret in their arguments", leaking, all, m.Name)
 		}
 	}
 }
 
 func (a attacker) viewerTLS() *tls.Config {
 	pair, err := tls.LoadX509KeyPair(filepath.Join(a.viewer, "client.crt"), filepath.Join(a.viewer, "client.key"))
-	a.must(err)
+	a.Must(err)
 	root, err := os.ReadFile(filepath.Join(a.viewer, "ca.crt"))
-	a.must(err)
+	a.Must(err)
 	cfg := &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: x509.NewCertPool()}
 	cfg.RootCAs.AppendCertsFromPEM(root)
 	return cfg
@@ -350,8 +351,8 @@ func (a attacker) viewerTLS() *tls.Config {
 
 // withCertificate runs a command of cairn over the network.
 func (a attacker) withCertificate(dir, command string) (string, error) {
-	args := append(strings.Fields(command), "--host", a.target.ip+":7400", "--certs", dir)
-	return run(exec.Command(filepath.Join(tools, "cairn"), args...))
+	args := append(strings.Fields(command), "--host", a.target.IP+":7400", "--certs", dir)
+	return rig.Output(exec.Command(filepath.Join(tools, "cairn"), args...))
 }
 
 func (a attacker) wantRefusal(attack string, err error, reason string) {

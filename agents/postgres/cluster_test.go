@@ -28,6 +28,8 @@ import (
 
 // These tests run the binaries and real servers, as an operator would. Each machine has its own loopback address.
 
+const patience = rig.Patience
+
 var (
 	binDir  = flag.String("bin-dir", "", "directory of PostgreSQL's programs, instead of -postgres")
 	tlsMode = flag.String("tls", "", "give each new group this `MODE` of the setting tls, in a secure cluster")
@@ -71,7 +73,6 @@ func build() (err error) {
 
 type cluster struct {
 	*rig.Cluster
-	legacyCluster
 	machines []*machine
 	tls      string // the setting that create rolls out first, if any
 }
@@ -79,7 +80,6 @@ type cluster struct {
 // machine has a Cairn node, an agent and servers. Change its configuration before it starts.
 type machine struct {
 	*rig.Machine
-	legacyMachine
 	cluster      *cluster
 	config       map[string]any
 	parameters   map[string]any
@@ -101,8 +101,7 @@ func newCluster(t *testing.T, n int) *cluster {
 		Database: tableT{c},
 	})
 	c.Cleanup(c.recordTransitions)
-	c.initLegacy()
-	c.secure = *tlsMode != ""
+	c.Secure = *tlsMode != ""
 	for range n {
 		c.add()
 	}
@@ -137,10 +136,9 @@ func (c *cluster) outsider(name string, host int) *machine {
 
 func (c *cluster) newMachine(base *rig.Machine) *machine {
 	m := &machine{Machine: base, cluster: c, port: 6432, parameters: map[string]any{"shared_buffers": "16MB"}}
-	m.initLegacy()
 	m.config = map[string]any{
 		"directory":          "pg",
-		"listen":             fmt.Sprint(m.ip, ":", m.port),
+		"listen":             fmt.Sprint(m.IP, ":", m.port),
 		"bin_dir":            *binDir,
 		"module":             filepath.Join(tools, "cairn.so"),
 		"password_file":      "password",
@@ -148,7 +146,7 @@ func (c *cluster) newMachine(base *rig.Machine) *machine {
 		"pg_hba":             []string{"host all all 127.0.0.0/8 trust"},
 		"unresponsive_after": "30s",
 	}
-	m.write("password", password+"\n")
+	m.Write("password", password+"\n")
 	return m
 }
 
@@ -165,12 +163,12 @@ func (m *machine) adopt(data string) {
 // rollOutTLS replaces the document of the group with one that only sets the mode of TLS.
 func (c *cluster) rollOutTLS(mode string) {
 	c.Helper()
-	c.await("the document", func() error {
-		_, err := run(c.command("tls: "+mode, "config", "set", "pg", "-f", "-"))
+	c.Await("the document", func() error {
+		_, err := rig.Output(c.Command("tls: "+mode, "config", "set", "pg", "-f", "-"))
 		return err
 	})
-	c.await("the rollout", func() error {
-		_, err := c.try(append([]string{"config", "rollout", "pg", "--wait"}, fastGates...)...)
+	c.Await("the rollout", func() error {
+		_, err := c.Try(append([]string{"config", "rollout", "pg", "--wait"}, fastGates...)...)
 		return err
 	})
 }
@@ -180,8 +178,8 @@ func (c *cluster) create(flags ...string) {
 	if c.tls != "" {
 		c.rollOutTLS(c.tls)
 	}
-	c.await("the group", func() error {
-		_, err := c.try(append([]string{"shard-group", "create", "pg", "--storage", "postgres"}, flags...)...)
+	c.Await("the group", func() error {
+		_, err := c.Try(append([]string{"shard-group", "create", "pg", "--storage", "postgres"}, flags...)...)
 		return err
 	})
 }
@@ -189,7 +187,7 @@ func (c *cluster) create(flags ...string) {
 // primary waits for the primary of shard 0.
 func (c *cluster) primary() (found *machine) {
 	c.Helper()
-	c.await("a primary", func() error {
+	c.Await("a primary", func() error {
 		for _, m := range c.machines {
 			found = m
 			if m.check("/primary") == nil {
@@ -204,8 +202,8 @@ func (c *cluster) primary() (found *machine) {
 // healthy waits until all copies of shard 0 have caught up, and returns the primary.
 func (c *cluster) healthy() *machine {
 	c.Helper()
-	c.await("three complete copies", func() error {
-		out, err := c.try("shard", "show", "pg/0", "-o", "json")
+	c.Await("three complete copies", func() error {
+		out, err := c.Try("shard", "show", "pg/0", "-o", "json")
 		if strings.Count(out, `"caught up"`) != 2 || !strings.Contains(out, `"led"`) {
 			return errors.Join(err, errors.New(out))
 		}
@@ -213,7 +211,7 @@ func (c *cluster) healthy() *machine {
 	})
 	p := c.primary()
 	for _, m := range c.others(p) {
-		c.await("a standby on "+m.name, func() error { return m.check("/replica") })
+		c.Await("a standby on "+m.Name, func() error { return m.check("/replica") })
 	}
 	return p
 }
@@ -221,10 +219,10 @@ func (c *cluster) healthy() *machine {
 // successor waits until another machine than m has the primary.
 func (c *cluster) successor(m *machine) (next *machine) {
 	c.Helper()
-	c.await("another primary", func() error {
+	c.Await("another primary", func() error {
 		next = c.primary()
 		if next == m {
-			return errors.New(m.name + " still leads")
+			return errors.New(m.Name + " still leads")
 		}
 		return nil
 	})
@@ -238,8 +236,8 @@ func (c *cluster) others(m *machine) []*machine {
 // transfer hands shard 0 over, and returns when all copies are healthy again.
 func (c *cluster) transfer(to *machine) {
 	c.Helper()
-	c.await("the hand-over", func() error {
-		_, err := c.try("shard", "transfer", "pg/0", "--to", to.name)
+	c.Await("the hand-over", func() error {
+		_, err := c.Try("shard", "transfer", "pg/0", "--to", to.Name)
 		return errors.Join(err, to.check("/primary"))
 	})
 	c.healthy()
@@ -256,13 +254,12 @@ func (c *cluster) awaitRows(want string) {
 
 func (m *machine) writeConfig() {
 	config, err := yaml.Marshal(m.config)
-	m.cluster.must(err)
-	m.write("postgres.yaml", string(config))
+	m.cluster.Must(err)
+	m.Write("postgres.yaml", string(config))
 }
 
 // start starts the Cairn node, which starts the agent.
 func (m *machine) start() {
-	m.cluster.syncLegacy()
 	m.writeConfig()
 	m.Wrapper = nil
 	if m.network != "" {
@@ -275,19 +272,19 @@ func (m *machine) start() {
 	if m.withoutAgent {
 		m.StartNode()
 	} else {
-		m.StartNode("--postgres", m.path("postgres.yaml"))
+		m.StartNode("--postgres", m.Path("postgres.yaml"))
 	}
 }
 
 func (m *machine) postmaster() int {
-	pid, _ := strconv.Atoi(strings.SplitN(m.read("pg/0/data/postmaster.pid"), "\n", 2)[0])
+	pid, _ := strconv.Atoi(strings.SplitN(m.Read("pg/0/data/postmaster.pid"), "\n", 2)[0])
 	return pid
 }
 
 func (m *machine) signalPostmaster(sig syscall.Signal) {
 	m.cluster.Helper()
 	if m.SignalPIDs(sig, m.postmaster()) == 0 {
-		m.cluster.Fatalf("%s has no postmaster", m.name)
+		m.cluster.Fatalf("%s has no postmaster", m.Name)
 	}
 }
 
@@ -299,7 +296,7 @@ func (m *machine) agent(command string) (string, error) {
 		m.MayFailOver()
 	}
 	m.writeConfig()
-	return run(exec.Command(filepath.Join(tools, "cairn-postgres"), command, m.path("postgres.yaml")))
+	return rig.Output(exec.Command(filepath.Join(tools, "cairn-postgres"), command, m.Path("postgres.yaml")))
 }
 
 // byHand runs a program as the user of the servers.
@@ -316,25 +313,25 @@ func (m *machine) byHand(program string, args ...string) {
 	}
 	cmd := exec.Command(program, args...)
 	cmd.Dir = "/"
-	_, err := run(cmd)
-	m.cluster.must(err)
+	_, err := rig.Output(cmd)
+	m.cluster.Must(err)
 }
 
 // ownDir creates a directory that belongs to the user of the servers.
 func (m *machine) ownDir(name string) string {
-	m.cluster.must(errors.Join(os.MkdirAll(m.path(name), 0o755), os.Chmod(m.path(name), 0o777)))
-	return m.path(name)
+	m.cluster.Must(errors.Join(os.MkdirAll(m.Path(name), 0o755), os.Chmod(m.Path(name), 0o777)))
+	return m.Path(name)
 }
 
 func (m *machine) get(path string) (string, error) {
-	resp, err := (&http.Client{Timeout: time.Second}).Get("http://" + m.ip + ":8008" + path)
+	resp, err := (&http.Client{Timeout: time.Second}).Get("http://" + m.IP + ":8008" + path)
 	if err != nil {
 		return "", err
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
 	if resp.StatusCode != http.StatusOK {
-		err = fmt.Errorf("%s on %s: %s: %s", path, m.name, resp.Status, body)
+		err = fmt.Errorf("%s on %s: %s: %s", path, m.Name, resp.Status, body)
 	}
 	return string(body), err
 }
@@ -364,14 +361,14 @@ func (m *machine) dial(shard int) (*pgx.Conn, error) {
 
 func (m *machine) conninfo(shard int) string {
 	return fmt.Sprintf("host=%s port=%d user=%s dbname=postgres sslmode=disable connect_timeout=10",
-		m.ip, m.port+shard, superuser())
+		m.IP, m.port+shard, superuser())
 }
 
 // session returns a session on shard 0 that lasts until the end of the test.
 func (m *machine) session() *pgx.Conn {
 	m.cluster.Helper()
 	conn, err := m.dial(0)
-	m.cluster.must(err)
+	m.cluster.Must(err)
 	m.cluster.Cleanup(func() { runtime.KeepAlive(conn) }) // the garbage collector would close it, and release its locks
 	return conn
 }
@@ -407,13 +404,13 @@ func query(conn *pgx.Conn, statements ...string) (value string, err error) {
 func (m *machine) exec(statements ...string) string {
 	m.cluster.Helper()
 	value, err := m.query(statements...)
-	m.cluster.must(err)
+	m.cluster.Must(err)
 	return value
 }
 
 func (m *machine) awaitValue(sql, want string) {
 	m.cluster.Helper()
-	m.cluster.await(sql+" on "+m.name, func() error {
+	m.cluster.Await(sql+" on "+m.Name, func() error {
 		got, err := m.query(sql)
 		if err == nil && got != want {
 			err = fmt.Errorf("got %q, want %q", got, want)
@@ -425,15 +422,15 @@ func (m *machine) awaitValue(sql, want string) {
 // wantLog checks the agent's log.
 func (m *machine) wantLog(text string, times int) {
 	m.cluster.Helper()
-	if got := strings.Count(m.read("pg/agent.log"), text); got != times {
-		m.cluster.Errorf("the log of %s has %q %d times, want %d", m.name, text, got, times)
+	if got := strings.Count(m.Read("pg/agent.log"), text); got != times {
+		m.cluster.Errorf("the log of %s has %q %d times, want %d", m.Name, text, got, times)
 	}
 }
 
 // stallReplication stops the primary's WAL senders, so that its later writes reach no standby.
 func (m *machine) stallReplication() {
 	m.cluster.Helper()
-	if n := m.signal("walsender cairn", syscall.SIGSTOP); n != 2 {
+	if n := m.SignalMatching("walsender cairn", syscall.SIGSTOP); n != 2 {
 		m.cluster.Fatalf("stopped %d WAL senders, want 2", n)
 	}
 }

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 var (
@@ -28,7 +30,7 @@ var (
 func (c *cluster) documentedOptions(pattern *regexp.Regexp) map[string]string {
 	found := map[string]string{}
 	for _, root := range []string{"README.md", "docs", "deploy", "cmd"} {
-		c.must(filepath.WalkDir(filepath.Join("../..", root), func(path string, e fs.DirEntry, err error) error {
+		c.Must(filepath.WalkDir(filepath.Join("../..", root), func(path string, e fs.DirEntry, err error) error {
 			if err != nil || !e.Type().IsRegular() || strings.HasSuffix(path, "_test.go") {
 				return err
 			}
@@ -48,15 +50,15 @@ func (c *cluster) documentedOptions(pattern *regexp.Regexp) map[string]string {
 func TestDocumentedConnectionStringsFindPrimary(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
-	silent, err := net.Listen("tcp", c.subnet+"99:6432") // like a machine that hangs, it never answers
-	c.must(err)
+	silent, err := net.Listen("tcp", c.Subnet+"99:6432") // like a machine that hangs, it never answers
+	c.Must(err)
 	defer silent.Close()
 	hosts := fmt.Sprintf("host=%s99,%s,%s port=6432 user=%s dbname=postgres ",
-		c.subnet, c.others(p)[0].ip, p.ip, superuser())
+		c.Subnet, c.others(p)[0].IP, p.IP, superuser())
 	const insert = "insert into t values ('a')"
 	drivers := map[string]func(context.Context, string) error{
 		"libpq": func(ctx context.Context, conninfo string) error {
-			_, err := run(exec.CommandContext(ctx, filepath.Join(*binDir, "psql"), "-X", "-c", insert, conninfo))
+			_, err := rig.Output(exec.CommandContext(ctx, filepath.Join(*binDir, "psql"), "-X", "-c", insert, conninfo))
 			return err
 		},
 		"pgx": func(ctx context.Context, conninfo string) error {
@@ -81,6 +83,6 @@ func TestDocumentedConnectionStringsFindPrimary(t *testing.T) {
 		try("pgx", options, file)
 	}
 	for options, file := range c.documentedOptions(libpqOnlyOptions) {
-		try("libpq", "host="+p.ip+" "+options, file)
+		try("libpq", "host="+p.IP+" "+options, file)
 	}
 }

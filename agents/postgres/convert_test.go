@@ -15,32 +15,32 @@ import (
 
 // The third machine stops being a standby, votes in a failover as the witness, and then gets a standby again.
 func TestConvertToWitnessAndBack(t *testing.T) {
-	c := startCluster(t, func(m *machine) { m.flags = []string{"--locality", "zone=" + m.name} })
-	c.cairn("policy", "set", "balance=off")
+	c := startCluster(t, func(m *machine) { m.Flags = []string{"--locality", "zone=" + m.Name} })
+	c.Cairn("policy", "set", "balance=off")
 	first := c.healthy()
 	second, third := c.others(first)[0], c.others(first)[1]
 	acknowledged := c.whileInserting(func() {
-		c.cairn("policy", "set", "--keyspace", "pg", "replicas=2", "witnesses=1",
-			"constraints=-zone="+third.name, "witness_constraints=+zone="+third.name)
-		c.await("two copies and a witness", func() error {
-			out, err := c.try("shard", "show", "pg/0")
-			if !regexp.MustCompile(`(?m)^`+third.name+` +witness  `).MatchString(out) ||
-				third.read("pg/0/data/PG_VERSION") != "" {
+		c.Cairn("policy", "set", "--keyspace", "pg", "replicas=2", "witnesses=1",
+			"constraints=-zone="+third.Name, "witness_constraints=+zone="+third.Name)
+		c.Await("two copies and a witness", func() error {
+			out, err := c.Try("shard", "show", "pg/0")
+			if !regexp.MustCompile(`(?m)^`+third.Name+` +witness  `).MatchString(out) ||
+				third.Read("pg/0/data/PG_VERSION") != "" {
 				return errors.Join(err, errors.New(out))
 			}
 			return nil
 		})
-		t.Log(c.cairn("shard", "show", "pg/0"))
-		first.kill()
+		t.Log(c.Cairn("shard", "show", "pg/0"))
+		first.Kill()
 		c.successor(first).exec("insert into t values ('alone')")
 		first.start()
-		c.cairn("policy", "set", "--keyspace", "pg", "replicas=3", "witnesses=0",
+		c.Cairn("policy", "set", "--keyspace", "pg", "replicas=3", "witnesses=0",
 			"constraints=default", "witness_constraints=default")
-		c.awaitOutput("events --shard pg/0", "converted back")
+		c.AwaitOutput("events --shard pg/0", "converted back")
 		c.healthy()
 	})
 	second.awaitValue("select left(current_setting('synchronous_standby_names'), 5)", "ANY 1")
-	second.kill()
+	second.Kill()
 	c.successor(second).awaitValue("select count(*) from t where v in ("+strings.Join(acknowledged, ",")+")",
 		fmt.Sprint(len(acknowledged)))
 	t.Logf("%d acknowledged commits", len(acknowledged))

@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // createVictim creates a table that no later WAL record changes, and returns the path of its file in a data directory.
@@ -20,18 +22,18 @@ func (m *machine) createVictim() string {
 func (c *cluster) overwrite(path string, offset int64) {
 	c.Helper()
 	f, err := os.OpenFile(path, os.O_WRONLY, 0)
-	c.must(err)
+	c.Must(err)
 	_, err = f.WriteAt([]byte("XXXXXXXX"), offset)
-	c.must(errors.Join(err, f.Close()))
+	c.Must(errors.Join(err, f.Close()))
 }
 
 // wantFailure checks that a command of cairn fails, and that its output contains all texts.
 func (c *cluster) wantFailure(command string, texts ...string) {
 	c.Helper()
-	out, err := c.try(strings.Fields(command)...)
+	out, err := c.Try(strings.Fields(command)...)
 	if err == nil {
 		c.Errorf("cairn %s has succeeded:\n%s", command, out)
-	} else if err := contains(out+err.Error(), texts...); err != nil {
+	} else if err := rig.Contains(out+err.Error(), texts...); err != nil {
 		c.Errorf("cairn %s: %v", command, err)
 	}
 }
@@ -50,12 +52,12 @@ func TestDamageIsReportedAndDoesNotSpread(t *testing.T) {
 		withRepository(m)
 		m.config["backup"].(map[string]any)["pgbackrest"].(map[string]any)["repo1-retention-full"] = 2
 	})
-	c.cairn("policy", "set", "balance=off")
+	c.Cairn("policy", "set", "balance=off")
 	damaged := c.healthy()
 	file := damaged.createVictim()
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	good := c.backups()[0]
-	c.overwrite(damaged.path("pg/0/data/"+file), 8000)
+	c.overwrite(damaged.Path("pg/0/data/"+file), 8000)
 
 	c.wantFailure("shard backup create pg/0 --wait", "is damaged", file)
 	c.wantFailure("shard backup create pg/0 --wait", file)
@@ -64,34 +66,34 @@ func TestDamageIsReportedAndDoesNotSpread(t *testing.T) {
 	}
 	c.wantFailure("drill --yes --only restore", "is damaged")
 	standbys := c.others(damaged)
-	c.wantFailure("shard rebuild pg/0 --wait --node "+standbys[0].name, "damaged", "cairn shard transfer")
+	c.wantFailure("shard rebuild pg/0 --wait --node "+standbys[0].Name, "damaged", "cairn shard transfer")
 	standbys[0].reclone()
 	if _, err := standbys[0].query("select sum(n) from victim"); err != nil || t.Failed() {
 		t.Fatalf("reading the table on the new copy: %v", err)
 	}
-	c.awaitOutput("shard backup ls pg/0", "full, damaged")
-	c.awaitOutput("shard restore pg/0 --latest --dry-run", "restores backup "+good, "is damaged")
+	c.AwaitOutput("shard backup ls pg/0", "full, damaged")
+	c.AwaitOutput("shard restore pg/0 --latest --dry-run", "restores backup "+good, "is damaged")
 	c.awaitProblem("is damaged", file, "cairn shard transfer pg/0", "cairn shard rebuild pg/0")
 
 	c.transfer(standbys[1])
-	c.cairn("shard", "backup", "create", "pg/0", "--incremental", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--incremental", "--wait")
 	if got := c.backups(); len(got) != 2 || got[0] != good || !strings.HasSuffix(got[1], "F") {
 		t.Errorf("got the backups %v, want %s and a new full one", got, good)
 	}
 	c.awaitProblem(file) // the former primary still has the damage
-	c.cairn("shard", "rebuild", "pg/0", "--wait", "--node", damaged.name)
+	c.Cairn("shard", "rebuild", "pg/0", "--wait", "--node", damaged.Name)
 	damaged.awaitValue("select sum(n) from victim", "500500")
 	c.wantDrill("--only restore", 0, "passed")
-	c.awaitOutput("status", "No problems found")
+	c.AwaitOutput("status", "No problems found")
 }
 
 // pg_basebackup takes a page with a high LSN for one that has changed during the backup, and does not verify it.
 func TestDamageThatToolsMissIsFound(t *testing.T) {
 	c := startCluster(t, withCommands)
-	c.cairn("policy", "set", "balance=off")
+	c.Cairn("policy", "set", "balance=off")
 	p := c.healthy()
 	file := p.createVictim()
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.overwrite(c.findInRepository("base*/"+file), 0)
 	c.wantFailure("drill --yes --only restore", file)
 	standby := c.others(p)[0]
@@ -99,7 +101,7 @@ func TestDamageThatToolsMissIsFound(t *testing.T) {
 	if _, err := standby.query("select sum(n) from victim"); err != nil {
 		t.Errorf("reading the table on the new copy: %v", err)
 	}
-	c.overwrite(p.path("pg/0/data/"+file), 0)
+	c.overwrite(p.Path("pg/0/data/"+file), 0)
 	c.wantFailure("shard backup create pg/0 --wait", file)
 	c.wantFailedRestore("--latest", file, "allow-damage=true")
 	c.restore("--latest", "--option", "allow-damage=true")
@@ -111,11 +113,11 @@ func TestDrillDoesNotPassWithoutChecksums(t *testing.T) {
 		data := m.ownDir("old") + "/main"
 		m.byHand("initdb", "-D", data, "--no-sync", "--auth=trust", "--data-checksums") // the default varies
 		m.byHand("pg_checksums", "--disable", "--no-sync", data)
-		m.byHand("pg_ctl", "start", "-D", data, "-l", m.path("old/log"), "-o",
-			"-p 6432 -h "+m.ip+" -k "+m.path("old")+" --archive_mode=on")
+		m.byHand("pg_ctl", "start", "-D", data, "-l", m.Path("old/log"), "-o",
+			"-p 6432 -h "+m.IP+" -k "+m.Path("old")+" --archive_mode=on")
 		m.adopt(data)
 	})
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.wantDrill("--only restore", 3, `restore +unverified .*no data checksums`)
 }
 
@@ -123,7 +125,7 @@ func TestDrillDoesNotPassWithoutChecksums(t *testing.T) {
 func TestRestoreToJustBeforeDrop(t *testing.T) {
 	c, m := startAlone(t, withRepository)
 	m.byHand("mkdir", m.ownDir("volume")+"/fast")
-	m.exec("create database shop", "create tablespace fast location '"+m.path("volume/fast")+"'")
+	m.exec("create database shop", "create tablespace fast location '"+m.Path("volume/fast")+"'")
 	m.backUp()
 	m.exec("insert into t values ('a')")
 	beforeDatabase := present()

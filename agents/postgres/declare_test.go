@@ -14,6 +14,8 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 const shopPassword = `it's "s3cret" \ $1`
@@ -47,7 +49,7 @@ var fastGates = []string{"--settle", "1ms", "--bake", "3s", "--stages", "1", "--
 
 // apply returns both outputs of cairn apply, and its exit code.
 func (c *cluster) apply(declaration string, flags ...string) (string, int) {
-	cmd := c.command(declaration, append(append([]string{"apply", "-f", "-"}, fastGates...), flags...)...)
+	cmd := c.Command(declaration, append(append([]string{"apply", "-f", "-"}, fastGates...), flags...)...)
 	out, _ := cmd.CombinedOutput() // the exit code tells
 	return string(out), cmd.ProcessState.ExitCode()
 }
@@ -65,7 +67,7 @@ func (c *cluster) wantApply(code int, text, declaration string, flags ...string)
 func startShop(t *testing.T, configure func(*machine)) *cluster {
 	t.Parallel()
 	c := newCluster(t, 3)
-	c.secure = true
+	c.Secure = true
 	for _, m := range c.machines {
 		delete(m.config, "password_file")
 		if configure != nil {
@@ -73,12 +75,12 @@ func startShop(t *testing.T, configure func(*machine)) *cluster {
 		}
 		m.start()
 	}
-	c.await("the secret", func() error {
-		_, err := run(c.command(shopPassword+"\n", "secret", "set", "pg/shop"))
+	c.Await("the secret", func() error {
+		_, err := rig.Output(c.Command(shopPassword+"\n", "secret", "set", "pg/shop"))
 		return err
 	})
 	c.wantApply(0, "applied", shopDeclaration)
-	c.machines[0].write("ca.crt", c.cairn("ca", "export", "--group", "pg"))
+	c.machines[0].Write("ca.crt", c.Cairn("ca", "export", "--group", "pg"))
 	return c
 }
 
@@ -86,12 +88,12 @@ func startShop(t *testing.T, configure func(*machine)) *cluster {
 func (c *cluster) asShop(statements ...string) (string, error) {
 	var hosts []string
 	for _, m := range c.machines {
-		hosts = append(hosts, m.ip)
+		hosts = append(hosts, m.IP)
 	}
 	cfg, err := pgx.ParseConfig(fmt.Sprintf("host=%s port=6432 user=shop dbname=shop sslmode=verify-full "+
 		"sslrootcert=%s target_session_attrs=read-write connect_timeout=5",
-		strings.Join(hosts, ","), c.machines[0].path("ca.crt")))
-	c.must(err)
+		strings.Join(hosts, ","), c.machines[0].Path("ca.crt")))
+	c.Must(err)
 	cfg.Password = shopPassword
 	conn, err := pgx.ConnectConfig(c.Context(), cfg)
 	if err != nil {
@@ -105,19 +107,19 @@ func TestApplyCreatesSecureDatabase(t *testing.T) {
 	c := startShop(t, func(m *machine) { delete(m.parameters, "shared_buffers") })
 	primary := c.healthy()
 	_, err := c.asShop("create table t (v text)", "insert into t values ('a')", "select similarity('a', 'b')")
-	c.must(err)
+	c.Must(err)
 	c.awaitLoginsByCertificate()
 	primary.awaitValue(`select pg_size_bytes(current_setting('effective_cache_size')) /
 		pg_size_bytes(current_setting('shared_buffers')) || current_setting('wal_segment_size')`, "32MB")
 	c.wantApply(0, "no change", shopDeclaration)
-	exported := c.cairn("export")
-	c.must(contains(exported, "password: ${secret:shop}", "- pg_trgm", "replace_after: 10m", "storage: postgres"))
+	exported := c.Cairn("export")
+	c.Must(rig.Contains(exported, "password: ${secret:shop}", "- pg_trgm", "replace_after: 10m", "storage: postgres"))
 	c.wantApply(0, "no change", exported, "--dry-run")
 	c.wantApply(0, "no change", "version: 1\ngroups: {pg: {settings: {}, objects: {}}}")
-	c.awaitOutput("status", "No problems found")
+	c.AwaitOutput("status", "No problems found")
 
-	primary.kill()
-	c.await("a write after the failover", func() error {
+	primary.Kill()
+	c.Await("a write after the failover", func() error {
 		_, err := c.asShop("insert into t values ('b')")
 		return err
 	})
@@ -135,8 +137,8 @@ func TestApplyCreatesSecureDatabase(t *testing.T) {
 
 	primary.exec("create role admin createrole", "create role helper in role admin")
 	_, err = c.asShop("create function f() returns int return 1")
-	c.must(err)
-	before := c.cairn("export")
+	c.Must(err)
+	before := c.Cairn("export")
 	for keys, want := range map[string]string{
 		"shards: 2":                              `groups.pg.shards: it was fixed as "1"`,
 		"settings: {initdb: {encoding: LATIN1}}": "settings.initdb: these options were fixed",
@@ -168,16 +170,16 @@ func TestApplyCreatesSecureDatabase(t *testing.T) {
 			t.Errorf("%s: got exit code %d and %q, want 2 and %q, with the line and no secret", keys, code, out, want)
 		}
 	}
-	if after := c.cairn("export"); after != before {
+	if after := c.Cairn("export"); after != before {
 		t.Errorf("the refused declarations have changed\n%s\nto\n%s", before, after)
 	}
-	c.must(contains(c.cairn("secret", "ls"), "pg/shop", "db1", "db2", "db3"))
+	c.Must(rig.Contains(c.Cairn("secret", "ls"), "pg/shop", "db1", "db2", "db3"))
 	c.wantNoFileWith("s3cret")
 }
 
 // wantNoFileWith searches all files of all machines: stores, logs and databases.
 func (c *cluster) wantNoFileWith(text string) {
-	c.must(filepath.WalkDir(c.dir, func(path string, e fs.DirEntry, _ error) error { // files come and go
+	c.Must(filepath.WalkDir(c.Dir, func(path string, e fs.DirEntry, _ error) error { // files come and go
 		if e != nil && e.Type().IsRegular() && e.Name() != "password" && !strings.Contains(path, "reserve") {
 			if content, _ := os.ReadFile(path); strings.Contains(string(content), text) {
 				c.Errorf("%s contains %q", path, text)
@@ -190,15 +192,16 @@ func (c *cluster) wantNoFileWith(text string) {
 // underLoad runs pgbench on the primary during f, and fails if a transaction or a login fails.
 func (c *cluster) underLoad(f func()) {
 	primary := c.healthy()
-	primary.write("insert.sql", "insert into t values ('load')")
+	primary.Write("insert.sql", "insert into t values ('load')")
 	ctx, stop := context.WithCancel(c.Context())
 	defer stop()
 	failed := make(chan error, 1)
 	go func() {
 		for ctx.Err() == nil { // each run logs in again, and its exit code covers all its transactions
-			out, err := run(exec.Command(filepath.Join(*binDir, "pgbench"), "-n", "-T", "2", "-R", "50", "-c", "2",
-				"-f", primary.path("insert.sql"), "-h", primary.ip, "-p", "6432", "-U", superuser(), "postgres"))
-			if err := errors.Join(err, contains(out, "number of failed transactions: 0 ")); err != nil {
+			out, err := rig.Output(exec.Command(filepath.Join(*binDir, "pgbench"),
+				"-n", "-T", "2", "-R", "50", "-c", "2",
+				"-f", primary.Path("insert.sql"), "-h", primary.IP, "-p", "6432", "-U", superuser(), "postgres"))
+			if err := errors.Join(err, rig.Contains(out, "number of failed transactions: 0 ")); err != nil {
 				failed <- err
 				return
 			}
@@ -207,7 +210,7 @@ func (c *cluster) underLoad(f func()) {
 	}()
 	f()
 	stop()
-	c.must(<-failed)
+	c.Must(<-failed)
 	c.Logf("pgbench has committed %s transactions", primary.exec("select count(*) from t where v = 'load'"))
 }
 
@@ -222,48 +225,49 @@ func (c *cluster) awaitLoginsByCertificate() {
 
 func (c *cluster) awaitIssuer(number int) {
 	for _, m := range c.machines {
-		c.await("a new certificate on "+m.name, func() error {
-			out, err := run(exec.Command("openssl", "s_client", "-starttls", "postgres", "-connect", m.ip+":6432"))
-			return errors.Join(err, contains(out, fmt.Sprintf("issuer=OU = pg, CN = Cairn group CA %d ", number)))
+		c.Await("a new certificate on "+m.Name, func() error {
+			client := exec.Command("openssl", "s_client", "-starttls", "postgres", "-connect", m.IP+":6432")
+			out, err := rig.Output(client)
+			return errors.Join(err, rig.Contains(out, fmt.Sprintf("issuer=OU = pg, CN = Cairn group CA %d ", number)))
 		})
 	}
 }
 
 // The first apply is killed in each of its rollouts.
 func TestTLSTurnsOnAndRotatesUnderLoad(t *testing.T) {
-	c := startCluster(t, func(m *machine) { m.cluster.secure = true })
+	c := startCluster(t, func(m *machine) { m.cluster.Secure = true })
 	const declaration = "version: 1\ngroups: {pg: {settings: {tls: on}}}"
 	c.wantApply(3, "3 reloads", declaration, "--dry-run")
 	primary := c.healthy()
-	c.cairn("policy", "set", "balance=off")
+	c.Cairn("policy", "set", "balance=off")
 	c.underLoad(func() {
 		for _, version := range []string{"v1", "v2"} {
-			cmd := c.command(declaration, append([]string{"apply", "-f", "-"}, fastGates...)...)
-			c.must(cmd.Start())
-			c.awaitOutput("op ls", "pg "+version)
-			c.must(cmd.Process.Kill())
+			cmd := c.Command(declaration, append([]string{"apply", "-f", "-"}, fastGates...)...)
+			c.Must(cmd.Start())
+			c.AwaitOutput("op ls", "pg "+version)
+			c.Must(cmd.Process.Kill())
 			_ = cmd.Wait() // it was killed
 		}
 		c.wantApply(0, "waiting: another apply or a drill runs", declaration)
 		c.wantApply(0, "no change", declaration)
 		c.awaitLoginsByCertificate()
-		c.machines[0].write("first.crt", c.cairn("ca", "export", "--group", "pg"))
-		c.cairn("ca", "rotate", "--group", "pg")
+		c.machines[0].Write("first.crt", c.Cairn("ca", "export", "--group", "pg"))
+		c.Cairn("ca", "rotate", "--group", "pg")
 		c.awaitIssuer(2)
-		c.await("the end of the rotation", func() error {
-			if n := strings.Count(primary.read("pg/tls/ca.crt"), "BEGIN"); n != 1 {
+		c.Await("the end of the rotation", func() error {
+			if n := strings.Count(primary.Read("pg/tls/ca.crt"), "BEGIN"); n != 1 {
 				return fmt.Errorf("the primary trusts %d roots", n)
 			}
 			return nil
 		})
 		verifyWithFirstRoot := func() error {
-			_, err := run(exec.Command(filepath.Join(*binDir, "psql"), "-c", "", fmt.Sprintf(
+			_, err := rig.Output(exec.Command(filepath.Join(*binDir, "psql"), "-c", "", fmt.Sprintf(
 				"host=%s port=6432 user=%s dbname=postgres sslmode=verify-full sslrootcert=%s",
-				primary.ip, superuser(), c.machines[0].path("first.crt"))))
+				primary.IP, superuser(), c.machines[0].Path("first.crt"))))
 			return err
 		}
-		c.must(verifyWithFirstRoot())
-		c.cairn("ca", "rotate", "--group", "pg", "--now")
+		c.Must(verifyWithFirstRoot())
+		c.Cairn("ca", "rotate", "--group", "pg", "--now")
 		c.awaitIssuer(3)
 		if verifyWithFirstRoot() == nil {
 			t.Error("a client with the first root accepts the server after rotate --now")
@@ -276,7 +280,7 @@ func TestTLSTurnsOnAndRotatesUnderLoad(t *testing.T) {
 
 // A standby's connection string must stop working when it follows another primary, even before it has reloaded.
 func TestReceiverCannotLogInToFormerPrimary(t *testing.T) {
-	c := startCluster(t, func(m *machine) { m.cluster.secure, m.cluster.tls = true, "on" })
+	c := startCluster(t, func(m *machine) { m.cluster.Secure, m.cluster.tls = true, "on" })
 	former := c.healthy()
 	standby, next := c.others(former)[0], c.others(former)[1]
 	conninfo := standby.exec("show primary_conninfo")
@@ -285,12 +289,12 @@ func TestReceiverCannotLogInToFormerPrimary(t *testing.T) {
 		if os.Geteuid() == 0 {
 			cmd = exec.Command("runuser", append([]string{"-u", "postgres", "--"}, cmd.Args...)...)
 		}
-		_, err := run(cmd)
+		_, err := rig.Output(cmd)
 		return err
 	}
-	c.must(logIn())
+	c.Must(logIn())
 	c.transfer(next)
-	c.must(contains(fmt.Sprint(logIn()), "requires a valid client certificate"))
+	c.Must(rig.Contains(fmt.Sprint(logIn()), "requires a valid client certificate"))
 }
 
 func withWALDirectory(m *machine) { m.config["wal_directory"] = m.ownDir("wal") }
@@ -298,17 +302,17 @@ func withWALDirectory(m *machine) { m.config["wal_directory"] = m.ownDir("wal") 
 // wantWAL checks that the server's WAL is in the WAL directory, and how many data directories have theirs there.
 func (m *machine) wantWAL(directories int) {
 	m.cluster.Helper()
-	target, err := os.Readlink(m.path("pg/0/data/pg_wal"))
-	found, _ := filepath.Glob(m.path("wal/cairn-wal-*")) // the pattern is valid
-	if err != nil || filepath.Dir(target) != m.path("wal") || len(found) != directories {
-		m.cluster.Fatalf("%s: got the link %q, the error %v and %v, want %d directories", m.name, target, err, found,
+	target, err := os.Readlink(m.Path("pg/0/data/pg_wal"))
+	found, _ := filepath.Glob(m.Path("wal/cairn-wal-*")) // the pattern is valid
+	if err != nil || filepath.Dir(target) != m.Path("wal") || len(found) != directories {
+		m.cluster.Fatalf("%s: got the link %q, the error %v and %v, want %d directories", m.Name, target, err, found,
 			directories)
 	}
 }
 
 func TestWALDirectorySurvivesRestore(t *testing.T) {
 	c := startCluster(t, func(m *machine) { withWALDirectory(m); withRepository(m) })
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.primary().exec("insert into t values ('a')")
 	target := present()
 	c.primary().exec("insert into t values ('b')")
@@ -328,7 +332,7 @@ func TestWALDirectorySurvivesUpgrade(t *testing.T) {
 	c := startCluster(t, func(m *machine) { withWALDirectory(m); withOldVersion(m) })
 	c.primary().exec("insert into t values ('a')")
 	clones := c.countClones()
-	c.cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
+	c.Cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
 	c.primary().exec("insert into t values ('b')")
 	c.awaitRows("a,b")
 	wantVersion(targetBinDir(), c.machines...)
@@ -349,24 +353,24 @@ func TestWALDirectorySurvivesClones(t *testing.T) {
 		m.wantWAL(1)
 	}
 	standby := c.others(primary)[0]
-	c.cairn("shard", "rebuild", "pg/0", "--node", standby.name, "--wait")
+	c.Cairn("shard", "rebuild", "pg/0", "--node", standby.Name, "--wait")
 	c.awaitRows("a")
 	standby.wantWAL(2) // the data that was set aside keeps its WAL
 
 	primary.diverge()
-	primary.kill()
+	primary.Kill()
 	c.successor(primary)
-	c.must(os.Rename(primary.path("wal"), primary.path("unmounted")))
+	c.Must(os.Rename(primary.Path("wal"), primary.Path("unmounted")))
 	primary.ownDir("wal")
 	primary.start()
-	c.awaitOutput("shard show pg/0", "mount its disk")
-	c.must(errors.Join(os.Remove(primary.path("wal")), os.Rename(primary.path("unmounted"), primary.path("wal"))))
+	c.AwaitOutput("shard show pg/0", "mount its disk")
+	c.Must(errors.Join(os.Remove(primary.Path("wal")), os.Rename(primary.Path("unmounted"), primary.Path("wal"))))
 	c.awaitRows("a")
 	primary.wantWAL(1)
 
-	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
-	c.await("the deletion of the WAL", func() error {
-		if found, _ := filepath.Glob(primary.path("wal/cairn-wal-*")); len(found) > 0 {
+	c.Cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.Await("the deletion of the WAL", func() error {
+		if found, _ := filepath.Glob(primary.Path("wal/cairn-wal-*")); len(found) > 0 {
 			return fmt.Errorf("got %v", found)
 		}
 		return nil

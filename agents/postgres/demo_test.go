@@ -11,23 +11,25 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // TestDemoRunsWhatItPrints runs each command that cairn demo --postgres suggests, and writes after each of them.
 func TestDemoRunsWhatItPrints(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 0)
-	c.must(os.Chmod(c.dir, os.ModeSticky|0o777))
-	env := append(os.Environ(), "TMPDIR="+c.dir, "PATH="+tools+":"+*binDir+":"+os.Getenv("PATH"))
+	c.Must(os.Chmod(c.Dir, os.ModeSticky|0o777))
+	env := append(os.Environ(), "TMPDIR="+c.Dir, "PATH="+tools+":"+*binDir+":"+os.Getenv("PATH"))
 	demo := exec.Command(filepath.Join(tools, "cairn"), "demo", "--postgres")
 	demo.Env, demo.Stderr = env, t.Output()
 	out, err := demo.StdoutPipe()
-	c.must(err)
-	c.must(demo.Start())
+	c.Must(err)
+	c.Must(demo.Start())
 	defer func() {
-		c.must(demo.Process.Signal(syscall.SIGINT))
-		c.must(demo.Wait())
-		if left, err := run(exec.Command("pgrep", "-af", c.dir+"/cairn-demo")); err == nil {
+		c.Must(demo.Process.Signal(syscall.SIGINT))
+		c.Must(demo.Wait())
+		if left, err := rig.Output(exec.Command("pgrep", "-af", c.Dir+"/cairn-demo")); err == nil {
 			t.Errorf("processes have outlived the demo:\n%s", left)
 		}
 	}()
@@ -50,13 +52,13 @@ func TestDemoRunsWhatItPrints(t *testing.T) {
 		defer cancel()
 		cmd := exec.CommandContext(ctx, "sh", "-ec", export+"; "+command)
 		cmd.Env = env
-		return run(cmd)
+		return rig.Output(cmd)
 	}
 	for _, command := range commands[2:] {
 		text, err := shell(command)
 		t.Logf("%s\n%s", command, text)
-		c.must(err)
-		c.await("a commit", func() error {
+		c.Must(err)
+		c.Await("a commit", func() error {
 			_, err := shell(psql + " -c 'create table if not exists t (); insert into t default values'")
 			return err
 		})

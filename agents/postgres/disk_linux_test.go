@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/loopdisk"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 const (
@@ -37,34 +38,34 @@ func newHangingDisk(t *testing.T, mountPoint string) *hangingDisk {
 
 // attach configures a machine that has not started.
 func (d *hangingDisk) attach(m *machine) {
-	if m.name != "db3" {
+	if m.Name != "db3" {
 		return
 	}
 	delete(m.config, "unresponsive_after")
-	d.machine, d.device = m, loopdisk.Disk{Dir: m.path(d.mountPoint), Scratch: m.path("device")}
+	d.machine, d.device = m, loopdisk.Disk{Dir: m.Path(d.mountPoint), Scratch: m.Path("device")}
 	m.cluster.Cleanup(func() {
-		m.kill()
+		m.Kill()
 		if m.cluster.Failed() {
-			m.cluster.Log(tail(m.read("pg/agent.log"), 20))
+			m.cluster.Log(tail(m.Read("pg/agent.log"), 20))
 		}
-		m.cluster.must(d.device.Unmount())
+		m.cluster.Must(d.device.Unmount())
 	})
-	m.cluster.must(d.device.Mount(1 << 30))
-	m.cluster.must(exec.Command("chown", superuser(), d.device.Dir).Run())
+	m.cluster.Must(d.device.Mount(1 << 30))
+	m.cluster.Must(exec.Command("chown", superuser(), d.device.Dir).Run())
 }
 
 func (d *hangingDisk) hang() (resume func()) {
 	d.MayFailOver()
 	thaw, err := d.device.Hang()
-	d.cluster.must(err)
-	resume = func() { d.cluster.must(thaw()) }
+	d.cluster.Must(err)
+	resume = func() { d.cluster.Must(thaw()) }
 	d.cluster.Cleanup(resume)
 	return resume
 }
 
 func (d *hangingDisk) makePrimary() {
-	d.cluster.await("the hand-over", func() error {
-		_, err := d.cluster.try("shard", "transfer", "pg/0", "--to", d.name)
+	d.cluster.Await("the hand-over", func() error {
+		_, err := d.cluster.Try("shard", "transfer", "pg/0", "--to", d.Name)
 		return errors.Join(err, d.check("/primary"))
 	})
 }
@@ -80,7 +81,7 @@ func (d *hangingDisk) wantFailover(warnings ...string) (next *machine) {
 		if warnedAfter != 0 {
 			return
 		}
-		out, _ := c.try("status")
+		out, _ := c.Try("status")
 		for _, text := range warnings {
 			if strings.Contains(out, text) {
 				warnedAfter = time.Since(start)
@@ -93,7 +94,7 @@ func (d *hangingDisk) wantFailover(warnings ...string) (next *machine) {
 	took := time.Since(start)
 	stopWatching()
 	c.Logf("warning after %.1f s, commit on the new primary after %.1f s\n%s",
-		warnedAfter.Seconds(), took.Seconds(), c.cairn("shard", "show", "pg/0"))
+		warnedAfter.Seconds(), took.Seconds(), c.Cairn("shard", "show", "pg/0"))
 	if warnedAfter == 0 || warnedAfter > promisedWarning || took > promisedFailover {
 		c.Errorf("want a warning within %s, and a new primary within %s", promisedWarning, promisedFailover)
 	}
@@ -107,7 +108,7 @@ func TestHungDiskCausesFailover(t *testing.T) {
 	d := newHangingDisk(t, "pg/0")
 	c := startCluster(t, d.attach)
 	c.transfer(d.machine)
-	writer := c.startAddressClient(d.ip, "6432", patience)
+	writer := c.startAddressClient(d.IP, "6432", patience)
 	writer.awaitWrite(d.machine, time.Now())
 	writer.finish(d.wantFailover(hungDiskWarning))
 	c.healthy()
@@ -119,7 +120,7 @@ func TestHungDiskUnderAgentCausesFailover(t *testing.T) {
 	d := newHangingDisk(t, "pg")
 	c := startCluster(t, d.attach)
 	c.transfer(d.machine)
-	writer := c.startAddressClient(d.ip, "6432", patience)
+	writer := c.startAddressClient(d.IP, "6432", patience)
 	writer.awaitWrite(d.machine, time.Now())
 	writer.finish(d.wantFailover(hungDiskWarning, "is not attached on db3"))
 	c.healthy()
@@ -139,16 +140,16 @@ func TestStandbyWithSlowDiskLeavesSet(t *testing.T) {
 	d := newHangingDisk(t, "pg/0")
 	c := startWithWitness(t, d.attach)
 	c.awaitPair()
-	c.awaitOutput("shard transfer pg/0 --to db2")
+	c.AwaitOutput("shard transfer pg/0 --to db2")
 	primary, _ := c.awaitPair()
 	resume, err := d.device.Slow(150 * time.Millisecond)
-	c.must(err)
-	c.Cleanup(func() { c.must(resume()) })
-	c.await("the standby to leave", func() error {
+	c.Must(err)
+	c.Cleanup(func() { c.Must(resume()) })
+	c.Await("the standby to leave", func() error {
 		primary.exec("insert into t values ('a')")
-		return contains(c.cairn("events", "--kind", "in-sync-changed"), "its disk is slow")
+		return rig.Contains(c.Cairn("events", "--kind", "in-sync-changed"), "its disk is slow")
 	})
-	c.must(resume())
+	c.Must(resume())
 	c.awaitPair()
 }
 
@@ -162,15 +163,15 @@ func TestHungDiskIsOutwaitedUnlessTransferIsForced(t *testing.T) {
 	resume()
 	c.awaitProblem("No problems found")
 	_, err := query(session, "insert into t values ('a')")
-	c.must(err)
+	c.Must(err)
 	d.wantPrimary(postmaster, "a short stall of the disk")
 
 	resume = d.hang()
 	start := time.Now()
-	c.cairn("shard", "transfer", "pg/0", "--to", "db2", "--force")
+	c.Cairn("shard", "transfer", "pg/0", "--to", "db2", "--force")
 	t.Logf("the forced transfer took %.1f s", time.Since(start).Seconds())
 	c.machines[1].exec("insert into t values ('b')")
-	c.awaitOutput("events", "a forced transfer")
+	c.AwaitOutput("events", "a forced transfer")
 	resume()
 	c.awaitRows("a,b")
 }
@@ -182,12 +183,12 @@ func TestHungDiskOfStandbyIsReportedAndDelaysNoFailover(t *testing.T) {
 	c.transfer(old)
 	resume := d.hang()
 	c.awaitProblem("pg/0 on db3", hungDiskWarning)
-	c.must(contains(fmt.Sprint(d.check("/replica")), "unresponsive"))
+	c.Must(rig.Contains(fmt.Sprint(d.check("/replica")), "unresponsive"))
 	d.awaitAlert(1)
 	c.awaitRefusal("shard transfer pg/0 --to db3 --dry-run", hungDiskWarning)
 	old.exec("insert into t values ('a')")
 	old.killPostmaster()
-	c.awaitOutput("events --kind leader-changed", "failover")
+	c.AwaitOutput("events --kind leader-changed", "failover")
 	c.primary().exec("insert into t values ('b')")
 	resume()
 	c.awaitRows("a,b")
@@ -209,9 +210,9 @@ func TestHungDiskDoesNotKeepRoleOfStoppingAgent(t *testing.T) {
 	l.awaitOnlyHolder(d.machine)
 	d.hang()
 	start := time.Now()
-	d.signal("cairn-postgres\x00run", syscall.SIGTERM)
+	d.Signal(rig.Agent, syscall.SIGTERM)
 	l.awaitOnlyHolder(c.successor(d.machine))
-	c.await("the hook", func() error { return contains(d.read("pg/role"), "none") })
+	c.Await("the hook", func() error { return rig.Contains(d.Read("pg/role"), "none") })
 	t.Logf("the role and the addresses have moved after %.1f s", time.Since(start).Seconds())
 }
 
@@ -220,7 +221,7 @@ func TestHungDiskOfOnlyCopyIsOutwaited(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
-		m.withoutAgent = m.name != "db3"
+		m.withoutAgent = m.Name != "db3"
 		d.attach(m)
 		impatient(m)
 		m.start()
@@ -236,8 +237,8 @@ func TestHungDiskOfOnlyCopyIsOutwaited(t *testing.T) {
 	c.awaitProblem(hungDiskWarning)
 	d.awaitUnresponsive("/primary")
 	resume()
-	c.must(<-committed)
-	c.must(d.check("/primary"))
+	c.Must(<-committed)
+	c.Must(d.check("/primary"))
 }
 
 // A failover would not help if all machines mount the tablespace from one file server.
@@ -246,7 +247,7 @@ func TestHungDiskOfTablespaceIsReported(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
-		m.withoutAgent = m.name != "db3"
+		m.withoutAgent = m.Name != "db3"
 		d.attach(m)
 		m.start()
 	}
@@ -254,5 +255,5 @@ func TestHungDiskOfTablespaceIsReported(t *testing.T) {
 	c.primary().exec(fmt.Sprintf("create tablespace s location '%s'", d.device.Dir))
 	d.hang()
 	c.awaitProblem(d.device.Dir, hungDiskWarning)
-	c.must(d.check("/primary"))
+	c.Must(d.check("/primary"))
 }

@@ -8,12 +8,14 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // wantDrill runs a drill, and checks its exit code and both of its outputs.
 func (c *cluster) wantDrill(flags string, code int, pattern string) {
 	c.Helper()
-	cmd := c.command("", strings.Fields("drill --yes "+flags)...)
+	cmd := c.Command("", strings.Fields("drill --yes "+flags)...)
 	out, _ := cmd.CombinedOutput() // the exit code tells
 	c.Logf("drill %s:\n%s", flags, out)
 	if got := cmd.ProcessState.ExitCode(); got != code || !regexp.MustCompile(pattern).Match(out) {
@@ -41,26 +43,26 @@ func (c *cluster) findInRepository(pattern string) string {
 
 func TestDrillFindsDamagedBackup(t *testing.T) {
 	c := startCluster(t, func(m *machine) {
-		m.cluster.secure = true
+		m.cluster.Secure = true
 		m.cluster.tls = "on"
 		withRepository(m)
 	})
-	c.cairn("policy", "set", "balance=off")
+	c.Cairn("policy", "set", "balance=off")
 	primary := c.healthy()
 	primary.exec("insert into t values ('a')")
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.wantDrill("", 0, `switchover +passed .*\nrestore +passed`)
-	c.must(primary.check("/primary"))
+	c.Must(primary.check("/primary"))
 	c.awaitNoTraceOfDrill()
 
-	c.must(os.Truncate(c.findInRepository("backup/pg-0/latest/bundle/1"), 100))
-	c.awaitOutput("status", "No problems found") // only a restore can notice the damage
+	c.Must(os.Truncate(c.findInRepository("backup/pg-0/latest/bundle/1"), 100))
+	c.AwaitOutput("status", "No problems found") // only a restore can notice the damage
 	c.wantDrill("--only restore", 4, "cannot restore the shard")
-	c.awaitOutput("status", "the restore drill of pg/0 failed")
+	c.AwaitOutput("status", "the restore drill of pg/0 failed")
 	c.awaitNoTraceOfDrill()
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.wantDrill("--only restore", 0, "passed")
-	c.awaitOutput("status", "No problems found")
+	c.AwaitOutput("status", "No problems found")
 	c.awaitRows("a")
 }
 
@@ -78,10 +80,10 @@ func TestDrillFindsGapAndSparesObjectsOfUser(t *testing.T) {
 	c.wantDrill("--only switchover --accept-data-loss", 0, "passed")
 	primary.awaitValue("select count(*) from sessions", "0")
 	c.wantDrill("--only restore", 4, "has no backup")
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	segments := primary.writeSegments(2)
 	primary.archiveAll()
-	c.must(os.Remove(c.findInRepository("archive/pg-0/*/*/" + segments[1] + "*")))
+	c.Must(os.Remove(c.findInRepository("archive/pg-0/*/*/" + segments[1] + "*")))
 	c.wantDrill("--only restore", 4, `the archive has a gap [^:]*: take a new backup\n`)
 	c.awaitNoTraceOfDrill()
 }
@@ -91,35 +93,35 @@ func TestDrillGivesWayAndCleansUp(t *testing.T) {
 	c := startCluster(t, func(m *machine) {
 		withCommands(m)
 		commands := m.config["backup"].(map[string]any)["commands"].(map[string]string)
-		commands["restore"] += " && while [ -e " + m.cluster.dir + "/hold ]; do sleep 0.1; done"
+		commands["restore"] += " && while [ -e " + m.cluster.Dir + "/hold ]; do sleep 0.1; done"
 	})
 	c.healthy().exec("insert into t values ('a')")
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
-	c.must(os.WriteFile(c.dir+"/hold", nil, 0o644))
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Must(os.WriteFile(c.Dir+"/hold", nil, 0o644))
 	disturb := func(fault func(drill *os.Process)) string {
 		var out strings.Builder
-		c.awaitOutput("drill --only restore --dry-run", "planned")
-		cmd := c.command("", "drill", "--only", "restore", "--yes")
+		c.AwaitOutput("drill --only restore --dry-run", "planned")
+		cmd := c.Command("", "drill", "--only", "restore", "--yes")
 		cmd.Stdout = &out
-		c.must(cmd.Start())
+		c.Must(cmd.Start())
 		c.machines[0].awaitFiles("../*/pg/0/data.cairn-staged/PG_VERSION", 1)
 		fault(cmd.Process)
 		_ = cmd.Wait() // the output tells
 		c.awaitNoTraceOfDrill()
 		return out.String()
 	}
-	disturb(func(drill *os.Process) { c.must(drill.Kill()) })
+	disturb(func(drill *os.Process) { c.Must(drill.Kill()) })
 	disturb(func(*os.Process) {
 		for _, m := range c.machines {
-			m.kill()
+			m.Kill()
 		}
 		for _, m := range c.machines {
 			m.start()
 		}
 	})
-	out := disturb(func(*os.Process) { c.cairn("shard", "restore", "pg/0", "--latest", "--dry-run") })
-	c.must(contains(out, "skipped", "the test restore was cancelled"))
-	c.must(os.Remove(c.dir + "/hold"))
+	out := disturb(func(*os.Process) { c.Cairn("shard", "restore", "pg/0", "--latest", "--dry-run") })
+	c.Must(rig.Contains(out, "skipped", "the test restore was cancelled"))
+	c.Must(os.Remove(c.Dir + "/hold"))
 	c.wantDrill("--only restore", 0, "passed")
 	c.restore("--latest")
 	c.awaitRows("a")

@@ -16,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -47,27 +48,27 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	lead := func(group uint64) { led <- leader.Lead(ctx, copyOf(group, 1)) }
 	follow := func(a *postgres.Agent, group uint64) {
 		t.Helper()
-		c.await("an acknowledgement", func() error {
+		c.Await("an acknowledgement", func() error {
 			// Repeat the call as Cairn would, in case the standby's task has failed.
 			if err := a.Follow(ctx, copyOf(group, 3)); err != nil || len(led) == 0 {
 				return errors.Join(err, errors.New("Lead has not returned"))
 			}
 			return nil
 		})
-		c.must(<-led)
+		c.Must(<-led)
 	}
 	go lead(1)
 	follow(stale, 1)
 
-	c.must(leader.Drop(ctx, 0))
+	c.Must(leader.Drop(ctx, 0))
 	go lead(2)
-	c.await("the old standby to notice the new group", func() error {
+	c.Await("the old standby to notice the new group", func() error {
 		if len(led) > 0 {
 			t.Fatalf("Lead returned %v, although only a standby of the dropped group runs", <-led)
 		}
 		c.machines[0].writeWAL() // a clone becomes whole only when it has passed its former position
 		status, err := stale.Status(ctx)
-		return errors.Join(err, contains(fmt.Sprint(status), "was dropped"))
+		return errors.Join(err, rig.Contains(fmt.Sprint(status), "was dropped"))
 	})
 	follow(fresh, 2)
 }
@@ -83,8 +84,8 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledgeAfterAdoption(t *testing.T) {
 			s.agents[m] = m.openAgent()
 		}
 		primary.byHand("initdb", "-D", data, "--auth=trust", "--no-sync")
-		primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.path("old/log"),
-			"-o", fmt.Sprintf("-p %d -h %s -k %s", primary.port, primary.ip, primary.path("old")))
+		primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.Path("old/log"),
+			"-o", fmt.Sprintf("-p %d -h %s -k %s", primary.port, primary.IP, primary.Path("old")))
 		primary.exec("create table t (v text)")
 		s.beginEpoch(primary, fresh, stale)
 		adopt := func(group uint64, standby *machine) {
@@ -95,35 +96,37 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledgeAfterAdoption(t *testing.T) {
 			}
 			led := s.start(func(ctx context.Context) error { return s.agents[primary].Lead(ctx, copyFor(primary)) })
 			defer led.cancel()
-			s.await("the adoption", func() error {
+			s.Await("the adoption", func() error {
 				if err := s.agents[standby].Follow(ctx, copyFor(standby)); err != nil || len(led.result) == 0 {
 					return errors.Join(err, errors.New("Lead has not returned"))
 				}
 				return nil
 			})
-			s.must(<-led.result)
+			s.Must(<-led.result)
 		}
 		adopt(1, stale)
-		s.must(s.agents[primary].SetPaused(ctx, 0, true))
-		s.must(s.agents[primary].Release(ctx))
-		s.must(s.agents[primary].Drop(ctx, 0))
+		s.Must(s.agents[primary].SetPaused(ctx, 0, true))
+		s.Must(s.agents[primary].Release(ctx))
+		s.Must(s.agents[primary].Drop(ctx, 0))
 		adopt(2, fresh)
 
 		s.fence(fresh)
 		commit := s.startCommit("insert into t values ('a')")
-		s.await("the old standby to have the commit", func() error {
+		s.Await("the old standby to have the commit", func() error {
 			got, err := primary.query(`
 				select exists (select from pg_stat_activity where wait_event = 'SyncRep')
 				       and exists (select from pg_stat_replication where flush_lsn >= pg_current_wal_flush_lsn())`)
 			if len(commit.result) > 0 {
 				t.Fatalf("the commit returned %v, although only a standby of the dropped group runs", <-commit.result)
 			}
-			return errors.Join(err, contains(got, "t"))
+			return errors.Join(err, rig.Contains(got, "t"))
 		})
 		if got := primary.exec("select count(*) from pg_stat_activity where wait_event = 'SyncRep'"); got != "1" {
 			t.Errorf("got %s commits that wait for standbys, want 1", got)
 		}
-		s.await("the log", func() error { return contains(primary.read("pg/agent.log"), "standby of a dropped group") })
+		s.Await("the log", func() error {
+			return rig.Contains(primary.Read("pg/agent.log"), "standby of a dropped group")
+		})
 	})
 }
 
@@ -134,12 +137,12 @@ func rerunUnprivileged(t *testing.T) {
 		t.Fatal(err)
 	}
 	program := filepath.Join(tools, t.Name()) // that user cannot reach the original
-	if _, err := run(exec.Command("install", "-m", "755", self, program)); err != nil {
+	if _, err := rig.Output(exec.Command("install", "-m", "755", self, program)); err != nil {
 		t.Fatal(err)
 	}
 	cmd := exec.Command("runuser", "-u", "postgres", "--", program, "-test.run", "^"+t.Name()+"$", "-bin-dir", *binDir)
 	cmd.Dir, cmd.Env = "/", append(os.Environ(), toolsVariable+"="+tools)
-	if out, err := run(cmd); err != nil {
+	if out, err := rig.Output(cmd); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 }
@@ -147,23 +150,23 @@ func rerunUnprivileged(t *testing.T) {
 // openAgent runs the machine's agent in this process, without a Cairn node.
 func (m *machine) openAgent() *postgres.Agent {
 	m.port = 6532 // the process that started this one may use the same addresses
-	m.config["listen"] = fmt.Sprint(m.ip, ":", m.port)
+	m.config["listen"] = fmt.Sprint(m.IP, ":", m.port)
 	m.config["unresponsive_after"] = patience.String()
 	m.writeConfig()
-	cfg, err := postgres.ReadConfig(m.path("postgres.yaml"))
-	m.cluster.must(errors.Join(err, os.Mkdir(m.path("pg"), 0o755)))
-	log, err := os.Create(m.path("pg/agent.log"))
-	m.cluster.must(err)
+	cfg, err := postgres.ReadConfig(m.Path("postgres.yaml"))
+	m.cluster.Must(errors.Join(err, os.Mkdir(m.Path("pg"), 0o755)))
+	log, err := os.Create(m.Path("pg/agent.log"))
+	m.cluster.Must(err)
 	a, err := postgres.Open(m.cluster.Context(), cfg, slog.New(slog.NewTextHandler(log, nil)))
-	m.cluster.must(err)
-	m.cluster.Cleanup(func() { m.cluster.must(errors.Join(a.Close(context.Background()), log.Close())) })
+	m.cluster.Must(err)
+	m.cluster.Cleanup(func() { m.cluster.Must(errors.Join(a.Close(context.Background()), log.Close())) })
 	return a
 }
 
 // writeWAL commits a record on the server of openAgent, if it is up. It connects like the agent, which needs no lease.
 func (m *machine) writeWAL() {
 	conn, err := pgx.Connect(m.cluster.Context(),
-		"port=6532 dbname=postgres application_name=cairn-postgres synchronous_commit=local host="+m.path("pg"))
+		"port=6532 dbname=postgres application_name=cairn-postgres synchronous_commit=local host="+m.Path("pg"))
 	if err == nil {
 		defer conn.Close(context.Background())
 		_, _ = query(conn, "select pg_logical_emit_message(true, 'test', '')") // the caller repeats it

@@ -35,9 +35,9 @@ func TestHandOverAndFailover(t *testing.T) {
 		t.Helper()
 		hosts := fmt.Sprintf(
 			"host=%[1]s1,%[1]s2,%[1]s3 port=6432 user=%s dbname=postgres target_session_attrs=read-write",
-			c.subnet, superuser())
-		_, err := run(exec.Command(filepath.Join(*binDir, "psql"), "-X", hosts, "-c", sql))
-		c.must(err)
+			c.Subnet, superuser())
+		_, err := rig.Output(exec.Command(filepath.Join(*binDir, "psql"), "-X", hosts, "-c", sql))
+		c.Must(err)
 	}
 	first := c.primary()
 	second := c.others(first)[0]
@@ -55,7 +55,7 @@ func TestHandOverAndFailover(t *testing.T) {
 	libpq("insert into t values ('b')")
 	first.wantLog("rewinding", 0)
 	metrics, err := second.get("/metrics")
-	c.must(errors.Join(err, contains(metrics, `cairn_postgres_state{group="pg",shard="0",state="primary"} 1`,
+	c.Must(errors.Join(err, rig.Contains(metrics, `cairn_postgres_state{group="pg",shard="0",state="primary"} 1`,
 		`cairn_postgres_timeline{group="pg",shard="0"} `+next+"\n")))
 
 	second.killPostmaster()
@@ -65,8 +65,8 @@ func TestHandOverAndFailover(t *testing.T) {
 
 	standby := c.others(third)[0]
 	pid := standby.postmaster()
-	standby.stopCairn(syscall.SIGKILL)
-	standby.signal("cairn-postgres\x00run", syscall.SIGKILL)
+	standby.StopNode(syscall.SIGKILL)
+	standby.Signal(rig.Agent, syscall.SIGKILL)
 	libpq("insert into t values ('d')")
 	standby.awaitValue("select count(*) from t", "4")
 	standby.start()
@@ -77,10 +77,10 @@ func TestHandOverAndFailover(t *testing.T) {
 
 	lines, _ := exec.Command("ps", "axeww").Output()
 	for _, m := range c.machines {
-		if text := m.read("cairn.log") + m.read("pg/agent.log") + m.read("pg/0/server.log") +
-			m.read("pg/0/data/postgresql.auto.conf") + m.read("pg/0/data/pg_replslot/postgresql.auto.conf") +
+		if text := m.Read("cairn.log") + m.Read("pg/agent.log") + m.Read("pg/0/server.log") +
+			m.Read("pg/0/data/postgresql.auto.conf") + m.Read("pg/0/data/pg_replslot/postgresql.auto.conf") +
 			string(lines); strings.Contains(text, "s3cr") {
-			t.Errorf("the password appears in the logs, settings or processes of %s", m.name)
+			t.Errorf("the password appears in the logs, settings or processes of %s", m.Name)
 		}
 	}
 }
@@ -108,7 +108,7 @@ func TestNewStandbyStaysHealthy(t *testing.T) {
 				}
 			}
 			if !passed {
-				t.Errorf("the health check of %s never passes", m.name)
+				t.Errorf("the health check of %s never passes", m.Name)
 			}
 		})
 	}
@@ -147,13 +147,13 @@ func TestRewindWithoutWALClones(t *testing.T) {
 	old := c.primary()
 	segment := old.exec("checkpoint", "insert into t values ('old')", "select pg_walfile_name(pg_current_wal_lsn())")
 	old.diverge("select pg_switch_wal()", "insert into t values ('tail')", "checkpoint")
-	old.kill()
-	c.must(os.Remove(old.path("pg/0/data/pg_wal/" + segment)))
+	old.Kill()
+	c.Must(os.Remove(old.Path("pg/0/data/pg_wal/" + segment)))
 	c.successor(old).exec("insert into t values ('new')")
 	old.start()
 	c.awaitRows("new,old")
 	old.wantLog("the rewind failed, so the copy is cloned", 1)
-	if _, err := os.Stat(old.path("pg/0/data.cairn-old")); err == nil {
+	if _, err := os.Stat(old.Path("pg/0/data.cairn-old")); err == nil {
 		t.Error("the old data remains although the copy is whole")
 	}
 }
@@ -162,16 +162,16 @@ func TestFormerPrimaryThatReturnsAloneServesNothing(t *testing.T) {
 	c := startCluster(t, nil)
 	first := c.primary()
 	first.diverge()
-	first.kill()
+	first.Kill()
 	second := c.successor(first)
 	second.exec("insert into t values ('second')")
 	for _, m := range c.others(first) {
-		m.kill()
+		m.Kill()
 	}
 
 	first.start()
-	c.await("the agent", func() error { return first.check("/liveness") })
-	first.byHand("pg_ctl", "start", "-D", first.path("pg/0/data"), "-l", first.path("pg/0/server.log"))
+	c.Await("the agent", func() error { return first.check("/liveness") })
+	first.byHand("pg_ctl", "start", "-D", first.Path("pg/0/data"), "-l", first.Path("pg/0/server.log"))
 	_, err := first.query("select * from t")
 	c.wantRefused("a read of the former primary, started by hand", err)
 	if first.check("/health") == nil {
@@ -184,7 +184,7 @@ func TestFormerPrimaryThatReturnsAloneServesNothing(t *testing.T) {
 	}
 	third.start()
 	if p := c.primary(); p != third || p.exec("select string_agg(v, ',') from t") != "second" {
-		t.Errorf("%s leads, want %s with the row of the second primary", p.name, third.name)
+		t.Errorf("%s leads, want %s with the row of the second primary", p.Name, third.Name)
 	}
 }
 
@@ -195,19 +195,19 @@ func TestDeadlineWinsOverSessions(t *testing.T) {
 			c := startCluster(t, func(m *machine) { configure(m); m.parameters["wal_level"] = "logical" })
 			old := c.primary()
 			if name == "no module" {
-				c.awaitOutput("shard show pg/0", "without the module, a former primary can serve stale reads")
+				c.AwaitOutput("shard show pg/0", "without the module, a former primary can serve stale reads")
 			}
 			old.hangLogicalConsumer()
 			writer := old.session()
 			_, err := query(writer, "set synchronous_commit = local", "begin", "insert into t values ('late')")
-			c.must(err)
-			old.stopCairn(syscall.SIGKILL)
+			c.Must(err)
+			old.StopNode(syscall.SIGKILL)
 			c.successor(old).exec("insert into t values ('new')")
 			if _, err := query(writer, "commit"); err == nil {
 				t.Error("the former primary has committed")
 			}
-			c.await("the end of the former primary", func() error {
-				return contains(old.read("pg/agent.log"), "stopped because it had no lease")
+			c.Await("the end of the former primary", func() error {
+				return rig.Contains(old.Read("pg/agent.log"), "stopped because it had no lease")
 			})
 			old.start()
 			c.awaitRows("new")
@@ -218,11 +218,11 @@ func TestDeadlineWinsOverSessions(t *testing.T) {
 // hangLogicalConsumer connects a consumer that never confirms anything.
 func (m *machine) hangLogicalConsumer() {
 	conn, err := pgconn.Connect(m.cluster.Context(),
-		fmt.Sprintf("host=%s port=6432 user=%s dbname=postgres replication=database", m.ip, superuser()))
-	m.cluster.must(err)
+		fmt.Sprintf("host=%s port=6432 user=%s dbname=postgres replication=database", m.IP, superuser()))
+	m.cluster.Must(err)
 	m.cluster.Cleanup(func() { conn.Conn().Close() })
 	_, err = conn.Exec(m.cluster.Context(), "CREATE_REPLICATION_SLOT hung TEMPORARY LOGICAL test_decoding").ReadAll()
-	m.cluster.must(err)
+	m.cluster.Must(err)
 	conn.Exec(m.cluster.Context(), "START_REPLICATION SLOT hung LOGICAL 0/0")
 	m.awaitValue("select count(*) from pg_stat_replication where state = 'streaming'", "3")
 }
@@ -233,10 +233,10 @@ func TestHandOverEndsSessionsThatNeverEnd(t *testing.T) {
 	old.hangLogicalConsumer()
 	old.exec("insert into t values ('a')")
 	_, err := query(old.session(), "begin", "insert into t values ('open')")
-	c.must(err)
+	c.Must(err)
 	c.transfer(c.others(old)[0])
 	c.awaitRows("a")
-	c.awaitOutput("shard show pg/0", "planned hand-over from "+old.name)
+	c.AwaitOutput("shard show pg/0", "planned hand-over from "+old.Name)
 }
 
 func TestSessionsOutlastPauseOfNode(t *testing.T) {
@@ -245,12 +245,12 @@ func TestSessionsOutlastPauseOfNode(t *testing.T) {
 			c := startCluster(t, configure)
 			p := c.healthy()
 			session := p.session()
-			p.suspendNode()
+			p.Suspend(rig.Node)
 			resume := time.AfterFunc(3500*time.Millisecond, func() { p.Signal(rig.Node, syscall.SIGCONT) })
 			<-time.After(1500 * time.Millisecond) // longer than any lease
-			c.must(p.check("/primary"))
+			c.Must(p.check("/primary"))
 			_, err := query(session, "insert into t values ('a')")
-			c.must(err)
+			c.Must(err)
 			if resume.Stop() {
 				t.Fatal("the primary has committed without a lease")
 			}
@@ -265,7 +265,7 @@ func TestSessionsOutlastPauseOfNode(t *testing.T) {
 func TestFormerPrimaryIsShutDownCleanly(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.healthy()
-	old.suspendNode()
+	old.Suspend(rig.Node)
 	c.successor(old).exec("insert into t values ('new')")
 	old.Signal(rig.Node, syscall.SIGCONT)
 	c.awaitRows("new")
@@ -277,10 +277,10 @@ func TestWokenPrimaryRefusesReads(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()
 	reader := old.session()
-	old.suspendNode()
-	old.signal("", syscall.SIGSTOP)
+	old.Suspend(rig.Node)
+	old.Signal(rig.Agent|rig.Server, syscall.SIGSTOP)
 	c.successor(old).exec("insert into t values ('new')")
-	old.signal("postgres: ", syscall.SIGCONT) // only the server wakes
+	old.SignalMatching("postgres: ", syscall.SIGCONT) // only the server wakes
 	old.signalPostmaster(syscall.SIGCONT)
 	_, err := query(reader, "select count(*) from t")
 	c.wantRefused("a read in an open session", err)
@@ -309,7 +309,7 @@ func TestCancelledCommitStaysInvisible(t *testing.T) {
 		t.Errorf("before any standby has the commits: %s rows are visible, and %d clients have an answer",
 			got, len(done))
 	}
-	p.signal("walsender", syscall.SIGCONT)
+	p.SignalMatching("walsender", syscall.SIGCONT)
 	<-done
 	<-done
 	c.awaitRows("prepared,waits")
@@ -325,14 +325,14 @@ func TestCommitPreparedIsNotRefusedAfterItsEffect(t *testing.T) {
 	go func() { _, err := p.query("commit prepared 'p'"); done <- err }()
 	p.awaitValue("select count(*) from pg_stat_activity where wait_event = 'SyncRep'", "1")
 	for _, m := range c.machines { // the lease ends, and no other copy is promoted
-		m.signal("cairn-postgres\x00run", syscall.SIGSTOP)
-		m.suspendNode()
+		m.Signal(rig.Agent, syscall.SIGSTOP)
+		m.Suspend(rig.Node)
 	}
-	c.await("the end of the lease", func() error {
+	c.Await("the end of the lease", func() error {
 		_, err := p.query("select 1")
-		return contains(fmt.Sprint(err), "57P03")
+		return rig.Contains(fmt.Sprint(err), "57P03")
 	})
-	p.signal("walsender", syscall.SIGCONT)
+	p.SignalMatching("walsender", syscall.SIGCONT)
 	if err := <-done; err != nil {
 		t.Errorf("the standbys have the commit, but the client got %v", err)
 	}
@@ -342,8 +342,8 @@ func TestHungPrimaryIsReplaced(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.config["unresponsive_after"] = "4s" })
 	old := c.primary()
 	old.signalPostmaster(syscall.SIGSTOP)
-	old.signal("postgres: ", syscall.SIGSTOP)
-	c.awaitOutput("shard show pg/0", "did not answer for 9s")
+	old.SignalMatching("postgres: ", syscall.SIGSTOP)
+	c.AwaitOutput("shard show pg/0", "did not answer for 9s")
 	c.healthy().exec("insert into t values ('new')")
 	c.awaitRows("new")
 }
@@ -354,11 +354,11 @@ func TestStandbyWithoutItsWALIsCloned(t *testing.T) {
 	})
 	p := c.primary()
 	standby := c.others(p)[0]
-	standby.kill()
+	standby.Kill()
 	p.overflowSlots()
 	p.exec("insert into t values ('new')")
 	standby.start()
-	c.await("a healthy standby", func() error { return standby.check("/replica") })
+	c.Await("a healthy standby", func() error { return standby.check("/replica") })
 	standby.wantLog("the leader no longer has the WAL", 1) // it was not healthy before that
 	c.awaitRows("new")
 }
@@ -368,12 +368,12 @@ func TestDeletedCopyIsCloned(t *testing.T) {
 	p := c.primary()
 	p.exec("insert into t values ('a')")
 	standby := c.others(p)[0]
-	standby.kill()
-	c.must(os.RemoveAll(standby.path("pg/0/data")))
+	standby.Kill()
+	c.Must(os.RemoveAll(standby.Path("pg/0/data")))
 	standby.start()
 	c.awaitRows("a")
 	standby.wantLog("the copy is lost", 1) // an empty copy would vote as if it had acknowledged nothing
-	c.awaitOutput("events --kind copy-lost", standby.name)
+	c.AwaitOutput("events --kind copy-lost", standby.Name)
 }
 
 func TestLogicalSlotSurvivesFailover(t *testing.T) {
@@ -400,12 +400,12 @@ func TestAsyncLossIsReportedAndSetAside(t *testing.T) {
 	c.awaitRows("")
 	old.stallReplication()
 	old.exec("insert into t values ('acknowledged')")
-	old.kill()
+	old.Kill()
 	c.successor(old).exec("insert into t values ('new')")
 	old.start()
 	c.awaitRows("new")
-	c.awaitOutput("events --kind possible-loss", "failover with asynchronous replication", "read it with pg_waldump")
-	saved, _ := filepath.Glob(old.path("pg/0/set-aside/*/*"))
+	c.AwaitOutput("events --kind possible-loss", "failover with asynchronous replication", "read it with pg_waldump")
+	saved, _ := filepath.Glob(old.Path("pg/0/set-aside/*/*"))
 	if len(saved) == 0 {
 		t.Fatal("no WAL was set aside")
 	}
@@ -413,13 +413,13 @@ func TestAsyncLossIsReportedAndSetAside(t *testing.T) {
 		t.Errorf("%s lacks the lost row (error %v)", saved[len(saved)-1], err)
 	}
 
-	c.must(c.Violations(patience))
+	c.Must(c.Violations(patience))
 	c.MayLose("acknowledged")
-	c.must(os.RemoveAll(old.path("pg/0/set-aside")))
-	old.stopCairn(syscall.SIGTERM)
+	c.Must(os.RemoveAll(old.Path("pg/0/set-aside")))
+	old.StopNode(syscall.SIGTERM)
 	old.start()
 	c.transfer(old)
-	if got := strings.Count(old.read("cairn.log"), "set aside: "); got != 1 {
+	if got := strings.Count(old.Read("cairn.log"), "set aside: "); got != 1 {
 		t.Errorf("the node has reported the deleted WAL %d times, want once", got)
 	}
 }
@@ -432,18 +432,18 @@ func TestTimelinesWithGaps(t *testing.T) {
 	unused := fmt.Sprintf("pg/0/data/pg_wal/%08s.history", old.nextTimeline())
 	for _, m := range c.others(old) {
 		m.MayFailOver()
-		m.write("pg/0/data/postgresql.conf", "wrok_mem = 8MB\n") // a promotion is refused
+		m.Write("pg/0/data/postgresql.conf", "wrok_mem = 8MB\n") // a promotion is refused
 	}
-	old.kill()
-	c.awaitOutput("events --kind leader-changed", "failover from "+old.name)
+	old.Kill()
+	c.AwaitOutput("events --kind leader-changed", "failover from "+old.Name)
 	for _, m := range c.others(old) {
-		m.write("pg/0/data/postgresql.conf", "")
-		m.signal("postgres: ", syscall.SIGKILL)
+		m.Write("pg/0/data/postgresql.conf", "")
+		m.SignalMatching("postgres: ", syscall.SIGKILL)
 	}
 	old.start()
 	p := c.healthy()
 	p.exec("insert into t values ('a')")
-	if history := p.read(unused); !strings.Contains(history, "unused timeline") {
+	if history := p.Read(unused); !strings.Contains(history, "unused timeline") {
 		t.Errorf("%s has %q, want a placeholder", unused, history)
 	}
 	p.killPostmaster()
@@ -457,7 +457,7 @@ func TestRewindWithoutLeadersWALClones(t *testing.T) {
 	})
 	old := c.primary()
 	old.diverge()
-	old.kill()
+	old.Kill()
 	p := c.successor(old)
 	p.overflowSlots()
 	p.exec("insert into t values ('new')")
@@ -473,26 +473,26 @@ func (m *machine) overflowSlots() {
 		m.exec("select pg_logical_emit_message(true, 'test', 'fill')", "select pg_switch_wal()")
 	}
 	m.exec("checkpoint")
-	m.cluster.awaitOutput("shard show pg/0", "exceeded max_slot_wal_keep_size")
+	m.cluster.AwaitOutput("shard show pg/0", "exceeded max_slot_wal_keep_size")
 }
 
 func TestDataThatReturnsIsUsed(t *testing.T) {
 	c := startCluster(t, nil)
 	c.primary().exec("insert into t values ('a')")
 	for _, m := range c.machines {
-		m.kill()
-		c.must(os.Rename(m.path("pg/0/data"), m.path("pg/unmounted")))
+		m.Kill()
+		c.Must(os.Rename(m.Path("pg/0/data"), m.Path("pg/unmounted")))
 	}
 	for _, m := range c.machines {
 		m.start()
 	}
 	for _, m := range c.machines {
-		c.await("the loss", func() error {
-			return contains(m.read("pg/agent.log"), "the data directory has disappeared")
+		c.Await("the loss", func() error {
+			return rig.Contains(m.Read("pg/agent.log"), "the data directory has disappeared")
 		})
 	}
 	for _, m := range c.machines {
-		c.must(os.Rename(m.path("pg/unmounted"), m.path("pg/0/data")))
+		c.Must(os.Rename(m.Path("pg/unmounted"), m.Path("pg/0/data")))
 	}
 	c.awaitRows("a")
 }
@@ -505,7 +505,7 @@ func TestHandOverLeavesNoGapInArchive(t *testing.T) {
 	old := c.primary()
 	segment := old.exec("insert into t values ('a')", "select pg_walfile_name(pg_current_wal_lsn())")
 	c.transfer(c.others(old)[0])
-	if old.read("archive/"+segment) == "" {
+	if old.Read("archive/"+segment) == "" {
 		t.Errorf("the archive lacks %s", segment)
 	}
 }
@@ -515,7 +515,7 @@ func TestPrimaryWarnsThatCommitsWait(t *testing.T) {
 	p := c.primary()
 	c.pause()
 	for _, m := range c.others(p) {
-		m.byHand("pg_ctl", "stop", "-D", m.path("pg/0/data"))
+		m.byHand("pg_ctl", "stop", "-D", m.Path("pg/0/data"))
 	}
-	c.awaitOutput("shard show pg/0", p.name+": commits wait, because too few standbys stream")
+	c.AwaitOutput("shard show pg/0", p.Name+": commits wait, because too few standbys stream")
 }

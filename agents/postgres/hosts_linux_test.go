@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // Debian's installer writes such a line for the machine's own name.
@@ -20,35 +22,36 @@ func TestOwnNameOnLoopbackIsReported(t *testing.T) {
 	c.newLAN()
 	hosts := ""
 	for _, m := range c.machines {
-		hosts += fmt.Sprintln(m.ip, m.name)
+		hosts += fmt.Sprintln(m.IP, m.Name)
 	}
 	for _, m := range c.machines {
 		delete(m.config, "virtual_ips")
-		m.config["listen"] = m.name + ":6432"
-		m.write("hosts", strings.Replace(hosts, m.ip+" ", "127.0.1.1 ", 1))
-		m.write("start", fmt.Sprintf("#!/bin/sh\n"+
+		m.config["listen"] = m.Name + ":6432"
+		m.Write("hosts", strings.Replace(hosts, m.IP+" ", "127.0.1.1 ", 1))
+		m.Write("start", fmt.Sprintf("#!/bin/sh\n"+
 			`exec unshare --mount sh -ec 'mount --bind "$0" /etc/hosts; exec "$@"' %s %s "$@"`,
-			m.path("hosts"), m.Program))
-		m.Program = m.path("start")
-		c.must(os.Chmod(m.Program, 0o755))
+			m.Path("hosts"), m.Program))
+		m.Program = m.Path("start")
+		c.Must(os.Chmod(m.Program, 0o755))
 		m.start()
 	}
 	first := c.machines[0]
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	_, err := run(exec.CommandContext(ctx, "nsenter", "--net="+first.network, first.Program, "start", "--insecure",
-		"--store", first.path("other"), "--listen", "db1:7500", "--join", "db1:7500,db2:7500"))
-	if err := contains(fmt.Sprint(err), "db1:7500 resolves to 127.0.1.1:7500", "/etc/hosts"); err != nil {
+	_, err := rig.Output(exec.CommandContext(ctx, "nsenter", "--net="+first.network,
+		first.Program, "start", "--insecure",
+		"--store", first.Path("other"), "--listen", "db1:7500", "--join", "db1:7500,db2:7500"))
+	if err := rig.Contains(fmt.Sprint(err), "db1:7500 resolves to 127.0.1.1:7500", "/etc/hosts"); err != nil {
 		t.Errorf("a node that listens on that name: %v", err)
 	}
 
 	c.create()
 	for _, m := range c.machines {
-		c.awaitProblem(m.name+" resolves to 127.0.1.1", "/etc/hosts")
+		c.awaitProblem(m.Name+" resolves to 127.0.1.1", "/etc/hosts")
 	}
 	for _, m := range c.machines { // as the warning says
-		m.write("hosts", hosts)
-		m.signal("cairn-postgres\x00run", syscall.SIGTERM)
+		m.Write("hosts", hosts)
+		m.Signal(rig.Agent, syscall.SIGTERM)
 	}
 	c.healthy()
 	c.awaitProblem("No problems found")

@@ -21,18 +21,18 @@ func TestIdleAgentsNoticeChangesAndLeaveNoStatistics(t *testing.T) {
 	conn := p.session()
 	// askedAt returns when the server has last run a query about the configuration.
 	askedAt := func() time.Time {
-		c.must(supervisor.Wait(c.Context(), supervisor.Tick))
+		c.Must(supervisor.Wait(c.Context(), supervisor.Tick))
 		rows, err := session.QueryConfig[struct{ At time.Time }](c.Context(), conn, "select now()")
-		c.must(err)
+		c.Must(err)
 		return rows[0].At
 	}
 	const file = "pg/0/data/postgresql.conf"
 	for name, change := range map[string]func(){
-		"an edit":  func() { p.write(file, p.read(file)+"\n") },
+		"an edit":  func() { p.Write(file, p.Read(file)+"\n") },
 		"a reload": func() { p.exec("select pg_reload_conf()") },
 	} {
 		var before time.Time
-		c.await("a result is kept", func() error {
+		c.Await("a result is kept", func() error {
 			before = askedAt()
 			if !askedAt().Equal(before) {
 				return errors.New("the server was asked again")
@@ -40,7 +40,7 @@ func TestIdleAgentsNoticeChangesAndLeaveNoStatistics(t *testing.T) {
 			return nil
 		})
 		change()
-		c.must(supervisor.Wait(c.Context(), supervisor.Tick)) // a reload reaches the session a moment later
+		c.Must(supervisor.Wait(c.Context(), supervisor.Tick)) // a reload reaches the session a moment later
 		if askedAt().Equal(before) {
 			t.Errorf("%s went unnoticed", name)
 		}
@@ -56,9 +56,9 @@ func TestLoadOfShardIsThatOfItsClients(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
 	awaitRate := func(situation string, low, high float64) {
-		c.await("the load "+situation, func() error {
+		c.Await("the load "+situation, func() error {
 			var shard struct{ Rate float64 }
-			if err := json.Unmarshal([]byte(c.cairn("shard", "show", "pg/0", "-o", "json")), &shard); err != nil {
+			if err := json.Unmarshal([]byte(c.Cairn("shard", "show", "pg/0", "-o", "json")), &shard); err != nil {
 				return err
 			}
 			if shard.Rate < low || shard.Rate > high {

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 const (
@@ -20,7 +21,7 @@ func TestInSyncSetChangesWithoutCheckpointer(t *testing.T) {
 	runScript(t, 2, func(s *script) {
 		s.open()
 		primary, standby := s.machines[0], s.machines[1]
-		primary.signal("checkpointer", syscall.SIGSTOP)
+		primary.SignalMatching("checkpointer", syscall.SIGSTOP)
 		late := s.copyFor(primary)
 		s.confirmStandbys(standby)
 
@@ -28,11 +29,11 @@ func TestInSyncSetChangesWithoutCheckpointer(t *testing.T) {
 		s.setStandbys()
 		holder := primary.lockCatalog("pg_authid")
 		removal := s.start(s.confirm)
-		s.await("the rule", func() error {
-			return contains(primary.read("pg/0/data/pg_replslot/postgresql.auto.conf"), "_self")
+		s.Await("the rule", func() error {
+			return rig.Contains(primary.Read("pg/0/data/pg_replslot/postgresql.auto.conf"), "_self")
 		})
 		removal.interrupt()
-		s.must(holder.Close(s.Context()))
+		s.Must(holder.Close(s.Context()))
 		s.confirmStandbys(standby)
 		if err := s.agents[primary].Lead(s.Context(), late); err == nil {
 			s.Error("Lead with an earlier generation succeeded")
@@ -42,7 +43,7 @@ func TestInSyncSetChangesWithoutCheckpointer(t *testing.T) {
 		commit := s.startCommit("insert into t values ('a')")
 		s.awaitStalled(standby, commit)
 		s.confirmStandbys()
-		s.must(<-commit.result)
+		s.Must(<-commit.result)
 		primary.exec("select pg_terminate_backend(pid, 10000) from pg_stat_replication", "insert into t values ('b')")
 		primary.awaitValue(showRule, "cairn_self")
 
@@ -73,7 +74,7 @@ func TestRemovedStandbyDoesNotAcknowledge(t *testing.T) {
 		}
 		s.awaitStalled(slow, commit)
 		s.confirmStandbys(quick)
-		s.must(<-commit.result)
+		s.Must(<-commit.result)
 	})
 }
 
@@ -94,7 +95,7 @@ func TestStandbyIsRemovedWhileCommitBlocksLogins(t *testing.T) {
 				return err
 			})
 			s.confirmStandbys(standbys[i+1:]...)
-			s.must(<-commit.result)
+			s.Must(<-commit.result)
 		}
 	})
 }
@@ -110,20 +111,20 @@ func TestInterruptedLeadKeepsTheServer(t *testing.T) {
 
 		s.beginEpoch(next, former)
 		promotion := s.start(s.lead)
-		s.await("the epoch", func() error { return contains(next.read("pg/0/state.json"), `"Epoch": 2`) })
+		s.Await("the epoch", func() error { return rig.Contains(next.Read("pg/0/state.json"), `"Epoch": 2`) })
 		promotion.interrupt()
 		repeated := s.start(s.lead)
 		s.awaitStalled(former, repeated)
 		repeated.interrupt()
 		s.setStandbys()
-		s.must(s.lead(s.Context()))
+		s.Must(s.lead(s.Context()))
 		next.exec("insert into t values ('b')")
 		next.awaitValue(selectRows, "a,b")
 		if got := next.postmaster(); got != postmaster || !s.passes(next, "/primary") {
 			s.Errorf("got postmaster %d and %+v, want %d as the primary", got, s.agents[next].Reports(), postmaster)
 		}
 
-		s.must(s.agents[former].Drop(s.Context(), 0))
+		s.Must(s.agents[former].Drop(s.Context(), 0))
 		ended, cancel := context.WithCancel(s.Context())
 		cancel()
 		if err := s.agents[former].Lead(ended, s.copyFor(former)); err == nil || len(s.agents[former].Reports()) > 0 {
@@ -131,8 +132,8 @@ func TestInterruptedLeadKeepsTheServer(t *testing.T) {
 		}
 
 		// Without its agent, the primary must not wait for cairn_self.
-		s.must(s.agents[next].SetPaused(s.Context(), 0, true))
-		s.must(s.agents[next].Release(s.Context()))
+		s.Must(s.agents[next].SetPaused(s.Context(), 0, true))
+		s.Must(s.agents[next].Release(s.Context()))
 		next.awaitValue(showRule, "")
 		next.exec("insert into t values ('c')")
 	})
@@ -165,16 +166,16 @@ func TestDelayedObserverKeepsReceiving(t *testing.T) {
 		s.fence(first)
 		s.epoch++
 		s.beginEpoch(second)
-		s.must(s.lead(s.Context()))
+		s.Must(s.lead(s.Context()))
 		s.follow(first, observer)
 		write("c")
 
 		s.confirmStandbys(first)
-		s.must(s.agents[second].PrepareYield(s.Context(), 0, s.epoch, s.member(first)))
+		s.Must(s.agents[second].PrepareYield(s.Context(), 0, s.epoch, s.member(first)))
 		_, err := s.agents[second].Yield(s.Context(), 0, s.epoch, s.member(first))
-		s.must(err)
+		s.Must(err)
 		s.beginEpoch(first)
-		s.must(s.lead(s.Context()))
+		s.Must(s.lead(s.Context()))
 		s.follow(observer)
 		write("d")
 		observer.wantLog("cloning the leader", 1)
@@ -187,7 +188,7 @@ func TestDelayedObserverKeepsReceiving(t *testing.T) {
 			}
 		}
 
-		s.await("the leader to know the replay lag", func() error {
+		s.Await("the leader to know the replay lag", func() error {
 			if f := s.follower(observer); !f.CaughtUp || f.BytesUnapplied < 1<<20 {
 				return fmt.Errorf("got %+v", f)
 			}
@@ -201,7 +202,7 @@ func TestDelayedObserverKeepsReceiving(t *testing.T) {
 		observer.awaitValue(selectRows, "")
 		s.observer = nil
 		s.beginEpoch(observer)
-		s.must(s.lead(s.Context()))
+		s.Must(s.lead(s.Context()))
 		observer.awaitValue(selectRows, "a,b,c,d")
 	})
 }
@@ -216,7 +217,7 @@ func TestDelayedObserverIsRewoundAndCloned(t *testing.T) {
 		observer.awaitValue(selectRows, "tail")
 		s.fence(first)
 		s.beginEpoch(second)
-		s.must(s.lead(s.Context()))
+		s.Must(s.lead(s.Context()))
 		s.follow(first, observer)
 		second.exec("insert into t values ('a')")
 		observer.awaitValue(selectRows, "a")
@@ -230,12 +231,12 @@ func TestDelayedObserverIsRewoundAndCloned(t *testing.T) {
 		s.fence(observer)
 		s.fence(second)
 		s.beginEpoch(first)
-		s.must(s.lead(s.Context()))
+		s.Must(s.lead(s.Context()))
 		settings := postgres.Settings{
 			Parameters: map[string]string{"max_slot_wal_keep_size": "32MB", "wal_keep_size": "0"},
 			HBA:        first.config["pg_hba"].([]string),
 		}
-		s.must(s.agents[first].Reload(s.Context(), settings))
+		s.Must(s.agents[first].Reload(s.Context(), settings))
 		for range 5 {
 			first.writeWAL()
 			first.exec("select pg_switch_wal()")

@@ -7,6 +7,8 @@ import (
 	"os"
 	"os/exec"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 const lastCopy = "the-only-copy-of-this-row"
@@ -20,11 +22,11 @@ func (m *machine) unmount() (mount func()) {
 }
 
 func (m *machine) awaitLogged(text string) {
-	m.cluster.Await(text, func() error { return contains(m.Read("pg/agent.log"), text) })
+	m.cluster.Await(text, func() error { return rig.Contains(m.Read("pg/agent.log"), text) })
 }
 
 func (c *cluster) filesWithRow() string {
-	out, _ := exec.Command("grep", "-rlF", "-D", "skip", "--exclude=*.log", lastCopy, c.dir).Output()
+	out, _ := exec.Command("grep", "-rlF", "-D", "skip", "--exclude=*.log", lastCopy, c.Dir).Output()
 	return string(out)
 }
 
@@ -36,7 +38,7 @@ func (c *cluster) wantRowKept(m *machine, mount func(), rows string) {
 	if c.filesWithRow() == "" { // a standby passes its check only after it has deleted the data that it has replaced
 		c.Fatal("no file on any machine has the acknowledged row")
 	}
-	c.AwaitOutput("shard kept ls", m.name, "pg/0-data-")
+	c.AwaitOutput("shard kept ls", m.Name, "pg/0-data-")
 }
 
 func TestLateVolumeAfterRecovery(t *testing.T) {

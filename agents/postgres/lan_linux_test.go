@@ -21,6 +21,7 @@ import (
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
 
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/internal/testnet"
 )
 
@@ -39,12 +40,12 @@ func (c *cluster) newLAN() *lan {
 		c.Skip("SKIPPED: a network namespace needs root")
 	}
 	network, err := testnet.New(len(c.machines))
-	c.must(err)
+	c.Must(err)
 	c.Cleanup(func() {
 		for _, m := range c.machines {
-			m.kill()
+			m.Kill()
 		}
-		c.must(network.Remove())
+		c.Must(network.Remove())
 	})
 	v6 := fmt.Sprintf("2001:2:0:%d::", network.Number()+1) // reserved for tests by RFC 5180
 	l := &lan{
@@ -57,17 +58,17 @@ func (c *cluster) newLAN() *lan {
 	l.ip("address add %s254/64 dev %s nodad", v6, l.bridge)
 	for i, m := range c.machines {
 		name := network.Name(i)
-		m.ip, m.network, m.flags = network.Address(i), network.Path(i), append(m.flags, "--insecure")
-		m.config["listen"], m.config["pg_hba"] = m.ip+":6432", []string{"host all all samenet trust"}
+		m.IP, m.network, m.Flags = network.Address(i), network.Path(i), append(m.Flags, "--insecure")
+		m.config["listen"], m.config["pg_hba"] = m.IP+":6432", []string{"host all all samenet trust"}
 		m.config["virtual_ips"] = map[int][]string{0: {l.ipv4, l.ipv6}}
 		l.ip("-n %s link set eth0 down", name) // so that the link-local address skips the detection of duplicates too
 		l.ip("netns exec %s sysctl -w net.ipv6.conf.eth0.ndisc_notify=1 net.ipv6.conf.eth0.accept_dad=0", name)
 		l.ip("-n %s link set eth0 up", name)
 		l.ip("-n %s address add %s%d/64 dev eth0", name, v6, i+1)
 		namespace, err := netns.GetFromName(name)
-		c.must(err)
+		c.Must(err)
 		l.kernels[m], err = netlink.NewHandleAt(namespace, unix.NETLINK_ROUTE)
-		c.must(errors.Join(err, namespace.Close()))
+		c.Must(errors.Join(err, namespace.Close()))
 		c.Cleanup(l.kernels[m].Close)
 	}
 	return l
@@ -78,8 +79,8 @@ func (l *lan) port(m *machine) string { return filepath.Base(m.network) }
 
 func (l *lan) ip(format string, args ...any) {
 	l.Helper()
-	_, err := run(exec.Command("ip", strings.Fields(fmt.Sprintf(format, args...))...))
-	l.must(err)
+	_, err := rig.Output(exec.Command("ip", strings.Fields(fmt.Sprintf(format, args...))...))
+	l.Must(err)
 }
 
 // holders returns the names of the machines whose kernels have an address.
@@ -87,7 +88,7 @@ func (l *lan) holders(address string) (names []string) {
 	for _, m := range l.machines {
 		all, _ := l.kernels[m].AddrList(nil, netlink.FAMILY_ALL) // after an interruption, the next sample counts
 		if slices.ContainsFunc(all, func(a netlink.Addr) bool { return a.IP.String() == address }) {
-			names = append(names, m.name)
+			names = append(names, m.Name)
 		}
 	}
 	return names
@@ -96,8 +97,8 @@ func (l *lan) holders(address string) (names []string) {
 func (l *lan) awaitOnlyHolder(m *machine) {
 	l.Helper()
 	for _, address := range []string{l.ipv4, l.ipv6} {
-		l.await("one holder of "+address, func() error {
-			return contains(fmt.Sprint(l.holders(address)), "["+m.name+"]")
+		l.Await("one holder of "+address, func() error {
+			return rig.Contains(fmt.Sprint(l.holders(address)), "["+m.Name+"]")
 		})
 	}
 }
@@ -186,12 +187,12 @@ func (a *addressClient) write(ctx context.Context) (w addressWrite, err error) {
 // awaitWrite returns when a machine has first acknowledged a write after the given time.
 func (a *addressClient) awaitWrite(m *machine, after time.Time) (acked time.Time) {
 	a.Helper()
-	a.await("a write on "+m.name+" through "+a.address, func() error {
+	a.Await("a write on "+m.Name+" through "+a.address, func() error {
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		for _, w := range a.writes {
 			acked = w.acked
-			if w.machine == m.name && acked.After(after) {
+			if w.machine == m.Name && acked.After(after) {
 				return nil
 			}
 		}
@@ -220,7 +221,7 @@ func (a *addressClient) finishWithoutErrors(primary *machine) {
 	a.Helper()
 	a.awaitWrite(primary, time.Now())
 	a.finish(primary)
-	a.must(errors.Join(a.errs...))
+	a.Must(errors.Join(a.errs...))
 	var longest time.Duration
 	for _, w := range a.writes {
 		longest = max(longest, w.acked.Sub(w.sent))

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // separateSites moves some machines into a network namespace, behind a link with the given round trip. The other
@@ -23,8 +25,8 @@ func (c *cluster) separateSites(far []*machine, roundTrip time.Duration) (cut *a
 		c.Skip("SKIPPED: a network namespace needs root")
 	}
 	ip := func(format string, args ...any) {
-		_, err := run(exec.Command("ip", strings.Fields(fmt.Sprintf(format, args...))...))
-		c.must(err)
+		_, err := rig.Output(exec.Command("ip", strings.Fields(fmt.Sprintf(format, args...))...))
+		c.Must(err)
 	}
 	name := fmt.Sprint("site", os.Getpid())
 	ip("netns add %s", name)
@@ -34,14 +36,14 @@ func (c *cluster) separateSites(far []*machine, roundTrip time.Duration) (cut *a
 	ip("link set %sf netns %[1]s mtu 65000 up", name)
 	ip("-n %s link set lo up", name)
 	for i, m := range c.machines {
-		m.ip = fmt.Sprintf("198.19.%d.%d", os.Getpid()%256, i+1) // reserved for tests by RFC 2544
-		m.config["listen"], m.config["pg_hba"] = m.ip+":6432", []string{"host all all samenet trust"}
-		m.flags = append(m.flags, "--insecure")
+		m.IP = fmt.Sprintf("198.19.%d.%d", os.Getpid()%256, i+1) // reserved for tests by RFC 2544
+		m.config["listen"], m.config["pg_hba"] = m.IP+":6432", []string{"host all all samenet trust"}
+		m.Flags = append(m.Flags, "--insecure")
 		if slices.Contains(far, m) {
 			m.network = "/run/netns/" + name
-			ip("-n %s address add %s/24 dev %[1]sf", name, m.ip)
+			ip("-n %s address add %s/24 dev %[1]sf", name, m.IP)
 		} else {
-			ip("address add %s/24 dev %sn", m.ip, name)
+			ip("address add %s/24 dev %sn", m.IP, name)
 		}
 	}
 	cut = new(atomic.Bool)
@@ -53,11 +55,11 @@ func (c *cluster) separateSites(far []*machine, roundTrip time.Duration) (cut *a
 // openTunnel creates a network interface, and returns the file with its packets.
 func (c *cluster) openTunnel(name string) *os.File {
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
-	c.must(err)
+	c.Must(err)
 	req, err := unix.NewIfreq(name)
-	c.must(err)
+	c.Must(err)
 	req.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
-	c.must(unix.IoctlIfreq(fd, unix.TUNSETIFF, req))
+	c.Must(unix.IoctlIfreq(fd, unix.TUNSETIFF, req))
 	f := os.NewFile(uintptr(fd), name)
 	c.Cleanup(func() { _ = f.Close() })
 	return f

@@ -11,18 +11,20 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // refuseLogins hides a file that every new session reads. The open sessions keep working.
 func (m *machine) refuseLogins() (undo func()) {
-	path := m.path("pg/0/data/global/pg_filenode.map")
-	m.cluster.must(os.Rename(path, path+".away"))
-	return func() { m.cluster.must(os.Rename(path+".away", path)) }
+	path := m.Path("pg/0/data/global/pg_filenode.map")
+	m.cluster.Must(os.Rename(path, path+".away"))
+	return func() { m.cluster.Must(os.Rename(path+".away", path)) }
 }
 
 func (m *machine) awaitUnresponsive(path string) {
 	m.cluster.Helper()
-	m.cluster.await("a failing "+path, func() error { return contains(fmt.Sprint(m.check(path)), "unresponsive") })
+	m.cluster.Await("a failing "+path, func() error { return rig.Contains(fmt.Sprint(m.check(path)), "unresponsive") })
 }
 
 func TestRefusedLoginsAreReported(t *testing.T) {
@@ -31,10 +33,10 @@ func TestRefusedLoginsAreReported(t *testing.T) {
 	for path, m := range map[string]*machine{"/primary": p, "/replica": c.others(p)[0]} {
 		undo := m.refuseLogins()
 		m.awaitUnresponsive(path)
-		c.awaitProblem("pg/0 on "+m.name+": the server refuses every login", "pg_filenode.map")
+		c.awaitProblem("pg/0 on "+m.Name+": the server refuses every login", "pg_filenode.map")
 		m.awaitAlert(1)
 		undo()
-		c.await("a passing "+path, func() error { return m.check(path) })
+		c.Await("a passing "+path, func() error { return m.check(path) })
 	}
 
 	// The agent's own sessions override this parameter.
@@ -50,11 +52,11 @@ func TestRefusedLoginsOfSomeClientsOnlyCauseWarning(t *testing.T) {
 	})
 	postmaster, admin := m.postmaster(), m.session()
 	_, err := query(admin, "alter database postgres set session_preload_libraries = missing")
-	c.must(err)
+	c.Must(err)
 	c.awaitProblem("a test login over TCP fails", "missing")
 	m.wantPrimary(postmaster, "a wrong setting of one database")
 	_, err = query(admin, "alter database postgres reset all")
-	c.must(err)
+	c.Must(err)
 
 	for range 10 {
 		m.session()
@@ -64,7 +66,7 @@ func TestRefusedLoginsOfSomeClientsOnlyCauseWarning(t *testing.T) {
 
 	m.config["pg_hba"] = []string{"host all all 0.0.0.0/0 reject"}
 	_, err = m.agent("reload")
-	c.must(err)
+	c.Must(err)
 	c.awaitProblem("pg_hba.conf rejects every client")
 	m.wantPrimary(postmaster, "a rule that rejects all clients")
 }
@@ -73,19 +75,19 @@ func TestRefusedLoginsOfSomeClientsOnlyCauseWarning(t *testing.T) {
 func (m *machine) startSilentConsumer() {
 	c := m.cluster
 	conn, err := pgconn.Connect(c.Context(),
-		fmt.Sprintf("postgres://%s@%s:6432/postgres?replication=database&wal_sender_timeout=0", superuser(), m.ip))
-	c.must(err)
+		fmt.Sprintf("postgres://%s@%s:6432/postgres?replication=database&wal_sender_timeout=0", superuser(), m.IP))
+	c.Must(err)
 	c.Cleanup(func() { _ = conn.Conn().Close() })
-	c.must(conn.Exec(c.Context(), "CREATE_REPLICATION_SLOT silent TEMPORARY LOGICAL test_decoding").Close())
+	c.Must(conn.Exec(c.Context(), "CREATE_REPLICATION_SLOT silent TEMPORARY LOGICAL test_decoding").Close())
 	conn.Frontend().Send(&pgproto3.Query{String: "START_REPLICATION SLOT silent LOGICAL 0/0"})
-	c.must(conn.Frontend().Flush())
+	c.Must(conn.Frontend().Flush())
 	m.awaitValue("select state from pg_stat_replication where usename <> 'cairn'", "streaming")
 }
 
 // loseStream makes a standby connect again to a primary that refuses logins.
 func (m *machine) loseStream() {
-	m.signal("walreceiver", syscall.SIGTERM)
-	m.cluster.await("the end of the stream", func() error { return m.reports("not streaming") })
+	m.SignalMatching("walreceiver", syscall.SIGTERM)
+	m.cluster.Await("the end of the stream", func() error { return m.reports("not streaming") })
 }
 
 func TestForcedTransferNeedsNoStream(t *testing.T) {
@@ -96,8 +98,8 @@ func TestForcedTransferNeedsNoStream(t *testing.T) {
 	old.awaitUnresponsive("/primary")
 	next := c.others(old)[0]
 	next.loseStream()
-	t.Log(c.try("shard", "transfer", "pg/0", "--to", next.name, "--force")) // the other standby may have more WAL
-	c.awaitOutput("events", "a forced transfer")
+	t.Log(c.Try("shard", "transfer", "pg/0", "--to", next.Name, "--force")) // the other standby may have more WAL
+	c.AwaitOutput("events", "a forced transfer")
 	c.successor(old).awaitValue("select v from t", "a")
 }
 
@@ -109,10 +111,10 @@ func TestForcedTransferKeepsAsynchronousPrimary(t *testing.T) {
 	c.awaitProblem("would be unable to rejoin")
 	next.signalPostmaster(syscall.SIGSTOP) // it keeps streaming, but the preparation fails
 	transfer := exec.CommandContext(t.Context(), old.Program,
-		"shard", "transfer", "pg/0", "--to", next.name, "--force", "--host", old.hostFlag())
+		"shard", "transfer", "pg/0", "--to", next.Name, "--force", "--host", old.Host())
 	go func() { _ = transfer.Run() }() // it would keep trying until its timeout
-	c.awaitOutput("events", "cannot hand over")
-	if events := c.cairn("events"); contains(events, "a forced transfer") == nil {
+	c.AwaitOutput("events", "cannot hand over")
+	if events := c.Cairn("events"); rig.Contains(events, "a forced transfer") == nil {
 		t.Fatalf("the transfer has started a failover:\n%s", events)
 	}
 	old.wantPrimary(postmaster, "a forced transfer")
@@ -126,8 +128,8 @@ func TestRefusedLoginsDoNotPreventSwitchover(t *testing.T) {
 		next := c.others(old)[0]
 		old.exec(fmt.Sprintf("insert into t values ('%d')", i))
 		undo := old.refuseLogins()
-		c.cairn(append([]string{"shard", "transfer", "pg/0", "--to", next.name}, flags...)...)
-		c.must(next.check("/primary"))
+		c.Cairn(append([]string{"shard", "transfer", "pg/0", "--to", next.Name}, flags...)...)
+		c.Must(next.check("/primary"))
 		undo()
 	}
 	c.awaitRows("0,1")
@@ -141,7 +143,7 @@ func TestStoppedPostmasterDoesNotPreventSwitchover(t *testing.T) {
 	old := c.primary()
 	next := c.others(old)[0]
 	old.signalPostmaster(syscall.SIGSTOP)
-	c.cairn("shard", "transfer", "pg/0", "--to", next.name)
+	c.Cairn("shard", "transfer", "pg/0", "--to", next.Name)
 	next.exec("insert into t values ('a')")
 }
 
@@ -153,7 +155,7 @@ func TestRefusedLoginsCauseFailoverOnlyIfStandbysAcceptThem(t *testing.T) {
 	old.refuseLogins()
 	old.awaitLog("keeping a primary that refuses logins")
 	_, err := query(session, "insert into t values ('a')")
-	c.must(err)
+	c.Must(err)
 	if old.postmaster() != postmaster {
 		t.Fatal("the primary was replaced")
 	}

@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // The steps are those of docs/how-to/postgres/back-up.md. The restored server must keep its address when
@@ -20,10 +22,10 @@ func TestRestoreFromBackup(t *testing.T) {
 	source := c.primary()
 	source.exec("insert into t values ('saved')")
 	backup := source.ownDir("backup") + "/data"
-	source.byHand("pg_basebackup", "-h", source.path("pg"), "-p", "6432",
+	source.byHand("pg_basebackup", "-h", source.Path("pg"), "-p", "6432",
 		"-D", backup, "--checkpoint=fast", "--no-sync")
 	for _, m := range c.machines {
-		m.kill()
+		m.Kill()
 	}
 
 	c = newCluster(t, 3)
@@ -31,11 +33,11 @@ func TestRestoreFromBackup(t *testing.T) {
 		m.adopt(m.ownDir("old") + "/data")
 	}
 	p := c.machines[0]
-	data := p.path("old/data")
+	data := p.Path("old/data")
 	p.byHand("mv", backup, data)
 	p.byHand("rm", "-f", data+"/standby.signal", data+"/postgresql.auto.conf")
-	p.byHand("pg_ctl", "start", "-D", data, "-l", p.path("old/log"), "-t", "90",
-		"-o", fmt.Sprintf("-h %s -p 6432 -k %s", p.ip, p.path("old")))
+	p.byHand("pg_ctl", "start", "-D", data, "-l", p.Path("old/log"), "-t", "90",
+		"-o", fmt.Sprintf("-h %s -p 6432 -k %s", p.IP, p.Path("old")))
 	for _, m := range c.machines {
 		m.start()
 	}
@@ -43,21 +45,21 @@ func TestRestoreFromBackup(t *testing.T) {
 	c.awaitRows("saved")
 	c.transfer(c.machines[1])
 	c.awaitRows("saved")
-	p.awaitValue("show unix_socket_directories", p.path("old"))
+	p.awaitValue("show unix_socket_directories", p.Path("old"))
 }
 
 func TestUpdateRestartsStandbys(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
-	programs := filepath.Join(c.dir, "programs") // with the name bin, PostgreSQL would look for its libraries beside it
+	programs := filepath.Join(c.Dir, "programs") // with the name bin, PostgreSQL would look for its libraries beside it
 	update := func() {
 		t.Helper()
-		_, err := run(exec.Command("cp", "--remove-destination", filepath.Join(*binDir, "postgres"), programs))
-		c.must(err)
+		_, err := rig.Output(exec.Command("cp", "--remove-destination", filepath.Join(*binDir, "postgres"), programs))
+		c.Must(err)
 	}
-	_, err := run(exec.Command("cp", "--recursive", "--symbolic-link", *binDir, programs))
-	c.must(errors.Join(err, os.Chmod(programs, 0o755)))
-	c.must(os.Symlink(filepath.Join(*binDir, "../lib"), filepath.Join(c.dir, "lib"))) // for a relative run path
+	_, err := rig.Output(exec.Command("cp", "--recursive", "--symbolic-link", *binDir, programs))
+	c.Must(errors.Join(err, os.Chmod(programs, 0o755)))
+	c.Must(os.Symlink(filepath.Join(*binDir, "../lib"), filepath.Join(c.Dir, "lib"))) // for a relative run path
 	update()
 	for _, m := range c.machines {
 		m.config["bin_dir"] = programs
@@ -67,7 +69,7 @@ func TestUpdateRestartsStandbys(t *testing.T) {
 	awaitUpdated := func(machines []*machine) {
 		t.Helper()
 		for _, m := range machines {
-			c.await("the new program on "+m.name, func() error {
+			c.Await("the new program on "+m.Name, func() error {
 				program, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", m.postmaster()))
 				if err == nil && filepath.Base(program) != "postgres" {
 					err = errors.New("it runs " + program)
@@ -79,7 +81,7 @@ func TestUpdateRestartsStandbys(t *testing.T) {
 	p := c.healthy()
 	update()
 	awaitUpdated(c.others(p))
-	c.awaitOutput("shard show pg/0", "an update of PostgreSQL: applied when the server restarts at its next hand-over")
+	c.AwaitOutput("shard show pg/0", "an update of PostgreSQL: applied when the server restarts at its next hand-over")
 	c.transfer(c.others(c.healthy())[0])
 	awaitUpdated(c.machines)
 }
@@ -91,7 +93,7 @@ func TestRestartedStandbyReportsItsPosition(t *testing.T) {
 	written := p.exec("select pg_current_wal_flush_lsn()")
 	checkPosition := func() error {
 		var report struct{ LSN string }
-		c.await("a standby", func() error {
+		c.Await("a standby", func() error {
 			body, err := m.get("/replica")
 			return errors.Join(err, json.Unmarshal([]byte(body), &report))
 		})
@@ -100,36 +102,36 @@ func TestRestartedStandbyReportsItsPosition(t *testing.T) {
 		}
 		return nil
 	}
-	c.await("the WAL", checkPosition)
+	c.Await("the WAL", checkPosition)
 	before := m.postmaster()
 	m.killPostmaster()
-	c.await("another server", func() error {
+	c.Await("another server", func() error {
 		if out, err := m.query("select count(*) from pg_stat_wal_receiver where status = 'streaming'"); out != "1" ||
 			m.postmaster() == before {
 			return errors.Join(err, errors.New("no new server streams"))
 		}
 		return nil
 	})
-	c.must(checkPosition())
+	c.Must(checkPosition())
 }
 
 func TestRestartCommandReplacesAgent(t *testing.T) {
 	c := startCluster(t, func(m *machine) { // the command fails if the stopped node starts another agent
-		m.flags = []string{
+		m.Flags = []string{
 			"--restart-command",
 			fmt.Sprintf("%[1]s stop %[2]s && sleep 2 && ! %[1]s status %[2]s",
-				filepath.Join(tools, "cairn-postgres"), m.path("postgres.yaml")),
+				filepath.Join(tools, "cairn-postgres"), m.Path("postgres.yaml")),
 		}
 	})
 	m := c.others(c.primary())[0]
-	m.stopCairn(syscall.SIGTERM) // the next node finds an agent that it has not started
+	m.StopNode(syscall.SIGTERM) // the next node finds an agent that it has not started
 	m.start()
 	c.healthy()
-	c.await("the restart", func() error { // skips a node that still counts as down
-		out, err := c.try("restart", "--nodes", m.name, "--wait", "--settle", "1s",
+	c.Await("the restart", func() error { // skips a node that still counts as down
+		out, err := c.Try("restart", "--nodes", m.Name, "--wait", "--settle", "1s",
 			"--bake", "3s", "--deadline", "90s", "--max-slowdown", "0")
-		return errors.Join(err, contains(out, "1 of 1 nodes changed"),
-			contains(m.read("pg/agent.log"), "stopping the servers"))
+		return errors.Join(err, rig.Contains(out, "1 of 1 nodes changed"),
+			rig.Contains(m.Read("pg/agent.log"), "stopping the servers"))
 	})
 }
 
@@ -138,16 +140,16 @@ func TestServerThatDoesNotListenDoesNotLead(t *testing.T) {
 	p := c.primary()
 	deaf, other := c.others(p)[0], c.others(p)[1]
 	deaf.parameters["listen_addresses"] = ""
-	c.await("the reload", func() error { _, err := deaf.agent("reload"); return err })
-	c.awaitOutput("shard show pg/0", "the server does not listen on "+deaf.ip)
+	c.Await("the reload", func() error { _, err := deaf.agent("reload"); return err })
+	c.AwaitOutput("shard show pg/0", "the server does not listen on "+deaf.IP)
 
 	// Only that copy and the primary have the last commit, so Cairn chooses it first.
-	other.kill()
+	other.Kill()
 	p.exec("insert into t values ('a')")
-	p.kill()
+	p.Kill()
 	other.start()
-	c.await("the refusal", func() error {
-		return contains(deaf.read("cairn.log"), "cannot lead: the server does not listen")
+	c.Await("the refusal", func() error {
+		return rig.Contains(deaf.Read("cairn.log"), "cannot lead: the server does not listen")
 	})
 }
 
@@ -158,16 +160,16 @@ func TestPrimaryWithoutRoomForSlotHandsOver(t *testing.T) {
 	p.exec("select pg_create_physical_replication_slot('last')")
 	standbys := c.others(p)
 	c.add().start()
-	c.await("the move", func() error {
-		_, err := c.try("shard", "move", "pg/0", "--to", standbys[0].name+","+standbys[1].name+",db4")
+	c.Await("the move", func() error {
+		_, err := c.Try("shard", "move", "pg/0", "--to", standbys[0].Name+","+standbys[1].Name+",db4")
 		return err
 	})
-	c.awaitOutput("shard show pg/0", "a new copy waits for its slot: all replication slots are in use")
-	c.await("the hand-over", func() error {
-		_, _ = c.try("shard", "transfer", "pg/0", "--to", standbys[0].name)
-		return contains(p.read("pg/agent.log"), "handing over")
+	c.AwaitOutput("shard show pg/0", "a new copy waits for its slot: all replication slots are in use")
+	c.Await("the hand-over", func() error {
+		_, _ = c.Try("shard", "transfer", "pg/0", "--to", standbys[0].Name)
+		return rig.Contains(p.Read("pg/agent.log"), "handing over")
 	})
-	c.await("the new copy", func() error { return c.machines[3].check("/health") })
+	c.Await("the new copy", func() error { return c.machines[3].check("/health") })
 }
 
 func TestCloneAfterRebootObeysSnapshotRate(t *testing.T) {
@@ -176,12 +178,12 @@ func TestCloneAfterRebootObeysSnapshotRate(t *testing.T) {
 	for _, m := range c.machines {
 		m.start()
 	}
-	c.awaitOutput("policy set snapshot_rate=32MiB") // early, so that every node has stored it before the reboot
+	c.AwaitOutput("policy set snapshot_rate=32MiB") // early, so that every node has stored it before the reboot
 	c.create()
 	m := c.others(c.healthy())[0]
-	m.kill()
-	m.write("pg/agent.log", "")
-	c.must(os.RemoveAll(m.path("pg/0/data")))
+	m.Kill()
+	m.Write("pg/agent.log", "")
+	c.Must(os.RemoveAll(m.Path("pg/0/data")))
 	m.start()
 	m.awaitValue("select pg_is_in_recovery()", "t")
 	m.wantLog(fmt.Sprint("max_bytes_per_second=", 32<<20), 1)

@@ -14,6 +14,8 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // These tests take from the agent what an administrator or a failure can take: sessions, databases and processes.
@@ -23,7 +25,7 @@ func impatient(m *machine) { m.config["unresponsive_after"] = "2s" }
 // dialAs opens a session that lasts until the end of the test.
 func (m *machine) dialAs(user, database string) (*pgx.Conn, error) {
 	return pgx.Connect(m.cluster.Context(),
-		fmt.Sprintf("postgres://%s@%s:6432/%s?sslmode=disable", user, m.ip, database))
+		fmt.Sprintf("postgres://%s@%s:6432/%s?sslmode=disable", user, m.IP, database))
 }
 
 // lockCatalog locks a table on the primary, and returns the session that holds the lock when the given standbys have
@@ -32,7 +34,7 @@ func (m *machine) lockCatalog(table string, standbys ...*machine) *pgx.Conn {
 	m.cluster.Helper()
 	holder := m.session()
 	oid, err := query(holder, "select '"+table+"'::regclass::oid")
-	m.cluster.must(err)
+	m.cluster.Must(err)
 	const flush = "select pg_switch_wal()"
 	// Each session prepares its statements, because it cannot read the catalog later.
 	var observers []*pgx.Conn
@@ -50,23 +52,23 @@ func (m *machine) lockCatalog(table string, standbys ...*machine) *pgx.Conn {
 		_ = locked(observers[len(observers)-1])
 	}
 	_, err = query(holder, "begin", "lock "+table, flush)
-	m.cluster.must(err)
+	m.cluster.Must(err)
 	for _, conn := range observers {
-		m.cluster.await("the lock on a standby", func() error { return locked(conn) })
+		m.cluster.Await("the lock on a standby", func() error { return locked(conn) })
 	}
 	return holder
 }
 
 func (m *machine) awaitLog(text string) {
 	m.cluster.Helper()
-	m.cluster.await("the log of "+m.name, func() error { return contains(m.read("pg/agent.log"), text) })
+	m.cluster.Await("the log of "+m.Name, func() error { return rig.Contains(m.Read("pg/agent.log"), text) })
 }
 
 // wantPrimary checks that the given postmaster has led all the time.
 func (m *machine) wantPrimary(postmaster int, during string) {
 	m.cluster.Helper()
 	if err := m.check("/primary"); err != nil || m.postmaster() != postmaster {
-		m.cluster.Fatalf("%s: the primary was replaced (%v):\n%s", during, err, tail(m.read("pg/agent.log"), 5))
+		m.cluster.Fatalf("%s: the primary was replaced (%v):\n%s", during, err, tail(m.Read("pg/agent.log"), 5))
 	}
 }
 
@@ -82,16 +84,16 @@ func TestFailoverDuringCatalogLock(t *testing.T) {
 	// and the former primary has a tail that it cannot show to its agent.
 	second := c.primary()
 	behind, ahead := c.others(second)[0], c.others(second)[1]
-	behind.kill()
+	behind.Kill()
 	second.exec("select pg_switch_wal()", "insert into t values ('b')")
 	holder := second.lockCatalog("pg_authid", ahead)
-	second.signal("walsender", syscall.SIGSTOP)
+	second.SignalMatching("walsender", syscall.SIGSTOP)
 	_, err := query(holder, "insert into t values ('tail')", "select pg_switch_wal()")
-	c.must(err)
-	second.kill()
+	c.Must(err)
+	second.Kill()
 	behind.start()
 	if p := c.successor(second); p != ahead {
-		t.Errorf("%s leads, want %s, which has the last commit", p.name, ahead.name)
+		t.Errorf("%s leads, want %s, which has the last commit", p.Name, ahead.Name)
 	}
 	ahead.exec("insert into t values ('c')")
 	second.start()
@@ -107,7 +109,7 @@ func TestPrimaryOutlastsObstaclesOfItsAgent(t *testing.T) {
 	do := func(conn *pgx.Conn, statements ...string) {
 		t.Helper()
 		_, err := query(conn, statements...)
-		c.must(err)
+		c.Must(err)
 	}
 	const (
 		evict = `select pg_terminate_backend(pid) from pg_stat_get_activity(null)
@@ -116,20 +118,20 @@ func TestPrimaryOutlastsObstaclesOfItsAgent(t *testing.T) {
 	)
 
 	do(admin, "begin", "lock pg_authid", evict, outlast, outlast)
-	if n := p.signal("[local] authentication", 0); n > 2 {
+	if n := p.SignalMatching("[local] authentication", 0); n > 2 {
 		t.Errorf("%d logins of the agent wait for the lock, want at most 2", n)
 	}
-	c.awaitOutput("shard show pg/0", "the primary keeps running, but the agent cannot query it")
+	c.AwaitOutput("shard show pg/0", "the primary keeps running, but the agent cannot query it")
 	do(admin, "commit")
 	p.wantPrimary(postmaster, "a lock on pg_authid")
 
 	var hogs []*pgx.Conn
-	c.await("a refusal of the agent", func() error {
+	c.Await("a refusal of the agent", func() error {
 		do(admin, evict)
 		for conn, err := p.dial(0); err == nil; conn, err = p.dial(0) {
 			hogs = append(hogs, conn)
 		}
-		if n := p.signal("[local]", 0); n > 0 {
+		if n := p.SignalMatching("[local]", 0); n > 0 {
 			return fmt.Errorf("it has %d sessions", n)
 		}
 		return nil
@@ -137,22 +139,22 @@ func TestPrimaryOutlastsObstaclesOfItsAgent(t *testing.T) {
 	do(admin, outlast)
 	p.wantPrimary(postmaster, "no free connection slot")
 	for _, conn := range hogs {
-		c.must(conn.Close(context.Background()))
+		c.Must(conn.Close(context.Background()))
 	}
 
 	// The agent must also work without these: it hands over, and the standbys follow.
-	c.must(os.Remove(p.path("pg/.s.PGSQL.6432")))
+	c.Must(os.Remove(p.Path("pg/.s.PGSQL.6432")))
 	do(admin, "create database app", "create role other superuser login", "create role guest",
 		"alter role cairn set role guest", "alter role cairn set session_preload_libraries = missing",
 		"alter role "+superuser()+" nologin")
 	app, err := p.dialAs("other", "app")
-	c.must(err)
+	c.Must(err)
 	do(app, "drop database postgres with (force)", evict, outlast)
 	p.wantPrimary(postmaster, "no socket, superuser or database postgres")
 	next := c.others(p)[0]
 	c.transfer(next)
 	next.killPostmaster()
-	c.awaitOutput("events --kind leader-changed", "failover from "+next.name)
+	c.AwaitOutput("events --kind leader-changed", "failover from "+next.Name)
 	c.healthy()
 }
 
@@ -163,11 +165,11 @@ func TestFailoverToStandbysWithoutFreeSlots(t *testing.T) {
 		old := c.healthy()
 		var hogs []*pgx.Conn
 		for _, m := range c.others(old) {
-			m.signal("cairn-postgres\x00run", syscall.SIGSTOP)
-			m.signal("[local]", syscall.SIGTERM)
-			m.signal("postgres: cairn ", syscall.SIGTERM)
+			m.Signal(rig.Agent, syscall.SIGSTOP)
+			m.SignalMatching("[local]", syscall.SIGTERM)
+			m.SignalMatching("postgres: cairn ", syscall.SIGTERM)
 			for range slots - free {
-				c.await("a session", func() error {
+				c.Await("a session", func() error {
 					conn, err := m.dial(0)
 					if err == nil {
 						hogs = append(hogs, conn)
@@ -175,9 +177,9 @@ func TestFailoverToStandbysWithoutFreeSlots(t *testing.T) {
 					return err
 				})
 			}
-			m.signal("cairn-postgres\x00run", syscall.SIGCONT)
+			m.Signal(rig.Agent, syscall.SIGCONT)
 		}
-		old.kill()
+		old.Kill()
 		c.successor(old).exec(fmt.Sprintf("insert into t values ('%d')", free))
 		for _, conn := range hogs {
 			_ = conn.Close(context.Background()) // the agent may have ended it
@@ -191,7 +193,7 @@ func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
 	c := startCluster(t, impatient)
 	first := c.primary()
 	first.signalPostmaster(syscall.SIGSTOP)
-	c.awaitOutput("events", "it accepts no connections")
+	c.AwaitOutput("events", "it accepts no connections")
 
 	second := c.healthy()
 	standby := c.others(second)[0]
@@ -201,18 +203,18 @@ func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
 	c.healthy()
 	c.pause()
 	second.signalPostmaster(syscall.SIGSTOP)
-	c.await("a failing health check", func() error {
-		return contains(fmt.Sprint(second.check("/primary")), "unresponsive")
+	c.Await("a failing health check", func() error {
+		return rig.Contains(fmt.Sprint(second.check("/primary")), "unresponsive")
 	})
 	second.signalPostmaster(syscall.SIGCONT)
-	c.await("a passing health check", func() error { return second.check("/primary") })
-	c.cairn("shard", "resume", "pg/0")
+	c.Await("a passing health check", func() error { return second.check("/primary") })
+	c.Cairn("shard", "resume", "pg/0")
 
 	// During commit_delay, a session holds the lock that is needed to write the WAL.
 	writer := c.healthy().session()
 	p := c.primary()
 	_, err := query(writer, "set commit_siblings = 0", "set commit_delay = 100000")
-	c.must(err)
+	c.Must(err)
 	go func() {
 		for err := error(nil); err == nil; {
 			_, err = query(writer, "insert into t values ('slow')")
@@ -227,16 +229,16 @@ func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
 			}
 		}
 	}()
-	c.await("a process that is stopped while it writes the WAL", func() error {
+	c.Await("a process that is stopped while it writes the WAL", func() error {
 		p.SignalPIDs(syscall.SIGSTOP, int(writer.PgConn().PID()))
 		got, err := p.query("select pg_sleep(0.3)",
 			"select count(*) > 0 from pg_stat_activity where lower(wait_event) = 'walwrite'")
-		if err = errors.Join(err, contains(got, "t")); err != nil {
+		if err = errors.Join(err, rig.Contains(got, "t")); err != nil {
 			p.SignalPIDs(syscall.SIGCONT, int(writer.PgConn().PID()))
 		}
 		return err
 	})
-	c.awaitOutput("events", "it could not write its WAL")
+	c.AwaitOutput("events", "it could not write its WAL")
 	<-done
 	c.primary().exec("insert into t values ('new')")
 }
@@ -249,17 +251,17 @@ func TestStoppedReplicationProcessesAreReplaced(t *testing.T) {
 	p.exec("insert into t values ('a')")
 	c.awaitRows("a")
 	for _, m := range c.others(p) {
-		m.signal("walreceiver", syscall.SIGSTOP)
+		m.SignalMatching("walreceiver", syscall.SIGSTOP)
 	}
 	p.exec("insert into t values ('b')")
 	c.awaitRows("a,b")
 	p.wantPrimary(postmaster, "stopped senders and receivers")
 
 	for _, m := range c.others(p) { // neither may delay a failover
-		m.signal("walreceiver", syscall.SIGSTOP)
-		m.signal("postgres: startup", syscall.SIGSTOP)
+		m.SignalMatching("walreceiver", syscall.SIGSTOP)
+		m.SignalMatching("postgres: startup", syscall.SIGSTOP)
 	}
-	p.kill()
+	p.Kill()
 	c.successor(p).exec("insert into t values ('c')")
 }
 
@@ -268,10 +270,10 @@ func TestStandbyWithReplayLagIsShownAndNotElected(t *testing.T) {
 	for round := range 3 { // either standby may lead the range first
 		old := c.healthy()
 		slow, quick := c.others(old)[round%2], c.others(old)[1-round%2]
-		slow.signal("postgres: startup", syscall.SIGSTOP)
+		slow.SignalMatching("postgres: startup", syscall.SIGSTOP)
 		old.exec("insert into t values ('" + strconv.Itoa(round) + "')")
-		c.await("the lag", func() error {
-			out, err := c.try("shard", "show", "pg/0", "-o", "json")
+		c.Await("the lag", func() error {
+			out, err := c.Try("shard", "show", "pg/0", "-o", "json")
 			var view struct {
 				Members []struct {
 					State  string
@@ -284,12 +286,12 @@ func TestStandbyWithReplayLagIsShownAndNotElected(t *testing.T) {
 			for _, m := range view.Members {
 				got = append(got, fmt.Sprintf("%s %d %t", m.State, m.Lag, m.Replay > 0))
 			}
-			return errors.Join(err, contains(strings.Join(got, ","), "behind 0 true", "caught up 0 false"))
+			return errors.Join(err, rig.Contains(strings.Join(got, ","), "behind 0 true", "caught up 0 false"))
 		})
-		old.signal("walsender", syscall.SIGSTOP) // the standbys keep their equal positions
-		old.kill()
+		old.SignalMatching("walsender", syscall.SIGSTOP) // the standbys keep their equal positions
+		old.Kill()
 		if p := c.successor(old); p != quick {
-			t.Fatalf("round %d: %s leads, want %s, which has replayed everything", round, p.name, quick.name)
+			t.Fatalf("round %d: %s leads, want %s, which has replayed everything", round, p.Name, quick.Name)
 		}
 		old.start()
 	}

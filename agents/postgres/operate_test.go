@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -29,7 +30,7 @@ func TestSettings(t *testing.T) {
 		for _, m := range c.machines {
 			m.parameters[name] = value
 			_, err := m.agent("reload")
-			c.must(err)
+			c.Must(err)
 		}
 	}
 	p := c.primary()
@@ -40,15 +41,15 @@ func TestSettings(t *testing.T) {
 
 	p.parameters["work_mem"] = "much"
 	_, err := p.agent("reload")
-	c.must(contains(fmt.Sprint(err), `invalid value for parameter "work_mem"`))
+	c.Must(rig.Contains(fmt.Sprint(err), `invalid value for parameter "work_mem"`))
 	p.parameters["work_mem"], p.config["pg_hba"] = "8MB", []string{"host all all 127.0.0.0/8 trsut"}
 	_, err = p.agent("reload")
-	c.must(contains(fmt.Sprint(err), `invalid authentication method "trsut"`))
+	c.Must(rig.Contains(fmt.Sprint(err), `invalid authentication method "trsut"`))
 	p.parameters["work_mem"], p.config["pg_hba"] = "7MB", []string{"host all all 127.0.0.0/8 trust"}
 	p.awaitValue("show work_mem", "7MB")
 
 	_, err = p.query("alter system set synchronous_standby_names = ''")
-	c.must(contains(fmt.Sprint(err), "is managed by Cairn"))
+	c.Must(rig.Contains(fmt.Sprint(err), "is managed by Cairn"))
 	p.exec("alter system set lock_timeout = '77s'", "select pg_reload_conf()")
 
 	writer := p.session()
@@ -57,20 +58,20 @@ func TestSettings(t *testing.T) {
 		m.awaitValue("show max_connections", "120")
 	}
 	_, err = query(writer, "insert into t values ('a')")
-	c.must(err)
+	c.Must(err)
 	c.wantRestartsApart(c.others(p))
-	c.awaitOutput("shard show pg/0", "max_connections: applied when the server restarts at its next hand-over")
+	c.AwaitOutput("shard show pg/0", "max_connections: applied when the server restarts at its next hand-over")
 	next := c.others(c.healthy())[0]
 	c.transfer(next)
 	p.awaitValue("select current_setting('max_connections') || current_setting('lock_timeout')", "12077s")
 
 	reload("max_connections", 60) // standbys must not go below the primary
-	c.await("the restart of a standby", func() error {
-		return contains(p.read("pg/agent.log"), "--max_connections=120")
+	c.Await("the restart of a standby", func() error {
+		return rig.Contains(p.Read("pg/agent.log"), "--max_connections=120")
 	})
-	c.await("the restart of the other", func() error {
+	c.Await("the restart of the other", func() error {
 		third := slices.DeleteFunc(c.others(p), func(m *machine) bool { return m == next })[0]
-		return contains(third.read("pg/agent.log"), "--max_connections=120")
+		return rig.Contains(third.Read("pg/agent.log"), "--max_connections=120")
 	})
 	c.healthy()
 	c.transfer(p)
@@ -88,8 +89,8 @@ func (c *cluster) wantRestartsApart(standbys []*machine) {
 	c.healthy()
 	restart := regexp.MustCompile(
 		`(?s)(\S+ \S+) \S+ \S+ LOG:  received fast shutdown request.*?\n(\S+ \S+) \S+ \S+ LOG:  started streaming`)
-	a, b := restart.FindStringSubmatch(standbys[0].read("pg/0/server.log")),
-		restart.FindStringSubmatch(standbys[1].read("pg/0/server.log"))
+	a, b := restart.FindStringSubmatch(standbys[0].Read("pg/0/server.log")),
+		restart.FindStringSubmatch(standbys[1].Read("pg/0/server.log"))
 	if a == nil || b == nil {
 		c.Fatal("a standby has not restarted")
 	} else if a[1] < b[2] && b[1] < a[2] {
@@ -102,10 +103,10 @@ func TestAlterSystemIsRevertedWithoutModule(t *testing.T) {
 	p := c.primary()
 	rule := p.exec("show synchronous_standby_names")
 	p.exec("alter system set synchronous_standby_names = ''", "select pg_reload_conf()")
-	c.awaitOutput("shard show pg/0", "reverted ALTER SYSTEM for synchronous_standby_names")
+	c.AwaitOutput("shard show pg/0", "reverted ALTER SYSTEM for synchronous_standby_names")
 	p.awaitValue("show synchronous_standby_names", rule)
 	p.exec("alter system set synchronous_commit = off")
-	c.awaitOutput("shard show pg/0", "synchronous_commit = off, so a failover may lose acknowledged commits")
+	c.AwaitOutput("shard show pg/0", "synchronous_commit = off, so a failover may lose acknowledged commits")
 }
 
 // The agent rewrites postgresql.auto.conf within a second after each ALTER SYSTEM.
@@ -122,8 +123,8 @@ func TestAgentKeepsConcurrentAlterSystem(t *testing.T) {
 		p.exec(script...)
 	}
 	const file = "pg/0/data/postgresql.auto.conf"
-	c.await("the agent's upkeep", func() error { return contains(p.read(file), "include") })
-	if got := strings.Count(p.read(file), "test.p"); got != count {
+	c.Await("the agent's upkeep", func() error { return rig.Contains(p.Read(file), "include") })
+	if got := strings.Count(p.Read(file), "test.p"); got != count {
 		t.Errorf("got %d parameters after %d times ALTER SYSTEM", got, count)
 	}
 	p.wantLog("reverted ALTER SYSTEM", 0)
@@ -134,30 +135,30 @@ func TestPausedShardIsLeftAlone(t *testing.T) {
 	p := c.primary()
 	standby := c.others(p)[0]
 	c.pause()
-	standby.byHand("pg_ctl", "stop", "-D", standby.path("pg/0/data"))
-	c.awaitOutput("shard show pg/0", "the shard is paused, so the agent leaves the server alone")
+	standby.byHand("pg_ctl", "stop", "-D", standby.Path("pg/0/data"))
+	c.AwaitOutput("shard show pg/0", "the shard is paused, so the agent leaves the server alone")
 	if standby.postmaster() != 0 {
 		t.Error("the agent has started the standby")
 	}
 
 	next := p.nextTimeline()
-	p.byHand("pg_ctl", "restart", "-D", p.path("pg/0/data"), "-l", p.path("pg/0/server.log"), "--no-wait")
-	c.await("a new epoch on the same node", func() error {
+	p.byHand("pg_ctl", "restart", "-D", p.Path("pg/0/data"), "-l", p.Path("pg/0/server.log"), "--no-wait")
+	c.Await("a new epoch on the same node", func() error {
 		out, err := p.get("/primary")
-		return errors.Join(err, contains(out, `"timeline":`+next))
+		return errors.Join(err, rig.Contains(out, `"timeline":`+next))
 	})
 	p.exec("insert into t values ('a')")
-	c.cairn("shard", "resume", "pg/0")
+	c.Cairn("shard", "resume", "pg/0")
 	c.awaitRows("a")
 }
 
 func (c *cluster) pause() {
 	c.Helper()
-	c.cairn("shard", "pause", "pg/0")
+	c.Cairn("shard", "pause", "pg/0")
 	for _, m := range c.machines {
-		c.await("the pause", func() error {
+		c.Await("the pause", func() error {
 			out, err := m.get("/status")
-			return errors.Join(err, contains(out, `"paused":true`))
+			return errors.Join(err, rig.Contains(out, `"paused":true`))
 		})
 	}
 }
@@ -171,43 +172,43 @@ func TestAdoptAndRelease(t *testing.T) {
 	for _, m := range c.machines {
 		m.adopt(m.ownDir("old") + "/main")
 	}
-	p.byHand("initdb", "-D", p.path("old/main"), "--auth=trust", "--no-sync")
-	p.byHand("mv", p.path("old/main/postgresql.conf"), p.path("old/main/pg_hba.conf"),
-		p.path("old/main/pg_ident.conf"), p.path("old"))
+	p.byHand("initdb", "-D", p.Path("old/main"), "--auth=trust", "--no-sync")
+	p.byHand("mv", p.Path("old/main/postgresql.conf"), p.Path("old/main/pg_hba.conf"),
+		p.Path("old/main/pg_ident.conf"), p.Path("old"))
 	startByHand := func(m *machine) {
-		m.write("old/postgresql.conf", fmt.Sprintf(
+		m.Write("old/postgresql.conf", fmt.Sprintf(
 			"data_directory = '%[1]s/main'\nhba_file = '%[1]s/pg_hba.conf'\nunix_socket_directories = '%[1]s'\n"+
-				"listen_addresses = '%[2]s'\nport = 6432\nwork_mem = 9MB\n", m.path("old"), m.ip))
-		m.write("old/pg_hba.conf", "local all all peer\nhost all,replication all 127.0.0.0/8 trust\n")
-		m.byHand("pg_ctl", "start", "-D", m.path("old/main"), "-l", m.path("old/log"),
-			"-o", "--config-file="+m.path("old/postgresql.conf"))
+				"listen_addresses = '%[2]s'\nport = 6432\nwork_mem = 9MB\n", m.Path("old"), m.IP))
+		m.Write("old/pg_hba.conf", "local all all peer\nhost all,replication all 127.0.0.0/8 trust\n")
+		m.byHand("pg_ctl", "start", "-D", m.Path("old/main"), "-l", m.Path("old/log"),
+			"-o", "--config-file="+m.Path("old/postgresql.conf"))
 	}
 	startByHand(p)
-	standby.byHand("pg_basebackup", "-D", standby.path("old/main"), "-h", p.ip,
+	standby.byHand("pg_basebackup", "-D", standby.Path("old/main"), "-h", p.IP,
 		"-p", "6432", "--write-recovery-conf", "--checkpoint=fast")
 	startByHand(standby)
 	writer, reader := p.session(), standby.session()
 	_, err := query(writer, "create table t (v text)", "insert into t values ('before')")
-	c.must(err)
+	c.Must(err)
 
 	for _, m := range c.machines {
 		m.start()
 	}
 	c.create()
 	if got := c.healthy(); got != p {
-		t.Fatalf("%s leads, want the running primary on %s", got.name, p.name)
+		t.Fatalf("%s leads, want the running primary on %s", got.Name, p.Name)
 	}
-	c.awaitOutput("shard show pg/0", p.name+": without the module",
+	c.AwaitOutput("shard show pg/0", p.Name+": without the module",
 		"applied when the server restarts after the first hand-over")
 	_, err = query(writer, "insert into t values ('adopted')")
-	c.must(err)
+	c.Must(err)
 	_, err = query(reader, "select 1")
-	c.must(err)
+	c.Must(err)
 	c.machines[0].awaitValue("show work_mem", "9MB")
 
 	c.transfer(standby)
-	c.await("the end of all warnings", func() error {
-		if out := c.cairn("shard", "show", "pg/0"); strings.Contains(out, "warning") {
+	c.Await("the end of all warnings", func() error {
+		if out := c.Cairn("shard", "show", "pg/0"); strings.Contains(out, "warning") {
 			return errors.New(out)
 		}
 		return nil
@@ -215,21 +216,21 @@ func TestAdoptAndRelease(t *testing.T) {
 	c.awaitRows("adopted,before")
 
 	_, err = standby.agent("release")
-	c.must(contains(fmt.Sprint(err), "is not paused"))
+	c.Must(rig.Contains(fmt.Sprint(err), "is not paused"))
 	c.pause()
 	writer = standby.session()
 	for _, m := range c.machines {
 		_, err := m.agent("release")
-		c.must(err)
+		c.Must(err)
 	}
-	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.Cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
 	for _, m := range c.machines {
-		m.stopCairn(syscall.SIGTERM)
+		m.StopNode(syscall.SIGTERM)
 		_, err := m.agent("stop")
-		c.must(err)
+		c.Must(err)
 	}
 	_, err = query(writer, "insert into t values ('released')")
-	c.must(err)
+	c.Must(err)
 	for _, m := range c.machines {
 		m.awaitValue("select count(*) from t", "3")
 	}
@@ -240,50 +241,50 @@ func TestAdoptAndRelease(t *testing.T) {
 func TestBadInputIsNamedAndLeftAlone(t *testing.T) {
 	c := startCluster(t, nil)
 	m := c.others(c.primary())[0]
-	data, saved := m.path("pg/0/data"), m.path("pg/saved")
+	data, saved := m.Path("pg/0/data"), m.Path("pg/saved")
 	mistake := func(want string, make, correct func()) {
 		t.Helper()
-		m.kill()
+		m.Kill()
 		make()
 		m.start()
-		c.awaitOutput("shard show pg/0", want)
+		c.AwaitOutput("shard show pg/0", want)
 		if m.check("/health") == nil {
 			t.Errorf("%s: the copy is shown as healthy", want)
 		}
-		m.kill()
+		m.Kill()
 		correct()
 	}
 	var l net.Listener
 	mistake("address already in use", func() {
 		var err error
-		l, err = net.Listen("tcp", m.ip+":6432")
-		c.must(err)
+		l, err = net.Listen("tcp", m.IP+":6432")
+		c.Must(err)
 	}, func() { l.Close() })
-	mistake("password_file must have the same content on all nodes", func() { m.write("password", "wrong") }, func() {
-		m.write("password", password)
+	mistake("password_file must have the same content on all nodes", func() { m.Write("password", "wrong") }, func() {
+		m.Write("password", password)
 	})
-	version := m.read("pg/0/data/PG_VERSION")
-	mistake("has data of PostgreSQL 14", func() { m.write("pg/0/data/PG_VERSION", "14\n") }, func() {
-		m.write("pg/0/data/PG_VERSION", version)
+	version := m.Read("pg/0/data/PG_VERSION")
+	mistake("has data of PostgreSQL 14", func() { m.Write("pg/0/data/PG_VERSION", "14\n") }, func() {
+		m.Write("pg/0/data/PG_VERSION", version)
 	})
 	var control string
 	mistake("belongs to another cluster", func() {
-		c.must(os.Rename(data, saved))
+		c.Must(os.Rename(data, saved))
 		m.byHand("initdb", "-D", data, "--no-sync")
-		control = m.read("pg/0/data/global/pg_control") + m.read("pg/0/data/postgresql.auto.conf")
+		control = m.Read("pg/0/data/global/pg_control") + m.Read("pg/0/data/postgresql.auto.conf")
 	}, func() {
-		if m.read("pg/0/data/global/pg_control")+m.read("pg/0/data/postgresql.auto.conf") != control {
+		if m.Read("pg/0/data/global/pg_control")+m.Read("pg/0/data/postgresql.auto.conf") != control {
 			t.Error("the agent has changed the data of another cluster")
 		}
-		c.must(errors.Join(os.RemoveAll(data), os.Rename(saved, data)))
+		c.Must(errors.Join(os.RemoveAll(data), os.Rename(saved, data)))
 	})
 	m.start()
 	c.healthy()
 
 	m.byHand("pg_ctl", "promote", "-D", data, "--no-wait")
-	c.awaitOutput("shard show pg/0", "was promoted by hand")
-	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
-	c.await("the drop", func() error { return contains(m.read("pg/agent.log"), "deleting the copy") })
+	c.AwaitOutput("shard show pg/0", "was promoted by hand")
+	c.Cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.Await("the drop", func() error { return rig.Contains(m.Read("pg/agent.log"), "deleting the copy") })
 	if kept, _ := filepath.Glob(data + ".cairn-kept-*/PG_VERSION"); len(kept) != 1 {
 		t.Error("the drop has deleted the data of the server that was promoted by hand")
 	}
@@ -294,16 +295,16 @@ func TestServerWithBrokenConfigurationDoesNotLead(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
 	broken, other := c.others(p)[0], c.others(p)[1]
-	broken.write("pg/0/data/postgresql.conf", "work_mme = 1MB\n")
-	c.awaitOutput("shard show pg/0", "PostgreSQL cannot reload its configuration: unrecognized configuration parameter")
+	broken.Write("pg/0/data/postgresql.conf", "work_mme = 1MB\n")
+	c.AwaitOutput("shard show pg/0", "PostgreSQL cannot reload its configuration: unrecognized configuration parameter")
 
 	// Only that copy and the primary have the last commit, so Cairn chooses it first.
-	other.kill()
+	other.Kill()
 	p.exec("insert into t values ('a')")
-	p.kill()
+	p.Kill()
 	other.start()
-	c.await("the refusal", func() error {
-		return contains(broken.read("cairn.log"), "cannot lead: PostgreSQL cannot reload its configuration")
+	c.Await("the refusal", func() error {
+		return rig.Contains(broken.Read("cairn.log"), "cannot lead: PostgreSQL cannot reload its configuration")
 	})
 }
 
@@ -314,8 +315,8 @@ func TestInstancesStayBalanced(t *testing.T) {
 	for _, m := range c.machines {
 		m.start()
 	}
-	c.await("five nodes", func() error {
-		if out, err := c.try("node", "ls"); strings.Count(out, "active") != 5 {
+	c.Await("five nodes", func() error {
+		if out, err := c.Try("node", "ls"); strings.Count(out, "active") != 5 {
 			return errors.Join(err, errors.New(out))
 		}
 		return nil
@@ -326,7 +327,7 @@ func TestInstancesStayBalanced(t *testing.T) {
 		t.Helper()
 		start := time.Now()
 		// On a busy machine, creating thirty servers and spreading their primaries can take more than 90 seconds.
-		c.awaitWithin(3*patience, "balance "+name, func() error { return c.checkBalance(name, leading, holding) })
+		c.AwaitWithin(3*patience, "balance "+name, func() error { return c.checkBalance(name, leading, holding) })
 		rows++
 		for id := range *instances {
 			c.writeAndCount(id, rows)
@@ -336,24 +337,24 @@ func TestInstancesStayBalanced(t *testing.T) {
 	step("at first", c.machines, c.machines)
 
 	m := c.machines[4]
-	c.cairn("node", "drain", m.name, "--wait")
+	c.Cairn("node", "drain", m.Name, "--wait")
 	step("after the drain", c.others(m), c.machines)
-	m.stopCairn(syscall.SIGTERM)
+	m.StopNode(syscall.SIGTERM)
 	_, err := m.agent("stop")
-	c.must(err)
+	c.Must(err)
 	m.start()
-	c.cairn("node", "uncordon", m.name)
+	c.Cairn("node", "uncordon", m.Name)
 	step("after the restart", c.machines, c.machines)
 
 	c.add().start()
-	c.await("the new node", func() error {
-		out, err := c.try("shard-group", "show", "pg")
-		return errors.Join(err, contains(out, "db6"))
+	c.Await("the new node", func() error {
+		out, err := c.Try("shard-group", "show", "pg")
+		return errors.Join(err, rig.Contains(out, "db6"))
 	})
-	c.await("the decommission", func() error { _, err := c.try("node", "decommission", m.name, "--wait"); return err })
+	c.Await("the decommission", func() error { _, err := c.Try("node", "decommission", m.Name, "--wait"); return err })
 	step("after the replacement", c.others(m), c.others(m))
 	for id := range *instances {
-		if m.read(fmt.Sprintf("pg/%d/data/PG_VERSION", id)) != "" {
+		if m.Read(fmt.Sprintf("pg/%d/data/PG_VERSION", id)) != "" {
 			t.Errorf("the removed node still has shard %d", id)
 		}
 	}
@@ -373,14 +374,14 @@ func (c *cluster) checkBalance(name string, leading, holding []*machine) error {
 		for _, r := range reports {
 			switch mayLead := slices.Contains(leading, m); {
 			case r.State == "primary" && mayLead:
-				leader[r.Shard], primaries[m.name], led = m.name, primaries[m.name]+1, led+1
+				leader[r.Shard], primaries[m.Name], led = m.Name, primaries[m.Name]+1, led+1
 			case r.State != "standby":
-				return fmt.Errorf("shard %d on %s is %s", r.Shard, m.name, r.State)
+				return fmt.Errorf("shard %d on %s is %s", r.Shard, m.Name, r.State)
 			case mayLead:
-				standbys[r.Shard] = append(standbys[r.Shard], m.name)
+				standbys[r.Shard] = append(standbys[r.Shard], m.Name)
 			}
 		}
-		copies[m.name], all = len(reports), all+len(reports)
+		copies[m.Name], all = len(reports), all+len(reports)
 	}
 	even := led == *instances && all == 3**instances
 	for id, names := range standbys {
@@ -401,7 +402,7 @@ func (c *cluster) checkBalance(name string, leading, holding []*machine) error {
 func (c *cluster) writeAndCount(shard, n int) {
 	c.Helper()
 	var got string
-	c.await("a write", func() error {
+	c.Await("a write", func() error {
 		errs := []error{errors.New("no primary")}
 		for _, m := range c.machines {
 			conn, err := m.dial(shard)

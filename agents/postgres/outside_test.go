@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // These tests connect the primary to a server that Cairn does not manage.
@@ -16,8 +18,8 @@ func (c *cluster) startOutsider() *machine {
 	m := c.outsider("outsider", 98)
 	data := filepath.Join(m.ownDir("."), "data")
 	m.byHand("initdb", "-D", data, "--no-sync", "--auth=trust", "--encoding=UTF8")
-	m.byHand("pg_ctl", "start", "-D", data, "-l", m.path("log"), "-o",
-		"-p 6432 -h "+m.ip+" -k "+m.dir+" --wal_level=logical --wal_retrieve_retry_interval=200ms")
+	m.byHand("pg_ctl", "start", "-D", data, "-l", m.Path("log"), "-o",
+		"-p 6432 -h "+m.IP+" -k "+m.Dir+" --wal_level=logical --wal_retrieve_retry_interval=200ms")
 	m.exec("create table t (v text)", "create publication everything for table t")
 	return m
 }
@@ -30,7 +32,7 @@ func (m *machine) subscribe(publisher *machine, options string) {
 }
 
 func (m *machine) address() string {
-	return fmt.Sprintf("host=%s port=%d user=%s dbname=postgres", m.ip, m.port, superuser())
+	return fmt.Sprintf("host=%s port=%d user=%s dbname=postgres", m.IP, m.port, superuser())
 }
 
 func TestSubscriptionLosesNoRowInFailover(t *testing.T) {
@@ -40,14 +42,14 @@ func TestSubscriptionLosesNoRowInFailover(t *testing.T) {
 	c.awaitRows("a")
 	old.stallReplication()
 	lsn := publisher.exec("insert into t values ('b')", "select pg_current_wal_lsn()")
-	c.await("the worker to wait or to confirm", func() error {
-		return contains(old.exec("select bool_or(wait_event = 'SyncRep') from pg_stat_activity")+
+	c.Await("the worker to wait or to confirm", func() error {
+		return rig.Contains(old.exec("select bool_or(wait_event = 'SyncRep') from pg_stat_activity")+
 			publisher.exec("select bool_or(confirmed_flush_lsn >= '"+lsn+"') from pg_replication_slots"), "t")
 	})
-	old.signal("cairn-postgres\x00run", syscall.SIGSTOP) // it would kill the worker
-	old.killPostmaster()                                 // this ends the worker's wait
+	old.Signal(rig.Agent, syscall.SIGSTOP) // it would kill the worker
+	old.killPostmaster()                   // this ends the worker's wait
 	publisher.awaitValue("select bool_or(active) from pg_replication_slots", "f")
-	old.kill()
+	old.Kill()
 	p := c.successor(old)
 	publisher.exec("insert into t values ('c')")
 	p.awaitValue("select max(v) from t", "c")
@@ -68,14 +70,14 @@ func TestPrimaryWithoutLeaseCommitsNothingOutside(t *testing.T) {
 	outsider.exec("create table remote (v text)")
 	session := m.session()
 	_, err := query(session, "create extension postgres_fdw",
-		"create server s foreign data wrapper postgres_fdw options (host '"+outsider.ip+"', port '6432')",
+		"create server s foreign data wrapper postgres_fdw options (host '"+outsider.IP+"', port '6432')",
 		"create user mapping for current_user server s", "create foreign table remote (v text) server s",
 		"begin", "insert into remote values ('refused')")
-	c.must(err)
-	m.signal("cairn-postgres\x00run", syscall.SIGSTOP)
-	c.await("the end of the lease", func() error {
+	c.Must(err)
+	m.Signal(rig.Agent, syscall.SIGSTOP)
+	c.Await("the end of the lease", func() error {
 		_, err := m.query("select 1")
-		return contains(fmt.Sprint(err), "57P03")
+		return rig.Contains(fmt.Sprint(err), "57P03")
 	})
 	lsn := outsider.exec("insert into t values ('b')", "select pg_current_wal_lsn()")
 	_, err = query(session, "commit")
@@ -87,7 +89,7 @@ func TestPrimaryWithoutLeaseCommitsNothingOutside(t *testing.T) {
 	if outsider.exec(confirmed+" from pg_replication_slots") != "f" {
 		t.Error("the subscription has confirmed a row without the lease")
 	}
-	m.signal("cairn-postgres\x00run", syscall.SIGCONT)
+	m.Signal(rig.Agent, syscall.SIGCONT)
 	m.awaitValue(sqlAllRows, "a,b")
 }
 
@@ -100,14 +102,14 @@ func TestLogicalConsumerGetsNoDiscardedCommit(t *testing.T) {
 		m.awaitValue("select string_agg(slot_name, ',') from pg_replication_slots", "feed")
 	}
 	c.healthy()
-	old.signal("cairn-postgres\x00run", syscall.SIGSTOP) // the server keeps running throughout the failover
+	old.Signal(rig.Agent, syscall.SIGSTOP) // the server keeps running throughout the failover
 	old.stallReplication()
 	// The agents' sessions need no lease, so this commit succeeds even if the machine is slow.
-	old.byHand("psql", "host="+old.path("pg")+" port=6432 dbname=postgres application_name=cairn-postgres",
+	old.byHand("psql", "host="+old.Path("pg")+" port=6432 dbname=postgres application_name=cairn-postgres",
 		"-c", "set synchronous_commit = local; insert into t values ('tail')")
-	old.stopCairn(syscall.SIGKILL)
+	old.StopNode(syscall.SIGKILL)
 	p := c.successor(old)
-	old.kill()
+	old.Kill()
 	if got := consumer.exec(sqlAllRows); got != "a" {
 		t.Fatalf("the consumer has the rows %q, want only a", got)
 	}
@@ -133,10 +135,10 @@ func TestPollOfLogicalSlotWaitsForStandbys(t *testing.T) {
 	p.exec("insert into t values ('b')")
 	p.diverge()
 	got, err := query(consumer, "set statement_timeout = '1s'", poll)
-	if err := contains(fmt.Sprint(err), "statement timeout"); err != nil {
+	if err := rig.Contains(fmt.Sprint(err), "statement timeout"); err != nil {
 		t.Fatalf("the poll returned %q, although no standby has the last commit: %v", got, err)
 	}
-	p.signal("walsender cairn", syscall.SIGCONT)
+	p.SignalMatching("walsender cairn", syscall.SIGCONT)
 	p.awaitValue("select active from pg_replication_slots where slot_name = 'consumer'", "f")
 	if got := p.exec(poll); got != "b,tail" {
 		t.Errorf("poll after the standbys have answered: got %q, want b,tail", got)
@@ -157,7 +159,7 @@ func TestTestRestoreLeavesPublisherAlone(t *testing.T) {
 	publisher := c.startOutsider()
 	original.subscribe(publisher, "")
 	original.backUp()
-	original.kill()
+	original.Kill()
 	publisher.exec("insert into t values ('b')")
 
 	trial := newCluster(t, 1)

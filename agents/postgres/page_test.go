@@ -14,6 +14,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // page runs the sh blocks of a page of the documentation, one after the other.
@@ -38,9 +40,9 @@ systemctl() { echo "$machine $1" >&3; read -r <&4; }
 // openPage reads a page, and replaces example values, which are given in pairs. The test must run all its blocks.
 func (c *cluster) openPage(path string, host *machine, replacements ...string) *page {
 	text, err := os.ReadFile(filepath.Join("../../docs", path))
-	c.must(err)
+	c.Must(err)
 	p := &page{cluster: c, env: []string{
-		"PATH=" + tools + ":" + *binDir + ":" + os.Getenv("PATH"), "CAIRN_HOST=" + host.hostFlag(),
+		"PATH=" + tools + ":" + *binDir + ":" + os.Getenv("PATH"), "CAIRN_HOST=" + host.Host(),
 		"PGPORT=6432", "PGDATABASE=postgres", "PGUSER=" + superuser(),
 	}}
 	for _, m := range shellBlock.FindAllStringSubmatch(string(text), -1) {
@@ -61,18 +63,18 @@ func (p *page) next(systemctl func(machine, verb string), want ...string) {
 	ctx, cancel := context.WithTimeout(p.Context(), patience)
 	defer cancel()
 	requests, requestWriter, err := os.Pipe()
-	p.must(err)
+	p.Must(err)
 	defer requests.Close()
 	replyReader, replies, err := os.Pipe()
-	p.must(err)
+	p.Must(err)
 	defer replies.Close()
 	var out strings.Builder
 	cmd := exec.CommandContext(ctx, "bash", "-ec", remoteShell+p.blocks[0])
-	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = p.dir, append(os.Environ(), p.env...), &out, &out
+	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = p.Dir, append(os.Environ(), p.env...), &out, &out
 	cmd.ExtraFiles, cmd.SysProcAttr = []*os.File{requestWriter, replyReader}, &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	start := time.Now()
-	p.must(errors.Join(cmd.Start(), requestWriter.Close(), replyReader.Close()))
+	p.Must(errors.Join(cmd.Start(), requestWriter.Close(), replyReader.Close()))
 	for lines := bufio.NewScanner(requests); lines.Scan(); fmt.Fprintln(replies) {
 		machine, verb, _ := strings.Cut(lines.Text(), " ")
 		systemctl(machine, verb)
@@ -80,12 +82,12 @@ func (p *page) next(systemctl func(machine, verb string), want ...string) {
 	err = cmd.Wait()
 	p.Logf("at %s, in %.1f s:\n%s%s", start.Format(time.TimeOnly), time.Since(start).Seconds(), p.blocks[0], &out)
 	p.blocks = p.blocks[1:]
-	p.must(errors.Join(err, contains(out.String(), want...)))
+	p.Must(errors.Join(err, rig.Contains(out.String(), want...)))
 }
 
 // wantRefusal runs a command of cairn that must fail for a reason.
 func (c *cluster) wantRefusal(command, reason string) {
 	c.Helper()
-	_, err := c.try(strings.Fields(command)...)
-	c.must(contains(fmt.Sprint(err), reason))
+	_, err := c.Try(strings.Fields(command)...)
+	c.Must(rig.Contains(fmt.Sprint(err), reason))
 }

@@ -114,7 +114,7 @@ func TestRestoreBackupOfPatroni(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c := startPatroni(t, 2, "{sync}", "true", "{config}", dir)
 			p := c.members[0]
-			p.byHand("patronictl", "-c", p.path("patroni.yml"), "pause")
+			p.byHand("patronictl", "-c", p.Path("patroni.yml"), "pause")
 			c.awaitPaused(true)
 			for _, m := range c.members {
 				c.stopMember(m)
@@ -125,11 +125,11 @@ func TestRestoreBackupOfPatroni(t *testing.T) {
 			}
 			c.create("replicas=2", "witnesses=1", "--wait")
 			p.exec("insert into t values (2)")
-			c.cairn("shard", "restore", "pg/0", "--to-lsn", target, "--wait")
+			c.Cairn("shard", "restore", "pg/0", "--to-lsn", target, "--wait")
 			c.primary().exec("insert into t values (3)")
 			for _, m := range c.members {
 				m.awaitValue("select array_agg(n order by n) from t", "{1,3}")
-				m.awaitValue("show hba_file", m.path(dir+"/pg_hba.conf"))
+				m.awaitValue("show hba_file", m.Path(dir+"/pg_hba.conf"))
 			}
 		})
 	}
@@ -139,19 +139,19 @@ func TestCloneForgetsPatronisPaths(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
 	const settings, rules = "pg/0/data/postgresql.conf", "pg/0/data/pg_hba.conf"
-	p.write(settings, p.read(settings)+"hba_file = '"+p.path(rules)+"'\n")
+	p.Write(settings, p.Read(settings)+"hba_file = '"+p.Path(rules)+"'\n")
 	m := c.others(p)[0]
-	m.kill()
-	c.must(os.RemoveAll(m.path("pg/0/data")))
+	m.Kill()
+	c.Must(os.RemoveAll(m.Path("pg/0/data")))
 	m.start()
-	m.awaitValue("show hba_file", m.path(rules))
+	m.awaitValue("show hba_file", m.Path(rules))
 }
 
 func (c *patroniCluster) runPage(replacements ...string) {
 	db1, db2 := c.members[0], c.members[1]
 	p := c.openPage("how-to/postgres/patroni.md", db1, append(replacements,
-		"/etc/patroni/config.yml", db1.path("patroni.yml"), "db2:8008", db2.ip+":8009",
-		"-h db2", "-v ON_ERROR_STOP=1 -h "+db2.ip, "-h $host", "-v ON_ERROR_STOP=1 -h "+c.subnet+"${host#db}")...)
+		"/etc/patroni/config.yml", db1.Path("patroni.yml"), "db2:8008", db2.IP+":8009",
+		"-h db2", "-v ON_ERROR_STOP=1 -h "+db2.IP, "-h $host", "-v ON_ERROR_STOP=1 -h "+c.Subnet+"${host#db}")...)
 	p.env = append(p.env, "no_proxy=*")
 	load := c.startInserts()
 	for _, m := range c.machines {
@@ -170,15 +170,15 @@ func (c *patroniCluster) runPage(replacements ...string) {
 		p.next(nil, "active")
 		p.next(nil)
 	})
-	c.awaitOutput("shard show pg/0", db1.name+": shared_preload_libraries: applied when the server restarts")
+	c.AwaitOutput("shard show pg/0", db1.Name+": shared_preload_libraries: applied when the server restarts")
 	p.next(nil, "transferred")
 	c.awaitNoWarnings()
 	db2.awaitValue("select current_setting('work_mem') || current_setting('max_connections')", "9MB120")
-	db2.kill()
+	db2.Kill()
 	c.awaitInserts(load)
 	db2.start()
 	c.awaitNoWarnings()
-	c.awaitOutput("shard transfer pg/0 --to db2")
+	c.AwaitOutput("shard transfer pg/0 --to db2")
 	c.awaitNoWarnings()
 
 	if c.tls != "" {
@@ -187,9 +187,9 @@ func (c *patroniCluster) runPage(replacements ...string) {
 	c.undisturbed("the hand-back", load, func() {
 		p.next(nil, "released")
 		p.next(c.onMembers(func(m *machine) {
-			m.stopCairn(syscall.SIGTERM)
+			m.StopNode(syscall.SIGTERM)
 			_, err := m.agent("stop")
-			c.must(err)
+			c.Must(err)
 		}))
 		p.next(c.onMembers(c.startMember))
 		p.next(c.onMembers(c.startMember))
@@ -221,19 +221,19 @@ func startPatroni(t *testing.T, n int, replacements ...string) *patroniCluster {
 	t.Parallel()
 	c := &patroniCluster{cluster: newCluster(t, 3), processes: map[*machine]*rig.Process{}}
 	c.members, c.machines[2].withoutAgent = c.machines[:n:n], n < 3
-	primary, etcd := c.members[0], c.subnet+"9:2379"
+	primary, etcd := c.members[0], c.Subnet+"9:2379"
 	primary.spawn("etcd", "--data-dir", primary.ownDir("old")+"/etcd",
-		"--listen-peer-urls", "http://"+c.subnet+"9:2380",
+		"--listen-peer-urls", "http://"+c.Subnet+"9:2380",
 		"--listen-client-urls", "http://"+etcd, "--advertise-client-urls", "http://"+etcd)
 	for _, m := range c.members {
-		fill := strings.NewReplacer(append(replacements, "{name}", m.name, "{ip}", m.ip, "{dir}", m.dir, "{etcd}", etcd,
+		fill := strings.NewReplacer(append(replacements, "{name}", m.Name, "{ip}", m.IP, "{dir}", m.Dir, "{etcd}", etcd,
 			"{bin}", *binDir, "{user}", superuser(), "{repository}", c.repository())...).Replace
-		m.write("patroni.yml", fill(patroniConfig))
-		m.write("pgbackrest.conf", fill(patroniArchiveConfig))
-		m.byHand("touch", m.ownDir("etc")+"/postgresql.conf", m.path("etc/pg_ident.conf"))
+		m.Write("patroni.yml", fill(patroniConfig))
+		m.Write("pgbackrest.conf", fill(patroniArchiveConfig))
+		m.byHand("touch", m.ownDir("etc")+"/postgresql.conf", m.Path("etc/pg_ident.conf"))
 		m.adopt(m.ownDir("old") + "/main")
 		m.config["backup"] = map[string]any{
-			"pgbackrest": map[string]string{"config": m.path("pgbackrest.conf"), "stanza": "main"},
+			"pgbackrest": map[string]string{"config": m.Path("pgbackrest.conf"), "stanza": "main"},
 		}
 		m.parameters["shared_preload_libraries"] = "pg_stat_statements"
 		c.startMember(m)
@@ -261,18 +261,18 @@ func (m *machine) spawn(args ...string) *rig.Process {
 
 func (m *machine) onPatroniArchive(args ...string) {
 	m.cluster.Helper()
-	m.byHand("pgbackrest", append(args, "--config="+m.path("pgbackrest.conf"), "--stanza=main")...)
+	m.byHand("pgbackrest", append(args, "--config="+m.Path("pgbackrest.conf"), "--stanza=main")...)
 }
 
 func (c *patroniCluster) startMember(m *machine) {
-	c.processes[m] = m.spawn("patroni", m.path("patroni.yml"))
+	c.processes[m] = m.spawn("patroni", m.Path("patroni.yml"))
 }
 
 // stopMember signals only Patroni itself, as its unit does.
 func (c *patroniCluster) stopMember(m *machine) {
 	c.processes[m].Signal(syscall.SIGTERM)
 	if state := c.processes[m].Wait(); !state.Success() {
-		c.Fatalf("Patroni on %s: %s", m.name, state)
+		c.Fatalf("Patroni on %s: %s", m.Name, state)
 	}
 }
 
@@ -280,8 +280,8 @@ func (c *patroniCluster) stopMember(m *machine) {
 func (c *patroniCluster) awaitPaused(want bool) {
 	c.Helper()
 	for _, m := range c.members {
-		c.await(fmt.Sprintf("pause=%t on %s", want, m.name), func() error {
-			out, err := run(exec.Command("curl", "-fs", "--noproxy", "*", "http://"+m.ip+":8009/patroni"))
+		c.Await(fmt.Sprintf("pause=%t on %s", want, m.Name), func() error {
+			out, err := rig.Output(exec.Command("curl", "-fs", "--noproxy", "*", "http://"+m.IP+":8009/patroni"))
 			if strings.Contains(out, `"pause": true`) != want {
 				return errors.New(out)
 			}
@@ -294,7 +294,7 @@ func (c *patroniCluster) awaitPaused(want bool) {
 func (c *patroniCluster) onMembers(action func(*machine)) func(name, verb string) {
 	return func(name, _ string) {
 		for _, m := range c.members {
-			if m.name == name {
+			if m.Name == name {
 				action(m)
 			}
 		}
@@ -304,8 +304,8 @@ func (c *patroniCluster) onMembers(action func(*machine)) func(name, verb string
 // wantAdoptionRefused creates the group too early, and drops it again. That must not touch the primary.
 func (c *patroniCluster) wantAdoptionRefused() {
 	c.create(fmt.Sprint("replicas=", len(c.members)), fmt.Sprint("witnesses=", 3-len(c.members)))
-	c.awaitOutput("shard show pg/0", "Patroni still manages the server")
-	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.AwaitOutput("shard show pg/0", "Patroni still manages the server")
+	c.Cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
 	c.members[0].wantLog("adopting", 0)
 }
 
@@ -325,7 +325,7 @@ func (c *patroniCluster) undisturbed(name string, load *insertLoad, steps func()
 		c.Errorf("%d inserts failed during %s, want none", n, name)
 	}
 	for _, conn := range sessions {
-		c.must(conn.Ping(c.Context()))
+		c.Must(conn.Ping(c.Context()))
 	}
 	c.Logf("the slowest commit during %s took %s", name, load.takeSlowest().Round(time.Millisecond))
 }
@@ -336,21 +336,21 @@ func (c *patroniCluster) awaitNoWarnings() {
 	for _, m := range c.members {
 		m.awaitValue("select current_setting('shared_preload_libraries') ~ 'cairn.*pg_stat_statements'", "t")
 	}
-	c.await("healthy copies without warnings", func() error {
-		out, err := c.try("shard", "show", "pg/0", "-o", "json")
+	c.Await("healthy copies without warnings", func() error {
+		out, err := c.Try("shard", "show", "pg/0", "-o", "json")
 		if strings.Contains(out, `"warnings"`) || strings.Count(out, `"caught up"`) != len(c.members)-1 {
 			return errors.New(out)
 		}
-		_, statusErr := c.try("status") // fails while a standby is not in sync
+		_, statusErr := c.Try("status") // fails while a standby is not in sync
 		return errors.Join(err, statusErr)
 	})
 }
 
 // switchOver lets Patroni choose another primary, and returns its machine.
 func (c *patroniCluster) switchOver(from *machine) (to *machine) {
-	c.await("Patroni's switchover", func() error {
-		out, err := run(exec.Command("patronictl", "-c", from.path("patroni.yml"),
-			"switchover", "--leader", from.name, "--force"))
+	c.Await("Patroni's switchover", func() error {
+		out, err := rig.Output(exec.Command("patronictl", "-c", from.Path("patroni.yml"),
+			"switchover", "--leader", from.Name, "--force"))
 		for _, to = range c.others(from) {
 			if standby, _ := to.query("select pg_is_in_recovery()"); standby == "f" {
 				return nil
@@ -367,9 +367,9 @@ func (c *patroniCluster) restoreFirstBackup(primary *machine) *machine {
 	m := c.add()
 	data := filepath.Join(m.ownDir("old"), "main")
 	primary.onPatroniArchive("restore", "--pg1-path="+data, "--type=standby")
-	m.write("old/main/postgresql.conf", fmt.Sprintf(
-		"listen_addresses = '%s'\nport = 6432\nunix_socket_directories = ''\nmax_connections = 120\n", m.ip))
-	m.write("old/main/pg_hba.conf", "host all all all trust\n")
+	m.Write("old/main/postgresql.conf", fmt.Sprintf(
+		"listen_addresses = '%s'\nport = 6432\nunix_socket_directories = ''\nmax_connections = 120\n", m.IP))
+	m.Write("old/main/pg_hba.conf", "host all all all trust\n")
 	m.pgCtl("start")
 	return m
 }
@@ -378,7 +378,7 @@ func (c *patroniCluster) startInserts() *insertLoad {
 	const clients, pause = 4, 20 * time.Millisecond
 	var hosts []string
 	for _, m := range c.members {
-		hosts = append(hosts, m.ip)
+		hosts = append(hosts, m.IP)
 	}
 	conninfo := fmt.Sprintf("host=%s port=6432 user=%s dbname=postgres sslmode=disable target_session_attrs=read-write",
 		strings.Join(hosts, ","), superuser())
@@ -407,7 +407,7 @@ func (c *patroniCluster) startInserts() *insertLoad {
 func (c *patroniCluster) awaitInserts(l *insertLoad) {
 	c.Helper()
 	want := l.count() + 100
-	c.await("inserts", func() error {
+	c.Await("inserts", func() error {
 		if got := l.count(); got < want {
 			return fmt.Errorf("got %d commits, want %d", got, want)
 		}

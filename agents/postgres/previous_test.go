@@ -18,6 +18,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/internal/previous"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // These tests follow docs/how-to/upgrade.md, with the real nodes, agents and module of the previous version.
@@ -57,7 +58,7 @@ func TestPreviousVersionTurnsTLSOnAfterUpgrade(t *testing.T) {
 	c.upgradeTo(c.release)
 	c.wantAgents(c.release)
 	c.finalize()
-	c.cairn("policy", "set", "balance=off")
+	c.Cairn("policy", "set", "balance=off")
 	c.underLoad(func() {
 		c.wantApply(0, "applied", "version: 1\ngroups: {pg: {settings: {tls: on}}}")
 		c.awaitIssuer(1)
@@ -98,20 +99,20 @@ const sqlTimelineNumber = "select ('x' || left(pg_walfile_name(pg_current_wal_ls
 func startPreviousVersion(t *testing.T, restartAgents, secure bool) *upgradingCluster {
 	t.Parallel()
 	c := &upgradingCluster{cluster: newCluster(t, 3)}
-	c.secure, c.tls = c.secure || secure, "" // the previous version lacks that setting
-	banner, err := run(exec.Command(filepath.Join(tools, "cairn"), "version"))
-	c.must(err)
+	c.Secure, c.tls = c.Secure || secure, "" // the previous version lacks that setting
+	banner, err := rig.Output(exec.Command(filepath.Join(tools, "cairn"), "version"))
+	c.Must(err)
 	c.release = strings.TrimSuffix(strings.Fields(banner)[1], ",")
-	c.binaries = filepath.Join(c.dir, "binaries")
+	c.binaries = filepath.Join(c.Dir, "binaries")
 	previous.Build(t, filepath.Join(c.binaries, previous.Release), "cairn", "cairn-postgres")
-	c.must(os.Symlink(tools, filepath.Join(c.binaries, c.release)))
+	c.Must(os.Symlink(tools, filepath.Join(c.binaries, c.release)))
 	module := c.installModule(previous.Release)
 	for _, m := range c.machines {
 		m.Program = filepath.Join(c.binaries, previous.Release, "cairn")
 		m.config["module"] = module
-		m.flags = []string{"--binaries", c.binaries}
+		m.Flags = []string{"--binaries", c.binaries}
 		if restartAgents { // the package has already replaced the program in PATH
-			m.flags = append(m.flags, "--restart-command", tools+"/cairn-postgres stop "+m.path("postgres.yaml"))
+			m.Flags = append(m.Flags, "--restart-command", tools+"/cairn-postgres stop "+m.Path("postgres.yaml"))
 		}
 		m.start()
 	}
@@ -137,18 +138,18 @@ func startPreviousVersion(t *testing.T, restartAgents, secure bool) *upgradingCl
 
 // stopNodeAndAgent stops a machine's processes as soon as that is safe.
 func (m *machine) stopNodeAndAgent() {
-	m.cluster.awaitOutput("node safe-to-stop " + m.name)
-	m.stopCairn(syscall.SIGTERM)
+	m.cluster.AwaitOutput("node safe-to-stop " + m.Name)
+	m.StopNode(syscall.SIGTERM)
 	_, err := m.agent("stop")
-	m.cluster.must(err)
+	m.cluster.Must(err)
 }
 
 // installModule builds the module of a release, and returns its path. Each server loads it at its next start.
 func (c *upgradingCluster) installModule(release string) string {
-	path := filepath.Join(c.dir, "cairn.so")
-	_, err := run(exec.Command(filepath.Join(c.binaries, release, "cairn-postgres"),
+	path := filepath.Join(c.Dir, "cairn.so")
+	_, err := rig.Output(exec.Command(filepath.Join(c.binaries, release, "cairn-postgres"),
 		"install-module", "--bin-dir", *binDir, "--output", path))
-	c.must(err)
+	c.Must(err)
 	return path
 }
 
@@ -187,14 +188,14 @@ func (c *upgradingCluster) awaitCommits() {
 func (c *upgradingCluster) upgradeTo(release string) {
 	c.Helper()
 	const quick = " --wait --settle 1s --bake 3s --deadline 90s --max-slowdown 0"
-	c.must(contains(fmt.Sprint(c.try(strings.Fields("upgrade start "+release+quick)...)), "3 of 3 nodes changed"))
+	c.Must(rig.Contains(fmt.Sprint(c.Try(strings.Fields("upgrade start "+release+quick)...)), "3 of 3 nodes changed"))
 	c.awaitCommits()
 }
 
 // finalize raises the cluster version, and then switches over, so that a new epoch begins under that version.
 func (c *upgradingCluster) finalize() {
 	c.Helper()
-	c.must(contains(c.cairn("upgrade", "finalize"), "finalized"))
+	c.Must(rig.Contains(c.Cairn("upgrade", "finalize"), "finalized"))
 	c.awaitCommits()
 	c.transfer(c.others(c.primary())[0])
 	c.awaitCommits()
@@ -205,16 +206,16 @@ func (c *upgradingCluster) wantAgents(release string) {
 	c.Helper()
 	for _, m := range c.machines {
 		out, err := exec.Command(filepath.Join(c.binaries, release, "cairn-postgres"),
-			"status", m.path("postgres.yaml")).CombinedOutput()
+			"status", m.Path("postgres.yaml")).CombinedOutput()
 		if err != nil || strings.Contains(string(out), "the agent runs") {
-			c.Fatalf("%s: got %s, error %v, want an agent of %s", m.name, out, err, release)
+			c.Fatalf("%s: got %s, error %v, want an agent of %s", m.Name, out, err, release)
 		}
 	}
 }
 
 func (c *upgradingCluster) timeline() (number int) {
 	_, err := fmt.Sscan(c.primary().exec(sqlTimelineNumber), &number)
-	c.must(err)
+	c.Must(err)
 	return number
 }
 
@@ -224,7 +225,7 @@ func (c *upgradingCluster) countMessages() map[string]int {
 	for _, message := range []string{logSwitchover, logClone, logRewind} {
 		counts[message] = -c.firstCounts[message]
 		for _, m := range c.machines {
-			counts[message] += strings.Count(m.read("pg/agent.log"), message)
+			counts[message] += strings.Count(m.Read("pg/agent.log"), message)
 		}
 	}
 	return counts
@@ -237,7 +238,7 @@ func (c *upgradingCluster) verify() {
 	last, counts := c.timeline(), c.countMessages()
 	if counts[logSwitchover] != last-c.firstTimeline || counts[logClone]+counts[logRewind] > 0 {
 		c.Errorf("got %d new timelines and the messages %v, want one switchover for each, and no clone or rewind\n%s",
-			last-c.firstTimeline, counts, c.cairn("events", "--shard", "pg/0"))
+			last-c.firstTimeline, counts, c.Cairn("events", "--shard", "pg/0"))
 	}
 	endedOn := map[int]int{} // by client: the timeline of its last failed session
 	for _, f := range c.failures {

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // The load continues until the first certificates have expired, so nothing can still depend on them afterwards.
@@ -24,32 +26,32 @@ func TestCertificatesAreRenewedUnderLoad(t *testing.T) {
 		if program == "" {
 			program = m.cluster.buildWithLifetime("45 * time.Second")
 		}
-		m.Program, m.cluster.secure, m.cluster.tls = program, true, "on"
+		m.Program, m.cluster.Secure, m.cluster.tls = program, true, "on"
 		delete(m.config, "password_file")
 	})
-	c.cairn("policy", "set", "balance=off")
-	roots := c.cairn("ca", "export", "--group", "pg")
+	c.Cairn("policy", "set", "balance=off")
+	roots := c.Cairn("ca", "export", "--group", "pg")
 	c.underLoad(func() {
 		first := map[*machine]*x509.Certificate{}
 		for _, m := range c.machines {
-			m.write("ca.crt", roots)
+			m.Write("ca.crt", roots)
 			first[m] = m.handshake()
 		}
 		for m, old := range first {
-			c.await("the expiry of the first certificate of "+m.name, func() error {
+			c.Await("the expiry of the first certificate of "+m.Name, func() error {
 				if m.handshake().Equal(old) || time.Now().Before(old.NotAfter.Add(time.Second)) {
 					return fmt.Errorf("it is valid until %s", old.NotAfter)
 				}
 				return nil
 			})
 			t.Logf("%s: the end of its certificate has moved from %s to %s",
-				m.name, old.NotAfter, m.handshake().NotAfter)
+				m.Name, old.NotAfter, m.handshake().NotAfter)
 		}
 		// The standbys must log in to the same primary again, with their copies of the new certificates.
 		c.primary().exec("select pg_terminate_backend(pid, 10000) from pg_stat_replication")
 		c.awaitLoginsByCertificate()
 	})
-	if c.cairn("ca", "export", "--group", "pg") != roots {
+	if c.Cairn("ca", "export", "--group", "pg") != roots {
 		t.Error("the CA has changed")
 	}
 	c.transfer(c.others(c.primary())[0])
@@ -61,19 +63,19 @@ func TestCertificatesAreRenewedUnderLoad(t *testing.T) {
 func (c *cluster) buildWithLifetime(expression string) string {
 	const name, usual = "NodeLifetime = ", "30 * 24 * time.Hour"
 	source, err := filepath.Abs("../../node/security/authn/limits.go")
-	c.must(err)
+	c.Must(err)
 	code, err := os.ReadFile(source)
-	c.must(err)
-	c.must(contains(string(code), name+usual))
+	c.Must(err)
+	c.Must(rig.Contains(string(code), name+usual))
 	m := c.machines[0]
-	m.write("limits.go", strings.Replace(string(code), name+usual, name+expression, 1))
-	m.write("overlay.json", fmt.Sprintf(`{"Replace": {%q: %q}}`, source, m.path("limits.go")))
+	m.Write("limits.go", strings.Replace(string(code), name+usual, name+expression, 1))
+	m.Write("overlay.json", fmt.Sprintf(`{"Replace": {%q: %q}}`, source, m.Path("limits.go")))
 	program := filepath.Join(tools, "cairn-short-lived") // beside the agent
-	cmd := exec.Command("go", "build", "-trimpath", "-overlay", m.path("overlay.json"), "-o", program,
+	cmd := exec.Command("go", "build", "-trimpath", "-overlay", m.Path("overlay.json"), "-o", program,
 		"../../cmd/cairn")
 	cmd.Env = append([]string{"CGO_ENABLED=0"}, os.Environ()...)
-	_, err = run(cmd)
-	c.must(err)
+	_, err = rig.Output(cmd)
+	c.Must(err)
 	return program
 }
 
@@ -82,8 +84,8 @@ func (m *machine) handshake() *x509.Certificate {
 	m.cluster.Helper()
 	conn, err := pgconn.Connect(m.cluster.Context(), fmt.Sprintf(
 		"host=%s port=%d user=%s dbname=postgres sslmode=verify-full sslrootcert=%s connect_timeout=30",
-		m.ip, m.port, superuser(), m.path("ca.crt")))
-	m.cluster.must(err)
+		m.IP, m.port, superuser(), m.Path("ca.crt")))
+	m.cluster.Must(err)
 	defer conn.Close(context.Background())
 	return conn.Conn().(*tls.Conn).ConnectionState().PeerCertificates[0]
 }

@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"strconv"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // withRepository configures a machine for the pgBackRest repository of its cluster.
@@ -28,44 +30,44 @@ func needPgBackRest(t *testing.T) { needTool(t, "pgbackrest", "pgBackRest 2.55")
 
 // repository returns a directory that all machines share.
 func (c *cluster) repository() string {
-	dir := filepath.Join(c.dir, "repository")
+	dir := filepath.Join(c.Dir, "repository")
 	if err := os.Mkdir(dir, 0o777); !os.IsExist(err) {
-		c.must(errors.Join(err, os.Chmod(dir, 0o777)))
+		c.Must(errors.Join(err, os.Chmod(dir, 0o777)))
 	}
 	return dir
 }
 
 // pgbackrest runs a command for the stanza of shard 0, as the user of the servers.
 func (m *machine) pgbackrest(args ...string) (string, error) {
-	args = append([]string{"pgbackrest", "--config=" + m.path("pg/backup/pgbackrest.conf"), "--stanza=pg-0"}, args...)
+	args = append([]string{"pgbackrest", "--config=" + m.Path("pg/backup/pgbackrest.conf"), "--stanza=pg-0"}, args...)
 	if os.Geteuid() == 0 {
 		args = append([]string{"runuser", "-u", "postgres", "--"}, args...)
 	}
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Dir = "/"
-	return run(cmd)
+	return rig.Output(cmd)
 }
 
 // backUp takes a full backup of the primary m.
 func (m *machine) backUp() {
 	m.cluster.Helper()
 	m.archiveAll()
-	_, err := m.pgbackrest("backup", "--type=full", "--pg1-path="+m.path("pg/0/data"),
-		"--pg1-socket-path="+m.path("pg"), fmt.Sprint("--pg1-port=", m.port))
-	m.cluster.must(err)
+	_, err := m.pgbackrest("backup", "--type=full", "--pg1-path="+m.Path("pg/0/data"),
+		"--pg1-socket-path="+m.Path("pg"), fmt.Sprint("--pg1-port=", m.port))
+	m.cluster.Must(err)
 }
 
 // archiveAll waits until the archive has all that was written so far. m is the primary.
 func (m *machine) archiveAll() {
 	m.cluster.Helper()
 	lsn, err := strconv.ParseUint(m.exec("select pg_switch_wal() - '0/0'"), 10, 64)
-	m.cluster.must(err)
-	m.cluster.await("the archive", func() error {
+	m.cluster.Must(err)
+	m.cluster.Await("the archive", func() error {
 		var progress struct {
 			Next uint64
 			Gaps []any
 		}
-		text := m.read("pg/0/data/pg_replslot/cairn-archive.json")
+		text := m.Read("pg/0/data/pg_replslot/cairn-archive.json")
 		if json.Unmarshal([]byte(text), &progress) != nil || progress.Next < lsn || len(progress.Gaps) > 0 {
 			return fmt.Errorf("got %s, want no gap before %d", text, lsn)
 		}
@@ -79,8 +81,8 @@ func (c *cluster) startPlain(from *machine) *machine {
 	m := c.outsider("plain", 99)
 	data := filepath.Join(m.ownDir("."), "data")
 	_, err := from.pgbackrest("restore", "--pg1-path="+data)
-	c.must(err)
-	m.byHand("pg_ctl", "start", "-D", data, "-l", m.path("log"), "-o", "-p 6432 -h "+m.ip+" -k "+m.dir)
+	c.Must(err)
+	m.byHand("pg_ctl", "start", "-D", data, "-l", m.Path("log"), "-o", "-p 6432 -h "+m.IP+" -k "+m.Dir)
 	m.awaitValue("select pg_is_in_recovery()", "f")
 	return m
 }
@@ -98,11 +100,13 @@ func TestBackupStartsAsPlainPostgreSQL(t *testing.T) {
 	if after := p.exec("alter system set work_mem = '7MB'", fencing); after != before {
 		t.Fatalf("after ALTER SYSTEM: got %q, want %q", after, before)
 	}
-	p.write(confFile, p.read(confFile)+"synchronous_standby_names = former\narchive_mode = on\n")
-	c.await("the agent's upkeep", func() error { return contains(p.read("pg/0/data/postgresql.auto.conf"), "include") })
+	p.Write(confFile, p.Read(confFile)+"synchronous_standby_names = former\narchive_mode = on\n")
+	c.Await("the agent's upkeep", func() error {
+		return rig.Contains(p.Read("pg/0/data/postgresql.auto.conf"), "include")
+	})
 	c.openPage("how-to/postgres/back-up.md", p).next(nil /* systemctl */, "full")
-	c.cairn("shard", "backup", "create", "pg/0", "--incremental", "--wait")
-	c.awaitOutput("shard backup ls pg/0", "incremental")
+	c.Cairn("shard", "backup", "create", "pg/0", "--incremental", "--wait")
+	c.AwaitOutput("shard backup ls pg/0", "incremental")
 	p.exec("insert into t values ('archived')")
 	p.archiveAll()
 
@@ -127,7 +131,7 @@ func TestMissingRepositoryIsNotCreatedAgain(t *testing.T) {
 	old := c.primary()
 	old.backUp()
 	dir := c.repository()
-	c.must(os.Rename(dir, dir+".unmounted"))
+	c.Must(os.Rename(dir, dir+".unmounted"))
 	c.repository()
 	old.writeSegments(1)
 	c.awaitProblem("is missing, although")
@@ -135,18 +139,18 @@ func TestMissingRepositoryIsNotCreatedAgain(t *testing.T) {
 	c.transfer(p)
 	p.writeSegments(1)
 	c.wantRefusal("shard backup create pg/0 --wait", "is missing, although")
-	c.must(errors.Join(os.Remove(dir), os.Rename(dir+".unmounted", dir))) // Remove fails unless it is still empty
+	c.Must(errors.Join(os.Remove(dir), os.Rename(dir+".unmounted", dir))) // Remove fails unless it is still empty
 	p.wantRestorable(2)
 
 	// Now the repository is really lost, and the operator starts a new one.
-	c.must(os.Rename(dir, dir+".lost"))
+	c.Must(os.Rename(dir, dir+".lost"))
 	c.repository()
 	p.writeSegments(1)
 	c.awaitProblem("is missing, although")
-	_, err := p.pgbackrest("stanza-create", "--no-online", "--pg1-path="+p.path("pg/0/data"))
-	c.must(err)
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
-	c.awaitOutput("shard restore pg/0 --latest --dry-run", "would start")
+	_, err := p.pgbackrest("stanza-create", "--no-online", "--pg1-path="+p.Path("pg/0/data"))
+	c.Must(err)
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.AwaitOutput("shard restore pg/0 --latest --dry-run", "would start")
 }
 
 func TestMisspelledBackupOptionCausesWarning(t *testing.T) {
@@ -157,5 +161,5 @@ func TestMisspelledBackupOptionCausesWarning(t *testing.T) {
 	m.config["backup"] = section
 	m.start()
 	c.create("replicas=1")
-	c.awaitOutput("shard show pg/0", "ignores unknown options (repo1-retension-diff)")
+	c.AwaitOutput("shard show pg/0", "ignores unknown options (repo1-retension-diff)")
 }

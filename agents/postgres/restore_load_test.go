@@ -30,39 +30,39 @@ var leaderChanges = []struct {
 	do   func(c *cluster, p *machine)
 }{
 	{"crash with unarchived segments", func(c *cluster, p *machine) {
-		p.signal("archiver", syscall.SIGSTOP)
+		p.SignalMatching("archiver", syscall.SIGSTOP)
 		p.exec("select pg_switch_wal()", "insert into t values ('')", "select pg_switch_wal()", "delete from t")
-		p.kill()
+		p.Kill()
 		c.successor(p)
 		p.start()
 	}},
 	{"switchover", func(c *cluster, p *machine) { c.transfer(c.others(p)[rand.N(2)]) }},
 	{"crash of the server", func(_ *cluster, p *machine) { p.killPostmaster() }},
-	{"crash of the agent", func(_ *cluster, p *machine) { p.signal("cairn-postgres\x00run", syscall.SIGKILL) }},
+	{"crash of the agent", func(_ *cluster, p *machine) { p.Signal(rig.Agent, syscall.SIGKILL) }},
 	{"pause of the machine", func(c *cluster, p *machine) {
-		p.suspendNode()
-		p.signal("", syscall.SIGSTOP)
+		p.Suspend(rig.Node)
+		p.Signal(rig.Agent|rig.Server, syscall.SIGSTOP)
 		c.successor(p)
-		p.signal("", syscall.SIGCONT)
+		p.Signal(rig.Agent|rig.Server, syscall.SIGCONT)
 		p.Signal(rig.Node, syscall.SIGCONT)
 	}},
 	{"crash after archiving unreplicated WAL", func(c *cluster, p *machine) {
 		p.diverge()
 		p.archiveAll()
-		p.kill()
+		p.Kill()
 		c.successor(p)
 		p.start()
 	}},
 	{"isolation from all but the repository", func(c *cluster, p *machine) {
 		p.diverge("select pg_switch_wal()")
-		p.suspendNode() // the server, its archiver and the agent keep running
+		p.Suspend(rig.Node) // the server, its archiver and the agent keep running
 		c.successor(p).archiveAll()
-		p.signal("", syscall.SIGCONT)
+		p.Signal(rig.Agent|rig.Server, syscall.SIGCONT)
 		p.Signal(rig.Node, syscall.SIGCONT)
 	}},
 	{"loss of the data", func(c *cluster, p *machine) {
-		p.kill()
-		c.must(os.RemoveAll(p.path("pg/0/data")))
+		p.Kill()
+		c.Must(os.RemoveAll(p.Path("pg/0/data")))
 		c.successor(p)
 		p.start()
 	}},
@@ -80,13 +80,13 @@ type timedCommit struct{ sent, acknowledged time.Time } // acknowledged is zero 
 // primaryConninfo returns a connection string with which a client finds the primary among three machines.
 func (c *cluster) primaryConninfo() string {
 	return fmt.Sprintf("host=%[1]s1,%[1]s2,%[1]s3 port=6432 user=%s dbname=postgres sslmode=disable "+
-		"target_session_attrs=read-write connect_timeout=2", c.subnet, superuser())
+		"target_session_attrs=read-write connect_timeout=2", c.Subnet, superuser())
 }
 
 func (c *cluster) startTimedLoad() *timedLoad {
 	conninfo, pgbench := c.primaryConninfo(), filepath.Join(*binDir, "pgbench")
-	_, err := run(exec.Command(pgbench, "--initialize", conninfo))
-	c.must(err)
+	_, err := rig.Output(exec.Command(pgbench, "--initialize", conninfo))
+	c.Must(err)
 	c.primary().exec("create table ledger (n int primary key)")
 	ctx, cancel := context.WithCancel(c.Context())
 	var clients sync.WaitGroup
@@ -121,7 +121,7 @@ func (c *cluster) startTimedLoad() *timedLoad {
 
 func (l *timedLoad) awaitCommits(c *cluster) {
 	want := l.acknowledged.Load() + 50
-	c.await("more commits", func() error {
+	c.Await("more commits", func() error {
 		if got := l.acknowledged.Load(); got < want {
 			return fmt.Errorf("got %d, want %d", got, want)
 		}
@@ -173,9 +173,9 @@ func TestRestoreAfterChangesOfLeader(t *testing.T) {
 		const sqlTimeline = "select left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 		change, p := leaderChanges[i%len(leaderChanges)], c.healthy()
 		timeline := p.exec(sqlTimeline)
-		t.Logf("timeline %s on %s: %s", timeline, p.name, change.name)
+		t.Logf("timeline %s on %s: %s", timeline, p.Name, change.name)
 		change.do(c, p)
-		c.await("a new timeline", func() error {
+		c.Await("a new timeline", func() error {
 			if next, err := c.primary().query(sqlTimeline); err != nil || next != timeline {
 				return err
 			}
@@ -190,7 +190,7 @@ func TestRestoreAfterChangesOfLeader(t *testing.T) {
 		c.restore("--to-time", at.Format(time.RFC3339Nano))
 		load.check(c, at)
 		for _, m := range c.machines {
-			c.must(os.RemoveAll(m.awaitFiles("pg/0/data.cairn-kept-*", 1)[0]))
+			c.Must(os.RemoveAll(m.awaitFiles("pg/0/data.cairn-kept-*", 1)[0]))
 		}
 	}
 	for range restores {
@@ -200,7 +200,7 @@ func TestRestoreAfterChangesOfLeader(t *testing.T) {
 
 	p := c.healthy()
 	p.exec("insert into t values ('after the restore')")
-	p.kill()
+	p.Kill()
 	c.successor(p).exec("insert into t values ('after the failover')")
 	p.start()
 	c.healthy()
@@ -209,7 +209,7 @@ func TestRestoreAfterChangesOfLeader(t *testing.T) {
 	c.awaitRows("after the failover,after the restore")
 
 	out, err := c.primary().pgbackrest("verify", "--output=text", "--verbose")
-	c.must(err)
+	c.Must(err)
 	t.Log(out)
-	c.must(contains(out, "status: ok"))
+	c.Must(rig.Contains(out, "status: ok"))
 }

@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 const sqlAllRows = "select coalesce(string_agg(v, ',' order by v), '') from t"
@@ -23,7 +25,7 @@ func present() string { return time.Now().UTC().Format(time.RFC3339Nano) }
 // tryRestore restores shard 0 as soon as it has a primary, and waits for the result.
 func (c *cluster) tryRestore(flags ...string) (string, error) {
 	c.primary()
-	return c.try(append([]string{"shard", "restore", "pg/0", "--wait"}, flags...)...)
+	return c.Try(append([]string{"shard", "restore", "pg/0", "--wait"}, flags...)...)
 }
 
 func (c *cluster) restore(flags ...string) {
@@ -43,7 +45,7 @@ func (c *cluster) wantFailedRestore(flags string, reasons ...string) {
 		c.Fatalf("restore %s has succeeded:\n%s", flags, out)
 	}
 	c.Log(err)
-	c.must(contains(out+err.Error(), reasons...))
+	c.Must(rig.Contains(out+err.Error(), reasons...))
 	p.wantPrimary(postmaster, "after restore "+flags)
 	p.awaitValue(sqlAllRows, rows)
 	for _, m := range c.machines {
@@ -54,8 +56,8 @@ func (c *cluster) wantFailedRestore(flags string, reasons ...string) {
 // awaitFiles waits until n files match a pattern, and returns them.
 func (m *machine) awaitFiles(pattern string, n int) (paths []string) {
 	m.cluster.Helper()
-	m.cluster.await(pattern+" on "+m.name, func() error {
-		paths, _ = filepath.Glob(m.path(pattern))
+	m.cluster.Await(pattern+" on "+m.Name, func() error {
+		paths, _ = filepath.Glob(m.Path(pattern))
 		if len(paths) != n {
 			return fmt.Errorf("got %v, want %d", paths, n)
 		}
@@ -67,7 +69,7 @@ func (m *machine) awaitFiles(pattern string, n int) (paths []string) {
 // listRepository returns the name, size and time of everything in the repository.
 func (c *cluster) listRepository() string {
 	var list strings.Builder
-	c.must(filepath.Walk(c.repository(), func(path string, info fs.FileInfo, err error) error {
+	c.Must(filepath.Walk(c.repository(), func(path string, info fs.FileInfo, err error) error {
 		if err == nil {
 			fmt.Fprintln(&list, path, info.Size(), info.ModTime())
 		}
@@ -84,15 +86,15 @@ func TestRestorePage(t *testing.T) {
 	// At the target, a lock prevents all logins, and the agents have another password.
 	locker := p.session()
 	_, err := query(locker, "alter role cairn password 'former'", "begin", "lock pg_class")
-	c.must(err)
+	c.Must(err)
 	early := present()
 	_, err = query(locker, "commit", "alter role cairn password $$"+password+"$$", "insert into t values ('b')")
-	c.must(err)
+	c.Must(err)
 	late := present()
 	p.exec("drop table t")
 	absent := c.others(c.healthy())[0]
-	absent.kill()
-	c.awaitOutput("node ls", "suspect")
+	absent.Kill()
+	c.AwaitOutput("node ls", "suspect")
 
 	page := c.openPage("how-to/postgres/restore.md", p, "2026-03-01T14:05:00Z", early, "2026-03-01T14:20:00Z", late)
 	c.MayReportLoss()
@@ -107,7 +109,7 @@ func TestRestorePage(t *testing.T) {
 	}
 	page.next(nil) // the target is on the branch that the first restore has abandoned
 	c.awaitRows("a,b")
-	c.must(c.Violations(patience))
+	c.Must(c.Violations(patience))
 	c.MayLose("c") // the last block deletes the kept data
 	page.next(nil)
 	c.machines[0].awaitFiles("pg/0/data.*", 0)
@@ -118,7 +120,7 @@ func TestDisasterPage(t *testing.T) {
 	p := lost.primary()
 	p.exec("insert into t values ('a')")
 	// An adopted server may have these lines, and so may its backups.
-	p.write("pg/0/data/postgresql.conf", p.read("pg/0/data/postgresql.conf")+"recovery_target_xid = ''\n"+
+	p.Write("pg/0/data/postgresql.conf", p.Read("pg/0/data/postgresql.conf")+"recovery_target_xid = ''\n"+
 		"archive_mode = on\narchive_command = 'cp %p "+lost.repository()+"'\n")
 	p.backUp()
 	p = lost.others(p)[0]
@@ -127,8 +129,8 @@ func TestDisasterPage(t *testing.T) {
 	p.archiveAll()
 	lost.MayLoseAll()
 	for _, m := range append(lost.others(p), p) { // the primary dies last, so that no standby begins another timeline
-		m.kill()
-		lost.must(os.RemoveAll(m.dir))
+		m.Kill()
+		lost.Must(os.RemoveAll(m.Dir))
 	}
 	before := lost.listRepository()
 	wantUnchanged := func(by string) {
@@ -141,7 +143,7 @@ func TestDisasterPage(t *testing.T) {
 	m := trial.machines[0]
 	m.config["restore_from"] = lost.backupSection()
 	m.start()
-	trial.awaitOutput("node ls", "db1")
+	trial.AwaitOutput("node ls", "db1")
 	page := trial.openPage("how-to/postgres/test-restore.md", m)
 	trial.MayReportLoss()
 	page.next(nil)
@@ -152,17 +154,17 @@ func TestDisasterPage(t *testing.T) {
 	trial.MayLose("trial")
 	page.next(nil)
 	m.awaitFiles("pg/0/data", 0)
-	m.kill()
+	m.Kill()
 	wantUnchanged("a test restore")
 
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
 		m.config["backup"] = lost.backupSection()
-		m.write("password", "the former one was lost")
+		m.Write("password", "the former one was lost")
 	}
 	page = c.openPage("how-to/postgres/disaster.md", c.machines[0])
 	page.next(func(name, _ string) { c.machines[name[len("db")]-'1'].start() })
-	c.awaitOutput("node ls", "db1", "db2", "db3")
+	c.AwaitOutput("node ls", "db1", "db2", "db3")
 	page.next(nil, "full")
 	c.wantRefusal("shard restore pg/0 --latest", "belongs to another database")
 	wantUnchanged("the empty database")
@@ -185,13 +187,13 @@ func TestRestoreRefusesBadInput(t *testing.T) {
 	c.wantFailedRestore("--to-time 2999-01-01T00:00:00Z", "in the future")
 	c.wantFailedRestore("--to-lsn 99/0", "after the end of the WAL")
 	c.wantFailedRestore("--latest --option fast=true", "unknown option")
-	c.must(os.Chmod(c.repository(), 0))
+	c.Must(os.Chmod(c.repository(), 0))
 	c.wantFailedRestore("--latest", "cannot read the repository")
-	c.must(os.Chmod(c.repository(), 0o777))
+	c.Must(os.Chmod(c.repository(), 0o777))
 
 	segment := p.exec("insert into t values ('a')", "select pg_walfile_name(pg_current_wal_lsn())")
 	p.archiveAll()
-	c.must(os.Remove(p.awaitFiles("../repository/archive/*/*/*/"+segment+"-*", 1)[0]))
+	c.Must(os.Remove(p.awaitFiles("../repository/archive/*/*/*/"+segment+"-*", 1)[0]))
 	c.wantFailedRestore("--latest", "the archive has a gap", "--to-lsn")
 	c.wantFailedRestore("--to-time "+present(), "the archive has a gap", "--to-lsn")
 	c.wantFailedRestore("--to-lsn "+p.exec("select pg_current_wal_lsn()"), "the archive has a gap")
@@ -202,14 +204,15 @@ func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
 	c := newCluster(t, 1)
 	m := c.machines[0]
 	disk := m.ownDir("pg")
-	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=300m,mode=700", "tmpfs", disk)); err != nil {
+	mount := exec.Command("mount", "-t", "tmpfs", "-o", "size=300m,mode=700", "tmpfs", disk)
+	if _, err := rig.Output(mount); err != nil {
 		t.Skip("SKIPPED: needs the right to mount:", err)
 	}
-	c.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
-	c.must(exec.Command("chown", superuser(), disk).Run())
+	c.Cleanup(func() { c.Must(exec.Command("umount", "--lazy", disk).Run()) })
+	c.Must(exec.Command("chown", superuser(), disk).Run())
 	// Of the 80 MiB that will be free, 30 are reserved. So another segment of 16 MiB fits only beside 34 MiB.
-	tool, overdrawn := filepath.Join(c.dir, "pgbackrest"), filepath.Join(disk, "overdrawn")
-	c.must(os.WriteFile(tool, []byte(`#!/bin/sh
+	tool, overdrawn := filepath.Join(c.Dir, "pgbackrest"), filepath.Join(disk, "overdrawn")
+	c.Must(os.WriteFile(tool, []byte(`#!/bin/sh
 		case $PWD in *.cairn-staged) [ $(du -sm . | cut -f 1) -le 34 ] || touch `+overdrawn+`; esac
 		exec pgbackrest "$@"`), 0o755))
 	section := c.backupSection()
@@ -221,9 +224,9 @@ func TestRestoreLeavesRoomForRunningServer(t *testing.T) {
 	m.backUp()
 	leaveFree := func(megabytes int64) {
 		var space syscall.Statfs_t
-		c.must(errors.Join(os.RemoveAll(m.path("pg/ballast")), syscall.Statfs(disk, &space)))
+		c.Must(errors.Join(os.RemoveAll(m.Path("pg/ballast")), syscall.Statfs(disk, &space)))
 		size := int64(space.Bavail)*int64(space.Bsize) - megabytes<<20
-		c.must(os.WriteFile(m.path("pg/ballast"), make([]byte, size), 0o600))
+		c.Must(os.WriteFile(m.Path("pg/ballast"), make([]byte, size), 0o600))
 	}
 	leaveFree(40)
 	c.wantFailedRestore("--latest", "the restore needs", "make room")
@@ -242,8 +245,8 @@ func TestRestoreResumesWithWitnessAndObserver(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 4)
 	c.machines[0].withoutAgent = true
-	gate, tool := filepath.Join(c.dir, "gate"), filepath.Join(c.dir, "pgbackrest")
-	c.must(os.WriteFile(tool, []byte(`#!/bin/sh
+	gate, tool := filepath.Join(c.Dir, "gate"), filepath.Join(c.Dir, "pgbackrest")
+	c.Must(os.WriteFile(tool, []byte(`#!/bin/sh
 		case $PWD in *.cairn-staged) while [ -e `+gate+` ]; do sleep 0.1; done; esac
 		exec pgbackrest "$@"`), 0o755))
 	for _, m := range c.machines {
@@ -256,21 +259,21 @@ func TestRestoreResumesWithWitnessAndObserver(t *testing.T) {
 	copies := c.machines[1:]
 	awaitRows := func(want string) {
 		for _, m := range copies {
-			c.await(m.name, func() error { return m.check("/health") })
+			c.Await(m.Name, func() error { return m.check("/health") })
 			m.awaitValue(sqlAllRows, want)
 		}
 	}
 	c.primary().exec("create table t (v text)", "insert into t values ('a')")
 	awaitRows("a")
 	c.primary().backUp()
-	c.must(os.WriteFile(gate, nil, 0o644))
-	c.cairn("shard", "restore", "pg/0", "--latest")
+	c.Must(os.WriteFile(gate, nil, 0o644))
+	c.Cairn("shard", "restore", "pg/0", "--latest")
 	c.machines[0].awaitFiles("../*/pg/0/data.cairn-staged/postmaster.pid", 1)
 	for _, m := range copies {
-		m.signal("cairn-postgres\x00run", syscall.SIGKILL)
+		m.Signal(rig.Agent, syscall.SIGKILL)
 	}
 	c.primary().exec("insert into t values ('b')")
-	c.must(os.Remove(gate))
+	c.Must(os.Remove(gate))
 	c.machines[0].awaitFiles("../*/pg/0/data.cairn-staged", 3) // the first copy has reached the end of the archive
 	c.primary().exec("insert into t values ('c')")
 	for _, m := range copies {
@@ -303,7 +306,7 @@ func TestRestoreWithTablespaces(t *testing.T) {
 	c.restore("--to-time", after)
 	m.awaitValue(sqlAllRows, "a")
 
-	c.cairn("shard", "backup", "create", "pg/0", "--wait") // before the first checkpoint of the new timeline
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait") // before the first checkpoint of the new timeline
 	target := m.exec("insert into t values ('b')", "select pg_current_wal_lsn()")
 	m.exec("insert into t values ('c')")
 	c.restore("--to-lsn", target)
@@ -319,11 +322,11 @@ func TestRestoreWithTablespaces(t *testing.T) {
 // The target is in the last segment of a timeline, which the archive has only under the name of the next one.
 func TestRestoreThroughCommandsToJustBeforeFailover(t *testing.T) {
 	c := startCluster(t, withCommands)
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	p := c.primary()
 	target := p.exec("insert into t values ('a')", "select pg_current_wal_lsn()")
 	p.exec("insert into t values ('b')")
-	p.kill()
+	p.Kill()
 	c.successor(p).exec("insert into t values ('c')")
 	p.start()
 	c.healthy()
@@ -341,13 +344,13 @@ func TestRestoreAfterAllCopiesLostTheirData(t *testing.T) {
 	p.exec("insert into t values ('a')")
 	p.archiveAll()
 	for _, m := range c.machines {
-		m.kill()
+		m.Kill()
 	}
 	for _, m := range c.machines {
-		c.must(os.RemoveAll(m.path("pg/0/data")))
+		c.Must(os.RemoveAll(m.Path("pg/0/data")))
 		m.start()
 	}
-	c.awaitOutput("shard restore pg/0 --latest --dry-run", "would start")
-	c.cairn("shard", "restore", "pg/0", "--latest")
+	c.AwaitOutput("shard restore pg/0 --latest --dry-run", "would start")
+	c.Cairn("shard", "restore", "pg/0", "--latest")
 	c.awaitRows("a")
 }

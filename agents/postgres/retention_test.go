@@ -10,27 +10,28 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/internal/loopdisk"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 func (m *machine) freeMiB() int64 {
 	var disk syscall.Statfs_t
-	m.cluster.must(syscall.Statfs(m.path("pg"), &disk))
+	m.cluster.Must(syscall.Statfs(m.Path("pg"), &disk))
 	return int64(disk.Bavail) * int64(disk.Bsize) >> 20
 }
 
 func (m *machine) mountSmallDisk() {
 	c, disk := m.cluster, m.ownDir("pg")
-	if _, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=2g,mode=700", "tmpfs", disk)); err != nil {
+	if _, err := rig.Output(exec.Command("mount", "-t", "tmpfs", "-o", "size=2g,mode=700", "tmpfs", disk)); err != nil {
 		c.Skip("SKIPPED: needs the right to mount:", err)
 	}
-	c.Cleanup(func() { c.must(exec.Command("umount", "--lazy", disk).Run()) })
-	c.must(exec.Command("chown", superuser(), disk).Run())
+	c.Cleanup(func() { c.Must(exec.Command("umount", "--lazy", disk).Run()) })
+	c.Must(exec.Command("chown", superuser(), disk).Run())
 }
 
 // leaveFree shrinks the disk of mountSmallDisk, once. Unlike a large file, this takes no memory.
 func (m *machine) leaveFree(mib int64) {
 	size := fmt.Sprintf("remount,size=%dm", 2048-m.freeMiB()+mib)
-	m.cluster.must(exec.Command("mount", "-o", size, m.path("pg")).Run())
+	m.cluster.Must(exec.Command("mount", "-o", size, m.Path("pg")).Run())
 }
 
 func TestStandbyWithFullDiskStreamsAgain(t *testing.T) {
@@ -41,10 +42,10 @@ func TestStandbyWithFullDiskStreamsAgain(t *testing.T) {
 	p.exec("checkpoint", "insert into t values ('a')")
 	full.awaitValue("select count(*) from t", "7")
 	full.exec("checkpoint")
-	full.signal("cairn-postgres\x00run", syscall.SIGSTOP) // the disk fills faster than the agent reacts
+	full.Signal(rig.Agent, syscall.SIGSTOP) // the disk fills faster than the agent reacts
 	full.leaveFree(4)
 	p.writeSegments(3)
-	full.signal("cairn-postgres\x00run", syscall.SIGCONT)
+	full.Signal(rig.Agent, syscall.SIGCONT)
 	full.awaitValue("select count(*) from t", "10")
 	full.killPostmaster() // the remaining WAL must suffice for a restart
 	p.exec("insert into t values ('b')")
@@ -56,7 +57,7 @@ func TestStandbysOutlastFullDiskOfPrimary(t *testing.T) {
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
 		m.mountSmallDisk()
-		m.parameters["archive_mode"], m.parameters["archive_command"] = "on", "test ! -e "+c.dir+"/down"
+		m.parameters["archive_mode"], m.parameters["archive_command"] = "on", "test ! -e "+c.Dir+"/down"
 		m.start()
 	}
 	c.create()
@@ -66,13 +67,13 @@ func TestStandbysOutlastFullDiskOfPrimary(t *testing.T) {
 	for _, m := range c.machines {
 		m.leaveFree(200)
 	}
-	c.must(os.WriteFile(c.dir+"/down", nil, 0o644))
+	c.Must(os.WriteFile(c.Dir+"/down", nil, 0o644))
 	rows := 0
 	for ; old.freeMiB() >= 32; rows++ {
 		old.writeSegments(1)
 		for _, m := range c.others(old) {
 			m.awaitValue("select count(*) from t", fmt.Sprint(rows+1))
-			c.await("room on "+m.name, func() error {
+			c.Await("room on "+m.Name, func() error {
 				if free := m.freeMiB(); free < 80 {
 					return fmt.Errorf("got %d MiB, and %d MiB on the primary", free, old.freeMiB())
 				}
@@ -101,19 +102,19 @@ func TestPrimaryWithFullDiskLeadsUntilStandbyCanTakeOver(t *testing.T) {
 	for _, m := range c.others(old) {
 		m.awaitValue("select count(*) from empty", "0")
 		m.exec("select pg_wal_replay_pause()")
-		c.awaitProblem("pg/0 on " + m.name + ": cannot take over")
+		c.awaitProblem("pg/0 on " + m.Name + ": cannot take over")
 	}
-	old.write("pg/block", "x")
+	old.Write("pg/block", "x")
 	old.leaveFree(4)
-	c.must(loopdisk.Fill(old.path("pg/ballast")))
+	c.Must(loopdisk.Fill(old.Path("pg/ballast")))
 	if _, err := query(session, "insert into empty values ('b')"); err == nil {
 		t.Fatal("a table has grown on a full disk")
 	}
 	// A checkpoint now fails without a crash: its small files find a block, but the new page of pg_subtrans does not.
 	_, err := query(session, "do $$ begin for i in 1..3000 loop perform txid_current(); rollback; end loop; end $$")
-	c.must(err)
-	c.must(os.Remove(old.path("pg/block")))
-	c.awaitOutput("shard show pg/0", "is full, but no other copy can take over yet")
+	c.Must(err)
+	c.Must(os.Remove(old.Path("pg/block")))
+	c.AwaitOutput("shard show pg/0", "is full, but no other copy can take over yet")
 	old.wantPrimary(postmaster, "a full disk without a successor")
 	old.MayFailOver()
 
@@ -123,7 +124,7 @@ func TestPrimaryWithFullDiskLeadsUntilStandbyCanTakeOver(t *testing.T) {
 	next := c.successor(old)
 	next.exec("insert into empty values ('b')")
 	next.awaitValue("select count(*) from t", "2")
-	c.must(os.RemoveAll(old.path("pg/ballast")))
+	c.Must(os.RemoveAll(old.Path("pg/ballast")))
 	old.awaitValue("select v from empty", "b")
 	c.healthy()
 }

@@ -8,6 +8,8 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 const stampFile = "pg/0/data/pg_replslot/cairn-stamp"
@@ -16,10 +18,10 @@ const stampFile = "pg/0/data/pg_replslot/cairn-stamp"
 // each stamp before it asks for the next one.
 func (c *cluster) awaitStamp(m, primary *machine) {
 	for range 2 {
-		before := m.read(stampFile)
-		c.await("the next stamp", func() error {
+		before := m.Read(stampFile)
+		c.Await("the next stamp", func() error {
 			primary.exec("select txid_current()")
-			if m.read(stampFile) == before {
+			if m.Read(stampFile) == before {
 				return errors.New("the stamp is still " + before)
 			}
 			return nil
@@ -32,31 +34,31 @@ func TestRestoredDataDirectoryDoesNotLead(t *testing.T) {
 	primary, standby := c.awaitPair()
 	primary.exec("insert into t values ('a')")
 	c.awaitStamp(standby, primary)
-	standby.kill()
-	data := standby.path("pg/0/data")
-	c.must(exec.Command("cp", "-a", data, data+".backup").Run())
+	standby.Kill()
+	data := standby.Path("pg/0/data")
+	c.Must(exec.Command("cp", "-a", data, data+".backup").Run())
 	standby.start()
 	primary, standby = c.awaitPair()
 	primary.exec("insert into t values ('b')")
 	c.awaitStamp(standby, primary)
 	c.awaitStamp(standby, primary) // a killed node may lose its latest record
-	primary.kill()
-	standby.kill()
-	c.must(errors.Join(os.RemoveAll(data), os.Rename(data+".backup", data)))
+	primary.Kill()
+	standby.Kill()
+	c.Must(errors.Join(os.RemoveAll(data), os.Rename(data+".backup", data)))
 	standby.start()
 
-	c.awaitOutput("shard show pg/0", "no primary", "older than what the copy has acknowledged")
+	c.AwaitOutput("shard show pg/0", "no primary", "older than what the copy has acknowledged")
 	primary.start()
 	standby.awaitValue(selectRows, "a,b")
 	primary, standby = c.awaitPair()
-	c.await("the copy to catch up", func() error {
-		if out := c.cairn("shard", "show", "pg/0"); strings.Contains(out, "acknowledged, and it") {
+	c.Await("the copy to catch up", func() error {
+		if out := c.Cairn("shard", "show", "pg/0"); strings.Contains(out, "acknowledged, and it") {
 			return errors.New(out)
 		}
 		return nil
 	})
-	primary.kill()
-	c.await("a primary", func() error { return standby.check("/primary") })
+	primary.Kill()
+	c.Await("a primary", func() error { return standby.check("/primary") })
 	standby.awaitValue(selectRows, "a,b")
 }
 
@@ -73,12 +75,12 @@ func TestStampOutlastsRewindAndClone(t *testing.T) {
 	old.wantLog("msg=rewinding", 1)
 	c.awaitStamp(old, primary)
 
-	old.kill()
-	c.must(os.RemoveAll(old.path("pg/0/data")))
+	old.Kill()
+	c.Must(os.RemoveAll(old.Path("pg/0/data")))
 	old.start()
 	c.awaitRows("new")
 	c.awaitStamp(old, primary)
-	if events := c.cairn("events", "--kind", "copy-lost"); strings.Contains(events, "older than") {
+	if events := c.Cairn("events", "--kind", "copy-lost"); strings.Contains(events, "older than") {
 		t.Errorf("a copy counts as rolled back:\n%s", events)
 	}
 }
@@ -89,21 +91,21 @@ func TestFailoverDuringArchiveCatchUp(t *testing.T) {
 		withLittleWAL(m)
 		withCommands(m)
 		commands := m.config["backup"].(map[string]any)["commands"].(map[string]string)
-		commands["fetch"] = "test ! -e " + m.path("slow") + " || sleep 2; " + commands["fetch"]
+		commands["fetch"] = "test ! -e " + m.Path("slow") + " || sleep 2; " + commands["fetch"]
 	})
 	p := c.primary()
 	healthy, late := c.others(p)[0], c.others(p)[1]
 	c.awaitStamp(late, p)
-	late.kill()
+	late.Kill()
 	p.writeSegments(11)
 	p.archiveAll()
 	p.awaitValue("show wal_keep_size", "128MB")
 	p.exec("checkpoint")
-	late.write("slow", "")
+	late.Write("slow", "")
 	late.start()
-	c.await("the catch-up", func() error { return contains(late.read("pg/0/state.json"), `"Phase": "recovering"`) })
-	p.kill()
-	c.must(os.Remove(late.path("slow")))
-	c.await("a failover", func() error { return healthy.check("/primary") })
+	c.Await("the catch-up", func() error { return rig.Contains(late.Read("pg/0/state.json"), `"Phase": "recovering"`) })
+	p.Kill()
+	c.Must(os.Remove(late.Path("slow")))
+	c.Await("a failover", func() error { return healthy.check("/primary") })
 	healthy.exec("insert into t values ('x')")
 }

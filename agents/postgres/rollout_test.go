@@ -7,21 +7,23 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 func TestRollouts(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["work_mem"] = "5MB" })
 	wantRollout := func(command string, texts ...string) {
 		t.Helper()
-		c.must(
-			contains(
-				fmt.Sprint(c.try(strings.Fields(command+
+		c.Must(
+			rig.Contains(
+				fmt.Sprint(c.Try(strings.Fields(command+
 					" --wait --settle 1s --bake 3s --deadline 90s --max-slowdown 0")...)), texts...))
 	}
 	wantDocument := func(document string, texts ...string) {
 		t.Helper()
-		c.machines[0].write("pg.yaml", document)
-		c.cairn("config", "set", "pg", "--file", c.machines[0].path("pg.yaml"))
+		c.machines[0].Write("pg.yaml", document)
+		c.Cairn("config", "set", "pg", "--file", c.machines[0].Path("pg.yaml"))
 		wantRollout("config rollout pg", texts...)
 	}
 	awaitFirstVersion := func() {
@@ -33,7 +35,7 @@ func TestRollouts(t *testing.T) {
 				current_setting('work_mem'),
 				(select count(*) from pg_hba_file_rules where 'guest' = any(user_name)))`, "24MB 9 7MB 1")
 		}
-		c.awaitOutput("config status pg") // fails if a node differs
+		c.AwaitOutput("config status pg") // fails if a node differs
 	}
 
 	// Three of these need a restart. One of the limits that standbys need shrinks, and one grows.
@@ -41,8 +43,8 @@ func TestRollouts(t *testing.T) {
 		"parameters: {shared_buffers: 24576kB, max_connections: 60, max_worker_processes: 9, work_mem: 7168}\npg_hba: [host all guest all reject]",
 		"3 of 3 nodes changed")
 	for _, m := range c.machines {
-		if n := strings.Count(m.read("pg/agent.log"), "handing over"); n > 1 {
-			t.Errorf("%s has handed over %d times, want at most once", m.name, n)
+		if n := strings.Count(m.Read("pg/agent.log"), "handing over"); n > 1 {
+			t.Errorf("%s has handed over %d times, want at most once", m.Name, n)
 		}
 	}
 	awaitFirstVersion()
@@ -51,24 +53,24 @@ func TestRollouts(t *testing.T) {
 	wantDocument("parameters: {shared_preload_libraries: missing}",
 		"pg/0 would not start", `"missing"`, "; rolled back\n")
 	wantDocument("parameters: {superuser_reserved_connections: 999}", "pg/0 does not start", "; rolled back\n")
-	wantRollout("restart --nodes "+c.healthy().name, "1 of 1 nodes changed")
+	wantRollout("restart --nodes "+c.healthy().Name, "1 of 1 nodes changed")
 
 	// A new agent has the document before Cairn sends it, and keeps it when its file changes.
 	m := c.others(c.healthy())[0]
-	applied := strings.Count(m.read("pg/agent.log"), "applied the document")
+	applied := strings.Count(m.Read("pg/agent.log"), "applied the document")
 	m.parameters["lock_timeout"] = "77s"
 	m.writeConfig()
-	m.signal("cairn-postgres", syscall.SIGKILL)
+	m.Signal(rig.Agent, syscall.SIGKILL)
 	m.awaitValue("show lock_timeout", "77s")
 	m.wantLog("applied the document", applied)
 	m.parameters["lock_timeout"] = "78s"
-	c.await("the reload", func() error { _, err := m.agent("reload"); return err })
+	c.Await("the reload", func() error { _, err := m.agent("reload"); return err })
 	m.awaitValue("show lock_timeout", "78s")
 	awaitFirstVersion()
 
 	c.pause() // otherwise the agent reverts the change
-	m.write("pg/0/data/postgresql.auto.conf", m.read("pg/0/data/postgresql.auto.conf")+"work_mem = '9MB'\n")
-	c.await("the drift", func() error {
-		return contains(fmt.Sprint(c.try("config", "status", "pg")), "parameters.work_mem=9MB")
+	m.Write("pg/0/data/postgresql.auto.conf", m.Read("pg/0/data/postgresql.auto.conf")+"work_mem = '9MB'\n")
+	c.Await("the drift", func() error {
+		return rig.Contains(fmt.Sprint(c.Try("config", "status", "pg")), "parameters.work_mem=9MB")
 	})
 }

@@ -4,7 +4,6 @@ package postgres_test
 
 import (
 	"context"
-	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -33,14 +32,14 @@ var addressFaults = []addressFault{
 		l.transfer(l.others(m)[0])
 		return func() {}
 	}},
-	{"kill-all", func(_ *lan, m *machine) func() { m.kill(); return m.start }},
+	{"kill-all", func(_ *lan, m *machine) func() { m.Kill(); return m.start }},
 	{"kill-node-and-agent", func(_ *lan, m *machine) func() { // the server stays reachable
-		m.stopCairn(syscall.SIGKILL)
+		m.StopNode(syscall.SIGKILL)
 		m.Signal(rig.Agent, syscall.SIGKILL)
 		return m.start
 	}},
-	{"pause-agent", func(_ *lan, m *machine) func() { return m.suspendAgent() }},
-	{"pause-node", func(_ *lan, m *machine) func() { return m.suspendNode() }},
+	{"pause-agent", func(_ *lan, m *machine) func() { return m.Suspend(rig.Agent) }},
+	{"pause-node", func(_ *lan, m *machine) func() { return m.Suspend(rig.Node) }},
 	{"cut-cable", func(l *lan, m *machine) func() {
 		m.MayFailOver()
 		l.ip("link set %s nomaster", l.port(m))
@@ -49,7 +48,7 @@ var addressFaults = []addressFault{
 	{"cut-from-peers", func(l *lan, m *machine) func() { // clients still reach the machine
 		route := func(verb string) {
 			for _, peer := range l.others(m) {
-				l.ip("-n %s route %s blackhole %s", l.port(m), verb, peer.ip)
+				l.ip("-n %s route %s blackhole %s", l.port(m), verb, peer.IP)
 			}
 		}
 		m.MayFailOver()
@@ -61,9 +60,9 @@ var addressFaults = []addressFault{
 // promotedAt returns when the server has last become a primary, according to its log.
 func (m *machine) promotedAt() time.Time {
 	lines := regexp.MustCompile(`(?m)^(\S+ \S+) .*ready to accept connections`).
-		FindAllStringSubmatch(m.read("pg/0/server.log"), -1)
+		FindAllStringSubmatch(m.Read("pg/0/server.log"), -1)
 	at, err := time.ParseInLocation(time.DateTime, lines[len(lines)-1][1], time.Local)
-	m.cluster.must(err)
+	m.cluster.Must(err)
 	return at
 }
 
@@ -82,7 +81,7 @@ func TestVirtualIPUnderFaults(t *testing.T) {
 	l := newCluster(t, 3).newLAN()
 	if *addressRounds > 0 {
 		for _, m := range l.machines {
-			m.flags = append(m.flags, "--support-duration=240ms")
+			m.Flags = append(m.Flags, "--support-duration=240ms")
 		}
 	}
 	l.startAll()
@@ -122,7 +121,7 @@ func (l *lan) measureFault(fault addressFault) {
 		client.finish(primary)
 		for _, w := range client.writes {
 			ledAgain := former.promotedAt().After(promoted) && w.acked.After(former.promotedAt())
-			if w.machine == former.name && w.sent.After(promoted) && !ledAgain {
+			if w.machine == former.Name && w.sent.After(promoted) && !ledAgain {
 				l.Errorf("%s: the former primary has accepted the write %+v", fault.name, w)
 			}
 		}
@@ -139,12 +138,12 @@ func TestVirtualIPOutlastsShortLapse(t *testing.T) {
 	t.Parallel()
 	l := newCluster(t, 3).newLAN()
 	l.startAll()
-	l.cairn("policy", "set", "--keyspace", "pg", "failover_after=30s")
+	l.Cairn("policy", "set", "--keyspace", "pg", "failover_after=30s")
 	p := l.healthy()
 	for _, role := range []rig.Role{rig.Node, rig.Agent} {
 		l.awaitOnlyHolder(p)
 		clients := []*addressClient{
-			l.startAddressClient(p.ip, "6432", patience), // for comparison
+			l.startAddressClient(p.IP, "6432", patience), // for comparison
 			l.startAddressClient(l.ipv4, "6432", patience),
 			l.startAddressClient(l.ipv6, "6432", patience),
 		}
@@ -167,7 +166,7 @@ func TestVirtualIPProblemsAreReported(t *testing.T) {
 	l.ip("address add %s/32 dev %s", l.ipv4, l.bridge)
 	l.startAll()
 	p := l.healthy()
-	l.awaitOutput("shard show pg/0", l.ipv4+" is unusable", "02:00:00:00:00:01")
+	l.AwaitOutput("shard show pg/0", l.ipv4+" is unusable", "02:00:00:00:00:01")
 	l.startAddressClient(l.ipv6, "6432", patience).finishWithoutErrors(p)
 	p.wantLog(`took the virtual IP address" shard=0 address=`+l.ipv4, 0)
 	l.ip("address delete %s/32 dev %s", l.ipv4, l.bridge)
@@ -175,7 +174,7 @@ func TestVirtualIPProblemsAreReported(t *testing.T) {
 
 	standby := l.others(p)[0]
 	l.ip("netns exec %s sysctl -w net.ipv6.conf.eth0.ndisc_notify=0", l.port(standby))
-	l.awaitOutput("shard show pg/0", "cannot take over", "ndisc_notify=1")
+	l.AwaitOutput("shard show pg/0", "cannot take over", "ndisc_notify=1")
 }
 
 func TestOnlyAgentHasCapability(t *testing.T) {
@@ -193,24 +192,25 @@ func TestOnlyAgentHasCapability(t *testing.T) {
 			m.ownDir("pg")
 			agent := func(launch string) *exec.Cmd {
 				return exec.Command("nsenter", strings.Fields(fmt.Sprintf("--net=%s %s %s/cairn-postgres run %s",
-					m.network, launch, tools, m.path("postgres.yaml")))...)
+					m.network, launch, tools, m.Path("postgres.yaml")))...)
 			}
-			_, err := run(agent(asServerUser))
-			l.must(contains(fmt.Sprint(err), "needs the capability CAP_NET_ADMIN"))
+			_, err := rig.Output(agent(asServerUser))
+			l.Must(rig.Contains(fmt.Sprint(err), "needs the capability CAP_NET_ADMIN"))
 			process := m.Spawn(agent(launch), "agent.log")
-			l.await("the agent", func() error { return m.check("/liveness") })
+			l.Await("the agent", func() error { return m.check("/liveness") })
 			l.startAll("replicas=1")
 			l.awaitOnlyHolder(m)
 
 			const none, netAdmin = "\t0000000000000000", "\t0000000000001000"
 			threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", process.PID()))
-			l.must(err)
+			l.Must(err)
 			for _, path := range threads {
 				status, err := os.ReadFile(path)
-				l.must(errors.Join(err, contains(string(status), "CapPrm:"+netAdmin, "CapInh:"+none, "CapAmb:"+none)))
+				l.Must(err)
+				l.Must(rig.Contains(string(status), "CapPrm:"+netAdmin, "CapInh:"+none, "CapAmb:"+none))
 			}
-			l.must(contains(m.exec("select pg_read_file('/proc/self/status')"), "CapPrm:"+none, "CapInh:"+none))
-			l.await("the hook", func() error { return contains(m.read("pg/hook-primary"), "CapPrm:"+none) })
+			l.Must(rig.Contains(m.exec("select pg_read_file('/proc/self/status')"), "CapPrm:"+none, "CapInh:"+none))
+			l.Await("the hook", func() error { return rig.Contains(m.Read("pg/hook-primary"), "CapPrm:"+none) })
 		})
 	}
 }
@@ -225,10 +225,10 @@ func TestHookAndAddressWithWitnessAndObserver(t *testing.T) {
 	}
 	first := l.startAll("replicas=2", "witnesses=1", "observers=1")
 	awaitRoles := func(want string) (found *machine) {
-		l.await("the roles "+want, func() error {
+		l.Await("the roles "+want, func() error {
 			var got []string
 			for _, found = range l.machines {
-				got = append(got, found.read("pg/roles"))
+				got = append(got, found.Read("pg/roles"))
 				if got[len(got)-1] == want {
 					return nil
 				}
@@ -240,8 +240,8 @@ func TestHookAndAddressWithWitnessAndObserver(t *testing.T) {
 	second := awaitRoles(">none none>standby ")
 	awaitRoles(">none none>observer ")
 	l.awaitOnlyHolder(first)
-	l.await("the hand-over", func() error {
-		_, err := l.try("shard", "transfer", "pg/0", "--to", second.name)
+	l.Await("the hand-over", func() error {
+		_, err := l.Try("shard", "transfer", "pg/0", "--to", second.Name)
 		return err
 	})
 	awaitRoles(">none none>primary primary>switchover switchover>none none>standby ")
@@ -252,15 +252,15 @@ func TestHookAndAddressWithWitnessAndObserver(t *testing.T) {
 func TestHungHookDelaysNoFailover(t *testing.T) {
 	c := startCluster(t, func(m *machine) {
 		m.config["on_role_change"], m.config["on_role_change_timeout"] = "exec sleep 3600", "1h"
-		if m.name == "db3" {
+		if m.Name == "db3" {
 			m.config["on_role_change_timeout"] = "1s"
 		}
 	})
-	c.awaitOutput("shard show pg/0", "on_role_change has failed: it was killed after 1s")
+	c.AwaitOutput("shard show pg/0", "on_role_change has failed: it was killed after 1s")
 	c.transfer(c.machines[0])
 	former := c.machines[1]
 	c.transfer(former)
-	resume := former.suspendNode()
+	resume := former.Suspend(rig.Node)
 	c.successor(former).exec("insert into t values ('1')")
 	resume()
 	c.awaitRows("1")
@@ -270,7 +270,7 @@ func TestHookLearnsOfAbandonedSwitchover(t *testing.T) {
 	runScript(t, 2, func(s *script) {
 		first, second := s.machines[0], s.machines[1]
 		first.config["on_role_change"] = fmt.Sprintf(
-			`printf '%%s ' $CAIRN_ROLE >>%s; [ $CAIRN_ROLE != switchover ] || exec sleep 3600`, first.path("roles"))
+			`printf '%%s ' $CAIRN_ROLE >>%s; [ $CAIRN_ROLE != switchover ] || exec sleep 3600`, first.Path("roles"))
 		first.config["on_role_change_timeout"] = "1h"
 		s.open()
 		s.confirmStandbys(second)
@@ -278,25 +278,25 @@ func TestHookLearnsOfAbandonedSwitchover(t *testing.T) {
 			return s.agents[first].PrepareYield(ctx, 0, s.epoch, s.member(second))
 		}
 		awaitRoles := func(want string) {
-			s.await("the hook", func() error { return contains(first.read("roles"), want) })
+			s.Await("the hook", func() error { return rig.Contains(first.Read("roles"), want) })
 		}
-		s.must(prepare(s.Context()))
+		s.Must(prepare(s.Context()))
 		awaitRoles("none primary switchover primary")
 		waiting := s.start(prepare)
 		awaitRoles("switchover primary switchover")
 		s.fence(first)
 		awaitRoles("switchover primary switchover none")
-		s.must(<-waiting.result)
+		s.Must(<-waiting.result)
 	})
 }
 
 // exampleFile writes the first block of a page in a language to a file. It replaces example values, given in pairs.
 func (c *cluster) exampleFile(page, language string, replacements ...string) (path string) {
 	text, err := os.ReadFile(filepath.Join("../../docs/how-to/postgres", page))
-	c.must(err)
+	c.Must(err)
 	block := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(string(text))[1]
-	path = filepath.Join(c.dir, "example."+language)
-	c.must(os.WriteFile(path, []byte(strings.NewReplacer(replacements...).Replace(block)), 0o755))
+	path = filepath.Join(c.Dir, "example."+language)
+	c.Must(os.WriteFile(path, []byte(strings.NewReplacer(replacements...).Replace(block)), 0o755))
 	return path
 }
 
@@ -311,19 +311,19 @@ func TestHAProxyPage(t *testing.T) {
 	c := startCluster(t, nil)
 	proxy := c.outsider("haproxy", 100)
 	proxy.port = 5001
-	replacements := []string{"bind :", "bind " + proxy.ip + ":"}
+	replacements := []string{"bind :", "bind " + proxy.IP + ":"}
 	for _, m := range c.machines {
-		replacements = append(replacements, m.name+":5432", m.ip+":6432")
+		replacements = append(replacements, m.Name+":5432", m.IP+":6432")
 	}
 	file := c.exampleFile("load-balancer.md", "text", replacements...)
 	c.machines[0].Spawn(exec.Command("haproxy", "-db", "-f", file), "haproxy.log")
-	client := c.startAddressClient(proxy.ip, "5000", time.Hour) // only HAProxy can end its wait for a frozen machine
+	client := c.startAddressClient(proxy.IP, "5000", time.Hour) // only HAProxy can end its wait for a frozen machine
 	client.awaitWrite(c.primary(), time.Now())
 	second := c.others(c.primary())[0]
 	c.transfer(second)
 	client.awaitWrite(second, time.Now())
-	second.suspendNode()
-	second.signal("", syscall.SIGSTOP)
+	second.Suspend(rig.Node)
+	second.Signal(rig.Agent|rig.Server, syscall.SIGSTOP)
 	third := c.successor(second)
 	client.awaitWrite(third, time.Now())
 	client.finish(third)
@@ -337,15 +337,15 @@ func TestPgBouncerPageHidesSwitchovers(t *testing.T) {
 	pooler := strings.TrimSuffix(l.ipv4, "100") + "254"
 	replacements := []string{
 		"10.0.0.100 port=5432", l.ipv4 + " port=6432", "pool1", pooler, "shop", "postgres",
-		"/etc/pgbouncer", l.dir, "/etc/cairn/", "../",
+		"/etc/pgbouncer", l.Dir, "/etc/cairn/", "../",
 	}
-	l.must(os.WriteFile(filepath.Join(l.dir, "userlist.txt"),
+	l.Must(os.WriteFile(filepath.Join(l.Dir, "userlist.txt"),
 		[]byte("\"hook\" \"secret\"\n\"postgres\" \"secret\"\n"), 0o644))
 	l.machines[0].Spawn(exec.Command("pgbouncer", "-u", "postgres", l.exampleFile("pgbouncer.md", "ini",
 		append(replacements, "[pgbouncer]", "[pgbouncer]\nunix_socket_dir =")...)), "pgbouncer.log")
 	for _, m := range l.machines {
 		m.config["on_role_change"] = l.exampleFile("pgbouncer.md", "bash", replacements...)
-		m.write("pgbouncer.password", "secret\n")
+		m.Write("pgbouncer.password", "secret\n")
 	}
 	l.startAll()
 	p := l.healthy()
@@ -353,10 +353,10 @@ func TestPgBouncerPageHidesSwitchovers(t *testing.T) {
 		return exec.CommandContext(t.Context(), filepath.Join(*binDir, "pgbench"),
 			append(strings.Fields(args), "postgres://postgres:secret@"+pooler+":6432/postgres")...)
 	}
-	_, err := run(pgbench("--initialize"))
-	l.must(err)
+	_, err := rig.Output(pgbench("--initialize"))
+	l.Must(err)
 	stop := l.repeat(0, func() { // transactions of several statements, and new logins
-		if _, err := run(pgbench("--no-vacuum --client=4 --rate=50 --time=1")); err != nil {
+		if _, err := rig.Output(pgbench("--no-vacuum --client=4 --rate=50 --time=1")); err != nil {
 			t.Error(err)
 		}
 	})
@@ -370,7 +370,7 @@ func TestPgBouncerPageHidesSwitchovers(t *testing.T) {
 	for range 3 {
 		switchOver(func() { l.transfer(l.others(p)[0]) })
 	}
-	switchOver(func() { p.stopCairn(syscall.SIGTERM) })
+	switchOver(func() { p.StopNode(syscall.SIGTERM) })
 	stop()
 	for _, m := range l.machines {
 		m.wantLog("on_role_change has failed", 0)

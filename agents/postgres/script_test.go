@@ -48,7 +48,7 @@ func (s *script) open() {
 		s.agents[m] = m.openAgent()
 	}
 	s.beginEpoch(s.machines[0])
-	s.must(s.lead(s.Context()))
+	s.Must(s.lead(s.Context()))
 	s.leader.exec("create table t (v text)")
 	s.follow(s.others(s.leader)...)
 }
@@ -104,17 +104,17 @@ func (s *script) confirmStandbys(standbys ...*machine) {
 	s.setStandbys(standbys...)
 	ctx, cancel := context.WithTimeout(s.Context(), patience)
 	defer cancel()
-	s.await("Confirm", func() error { return s.confirm(ctx) })
+	s.Await("Confirm", func() error { return s.confirm(ctx) })
 }
 
 // follow returns when the machines stream from the leader, and have caught up.
 func (s *script) follow(machines ...*machine) {
 	s.Helper()
-	s.await("the followers", func() (err error) {
+	s.Await("the followers", func() (err error) {
 		for _, m := range machines {
 			err = errors.Join(err, s.agents[m].Follow(s.Context(), s.copyFor(m)))
 			if !s.follower(m).CaughtUp || !s.passes(m, "/health") {
-				err = errors.Join(err, fmt.Errorf("%s has not caught up: %+v", m.name, s.agents[m].Reports()))
+				err = errors.Join(err, fmt.Errorf("%s has not caught up: %+v", m.Name, s.agents[m].Reports()))
 			}
 		}
 		return err
@@ -124,13 +124,13 @@ func (s *script) follow(machines ...*machine) {
 func (s *script) fence(m *machine) shard.Held {
 	s.Helper()
 	held, err := s.agents[m].Fence(s.Context(), 0, s.epoch+1)
-	s.must(err)
+	s.Must(err)
 	return held
 }
 
 func (s *script) status(m *machine) shard.Status {
 	all, err := s.agents[m].Status(s.Context())
-	s.must(err)
+	s.Must(err)
 	return all[0]
 }
 
@@ -180,9 +180,9 @@ func (s *script) startCommit(statements ...string) call {
 // awaitStalled waits until the leader reports a machine as stalled, and fails if the call does not wait that long.
 func (s *script) awaitStalled(m *machine, waiting call) {
 	s.Helper()
-	s.await(m.name+" to be stalled", func() error {
+	s.Await(m.Name+" to be stalled", func() error {
 		if len(waiting.result) > 0 {
-			s.Fatalf("the call returned %v, want it to wait for %s", <-waiting.result, m.name)
+			s.Fatalf("the call returned %v, want it to wait for %s", <-waiting.result, m.Name)
 		} else if f := s.follower(m); !f.Stalled {
 			return fmt.Errorf("got %+v", f)
 		}
@@ -195,8 +195,8 @@ func (s *script) suspendSender(m *machine) {
 	s.Helper()
 	pid, err := strconv.Atoi(s.leader.exec(
 		fmt.Sprintf("select active_pid from pg_replication_slots where slot_name = 'cairn_r%d'", s.member(m).Replica)))
-	s.must(err)
-	s.must(syscall.Kill(pid, syscall.SIGSTOP))
+	s.Must(err)
+	s.Must(syscall.Kill(pid, syscall.SIGSTOP))
 }
 
 // awaitReceipt waits until a machine has acknowledged all WAL that the leader has now.

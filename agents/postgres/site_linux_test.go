@@ -12,6 +12,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // TestSecondSitePage runs the commands of the page. Between its blocks, the test waits for what the page tells its
@@ -22,7 +24,7 @@ func TestSecondSitePage(t *testing.T) {
 	eu, us := slices.Clone(c.machines[:3]), slices.Clone(c.machines[3:])
 	cut := c.separateSites(eu, 80*time.Millisecond)
 	for i, m := range c.machines {
-		m.flags = append(m.flags, fmt.Sprintf("--locality=region=%s,zone=%d", []string{"eu", "us"}[i/3], i))
+		m.Flags = append(m.Flags, fmt.Sprintf("--locality=region=%s,zone=%d", []string{"eu", "us"}[i/3], i))
 		m.withoutAgent = i%3 == 2
 		m.start()
 	}
@@ -41,9 +43,9 @@ func TestSecondSitePage(t *testing.T) {
 	c.wantRefusal("recover plan plan.json --lost db1,db2,db3 --dry-run", "still running")
 
 	cut.Store(true)
-	first.byHand("psql", "-h", first.path("pg"), "-p", "6432", "-c", "insert into t values ('lost')")
+	first.byHand("psql", "-h", first.Path("pg"), "-p", "6432", "-c", "insert into t values ('lost')")
 	for _, m := range eu {
-		m.kill()
+		m.Kill()
 	}
 	c.MayReportLoss()
 	p.next(nil, "CANDIDATE", "(not chosen)")
@@ -60,7 +62,7 @@ func TestSecondSitePage(t *testing.T) {
 	c.awaitMatch("node ls", `(?s)(zone=\d +active.*){6}`)
 	p.next(nil)
 	c.awaitSite("db[45]", "db6", "db[12]")
-	p.next(nil, "recovered without a quorum", first.path("pg/0/data.cairn-kept-"))
+	p.next(nil, "recovered without a quorum", first.Path("pg/0/data.cairn-kept-"))
 	first.wantKeptRows("1,lost")
 	c.primary().exec("insert into t values ('3')")
 	p.next(nil)
@@ -77,19 +79,19 @@ const (
 )
 
 func (c *cluster) systemctl(name, verb string) {
-	m := c.machines[slices.IndexFunc(c.machines, func(m *machine) bool { return m.name == name })]
+	m := c.machines[slices.IndexFunc(c.machines, func(m *machine) bool { return m.Name == name })]
 	if verb == "start" {
 		m.start()
 	} else {
-		m.stopCairn(syscall.SIGTERM)
+		m.StopNode(syscall.SIGTERM)
 	}
 }
 
 // awaitMatch waits until one output of a command of cairn matches all patterns.
 func (c *cluster) awaitMatch(command string, patterns ...string) {
 	c.Helper()
-	c.await("cairn "+command, func() error {
-		out, err := c.try(strings.Fields(command)...)
+	c.Await("cairn "+command, func() error {
+		out, err := c.Try(strings.Fields(command)...)
 		for _, pattern := range patterns {
 			if !regexp.MustCompile(pattern).MatchString(out) {
 				return errors.Join(err, fmt.Errorf("got\n%s\nwant %#q", out, pattern))
@@ -112,7 +114,7 @@ func (c *cluster) awaitSite(copies, witness, observers string) {
 // wantLostSiteToExit starts machines whose stores form a majority of the former cluster. None of them may lead.
 func (c *cluster) wantLostSiteToExit(lost []*machine) {
 	promotions := func(m *machine) int {
-		return strings.Count(m.read("pg/0/server.log"), "ready to accept connections")
+		return strings.Count(m.Read("pg/0/server.log"), "ready to accept connections")
 	}
 	before := map[*machine]int{}
 	for _, m := range lost {
@@ -123,27 +125,27 @@ func (c *cluster) wantLostSiteToExit(lost []*machine) {
 		c.Fatal("primaries no longer log that they are ready: adapt this test")
 	}
 	for _, m := range lost {
-		c.await("the exit of "+m.name, func() error {
+		c.Await("the exit of "+m.Name, func() error {
 			if m.IsUp() {
 				return errors.New("its node is running")
 			}
-			return contains(m.read("cairn.log"), "was declared lost")
+			return rig.Contains(m.Read("cairn.log"), "was declared lost")
 		})
 		if promotions(m) != before[m] {
-			c.Errorf("%s has become a second primary", m.name)
+			c.Errorf("%s has become a second primary", m.Name)
 		}
 	}
 }
 
 // wantKeptRows reads the data directory that the agent has set aside, in the way that the page describes.
 func (m *machine) wantKeptRows(want string) {
-	kept, err := filepath.Glob(m.path("pg/0/data.cairn-kept-*"))
-	m.cluster.must(err)
+	kept, err := filepath.Glob(m.Path("pg/0/data.cairn-kept-*"))
+	m.cluster.Must(err)
 	m.byHand("rm", kept[0]+"/standby.signal", kept[0]+"/postgresql.auto.conf")
 	m.byHand("pg_ctl", "start", "-D", kept[0], "-l", kept[0]+"/log",
-		"-o", "-p 6433 -h '' --archive_mode=off -k "+m.path("pg"))
-	m.byHand("psql", "-h", m.path("pg"), "-p", "6433", "-Atc", sqlRows, "-o", m.path("pg/kept-rows"))
-	if got := strings.TrimSpace(m.read("pg/kept-rows")); got != want {
+		"-o", "-p 6433 -h '' --archive_mode=off -k "+m.Path("pg"))
+	m.byHand("psql", "-h", m.Path("pg"), "-p", "6433", "-Atc", sqlRows, "-o", m.Path("pg/kept-rows"))
+	if got := strings.TrimSpace(m.Read("pg/kept-rows")); got != want {
 		m.cluster.Errorf("the data that was set aside has the rows %q, want %q", got, want)
 	}
 }

@@ -16,9 +16,9 @@ func TestConfigStatusShowsSizing(t *testing.T) {
 	status := func(pattern string) []string {
 		t.Helper()
 		var match []string
-		c.await(pattern, func() error {
-			out, err := c.try("config", "status", "pg") // a value that waits for a restart is no reason to fail
-			match = regexp.MustCompile(standby.name + " +" + pattern + "\n").FindStringSubmatch(out)
+		c.Await(pattern, func() error {
+			out, err := c.Try("config", "status", "pg") // a value that waits for a restart is no reason to fail
+			match = regexp.MustCompile(standby.Name + " +" + pattern + "\n").FindStringSubmatch(out)
 			if match == nil {
 				return fmt.Errorf("got\n%s", out)
 			}
@@ -32,7 +32,7 @@ func TestConfigStatusShowsSizing(t *testing.T) {
 		announced[name] = status(name + ` +not sized \((\w+) after pg/0 restarts\)`)[1]
 	}
 
-	standby.kill()
+	standby.Kill()
 	standby.start()
 	for name, value := range announced {
 		status(name + " +" + value)
@@ -40,7 +40,7 @@ func TestConfigStatusShowsSizing(t *testing.T) {
 			name, value), "t")
 	}
 	status(`shared_buffers +\d+MB \(overridden by parameters\)`)
-	t.Log(c.cairn("config", "status", "pg"))
+	t.Log(c.Cairn("config", "status", "pg"))
 
 	c.wantApply(0, "applied", "version: 1\ngroups: {pg: {settings: {sizing: null}}}")
 	status(`work_mem +\d+MB \(not sized after pg/0 restarts\)`)

@@ -4,6 +4,8 @@ package postgres_test
 
 import (
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 const (
@@ -17,7 +19,7 @@ func withLogicalWAL(m *machine) { m.parameters["wal_level"] = "logical" }
 
 func TestIdleSlotSurvivesRebuildAndDrill(t *testing.T) {
 	c := startCluster(t, withLogicalWAL)
-	c.cairn("policy", "set", "balance=off")
+	c.Cairn("policy", "set", "balance=off")
 	p := c.healthy()
 	p.exec(sqlCreateSlot)
 	p.writeSegments(2)
@@ -25,10 +27,10 @@ func TestIdleSlotSurvivesRebuildAndDrill(t *testing.T) {
 		m.awaitValue(sqlCountSlots, "1")
 	}
 	for _, m := range c.others(c.healthy()) {
-		c.cairn("shard", "rebuild", "pg/0", "--wait", "--node", m.name)
+		c.Cairn("shard", "rebuild", "pg/0", "--wait", "--node", m.Name)
 	}
-	c.await("a drill that passes", func() error {
-		_, err := c.try("drill", "--yes", "--only", "switchover") // it is skipped while a standby lacks the slot
+	c.Await("a drill that passes", func() error {
+		_, err := c.Try("drill", "--yes", "--only", "switchover") // it is skipped while a standby lacks the slot
 		return err
 	})
 	if got := c.healthy().exec(sqlReadChanges); got != "s,s" {
@@ -40,32 +42,32 @@ func TestIdleSlotSurvivesRebuildAndDrill(t *testing.T) {
 		t.Errorf("changes on a rebuilt copy: got %q, want s,s", got)
 	}
 	for _, m := range c.others(next) {
-		c.await("the record of the slots", func() error {
-			return contains(m.read("pg/0/data/pg_replslot/cairn-slots.json"), "idle")
+		c.Await("the record of the slots", func() error {
+			return rig.Contains(m.Read("pg/0/data/pg_replslot/cairn-slots.json"), "idle")
 		})
 	}
 	next.exec("select pg_drop_replication_slot('idle')")
 	for _, m := range c.machines {
 		m.awaitValue(sqlCountSlots, "0")
 	}
-	if out := c.cairn("events", "--kind", "possible-loss"); contains(out, "slot") == nil {
+	if out := c.Cairn("events", "--kind", "possible-loss"); rig.Contains(out, "slot") == nil {
 		t.Errorf("got events about a slot that was not lost:\n%s", out)
 	}
 }
 
 func TestSlotThatNewPrimaryLacksIsKeptAndReported(t *testing.T) {
 	c := startCluster(t, withLogicalWAL)
-	c.cairn("policy", "set", "balance=off")
+	c.Cairn("policy", "set", "balance=off")
 	old := c.healthy()
 	// The standbys need this lock for the restart that installs a slot.
 	_, err := query(old.session(), "select pg_advisory_lock(hashtext('cairn-postgres restart'))")
-	c.must(err)
+	c.Must(err)
 	old.exec(sqlCreateSlot, "insert into t values ('a')")
 	c.wantFailure("drill --only switchover --dry-run", "logical slot idle")
 	c.MayReportLoss()
 	next := c.others(old)[0]
 	c.transfer(next)
-	c.awaitOutput("events --kind possible-loss", "logical slot idle")
+	c.AwaitOutput("events --kind possible-loss", "logical slot idle")
 	c.awaitProblem("the primary lacks logical slot idle", "cairn shard transfer")
 	next.exec("insert into t values ('b')")
 	c.transfer(old)
@@ -79,9 +81,9 @@ func TestSlotThatRewindRemovesIsReported(t *testing.T) {
 	old := c.healthy()
 	c.MayReportLoss()
 	old.diverge(sqlCreateSlot)
-	old.kill()
+	old.Kill()
 	c.successor(old)
 	old.start()
 	c.awaitRows("")
-	c.awaitOutput("events --kind possible-loss", "logical slot idle")
+	c.AwaitOutput("events --kind possible-loss", "logical slot idle")
 }

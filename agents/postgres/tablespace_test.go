@@ -10,6 +10,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // Each machine sees its own volume at the same path.
@@ -19,8 +21,8 @@ func TestTablespaces(t *testing.T) {
 	}
 	var mount string
 	c := startCluster(t, func(m *machine) {
-		mount = filepath.Join(m.cluster.dir, "mnt")
-		m.cluster.must(os.MkdirAll(mount, 0o755))
+		mount = filepath.Join(m.cluster.Dir, "mnt")
+		m.cluster.Must(os.MkdirAll(mount, 0o755))
 		m.mount = mount
 	})
 	p := c.primary()
@@ -29,40 +31,42 @@ func TestTablespaces(t *testing.T) {
 	wantRefusal := func(statement string, texts ...string) {
 		t.Helper()
 		_, err := p.query(statement)
-		c.must(contains(fmt.Sprint(err), texts...))
+		c.Must(rig.Contains(fmt.Sprint(err), texts...))
 	}
 	wantFiles := func(m *machine, want int) {
 		t.Helper()
-		c.await("the files of "+m.name, func() error {
-			if got, _ := filepath.Glob(m.path("volume/fast/*")); len(got) != want {
+		c.Await("the files of "+m.Name, func() error {
+			if got, _ := filepath.Glob(m.Path("volume/fast/*")); len(got) != want {
 				return fmt.Errorf("got %v, want %d", got, want)
 			}
 			return nil
 		})
 	}
-	p.byHand("mkdir", p.path("volume/fast"), other.path("volume/fast"), p.ownDir("shared")+"/fast")
-	wantRefusal(create, "does not exist", standby.ip)
-	c.must(os.Mkdir(standby.path("volume/fast"), 0o755))
-	wantRefusal(create, "does not belong to", standby.ip)
-	wantRefusal("create tablespace fast location '"+p.path("shared/fast")+"'", "is the primary's directory")
-	standby.byHand("sh", "-c", "rmdir $0 && mkdir $0", standby.path("volume/fast"))
+	p.byHand("mkdir", p.Path("volume/fast"), other.Path("volume/fast"), p.ownDir("shared")+"/fast")
+	wantRefusal(create, "does not exist", standby.IP)
+	c.Must(os.Mkdir(standby.Path("volume/fast"), 0o755))
+	wantRefusal(create, "does not belong to", standby.IP)
+	wantRefusal("create tablespace fast location '"+p.Path("shared/fast")+"'", "is the primary's directory")
+	standby.byHand("sh", "-c", "rmdir $0 && mkdir $0", standby.Path("volume/fast"))
 	p.exec(create, "alter table t set tablespace fast", "insert into t values ('a')")
 	c.awaitRows("a")
 
 	// A clone keeps the files of a missing data directory, whose volume may only be late.
-	c.await("the record of the tablespace", func() error { return contains(standby.read("pg/0/state.json"), mount) })
-	standby.kill()
-	c.must(os.RemoveAll(standby.path("pg/0/data")))
+	c.Await("the record of the tablespace", func() error {
+		return rig.Contains(standby.Read("pg/0/state.json"), mount)
+	})
+	standby.Kill()
+	c.Must(os.RemoveAll(standby.Path("pg/0/data")))
 	standby.start()
-	c.await("the clone", func() error { return contains(standby.read("pg/agent.log"), "the copy is lost") })
+	c.Await("the clone", func() error { return rig.Contains(standby.Read("pg/agent.log"), "the copy is lost") })
 	c.awaitRows("a")
 	wantFiles(standby, 2)
-	kept := regexp.MustCompile(`pg/0-tablespace-\d+`).FindString(c.cairn("shard", "kept", "ls"))
-	c.cairn("shard", "kept", "rm", kept, "--node", standby.name)
+	kept := regexp.MustCompile(`pg/0-tablespace-\d+`).FindString(c.Cairn("shard", "kept", "ls"))
+	c.Cairn("shard", "kept", "rm", kept, "--node", standby.Name)
 	wantFiles(standby, 1)
 
 	p.diverge()
-	p.kill()
+	p.Kill()
 	next := c.successor(p)
 	next.exec("insert into t values ('b')")
 	p.start()
@@ -70,17 +74,17 @@ func TestTablespaces(t *testing.T) {
 	p.wantLog("msg=rewinding", 1)
 
 	// A copy that lacks the directory says so, and does not burden the primary.
-	clones := strings.Count(p.read("pg/agent.log"), "cloning the leader")
-	p.kill()
-	c.must(os.RemoveAll(p.path("volume/fast")))
-	c.must(os.RemoveAll(p.path("pg/0/data")))
+	clones := strings.Count(p.Read("pg/agent.log"), "cloning the leader")
+	p.Kill()
+	c.Must(os.RemoveAll(p.Path("volume/fast")))
+	c.Must(os.RemoveAll(p.Path("pg/0/data")))
 	p.start()
-	c.awaitOutput("shard show pg/0", "tablespace fast needs the directory "+mount+"/fast")
+	c.AwaitOutput("shard show pg/0", "tablespace fast needs the directory "+mount+"/fast")
 	p.wantLog("cloning the leader", clones)
-	p.byHand("mkdir", p.path("volume/fast"))
+	p.byHand("mkdir", p.Path("volume/fast"))
 	c.awaitRows("a,b")
 
-	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.Cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
 	for _, m := range c.machines {
 		wantFiles(m, 0)
 	}

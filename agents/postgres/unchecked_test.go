@@ -5,13 +5,15 @@ package postgres_test
 import (
 	"os"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 func TestPromotionFailsIfTimelineCannotBeRead(t *testing.T) {
 	c, m := startAlone(t, func(*machine) {})
 	m.exec("alter function pg_walfile_name rename to hidden")
 	m.killPostmaster()
-	c.await("a failed promotion", func() error { return contains(m.read("cairn.log"), "promote the server: ") })
+	c.Await("a failed promotion", func() error { return rig.Contains(m.Read("cairn.log"), "promote the server: ") })
 	m.wantLog("msg=leading", 1)
 }
 
@@ -30,8 +32,8 @@ func TestReadableKeysAreReported(t *testing.T) {
 		options["repo1-cipher-type"], options["repo1-cipher-pass"] = "aes-256-cbc", "hush-hush"
 		m.config["backup"] = section
 	})
-	c.awaitProblem("can read the repository's keys in " + m.path("postgres.yaml"))
-	c.must(os.Chmod(m.path("postgres.yaml"), 0o640))
+	c.awaitProblem("can read the repository's keys in " + m.Path("postgres.yaml"))
+	c.Must(os.Chmod(m.Path("postgres.yaml"), 0o640))
 	c.awaitProblem("No problems found")
 	m.wantLog("hush-hush", 0)
 }

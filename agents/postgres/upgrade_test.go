@@ -19,6 +19,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 var (
@@ -70,11 +72,11 @@ type depositors struct {
 // startDepositors creates pgbench's tables. Each transaction adds 1 to an account, and records its own number.
 func (c *cluster) startDepositors(scale int) *depositors {
 	p := c.primary()
-	p.byHand("pgbench", "--initialize", fmt.Sprint("--scale=", scale), "-h", p.ip, "-p", fmt.Sprint(p.port), "postgres")
+	p.byHand("pgbench", "--initialize", fmt.Sprint("--scale=", scale), "-h", p.IP, "-p", fmt.Sprint(p.port), "postgres")
 	p.exec("create table deposits (id int primary key)", "create extension amcheck")
 	var hosts []string
 	for _, m := range c.machines {
-		hosts = append(hosts, m.ip)
+		hosts = append(hosts, m.IP)
 	}
 	conninfo := fmt.Sprintf("host=%s port=%d user=%s dbname=postgres sslmode=disable target_session_attrs=read-write",
 		strings.Join(hosts, ","), p.port, superuser())
@@ -115,7 +117,7 @@ func (d *depositors) deposit(ctx context.Context, conn *pgx.Conn, id, account in
 func (d *depositors) awaitCommit() (pause time.Duration) {
 	d.Helper()
 	start := time.Now()
-	d.await("a commit", func() error {
+	d.Await("a commit", func() error {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		if d.last.Before(start) {
@@ -149,16 +151,16 @@ type faultyVersion struct {
 }
 
 func (c *cluster) newFaultyVersion() faultyVersion {
-	v := faultyVersion{c, filepath.Join(c.dir, "bin")}
+	v := faultyVersion{c, filepath.Join(c.Dir, "bin")}
 	entries, err := os.ReadDir(targetBinDir())
-	c.must(errors.Join(err, os.Mkdir(v.bin, 0o755)))
+	c.Must(errors.Join(err, os.Mkdir(v.bin, 0o755)))
 	for _, e := range entries {
 		switch program, path := filepath.Join(targetBinDir(), e.Name()), filepath.Join(v.bin, e.Name()); e.Name() {
 		case "initdb", "pg_upgrade", "pg_dumpall", "vacuumdb":
 			const script = "#!/bin/sh\nprogram=%s\n. %s/fault\nexec $program \"$@\"\n"
-			c.must(os.WriteFile(path, fmt.Appendf(nil, script, program, v.bin), 0o755))
+			c.Must(os.WriteFile(path, fmt.Appendf(nil, script, program, v.bin), 0o755))
 		default:
-			c.must(os.Symlink(program, path))
+			c.Must(os.Symlink(program, path))
 		}
 	}
 	v.inject("none", "")
@@ -167,7 +169,7 @@ func (c *cluster) newFaultyVersion() faultyVersion {
 
 // inject runs shell commands before each call that matches a pattern. It replaces the previous fault.
 func (v faultyVersion) inject(pattern, commands string) {
-	v.must(os.WriteFile(v.bin+"/fault",
+	v.Must(os.WriteFile(v.bin+"/fault",
 		fmt.Appendf(nil, `case "${0##*/} $*" in %s) %s;; esac`, pattern, commands), 0o644))
 }
 
@@ -177,14 +179,14 @@ func (v faultyVersion) command() string { return "shard upgrade pg/0 --bin-dir "
 func (v faultyVersion) startAndHold(pattern, commands string, flags ...string) (op string, release func()) {
 	v.Helper()
 	held := filepath.Join(v.machines[0].ownDir("signals"), "held")
-	v.must(os.RemoveAll(held))
+	v.Must(os.RemoveAll(held))
 	v.inject(pattern, fmt.Sprintf("%s\ntouch %s; while [ -e %[2]s ]; do sleep 0.1; done", commands, held))
-	out := v.cairn(append(strings.Fields(v.command()), flags...)...)
-	v.await("the call "+pattern, func() error {
+	out := v.Cairn(append(strings.Fields(v.command()), flags...)...)
+	v.Await("the call "+pattern, func() error {
 		_, err := os.Stat(held)
 		return err
 	})
-	return operationIn(out), func() { v.must(os.Remove(held)) }
+	return operationIn(out), func() { v.Must(os.Remove(held)) }
 }
 
 // operationIn returns the id of the operation that a command has started.
@@ -195,8 +197,8 @@ func operationIn(out string) string {
 // wantFiles waits until a number of the machine's files match a pattern.
 func (m *machine) wantFiles(pattern string, want int) (got []string) {
 	m.cluster.Helper()
-	m.cluster.await("the files of "+m.name, func() error {
-		got, _ = filepath.Glob(m.path(pattern))
+	m.cluster.Await("the files of "+m.Name, func() error {
+		got, _ = filepath.Glob(m.Path(pattern))
 		if len(got) != want {
 			return fmt.Errorf("got %v, want %d", got, want)
 		}
@@ -264,7 +266,7 @@ func TestUpgradeUnderLoad(t *testing.T) {
 
 	// A failover and a restart keep the version, although bin_dir still names the old one.
 	p = c.primary()
-	p.kill()
+	p.Kill()
 	c.successor(p).exec("insert into cache values (2)")
 	p.start()
 	c.awaitRows("a")
@@ -275,13 +277,13 @@ func TestUpgradeUnderLoad(t *testing.T) {
 	late.mount = p.mount
 	late.byHand("mkdir", late.ownDir("volume")+"/fast")
 	late.start()
-	c.awaitOutput("policy set --keyspace pg observers=1")
+	c.AwaitOutput("policy set --keyspace pg observers=1")
 	wantVersion(targetBinDir(), c.machines...)
 }
 
 func (c *cluster) countClones() (n int) {
 	for _, m := range c.machines {
-		n += strings.Count(m.read("pg/agent.log"), "cloning the leader")
+		n += strings.Count(m.Read("pg/agent.log"), "cloning the leader")
 	}
 	return n
 }
@@ -297,7 +299,7 @@ func TestUpgradeIsRefusedWhileDatabaseServes(t *testing.T) {
 
 	p.exec("create table calls (f regproc)")
 	c.wantRefusal(command, "reg* data types")
-	c.must(contains(p.read("pg/0/pg_upgrade.log"), "public.calls.f"))
+	c.Must(rig.Contains(p.Read("pg/0/pg_upgrade.log"), "public.calls.f"))
 	p.exec("drop table calls")
 
 	if majorVersion(*upgradeFrom) < 17 && majorVersion(targetBinDir()) >= 17 { // that version has removed all three
@@ -328,7 +330,7 @@ func TestUpgradeGoesBackFromEachStep(t *testing.T) {
 	fail := func(step, pattern, commands, reason string) {
 		t.Helper()
 		v.inject(pattern, commands)
-		c.must(contains(fmt.Sprint(c.try(strings.Fields(v.command()+" --wait")...)), reason, "keeps its data"))
+		c.Must(rig.Contains(fmt.Sprint(c.Try(strings.Fields(v.command()+" --wait")...)), reason, "keeps its data"))
 		wentBack(step)
 	}
 	const (
@@ -345,27 +347,27 @@ func TestUpgradeGoesBackFromEachStep(t *testing.T) {
 	stuck := p.session().PgConn().Exec(t.Context(), "copy (select) to program '"+fmt.Sprintf(
 		`trap "" TERM INT; until grep -q stopping postmaster.pid; do sleep 0.1; done; kill -QUIT %d'`, p.postmaster()))
 	release()
-	c.awaitOutput("op show "+op, "has not shut down in order", "keeps its data")
+	c.AwaitOutput("op show "+op, "has not shut down in order", "keeps its data")
 	_ = stuck.Close()
 	wentBack("stop")
 
 	fail("pg_upgrade", dump, "exit 1", "pg_upgrade has failed")
 	fail("first start", pgUpgrade, `$program "$@" && chmod 777 ../data.cairn-staged; exit`, "does not start")
-	fail("standby", "initdb?--sync-only*/"+c.others(c.primary())[0].name+"/*",
+	fail("standby", "initdb?--sync-only*/"+c.others(c.primary())[0].Name+"/*",
 		"echo I/O error >&2; exit 1", "I/O error")
 
 	op, _ = v.startAndHold(dump, "")
-	c.cairn("op", "cancel", op)
+	c.Cairn("op", "cancel", op)
 	wentBack("cancel")
 
 	// The machine of the primary also drives the operation, and dies after pg_upgrade has disabled the old data.
 	p = c.primary()
 	op, _ = v.startAndHold(pgUpgrade, runIt)
 	c.driveFrom(p)
-	p.kill()
+	p.Kill()
 	p.wantFiles("pg/0/data/global/pg_control.old", 1)
 	c.successor(p)
-	c.awaitOutput("op show "+op, "keeps its data")
+	c.AwaitOutput("op show "+op, "keeps its data")
 	p.start()
 	wentBack("lost primary")
 
@@ -373,7 +375,7 @@ func TestUpgradeGoesBackFromEachStep(t *testing.T) {
 	op, release = v.startAndHold("vacuumdb?--all*", "program=false")
 	c.wantRefusal("op cancel "+op, "cannot go back")
 	release()
-	c.awaitOutput("op show "+op, "serves the new data, but", "run vacuumdb")
+	c.AwaitOutput("op show "+op, "serves the new data, but", "run vacuumdb")
 	c.awaitRows("a")
 	wantVersion(v.bin, c.machines...)
 	clients.verify(c.machines...)
@@ -391,13 +393,13 @@ func TestUpgradeGoesBackIfPgUpgradeHangsButNotIfItIsSlow(t *testing.T) {
 	const dump = "pg_dumpall*--globals-only*"
 
 	v.inject(dump, "kill -STOP $$")
-	op := operationIn(c.cairn(strings.Fields(v.command())...))
-	c.awaitOutput("op show "+op, "pg_upgrade has done no work for 12s", "keeps its data")
+	op := operationIn(c.Cairn(strings.Fields(v.command())...))
+	c.AwaitOutput("op show "+op, "pg_upgrade has done no work for 12s", "keeps its data")
 	wantVersion(*upgradeFrom, m)
 	m.exec("insert into kept values ('b')")
 
 	v.inject(dump, "for i in $(seq 16); do sleep 1; done")
-	c.cairn(strings.Fields(v.command() + " --wait")...)
+	c.Cairn(strings.Fields(v.command() + " --wait")...)
 	wantVersion(v.bin, m)
 	m.awaitValue("select string_agg(v, ',' order by v) from kept", "a,b")
 }
@@ -405,22 +407,22 @@ func TestUpgradeGoesBackIfPgUpgradeHangsButNotIfItIsSlow(t *testing.T) {
 // driveFrom makes a node the leader of the range that stores the operations.
 func (c *cluster) driveFrom(m *machine) {
 	c.Helper()
-	c.awaitOutput("range transfer --range r3 --to " + m.name)
+	c.AwaitOutput("range transfer --range r3 --to " + m.Name)
 }
 
 func TestUpgradeWithWitnessSurvivesLossOfDriver(t *testing.T) {
 	needLaterVersion(t)
 	c := startWithWitness(t, withOldVersion)
-	c.cairn("policy", "set", "--keyspace", "pg", "constraints=-use=reports")
+	c.Cairn("policy", "set", "--keyspace", "pg", "constraints=-use=reports")
 	witness, observer, delayed := c.machines[0], c.add(), c.add()
 	delayed.config["replay_delay"] = "1h"
 	for _, m := range []*machine{observer, delayed} {
 		withOldVersion(m)
-		m.flags = []string{"--locality", "use=reports"}
+		m.Flags = []string{"--locality", "use=reports"}
 		m.start()
 	}
-	c.awaitOutput("policy set --keyspace pg observers=2 observer_constraints=+use=reports")
-	c.await("the observers", func() error {
+	c.AwaitOutput("policy set --keyspace pg observers=2 observer_constraints=+use=reports")
+	c.Await("the observers", func() error {
 		return errors.Join(observer.check("/observer"), delayed.check("/observer"))
 	})
 	v, clients := c.newFaultyVersion(), c.startDepositors(1)
@@ -428,9 +430,9 @@ func TestUpgradeWithWitnessSurvivesLossOfDriver(t *testing.T) {
 
 	op, release := v.startAndHold("pg_upgrade*--jobs*", "", "--option", "keep-former=true")
 	c.driveFrom(witness)
-	witness.kill()
+	witness.Kill()
 	release()
-	c.awaitOutput("op show "+op, "the shard serves the new data")
+	c.AwaitOutput("op show "+op, "the shard serves the new data")
 	c.awaitPair()
 	wantVersion(v.bin, c.machines[1:]...)
 	c.primary().exec("insert into t values ('new')")
@@ -444,7 +446,7 @@ func TestUpgradeWithWitnessSurvivesLossOfDriver(t *testing.T) {
 	kept := *standby
 	kept.port++
 	kept.byHand(*upgradeFrom+"/pg_ctl", "start", "-D", kept.wantFiles("pg/0/data.cairn-kept-*", 1)[0],
-		"-l", kept.path("pg/kept.log"),
+		"-l", kept.Path("pg/kept.log"),
 		"-o", fmt.Sprint("-p ", kept.port))
 	kept.awaitValue("select pg_relation_size('t')", "0")
 	kept.awaitValue("select sum(abalance) - (select count(*) from deposits) from pgbench_accounts", "0")
@@ -458,12 +460,12 @@ func TestUpgradeAdoptedDatabase(t *testing.T) {
 	p := c.machines[0]
 	p.byHand(*upgradeFrom+"/initdb", "-D", p.ownDir("old")+"/main", "--auth=trust",
 		"--no-sync", "--locale=C", "--encoding=LATIN1")
-	p.byHand("sh", "-c", "cd $0 && mv main/postgresql.conf main/pg_*.conf .", p.path("old"))
-	p.write("old/postgresql.conf", fmt.Sprintf("data_directory = '%[1]s/main'\nhba_file = '%[1]s/pg_hba.conf'\n"+
+	p.byHand("sh", "-c", "cd $0 && mv main/postgresql.conf main/pg_*.conf .", p.Path("old"))
+	p.Write("old/postgresql.conf", fmt.Sprintf("data_directory = '%[1]s/main'\nhba_file = '%[1]s/pg_hba.conf'\n"+
 		"unix_socket_directories = '%[1]s'\nlisten_addresses = '%[2]s'\nport = 6432\nwork_mem = 9MB\n",
-		p.path("old"), p.ip))
-	p.byHand(*upgradeFrom+"/pg_ctl", "start", "-D", p.path("old/main"), "-l", p.path("old/log"),
-		"-o", "--config-file="+p.path("old/postgresql.conf"))
+		p.Path("old"), p.IP))
+	p.byHand(*upgradeFrom+"/pg_ctl", "start", "-D", p.Path("old/main"), "-l", p.Path("old/log"),
+		"-o", "--config-file="+p.Path("old/postgresql.conf"))
 	for _, m := range c.machines {
 		withOldVersion(m)
 		m.adopt(m.ownDir("old") + "/main")
@@ -471,7 +473,7 @@ func TestUpgradeAdoptedDatabase(t *testing.T) {
 	}
 	c.create()
 	c.healthy().exec("create table t as select 'a' v")
-	c.cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
+	c.Cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
 	c.awaitRows("a")
 	wantVersion(targetBinDir(), c.machines...)
 	p.awaitValue("select current_setting('work_mem') || ' ' || current_setting('server_encoding')", "9MB LATIN1")
@@ -483,9 +485,9 @@ func TestNewerDefaultVersionDoesNoHarm(t *testing.T) {
 	c := startCluster(t, nil)
 	c.primary().exec("insert into t values ('a')")
 	for i, m := range c.others(c.primary()) {
-		m.kill()
+		m.Kill()
 		if i == 1 {
-			c.must(os.RemoveAll(m.path("pg/0/data")))
+			c.Must(os.RemoveAll(m.Path("pg/0/data")))
 		}
 		m.config["bin_dir"] = targetBinDir()
 		m.start()
@@ -497,19 +499,19 @@ func TestNewerDefaultVersionDoesNoHarm(t *testing.T) {
 func TestBackupsContinueAfterUpgrade(t *testing.T) {
 	needLaterVersion(t)
 	c := startCluster(t, func(m *machine) { withOldVersion(m); withCommands(m) })
-	c.cairn("shard", "backup", "create", "pg/0", "--wait") // on timeline 1, with which the upgraded data starts too
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait") // on timeline 1, with which the upgraded data starts too
 	c.transfer(c.others(c.primary())[0])
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.primary().exec("insert into t values ('a')")
-	out := c.cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
+	out := c.Cairn("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait")
 	c.awaitProblem("all backups are outdated")
-	c.must(contains(out, "nothing can be restored until the next backup"))
+	c.Must(rig.Contains(out, "nothing can be restored until the next backup"))
 	c.wantRefusal("shard restore pg/0 --latest --dry-run", "no backup that leads to")
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.healthy().exec("insert into t values ('b')")
 	c.primary().archiveAll()
-	c.awaitOutput("status") // fails if the archive has a problem
-	c.cairn("shard", "restore", "pg/0", "--latest", "--wait")
+	c.AwaitOutput("status") // fails if the archive has a problem
+	c.Cairn("shard", "restore", "pg/0", "--latest", "--wait")
 	c.awaitRows("a,b")
 	wantVersion(targetBinDir(), c.machines...)
 }
@@ -518,16 +520,16 @@ func TestBackupsContinueAfterUpgrade(t *testing.T) {
 func TestUpgradeWithPgBackRest(t *testing.T) {
 	needLaterVersion(t)
 	c := startCluster(t, func(m *machine) { withOldVersion(m); withRepository(m) })
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
-	if _, err := c.try("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait"); err != nil {
-		c.must(contains(err.Error(), "the backup tool cannot handle PostgreSQL", "unexpected control version"))
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
+	if _, err := c.Try("shard", "upgrade", "pg/0", "--bin-dir", targetBinDir(), "--wait"); err != nil {
+		c.Must(rig.Contains(err.Error(), "the backup tool cannot handle PostgreSQL", "unexpected control version"))
 		wantVersion(*upgradeFrom, c.machines...)
 	} else {
 		wantVersion(targetBinDir(), c.machines...)
 	}
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 	c.healthy().exec("insert into t values ('a')")
-	c.cairn("shard", "restore", "pg/0", "--latest", "--wait")
+	c.Cairn("shard", "restore", "pg/0", "--latest", "--wait")
 	c.awaitRows("a")
 	t.Log("backed up and restored version", c.primary().exec(selectMajor))
 }
@@ -541,9 +543,9 @@ func TestRepositoryFollowsOnlyItsUpgradedDatabase(t *testing.T) {
 	former := p.ownDir("former") + "/data"
 	p.byHand("initdb", "-D", former, "--no-sync")
 	_, err := p.pgbackrest("stanza-upgrade", "--no-online", "--pg1-path="+former)
-	c.must(err)
+	c.Must(err)
 	c.wantRefusal("shard backup create pg/0 --wait", "belongs to another database")
-	systemID := binary.NativeEndian.Uint64([]byte(p.read("former/data/global/pg_control")))
-	p.write("pg/0/data/cairn-upgraded-from", fmt.Sprintln(systemID))
-	c.cairn("shard", "backup", "create", "pg/0", "--wait")
+	systemID := binary.NativeEndian.Uint64([]byte(p.Read("former/data/global/pg_control")))
+	p.Write("pg/0/data/cairn-upgraded-from", fmt.Sprintln(systemID))
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
 }

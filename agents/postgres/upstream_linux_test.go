@@ -5,6 +5,8 @@ package postgres_test
 import (
 	"slices"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // newTwoClusters returns two clusters with TLS whose machines have not started. Each machine has a network namespace,
@@ -15,7 +17,7 @@ func newTwoClusters(t *testing.T) (first, second *cluster) {
 	both.machines = slices.Concat(first.machines, second.machines)
 	both.newLAN()
 	for _, m := range both.machines {
-		m.cluster.secure, m.cluster.tls, m.flags = true, "on", nil
+		m.cluster.Secure, m.cluster.tls, m.Flags = true, "on", nil
 		delete(m.config, "virtual_ips")
 	}
 	return first, second
@@ -31,10 +33,10 @@ func TestSecondClusterFollowsWithTLS(t *testing.T) {
 		m.start()
 	}
 	first.create()
-	first.cairn("policy", "set", "balance=off")
+	first.Cairn("policy", "set", "balance=off")
 	first.healthy().exec("create table t (v text)", "insert into t values ('1')")
 	for _, m := range first.machines {
-		m.config["password_file"], m.config["followers"] = "password", second.machines[0].ip+"/30"
+		m.config["password_file"], m.config["followers"] = "password", second.machines[0].IP+"/30"
 		m.stopNodeAndAgent()
 		m.start()
 		first.healthy()
@@ -44,7 +46,7 @@ func TestSecondClusterFollowsWithTLS(t *testing.T) {
 
 	trust := func(c *cluster) {
 		for _, m := range second.machines {
-			m.write("upstream.crt", c.cairn("ca", "export", "--group", "pg"))
+			m.Write("upstream.crt", c.Cairn("ca", "export", "--group", "pg"))
 		}
 	}
 	trust(first)
@@ -52,7 +54,7 @@ func TestSecondClusterFollowsWithTLS(t *testing.T) {
 		m.config["upstream_ca_file"] = "upstream.crt"
 		m.start()
 	}
-	second.create("--follow", old.ip+":6432")
+	second.create("--follow", old.IP+":6432")
 	const followers = ` from pg_stat_replication join pg_stat_ssl using (pid)
 		where ssl and client_dn is null and application_name !~ 'copy' and state = 'streaming'`
 	old.awaitValue("select count(*)"+followers, "3")
@@ -62,27 +64,27 @@ func TestSecondClusterFollowsWithTLS(t *testing.T) {
 	trust(second)
 	old.exec("select pg_terminate_backend(pid, 10000)"+followers, "insert into t values ('2')")
 	for _, m := range second.machines {
-		second.await("a refused certificate on "+m.name, func() error {
-			return contains(m.read("pg/agent.log"), "unknown authority")
+		second.Await("a refused certificate on "+m.Name, func() error {
+			return rig.Contains(m.Read("pg/agent.log"), "unknown authority")
 		})
 	}
 	second.wantRefusal("shard promote pg/0 --accept-data-loss --dry-run", "still answers")
 	trust(first)
 	old.awaitValue("select count(*)"+followers, "3")
 
-	first.cairn("shard", "pause", "pg/0")
-	first.awaitOutput("shard show pg/0", "paused")
-	old.byHand("pg_ctl", "stop", "-D", old.path("pg/0/data"))
-	second.awaitOutput("shard promote pg/0 --dry-run", "it has all writes")
+	first.Cairn("shard", "pause", "pg/0")
+	first.AwaitOutput("shard show pg/0", "paused")
+	old.byHand("pg_ctl", "stop", "-D", old.Path("pg/0/data"))
+	second.AwaitOutput("shard promote pg/0 --dry-run", "it has all writes")
 	for _, m := range first.machines {
-		m.kill()
+		m.Kill()
 	}
-	second.cairn("shard", "promote", "pg/0", "--wait")
+	second.Cairn("shard", "promote", "pg/0", "--wait")
 	second.primary().exec("insert into t values ('3')")
 	second.awaitRows("1,2,3")
 	second.awaitLoginsByCertificate()
 	for _, m := range second.machines {
-		m.write("ca.crt", second.cairn("ca", "export", "--group", "pg"))
+		m.Write("ca.crt", second.Cairn("ca", "export", "--group", "pg"))
 		m.handshake()
 	}
 }

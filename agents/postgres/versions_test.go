@@ -15,6 +15,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 var wantedVersion = flag.String("postgres", "",
@@ -77,7 +78,7 @@ func useNewerTools(dir string) error {
 // version is compared as text.
 func needTool(t *testing.T, program, minimum string) {
 	t.Helper()
-	version, err := run(exec.Command(program, "version"))
+	version, err := rig.Output(exec.Command(program, "version"))
 	if err != nil {
 		t.Skip("SKIPPED:", program, "is not installed")
 	}

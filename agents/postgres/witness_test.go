@@ -10,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // startWithWitness returns a cluster with two copies whose table t is empty. Its first machine is the witness.
@@ -32,11 +34,11 @@ func startWithWitness(t *testing.T, configure ...func(*machine)) *cluster {
 // awaitPair waits until both copies of a cluster from startWithWitness are in sync.
 func (c *cluster) awaitPair() (primary, standby *machine) {
 	c.Helper()
-	c.await("two copies in sync", func() error {
+	c.Await("two copies in sync", func() error {
 		var view struct {
 			InSync []uint64 `json:"in_sync"`
 		}
-		out, err := c.try("shard", "show", "pg/0", "-o", "json")
+		out, err := c.Try("shard", "show", "pg/0", "-o", "json")
 		if err != nil || json.Unmarshal([]byte(out), &view) != nil || len(view.InSync) != 2 {
 			return errors.Join(err, errors.New(out))
 		}
@@ -53,35 +55,35 @@ func TestTwoCopiesAndWitness(t *testing.T) {
 	c := startWithWitness(t)
 	former, next := c.awaitPair()
 	former.exec("insert into t values ('a')")
-	c.cairn("shard", "transfer", "pg/0", "--to", next.name)
+	c.Cairn("shard", "transfer", "pg/0", "--to", next.Name)
 	c.successor(former).exec("insert into t values ('b')")
 
 	primary, standby := c.awaitPair()
 	postmaster := primary.postmaster()
-	standby.kill()
+	standby.Kill()
 	primary.exec("insert into t values ('c')")
 	primary.wantPrimary(postmaster, "after the loss of its standby")
 
 	// A commit waits for the paused agent of a primary that is alone. A new agent restarts the server.
 	agent := "cairn-postgres\x00run"
 	session := primary.session()
-	primary.signal(agent, syscall.SIGSTOP)
+	primary.SignalMatching(agent, syscall.SIGSTOP)
 	result := session.PgConn().Exec(t.Context(), "insert into t values ('d')")
-	c.await("a commit that waits", func() error {
-		if primary.signal("INSERT", 0) == 0 {
+	c.Await("a commit that waits", func() error {
+		if primary.SignalMatching("INSERT", 0) == 0 {
 			return errors.New("no process runs the statement")
 		}
 		return nil
 	})
-	primary.signal(agent, syscall.SIGCONT)
-	c.must(result.Close())
-	primary.signal(agent, syscall.SIGKILL)
+	primary.SignalMatching(agent, syscall.SIGCONT)
+	c.Must(result.Close())
+	primary.SignalMatching(agent, syscall.SIGKILL)
 	primary.awaitLog("killing the primary")
 	c.primary().exec("insert into t values ('e')")
 
 	standby.start()
 	primary, standby = c.awaitPair()
-	primary.kill()
+	primary.Kill()
 	c.successor(primary).exec("insert into t values ('f')")
 	standby.awaitValue(selectRows, "a,b,c,d,e,f")
 }
@@ -89,18 +91,18 @@ func TestTwoCopiesAndWitness(t *testing.T) {
 func TestRolloutsWithTwoCopiesAndObserver(t *testing.T) {
 	c := startWithWitness(t)
 	observer := c.add()
-	observer.config["replay_delay"], observer.flags = "1h", []string{"--locality", "use=reports"}
-	c.cairn("policy", "set", "--keyspace", "pg", "constraints=-use=reports")
+	observer.config["replay_delay"], observer.Flags = "1h", []string{"--locality", "use=reports"}
+	c.Cairn("policy", "set", "--keyspace", "pg", "constraints=-use=reports")
 	observer.start()
-	c.awaitOutput("policy set --keyspace pg observers=1 observer_constraints=+use=reports")
-	c.await("the observer", func() error { return observer.check("/observer") })
+	c.AwaitOutput("policy set --keyspace pg observers=1 observer_constraints=+use=reports")
+	c.Await("the observer", func() error { return observer.check("/observer") })
 	c.primary().exec("insert into t values ('a')")
 
-	observer.write("pg.yaml", "parameters: {shared_buffers: 24MB}\ntls: "+cmp.Or(c.tls, "off"))
-	c.cairn("config", "set", "pg", "--file", observer.path("pg.yaml"))
+	observer.Write("pg.yaml", "parameters: {shared_buffers: 24MB}\ntls: "+cmp.Or(c.tls, "off"))
+	c.Cairn("config", "set", "pg", "--file", observer.Path("pg.yaml"))
 	for _, command := range []string{"config rollout pg", "restart --nodes db1,db2,db3,db4"} {
 		args := strings.Fields(command + " --wait --settle 1s --bake 3s --deadline 90s --max-slowdown 0")
-		c.must(contains(fmt.Sprint(c.try(args...)), "4 of 4 nodes changed"))
+		c.Must(rig.Contains(fmt.Sprint(c.Try(args...)), "4 of 4 nodes changed"))
 	}
 	primary, _ := c.awaitPair()
 	primary.exec("insert into t values ('b')")
@@ -110,14 +112,14 @@ func TestRolloutsWithTwoCopiesAndObserver(t *testing.T) {
 	}
 	primary.awaitValue(selectRows, "a,b")
 	observer.awaitValue(selectRows, "")
-	c.await("an observer without warnings", func() error {
+	c.Await("an observer without warnings", func() error {
 		out, err := observer.get("/observer")
 		if strings.Contains(out, "warnings") {
 			return errors.New(out)
 		}
 		return err
 	})
-	c.awaitOutput("status") // fails if the cluster has a problem
+	c.AwaitOutput("status") // fails if the cluster has a problem
 }
 
 func TestAdoptWithWitnessAndMinCopies(t *testing.T) {
@@ -127,8 +129,8 @@ func TestAdoptWithWitnessAndMinCopies(t *testing.T) {
 	primary, standby := c.machines[1], c.machines[2]
 	data := primary.ownDir("old") + "/main"
 	primary.byHand("initdb", "-D", data, "--auth=trust", "--no-sync")
-	primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.path("old/log"),
-		"-o", fmt.Sprintf("-h %s -p %d -k %s", primary.ip, primary.port, primary.path("old")))
+	primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.Path("old/log"),
+		"-o", fmt.Sprintf("-h %s -p %d -k %s", primary.IP, primary.port, primary.Path("old")))
 	writer := primary.session()
 	for _, m := range c.machines {
 		m.adopt(m.ownDir("old") + "/main")
@@ -137,29 +139,29 @@ func TestAdoptWithWitnessAndMinCopies(t *testing.T) {
 	c.create("replicas=2", "witnesses=1", "min_copies=2")
 	c.awaitPair()
 	_, err := query(writer, "create table t (v text)")
-	c.must(err)
+	c.Must(err)
 
-	standby.kill()
+	standby.Kill()
 	result := writer.PgConn().Exec(t.Context(), "insert into t values ('a')")
-	c.awaitOutput("shard show pg/0", "commits wait")
+	c.AwaitOutput("shard show pg/0", "commits wait")
 	if got := primary.exec(selectRows); got != "" {
 		t.Errorf("got the rows %q, want the commit to wait for a second copy", got)
 	}
-	c.cairn("policy", "set", "--keyspace", "pg", "min_copies=1")
+	c.Cairn("policy", "set", "--keyspace", "pg", "min_copies=1")
 	primary.awaitValue(selectRows, "a")
-	c.must(result.Close())
+	c.Must(result.Close())
 }
 
 // Standbys that verify their primary can never stream from a server without a certificate.
 func TestAdoptionWaitsForLowerTLSMode(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
-	c.secure = true
+	c.Secure = true
 	primary := c.machines[0]
 	data := primary.ownDir("old") + "/main"
 	primary.byHand("initdb", "-D", data, "--auth=trust", "--no-sync")
-	primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.path("old/log"),
-		"-o", fmt.Sprintf("-h %s -p %d -k %s", primary.ip, primary.port, primary.path("old")))
+	primary.byHand("pg_ctl", "start", "-D", data, "-l", primary.Path("old/log"),
+		"-o", fmt.Sprintf("-h %s -p %d -k %s", primary.IP, primary.port, primary.Path("old")))
 	primary.exec("create table t as select 'a' v")
 	for _, m := range c.machines {
 		m.adopt(m.ownDir("old") + "/main")
@@ -169,9 +171,9 @@ func TestAdoptionWaitsForLowerTLSMode(t *testing.T) {
 	c.create()
 	c.awaitProblem("server refused TLS connection")
 
-	primary.write("pg.yaml", "tls: serve")
-	c.cairn("config", "set", "pg", "--file", primary.path("pg.yaml"))
-	c.cairn(append([]string{"config", "rollout", "pg", "--force", "--wait"}, fastGates...)...)
+	primary.Write("pg.yaml", "tls: serve")
+	c.Cairn("config", "set", "pg", "--file", primary.Path("pg.yaml"))
+	c.Cairn(append([]string{"config", "rollout", "pg", "--force", "--wait"}, fastGates...)...)
 	c.healthy()
 	c.awaitRows("a")
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/gomodule/redigo/redis"
 	goredis "github.com/redis/go-redis/v9"
 
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -66,9 +67,9 @@ func TestClientsFollowPrimary(t *testing.T) {
 		inject   func()
 	}{
 		{"switchover", true, func() { c.transfer(c.others(old)[0]) }},
-		{"killed server", false, func() { old.signal("valkey/0/server.pid", syscall.SIGKILL) }},
-		{"suspended server", false, func() { old.signal("valkey/0/server.pid", syscall.SIGSTOP) }},
-		{"crashed machine", false, func() { old.crash() }},
+		{"killed server", false, func() { old.Signal(rig.Server, syscall.SIGKILL) }},
+		{"suspended server", false, func() { old.Signal(rig.Server, syscall.SIGSTOP) }},
+		{"crashed machine", false, func() { old.Kill() }},
 	} {
 		old = c.settle(0)
 		safeAfter := make([]int, len(all)) // the writes with higher numbers must survive
@@ -79,9 +80,9 @@ func TestClientsFollowPrimary(t *testing.T) {
 			safeAfter = resumeAfter
 		}
 		for i, a := range all {
-			c.await(a.name+" after the "+fault.name, func() error { return a.hasResumed(resumeAfter[i]) })
+			c.Await(a.name+" after the "+fault.name, func() error { return a.hasResumed(resumeAfter[i]) })
 		}
-		old.signal("valkey/0/server.pid", syscall.SIGCONT)
+		old.Signal(rig.Server, syscall.SIGCONT)
 		for i, a := range all {
 			t.Logf("%s: %s: %s", fault.name, a.name, a.report())
 			if !a.isReader {
@@ -125,7 +126,7 @@ func (c *cluster) startApplications() (all []*application) {
 		running.Go(func() { a.run(c.Context()) })
 	}
 	for _, a := range all {
-		c.await(a.name, func() error { return a.hasResumed(0) })
+		c.Await(a.name, func() error { return a.hasResumed(0) })
 	}
 	for _, a := range all {
 		c.Logf("start: %s: %s", a.name, a.report())
@@ -138,7 +139,7 @@ func (c *cluster) goRedis(onReplicas bool) client {
 		MasterName: "valkey", Password: password, SentinelPassword: password, ReplicaOnly: onReplicas,
 	}
 	for _, m := range c.machines {
-		options.SentinelAddrs = append(options.SentinelAddrs, m.ip+":26379")
+		options.SentinelAddrs = append(options.SentinelAddrs, m.IP+":26379")
 	}
 	ctx, server, script := c.Context(), goredis.NewFailoverClient(options), goredis.NewScript(appendScript)
 	c.Cleanup(func() { _ = server.Close() })
@@ -164,13 +165,13 @@ func (c *cluster) goRedis(onReplicas bool) client {
 func (c *cluster) startProgram(interpreter, file, variant string) client {
 	cmd := exec.CommandContext(c.Context(), interpreter, file, variant, password, appendScript)
 	for _, m := range c.machines {
-		cmd.Args = append(cmd.Args, m.ip)
+		cmd.Args = append(cmd.Args, m.IP)
 	}
 	cmd.Env = append(os.Environ(), "NODE_PATH="+clientsDir+"/node_modules")
 	cmd.Stderr = os.Stderr
 	input, inputErr := cmd.StdinPipe()
 	output, outputErr := cmd.StdoutPipe()
-	c.must(errors.Join(inputErr, outputErr, cmd.Start()))
+	c.Must(errors.Join(inputErr, outputErr, cmd.Start()))
 	c.Cleanup(func() { _ = cmd.Wait() }) // the end of the test has killed it
 	lines := bufio.NewScanner(output)
 	return func(request ...string) (string, error) {
@@ -192,10 +193,10 @@ func (c *cluster) checkLists(a *application, safeAfter int) {
 	a.mu.Unlock()
 	const both = "return {redis.call('LRANGE', KEYS[1], 0, -1), redis.call('LRANGE', KEYS[2], 0, -1)}"
 	lists, err := redis.Values(c.do("EVAL", both, 2, a.name+":first", a.name+":second"), nil)
-	c.must(err)
+	c.Must(err)
 	var first, second []int
 	_, err = redis.Scan(lists, &first, &second)
-	c.must(err)
+	c.Must(err)
 	if !slices.Equal(first, second) {
 		c.Errorf("%s: a write is half applied: the lists differ, and have %d and %d numbers",
 			a.name, len(first), len(second))

@@ -16,6 +16,7 @@ import (
 
 	"github.com/gomodule/redigo/redis"
 
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -34,14 +35,14 @@ func TestSwitchoverLosesNothingAndCopiesNothing(t *testing.T) {
 		c.transfer(next)
 		w.awaitProgress()
 		if got := c.settle(0); got != next {
-			t.Fatalf("got the primary on %s, want it on %s", got.name, next.name)
+			t.Fatalf("got the primary on %s, want it on %s", got.Name, next.Name)
 		}
 	}
 	w.wantAll()
 	if after := fullCopies(); !slices.Equal(after, before) {
 		t.Errorf("the full copies that each server has sent: got %v, want still %v", after, before)
 	}
-	if out := c.cairn("events", "--kind", "possible-loss"); strings.Contains(out, "valkey/0") {
+	if out := c.Cairn("events", "--kind", "possible-loss"); strings.Contains(out, "valkey/0") {
 		t.Errorf("a switchover has reported a loss:\n%s", out)
 	}
 }
@@ -51,8 +52,8 @@ func TestEmptyRestartedPrimaryWipesNothing(t *testing.T) {
 	w := c.startWriter()
 	for range 2 {
 		old := c.settle(0)
-		c.must(os.RemoveAll(old.path("valkey/0/data/dump.rdb")))
-		old.signal("valkey/0/server.pid", syscall.SIGKILL)
+		c.Must(os.RemoveAll(old.Path("valkey/0/data/dump.rdb")))
+		old.Signal(rig.Server, syscall.SIGKILL)
 		c.awaitPrimary(old)
 		w.awaitProgress()
 	}
@@ -65,35 +66,35 @@ func TestEmptyRestartedPrimaryWipesNothing(t *testing.T) {
 func TestFormerPrimaryRefusesClientsAndSavesItsWrites(t *testing.T) {
 	c := startCluster(t, 3)
 	old := c.settle(0)
-	conn, err := c.dialServer(old.ip + ":6379")
-	c.must(err)
+	conn, err := c.dialServer(old.IP + ":6379")
+	c.Must(err)
 	defer conn.Close()
 	c.do("SET", "color", "red")
 	old.agent("cli", "--", "acl", "setuser", replicationUserOf(old), "off")
 	old.agent("cli", "--", "client", "kill", "type", "replica")
 	_, err = conn.Do("SET", "unreplicated", "yes")
-	c.must(err)
+	c.Must(err)
 	c.Acknowledged("unreplicated")
 	pid := old.pids("valkey/0/server.pid")
-	old.signal("valkey/0/server.pid", syscall.SIGSTOP)
+	old.Signal(rig.Server, syscall.SIGSTOP)
 	c.awaitPrimary(old)
 	c.do("SET", "color", "blue")
 
-	old.signal("valkey/agent.pid", syscall.SIGSTOP) // so that only the module can refuse the read
-	c.must(errors.Join(conn.Send("GET", "color"), conn.Flush()))
-	old.signal("valkey/0/server.pid", syscall.SIGCONT)
+	old.Signal(rig.Agent, syscall.SIGSTOP) // so that only the module can refuse the read
+	c.Must(errors.Join(conn.Send("GET", "color"), conn.Flush()))
+	old.Signal(rig.Server, syscall.SIGCONT)
 	if color, err := redis.String(conn.Receive()); err == nil {
 		t.Errorf("the former primary has answered %q, want an error", color)
 	}
-	old.signal("valkey/agent.pid", syscall.SIGCONT)
+	old.Signal(rig.Agent, syscall.SIGCONT)
 
 	c.settle(0)
 	if now := old.pids("valkey/0/server.pid"); !slices.Equal(now, pid) {
 		t.Errorf("the former primary has the pid %v, want still %v", now, pid)
 	}
-	c.awaitOutput("a snapshot at", "events", "--kind", "possible-loss")
-	c.awaitOutput(old.path("valkey/0/data.cairn-kept-"), "shard", "kept", "ls")
-	snapshots, _ := filepath.Glob(filepath.Join(c.dir, "*/valkey/0/data.cairn-kept-*/dump.rdb"))
+	c.AwaitOutput("events --kind possible-loss", "a snapshot at")
+	c.AwaitOutput("shard kept ls", old.Path("valkey/0/data.cairn-kept-"))
+	snapshots, _ := filepath.Glob(filepath.Join(c.Dir, "*/valkey/0/data.cairn-kept-*/dump.rdb"))
 	if len(snapshots) != 1 {
 		t.Fatalf("got the snapshots %v, want one", snapshots)
 	}
@@ -112,10 +113,10 @@ func TestSeedFileDoesNotPassForLaterData(t *testing.T) {
 	seed.must(seed.conn.Do("SAVE"))
 	file, err := os.ReadFile(filepath.Join(seed.dir, "dump.rdb"))
 	c := newCluster(t, 3)
-	c.must(err)
+	c.Must(err)
 	for _, m := range c.machines {
-		c.must(os.MkdirAll(m.path("valkey/0/data"), 0o700))
-		m.write("valkey/0/data/dump.rdb", string(file))
+		c.Must(os.MkdirAll(m.Path("valkey/0/data"), 0o700))
+		m.Write("valkey/0/data/dump.rdb", string(file))
 		m.MayLoseCopy() // a replica sets the file aside
 	}
 	c.start()
@@ -123,13 +124,13 @@ func TestSeedFileDoesNotPassForLaterData(t *testing.T) {
 	w := c.startWriter()
 	w.stop()
 	old := c.settle(0)
-	c.await("the agent to see the last write", func() error {
+	c.Await("the agent to see the last write", func() error {
 		if !strings.Contains(old.agent("status"), " "+old.info("master_repl_offset")+" ") {
 			return errors.New("it reports another offset")
 		}
 		return nil
 	})
-	old.signal("valkey/0/server.pid", syscall.SIGKILL)
+	old.Signal(rig.Server, syscall.SIGKILL)
 	c.awaitPrimary(old)
 	w.wantConfirmed()
 	if got, _ := redis.String(c.do("GET", "imported"), nil); got != "yes" {
@@ -150,7 +151,7 @@ func TestKilledAgentsKeepDataInMemory(t *testing.T) {
 	w.stop()
 	c.do("WAIT", 2, 0)
 	for _, m := range c.machines {
-		m.signal("valkey/agent.pid", syscall.SIGKILL)
+		m.Signal(rig.Agent, syscall.SIGKILL)
 	}
 	c.settle(0)
 	w.wantConfirmed()
@@ -171,8 +172,8 @@ func TestRestartsOfAllMachines(t *testing.T) {
 		stop func(*machine)
 	}{
 		{"orderly", (*machine).shutDown},
-		{"crash", (*machine).crash},
-		{"second-crash", (*machine).crash},
+		{"crash", (*machine).Kill},
+		{"second-crash", (*machine).Kill},
 		{"orderly-after-crash", (*machine).shutDown},
 	} {
 		c.do("SADD", "restarts", restart.name)
@@ -201,12 +202,12 @@ func TestCrashOfAllServersWithoutFiles(t *testing.T) {
 	epoch := old.report(0).Epoch
 	c.MayLoseAll()
 	for _, m := range c.machines {
-		m.signal("valkey/0/server.pid", syscall.SIGSTOP)
+		m.Signal(rig.Server, syscall.SIGSTOP)
 	}
 	for _, m := range c.machines {
-		m.signal("valkey/0/server.pid", syscall.SIGKILL)
+		m.Signal(rig.Server, syscall.SIGKILL)
 	}
-	c.await("a later epoch", func() error {
+	c.Await("a later epoch", func() error {
 		if old.report(0).Epoch == epoch {
 			return errors.New("the epoch is unchanged")
 		}
@@ -214,7 +215,7 @@ func TestCrashOfAllServersWithoutFiles(t *testing.T) {
 	})
 	c.settle(0)
 	c.startWriter().wantAll()
-	c.awaitOutput("valkey/0", "events", "--kind", "possible-loss")
+	c.AwaitOutput("events --kind possible-loss", "valkey/0")
 }
 
 func TestFullDiskOfPrimaryCausesFailover(t *testing.T) {
@@ -224,10 +225,10 @@ func TestFullDiskOfPrimaryCausesFailover(t *testing.T) {
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
 		m.config["parameters"] = map[string]string{"appendonly": "yes"}
-		data := m.path("valkey/0/data")
-		c.must(os.MkdirAll(data, 0o700))
-		_, err := run(exec.Command("mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", data))
-		c.must(err)
+		data := m.Path("valkey/0/data")
+		c.Must(os.MkdirAll(data, 0o700))
+		_, err := rig.Output(exec.Command("mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", data))
+		c.Must(err)
 		c.Cleanup(func() { _ = exec.Command("umount", "--lazy", data).Run() })
 	}
 	c.start()
@@ -236,13 +237,13 @@ func TestFullDiskOfPrimaryCausesFailover(t *testing.T) {
 	w := c.startWriter()
 	old.awaitJournal(writerKey)
 	old.MayFailOver()
-	if os.WriteFile(old.path("valkey/0/data/ballast"), make([]byte, 16<<20), 0o600) == nil {
+	if os.WriteFile(old.Path("valkey/0/data/ballast"), make([]byte, 16<<20), 0o600) == nil {
 		t.Fatal("the disk is not full")
 	}
 	c.awaitPrimary(old)
 	w.awaitProgress()
-	c.awaitOutput(old.name, "shard", "show", "valkey/0")
-	c.must(os.Remove(old.path("valkey/0/data/ballast")))
+	c.AwaitOutput("shard show valkey/0", old.Name)
+	c.Must(os.Remove(old.Path("valkey/0/data/ballast")))
 	c.settle(0)
 	w.wantConfirmed()
 }
@@ -250,15 +251,15 @@ func TestFullDiskOfPrimaryCausesFailover(t *testing.T) {
 // awaitJournal waits until the server's append-only file has a text, and the agent knows that the file is complete.
 func (m *machine) awaitJournal(text string) {
 	m.cluster.Helper()
-	m.cluster.await("the append-only file", func() error {
-		record, _ := os.ReadFile(m.path("valkey/0/data/cairn.json"))
+	m.cluster.Await("the append-only file", func() error {
+		record, _ := os.ReadFile(m.Path("valkey/0/data/cairn.json"))
 		if !strings.Contains(string(record), `"journaled": true`) || m.info("aof_rewrite_in_progress") != "0" {
-			return fmt.Errorf("%s has no complete file", m.name)
+			return fmt.Errorf("%s has no complete file", m.Name)
 		}
-		return exec.Command("grep", "-rqa", text, m.path("valkey/0/data/appendonlydir")).Run()
+		return exec.Command("grep", "-rqa", text, m.Path("valkey/0/data/appendonlydir")).Run()
 	})
 	ctx := m.cluster.Context()
-	m.cluster.must(supervisor.Wait(ctx, 2*supervisor.UpkeepInterval)) // the agent stores the position once in this time
+	m.cluster.Must(supervisor.Wait(ctx, 2*supervisor.UpkeepInterval)) // the agent stores the position once in this time
 }
 
 func replicationUserOf(primary *machine) string {

@@ -31,6 +31,8 @@ import (
 
 const password = "s3cret" // in each machine's password_file
 
+const patience = rig.Patience
+
 var (
 	binDir string // has Valkey's programs
 	tools  string // has cairn, cairn-valkey and cairn-valkey.so
@@ -67,7 +69,6 @@ func build() (err error) {
 // cluster runs Cairn, the agent and Valkey as processes. It has a loopback network, so its ports are the usual ones.
 type cluster struct {
 	*rig.Cluster
-	legacyCluster
 	machines []*machine
 
 	// name, login and roots are what the test's clients use.
@@ -79,7 +80,6 @@ type cluster struct {
 // machine has a Cairn node, which starts the agent. Change its configuration before it starts.
 type machine struct {
 	*rig.Machine
-	legacyMachine
 	cluster *cluster
 	config  map[string]any
 }
@@ -96,16 +96,14 @@ func newCluster(t *testing.T, n int) *cluster {
 		Database: keyspace{c},
 		Volatile: true,
 	})
-	c.initLegacy()
 	self, err := user.Current()
-	c.must(err)
+	c.Must(err)
 	for range n {
 		m := &machine{Machine: c.Add(), cluster: c}
-		m.initLegacy()
-		m.write("password", password+"\n")
+		m.Write("password", password+"\n")
 		m.config = map[string]any{
 			"directory":     "valkey",
-			"listen":        m.ip + ":6379",
+			"listen":        m.IP + ":6379",
 			"user":          self.Username,
 			"bin_dir":       binDir,
 			"module":        filepath.Join(tools, "cairn-valkey.so"),
@@ -133,8 +131,8 @@ func (c *cluster) start() {
 // create creates the group "valkey", with further arguments of the command.
 func (c *cluster) create(args ...string) {
 	c.Helper()
-	c.await("the group", func() error {
-		_, err := c.try(append([]string{"shard-group", "create", "valkey", "--storage", "valkey"}, args...)...)
+	c.Await("the group", func() error {
+		_, err := c.Try(append([]string{"shard-group", "create", "valkey", "--storage", "valkey"}, args...)...)
 		return err
 	})
 	if !slices.Contains(args, "--follow") {
@@ -145,7 +143,7 @@ func (c *cluster) create(args ...string) {
 // settle waits until a shard has a primary and two replicas that stream, and returns the machine of the primary.
 func (c *cluster) settle(shard int) (primary *machine) {
 	c.Helper()
-	c.await("a primary with two replicas", func() error {
+	c.Await("a primary with two replicas", func() error {
 		states := map[string]int{}
 		for _, m := range c.machines {
 			state := m.report(shard).State
@@ -154,7 +152,7 @@ func (c *cluster) settle(shard int) (primary *machine) {
 				primary = m
 			}
 		}
-		out, _ := c.try("shard", "show", fmt.Sprint("valkey/", shard))
+		out, _ := c.Try("shard", "show", fmt.Sprint("valkey/", shard))
 		if states[supervisor.StatePrimary] != 1 || states[supervisor.StateStandby] != 2 ||
 			strings.Count(out, " caught up ") < 2 {
 			return fmt.Errorf("got the states %v", states)
@@ -167,7 +165,7 @@ func (c *cluster) settle(shard int) (primary *machine) {
 // awaitPrimary returns the machine whose server of shard 0 is the primary, once that is none of the given ones.
 func (c *cluster) awaitPrimary(not ...*machine) (primary *machine) {
 	c.Helper()
-	c.await("a primary", func() error {
+	c.Await("a primary", func() error {
 		for _, m := range c.others(not...) {
 			if m.report(0).State == supervisor.StatePrimary {
 				primary = m
@@ -186,8 +184,8 @@ func (c *cluster) others(not ...*machine) []*machine {
 // transfer hands shard 0 over. Cairn refuses that until it has heard that all copies have caught up.
 func (c *cluster) transfer(to *machine) {
 	c.Helper()
-	c.await("the switchover", func() error {
-		_, err := c.try("shard", "transfer", "valkey/0", "--to", to.name)
+	c.Await("the switchover", func() error {
+		_, err := c.Try("shard", "transfer", "valkey/0", "--to", to.Name)
 		return err
 	})
 }
@@ -220,7 +218,7 @@ func (c *cluster) dialPrimary(name string) (_ redis.Conn, err error) {
 // do runs a command on the primary of shard 0, as soon as there is one.
 func (c *cluster) do(command string, args ...any) (reply any) {
 	c.Helper()
-	c.await(command, func() error {
+	c.Await(command, func() error {
 		conn, err := c.dialPrimary(c.name)
 		if err != nil {
 			return err
@@ -234,25 +232,24 @@ func (c *cluster) do(command string, args ...any) (reply any) {
 }
 
 func (m *machine) start() {
-	m.cluster.syncLegacy()
 	m.writeConfig()
-	m.StartNode("--valkey", m.path("valkey.yaml"))
+	m.StartNode("--valkey", m.Path("valkey.yaml"))
 }
 
 // shutDown stops the machine as systemd does.
 func (m *machine) shutDown() {
-	m.stopNode(syscall.SIGTERM)
+	m.StopNode(syscall.SIGTERM)
 	m.agent("stop")
 }
 
 // pids returns the processes of this machine whose ids are in the files that match a pattern.
 func (m *machine) pids(pattern string) (all []int) {
-	files, _ := filepath.Glob(m.path(pattern))
+	files, _ := filepath.Glob(m.Path(pattern))
 	for _, name := range files {
 		var pid int
 		text, _ := os.ReadFile(name)
 		_, _ = fmt.Sscan(string(text), &pid)
-		if log, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/2", pid)); strings.HasPrefix(log, m.dir+"/") {
+		if log, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/2", pid)); strings.HasPrefix(log, m.Dir+"/") {
 			all = append(all, pid)
 		}
 	}
@@ -263,7 +260,7 @@ func (m *machine) pids(pattern string) (all []int) {
 func (m *machine) agent(command string, args ...string) string {
 	m.cluster.Helper()
 	out, err := m.tryAgent(command, args...)
-	m.cluster.must(err)
+	m.cluster.Must(err)
 	return out
 }
 
@@ -271,8 +268,8 @@ func (m *machine) tryAgent(command string, args ...string) (string, error) {
 	if command == "stop" {
 		m.MayFailOver()
 	}
-	args = append([]string{command, m.path("valkey.yaml")}, args...)
-	return run(exec.Command(filepath.Join(tools, "cairn-valkey"), args...))
+	args = append([]string{command, m.Path("valkey.yaml")}, args...)
+	return rig.Output(exec.Command(filepath.Join(tools, "cairn-valkey"), args...))
 }
 
 // info returns a field of the command INFO on the server of shard 0.
@@ -287,7 +284,7 @@ func (m *machine) info(field string) string {
 func (m *machine) report(shard int) (r supervisor.Report) {
 	var all []supervisor.Report
 	client := http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
-	if resp, err := client.Get("http://" + m.ip + ":8009/status"); err == nil {
+	if resp, err := client.Get("http://" + m.IP + ":8009/status"); err == nil {
 		defer resp.Body.Close()
 		_ = json.NewDecoder(resp.Body).Decode(&all) // the agent may have been killed
 	}
@@ -303,7 +300,7 @@ func (m *machine) report(shard int) (r supervisor.Report) {
 }
 
 func (m *machine) askSentinel(args ...any) (any, error) {
-	conn, err := m.cluster.dial(m.ip+":26379", redis.DialReadTimeout(time.Second))
+	conn, err := m.cluster.dial(m.IP+":26379", redis.DialReadTimeout(time.Second))
 	if err != nil {
 		return nil, err
 	}
@@ -313,8 +310,8 @@ func (m *machine) askSentinel(args ...any) (any, error) {
 
 func (m *machine) writeConfig() {
 	text, err := json.Marshal(m.config) // JSON is YAML
-	m.cluster.must(err)
-	m.write("valkey.yaml", strings.ReplaceAll(string(text), `"0":`, `0: `))
+	m.cluster.Must(err)
+	m.Write("valkey.yaml", strings.ReplaceAll(string(text), `"0":`, `0: `))
 }
 
 // writer adds one number after the other to a set on the primary, and finds that primary as an application does.
@@ -381,7 +378,7 @@ func (w *writer) awaitProgress() {
 		return len(w.confirmed)
 	}
 	before := count()
-	w.cluster.await("a confirmed write", func() error {
+	w.cluster.Await("a confirmed write", func() error {
 		if count() <= before+1 { // one may have been on its way
 			return errors.New("there is none")
 		}
@@ -412,7 +409,7 @@ func (w *writer) wantConfirmed() {
 func (c *cluster) wantNumbers(want []int) {
 	c.Helper()
 	members, err := redis.Strings(c.do("SMEMBERS", writerKey), nil)
-	c.must(err)
+	c.Must(err)
 	slices.Sort(members)
 	lost := slices.DeleteFunc(slices.Clone(want), func(n int) bool {
 		_, found := slices.BinarySearch(members, strconv.Itoa(n))

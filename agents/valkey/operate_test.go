@@ -15,6 +15,7 @@ import (
 
 	"github.com/gomodule/redigo/redis"
 
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -24,24 +25,24 @@ func TestMoveRebuildAndObserver(t *testing.T) {
 	old := c.settle(0)
 	var names []string
 	for _, m := range c.others(old) {
-		names = append(names, m.name)
+		names = append(names, m.Name)
 	}
-	c.cairn("shard", "move", "valkey/0", "--to", strings.Join(names, ","), "--wait")
-	c.await("the deletion of the moved copy", func() error {
-		if supervisor.Exists(old.path("valkey/0")) {
+	c.Cairn("shard", "move", "valkey/0", "--to", strings.Join(names, ","), "--wait")
+	c.Await("the deletion of the moved copy", func() error {
+		if supervisor.Exists(old.Path("valkey/0")) {
 			return errors.New("its directory exists")
 		}
 		return nil
 	})
 
 	replica := c.others(old, c.settle(0))[0]
-	c.cairn("shard", "rebuild", "valkey/0", "--node", replica.name, "--wait")
-	if kept, _ := filepath.Glob(replica.path("valkey/0/data.cairn-kept-*/dump.rdb")); len(kept) != 1 {
+	c.Cairn("shard", "rebuild", "valkey/0", "--node", replica.Name, "--wait")
+	if kept, _ := filepath.Glob(replica.Path("valkey/0/data.cairn-kept-*/dump.rdb")); len(kept) != 1 {
 		t.Errorf("after a rebuild, got the snapshots %v, want one", kept)
 	}
 
-	c.cairn("policy", "set", "valkey", "observers=1")
-	c.await("an observer", func() error {
+	c.Cairn("policy", "set", "valkey", "observers=1")
+	c.Await("an observer", func() error {
 		observes := func(m *machine) bool { return m.report(0).State == supervisor.StateObserver }
 		if !slices.ContainsFunc(c.machines, observes) {
 			return errors.New("there is none")
@@ -51,10 +52,10 @@ func TestMoveRebuildAndObserver(t *testing.T) {
 	w.awaitProgress()
 	w.wantAll()
 
-	c.cairn("shard-group", "drop", "valkey", "--yes-delete-all-of", "valkey", "--force")
-	c.await("the deletion of all copies", func() error {
-		left, _ := filepath.Glob(filepath.Join(c.dir, "*/valkey/0/*"))
-		if len(left) != 1 || !strings.HasPrefix(left[0], replica.path("valkey/0/data.cairn-kept-")) {
+	c.Cairn("shard-group", "drop", "valkey", "--yes-delete-all-of", "valkey", "--force")
+	c.Await("the deletion of all copies", func() error {
+		left, _ := filepath.Glob(filepath.Join(c.Dir, "*/valkey/0/*"))
+		if len(left) != 1 || !strings.HasPrefix(left[0], replica.Path("valkey/0/data.cairn-kept-")) {
 			return fmt.Errorf("got %v, want only what the rebuild has kept", left)
 		}
 		return nil
@@ -67,7 +68,7 @@ func TestGroupWithGuaranteesThatValkeyCannotKeepIsRefused(t *testing.T) {
 		{"policy", "set", "valkey", "replicas=2", "witnesses=1"},
 		{"shard-group", "create", "other", "--storage", "valkey", "--replication", "majority"},
 	} {
-		if out, err := c.try(args...); err == nil {
+		if out, err := c.Try(args...); err == nil {
 			t.Errorf("cairn %s: got %s, want an error", strings.Join(args, " "), out)
 		}
 	}
@@ -83,7 +84,7 @@ func TestSeveralShards(t *testing.T) {
 	for shard, names := range [][]string{{"valkey/0", "valkey", "mymaster"}, {"valkey/1"}, {"valkey/2"}} {
 		c.settle(shard)
 		for _, name := range names {
-			c.await("a write to "+name, func() error {
+			c.Await("a write to "+name, func() error {
 				conn, err := c.dialPrimary(name)
 				if err != nil {
 					return err
@@ -98,9 +99,9 @@ func TestSeveralShards(t *testing.T) {
 		}
 	}
 	old := c.settle(1)
-	old.crash()
+	old.Kill()
 	for _, name := range []string{"valkey/0", "valkey/1", "valkey/2"} {
-		c.await("the data of "+name, func() error {
+		c.Await("the data of "+name, func() error {
 			conn, err := c.dialPrimary(name)
 			if err != nil {
 				return err
@@ -115,7 +116,7 @@ func TestSeveralShards(t *testing.T) {
 func TestRolloutAndRollingRestart(t *testing.T) {
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
-		m.flags = []string{"--restart-command", filepath.Join(tools, "cairn-valkey") + " stop " + m.path("valkey.yaml")}
+		m.Flags = []string{"--restart-command", filepath.Join(tools, "cairn-valkey") + " stop " + m.Path("valkey.yaml")}
 	}
 	c.start()
 	c.create()
@@ -124,19 +125,19 @@ func TestRolloutAndRollingRestart(t *testing.T) {
 		t.Helper()
 		for _, m := range c.machines {
 			if got := strings.Fields(m.agent("cli", "--", "config", "get", name))[1]; got != want {
-				t.Fatalf("%s on %s: got %s, want %s", name, m.name, got, want)
+				t.Fatalf("%s on %s: got %s, want %s", name, m.Name, got, want)
 			}
 		}
 	}
 	rollOut := func(document string) error {
-		_, err := run(c.command(document, "config", "set", "valkey", "--file", "-"))
-		c.must(err)
-		_, err = c.try(append([]string{"config", "rollout", "valkey", "--wait"}, fastGates...)...)
+		_, err := rig.Output(c.Command(document, "config", "set", "valkey", "--file", "-"))
+		c.Must(err)
+		_, err = c.Try(append([]string{"config", "rollout", "valkey", "--wait"}, fastGates...)...)
 		return err
 	}
 
 	// databases needs a restart, and thus a switchover.
-	c.must(rollOut("parameters: {maxmemory: 100mb, databases: 4}"))
+	c.Must(rollOut("parameters: {maxmemory: 100mb, databases: 4}"))
 	c.settle(0)
 	wantParameter("maxmemory", "104857600")
 	wantParameter("databases", "4")
@@ -147,10 +148,13 @@ func TestRolloutAndRollingRestart(t *testing.T) {
 	wantParameter("maxmemory", "104857600")
 
 	c.machines[0].agent("cli", "--", "config", "set", "timeout", "77")
-	c.awaitOutput("77", "config", "status", "valkey")
+	c.Await("the drift", func() error {
+		out, _ := c.Try("config", "status", "valkey") // it fails because of the drift
+		return rig.Contains(out, "77")
+	})
 
 	servers := c.machines[0].pids("valkey/0/server.pid")
-	c.cairn(append([]string{"restart", "--all", "--wait"}, fastGates...)...)
+	c.Cairn(append([]string{"restart", "--all", "--wait"}, fastGates...)...)
 	c.settle(0)
 	if slices.Equal(servers, c.machines[0].pids("valkey/0/server.pid")) {
 		t.Error("the rolling restart has not restarted the server")
@@ -174,27 +178,27 @@ groups:
 
 func TestUsersAndTLS(t *testing.T) {
 	c := newCluster(t, 3)
-	c.secure()
+	c.Secure = true
 	for _, m := range c.machines {
 		delete(m.config, "password_file")
 	}
 	c.start()
 	const shopPassword = `it's "s3cret" \ $1`
 	for name, value := range map[string]string{"shop": shopPassword, "agents": "another one"} {
-		c.await("the secret", func() error {
-			_, err := run(c.command(value+"\n", "secret", "set", "valkey/"+name))
+		c.Await("the secret", func() error {
+			_, err := rig.Output(c.Command(value+"\n", "secret", "set", "valkey/"+name))
 			return err
 		})
 	}
 	apply := func(mode string) {
 		t.Helper()
 		args := append([]string{"apply", "-f", "-"}, fastGates...)
-		_, err := run(c.command(fmt.Sprintf(shopDeclaration, mode), args...))
-		c.must(err)
+		_, err := rig.Output(c.Command(fmt.Sprintf(shopDeclaration, mode), args...))
+		c.Must(err)
 	}
 	apply("off")
 	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM([]byte(c.cairn("ca", "export", "--group", "valkey")))
+	roots.AppendCertsFromPEM([]byte(c.Cairn("ca", "export", "--group", "valkey")))
 	c.roots = &tls.Config{RootCAs: roots}
 	c.login = []redis.DialOption{redis.DialUsername("shop"), redis.DialPassword(shopPassword)}
 	w := c.startWriter()
@@ -204,17 +208,17 @@ func TestUsersAndTLS(t *testing.T) {
 	primary := c.settle(0)
 	w.awaitProgress()
 	w.wantAll()
-	address := primary.ip + ":6379"
+	address := primary.IP + ":6379"
 	if _, err := c.dial(address, c.login...); err == nil {
 		t.Error("the primary accepts plain text")
 	}
 	withTLS := []redis.DialOption{redis.DialUseTLS(true), redis.DialTLSConfig(c.roots)}
-	sentinel, err := c.dial(primary.ip+":26379", withTLS...)
-	c.must(err)
+	sentinel, err := c.dial(primary.IP+":26379", withTLS...)
+	c.Must(err)
 	defer sentinel.Close()
 	got, err := redis.Strings(sentinel.Do("SENTINEL", "get-master-addr-by-name", "valkey"))
-	if !slices.Contains(got, primary.ip) {
-		t.Errorf("asking for the primary with TLS: got %v, %v, want %s", got, err, primary.ip)
+	if !slices.Contains(got, primary.IP) {
+		t.Errorf("asking for the primary with TLS: got %v, %v, want %s", got, err, primary.IP)
 	}
 
 	for user, commands := range map[string][]string{
@@ -225,7 +229,7 @@ func TestUsersAndTLS(t *testing.T) {
 		"reports": {"SET a 1"},
 	} {
 		conn, err := c.dial(address, append(withTLS, redis.DialUsername(user), redis.DialPassword(shopPassword))...)
-		c.must(err)
+		c.Must(err)
 		defer conn.Close()
 		for _, command := range commands {
 			words := strings.Fields(command)
@@ -239,7 +243,7 @@ func TestUsersAndTLS(t *testing.T) {
 		t.Error("the user default is on")
 	}
 	for _, name := range []string{"cairn.log", "valkey/agent.log", "valkey/0/server.log", "valkey/0/valkey.conf"} {
-		if text, _ := os.ReadFile(primary.path(name)); strings.Contains(string(text), "s3cret") {
+		if text, _ := os.ReadFile(primary.Path(name)); strings.Contains(string(text), "s3cret") {
 			t.Errorf("%s contains a password", name)
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/cairndb/cairn/internal/rig"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -39,7 +40,7 @@ func startDurableCluster(t *testing.T) *cluster {
 
 func (c *cluster) awaitEqualOffsets() {
 	c.Helper()
-	c.await("the replicas to have all writes", func() error {
+	c.Await("the replicas to have all writes", func() error {
 		offsets := map[string]bool{}
 		for _, m := range c.machines {
 			out, err := m.tryAgent("cli", "--", "info", "replication")
@@ -76,7 +77,7 @@ func TestCrashRightAfterOrderlyRestartLosesNothing(t *testing.T) {
 	}
 	primary := c.awaitPrimary()
 	for _, m := range append([]*machine{primary}, c.others(primary)...) {
-		m.crash()
+		m.Kill()
 	}
 	c.start()
 	c.wantNumbers(acked)
@@ -100,21 +101,21 @@ func TestCrashAfterFullCopyKeepsCopiedData(t *testing.T) {
 	c := startDurableCluster(t)
 	primary := c.settle(0)
 	replica := c.others(primary)[0]
-	replica.crash()
+	replica.Kill()
 	c.do("SET", "missed", "yes")
 	replica.start()
-	c.await("the rewrite after the full copy", func() error {
+	c.Await("the rewrite after the full copy", func() error {
 		if replica.report(0).State != supervisor.StateStandby || replica.info("aof_rewrite_in_progress") != "1" {
 			return errors.New("it does not run")
 		}
 		return nil
 	})
-	primary.signal("valkey/0/server.pid", syscall.SIGSTOP) // so that the replica has only its own files
+	primary.Signal(rig.Server, syscall.SIGSTOP) // so that the replica has only its own files
 	other := c.others(primary, replica)[0]
-	other.signal("valkey/0/server.pid", syscall.SIGSTOP)
+	other.Signal(rig.Server, syscall.SIGSTOP)
 	crashed := replica.info("run_id")
-	replica.signal("valkey/0/server.pid", syscall.SIGKILL)
-	c.await("the next server", func() error {
+	replica.Signal(rig.Server, syscall.SIGKILL)
+	c.Await("the next server", func() error {
 		out, err := replica.tryAgent("cli", "--", "info", "server", "persistence")
 		if strings.Contains(out, crashed) || !strings.Contains(out, "\nloading:0") {
 			return errors.Join(err, errors.New("it has not loaded its data"))
@@ -127,6 +128,6 @@ func TestCrashAfterFullCopyKeepsCopiedData(t *testing.T) {
 func (m *machine) wantKeys(count int) {
 	m.cluster.Helper()
 	if got, want := m.info("db0"), fmt.Sprintf("keys=%d,", count); !strings.HasPrefix(got, want) {
-		m.cluster.Errorf("%s: got %q, want %q", m.name, got, want)
+		m.cluster.Errorf("%s: got %q, want %q", m.Name, got, want)
 	}
 }

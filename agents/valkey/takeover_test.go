@@ -21,31 +21,31 @@ import (
 // same addresses and with the same password throughout.
 func TestSentinelPageLosesNoWrite(t *testing.T) {
 	c := newCluster(t, 3)
-	c.secure()
+	c.Secure = true
 	c.name = "mymaster"
 	old := c.machines[0]
 	var sentinels []*supervisor.Process
 	for _, m := range c.machines {
-		settings := fmt.Sprintf("bind %s\nrequirepass %s\nprimaryauth %[2]s\n", m.ip, password)
+		settings := fmt.Sprintf("bind %s\nrequirepass %s\nprimaryauth %[2]s\n", m.IP, password)
 		if m != old {
-			settings += "replicaof " + old.ip + " 6379\nreplica-announce-ip " + m.ip
+			settings += "replicaof " + old.IP + " 6379\nreplica-announce-ip " + m.IP
 		}
 		m.startByHand("valkey-server", settings)
 		sentinels = append(sentinels, m.startByHand("valkey-sentinel", fmt.Sprintf(
-			"bind %s\nsentinel monitor mymaster %s 6379 2\nsentinel auth-pass mymaster %s\n", m.ip, old.ip, password)))
-		m.write("agents.password", "another one")
-		m.config["listen"] = m.ip + ":6380"
-		m.config["sentinel"] = m.ip + ":26380"
+			"bind %s\nsentinel monitor mymaster %s 6379 2\nsentinel auth-pass mymaster %s\n", m.IP, old.IP, password)))
+		m.Write("agents.password", "another one")
+		m.config["listen"] = m.IP + ":6380"
+		m.config["sentinel"] = m.IP + ":26380"
 		m.config["sentinel_names"] = map[string]string{"0": "mymaster"}
 		m.config["password_file"] = "agents.password"
 		m.config["upstream_password_file"] = "password"
 	}
 	w := c.startWriter()
 	c.start()
-	c.awaitOutput("db3", "node", "ls")
+	c.AwaitOutput("node ls", "db3")
 
 	page, err := os.ReadFile("../../docs/how-to/sentinel.md")
-	c.must(err)
+	c.Must(err)
 	blocks := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(page), -1)
 	if len(blocks) != 2 {
 		t.Fatalf("the page has %d blocks of commands, and this test runs 2", len(blocks))
@@ -53,23 +53,23 @@ func TestSentinelPageLosesNoWrite(t *testing.T) {
 	runBlock := func(n int) {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*patience)
 		defer cancel()
-		examples := strings.NewReplacer("old1", old.ip, "/etc/cairn/old.password", old.path("password"))
+		examples := strings.NewReplacer("old1", old.IP, "/etc/cairn/old.password", old.Path("password"))
 		cmd := exec.CommandContext(ctx, "bash", "-ec", examples.Replace(blocks[n][1]))
-		cmd.Env = append(os.Environ(), "CAIRN_HOST="+old.host(), "REDISCLI_AUTH="+password,
+		cmd.Env = append(os.Environ(), "CAIRN_HOST="+old.Host(), "REDISCLI_AUTH="+password,
 			"PATH="+tools+":"+binDir+":"+os.Getenv("PATH"))
 		start := time.Now()
 		out, err := cmd.CombinedOutput()
 		t.Logf("block %d, %.1f s:\n%s", n+1, time.Since(start).Seconds(), out)
-		c.must(err)
+		c.Must(err)
 	}
 	runBlock(0)
 
 	for i, m := range c.machines {
-		c.must(sentinels[i].Stop(t.Context(), patience))
+		c.Must(sentinels[i].Stop(t.Context(), patience))
 		delete(m.config, "sentinel")
 		m.writeConfig()
 		m.agent("stop") // the node starts it again
-		c.await("the agent on Sentinel's port", func() error {
+		c.Await("the agent on Sentinel's port", func() error {
 			if reply, err := m.askSentinel("get-master-addr-by-name", "mymaster"); reply == nil {
 				return errors.Join(errors.New("it names no primary"), err)
 			}
@@ -77,7 +77,7 @@ func TestSentinelPageLosesNoWrite(t *testing.T) {
 		})
 		w.awaitProgress()
 	}
-	if out, err := c.try("shard", "promote", "valkey/0"); err == nil {
+	if out, err := c.Try("shard", "promote", "valkey/0"); err == nil {
 		t.Fatalf("a server was promoted while the old primary runs: %s", out)
 	}
 
@@ -90,27 +90,27 @@ func TestSentinelPageLosesNoWrite(t *testing.T) {
 func TestForeignPrimaryThatRestartsEmptyWipesNothing(t *testing.T) {
 	c := newCluster(t, 3)
 	old := c.machines[0]
-	settings := fmt.Sprintf("bind %s\nport 6000\nsave \"\"\nrepl-diskless-sync-delay 0", old.ip)
+	settings := fmt.Sprintf("bind %s\nport 6000\nsave \"\"\nrepl-diskless-sync-delay 0", old.IP)
 	server := old.startByHand("valkey-server", settings)
-	c.await("the foreign primary", func() error {
+	c.Await("the foreign primary", func() error {
 		cli := filepath.Join(binDir, "valkey-cli")
-		return exec.Command(cli, "-h", old.ip, "-p", "6000", "set", "precious", "1").Run()
+		return exec.Command(cli, "-h", old.IP, "-p", "6000", "set", "precious", "1").Run()
 	})
 	c.start()
-	c.create("--follow", old.ip+":6000", "--wait")
+	c.create("--follow", old.IP+":6000", "--wait")
 	for _, m := range c.machines {
-		c.await("the agent to take over reconnecting", func() error {
+		c.Await("the agent to take over reconnecting", func() error {
 			if user := m.agent("cli", "--", "config", "get", "primaryuser"); !strings.Contains(user, "cairn-waits") {
 				return fmt.Errorf("got %s", user)
 			}
 			return nil
 		})
 	}
-	c.must(server.Stop(t.Context(), 0 /* limit */))
+	c.Must(server.Stop(t.Context(), 0 /* limit */))
 	old.startByHand("valkey-server", settings)
 	for _, m := range c.machines {
-		c.await("a snapshot with the key", func() error {
-			return exec.Command("sh", "-c", "grep -rqa precious $0/data.cairn-kept-*", m.path("valkey/0")).Run()
+		c.Await("a snapshot with the key", func() error {
+			return exec.Command("sh", "-c", "grep -rqa precious $0/data.cairn-kept-*", m.Path("valkey/0")).Run()
 		})
 	}
 }
@@ -118,10 +118,10 @@ func TestForeignPrimaryThatRestartsEmptyWipesNothing(t *testing.T) {
 // startByHand starts one of Valkey's programs, which Cairn does not manage.
 func (m *machine) startByHand(program, settings string) *supervisor.Process {
 	c := m.cluster
-	m.write(program+".conf", fmt.Sprintf("dir %s\nprotected-mode no\n%s\n", m.dir, settings))
-	launcher := supervisor.Launcher{LogFile: m.path(program + ".log")}
-	p, err := launcher.Start(c.Context(), exec.Command(filepath.Join(binDir, program), m.path(program+".conf")))
-	c.must(err)
+	m.Write(program+".conf", fmt.Sprintf("dir %s\nprotected-mode no\n%s\n", m.Dir, settings))
+	launcher := supervisor.Launcher{LogFile: m.Path(program + ".log")}
+	p, err := launcher.Start(c.Context(), exec.Command(filepath.Join(binDir, program), m.Path(program+".conf")))
+	c.Must(err)
 	c.Cleanup(func() { _ = p.Stop(context.Background(), 0 /* limit */) })
 	return p
 }
