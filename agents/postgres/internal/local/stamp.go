@@ -50,22 +50,37 @@ func (in *Instance) advanceIfActive() (shard.Stamp, error) {
 	if previous != nil && *previous == at {
 		return 0, nil
 	}
-	in.files.Lock() // the phase must not change meanwhile
-	defer in.files.Unlock()
-	st := in.State()
-	if st.Phase != durable.Whole || st.Released {
+	isStamped := func(st durable.State) bool { return st.Phase == durable.Whole && !st.Released }
+	if !isStamped(in.State()) {
 		return 0, nil
 	}
-	stamp, err := in.recorder.stamp.read()
+	before, err := in.currentStamp()
 	if err != nil {
 		return 0, err
 	}
-	stamp = stamp.Next(rand.Uint64())
+	stamp := before.Next(rand.Uint64())
+	if err := volumesOf(in.server).advance(before, stamp); err != nil { // without the lock: a tablespace may hang
+		return 0, err
+	}
+	in.files.Lock() // the phase must not change meanwhile
+	defer in.files.Unlock()
+	if now, err := in.recorder.stamp.read(); err != nil || now != before || !isStamped(in.State()) {
+		return 0, err
+	}
 	if err := in.recorder.stamp.write(stamp); err != nil {
 		return 0, err
 	}
 	in.stampedAt.CompareAndSwap(previous, &at)
 	return stamp, nil
+}
+
+// checkVolumes returns a refusal unless the WAL and the tablespaces of a stopped server belong to its data directory.
+func (in *Instance) checkVolumes() error {
+	stamp, err := in.recorder.stamp.read() // 0 after a clone or a rewind
+	if err != nil {
+		return err
+	}
+	return volumesOf(in.server).check(stamp)
 }
 
 // currentStamp returns the stamp of the copy, from wherever its phase keeps it.

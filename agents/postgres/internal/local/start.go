@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -50,9 +49,8 @@ func (in *Instance) PrepareStart(ctx context.Context) (control map[string]string
 	if err := in.server.Kill(ctx); err != nil {
 		return nil, err
 	}
-	walDir := in.server.Path("pg_wal")
-	if target, err := os.Readlink(walDir); err == nil && !supervisor.Exists(walDir) {
-		return nil, supervisor.Refuse("the WAL is in %s, which is missing: mount its disk", target)
+	if err := in.checkVolumes(); err != nil {
+		return nil, err
 	}
 	// The server can run without either of these steps.
 	in.warnings.Clear(TopicWALDirectory)

@@ -1,0 +1,57 @@
+package local
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
+	for name, link := range map[string]string{"wal": "pg_wal", "tablespace": "pg_tblspc/16384"} {
+		t.Run(name, func(t *testing.T) {
+			in, _ := stampedCopy(t)
+			volume := filepath.Join(t.TempDir(), "volume")
+			must(t, os.MkdirAll(filepath.Join(volume, in.server.VersionDir()), 0o700))
+			must(t, os.Mkdir(in.server.Path("pg_tblspc"), 0o700))
+			must(t, os.Symlink(volume, in.server.Path(link)))
+			advance := func() {
+				t.Helper()
+				in.MarkActive()
+				if in.AdvanceStamp() == 0 {
+					t.Fatalf("the copy got no stamp: %v", in.Status().Warnings)
+				}
+			}
+			wantRefusal := func(text string) {
+				t.Helper()
+				in.MarkActive()
+				if in.AdvanceStamp() != 0 {
+					t.Error("the stamp has advanced")
+				}
+				if err := in.checkVolumes(); err == nil || !strings.Contains(err.Error(), text) {
+					t.Errorf("got the error %v, want %q in it", err, text)
+				}
+			}
+			must(t, in.checkVolumes()) // version 0.4 has left no stamp there
+			advance()
+			must(t, exec.Command("cp", "-a", volume, volume+".snapshot").Run())
+			advance()
+			must(t, in.checkVolumes())
+
+			must(t, os.Rename(volume, volume+".current"))
+			wantRefusal("is missing")
+			must(t, os.Rename(volume+".snapshot", volume))
+			wantRefusal("is older than the data directory")
+			must(t, os.RemoveAll(volume))
+			must(t, os.Rename(volume+".current", volume))
+			must(t, in.checkVolumes())
+
+			stamp, err := in.currentStamp()
+			must(t, err)
+			must(t, volumesOf(in.server).advance(stamp, stamp+1)) // the agent crashes right after this step
+			must(t, in.checkVolumes())
+			advance()
+		})
+	}
+}
