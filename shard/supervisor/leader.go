@@ -106,7 +106,8 @@ func (m *managedCopy) awaitCommit(ctx context.Context, c shard.Copy) error {
 	})
 }
 
-// checkSuccessor returns an error if a hand-over would stop the leader for a server that does not answer.
+// checkSuccessor returns an error if a hand-over would stop the leader for a server that does not answer, or that
+// would not receive the leader's last writes in time.
 func (m *managedCopy) checkSuccessor(ctx context.Context, e shard.Epoch, to shard.Member) error {
 	if err := m.checkLeads(e); err != nil {
 		return err
@@ -115,6 +116,12 @@ func (m *managedCopy) checkSuccessor(ctx context.Context, e shard.Epoch, to shar
 	defer cancel()
 	if _, err := m.view.Load().driver.PositionOf(ctx, to); err != nil {
 		return fmt.Errorf("the server at %s cannot take over: %w", addressOf(to, m.id), err)
+	}
+	hasCaughtUp := func(f shard.Follower) bool { return f.Replica == to.Replica && f.CaughtUp }
+	err := Poll(ctx, func() (bool, error) { return slices.ContainsFunc(m.view.Load().followers, hasCaughtUp), nil })
+	if err != nil {
+		return fmt.Errorf("the server at %s cannot take over, because it has not caught up: see cairn shard show %s",
+			addressOf(to, m.id), m.name)
 	}
 	return nil
 }

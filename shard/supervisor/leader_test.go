@@ -217,6 +217,17 @@ func TestHandOverToSilentServerDoesNotStopLeader(t *testing.T) {
 	})
 }
 
+// A Yield that times out ends the epoch, so clients would wait for a failover.
+func TestHandOverToServerThatDoesNotReplicateDoesNotStopLeader(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		g.fence(g.b, g.epoch+1)
+		elapse(2 * Tick)
+		err := g.a.agent.Load().PrepareYield(g.Context(), testShard, g.epoch, g.b.Member)
+		g.wantError("PrepareYield", err, "has not caught up")
+		g.put("later")
+	})
+}
+
 func TestLeaderWithFaultResignsOnlyIfOthersCanDoWithoutIt(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		g.c.set(func() { g.c.isCut = true })

@@ -120,7 +120,8 @@ func (s *Storage) Confirm(ctx context.Context, c shard.Copy) error {
 	return m.awaitCommit(ctx, c) // outside the call, so that Fence need not wait for a follower
 }
 
-// PrepareYield implements shard.Supervisor. It fails if the successor does not answer, and then runs the hook.
+// PrepareYield implements shard.Supervisor. It fails if the successor does not answer, or lags. Otherwise it runs
+// the hook.
 func (s *Storage) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
 	m, err := s.copyOf(id)
 	if err != nil {
