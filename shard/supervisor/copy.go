@@ -274,6 +274,9 @@ func (m *managedCopy) save() error {
 	return m.store.Update(func(stored *ledger) {
 		next := m.view.Load().ledger
 		next.checkSuccessorOf(stored)
+		if next.Reached != stored.Reached {
+			m.storePosition(next.Reached)
+		}
 		*stored = next
 	})
 }
@@ -336,9 +339,8 @@ func (m *managedCopy) ensureRunning(ctx context.Context) error {
 
 func (m *managedCopy) launch(ctx context.Context, driver Driver) (process, error) {
 	wasEmpty := !m.data.HasFiles()
-	if !wasEmpty && !m.data.IsFamiliar() {
-		m.log.Warn("the data directory is not the one that the last server has used", "path", m.server.DataDir)
-		if err := m.record((*ledger).findOtherData); err != nil {
+	if !wasEmpty {
+		if err := m.checkData(); err != nil {
 			return nil, err
 		}
 	}

@@ -18,6 +18,10 @@ import (
 // formerKeptDir is where version 0.4 has set data aside, under the names SHARD-TIME.
 const formerKeptDir = "kept"
 
+// positionFile has the last stored position of a volatile copy, whose own files may record none (see
+// Observation.PositionLost). It is in the data directory, so that it returns to a snapshot together with the data.
+const positionFile = ".cairn-position"
+
 // SetAside implements shard.Keeper. It lets the server save what it has in memory, unless the server does not answer.
 func (s *Storage) SetAside(ctx context.Context, id shard.ID, _ []byte) error {
 	return s.call(ctx, id, anyEpoch, func(m *managedCopy) error {
@@ -78,6 +82,33 @@ func (m *managedCopy) label(w Worth) {
 	if m.data.IsFamiliar() {
 		m.data.SetLabel(m.view.Load().ledger.Epoch, w)
 	}
+}
+
+// storePosition writes the position of a volatile copy to its data directory, before the ledger gets it. A file that
+// cannot be replaced is removed, because an outdated one would make the copy look rolled back.
+func (m *managedCopy) storePosition(p shard.Position) {
+	if !m.opts.Guarantees.Volatile || p == (shard.Position{}) || !m.data.IsFamiliar() {
+		return
+	}
+	path := filepath.Join(m.server.DataDir, positionFile)
+	if _, err := WriteFile(path, fmt.Sprintln(uint64(p.Epoch), p.Offset)); err != nil {
+		_ = RemoveFile(path) // the server reports a disk that fails
+	}
+}
+
+// checkData tells the ledger if the data directory of a stopped server was swapped or rolled back.
+func (m *managedCopy) checkData() error {
+	if !m.data.IsFamiliar() {
+		m.log.Warn("the data directory is not the one that the last server has used", "path", m.server.DataDir)
+		return m.record((*ledger).findOtherData)
+	}
+	var at shard.Position
+	text, _ := os.ReadFile(filepath.Join(m.server.DataDir, positionFile)) // a missing file proves nothing
+	if _, err := fmt.Sscan(string(text), &at.Epoch, &at.Offset); err != nil || at.Compare(m.store.Load().Reached) >= 0 {
+		return nil
+	}
+	m.log.Warn("the data directory is older than the one that the last server has left", "path", m.server.DataDir)
+	return m.record(func(l *ledger) { l.findOlderData(at) })
 }
 
 // drop is shard.Storage.Drop.

@@ -92,7 +92,7 @@ type Server struct {
 	// Dir exists, and is for files that the driver can write again, such as the server's configuration.
 	Dir string
 	// DataDir exists, and is for the data and for all that describes it. The kit deletes it, or sets it aside, as a
-	// whole. After Command has returned, the kit adds the file .cairn-label, which the server must leave alone.
+	// whole. After Command has returned, the kit adds files named .cairn-*, which the server must leave alone.
 	DataDir string
 	Log     *slog.Logger
 	// SetAside keeps records that the copy is about to discard. It calls save with an empty directory on the disk of

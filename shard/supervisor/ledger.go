@@ -87,6 +87,15 @@ func (l *ledger) findOtherData() {
 	l.Unverified = true
 }
 
+// findOlderData records that the data directory has returned to a snapshot that was taken at a position.
+func (l *ledger) findOlderData(at shard.Position) {
+	l.Reached = at
+	l.RolledBack = true
+	l.Orderly = false
+	l.Unverified = true
+	l.Ahead = l.Ahead && at.Epoch == l.Led
+}
+
 // start records that a server is about to start.
 func (l *ledger) start(volatile bool) {
 	l.RolledBack = l.RolledBack || volatile && !l.Orderly

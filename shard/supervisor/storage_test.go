@@ -2,6 +2,9 @@ package supervisor
 
 import (
 	"context"
+	"errors"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -110,6 +113,43 @@ func TestServerIsPromotedOnlyWithDataOfItsElection(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestCopyThatWasElectedAfterALossIsNotPromotedAfterAnother(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		g.put("second")
+		elapse(3 * UpkeepInterval)
+		g.fence(g.b, g.epoch+1) // it copies nothing from now on
+		var log []entry
+		g.b.set(func() { log = g.b.entries() })
+		g.b.replaceData(log[:len(log)-1])
+		g.epoch++
+		g.beginEpoch(g.b, g.a, g.c)
+		g.b.replaceData(nil)
+		g.wantError("Lead", g.lead(), "lacks data")
+	})
+}
+
+// With the last position of the copy, a snapshot would win the election against a copy that has more.
+func TestSnapshotWithoutPositionReportsItsOwnAge(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		if !g.a.world.Volatile {
+			return // the server reads the position from its log
+		}
+		g.put("early")
+		elapse(3 * UpkeepInterval)
+		early, snapshot := g.b.stored().Reached, filepath.Join(g.b.dir, "snapshot")
+		g.must(os.CopyFS(snapshot, os.DirFS(g.b.dataDir())))
+		g.put("late")
+		elapse(3 * UpkeepInterval)
+
+		g.b.killAgent()
+		g.b.set(func() { g.b.losesPosition = true })
+		g.b.crashServer()
+		g.must(errors.Join(os.RemoveAll(g.b.dataDir()), os.Rename(snapshot, g.b.dataDir()), g.b.startAgent()))
+		held, err := g.b.fence(g.Context(), g.epoch+1)
+		g.want(err == nil && held.RolledBack && held.Position == early, "got %+v and %v, want %v", held, err, early)
+	})
 }
 
 func TestCopyIsRolledBackUntilItHasCaughtUp(t *testing.T) {
@@ -241,6 +281,11 @@ func TestDropKeepsWritesThatOnlyThisCopyHas(t *testing.T) {
 		"cannot reach its leader": func(g *group) {
 			g.elect(g.b, g.a, g.c)
 			elapse(time.Minute)
+		},
+		"failed as the leader": func(g *group) {
+			g.a.set(func() { g.a.server.suspended = true })
+			g.await("the failure", time.Minute, func() bool { return g.a.status().Failure != "" })
+			g.a.set(func() { g.a.server.suspended = false })
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
