@@ -37,12 +37,13 @@ type serverChore func(ctx context.Context, m faulttest.Machine, started func()) 
 func adminChores() []faulttest.Chore {
 	// Most chores keep clients out, so they end after a time even if a fault lasts longer.
 	on := func(index int, name string, do serverChore) faulttest.Chore {
-		return faulttest.Chore{Name: name, Do: func(ctx context.Context, copies []faulttest.Machine, started func()) error {
+		disturb := func(ctx context.Context, copies []faulttest.Machine, started func()) error {
 			ctx, cancel := context.WithTimeout(ctx, faulttest.ChoreTime)
 			defer cancel()
 			defer repairFiles(copies)
 			return do(ctx, copies[index], started)
-		}}
+		}
+		return faulttest.Chore{Name: name, Do: disturb}
 	}
 	const primary, standby = 0, 1
 	// With one copy gone, the shard needs both others, and a server with a bad postgresql.conf can neither lead nor

@@ -14,7 +14,7 @@ const directoryVariable = "CAIRN_TEST_DIRECTORY"
 
 func TestRootFollowsOnlyItsOwnLinks(t *testing.T) {
 	if dir := os.Getenv(directoryVariable); dir != "" {
-		_ = (&Config{Directory: dir, User: "nobody"}).BecomeUser() // the user has no access to the test's directory
+		_ = (&Config{Directory: dir, User: "daemon"}).BecomeUser() // the user has no access to the test's directory
 		return
 	}
 	if os.Geteuid() != 0 {

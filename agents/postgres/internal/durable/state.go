@@ -34,7 +34,7 @@ const (
 	Whole      Phase = "whole"      // it has every commit that it has acknowledged
 )
 
-// Role says whether the server may write WAL, or has written WAL that no other copy is known to have.
+// Role records whether the server may write WAL, or has written WAL that no other copy is known to have.
 type Role string
 
 // The roles of a copy.
