@@ -162,10 +162,12 @@ test-packages.kubernetes = tools/release/kubernetes-test.sh $(PACKAGES_FLAGS)
 test-packages: ## test the packages, the image and reproducibility; SUITE=kubernetes tests the Helm chart (needs root)
 	$(suite)
 
-test-servers.default = go test -tags servers -count=1 -p 1 -timeout 3h -v -run '$(RUN)' -skip '^TestFaults' \
+test-servers.default = go test -tags servers -count=1 -p 1 -timeout 3h -v -run '$(RUN)' -skip '^TestFaults|^TestStates$$' \
 	$(if $(POSTGRES)$(TLS),./agents/postgres $(POSTGRES:%=-postgres %) $(TLS:%=-tls %),./agents/...)
 test-servers.faults = go test -tags servers -count=1 -p 1 -parallel 3 -timeout 2h -v -run '$(or $(value RUN),^TestFaults)' \
 	$(or $(PACKAGES),./examples/shardkv ./examples/redis ./agents/...) $(FAULT_FLAGS)
+test-servers.states = go test -tags servers -count=1 -p 1 -parallel 4 -timeout 2h -v -run '$(or $(value RUN),^TestStates$$)' \
+	$(or $(PACKAGES),./agents/postgres ./agents/valkey)
 test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^TestEndurance$$' \
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
 # These tests reach each hook of the two C modules.
@@ -178,7 +180,7 @@ test-servers.sanitizers = go test -tags servers -count=1 -p 1 -timeout 1h -v -ex
 	-run '$(or $(value RUN),^($(subst $() ,|,$(MODULE_TESTS))))' $(or $(PACKAGES),./agents/valkey ./agents/postgres)
 
 .PHONY: test-servers
-test-servers: ## test the agents with real servers (over an hour; select with RUN, POSTGRES=18, TLS=on); SUITE=faults, endurance or sanitizers
+test-servers: ## test the agents with real servers (over an hour; select with RUN, POSTGRES=18, TLS=on); SUITE=faults, states, endurance or sanitizers
 	$(suite) | grep --line-buffered -v '^=== '
 
 ##@ Search for bugs

@@ -73,6 +73,8 @@ servers-tls-verify test-servers TLS=verify RUN=Failover|Rewind|Woken|Acknowledge
 newest-postgres-a-f test-servers POSTGRES=newest RUN=^Test[A-F]
 newest-postgres-g-r test-servers POSTGRES=newest RUN=^Test[G-R]
 newest-postgres-s-z test-servers POSTGRES=newest RUN=^Test[^A-R]
+states-postgres test-servers SUITE=states PACKAGES=./agents/postgres
+states-valkey test-servers SUITE=states PACKAGES=./agents/valkey
 sanitizers test-servers SUITE=sanitizers
 faults-sample test-servers SUITE=faults PACKAGES=./examples/...
 faults-etcd test-servers SUITE=faults PACKAGES=./agents/etcd

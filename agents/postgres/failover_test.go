@@ -363,19 +363,6 @@ func TestStandbyWithoutItsWALIsCloned(t *testing.T) {
 	c.awaitRows("new")
 }
 
-func TestDeletedCopyIsCloned(t *testing.T) {
-	c := startCluster(t, nil)
-	p := c.primary()
-	p.exec("insert into t values ('a')")
-	standby := c.others(p)[0]
-	standby.Kill()
-	c.Must(os.RemoveAll(standby.Path("pg/0/data")))
-	standby.start()
-	c.awaitRows("a")
-	standby.wantLog("the copy is lost", 1) // an empty copy would vote as if it had acknowledged nothing
-	c.AwaitOutput("events --kind copy-lost", standby.Name)
-}
-
 func TestLogicalSlotSurvivesFailover(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
 	old := c.primary()

@@ -35,26 +35,6 @@ func TestShardRecoverContinuesFromObserver(t *testing.T) {
 	observer.awaitValue(selectRows, "a,b,c")
 }
 
-func TestShardRecoverKeepsDataOfFormerPrimary(t *testing.T) {
-	c := startWithWitness(t)
-	primary, standby := c.awaitPair()
-	primary.exec("insert into t values ('a')")
-	standby.Kill()
-	primary.exec("insert into t values ('b')")
-	primary.Kill()
-	standby.start()
-
-	c.AwaitOutput("shard recover pg/0 --accept-data-loss")
-	c.Await("a primary", func() error { return standby.check("/primary") })
-	standby.exec("insert into t values ('d')")
-	primary.start()
-	primary.awaitValue(selectRows, "a,d")
-	if kept, _ := filepath.Glob(primary.Path("pg/0/data.cairn-kept-*/global/pg_control")); len(kept) != 1 {
-		t.Errorf("the former primary has set aside %v, want one data directory", kept)
-	}
-	c.AwaitOutput("events --kind possible-loss", "set aside")
-}
-
 func TestRebuildKeepsDataUntilItIsDeleted(t *testing.T) {
 	c := startWithWitness(t)
 	primary, standby := c.awaitPair()

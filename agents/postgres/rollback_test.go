@@ -62,29 +62,6 @@ func TestRestoredDataDirectoryDoesNotLead(t *testing.T) {
 	standby.awaitValue(selectRows, "a,b")
 }
 
-// Neither a rewind nor a clone is taken for a restored backup.
-func TestStampOutlastsRewindAndClone(t *testing.T) {
-	c := startCluster(t, nil)
-	old := c.primary()
-	c.awaitStamp(old, old)
-	old.diverge()
-	old.killPostmaster()
-	primary := c.successor(old)
-	primary.exec("insert into t values ('new')")
-	c.awaitRows("new")
-	old.wantLog("msg=rewinding", 1)
-	c.awaitStamp(old, primary)
-
-	old.Kill()
-	c.Must(os.RemoveAll(old.Path("pg/0/data")))
-	old.start()
-	c.awaitRows("new")
-	c.awaitStamp(old, primary)
-	if events := c.Cairn("events", "--kind", "copy-lost"); strings.Contains(events, "older than") {
-		t.Errorf("a copy counts as rolled back:\n%s", events)
-	}
-}
-
 // One standby catches up from the archive, the other is healthy, and the primary dies.
 func TestFailoverDuringArchiveCatchUp(t *testing.T) {
 	c := startCluster(t, func(m *machine) {

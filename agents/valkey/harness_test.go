@@ -96,22 +96,27 @@ func newCluster(t *testing.T, n int) *cluster {
 		Database: keyspace{c},
 		Volatile: true,
 	})
-	self, err := user.Current()
-	c.Must(err)
 	for range n {
-		m := &machine{Machine: c.Add(), cluster: c}
-		m.Write("password", password+"\n")
-		m.config = map[string]any{
-			"directory":     "valkey",
-			"listen":        m.IP + ":6379",
-			"user":          self.Username,
-			"bin_dir":       binDir,
-			"module":        filepath.Join(tools, "cairn-valkey.so"),
-			"password_file": "password",
-		}
-		c.machines = append(c.machines, m)
+		c.add()
 	}
 	return c
+}
+
+func (c *cluster) add() *machine {
+	self, err := user.Current()
+	c.Must(err)
+	m := &machine{Machine: c.Add(), cluster: c}
+	m.Write("password", password+"\n")
+	m.config = map[string]any{
+		"directory":     "valkey",
+		"listen":        m.IP + ":6379",
+		"user":          self.Username,
+		"bin_dir":       binDir,
+		"module":        filepath.Join(tools, "cairn-valkey.so"),
+		"password_file": "password",
+	}
+	c.machines = append(c.machines, m)
+	return m
 }
 
 // startCluster returns n machines with the group "valkey", whose copies have caught up.

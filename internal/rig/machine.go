@@ -34,10 +34,11 @@ type Machine struct {
 	Flags         []string // additional flags of cairn start
 	Wrapper       []string // a command that runs the node, such as nsenter with its flags
 
-	cluster     *Cluster
-	isFounder   bool
-	node        atomic.Pointer[Process]
-	filesAtKill map[string]fs.FileInfo // by path; nil unless Kill has ended the latest node
+	cluster      *Cluster
+	replacesLost bool
+	isFounder    bool
+	node         atomic.Pointer[Process]
+	filesAtKill  map[string]fs.FileInfo // by path; nil unless Kill has ended the latest node
 }
 
 // Path returns the path of a file below the machine's directory.
@@ -87,7 +88,9 @@ func (m *Machine) StartNode(flags ...string) {
 		m.Program, "start", "--name", m.Name, "--store", m.Path("cairn"), "--listen", m.Address(),
 		"--join", strings.Join(join, ","), "--support-duration", supportDuration,
 	}
-	if m.isFounder {
+	if m.replacesLost {
+		args = append(args, "--replace-lost")
+	} else if m.isFounder {
 		args = append(args, "--bootstrap-expect", strconv.Itoa(len(join)))
 	}
 	args = slices.Concat(m.Wrapper, args, flags, m.Flags)
@@ -100,6 +103,9 @@ func (m *Machine) StartNode(flags ...string) {
 	c.Must(err)
 	m.node.Store(node)
 }
+
+// ReplaceLost makes the machine's next node join as a new one, in place of a node whose store is lost.
+func (m *Machine) ReplaceLost() { m.replacesLost = true }
 
 // Spawn starts another program, which runs until the end of the test at the latest. It logs to a file of the machine.
 func (m *Machine) Spawn(cmd *exec.Cmd, logName string) *Process {

@@ -76,7 +76,6 @@ func (p *Process) Stop(sig syscall.Signal) {
 	}
 }
 
-
 // Wait waits for the exit of the process.
 func (p *Process) Wait() *os.ProcessState {
 	<-p.exited

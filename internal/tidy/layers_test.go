@@ -58,7 +58,11 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"linearizability/elastic"}},
 	{layer: 5, packages: []string{"node/router"}},
-	{layer: 5, packages: []string{"internal/rig"}, sees: []string{"api", "internal/platform", "node/events"}},
+	{
+		layer:    5,
+		packages: []string{"internal/rig"},
+		sees:     []string{"api", "internal/dial", "internal/platform", "node/events"},
+	},
 	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"api", "shard", "internal", "examples/shardkv"}},
 	{
 		layer:    6,
@@ -178,7 +182,7 @@ func ruleLayers(t *tree) (found []finding) {
 			to, toEntry, _ := layerOf(dir)
 			switch {
 			case toEntry == entry:
-			case dir == "internal/rig":
+			case underAny(dir, []string{"internal/rig"}):
 				if !s.test && !underAny(s.dir, harnesses) {
 					found = append(found, t.at(spec.Pos(), "%s imports %s, which is only for tests", s.dir, dir))
 				}
