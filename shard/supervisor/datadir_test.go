@@ -178,6 +178,20 @@ func TestDiscardDeletesOnlyWhatItsLabelProvesRedundant(t *testing.T) {
 }
 
 // The agent has started before the volume with both its state and its data was mounted.
+// The label has the longest possible name, so that its temporary file cannot be created, as on a full disk.
+func TestLabelThatCannotBeReplacedProvesNothing(t *testing.T) {
+	v, name := newVolumes(t), strings.Repeat("n", 255)
+	const label = `{"id":"old","epoch":1,"worth":"redundant"}`
+	v.write("disk/data/"+name, label)
+	v.write("state/label.json", label)
+	cfg := DataDirConfig{Path: v.data, StateDir: v.state, LabelFile: name, Log: slog.New(slog.DiscardHandler)}
+	v.must(NewDataDir(cfg).Check(RedundantAt(2)))
+	NewDataDir(cfg).SetLabel(2, Unique)
+	if NewDataDir(cfg).Check(RedundantAt(2)) == nil {
+		t.Error("the data still counts as redundant")
+	}
+}
+
 func TestDiscardIgnoresStateThatAppearsAfterTheStart(t *testing.T) {
 	v := newVolumes(t)
 	early := v.open()

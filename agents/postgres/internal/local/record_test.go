@@ -262,3 +262,20 @@ func TestReleasedPrimaryRestartsAsPrimary(t *testing.T) {
 		}
 	}
 }
+
+// The standby may have received commits from an asynchronous leader that the present leader lacks.
+func TestCloneKeepsAsynchronousDataThatWasNotComparedWithLeader(t *testing.T) {
+	for epoch, wantKept := range map[shard.Epoch]int{1: 0, 2: 1} {
+		in, _ := stampedCopy(t)
+		in.LabelRedundant()
+		must(t, in.Record(durable.EpochAccepted{Epoch: epoch}))
+		in.SetLatestCopy(shard.Copy{Epoch: epoch, Async: true})
+		clone := in.dirs.NewData()
+		writeDataDir(t, clone.Data, testSystemID)
+		must(t, in.Record(durable.CloneWritten{At: testPosition}))
+		must(t, in.Install(clone, durable.CloneInstalled{SystemID: testSystemID}))
+		if kept, err := in.Data().ListKept(t.Context()); len(kept) != wantKept || err != nil {
+			t.Errorf("at epoch %d: got the kept data %v and the error %v, want %d", epoch, kept, err, wantKept)
+		}
+	}
+}

@@ -110,3 +110,14 @@ func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
 		t.Error("the postmaster was not killed")
 	}
 }
+
+func TestFailedYieldLeavesCommitsUnverified(t *testing.T) {
+	in := localtest.New(t, durable.State{Phase: durable.Whole, Role: durable.Primary, Async: true})
+	p := &Task{local: in, term: &local.Leadership{}}
+	if _, err := p.Yield(t.Context(), shard.Member{Endpoint: "127.0.0.1:1"}); err == nil {
+		t.Error("Yield has succeeded, although the successor does not answer")
+	}
+	if role := in.State().Role; role != durable.FormerPrimary {
+		t.Errorf("got the role %q, want %q", role, durable.FormerPrimary)
+	}
+}
