@@ -335,7 +335,7 @@ func (db gatedCluster) Write(ctx context.Context, primary *rig.Machine, row stri
 }
 
 func (db gatedCluster) Rows(ctx context.Context, primary *rig.Machine) ([]string, error) {
-	rows, isPrimary, err := tableT{db.cluster}.Read(ctx, primary, nil /* rows */)
+	rows, isPrimary, err := tableT(db).Read(ctx, primary, nil /* rows */)
 	if err == nil && !isPrimary {
 		err = errors.New("the server is a standby")
 	}
