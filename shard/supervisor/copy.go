@@ -274,7 +274,7 @@ func (m *managedCopy) save() error {
 	return m.store.Update(func(stored *ledger) {
 		next := m.view.Load().ledger
 		next.checkSuccessorOf(stored)
-		if next.Reached != stored.Reached {
+		if next.Exists && next.Reached != stored.Reached {
 			m.storePosition(next.Reached)
 		}
 		*stored = next
@@ -355,6 +355,7 @@ func (m *managedCopy) launch(ctx context.Context, driver Driver) (process, error
 		return nil, err
 	}
 	m.data.Claim(m.view.Load().ledger.Epoch, wasEmpty)
+	m.storePosition(m.store.Load().Reached) // so that no snapshot lacks the file
 	return m.launcher.Start(context.WithoutCancel(ctx), cmd)
 }
 

@@ -87,7 +87,7 @@ func (m *managedCopy) label(w Worth) {
 // storePosition writes the position of a volatile copy to its data directory, before the ledger gets it. A file that
 // cannot be replaced is removed, because an outdated one would make the copy look rolled back.
 func (m *managedCopy) storePosition(p shard.Position) {
-	if !m.opts.Guarantees.Volatile || p == (shard.Position{}) || !m.data.IsFamiliar() {
+	if !m.opts.Guarantees.Volatile || !m.data.IsFamiliar() {
 		return
 	}
 	path := filepath.Join(m.server.DataDir, positionFile)
