@@ -106,6 +106,7 @@ func TestForeignPrimaryThatRestartsEmptyWipesNothing(t *testing.T) {
 			return nil
 		})
 	}
+	c.MayReportLoss()
 	c.Must(server.Stop(t.Context(), 0 /* limit */))
 	old.startByHand("valkey-server", settings)
 	for _, m := range c.machines {
