@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/internal/rig/statetable"
 )
 
-// TestStates holds a copy in each state of package durable, and lets each event of package statetable happen to it.
+// TestStates holds a copy in the main states of package durable, and lets each event of statetable happen to it.
 func TestStates(t *testing.T) {
 	statetable.Table[gatedCluster]{
 		New:       newGatedCluster,

@@ -263,7 +263,7 @@ func (m *machine) Get(_ context.Context, _ shard.ID, key string) (value string, 
 	return value, nil
 }
 
-// replicate delivers all records that can arrive by now.
+// replicate delivers all records that are due.
 func (w *world) replicate() {
 	for address, m := range w.machines {
 		s := m.server

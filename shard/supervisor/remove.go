@@ -10,7 +10,7 @@ import (
 	"syscall"
 )
 
-// This file deletes what is not a database: single files, and scratch directories. A scratch directory is recognized by
+// This file deletes single files and scratch directories, but never a database. A scratch directory is recognized by
 // its name, such as data.cairn-new, so the proof that it is worthless is on the disk. No server may acknowledge a write
 // while its files have such a name.
 
