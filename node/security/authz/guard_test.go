@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"log/slog"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -215,6 +217,41 @@ func TestLimits(t *testing.T) {
 		stream.End(nil)
 		time.Sleep(2 * time.Second)
 		must(t, try(g, callOf("slow", get)))
+	})
+}
+
+// slowMessage cannot be measured until its channel is closed, so that concurrent requests overlap.
+type slowMessage <-chan struct{}
+
+func (m slowMessage) Len() int {
+	<-m
+	return 1
+}
+
+func TestConcurrentRequestsDoNotExceedRate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := guardWith(realmWith(&clusterpb.User{
+			Name:   "slow",
+			Limits: &clusterpb.Limits{RequestsPerSecond: proto.Uint64(10), BytesPerSecond: proto.Uint64(1000)},
+		}))
+		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+		defer cancel()
+		var admitted atomic.Int64
+		var all sync.WaitGroup
+		for range 100 {
+			stream, err := g.Admit(ctx, callOf("slow", nil))
+			must(t, err)
+			all.Go(func() {
+				defer stream.End(nil)
+				if stream.meterRequest(ctx, slowMessage(ctx.Done())) == nil {
+					admitted.Add(1)
+				}
+			})
+		}
+		all.Wait()
+		if n := admitted.Load(); n != 11 {
+			t.Errorf("admitted %d requests, want a burst of 10, and one more on credit", n)
+		}
 	})
 }
 

@@ -164,9 +164,9 @@ func (g *Guard) forgetMeters(r *rules) {
 // down.
 func (p *Pass) meterRequest(ctx context.Context, req any) error {
 	for {
-		wait := p.rateLimitDelay()
+		wait := p.reserve(1 /* requests */)
 		if wait == 0 {
-			p.charge(1 /* requests */, req)
+			p.chargeBytes(req)
 			return nil
 		}
 		if p.Request != nil {
@@ -178,12 +178,12 @@ func (p *Pass) meterRequest(ctx context.Context, req any) error {
 	}
 }
 
-func (p *Pass) meterResponse(resp any) { p.charge(0 /* requests */, resp) }
+func (p *Pass) meterResponse(resp any) { p.chargeBytes(resp) }
 
 // MeterSend charges a message that a stream is about to send, and waits while the caller exceeds a rate limit. It fails
 // once the context from MarkLongLived has ended.
 func (p *Pass) MeterSend(ctx context.Context, msg any) error {
-	for wait := p.rateLimitDelay(); wait > 0; wait = p.rateLimitDelay() {
+	for wait := p.reserve(0 /* requests */); wait > 0; wait = p.reserve(0 /* requests */) {
 		if err := pause(ctx, min(wait, rateBurst)); err != nil {
 			return err
 		}
@@ -195,8 +195,11 @@ func (p *Pass) MeterSend(ctx context.Context, msg any) error {
 	return nil
 }
 
-// rateLimitDelay returns how long the caller has to wait until it is within its rates.
-func (p *Pass) rateLimitDelay() (wait time.Duration) {
+// reserve charges a number of requests if the caller is within its rates. Otherwise, it returns how long the caller has
+// to wait. It holds the locks of all meters, in the order of their indexes, so that concurrent calls cannot spend the
+// same token.
+func (p *Pass) reserve(requests int) (wait time.Duration) {
+	limited := make([]*meter, 0, len(p.meters))
 	for index, m := range p.meters {
 		if m == nil {
 			continue
@@ -205,35 +208,37 @@ func (p *Pass) rateLimitDelay() (wait time.Duration) {
 		if l.requests == 0 && l.bytes == 0 {
 			continue
 		}
-		now := time.Now()
 		m.mu.Lock()
+		limited = append(limited, m)
 		if m.rates != l {
 			// Forget the debts from the previous limits, so that a raised limit takes effect at once.
 			m.rates, m.requests, m.bytes = l, tokenBucket{}, tokenBucket{}
 		}
+		now := time.Now()
 		wait = max(wait, m.requests.delay(now, rateBurst), m.bytes.delay(now, rateBurst))
+	}
+	for _, m := range limited {
+		if wait == 0 {
+			m.requests.take(time.Now(), costOf(requests, m.rates.requests))
+		}
 		m.mu.Unlock()
 	}
 	return wait
 }
 
-// charge adds requests and the size of a message to the meters.
-func (p *Pass) charge(requests int, msg any) {
+// chargeBytes adds the size of a message to the meters.
+func (p *Pass) chargeBytes(msg any) {
 	for index, m := range p.meters {
 		if m == nil {
 			continue
 		}
-		l, size := p.limits(index), 0
-		if l.requests == 0 && l.bytes == 0 {
+		rate := p.limits(index).bytes
+		if rate == 0 {
 			continue
 		}
-		if l.bytes > 0 {
-			size = sizeOf(msg)
-		}
-		now := time.Now()
+		cost := costOf(sizeOf(msg), rate)
 		m.mu.Lock()
-		m.requests.take(now, costOf(requests, l.requests))
-		m.bytes.take(now, costOf(size, l.bytes))
+		m.bytes.take(time.Now(), cost)
 		m.mu.Unlock()
 	}
 }
