@@ -107,6 +107,29 @@ func TestDamageThatToolsMissIsFound(t *testing.T) {
 	c.restore("--latest", "--option", "allow-damage=true")
 }
 
+// A rewind copies every page that the former primary has changed from the new one.
+func TestRewindDoesNotCopyDamage(t *testing.T) {
+	c := startCluster(t, nil)
+	c.Cairn("policy", "set", "balance=off")
+	old := c.healthy()
+	file := old.createVictim()
+	old.exec("insert into t values ('a')")
+	c.awaitRows("a")
+	old.diverge("delete from victim where n = 1")
+	old.Kill()
+	damaged := c.successor(old)
+	damaged.exec("checkpoint")
+	c.overwrite(damaged.Path("pg/0/data/"+file), 8000)
+
+	old.start()
+	old.awaitLogged("rewinding")
+	c.Await("a standby", func() error { return old.check("/replica") })
+	if sum, err := old.query("select sum(n) from victim"); err != nil || sum != "500500" {
+		t.Errorf("reading the table on the former primary: got %q, %v", sum, err)
+	}
+	old.awaitLogged(file)
+}
+
 func TestDrillDoesNotPassWithoutChecksums(t *testing.T) {
 	c, _ := startAlone(t, func(m *machine) {
 		withRepository(m)

@@ -19,6 +19,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -33,6 +34,8 @@ type Checker struct {
 
 	// The pages with an LSN in [rewrittenFrom, rewrittenUntil) are not verified.
 	rewrittenFrom, rewrittenUntil uint64
+	// The files that were last modified before this time are not verified.
+	modifiedSince time.Time
 }
 
 // Page names a page in a data directory.
@@ -78,6 +81,12 @@ func NewChecker(ctx context.Context, s server.Server) (Checker, error) {
 func (c Checker) BeforeReplay(start, end uint64) Checker {
 	c.rewrittenFrom = start
 	c.rewrittenUntil = end + 1
+	return c
+}
+
+// ModifiedSince returns a checker that skips the files which were last modified before a time.
+func (c Checker) ModifiedSince(t time.Time) Checker {
+	c.modifiedSince = t
 	return c
 }
 
@@ -175,6 +184,9 @@ func (c Checker) checkFile(ctx context.Context, buffer *bufio.Reader, file strin
 		return nil, err
 	}
 	defer f.Close()
+	if info, err := f.Stat(); err != nil || info.ModTime().Before(c.modifiedSince) {
+		return nil, err
+	}
 	buffer.Reset(io.NewSectionReader(f, c.offsetOf(from), c.offsetOf(to-from)))
 	page := make([]byte, c.pageBytes)
 	for index := from; ctx.Err() == nil; index++ {

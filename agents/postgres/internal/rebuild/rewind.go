@@ -32,7 +32,7 @@ func (r *Rebuilder) PrepareRewind(ctx context.Context, fork uint64, at shard.Pos
 }
 
 // Rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. The caller has checked
-// local.Instance.ProveReplaceable. If pg_rewind fails, the copy stays partial and is cloned.
+// local.Instance.ProveReplaceable. If pg_rewind fails, or copies damage, the copy stays partial and is cloned.
 func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	r.local.Log().Info("rewinding",
 		"timeline", at.Epoch, "lsn", wal.FormatLSN(at.Offset), "leader_timeline", r.leader.Source.Timeline)
@@ -52,9 +52,7 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	r.rebuiltAt = time.Now()
 	files := conf.ReadFiles(r.local.Server())
 	if err = r.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
-		err = r.leader.RunTool(ctx, r.local.Server(), "pg_rewind", "--target-pgdata", r.local.Server().Data,
-			"--source-server", r.leader.toolConninfo(r.copy.Leader.Endpoint)+" "+r.local.Dialer().SessionOptions(),
-			"--no-ensure-shutdown")
+		err = r.runRewind(ctx)
 	}
 	r.local.ForgetWritten()
 	r.local.LabelRedundant() // pg_rewind has removed the label
@@ -65,6 +63,22 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	}
 	err = r.local.Record(durable.RewindEnded{})
 	return errors.Join(InProgress("starting after the rewind"), err)
+}
+
+// runRewind runs pg_rewind, which verifies nothing that it copies, and then verifies the files that it has changed.
+func (r *Rebuilder) runRewind(ctx context.Context) error {
+	s := r.local.Server()
+	control, err := os.Stat(s.Path("global", "pg_control")) // the last file that the server wrote, by the disk's clock
+	if err != nil {
+		return err
+	}
+	source := r.leader.toolConninfo(r.copy.Leader.Endpoint) + " " + r.local.Dialer().SessionOptions()
+	err = r.leader.RunTool(ctx, s, "pg_rewind", "--target-pgdata", s.Data, "--source-server", source,
+		"--no-ensure-shutdown")
+	if err != nil {
+		return err
+	}
+	return r.verifyRewind(ctx, control.ModTime())
 }
 
 // checkpointOwnTimeline writes a checkpoint on a stopped standby, so that its control file has the timeline that it

@@ -7,6 +7,7 @@ import (
 	"os"
 	"regexp"
 	"strings"
+	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/pages"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -15,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 )
 
-// This file has what a standby checks before it gives up its present data.
+// This file has what a standby checks when it takes data from another server.
 
 var labelStart = regexp.MustCompile(`^START WAL LOCATION: (\S+)`)
 
@@ -32,11 +33,20 @@ func (r *Rebuilder) verifyClone(ctx context.Context, clone server.Server) error 
 	if err := errors.Join(err, conn.Close(query)); err != nil {
 		return err
 	}
-	return verifyPages(ctx, clone, end)
+	return verifyPages(ctx, clone, end, time.Time{})
 }
 
-// verifyPages is verifyClone for a clone whose source had no WAL beyond the LSN end.
-func verifyPages(ctx context.Context, clone server.Server, end uint64) error {
+// verifyRewind returns an error if a file that pg_rewind has changed since a time has damaged pages.
+func (r *Rebuilder) verifyRewind(ctx context.Context, began time.Time) error {
+	end, err := r.local.WAL().MinRecoveryPoint(ctx) // pg_rewind has set it to the end of the leader's WAL
+	if err != nil {
+		return err
+	}
+	return verifyPages(ctx, r.local.Server(), end.Offset, began)
+}
+
+// verifyPages verifies the files that were copied since a time, from a server that had no WAL beyond the LSN end.
+func verifyPages(ctx context.Context, clone server.Server, end uint64, since time.Time) error {
 	checker, err := pages.NewChecker(ctx, clone)
 	if errors.Is(err, pages.ErrNoChecksums) {
 		return nil
@@ -48,9 +58,9 @@ func verifyPages(ctx context.Context, clone server.Server, end uint64) error {
 	if start == nil {
 		return errors.Join(fmt.Errorf("%s has no valid backup_label", clone.Data), err)
 	}
-	damage, err := checker.BeforeReplay(wal.ParseLSN(string(start[1])), end).CheckAll(ctx)
+	damage, err := checker.BeforeReplay(wal.ParseLSN(string(start[1])), end).ModifiedSince(since).CheckAll(ctx)
 	if len(damage) > 0 {
-		return fmt.Errorf("the source of the clone is damaged (%s): repair it, or make an intact copy the primary",
+		return fmt.Errorf("the source of the data is damaged (%s): repair it, or make an intact copy the primary",
 			damage)
 	}
 	return err

@@ -5,6 +5,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/pages/pagestest"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -28,11 +29,16 @@ func TestCloneWithDamagedPageIsRefused(t *testing.T) {
 		if err := os.WriteFile(clone.Path("backup_label"), []byte(c.label), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := verifyPages(t.Context(), clone, 0xA00000); !strings.Contains(fmt.Sprint(err), c.want) {
+		err := verifyPages(t.Context(), clone, 0xA00000, time.Time{})
+		if !strings.Contains(fmt.Sprint(err), c.want) {
 			t.Errorf("%s: got %v, want %q", c.name, err, c.want)
 		}
+		err = verifyPages(t.Context(), clone, 0xA00000, time.Now().Add(time.Hour))
+		if err != nil && c.label != "" {
+			t.Errorf("%s, in a file that was not copied: got %v", c.name, err)
+		}
 		pagestest.DisableChecksums(t, clone.Data)
-		if err := verifyPages(t.Context(), clone, 0xA00000); err != nil {
+		if err := verifyPages(t.Context(), clone, 0xA00000, time.Time{}); err != nil {
 			t.Errorf("%s, without checksums: got %v", c.name, err)
 		}
 	}
