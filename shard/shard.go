@@ -290,6 +290,9 @@ type Status struct {
 
 	// Span is Copy.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
 	Span Span
+	// Reconciled is the latest epoch whose leader is known to have every acknowledged write of this copy. Only a Keeper
+	// sets it. If a later leader was elected with a possible loss (see Copy.Async), Cairn calls SetAside before Drop.
+	Reconciled Epoch
 	// Archive is set if the copy archives its log, or has a repository for backups (see Archiver). Cairn keeps the
 	// pointer, so the value must not change afterwards.
 	Archive *Archive

@@ -6,9 +6,14 @@ import (
 	"errors"
 	"os"
 	"os/exec"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/cairndb/cairn/internal/rig"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 const lastCopy = "the-only-copy-of-this-row"
@@ -94,5 +99,84 @@ func TestVolumeRolledBackToBeforeRecovery(t *testing.T) {
 	c.Await("a standby", func() error { return primary.check("/replica") })
 	if c.filesWithRow() == "" {
 		t.Error("no file on any machine has the acknowledged row")
+	}
+}
+
+// removeWhileDown moves shard 0 to other machines than one that is down. It then starts that machine, and waits until
+// its data directory is gone.
+func (c *cluster) removeWhileDown(m *machine, to ...*machine) {
+	var nodes []string
+	for _, other := range to {
+		nodes = append(nodes, other.Name)
+	}
+	c.AwaitOutput("shard move pg/0 --wait --to " + strings.Join(nodes, ","))
+	m.start()
+	c.Await("the removal of the copy", func() error {
+		if supervisor.Exists(m.Path("pg/0/data/PG_VERSION")) {
+			return errors.New(m.Name + " still has its data directory")
+		}
+		return nil
+	})
+}
+
+// Only one of four standbys has received a commit. It fails together with the primary, whose disk is lost.
+func TestStandbyThatMissesAsyncFailoverIsKeptWhenRemoved(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 5)
+	for _, m := range c.machines {
+		m.start()
+	}
+	c.create("--replication", "async", "replicas=5")
+	c.Cairn("policy", "set", "balance=off")
+	old := c.primary()
+	old.exec("create table t (v text)")
+	for _, m := range c.others(old) {
+		m.awaitValue(selectRows, "")
+		c.Await("a standby", func() error { return m.check("/replica") })
+	}
+	c.AwaitOutput("status", "No problems found")
+	const senders = "from pg_stat_replication where state = 'streaming' and application_name like 'cairn_r%'"
+	for _, sender := range strings.Fields(old.exec("select string_agg(pid::text, ' ') " + senders))[1:] {
+		pid, err := strconv.Atoi(sender)
+		c.Must(errors.Join(err, syscall.Kill(pid, syscall.SIGSTOP)))
+	}
+	old.exec("insert into t values ('" + lastCopy + "')")
+	var ahead *machine
+	c.Await("a standby with the row", func() error {
+		for _, ahead = range c.others(old) {
+			if rows, _ := ahead.query(selectRows); rows == lastCopy {
+				return nil
+			}
+		}
+		return errors.New("none has it")
+	})
+	c.MayReportLoss()
+	ahead.Kill()
+	old.Kill()
+	c.Must(os.RemoveAll(old.Path("pg/0/data")))
+	c.successor(old).exec("insert into t values ('d')")
+
+	c.Cairn("policy", "set", "pg", "replicas=3")
+	c.removeWhileDown(ahead, slices.DeleteFunc(c.others(old), func(m *machine) bool { return m == ahead })...)
+	if c.filesWithRow() == "" {
+		t.Fatal("no file on any machine has the acknowledged row")
+	}
+	old.start() // all nodes must answer
+	c.AwaitOutput("shard kept ls", ahead.Name, "pg/0-data-")
+}
+
+func TestStandbyThatMissesHandOverIsDeletedWhenRemoved(t *testing.T) {
+	c := startCluster(t, nil, "--replication", "async")
+	c.Cairn("policy", "set", "balance=off")
+	old := c.healthy()
+	down, next := c.others(old)[0], c.others(old)[1]
+	down.Kill()
+	c.AwaitOutput("shard transfer pg/0 --to " + next.Name)
+	c.Await("a standby", func() error { return old.check("/replica") })
+
+	c.add().start()
+	c.removeWhileDown(down, c.others(down)...)
+	if kept := c.Cairn("shard", "kept", "ls"); strings.Contains(kept, "pg/0-data-") {
+		t.Errorf("redundant data was kept:\n%s", kept)
 	}
 }

@@ -1494,6 +1494,7 @@ type CopyStatus struct {
 	Impairment       string                  `protobuf:"bytes,25,opt,name=impairment,proto3" json:"impairment,omitempty"`
 	Damage           string                  `protobuf:"bytes,26,opt,name=damage,proto3" json:"damage,omitempty"`
 	Loss             string                  `protobuf:"bytes,27,opt,name=loss,proto3" json:"loss,omitempty"`
+	Reconciled       uint64                  `protobuf:"varint,28,opt,name=reconciled,proto3" json:"reconciled,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1694,6 +1695,13 @@ func (x *CopyStatus) GetLoss() string {
 		return x.Loss
 	}
 	return ""
+}
+
+func (x *CopyStatus) GetReconciled() uint64 {
+	if x != nil {
+		return x.Reconciled
+	}
+	return 0
 }
 
 type Follower struct {
@@ -4329,7 +4337,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x8b\x06\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xab\x06\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4363,7 +4371,10 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"impairment\x18\x19 \x01(\tR\n" +
 	"impairment\x12\x16\n" +
 	"\x06damage\x18\x1a \x01(\tR\x06damage\x12\x12\n" +
-	"\x04loss\x18\x1b \x01(\tR\x04loss\"\xa3\x01\n" +
+	"\x04loss\x18\x1b \x01(\tR\x04loss\x12\x1e\n" +
+	"\n" +
+	"reconciled\x18\x1c \x01(\x04R\n" +
+	"reconciled\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +

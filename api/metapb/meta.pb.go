@@ -1563,8 +1563,11 @@ type ShardLeader struct {
 	// with SHARD_ACKS_ASYNC.
 	Heard *ShardPosition `protobuf:"bytes,6,opt,name=heard,proto3" json:"heard,omitempty"`
 	// Number of the database's history, for databases whose positions do not tell two of their histories apart. It grows with every epoch.
-	History       uint64 `protobuf:"varint,7,opt,name=history,proto3" json:"history,omitempty"`
-	Endpoint      string `protobuf:"bytes,8,opt,name=endpoint,proto3" json:"endpoint,omitempty"` // where the database's clients and its other nodes reach the leader
+	History  uint64 `protobuf:"varint,7,opt,name=history,proto3" json:"history,omitempty"`
+	Endpoint string `protobuf:"bytes,8,opt,name=endpoint,proto3" json:"endpoint,omitempty"` // where the database's clients and its other nodes reach the leader
+	// The latest epoch, up to this one, whose leader may have lacked acknowledged writes when it was elected; 0: none. A copy that has not followed since may
+	// be the last one with such writes.
+	LossEpoch     uint64 `protobuf:"varint,9,opt,name=loss_epoch,json=lossEpoch,proto3" json:"loss_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1653,6 +1656,13 @@ func (x *ShardLeader) GetEndpoint() string {
 		return x.Endpoint
 	}
 	return ""
+}
+
+func (x *ShardLeader) GetLossEpoch() uint64 {
+	if x != nil {
+		return x.LossEpoch
+	}
+	return 0
 }
 
 // ShardPosition is a position in the log of a shard's data. Positions are ordered by epoch, then by offset.
@@ -4717,7 +4727,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\blocation\x18\x03 \x01(\tR\blocation\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x12\n" +
-	"\x04note\x18\x06 \x01(\fR\x04note\"\x97\x02\n" +
+	"\x04note\x18\x06 \x01(\fR\x04note\"\xb6\x02\n" +
 	"\vShardLeader\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1d\n" +
 	"\n" +
@@ -4727,7 +4737,9 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x06closed\x18\x05 \x01(\bR\x06closed\x122\n" +
 	"\x05heard\x18\x06 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard\x12\x18\n" +
 	"\ahistory\x18\a \x01(\x04R\ahistory\x12\x1a\n" +
-	"\bendpoint\x18\b \x01(\tR\bendpoint\"=\n" +
+	"\bendpoint\x18\b \x01(\tR\bendpoint\x12\x1d\n" +
+	"\n" +
+	"loss_epoch\x18\t \x01(\x04R\tlossEpoch\"=\n" +
 	"\rShardPosition\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\"t\n" +

@@ -3,6 +3,8 @@ package shards
 import (
 	"context"
 	"errors"
+	"fmt"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -14,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -50,6 +53,9 @@ func (cu *cleanup) drop(ctx context.Context, reason string) error {
 	}
 	defer cu.claim.unlock()
 	kept, err := cu.keepIfSuperseded(ctx)
+	if err == nil && !kept {
+		kept, err = cu.keepIfLossWasMissed(ctx)
+	}
 	if err != nil {
 		return err
 	}
@@ -105,6 +111,56 @@ func (cu *cleanup) keepIfSuperseded(ctx context.Context) (kept bool, _ error) {
 		Message: "the shard was recovered from another copy; this one is kept",
 	})
 	return true, nil
+}
+
+// keepIfLossWasMissed sets a removed copy aside if it has not followed since a failover that may have lost writes,
+// because it may be the last copy with those. The claim is locked.
+func (cu *cleanup) keepIfLossWasMissed(ctx context.Context) (kept bool, _ error) {
+	c := cu.copy
+	if c.group == nil || cu.claim.stored().GetReplicaId() == 0 {
+		return false, nil
+	}
+	if _, err := c.group.keeper(); errors.Is(err, errNoKeeper) {
+		return false, nil
+	}
+	all, err := c.group.Storage.Status(ctx, c.shard)
+	if err != nil || len(all) == 0 || all[0].Reconciled == 0 {
+		return false, err
+	}
+	lossEpoch, err := cu.readLossEpoch(ctx)
+	if err != nil {
+		return false, fmt.Errorf("the removed copy is kept until the shard answers: %w", err)
+	}
+	if all[0].Reconciled >= lossEpoch {
+		return false, nil
+	}
+	return true, cu.setAside(ctx, fmt.Sprintf("it may have writes that the failover to epoch %d has lost", lossEpoch))
+}
+
+// readLossEpoch returns the present metapb.ShardLeader.LossEpoch for the keys of a removed copy, or 0 if its group was
+// dropped.
+func (cu *cleanup) readLossEpoch(ctx context.Context) (shard.Epoch, error) {
+	c := cu.copy
+	groups, err := sysrecords.Keyspaces(ctx, c.host.router)
+	i := slices.IndexFunc(groups, func(g *metapb.KeyspaceRecord) bool {
+		return g.Name == c.groupName && g.ShardGroup != nil && g.State != metapb.KeyspaceState_KEYSPACE_STATE_DROPPING
+	})
+	if err != nil || i < 0 {
+		return 0, err
+	}
+	key := desc.ShardKey(uint32(c.shard))
+	if c.isPartitioned() {
+		key = c.part.Start
+	}
+	d, err := c.host.shardAt(ctx, groups[i].KeyspaceId, key)
+	if err != nil {
+		return 0, err
+	}
+	isSameGroup := base.RangeID(d.RangeId) == c.id || c.isPartitioned() && d.KeyspaceId == c.part.KeyspaceId
+	if !isSameGroup { // the group was created again
+		return 0, nil
+	}
+	return shard.Epoch(d.ShardLeader.GetLossEpoch()), nil
 }
 
 // setAside sets the claimed copy aside, if it exists. A later recovery may salvage a whole copy of a partitioned shard.

@@ -77,6 +77,10 @@ func (d *DataDir) Check(proof Proof) error {
 // Label reads the label of the directory that is there now.
 func (d *DataDir) Label() Label { return readLabel(d.labelFile()) }
 
+// Reconciled returns shard.Status.Reconciled, which is the epoch of the label that the agent has last written. It does
+// not touch the disk.
+func (d *DataDir) Reconciled() shard.Epoch { return d.written.Load().Epoch }
+
 // IsFamiliar reports whether the directory is the one that the agent has last labelled. That is also assumed if neither
 // has a label, as after an upgrade from version 0.4.
 func (d *DataDir) IsFamiliar() bool { return d.Label() == d.written.Load() }

@@ -42,6 +42,7 @@ func (m *managedCopy) status() shard.Status {
 		Warnings:         m.allWarnings(v),
 		Obstacle:         m.obstacle(v),
 		SetAside:         v.ledger.SetAside,
+		Reconciled:       m.data.Reconciled(),
 		Requests:         v.seen.Requests,
 		UpstreamRunning:  v.seen.UpstreamRunning || v.assignment.Upstream != "" && (v.seenAt.IsZero() || !v.running()),
 		UpstreamShutDown: v.seen.UpstreamShutDown,

@@ -54,6 +54,19 @@ func TestElectionAfterCrashes(t *testing.T) {
 	}
 }
 
+func TestLeaderRemembersLastPossibleLoss(t *testing.T) {
+	at := Position{1, 5}
+	held := Held{Position: at, Whole: true}
+	failed := &metapb.ShardLeader{Epoch: 1, ReplicaId: 2, NodeId: 2}
+	if got := asyncElection(failed, false, held, held, held); got.Leader.GetLossEpoch() != got.Epoch {
+		t.Errorf("after a failover: got %+v, want the new epoch as that of the loss", got)
+	}
+	yielded := &metapb.ShardLeader{Epoch: 1, ReplicaId: 2, NodeId: 2, Closed: true, Position: at.Proto(), LossEpoch: 1}
+	if got := asyncElection(yielded, false, held, held, held); got.Leader.GetLossEpoch() != 1 {
+		t.Errorf("after a hand-over: got %+v, want the former epoch of the loss", got)
+	}
+}
+
 // asyncElection returns the step of replica 1 after the given answers. Replica 4 is a learner.
 func asyncElection(last *metapb.ShardLeader, acceptLoss bool, answers ...Held) Step {
 	d := newModel(1, nil).committed

@@ -168,6 +168,10 @@ func isVoter(r *metapb.Replica) bool {
 
 func (c *Copy) propose(f Facts, l *metapb.ShardLeader) Step {
 	l.Epoch, l.ReplicaId, l.NodeId = c.epoch, uint64(f.Replica), desc.Replica(f.Descriptor, f.Replica).GetNodeId()
+	l.LossEpoch = f.Descriptor.ShardLeader.GetLossEpoch()
+	if !l.Closed && PossibleLoss(f.Descriptor, l) != "" {
+		l.LossEpoch = l.Epoch
+	}
 	return Step{Action: Propose, Epoch: c.epoch, Leader: l}
 }
 

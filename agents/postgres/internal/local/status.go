@@ -121,6 +121,7 @@ func (in *Instance) Status() shard.Status {
 	st := o.Status
 	st.ID = in.id
 	st.Database = "postgres"
+	st.Reconciled = in.Data().Reconciled()
 	st.UpstreamShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
 	st.Followers = markStalled(st.Followers, o.Stalled)
 	st.Held.Whole = s.Phase == durable.Whole
