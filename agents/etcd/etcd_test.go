@@ -176,7 +176,7 @@ func TestMemberThatMissedDropOfGroup(t *testing.T) {
 		}
 	}
 	late := h.open(all[4].dir)
-	if err, want := late.Drop(h.ctx, 0), "stop the agent and delete "+late.dir+"/0"; err == nil ||
+	if err, want := late.Drop(h.ctx, 0), "stop the agent, and move "+late.dir+"/0 away"; err == nil ||
 		!strings.Contains(err.Error(), want) {
 		t.Errorf("Drop returned %v, want an error with %q", err, want)
 	}
