@@ -111,6 +111,26 @@ func (m *managedCopy) checkData() error {
 	return m.record(func(l *ledger) { l.findOlderData(at) })
 }
 
+// stopIfCovered stops a server if a volume with other data was mounted over its directory. The server still works in
+// the hidden directory, so a driver that sets its records aside would save the wrong files.
+func (m *managedCopy) stopIfCovered(ctx context.Context) error {
+	if m.data.IsFamiliar() || !m.data.HasFiles() {
+		return nil
+	}
+	if m.view.Load().ledger.Paused {
+		return errPaused
+	}
+	m.log.Warn("other data has appeared in the directory of the running server", "path", m.server.DataDir)
+	if err := m.stop(ctx); err != nil {
+		return err
+	}
+	defer m.notify()
+	return m.record(func(l *ledger) {
+		l.SetAside = fmt.Sprintf("the data at %d:%d: it is hidden below the volume that was mounted on %s",
+			l.Reached.Epoch, l.Reached.Offset, m.server.DataDir)
+	})
+}
+
 // drop is shard.Storage.Drop.
 func (m *managedCopy) drop(ctx context.Context) error {
 	v := m.view.Load()

@@ -2,6 +2,7 @@ package supervisor
 
 import (
 	"errors"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -33,13 +34,26 @@ func IsEmpty(dir string) bool {
 	return len(entries) == 0 && (err == nil || errors.Is(err, fs.ErrNotExist))
 }
 
-// CopyFile copies a file that fits into memory, atomically and durably.
+// CopyFile copies a file, atomically and durably. Only its owner can read the new file.
 func CopyFile(from, to string) error {
-	data, err := os.ReadFile(from)
-	if err == nil {
-		_, err = WriteFile(to, string(data))
+	source, err := os.Open(from)
+	if err != nil {
+		return err
 	}
-	return err
+	defer source.Close()
+	dir := filepath.Dir(to)
+	copied, err := os.CreateTemp(dir, "."+filepath.Base(to))
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(copied, source)
+	if err = errors.Join(err, copied.Sync(), copied.Close()); err == nil {
+		err = os.Rename(copied.Name(), to)
+	}
+	if err != nil {
+		return errors.Join(err, RemoveFile(copied.Name()))
+	}
+	return SyncDir(dir)
 }
 
 // SyncDir makes the entries of a directory durable. Call it after you have created, renamed or removed a file.

@@ -117,6 +117,12 @@ func (f *follower) ensureRunning(ctx context.Context) error {
 	m := f.copy
 	v := m.view.Load()
 	if v.running() {
+		if err := m.stopIfCovered(ctx); err != nil {
+			return err
+		}
+		v = m.view.Load()
+	}
+	if v.running() {
 		return nil
 	}
 	f.goal = nil

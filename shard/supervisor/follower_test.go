@@ -1,6 +1,7 @@
 package supervisor
 
 import (
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -110,5 +111,19 @@ func TestPositionIsStoredWithinASecondOrWarnedAbout(t *testing.T) {
 			got, want := m.stored().Reached, g.a.status().Held.Position
 			g.want(got == want && len(m.status().Warnings) == 0, "%s has stored %v, want %v", m.Endpoint, got, want)
 		}
+	})
+}
+
+// The server would keep working in the hidden directory, while the agent reads and writes the mounted one.
+func TestFollowerRestartsWhenVolumeIsMountedOverItsFiles(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		g.put("before")
+		elapse(time.Second)
+		g.b.set(func() { g.b.starts = 0 })
+		g.must(writeLabel(filepath.Join(g.b.dataDir(), ".cairn-label"), Label{ID: "other", Epoch: 1, Worth: Unique}))
+		elapse(5 * time.Second)
+		g.world.do(func() { g.want(g.b.starts == 1 && !g.b.toldOrderly, "got %d starts, want one", g.b.starts) })
+		g.want(strings.Contains(g.b.status().SetAside, "mounted"), "got %+v", g.b.status())
+		g.wantState(g.b, StateStandby)
 	})
 }
