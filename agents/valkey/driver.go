@@ -190,6 +190,9 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 	if d.machine.settings.Load().password == "" && len(c.Members) > 1 {
 		return errNoPassword
 	}
+	if d.machine.awaitsFirstDocument.Load() {
+		return errNoCertificate
+	}
 	if err := errors.Join(d.awaitDurable(ctx), d.setReplicationUser(ctx, replicationUser(c))); err != nil {
 		return err
 	}

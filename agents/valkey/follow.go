@@ -236,8 +236,11 @@ func (d *driver) setAside(ctx context.Context, at shard.Position) error {
 		if err := d.saveSnapshot(ctx); err != nil {
 			return err
 		}
-		// The server never changes a snapshot, but replaces it.
-		return os.Link(filepath.Join(d.server.DataDir, snapshotFile), filepath.Join(dir, snapshotFile))
+		from, to := filepath.Join(d.server.DataDir, snapshotFile), filepath.Join(dir, snapshotFile)
+		if os.Link(from, to) == nil { // the server never changes a snapshot, but replaces it
+			return nil
+		}
+		return supervisor.CopyFile(from, to) // the data directory may be a mount point
 	})
 	if err != nil {
 		if ctx.Err() == nil {

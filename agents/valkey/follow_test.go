@@ -1,6 +1,8 @@
 package valkey
 
 import (
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -63,6 +65,21 @@ func TestFollowSavesDivergedWritesOnce(t *testing.T) {
 	s.replaceDriver()
 	_, err = s.follow(primary.copyAt(5))
 	s.want(err == nil && slices.Equal(s.kept, []string{"offset 101"}), "got %q, %v", s.kept, err)
+}
+
+// The data directory is a mount point, so the kept data beside it is on another file system.
+func TestFollowSavesDivergedWritesOnAnotherFileSystem(t *testing.T) {
+	dir, err := os.MkdirTemp("/dev/shm", "kept")
+	if err != nil {
+		t.Skip("SKIPPED: needs a second file system:", err)
+	}
+	defer os.RemoveAll(dir)
+	primary, s := newPrimary(t), newReplicaAt(t, 101)
+	s.server.SetAside = func(_ string, save func(string) error) error { return save(dir) }
+	_, err = s.follow(primary.copyAt(5))
+	s.must(err)
+	text, err := os.ReadFile(filepath.Join(dir, snapshotFile))
+	s.want(string(text) == "offset 101", "got the snapshot %q, %v", text, err)
 }
 
 func TestFollowSavesDataWithoutPositionAfterChangeOfLeader(t *testing.T) {

@@ -125,7 +125,7 @@ func TestServerIsNotPromotedWithoutJournal(t *testing.T) {
 		want  string
 	}{
 		"slow rewrite": {func(*simulated) {}, ""},
-		"refused":      {func(s *simulated) { s.refused = "CONFIG SET appendonly" }, "cannot create"},
+		"refused":      {func(s *simulated) { s.refused = "CONFIG SET appendonly" }, "ERR refused"},
 		"failed rewrite": {func(s *simulated) {
 			s.before("INFO", func() {
 				s.setLocked("aof_rewrite_in_progress:0", "aof_rewrite_scheduled:1", "aof_last_bgrewrite_status:err")
@@ -145,6 +145,27 @@ func TestServerIsNotPromotedWithoutJournal(t *testing.T) {
 			s.wantCommands("!CAIRN.LEAD")
 		})
 	}
+}
+
+// The server refuses if it cannot fork, for example.
+func TestRefusedJournalIsRequestedAgain(t *testing.T) {
+	s := newSimulated(t, durable)
+	s.do(func() { s.refused = "CONFIG SET appendonly" })
+	s.wantError(s.Lead(s.Context(), s.copyAt(5), shard.Position{}), "")
+	s.do(func() { s.refused = "" })
+	s.must(s.update(s.Context()))
+	i, err := s.local.info(s.Context(), "persistence")
+	s.want(err == nil && i.hasJournal(), "the server has no append-only file (%v)", err)
+}
+
+// The first document may turn on TLS, users and the append-only file, and has to wait for the certificate.
+func TestServerIsNotPromotedBeforeItsFirstDocument(t *testing.T) {
+	s := newReplicaAt(t, 100)
+	s.machine.cfg.Directory = t.TempDir()
+	a := &Agent{machine: s.machine}
+	s.wantError(a.Configure(s.Context(), shard.Config{Settings: []byte(`{"tls": "on"}`)}), errNoCertificate.Error())
+	s.wantError(s.Lead(s.Context(), s.copyAt(5), shard.Position{Epoch: 3, Offset: 100}), errNoCertificate.Error())
+	s.wantCommands("!CAIRN.LEAD")
 }
 
 func TestFirstRewriteHoldsUpHandOverAndRollout(t *testing.T) {

@@ -28,6 +28,8 @@ type machine struct {
 	changing    sync.Mutex // held while settings or certificate are replaced; guards cfg.Parameters
 	settings    atomic.Pointer[settings]
 	certificate atomic.Pointer[certificate] // nil until the node has sent one
+	// awaitsFirstDocument is set while the first document waits for the certificate. A primary would lack its settings.
+	awaitsFirstDocument atomic.Bool
 }
 
 // certificate is the identity of the servers, and the CAs that vouch for the other servers of the group.

@@ -45,8 +45,10 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	m := a.machine
 	m.changing.Lock()
 	defer m.changing.Unlock()
+	lacksCertificate := doc.TLS != TLSOff && m.certificate.Load() == nil
+	m.awaitsFirstDocument.Store(lacksCertificate && !supervisor.Exists(m.documentFile()))
 	if !reflect.DeepEqual(doc, m.settings.Load().Document) {
-		if doc.TLS != TLSOff && m.certificate.Load() == nil {
+		if lacksCertificate {
 			return errors.Join(shard.ErrBusy, errNoCertificate)
 		}
 		s, err := m.resolve(ctx, m.cfg.Parameters, doc)
@@ -211,9 +213,14 @@ func (d *driver) update(ctx context.Context) error {
 		return err
 	}
 	needsRestart := false
+	var journalErr error
 	for _, name := range differences(got.parameters, want.normal.parameters) {
-		// A trial server has started with this value, so a refusal means that a running server cannot change it.
-		if _, err := d.local.do(ctx, "CONFIG", "SET", name, want.normal.parameters[name]); isReply(err) {
+		// A trial server has started with this value, so a refusal means that a running server cannot change it. Only
+		// appendonly is refused for reasons that pass, such as a failed fork.
+		_, err := d.local.do(ctx, "CONFIG", "SET", name, want.normal.parameters[name])
+		if isReply(err) && name == "appendonly" {
+			journalErr = fmt.Errorf("%w: %w", errJournalFailed, err)
+		} else if isReply(err) {
 			d.server.Log.Info("a parameter needs a restart", "name", name, "reason", err)
 			needsRestart = true
 		} else if err != nil {
@@ -221,7 +228,7 @@ func (d *driver) update(ctx context.Context) error {
 		}
 	}
 	d.needsRestart.Store(needsRestart)
-	if err := errors.Join(d.updateUsers(ctx, got, want), d.updateListener(ctx, want)); err != nil {
+	if err := errors.Join(journalErr, d.updateUsers(ctx, got, want), d.updateListener(ctx, want)); err != nil {
 		return err
 	}
 	d.settings, d.certificate = want, certificate
