@@ -6,6 +6,7 @@ import (
 	"errors"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -102,16 +103,20 @@ func TestVolumeRolledBackToBeforeRecovery(t *testing.T) {
 	}
 }
 
-// removeWhileDown moves shard 0 to other machines than one that is down. It then starts that machine, and waits until
-// its data directory is gone.
+// removeWhileDown moves shard 0 to other machines than one that is down, and then calls startUntilRemoved.
 func (c *cluster) removeWhileDown(m *machine, to ...*machine) {
 	var nodes []string
 	for _, other := range to {
 		nodes = append(nodes, other.Name)
 	}
 	c.AwaitOutput("shard move pg/0 --wait --to " + strings.Join(nodes, ","))
+	m.startUntilRemoved()
+}
+
+// startUntilRemoved starts a machine, and waits until its data directory is gone.
+func (m *machine) startUntilRemoved() {
 	m.start()
-	c.Await("the removal of the copy", func() error {
+	m.cluster.Await("the removal of the copy", func() error {
 		if supervisor.Exists(m.Path("pg/0/data/PG_VERSION")) {
 			return errors.New(m.Name + " still has its data directory")
 		}
@@ -178,5 +183,16 @@ func TestStandbyThatMissesHandOverIsDeletedWhenRemoved(t *testing.T) {
 	c.removeWhileDown(down, c.others(down)...)
 	if kept := c.Cairn("shard", "kept", "ls"); strings.Contains(kept, "pg/0-data-") {
 		t.Errorf("redundant data was kept:\n%s", kept)
+	}
+}
+
+func TestStandbyThatMissesDropOfGroupIsDeleted(t *testing.T) {
+	c := startCluster(t, nil, "--replication", "async")
+	down := c.others(c.healthy())[0]
+	down.Kill()
+	c.Cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	down.startUntilRemoved()
+	if kept, _ := filepath.Glob(down.Path("pg/0/data.cairn-kept-*")); len(kept) > 0 {
+		t.Errorf("the data of the dropped group was kept in %v", kept)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -113,7 +112,7 @@ func (cu *cleanup) keepIfSuperseded(ctx context.Context) (kept bool, _ error) {
 	return true, nil
 }
 
-// keepIfLossWasMissed sets a removed copy aside if it has not followed since a failover that may have lost writes,
+// keepIfLossWasMissed sets a removed copy aside if it has not followed since the shard may have lost writes,
 // because it may be the last copy with those. The claim is locked.
 func (cu *cleanup) keepIfLossWasMissed(ctx context.Context) (kept bool, _ error) {
 	c := cu.copy
@@ -134,25 +133,22 @@ func (cu *cleanup) keepIfLossWasMissed(ctx context.Context) (kept bool, _ error)
 	if all[0].Reconciled >= lossEpoch {
 		return false, nil
 	}
-	return true, cu.setAside(ctx, fmt.Sprintf("it may have writes that the failover to epoch %d has lost", lossEpoch))
+	return true, cu.setAside(ctx, fmt.Sprintf("it may have writes that the shard has lost at epoch %d", lossEpoch))
 }
 
-// readLossEpoch returns the present metapb.ShardLeader.LossEpoch for the keys of a removed copy, or 0 if its group was
-// dropped.
+// readLossEpoch returns the latest epoch at which the shard of a removed copy may have lost writes, in a failover or by
+// a replacement of its data. It returns 0 if the group was dropped.
 func (cu *cleanup) readLossEpoch(ctx context.Context) (shard.Epoch, error) {
 	c := cu.copy
-	groups, err := sysrecords.Keyspaces(ctx, c.host.router)
-	i := slices.IndexFunc(groups, func(g *metapb.KeyspaceRecord) bool {
-		return g.Name == c.groupName && g.ShardGroup != nil && g.State != metapb.KeyspaceState_KEYSPACE_STATE_DROPPING
-	})
-	if err != nil || i < 0 {
+	keyspace, err := sysrecords.KeyspaceOfShard(ctx, c.host.router, c.groupName, c.id)
+	if err != nil || keyspace == 0 {
 		return 0, err
 	}
 	key := desc.ShardKey(uint32(c.shard))
 	if c.isPartitioned() {
 		key = c.part.Start
 	}
-	d, err := c.host.shardAt(ctx, groups[i].KeyspaceId, key)
+	d, err := c.host.shardAt(ctx, uint64(keyspace), key)
 	if err != nil {
 		return 0, err
 	}
@@ -160,7 +156,7 @@ func (cu *cleanup) readLossEpoch(ctx context.Context) (shard.Epoch, error) {
 	if !isSameGroup { // the group was created again
 		return 0, nil
 	}
-	return shard.Epoch(d.ShardLeader.GetLossEpoch()), nil
+	return shard.Epoch(leadership.LossEpoch(d)), nil
 }
 
 // setAside sets the claimed copy aside, if it exists. A later recovery may salvage a whole copy of a partitioned shard.

@@ -3,6 +3,7 @@ package sysrecords
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -64,8 +65,34 @@ func FindShard(ctx context.Context, r Reader, group string, id uint32) (*metapb.
 
 // IndexedShards returns the shards of a group according to the index, ordered by id.
 func IndexedShards(ctx context.Context, r Reader, ks base.KeyspaceID) ([]*metapb.RangeDescriptor, error) {
-	var all []*metapb.RangeDescriptor
-	for start, end := route.IndexSpan(ks, nil); ; {
+	start, end := route.IndexSpan(ks, nil)
+	all, err := readIndex(ctx, r, start, end)
+	return desc.LiveShards(all), err
+}
+
+// KeyspaceOfShard returns the keyspace of the group with a name, or 0 if the group was dropped. A recovery of `sys` can
+// lose the record of a group that still works. So without a record, it searches the whole index for a range of that
+// group.
+func KeyspaceOfShard(ctx context.Context, r Reader, group string, id base.RangeID) (base.KeyspaceID, error) {
+	rec, err := ShardGroup(ctx, r, group)
+	if _, missing := errors.AsType[*base.Refused](err); !missing {
+		if err != nil || rec.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
+			return 0, err
+		}
+		return base.KeyspaceID(rec.KeyspaceId), nil
+	}
+	all, err := readIndex(ctx, r, route.IndexPrefix(0), []byte{0} /* no end */)
+	for _, d := range all {
+		if base.RangeID(d.RangeId) == id {
+			return base.KeyspaceID(d.KeyspaceId), nil
+		}
+	}
+	return 0, err
+}
+
+// readIndex returns the descriptors in a span of the keyspace `meta`.
+func readIndex(ctx context.Context, r Reader, start, end []byte) (all []*metapb.RangeDescriptor, _ error) {
+	for {
 		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: int64(base.IndexPageSize)}
 		resp, err := r.Range(ctx, base.KeyspaceMeta, req)
 		if err != nil {
@@ -74,7 +101,7 @@ func IndexedShards(ctx context.Context, r Reader, ks base.KeyspaceID) ([]*metapb
 		page, err := DecodeAll[metapb.RangeDescriptor](resp.Kvs)
 		all = append(all, page...)
 		if err != nil || !resp.More || len(page) == 0 {
-			return desc.LiveShards(all), err
+			return all, err
 		}
 		start = append(slices.Clip(resp.Kvs[len(page)-1].Key), 0)
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 func TestElectionAfterCrashes(t *testing.T) {
@@ -64,6 +65,16 @@ func TestLeaderRemembersLastPossibleLoss(t *testing.T) {
 	yielded := &metapb.ShardLeader{Epoch: 1, ReplicaId: 2, NodeId: 2, Closed: true, Position: at.Proto(), LossEpoch: 1}
 	if got := asyncElection(yielded, false, held, held, held); got.Leader.GetLossEpoch() != 1 {
 		t.Errorf("after a hand-over: got %+v, want the former epoch of the loss", got)
+	}
+}
+
+func TestRestoreCountsAsPossibleLoss(t *testing.T) {
+	d := newModel(1, nil).committed
+	d.Shard = &metapb.ShardSettings{}
+	d.ShardLeader = &metapb.ShardLeader{Epoch: 5, LossEpoch: 4}
+	restored := desc.Switch(d, &metapb.ShardLineage{Id: 1, FirstEpoch: 7}, d.Replicas[0], 0 /* history */)
+	if before, after := LossEpoch(d), LossEpoch(restored); before != 4 || after != 7 {
+		t.Errorf("got %d before the restore and %d after it, want 4 and 7", before, after)
 	}
 }
 

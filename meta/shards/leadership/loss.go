@@ -45,6 +45,12 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 		cause, position.Offset)
 }
 
+// LossEpoch returns the latest epoch whose leader may lack acknowledged writes, because of a PossibleLoss or because
+// the data was replaced. It returns 0 if there is none.
+func LossEpoch(d *metapb.RangeDescriptor) uint64 {
+	return max(d.GetShardLeader().GetLossEpoch(), d.GetShard().GetLineage().GetFirstEpoch())
+}
+
 // OnNoAnswer records that a replica has not answered Fence after an accepted loss. Its earlier failure no longer
 // counts, because the storage may have returned, and be replaying its log.
 func (c *Copy) OnNoAnswer(epoch uint64, id base.ReplicaID) {
