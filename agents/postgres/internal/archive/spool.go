@@ -44,6 +44,9 @@ func (k *Keeper) SpoolBeforeDrop() error {
 func (k *Keeper) Spool(name string, move bool) error {
 	from, to := k.local.Server().Path("pg_wal", name), filepath.Join(k.spoolDir(), name)
 	err := errors.Join(os.MkdirAll(k.spoolDir(), 0o700), supervisor.SyncDir(k.local.Dir()))
+	if other, ok := errors.AsType[wal.OtherDatabase](wal.CheckSegment(to, k.local.State().SystemID)); ok && err == nil {
+		err = k.setForeignAside(to, other.Found)
+	}
 	if err != nil || supervisor.Exists(to) {
 		return err
 	}
@@ -57,6 +60,18 @@ func (k *Keeper) Spool(name string, move bool) error {
 	}
 	k.local.Log().Info("keeping a segment until it is archived", "path", to)
 	return supervisor.SyncDir(k.spoolDir())
+}
+
+// setForeignAside moves a spooled segment of an earlier database to the kept data, because its name is needed again.
+func (k *Keeper) setForeignAside(path string, systemID uint64) error {
+	dir := k.local.KeptSpoolDir(systemID)
+	if err := supervisor.MkdirAll(dir); err != nil {
+		return err
+	}
+	if err := os.Rename(path, filepath.Join(dir, filepath.Base(path))); err != nil {
+		return err
+	}
+	return supervisor.SyncDir(dir)
 }
 
 // DrainSpool archives the spooled segments, and records what is left for the status.
@@ -75,9 +90,10 @@ func (k *Keeper) DrainSpool(ctx context.Context) {
 // readSpool returns the spooled segments in order. It ignores those of a database that the shard no longer has.
 func (k *Keeper) readSpool() (paths []string, b backlog) {
 	all, _ := filepath.Glob(filepath.Join(k.spoolDir(), wal.SegmentPattern)) // the pattern is valid
-	id := k.local.State().SystemID
+	st := k.local.State()
+	isDropped := st.SystemID == 0 && st.Epoch == 0 // a later group with the same name may have another archive
 	for _, path := range all {
-		if info, err := os.Stat(path); err == nil && (id == 0 || wal.CheckSegment(path, id) == nil) {
+		if info, err := os.Stat(path); err == nil && (isDropped || wal.CheckSegment(path, st.SystemID) == nil) {
 			paths = append(paths, path)
 			b.add(backlog{bytes: info.Size(), since: info.ModTime()})
 		}

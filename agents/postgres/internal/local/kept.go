@@ -21,6 +21,7 @@ import (
 //	LOCATION/SHARD.cairn-kept-TIME  one of its tablespaces
 //	tablespace.cairn-kept-TIME      a link to a tablespace without a data directory, listed as SHARD-tablespace-TIME
 //	set-aside/TIMELINE-LSN          WAL that a rewind has discarded, listed as SHARD-wal-TIMELINE-LSN
+//	set-aside/unarchived-ID         unarchived WAL of an earlier database, listed as SHARD-wal-unarchived-ID
 
 const (
 	// labelFile is beside the stampFile, for the same reason.
@@ -103,6 +104,11 @@ func (in *Instance) SetAside(ctx context.Context) error {
 // KeptWALDir returns the directory for the discarded WAL that ends at a position.
 func (in *Instance) KeptWALDir(end shard.Position) string {
 	return filepath.Join(in.dir, keptWALDir, fmt.Sprintf("%d-%X", end.Epoch, end.Offset))
+}
+
+// KeptSpoolDir returns the directory for unarchived WAL of an earlier database.
+func (in *Instance) KeptSpoolDir(systemID uint64) string {
+	return filepath.Join(in.dir, keptWALDir, fmt.Sprint("unarchived-", systemID))
 }
 
 func (d *Directories) openData() *supervisor.DataDir {
