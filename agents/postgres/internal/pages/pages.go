@@ -36,6 +36,8 @@ type Checker struct {
 	rewrittenFrom, rewrittenUntil uint64
 	// The files that were last modified before this time are not verified.
 	modifiedSince time.Time
+	// needsWholePages makes the incomplete page that a full disk can leave count as damage.
+	needsWholePages bool
 }
 
 // Page names a page in a data directory.
@@ -141,8 +143,10 @@ func (c Checker) CheckFiles(ctx context.Context, files []string) (damage Damage,
 	return damage, nil
 }
 
-// Recheck returns what is left of some damage. It reads a whole file only if its known page has been repaired.
+// Recheck returns what is left of some damage. It reads a whole file only if its known page has been repaired. In
+// these files, an incomplete last page counts too: PostgreSQL ignores it, but pgBackRest marks each backup as damaged.
 func (c Checker) Recheck(ctx context.Context, known Damage) (damage Damage, _ error) {
+	c.needsWholePages = true
 	buffer := bufio.NewReaderSize(nil, c.pageBytes)
 	for _, p := range known {
 		found, err := c.checkFile(ctx, buffer, p.File, p.Index, p.Index+1)
@@ -196,7 +200,8 @@ func (c Checker) checkFile(ctx context.Context, buffer *bufio.Reader, file strin
 		} else if err != nil && !errors.Is(err, io.ErrUnexpectedEOF) {
 			return nil, err
 		}
-		if isIntact(page[:n], c.pageBytes, uint32(segment)*c.pagesPerFile+index) || c.isRewritten(page[:n]) {
+		intact := isIntact(page[:n], c.pageBytes, uint32(segment)*c.pagesPerFile+index) || c.isRewritten(page[:n])
+		if intact && (n == c.pageBytes || !c.needsWholePages) {
 			continue
 		}
 		if stays, err := c.staysTheSame(ctx, f, index, page[:n]); err != nil {
