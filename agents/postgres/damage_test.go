@@ -5,6 +5,7 @@ package postgres_test
 import (
 	"errors"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -107,20 +108,24 @@ func TestDamageThatToolsMissIsFound(t *testing.T) {
 	c.restore("--latest", "--option", "allow-damage=true")
 }
 
-// A rewind copies every page that the former primary has changed from the new one.
-func TestRewindDoesNotCopyDamage(t *testing.T) {
-	c := startCluster(t, nil)
+// failOverToDamagedCopy damages a page on the new primary that a rewind of the former one has to copy.
+func (c *cluster) failOverToDamagedCopy() (old, damaged *machine, file string) {
 	c.Cairn("policy", "set", "balance=off")
-	old := c.healthy()
-	file := old.createVictim()
+	old = c.healthy()
+	file = old.createVictim()
 	old.exec("insert into t values ('a')")
 	c.awaitRows("a")
 	old.diverge("delete from victim where n = 1")
 	old.Kill()
-	damaged := c.successor(old)
+	damaged = c.successor(old)
 	damaged.exec("checkpoint")
 	c.overwrite(damaged.Path("pg/0/data/"+file), 8000)
+	return old, damaged, file
+}
 
+func TestRewindDoesNotCopyDamage(t *testing.T) {
+	c := startCluster(t, nil)
+	old, _, file := c.failOverToDamagedCopy()
 	old.start()
 	old.awaitLogged("rewinding")
 	c.Await("a standby", func() error { return old.check("/replica") })
@@ -128,6 +133,46 @@ func TestRewindDoesNotCopyDamage(t *testing.T) {
 		t.Errorf("reading the table on the former primary: got %q, %v", sum, err)
 	}
 	old.awaitLogged(file)
+}
+
+// No clone could succeed, and the primary needs this standby for its commits.
+func TestLastStandbyKeepsIntactPageAndReportsDamage(t *testing.T) {
+	c := startCluster(t, nil)
+	old, damaged, file := c.failOverToDamagedCopy()
+	for _, m := range c.others(old) {
+		if m != damaged {
+			m.Kill()
+		}
+	}
+	c.MayReportLoss()
+	old.start()
+	c.Await("a standby", func() error { return old.check("/replica") })
+	c.primary().exec("insert into t values ('b')")
+	c.awaitProblem("is damaged", file)
+	c.AwaitOutput("events --kind possible-loss", "the primary is damaged", file)
+	saved, _ := filepath.Glob(old.Path("pg/0/set-aside/*/0000*[0-9A-F]"))
+	if len(saved) == 0 {
+		t.Fatal("the former primary has kept no WAL")
+	}
+	records, _ := rig.Output(exec.Command(filepath.Join(*binDir, "pg_waldump"), saved[0])) // it fails at the end
+	c.Must(rig.Contains(records, strings.TrimPrefix(file, "base")+" blk 0 FPW"))
+}
+
+// PostgreSQL ignores the half page that a full disk leaves, but pgBackRest does not.
+func TestIncompletePageIsNamedAndNotBackedUpAgain(t *testing.T) {
+	c := startCluster(t, withRepository)
+	c.Cairn("policy", "set", "balance=off")
+	p := c.healthy()
+	file := p.createVictim()
+	info, err := os.Stat(p.Path("pg/0/data/" + file))
+	c.Must(err)
+	c.Must(os.Truncate(p.Path("pg/0/data/"+file), info.Size()+4096))
+	for range 2 {
+		c.wantFailure("shard backup create pg/0 --wait", file, "cairn shard rebuild")
+	}
+	if got := c.backups(); len(got) != 1 {
+		t.Errorf("got the backups %v, want only the first", got)
+	}
 }
 
 func TestDrillDoesNotPassWithoutChecksums(t *testing.T) {

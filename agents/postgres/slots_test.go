@@ -55,21 +55,41 @@ func TestIdleSlotSurvivesRebuildAndDrill(t *testing.T) {
 	}
 }
 
-func TestSlotThatNewPrimaryLacksIsKeptAndReported(t *testing.T) {
-	c := startCluster(t, withLogicalWAL)
+// orphanSlot hands over to a standby that lacks a slot of the primary. The slot has the change "a".
+func (c *cluster) orphanSlot() (old, next *machine) {
 	c.Cairn("policy", "set", "balance=off")
-	old := c.healthy()
+	old = c.healthy()
 	// The standbys need this lock for the restart that installs a slot.
 	_, err := query(old.session(), "select pg_advisory_lock(hashtext('cairn-postgres restart'))")
 	c.Must(err)
 	old.exec(sqlCreateSlot, "insert into t values ('a')")
 	c.wantFailure("drill --only switchover --dry-run", "logical slot idle")
 	c.MayReportLoss()
-	next := c.others(old)[0]
+	next = c.others(old)[0]
 	c.transfer(next)
 	c.AwaitOutput("events --kind possible-loss", "logical slot idle")
 	c.awaitProblem("the primary lacks logical slot idle", "cairn shard transfer")
+	return old, next
+}
+
+func TestSlotThatNewPrimaryLacksIsKeptAndReported(t *testing.T) {
+	c := startCluster(t, withLogicalWAL)
+	old, next := c.orphanSlot()
 	next.exec("insert into t values ('b')")
+	c.transfer(old)
+	if got := old.exec(sqlReadChanges); got != "a,b" {
+		t.Errorf("changes after the return: got %q, want a,b", got)
+	}
+}
+
+// Many consumers create a missing slot by themselves.
+func TestOrphanedSlotIsNotAdvancedToNewSlotOfItsName(t *testing.T) {
+	c := startCluster(t, withLogicalWAL)
+	old, next := c.orphanSlot()
+	next.exec(sqlCreateSlot, "insert into t values ('b')")
+	next.exec("select pg_create_logical_replication_slot('later', 'test_decoding')")
+	old.awaitValue("select count(*) from pg_replication_slots where slot_name = 'later'", "1") // it has seen both
+	c.awaitProblem("the primary lacks logical slot idle")
 	c.transfer(old)
 	if got := old.exec(sqlReadChanges); got != "a,b" {
 		t.Errorf("changes after the return: got %q, want a,b", got)
@@ -80,10 +100,10 @@ func TestSlotThatRewindRemovesIsReported(t *testing.T) {
 	c := startCluster(t, withLogicalWAL)
 	old := c.healthy()
 	c.MayReportLoss()
-	old.diverge(sqlCreateSlot)
+	old.diverge(sqlCreateSlot, "select pg_create_physical_replication_slot('barman', true)")
 	old.Kill()
 	c.successor(old)
 	old.start()
 	c.awaitRows("")
-	c.AwaitOutput("events --kind possible-loss", "logical slot idle")
+	c.AwaitOutput("events --kind possible-loss", "logical slot idle", "physical slot barman")
 }

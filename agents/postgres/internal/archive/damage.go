@@ -19,7 +19,7 @@ import (
 // damageFile is in the agent's directory of the copy, where it outlasts a rewind. It has a pages.Damage in JSON.
 const damageFile = "damage.json"
 
-// damageRecord remembers the damaged pages that backups have found in a copy, and reports them to Cairn. Only reading a
+// damageRecord remembers the damaged pages that were found in a copy, and reports them to Cairn. Only reading a
 // page again removes it from the record. So the report outlasts restarts, failovers and good backups of other copies,
 // and it ends whichever way the operator has repaired the damage. It is safe for concurrent use.
 type damageRecord struct {
@@ -30,6 +30,12 @@ type damageRecord struct {
 // ReviewDamage reads the pages that are known to be damaged, and updates the copy's status.
 func (k *Keeper) ReviewDamage(ctx context.Context) error {
 	_, err := k.damage.update(ctx, nil /* found */)
+	return err
+}
+
+// RecordDamage adds pages to those that are known to be damaged, and updates the copy's status.
+func (k *Keeper) RecordDamage(ctx context.Context, found pages.Damage) error {
+	_, err := k.damage.update(ctx, found)
 	return err
 }
 

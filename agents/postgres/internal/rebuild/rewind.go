@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/pages"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
@@ -32,7 +33,12 @@ func (r *Rebuilder) PrepareRewind(ctx context.Context, fork uint64, at shard.Pos
 }
 
 // Rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. The caller has checked
-// local.Instance.ProveReplaceable. If pg_rewind fails, or copies damage, the copy stays partial and is cloned.
+// local.Instance.ProveReplaceable. If pg_rewind fails, the copy stays partial and is cloned.
+//
+// pg_rewind replaces each page that the discarded WAL has changed by that of the leader, and verifies none. If it has
+// copied damage, the copy is cloned from another standby. Without one, no clone would succeed, and the leader may need
+// this copy for its commits. So the copy continues, reports the damage, and keeps the discarded WAL, which has intact
+// images of those pages.
 func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	r.local.Log().Info("rewinding",
 		"timeline", at.Epoch, "lsn", wal.FormatLSN(at.Offset), "leader_timeline", r.leader.Source.Timeline)
@@ -42,8 +48,14 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	}
 	r.FollowArchive(ctx)
 	r.reportDiscardedSlots(ctx)
+	hasDonor := session.HasDonor(ctx, r.leader.Session.Conn, r.copy)
 	if err := r.local.Stop(ctx, "rewind"); err != nil {
 		return err
+	}
+	images := filepath.Join(r.local.Dir(), "discarded"+supervisor.ScratchSuffix)
+	defer supervisor.RemoveScratch(images)
+	if !hasDonor {
+		r.savePageImages(images, at)
 	}
 	err := r.local.Record(durable.RewindBegan{At: at})
 	if err != nil {
@@ -51,8 +63,12 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	}
 	r.rebuiltAt = time.Now()
 	files := conf.ReadFiles(r.local.Server())
+	var damage pages.Damage
 	if err = r.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
-		err = r.runRewind(ctx)
+		damage, err = r.runRewind(ctx)
+	}
+	if len(damage) > 0 && hasDonor {
+		err = fmt.Errorf("the primary is damaged (%s)", damage)
 	}
 	r.local.ForgetWritten()
 	r.local.LabelRedundant() // pg_rewind has removed the label
@@ -62,23 +78,53 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 		return InProgress("cloning")
 	}
 	err = r.local.Record(durable.RewindEnded{})
+	if len(damage) > 0 {
+		err = errors.Join(err, r.keepPageImages(images, at, damage), r.archive.RecordDamage(ctx, damage))
+	}
 	return errors.Join(InProgress("starting after the rewind"), err)
 }
 
-// runRewind runs pg_rewind, which verifies nothing that it copies, and then verifies the files that it has changed.
-func (r *Rebuilder) runRewind(ctx context.Context) error {
+// runRewind runs pg_rewind, and returns the damaged pages in the files that it has changed.
+func (r *Rebuilder) runRewind(ctx context.Context) (pages.Damage, error) {
 	s := r.local.Server()
 	control, err := os.Stat(s.Path("global", "pg_control")) // the last file that the server wrote, by the disk's clock
 	if err != nil {
-		return err
+		return nil, err
 	}
 	source := r.leader.toolConninfo(r.copy.Leader.Endpoint) + " " + r.local.Dialer().SessionOptions()
 	err = r.leader.RunTool(ctx, s, "pg_rewind", "--target-pgdata", s.Data, "--source-server", source,
 		"--no-ensure-shutdown")
 	if err != nil {
-		return err
+		return nil, err
 	}
-	return r.verifyRewind(ctx, control.ModTime())
+	return r.findRewoundDamage(ctx, control.ModTime())
+}
+
+// savePageImages copies the WAL that a rewind discards to a scratch directory. A full disk must not prevent the rewind.
+func (r *Rebuilder) savePageImages(dir string, at shard.Position) {
+	err := supervisor.RemoveScratch(dir)
+	if err == nil {
+		_, err = r.copyWAL(dir, r.leader.ForkPoint(at.Epoch).Offset, at)
+	}
+	if err != nil {
+		err = errors.Join(err, supervisor.RemoveScratch(dir))
+		r.local.Log().Warn("cannot save the WAL before the rewind", "error", err)
+	}
+}
+
+// keepPageImages turns the result of savePageImages into kept data, and reports the damage.
+func (r *Rebuilder) keepPageImages(images string, at shard.Position, damage pages.Damage) (err error) {
+	text := fmt.Sprintf("the primary is damaged (%s), and a rewind has copied that damage", damage)
+	kept := r.local.KeptWALDir(at)
+	if supervisor.Exists(images) && !supervisor.Exists(kept) { // otherwise SetAside has kept the same WAL
+		parent := filepath.Dir(kept)
+		err = errors.Join(supervisor.MkdirAll(parent), os.Rename(images, kept), supervisor.SyncDir(parent))
+	}
+	if supervisor.Exists(kept) {
+		text += ": the WAL in " + kept + " has earlier images of the pages that it has changed"
+	}
+	r.local.ReportLoss(text)
+	return err
 }
 
 // checkpointOwnTimeline writes a checkpoint on a stopped standby, so that its control file has the timeline that it
@@ -106,32 +152,11 @@ func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
 		return nil
 	}
 	dir := r.local.KeptWALDir(at)
-	if err := supervisor.MkdirAll(dir); err != nil {
+	isComplete, err := r.copyWAL(dir, from, at)
+	if err != nil {
 		return err
 	}
-	saved := r.local.WAL().Files(wal.HistoryName(at.Epoch))
-	ends := map[uint64]uint64{} // of the saved segments, by their start
-	for _, path := range r.local.WAL().Files(strings.Repeat("?", 24)) {
-		var high, segment uint64
-		info, err := os.Stat(path)
-		if _, scanErr := fmt.Sscanf(filepath.Base(path)[8:], "%8X%8X", &high, &segment); err != nil || scanErr != nil {
-			return errors.Join(err, scanErr)
-		}
-		if start := high<<32 + segment*uint64(info.Size()); start < at.Offset && from < start+uint64(info.Size()) {
-			saved = append(saved, path)
-			ends[max(start, from)] = start + uint64(info.Size())
-		}
-	}
-	for _, path := range saved {
-		if err := supervisor.CopyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
-			return err
-		}
-	}
-	covered := from
-	for ends[covered] > 0 {
-		covered = ends[covered]
-	}
-	if covered >= at.Offset { // otherwise a checkpoint has removed a segment, or the volume of the WAL is missing
+	if isComplete { // otherwise a checkpoint has removed a segment, or the volume of the WAL is missing
 		r.local.LabelRedundant()
 	}
 	r.local.Observe(func(o *local.Observation) {
@@ -141,4 +166,34 @@ func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
 	})
 	r.copy.Notify()
 	return nil
+}
+
+// copyWAL copies the segments from an LSN up to a position into a directory, and reports whether none was missing.
+func (r *Rebuilder) copyWAL(dir string, from uint64, at shard.Position) (isComplete bool, _ error) {
+	if err := supervisor.MkdirAll(dir); err != nil {
+		return false, err
+	}
+	saved := r.local.WAL().Files(wal.HistoryName(at.Epoch))
+	ends := map[uint64]uint64{} // of the saved segments, by their start
+	for _, path := range r.local.WAL().Files(strings.Repeat("?", 24)) {
+		var high, segment uint64
+		info, err := os.Stat(path)
+		if _, scanErr := fmt.Sscanf(filepath.Base(path)[8:], "%8X%8X", &high, &segment); err != nil || scanErr != nil {
+			return false, errors.Join(err, scanErr)
+		}
+		if start := high<<32 + segment*uint64(info.Size()); start < at.Offset && from < start+uint64(info.Size()) {
+			saved = append(saved, path)
+			ends[max(start, from)] = start + uint64(info.Size())
+		}
+	}
+	for _, path := range saved {
+		if err := supervisor.CopyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
+			return false, err
+		}
+	}
+	covered := from
+	for ends[covered] > 0 {
+		covered = ends[covered]
+	}
+	return covered >= at.Offset, nil
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/slots"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
+	"github.com/cairndb/cairn/shard/supervisor"
 )
 
 // This file has what a standby checks when it takes data from another server.
@@ -33,60 +35,72 @@ func (r *Rebuilder) verifyClone(ctx context.Context, clone server.Server) error 
 	if err := errors.Join(err, conn.Close(query)); err != nil {
 		return err
 	}
-	return verifyPages(ctx, clone, end, time.Time{})
-}
-
-// verifyRewind returns an error if a file that pg_rewind has changed since a time has damaged pages.
-func (r *Rebuilder) verifyRewind(ctx context.Context, began time.Time) error {
-	end, err := r.local.WAL().MinRecoveryPoint(ctx) // pg_rewind has set it to the end of the leader's WAL
-	if err != nil {
-		return err
-	}
-	return verifyPages(ctx, r.local.Server(), end.Offset, began)
-}
-
-// verifyPages verifies the files that were copied since a time, from a server that had no WAL beyond the LSN end.
-func verifyPages(ctx context.Context, clone server.Server, end uint64, since time.Time) error {
-	checker, err := pages.NewChecker(ctx, clone)
-	if errors.Is(err, pages.ErrNoChecksums) {
-		return nil
-	} else if err != nil {
-		return err
-	}
-	label, err := os.ReadFile(clone.Path("backup_label"))
-	start := labelStart.FindSubmatch(label)
-	if start == nil {
-		return errors.Join(fmt.Errorf("%s has no valid backup_label", clone.Data), err)
-	}
-	damage, err := checker.BeforeReplay(wal.ParseLSN(string(start[1])), end).ModifiedSince(since).CheckAll(ctx)
+	damage, err := findDamage(ctx, clone, end, time.Time{})
 	if len(damage) > 0 {
-		return fmt.Errorf("the source of the data is damaged (%s): repair it, or make an intact copy the primary",
+		return fmt.Errorf("the source of the clone is damaged (%s): repair it, or make an intact copy the primary",
 			damage)
 	}
 	return err
 }
 
-// reportDiscardedSlots reports the copy's logical slots that the leader lacks. Neither a rewind nor a clone keeps them,
-// and they could not continue on the leader's WAL. The copy must be rebuilt in any case, so an error stops nothing.
-func (r *Rebuilder) reportDiscardedSlots(ctx context.Context) {
-	own, err := slots.OnDisk(r.local.Server())
-	if err != nil {
-		r.local.Log().Warn("cannot read the logical slots of the copy", "error", err)
+// findRewoundDamage returns the damaged pages in the files that pg_rewind has changed since a time.
+func (r *Rebuilder) findRewoundDamage(ctx context.Context, began time.Time) (pages.Damage, error) {
+	if !supervisor.Exists(r.local.Server().Path("backup_label")) { // pg_rewind has found nothing to do
+		return nil, nil
 	}
-	if len(own) == 0 {
+	end, err := r.local.WAL().MinRecoveryPoint(ctx) // pg_rewind has set it to the end of the leader's WAL
+	if err != nil {
+		return nil, err
+	}
+	return findDamage(ctx, r.local.Server(), end.Offset, began)
+}
+
+// findDamage verifies the files that were copied since a time, from a server that had no WAL beyond the LSN end.
+func findDamage(ctx context.Context, copied server.Server, end uint64, since time.Time) (pages.Damage, error) {
+	checker, err := pages.NewChecker(ctx, copied)
+	if errors.Is(err, pages.ErrNoChecksums) {
+		return nil, nil
+	} else if err != nil {
+		return nil, err
+	}
+	label, err := os.ReadFile(copied.Path("backup_label"))
+	start := labelStart.FindSubmatch(label)
+	if start == nil {
+		return nil, errors.Join(fmt.Errorf("%s has no valid backup_label", copied.Data), err)
+	}
+	return checker.BeforeReplay(wal.ParseLSN(string(start[1])), end).ModifiedSince(since).CheckAll(ctx)
+}
+
+// reportDiscardedSlots reports the slots of users that the copy has, and the leader lacks. Neither a rewind nor a clone
+// keeps them, and they could not continue on the leader's WAL. The copy must be rebuilt in any case, so an error stops
+// nothing.
+func (r *Rebuilder) reportDiscardedSlots(ctx context.Context) {
+	logical, logicalErr := slots.OnDisk(r.local.Server())
+	physical, physicalErr := slots.PhysicalOnDisk(r.local.Server())
+	if err := errors.Join(logicalErr, physicalErr); err != nil {
+		r.local.Log().Warn("cannot read the slots of the copy", "error", err)
+	}
+	if len(logical) == 0 && len(physical) == 0 {
 		return
 	}
 	safe, err := r.leader.querySlots(ctx)
 	if err != nil { // the report then names too many slots
-		r.local.Log().Warn("cannot read the logical slots of the leader", "error", err)
+		r.local.Log().Warn("cannot read the slots of the leader", "error", err)
 	}
-	if lost := slots.Without(own, safe); len(lost) > 0 {
-		r.local.ReportLoss(fmt.Sprintf("logical slot %s is not on the primary of timeline %d, and this copy loses it "+
+	var lost []string
+	for _, name := range slots.Without(logical, safe) {
+		lost = append(lost, "logical slot "+name)
+	}
+	for _, name := range slots.Without(physical, safe) {
+		lost = append(lost, "physical slot "+name)
+	}
+	if len(lost) > 0 {
+		r.local.ReportLoss(fmt.Sprintf("%s is not on the primary of timeline %d, and this copy loses it "+
 			"in a rewind or a clone: resynchronize its consumer", strings.Join(lost, ", "), r.leader.Source.Timeline))
 	}
 }
 
-// querySlots returns the logical slots that the leader has, or is known to have dropped.
+// querySlots returns the physical slots of the leader, and the logical ones that it has or is known to have dropped.
 func (l *Leader) querySlots(ctx context.Context) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
@@ -95,10 +109,15 @@ func (l *Leader) querySlots(ctx context.Context) ([]string, error) {
 		return nil, err
 	}
 	defer conn.Close(ctx)
-	present, err := slots.Query(ctx, conn)
+	logical, err := slots.Query(ctx, conn)
 	if err != nil {
 		return nil, err
 	}
+	var physical []string
+	const sql = "select array(select slot_name::text from pg_replication_slots where slot_type = 'physical')"
+	if err := conn.QueryRow(ctx, sql).Scan(&physical); err != nil {
+		return nil, err
+	}
 	known, err := slots.QueryKnown(ctx, conn, l.Source.Timeline, l.local.Server())
-	return append(known, slots.Names(present)...), err
+	return slices.Concat(known, slots.Names(logical), physical), err
 }

@@ -57,6 +57,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 		notes = append(notes, fmt.Sprintf("The restored database lacks logical slot %s: resynchronize its consumer.",
 			strings.Join(names, ", ")))
 	}
+	notes = append(notes, physicalSlotNotes(r.local.Server())...)
 	if r.plan.InPlace && !r.target.time.IsZero() { // the duration reveals a wrong date or time zone
 		notes = append(notes, fmt.Sprintf("The database goes back by %s, and loses all commits after the target.",
 			time.Since(r.target.time).Round(time.Second)))

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/agents/postgres/internal/slots"
 )
 
 // The check before an upgrade
@@ -59,6 +60,10 @@ func (u *upgrade) check(ctx context.Context) (notes []string, err error) {
 	if u.step.isSource() && len(found.logicalSlots) > 0 {
 		return nil, fmt.Errorf("the logical slots %s would be lost: let their consumers catch up, and drop the slots",
 			strings.Join(found.logicalSlots, ", "))
+	}
+	if orphans := slots.ReadRecord(u.local.Server()).Orphans; len(orphans) > 0 {
+		return nil, fmt.Errorf("the last copy of logical slot %s would be lost: hand over to it, or drop the slot",
+			strings.Join(orphans, ", "))
 	}
 	if err := u.checkSpace(found); err != nil {
 		return nil, err
@@ -298,5 +303,15 @@ func (u *upgrade) describe(found inventory, outdated []string) []string {
 	if len(outdated) > 0 {
 		notes = append(notes, "after the switch, run ALTER EXTENSION … UPDATE for "+strings.Join(outdated, ", "))
 	}
-	return notes
+	return append(notes, physicalSlotNotes(u.local.Server())...)
+}
+
+// physicalSlotNotes names the physical slots of users, which neither a restore nor an upgrade carries over.
+func physicalSlotNotes(present server.Server) []string {
+	names, _ := slots.PhysicalOnDisk(present) // before a restore, the present data may be unreadable
+	if len(names) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("The new data lacks physical slot %s: create it again, and start its consumer anew.",
+		strings.Join(names, ", "))}
 }

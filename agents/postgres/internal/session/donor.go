@@ -38,6 +38,12 @@ func PrepareDonor(ctx context.Context, primary *pgx.Conn, c shard.Copy) (donor s
 	}
 }
 
+// HasDonor reports whether another standby is known to stream from the primary at the epoch of c.
+func HasDonor(ctx context.Context, primary *pgx.Conn, c shard.Copy) bool {
+	_, err := queryDonor(ctx, primary, c, 0 /* replayed */)
+	return err == nil
+}
+
 // CheckDonor returns an error unless a donor still streams from the primary at the epoch of c.
 func CheckDonor(ctx context.Context, primary *pgx.Conn, c shard.Copy, donor shard.Member) error {
 	c.Members = []shard.Member{donor}

@@ -5,8 +5,11 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"regexp"
+	"slices"
 	"strings"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
@@ -22,8 +25,18 @@ type stateHeader struct {
 // unfinishedSuffix marks a directory that the server deletes when it starts.
 const unfinishedSuffix = ".tmp"
 
+var agentSlot = regexp.MustCompile(conf.SlotPattern + "|^" + conf.UpstreamSlotPrefix)
+
 // OnDisk returns the names of the persistent logical slots in a data directory, in order. It needs no running server.
-func OnDisk(s server.Server) (names []string, _ error) {
+func OnDisk(s server.Server) ([]string, error) { return onDisk(s, true /* logical */) }
+
+// PhysicalOnDisk is like OnDisk for the physical slots of users, such as that of pg_receivewal.
+func PhysicalOnDisk(s server.Server) ([]string, error) {
+	names, err := onDisk(s, false /* logical */)
+	return slices.DeleteFunc(names, agentSlot.MatchString), err
+}
+
+func onDisk(s server.Server, logical bool) (names []string, _ error) {
 	entries, err := os.ReadDir(s.Path("pg_replslot"))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
@@ -42,7 +55,7 @@ func OnDisk(s server.Server) (names []string, _ error) {
 		if _, err := binary.Decode(state, binary.NativeEndian, &header); err != nil {
 			return nil, err
 		}
-		if header.Database != 0 && header.Persistency == 0 {
+		if (header.Database != 0) == logical && header.Persistency == 0 {
 			names = append(names, e.Name())
 		}
 	}

@@ -21,7 +21,8 @@ const recordFile = "pg_replslot/cairn-slots.json"
 type Record struct {
 	Timeline shard.Epoch
 	Names    []string
-	IsOwn    bool `json:",omitempty"` // the server itself was that primary
+	IsOwn    bool     `json:",omitempty"` // the server itself was that primary
+	Orphans  []string `json:",omitempty"` // Plan.Orphaned of the standby
 }
 
 // ReadRecord returns the record of a server. If that is missing or damaged, nothing is known, and no slot is dropped.
@@ -33,7 +34,8 @@ func ReadRecord(s server.Server) Record {
 // Write replaces the record of a server durably, if it has changed.
 func (r Record) Write(s server.Server) error {
 	old := ReadRecord(s)
-	if slices.Equal(old.Names, r.Names) && (old.Timeline == r.Timeline && old.IsOwn == r.IsOwn || len(r.Names) == 0) {
+	hasSameSlots := slices.Equal(old.Names, r.Names) && slices.Equal(old.Orphans, r.Orphans)
+	if hasSameSlots && (old.Timeline == r.Timeline && old.IsOwn == r.IsOwn || len(r.Names) == 0) {
 		return nil
 	}
 	text, err := json.Marshal(r)

@@ -40,12 +40,17 @@ func Query(ctx context.Context, conn *pgx.Conn) ([]Slot, error) {
 }
 
 // Compare decides what a standby does. known has the slots that the present primary is known to have had.
-func Compare(copies, originals []Slot, known []string) (p Plan) {
+// orphans is the previous Plan.Orphaned. An unknown original with such a name is a new slot, which lacks the changes of
+// the copy.
+func Compare(copies, originals []Slot, known, orphans []string) (p Plan) {
 	usable := map[string]bool{}
 	for _, c := range copies {
 		i := slices.IndexFunc(originals, func(o Slot) bool { return o.Name == c.Name })
 		isSame := i >= 0 && originals[i].Plugin == c.Plugin && originals[i].Database == c.Database
 		switch {
+		case i >= 0 && !c.Invalid && slices.Contains(orphans, c.Name) && !slices.Contains(known, c.Name):
+			usable[c.Name] = true // the name is not free for a copy of the new slot
+			p.Orphaned = append(p.Orphaned, c.Name)
 		case isSame && !originals[i].Invalid && !c.Invalid:
 			usable[c.Name] = true
 			if c.Confirmed < originals[i].Confirmed {

@@ -39,9 +39,19 @@ func TestStandbyDropsOnlyWhatIsDroppedOrUnusable(t *testing.T) {
 		{"replaced on the primary", slot, other, name, Plan{Drop: name, Missing: other}},
 		{"name taken after a loss", slot, other, nil, Plan{Drop: name, Lost: name, Missing: other}},
 	} {
-		if got := Compare(c.copies, c.originals, c.known); fmt.Sprint(got) != fmt.Sprint(c.want) {
+		if got := Compare(c.copies, c.originals, c.known, nil /* orphans */); fmt.Sprint(got) != fmt.Sprint(c.want) {
 			t.Errorf("%s: got %+v, want %+v", c.name, got, c.want)
 		}
+	}
+}
+
+func TestOrphanFollowsOnlySlotThatPrimaryHasInherited(t *testing.T) {
+	orphan, original, name := []Slot{{Name: "s", Confirmed: 1}}, []Slot{{Name: "s", Confirmed: 2}}, []string{"s"}
+	if got := Compare(orphan, original, nil /* known */, name); fmt.Sprint(got) != fmt.Sprint(Plan{Orphaned: name}) {
+		t.Errorf("with a new slot: got %+v, want that the copy is kept", got)
+	}
+	if got := Compare(orphan, original, name, name); fmt.Sprint(got) != fmt.Sprint(Plan{Advance: original}) {
+		t.Errorf("with an inherited slot: got %+v, want that the copy advances", got)
 	}
 }
 
@@ -65,11 +75,15 @@ func TestNewPrimaryReportsSlotsThatItLacksOnce(t *testing.T) {
 	err := errors.Join(
 		Install(s, "logical", stateFile(5, 0)),
 		Install(s, "physical", stateFile(0, 0)),
+		Install(s, "cairn_r2", stateFile(0, 0)),
 		Install(s, "temporary", stateFile(5, 2)),
 		Install(s, "unfinished"+unfinishedSuffix, stateFile(5, 0)),
 		Record{Timeline: 1, Names: []string{"logical", "missing"}}.Write(s))
 	if err != nil {
 		t.Fatal(err)
+	}
+	if got, err := PhysicalOnDisk(s); err != nil || !slices.Equal(got, []string{"physical"}) {
+		t.Errorf("got the physical slots %v and the error %v, want only that of the user", got, err)
 	}
 	if lost, err := Inherit(s, 2); err != nil || !slices.Equal(lost, []string{"missing"}) {
 		t.Errorf("got %v and the error %v, want [missing]", lost, err)

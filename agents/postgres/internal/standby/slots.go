@@ -49,9 +49,12 @@ func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) ([]readySlo
 	if err != nil {
 		return nil, err
 	}
-	plan := slots.Compare(copies, originals, known)
+	orphans := slots.ReadRecord(s.local.Server()).Orphans
+	plan := slots.Compare(copies, originals, known, orphans)
+	seen := slots.Without(slots.Names(originals), slots.Without(plan.Orphaned, known))
+	record := slots.Record{Timeline: timeline, Names: seen, Orphans: plan.Orphaned}
 	if s.local.State().Delayed { // the originals have advanced far beyond its data
-		plan = slots.Compare(copies, nil /* originals */, append(known, slots.Names(originals)...))
+		plan = slots.Compare(copies, nil /* originals */, append(known, seen...), orphans)
 	}
 	s.reportSlots(plan)
 	for _, name := range plan.Drop {
@@ -60,7 +63,7 @@ func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) ([]readySlo
 			return nil, err
 		}
 	}
-	if err := (slots.Record{Timeline: timeline, Names: slots.Names(originals)}).Write(s.local.Server()); err != nil {
+	if err := record.Write(s.local.Server()); err != nil {
 		return nil, err
 	}
 	for _, original := range plan.Advance {
@@ -82,8 +85,8 @@ func (s *task) reportSlots(plan slots.Plan) {
 			strings.Join(slots.Names(plan.Missing), ", "))
 	}
 	if len(plan.Orphaned) > 0 {
-		orphaned = fmt.Sprintf("the primary lacks logical slot %s, which this standby still has: "+
-			"run cairn shard transfer %s to this node, or drop the slot here, because it holds back vacuum",
+		orphaned = fmt.Sprintf("the primary lacks logical slot %s, or has created it anew, and this standby still "+
+			"has it: run cairn shard transfer %s to this node, or drop the slot here, because it holds back vacuum",
 			strings.Join(plan.Orphaned, ", "), s.local.Name())
 	}
 	s.local.Warnings().Set(local.TopicSlots, missing)
@@ -216,7 +219,7 @@ func (f *Follower) SlotsAtRisk(ctx context.Context) ([]string, error) {
 	}
 	defer own.Close(ctx)
 	copies, err := slots.Query(ctx, own)
-	return slots.Names(slots.Compare(copies, originals, nil /* known */).Missing), err
+	return slots.Names(slots.Compare(copies, originals, nil /* known */, nil /* orphans */).Missing), err
 }
 
 // followPhysicalSlots advances the standby's copies of the users' physical slots, and returns the names of the slots
