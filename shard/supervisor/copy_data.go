@@ -114,7 +114,7 @@ func (m *managedCopy) checkData() error {
 // stopIfCovered stops a server if a volume with other data was mounted over its directory. The server still works in
 // the hidden directory, so a driver that sets its records aside would save the wrong files.
 func (m *managedCopy) stopIfCovered(ctx context.Context) error {
-	if m.data.IsFamiliar() || !m.data.HasFiles() {
+	if !m.data.hasOtherData() {
 		return nil
 	}
 	if m.view.Load().ledger.Paused {

@@ -1,6 +1,8 @@
 package supervisor
 
 import (
+	"errors"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -125,5 +127,16 @@ func TestFollowerRestartsWhenVolumeIsMountedOverItsFiles(t *testing.T) {
 		g.world.do(func() { g.want(g.b.starts == 1 && !g.b.toldOrderly, "got %d starts, want one", g.b.starts) })
 		g.want(strings.Contains(g.b.status().SetAside, "mounted"), "got %+v", g.b.status())
 		g.wantState(g.b, StateStandby)
+	})
+}
+
+func TestFollowerOutlastsLabelThatCannotBeRead(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		elapse(time.Second)
+		g.b.set(func() { g.b.starts = 0 })
+		label := filepath.Join(g.b.dataDir(), ".cairn-label")
+		g.must(errors.Join(os.Remove(label), os.Mkdir(label, 0o700)))
+		elapse(5 * time.Second)
+		g.world.do(func() { g.want(g.b.starts == 0, "got %d starts, want none", g.b.starts) })
 	})
 }

@@ -85,6 +85,14 @@ func (d *DataDir) Reconciled() shard.Epoch { return d.written.Load().Epoch }
 // has a label, as after an upgrade from version 0.4.
 func (d *DataDir) IsFamiliar() bool { return d.Label() == d.written.Load() }
 
+// hasOtherData reports whether the directory is known to have other files than those that the agent has labelled. A
+// label that cannot be read or written proves nothing, because the disk may only be failing.
+func (d *DataDir) hasOtherData() bool {
+	written, found := d.written.Load(), d.Label()
+	isKnown := found != Label{} || !Exists(d.labelFile())
+	return written != Label{} && found != written && isKnown && d.HasFiles()
+}
+
 // SetLabel records durably what the data is worth at an epoch. The caller must have examined the directory that is
 // there now. It must call SetLabel with Unique before the copy can acknowledge a write alone.
 //
