@@ -290,6 +290,9 @@ type Status struct {
 
 	// Span is Copy.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
 	Span Span
+	// FollowersOutdated reports that the leader cannot observe its followers now, so Followers is their last known
+	// state. Cairn then checks whether the other nodes can reach the database, as it does if no follower has caught up.
+	FollowersOutdated bool
 	// Reconciled is the latest epoch whose leader is known to have every acknowledged write of this copy. Only a Keeper
 	// sets it. If a later leader was elected with a possible loss (see Copy.Async), Cairn calls SetAside before Drop.
 	Reconciled Epoch

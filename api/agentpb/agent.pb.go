@@ -1469,34 +1469,35 @@ func (x *StatusResponse) GetCopies() []*CopyStatus {
 }
 
 type CopyStatus struct {
-	state            protoimpl.MessageState  `protogen:"open.v1"`
-	Shard            uint32                  `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	Held             *Held                   `protobuf:"bytes,2,opt,name=held,proto3" json:"held,omitempty"`
-	Bytes            int64                   `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Followers        []*Follower             `protobuf:"bytes,4,rep,name=followers,proto3" json:"followers,omitempty"`
-	Requests         uint64                  `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
-	CopyMicros       int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
-	Failure          string                  `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
-	SetAside         string                  `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
-	Leader           uint64                  `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
-	Term             uint64                  `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
-	Warnings         []string                `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	Obstacle         string                  `protobuf:"bytes,12,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
-	AtRisk           bool                    `protobuf:"varint,13,opt,name=at_risk,json=atRisk,proto3" json:"at_risk,omitempty"`
-	UpstreamRunning  bool                    `protobuf:"varint,14,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"`
-	UpstreamShutDown bool                    `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
-	Archive          *metapb.ShardArchive    `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
-	Database         string                  `protobuf:"bytes,21,opt,name=database,proto3" json:"database,omitempty"`
-	Connection       string                  `protobuf:"bytes,16,opt,name=connection,proto3" json:"connection,omitempty"`
-	Start            []byte                  `protobuf:"bytes,22,opt,name=start,proto3" json:"start,omitempty"` // feature "split": the span of the copy
-	End              []byte                  `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
-	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`
-	Impairment       string                  `protobuf:"bytes,25,opt,name=impairment,proto3" json:"impairment,omitempty"`
-	Damage           string                  `protobuf:"bytes,26,opt,name=damage,proto3" json:"damage,omitempty"`
-	Loss             string                  `protobuf:"bytes,27,opt,name=loss,proto3" json:"loss,omitempty"`
-	Reconciled       uint64                  `protobuf:"varint,28,opt,name=reconciled,proto3" json:"reconciled,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	state             protoimpl.MessageState  `protogen:"open.v1"`
+	Shard             uint32                  `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Held              *Held                   `protobuf:"bytes,2,opt,name=held,proto3" json:"held,omitempty"`
+	Bytes             int64                   `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Followers         []*Follower             `protobuf:"bytes,4,rep,name=followers,proto3" json:"followers,omitempty"`
+	Requests          uint64                  `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
+	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
+	Failure           string                  `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
+	SetAside          string                  `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	Leader            uint64                  `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
+	Term              uint64                  `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
+	Warnings          []string                `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Obstacle          string                  `protobuf:"bytes,12,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
+	AtRisk            bool                    `protobuf:"varint,13,opt,name=at_risk,json=atRisk,proto3" json:"at_risk,omitempty"`
+	UpstreamRunning   bool                    `protobuf:"varint,14,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"`
+	UpstreamShutDown  bool                    `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
+	Archive           *metapb.ShardArchive    `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
+	Database          string                  `protobuf:"bytes,21,opt,name=database,proto3" json:"database,omitempty"`
+	Connection        string                  `protobuf:"bytes,16,opt,name=connection,proto3" json:"connection,omitempty"`
+	Start             []byte                  `protobuf:"bytes,22,opt,name=start,proto3" json:"start,omitempty"` // feature "split": the span of the copy
+	End               []byte                  `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
+	Guarantees        *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`
+	Impairment        string                  `protobuf:"bytes,25,opt,name=impairment,proto3" json:"impairment,omitempty"`
+	Damage            string                  `protobuf:"bytes,26,opt,name=damage,proto3" json:"damage,omitempty"`
+	Loss              string                  `protobuf:"bytes,27,opt,name=loss,proto3" json:"loss,omitempty"`
+	Reconciled        uint64                  `protobuf:"varint,28,opt,name=reconciled,proto3" json:"reconciled,omitempty"`
+	FollowersOutdated bool                    `protobuf:"varint,29,opt,name=followers_outdated,json=followersOutdated,proto3" json:"followers_outdated,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *CopyStatus) Reset() {
@@ -1702,6 +1703,13 @@ func (x *CopyStatus) GetReconciled() uint64 {
 		return x.Reconciled
 	}
 	return 0
+}
+
+func (x *CopyStatus) GetFollowersOutdated() bool {
+	if x != nil {
+		return x.FollowersOutdated
+	}
+	return false
 }
 
 type Follower struct {
@@ -4337,7 +4345,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xab\x06\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xda\x06\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4374,7 +4382,8 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x04loss\x18\x1b \x01(\tR\x04loss\x12\x1e\n" +
 	"\n" +
 	"reconciled\x18\x1c \x01(\x04R\n" +
-	"reconciled\"\xa3\x01\n" +
+	"reconciled\x12-\n" +
+	"\x12followers_outdated\x18\x1d \x01(\bR\x11followersOutdated\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +

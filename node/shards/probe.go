@@ -65,6 +65,8 @@ func (p *prober) lacksFollowers() bool {
 	switch {
 	case !p.mayProbe || !c.role.leads:
 		return false
+	case c.status.FollowersOutdated && c.serving.Load() != nil:
+		return true
 	case p.hasSet:
 		return slices.ContainsFunc(c.status.Followers, func(f shard.Follower) bool { return f.Stalled })
 	case c.serving.Load() == nil: // any new leader lacks followers at first
@@ -147,6 +149,12 @@ func (p *prober) isCutOff(d *metapb.RangeDescriptor) bool {
 	probe := leadership.NewProbe(d, base.ReplicaID(own.ReplicaId))
 	answers := make(chan answer, len(d.Replicas))
 	req := &nodepb.ProbeCopiesRequest{RangeId: uint64(c.id), ReplicaId: own.ReplicaId, Listens: p.listens(ctx)}
+	c.mu.Lock()
+	mayBeOverloaded := c.status.FollowersOutdated && !req.Listens
+	c.mu.Unlock()
+	if mayBeOverloaded { // no node reaches a database whose queue of connections is full, so its agent must judge it
+		return false
+	}
 	for _, node := range probe.Nodes() {
 		c.host.wg.Go(func() {
 			// A node that is down, or runs a release without this call, has reached no copy.

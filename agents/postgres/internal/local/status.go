@@ -123,6 +123,7 @@ func (in *Instance) Status() shard.Status {
 	st.Database = "postgres"
 	st.Reconciled = in.Data().Reconciled()
 	st.UpstreamShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
+	st.FollowersOutdated = len(st.Followers) > 0 && time.Since(o.HealthyAt) > StuckAfter
 	st.Followers = markStalled(st.Followers, o.Stalled)
 	st.Held.Whole = s.Phase == durable.Whole
 	st.Held.Missing = s.Phase == durable.Absent || s.Phase == durable.Lost
