@@ -51,6 +51,20 @@ func TestTablespaces(t *testing.T) {
 	p.exec(create, "alter table t set tablespace fast", "insert into t values ('a')")
 	c.awaitRows("a")
 
+	// A failed DROP TABLESPACE removes the stamp of the volume, without which the server would not start again.
+	stamps := func() []string {
+		paths, _ := filepath.Glob(p.Path("volume/fast/*/pgsql_tmp.cairn-stamp-*")) // the pattern is valid
+		return paths
+	}
+	awaitStamp := func() {
+		t.Helper()
+		c.Await("the stamp of the tablespace", func() error { return rig.Contains(fmt.Sprint(stamps()), "stamp") })
+	}
+	awaitStamp()
+	wantRefusal("drop tablespace fast", "is not empty")
+	p.exec("checkpoint")
+	awaitStamp()
+
 	// A clone keeps the files of a missing data directory, whose volume may only be late.
 	c.Await("the record of the tablespace", func() error {
 		return rig.Contains(standby.Read("pg/0/state.json"), mount)

@@ -50,8 +50,10 @@ func (in *Instance) advanceIfActive() (shard.Stamp, error) {
 	if previous != nil && *previous == at {
 		return 0, nil
 	}
-	isStamped := func(st durable.State) bool { return st.Phase == durable.Whole && !st.Released }
-	if !isStamped(in.State()) {
+	if err := in.stampVolumes(); err != nil {
+		return 0, err
+	}
+	if !hasOwnStamp(in.State()) {
 		return 0, nil
 	}
 	before, err := in.currentStamp()
@@ -59,28 +61,26 @@ func (in *Instance) advanceIfActive() (shard.Stamp, error) {
 		return 0, err
 	}
 	stamp := before.Next(rand.Uint64())
-	if err := volumesOf(in.server).advance(before, stamp); err != nil { // without the lock: a tablespace may hang
-		return 0, err
-	}
-	in.files.Lock() // the phase must not change meanwhile
-	defer in.files.Unlock()
-	if now, err := in.recorder.stamp.read(); err != nil || now != before || !isStamped(in.State()) {
-		return 0, err
-	}
-	if err := in.recorder.stamp.write(stamp); err != nil {
+	if replaced, err := in.replaceStamp(in.recorder.stamp, before, stamp, durable.Whole); !replaced {
 		return 0, err
 	}
 	in.stampedAt.CompareAndSwap(previous, &at)
 	return stamp, nil
 }
 
-// checkVolumes returns a refusal unless the WAL and the tablespaces of a stopped server belong to its data directory.
-func (in *Instance) checkVolumes() error {
-	stamp, err := in.recorder.stamp.read() // 0 after a clone or a rewind
-	if err != nil {
-		return err
+// hasOwnStamp reports whether the stamp of a copy is in its data directory, and advances.
+func hasOwnStamp(st durable.State) bool { return st.Phase == durable.Whole && !st.Released }
+
+// replaceStamp writes a stamp, unless the file or the phase has changed since the caller has looked at them.
+func (in *Instance) replaceStamp(file stampFile, old, next shard.Stamp, phase durable.Phase) (replaced bool, _ error) {
+	in.files.Lock() // the phase must not change meanwhile
+	defer in.files.Unlock()
+	st := in.State()
+	if now, err := file.read(); err != nil || now != old || st.Phase != phase || st.Released {
+		return false, err
 	}
-	return volumesOf(in.server).check(stamp)
+	err := file.write(next)
+	return err == nil, err
 }
 
 // currentStamp returns the stamp of the copy, from wherever its phase keeps it.

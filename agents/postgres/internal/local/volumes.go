@@ -1,15 +1,18 @@
 package local
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
 
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
@@ -19,80 +22,125 @@ import (
 //
 // The WAL and the tablespaces of a copy may be on other volumes than its data directory. If only such a volume is
 // rolled back, the stamp in the data directory still vouches for the copy, although the copy lacks commits or has
-// outdated pages. So each of these volumes gets every stamp before the data directory does.
+// outdated pages. So each of these volumes has a stamp too, and the data directory records it once it is durable:
 //
-// Invariant: the stamp of a volume is missing, or includes the stamp of the data directory.
+//	VOLUME/pgsql_tmp.cairn-stamp-STAMP ──▶ data/pg_replslot/cairn-stamp-NAME
+//
+// Invariant: the stamp of a volume includes its record. A volume that has a record but no stamp is thus an image from
+// before its first stamp. Clones and rewinds lose the records, and the first stamp after them creates new ones.
 
 // volumeStampPrefix starts the name of an empty directory, which ends with the stamp. DROP TABLESPACE removes such a
 // directory, but would fail at a file. PostgreSQL's tools copy no name that starts with pgsql_tmp.
 const volumeStampPrefix = "pgsql_tmp.cairn-stamp-"
 
-// volumes are the directories of a server that are outside its data directory.
-type volumes []string
+// volume is a directory of a server that is outside its data directory.
+type volume struct {
+	dir    string
+	record stampFile // its name ends with "wal", or with the OID of the tablespace
+}
 
-func volumesOf(s server.Server) volumes {
-	dirs := s.TablespaceDirs()
+func volumesOf(s server.Server) (all []volume) {
+	add := func(name, dir string) { all = append(all, volume{dir, stampFile(s.Path(stampPath + "-" + name))}) }
+	for _, link := range s.TablespaceLinks() {
+		add(filepath.Base(link.Path), filepath.Join(link.Location, s.VersionDir()))
+	}
 	var data, wal syscall.Stat_t
 	target, _ := os.Readlink(s.Path("pg_wal")) // usually there is no link
 	if target != "" {
-		dirs = append(dirs, s.Resolve(target))
+		add("wal", s.Resolve(target))
 	} else if syscall.Stat(s.Data, &data) == nil && syscall.Stat(s.Path("pg_wal"), &wal) == nil && data.Dev != wal.Dev {
-		dirs = append(dirs, s.Path("pg_wal"))
+		add("wal", s.Path("pg_wal"))
 	}
-	return dirs
+	return all
 }
 
-// advance gives each volume the stamp that follows that of the data directory, durably. It fails if check does, because
-// it would otherwise vouch for an older volume, or leave a missing one behind.
-func (all volumes) advance(data, stamp shard.Stamp) error {
-	if err := all.check(data); err != nil {
-		return err
-	}
-	for _, dir := range all {
-		path := filepath.Join(dir, fmt.Sprintf("%s%016x", volumeStampPrefix, uint64(stamp)))
-		previous, _, err := readVolumeStamp(dir)
-		switch {
-		case err != nil || previous == path:
-		case previous == "":
-			err = os.Mkdir(path, 0o700)
-		default:
-			err = os.Rename(previous, path)
-		}
-		if err == nil {
-			err = supervisor.SyncDir(dir)
-		}
+// checkVolumes returns a refusal unless the WAL and the tablespaces of a stopped server belong to its data directory.
+//
+// It does not wait for stampVolumes, which may hang. So it can miss a stamp that is being renamed, until the next try.
+func (in *Instance) checkVolumes() error {
+	for _, v := range volumesOf(in.server) {
+		stamps, err := v.read()
 		if err != nil {
 			return err
 		}
-	}
-	return nil
-}
-
-// check returns a refusal if a volume is missing, or is older than a data directory with the given stamp.
-func (all volumes) check(data shard.Stamp) error {
-	for _, dir := range all {
-		path, stamp, err := readVolumeStamp(dir)
-		switch {
-		case errors.Is(err, fs.ErrNotExist):
-			return supervisor.Refuse("%s is missing: mount its disk, or run cairn shard rebuild", dir)
-		case err != nil:
+		if err := v.check(stamps); err != nil {
 			return err
-		case path != "" && !stamp.Includes(data):
-			return supervisor.Refuse("%s is older than the data directory, as if it was restored from a snapshot: "+
-				"mount the right disk, or run cairn shard rebuild", dir)
 		}
 	}
 	return nil
 }
 
-// readVolumeStamp returns the stamp in a directory and its path, or "" if there is none.
-func readVolumeStamp(dir string) (path string, _ shard.Stamp, _ error) {
-	entries, err := os.ReadDir(dir)
+// stampVolumes gives each volume its next stamp, durably. It refuses a volume that checkVolumes would refuse, because
+// it would otherwise vouch for it. The caller holds in.stamping.
+func (in *Instance) stampVolumes() error {
+	state := in.State()
+	isRecovering := state.Phase == durable.Recovering && in.server.Running() // which can last for hours
+	if !hasOwnStamp(state) && !isRecovering {
+		return nil
+	}
+	for _, v := range volumesOf(in.server) {
+		stamps, err := v.read()
+		if err != nil {
+			return err
+		}
+		// A running server has passed the check. It removes the stamp in a DROP TABLESPACE, even if that fails.
+		if err := v.check(stamps); err != nil && (stamps.present != 0 || !in.server.Running()) {
+			return err
+		}
+		next := cmp.Or(stamps.present, stamps.recorded).Next(rand.Uint64())
+		if err := v.write(stamps.present, next); err != nil { // without the lock: a tablespace may hang
+			return err
+		}
+		if _, err := in.replaceStamp(v.record, stamps.recorded, next, state.Phase); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// volumeStamps are the stamp of a volume and its record. Each is 0 if it is missing.
+type volumeStamps struct{ present, recorded shard.Stamp }
+
+// read returns a refusal if the volume is missing.
+func (v volume) read() (volumeStamps, error) {
+	recorded, err := v.record.read()
+	if err != nil {
+		return volumeStamps{}, err
+	}
+	entries, err := os.ReadDir(v.dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return volumeStamps{}, supervisor.Refuse("%s is missing: mount its disk, or run cairn shard rebuild", v.dir)
+	}
 	for _, e := range entries {
 		digits, isStamp := strings.CutPrefix(e.Name(), volumeStampPrefix)
-		if stamp, err := strconv.ParseUint(digits, 16, 63); isStamp && err == nil {
-			return filepath.Join(dir, e.Name()), shard.Stamp(stamp), nil
+		if present, err := strconv.ParseUint(digits, 16, 63); isStamp && err == nil {
+			return volumeStamps{shard.Stamp(present), recorded}, nil
 		}
 	}
-	return "", 0, err
+	return volumeStamps{recorded: recorded}, err
+}
+
+// check returns a refusal if the volume is behind its record.
+func (v volume) check(stamps volumeStamps) error {
+	if stamps.present.Includes(stamps.recorded) {
+		return nil
+	}
+	return supervisor.Refuse("%s is older than the data directory, as if it was restored from a snapshot: "+
+		"mount the right disk, or run cairn shard rebuild", v.dir)
+}
+
+// write replaces the present stamp of the volume, which is 0 if it has none.
+func (v volume) write(present, next shard.Stamp) (err error) {
+	path := func(s shard.Stamp) string {
+		return filepath.Join(v.dir, fmt.Sprintf("%s%016x", volumeStampPrefix, uint64(s)))
+	}
+	if present == 0 {
+		err = os.Mkdir(path(next), 0o700)
+	} else {
+		err = os.Rename(path(present), path(next))
+	}
+	if err != nil {
+		return err
+	}
+	return supervisor.SyncDir(v.dir)
 }

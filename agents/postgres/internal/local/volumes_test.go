@@ -34,6 +34,7 @@ func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
 				}
 			}
 			must(t, in.checkVolumes()) // version 0.4 has left no stamp there
+			must(t, exec.Command("cp", "-a", volume, volume+".unstamped").Run())
 			advance()
 			must(t, exec.Command("cp", "-a", volume, volume+".snapshot").Run())
 			advance()
@@ -44,12 +45,16 @@ func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
 			must(t, os.Rename(volume+".snapshot", volume))
 			wantRefusal("is older than the data directory")
 			must(t, os.RemoveAll(volume))
+			must(t, os.Rename(volume+".unstamped", volume))
+			wantRefusal("is older than the data directory")
+			must(t, os.RemoveAll(volume))
 			must(t, os.Rename(volume+".current", volume))
 			must(t, in.checkVolumes())
 
-			stamp, err := in.currentStamp()
+			v := volumesOf(in.server)[0]
+			stamps, err := v.read()
 			must(t, err)
-			must(t, volumesOf(in.server).advance(stamp, stamp+1)) // the agent crashes right after this step
+			must(t, v.write(stamps.present, stamps.present+1)) // the agent crashes right after this step
 			must(t, in.checkVolumes())
 			advance()
 		})
