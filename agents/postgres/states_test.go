@@ -186,6 +186,7 @@ func divergedStates() []state {
 		From:   statetable.Primary,
 		Hold: func(c *statetable.Cell, db gatedCluster) func() {
 			c.KeptOn("agent")
+			c.Rewound()
 			return divergeBehind(gateReceiver)(c, db)
 		},
 		Stored:     stored{"Phase": "recovering", "Rewinds": 1},

@@ -27,6 +27,7 @@ type Cell struct {
 	remedy   func()         // what the operator must do once all other machines run; may be nil
 	moveTo   []*rig.Machine // the placement that MoveToHeld has asked for
 	rows     int            // the number of calls of Write
+	rewound  bool           // see Rewound
 	served   []string
 	onlyHeld []string // the rows that no other copy has
 }
@@ -74,6 +75,10 @@ func (c *Cell) KeptOn(volume string) {
 		c.volumes[i].HasRows = c.volumes[i].Name == volume
 	}
 }
+
+// Rewound declares that the held copy has rewritten its log since the snapshots were taken. An image of a single
+// volume then no longer fits the other volumes, so the copy may wait for a rebuild.
+func (c *Cell) Rewound() { c.rewound = true }
 
 // MaySetAside declares that the shard may continue without some rows, if it keeps them.
 func (c *Cell) MaySetAside(rows ...string) {

@@ -126,6 +126,9 @@ func (c *Cell) replace(v Volume) {
 
 func (c *Cell) rollBack(v Volume) {
 	c.reboot(func() { v.restore(c, c.Held) })
+	if c.rewound && v.Remedy == nil {
+		v.Remedy = Rebuild
+	}
 	c.acceptLossOf(v)
 }
 

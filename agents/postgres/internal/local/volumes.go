@@ -120,12 +120,14 @@ func (v volume) read() (volumeStamps, error) {
 	return volumeStamps{recorded: recorded}, err
 }
 
-// check returns a refusal if the volume is behind its record.
+// check returns a refusal unless the stamp of the volume includes its record. Either side may be the outdated one: a
+// rewind starts a new series of stamps, which does not include the record in an earlier image of the data directory.
+// That image can have pages whose WAL the rewind has removed, so it must not start either.
 func (v volume) check(stamps volumeStamps) error {
 	if stamps.present.Includes(stamps.recorded) {
 		return nil
 	}
-	return supervisor.Refuse("%s is older than the data directory, as if it was restored from a snapshot: "+
+	return supervisor.Refuse("%s does not match the data directory, as if one of them was restored from a snapshot: "+
 		"mount the right disk, or run cairn shard rebuild", v.dir)
 }
 

@@ -43,10 +43,10 @@ func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
 			must(t, os.Rename(volume, volume+".current"))
 			wantRefusal("is missing")
 			must(t, os.Rename(volume+".snapshot", volume))
-			wantRefusal("is older than the data directory")
+			wantRefusal("does not match the data directory")
 			must(t, os.RemoveAll(volume))
 			must(t, os.Rename(volume+".unstamped", volume))
-			wantRefusal("is older than the data directory")
+			wantRefusal("does not match the data directory")
 			must(t, os.RemoveAll(volume))
 			must(t, os.Rename(volume+".current", volume))
 			must(t, in.checkVolumes())
@@ -57,6 +57,15 @@ func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
 			must(t, v.write(stamps.present, stamps.present+1)) // the agent crashes right after this step
 			must(t, in.checkVolumes())
 			advance()
+
+			// A rewind removes the stamp and its record. Then the data directory returns from before that rewind.
+			stamps, err = v.read()
+			must(t, err)
+			must(t, exec.Command("find", v.dir, "-name", volumeStampPrefix+"*", "-delete").Run())
+			must(t, os.Remove(string(v.record)))
+			advance()
+			must(t, v.record.write(stamps.recorded))
+			wantRefusal("as if one of them was restored")
 		})
 	}
 }
