@@ -115,6 +115,17 @@ func (c *Cell) move() {
 	})
 }
 
+// finishMove waits until the held machine has a voter. It asks again first, because Cairn gives up a move to a node
+// that has failed.
+func (c *Cell) finishMove() {
+	c.move()
+	c.AwaitWithin(refusalTTL+rig.Patience, "the end of the move", func() error {
+		ctx, cancel := context.WithTimeout(c.Context(), requestTimeout)
+		defer cancel()
+		return c.checkVoter(ctx, c.Held)
+	})
+}
+
 // LeaveLastCopy leaves the held standby as the only running copy, with rows that only the dead primary has too. The
 // release starts the third machine, which lacks those rows, and lets it take part in an election without the primary.
 func (c *Cell) LeaveLastCopy() (rows []string, release func()) {
@@ -246,8 +257,8 @@ func (c *Cell) finish() {
 	if !c.Held.IsUp() {
 		c.Start(c.Held)
 	}
-	if c.moveTo != nil { // Cairn gives up a move to a node that has failed
-		c.move()
+	if c.moveTo != nil {
+		c.finishMove()
 	}
 	c.awaitHealth()
 	c.Write()

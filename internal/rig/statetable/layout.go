@@ -88,6 +88,24 @@ func (c *Cell) findPrimary(ctx context.Context) (*rig.Machine, error) {
 	return nil, fmt.Errorf("the node of the primary, n%d, is down", leader.NodeId)
 }
 
+// checkVoter returns an error unless a machine's node has a voter of the shard.
+func (c *Cell) checkVoter(ctx context.Context, m *rig.Machine) error {
+	s, _, err := c.status(ctx)
+	if err != nil {
+		return err
+	}
+	id, err := nodeID(ctx, m)
+	if err != nil {
+		return err
+	}
+	for _, r := range s.Descriptor_.Replicas {
+		if r.NodeId == id && r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			return nil
+		}
+	}
+	return fmt.Errorf("%s has no voter", m.Name)
+}
+
 // status returns the state of the shard and of its leader. It fails unless that leader serves.
 func (c *Cell) status(ctx context.Context) (*clusterpb.ShardStatus, *clusterpb.CopyStatus, error) {
 	group, _, _ := strings.Cut(c.shard, "/")
