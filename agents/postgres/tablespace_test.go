@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/cairndb/cairn/internal/rig"
@@ -51,7 +52,7 @@ func TestTablespaces(t *testing.T) {
 	p.exec(create, "alter table t set tablespace fast", "insert into t values ('a')")
 	c.awaitRows("a")
 
-	// A failed DROP TABLESPACE removes the stamp of the volume, without which the server would not start again.
+	// A failed DROP TABLESPACE may remove the stamp of the volume, which the agent then restores.
 	stamps := func() []string {
 		paths, _ := filepath.Glob(p.Path("volume/fast/*/pgsql_tmp.cairn-stamp-*")) // the pattern is valid
 		return paths
@@ -102,4 +103,30 @@ func TestTablespaces(t *testing.T) {
 	for _, m := range c.machines {
 		wantFiles(m, 0)
 	}
+}
+
+// A failed DROP TABLESPACE may remove the stamp of the tablespace. No standby could hide a refusal to start here.
+func TestOnlyCopyStartsAfterFailedDropOfTablespace(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1)
+	p := c.machines[0]
+	p.start()
+	c.create("replicas=1")
+	location := p.ownDir("volume") + "/fast"
+	p.byHand("mkdir", location)
+	c.primary().exec("create tablespace fast location '"+location+"'", "create table t (v text) tablespace fast")
+	p.exec("insert into t values ('a')")
+	c.Await("the record of the tablespace's stamp", func() error {
+		records, _ := filepath.Glob(p.Path(stampFile + "-[0-9]*")) // the pattern is valid
+		return rig.Contains(fmt.Sprint(records), "stamp")
+	})
+
+	p.Signal(rig.Agent, syscall.SIGSTOP) // it would restore the stamp within a second
+	_, err := p.query("drop tablespace fast")
+	c.Must(rig.Contains(fmt.Sprint(err), "is not empty"))
+	p.Kill()
+	// The statement ends at the first entry that is not empty, so the order of the directory decides about the stamp.
+	p.byHand("find", location, "-name", "pgsql_tmp.cairn-stamp-*", "-delete")
+	p.start()
+	p.awaitValue("select v from t where not pg_is_in_recovery()", "a")
 }

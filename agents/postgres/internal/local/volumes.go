@@ -12,6 +12,8 @@ import (
 	"strings"
 	"syscall"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
@@ -33,14 +35,23 @@ import (
 // directory, but would fail at a file. PostgreSQL's tools copy no name that starts with pgsql_tmp.
 const volumeStampPrefix = "pgsql_tmp.cairn-stamp-"
 
+// stampAttribute is the extended attribute in which the directory of a tablespace repeats its stamp. A DROP TABLESPACE
+// that fails may remove the stamp, but leaves the attribute. The attribute alone would not do, because some file
+// systems have none, and rsync -a does not copy them.
+const stampAttribute = "user.cairn.stamp"
+
 // volume is a directory of a server that is outside its data directory.
 type volume struct {
-	dir    string
-	record stampFile // its name ends with "wal", or with the OID of the tablespace
+	dir          string
+	record       stampFile // its name ends with "wal", or with the OID of the tablespace
+	isTablespace bool
 }
 
 func volumesOf(s server.Server) (all []volume) {
-	add := func(name, dir string) { all = append(all, volume{dir, stampFile(s.Path(stampPath + "-" + name))}) }
+	add := func(name, dir string) {
+		record := stampFile(s.Path(stampPath + "-" + name))
+		all = append(all, volume{dir: dir, record: record, isTablespace: name != "wal"})
+	}
 	for _, link := range s.TablespaceLinks() {
 		add(filepath.Base(link.Path), filepath.Join(link.Location, s.VersionDir()))
 	}
@@ -83,7 +94,8 @@ func (in *Instance) stampVolumes() error {
 		if err != nil {
 			return err
 		}
-		// A running server has passed the check. It removes the stamp in a DROP TABLESPACE, even if that fails.
+		// A running server has passed the check. A DROP TABLESPACE may since have removed the stamp, where the file
+		// system has no extended attributes.
 		if err := v.check(stamps); err != nil && (stamps.present != 0 || !in.server.Running()) {
 			return err
 		}
@@ -117,7 +129,25 @@ func (v volume) read() (volumeStamps, error) {
 			return volumeStamps{shard.Stamp(present), recorded}, nil
 		}
 	}
+	// A failed drop leaves other entries. Without a record, a rewind has removed the stamp, and a new series starts.
+	if len(entries) > 0 && recorded != 0 {
+		return volumeStamps{v.readAttribute(), recorded}, err
+	}
 	return volumeStamps{recorded: recorded}, err
+}
+
+// readAttribute returns the stamp in stampAttribute, or 0 if there is none.
+func (v volume) readAttribute() shard.Stamp {
+	var digits [16]byte
+	n, err := unix.Getxattr(v.dir, stampAttribute, digits[:])
+	if err != nil {
+		return 0
+	}
+	stamp, err := strconv.ParseUint(string(digits[:n]), 16, 63)
+	if err != nil {
+		return 0
+	}
+	return shard.Stamp(stamp)
 }
 
 // check returns a refusal unless the stamp of the volume includes its record. Either side may be the outdated one: a
@@ -132,17 +162,20 @@ func (v volume) check(stamps volumeStamps) error {
 }
 
 // write replaces the present stamp of the volume, which is 0 if it has none.
-func (v volume) write(present, next shard.Stamp) (err error) {
+func (v volume) write(present, next shard.Stamp) error {
 	path := func(s shard.Stamp) string {
 		return filepath.Join(v.dir, fmt.Sprintf("%s%016x", volumeStampPrefix, uint64(s)))
 	}
-	if present == 0 {
+	err := os.Rename(path(present), path(next))
+	if errors.Is(err, fs.ErrNotExist) {
 		err = os.Mkdir(path(next), 0o700)
-	} else {
-		err = os.Rename(path(present), path(next))
 	}
 	if err != nil {
 		return err
+	}
+	if v.isTablespace {
+		digits := strconv.FormatUint(uint64(next), 16)
+		_ = unix.Setxattr(v.dir, stampAttribute, []byte(digits), 0 /* flags */) // some file systems have none
 	}
 	return supervisor.SyncDir(v.dir)
 }

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"golang.org/x/sys/unix"
 )
 
 func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
@@ -67,5 +69,40 @@ func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
 			must(t, v.record.write(stamps.recorded))
 			wantRefusal("as if one of them was restored")
 		})
+	}
+}
+
+func TestServerStartsAfterFailedDropOfTablespace(t *testing.T) {
+	in, _ := stampedCopy(t)
+	location := t.TempDir()
+	dir := filepath.Join(location, in.server.VersionDir())
+	database := filepath.Join(dir, "5")
+	must(t, os.MkdirAll(database, 0o700))
+	must(t, os.Mkdir(in.server.Path("pg_tblspc"), 0o700))
+	must(t, os.Symlink(location, in.server.Path("pg_tblspc/16384")))
+	if err := unix.Setxattr(location, stampAttribute, []byte("0"), 0 /* flags */); err != nil {
+		t.Skip("SKIPPED: needs a TMPDIR with extended attributes:", err)
+	}
+	v := volumesOf(in.server)[0]
+	stampAndDrop := func() {
+		t.Helper()
+		must(t, in.stampVolumes())
+		must(t, exec.Command("find", dir, "-name", volumeStampPrefix+"*", "-delete").Run())
+	}
+	for range 2 { // the second round continues from the attribute
+		stampAndDrop()
+		must(t, in.checkVolumes())
+	}
+
+	recorded, err := v.record.read()
+	must(t, err)
+	must(t, v.record.write(recorded+1))
+	if in.checkVolumes() == nil {
+		t.Error("an image from right after an earlier drop was accepted")
+	}
+	must(t, v.record.write(recorded))
+	must(t, os.Remove(database))
+	if in.checkVolumes() == nil {
+		t.Error("a tablespace whose files were deleted was accepted")
 	}
 }
