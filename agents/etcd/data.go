@@ -8,7 +8,7 @@ import (
 	"strconv"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
 )
 
 // This file deletes and keeps the data of members. Whatever a member has acknowledged, a majority has too. So data is
@@ -18,11 +18,11 @@ import (
 // labelEpoch is the epoch of all labels, because etcd's terms say nothing about the worth of data.
 const labelEpoch = 0
 
-var isReplicated = supervisor.RedundantAt(labelEpoch)
+var isReplicated = datadir.RedundantAt(labelEpoch)
 
 // SetAside implements shard.Keeper. It leaves the member in the cluster: the next Follow replaces it.
 func (s *Storage) SetAside(_ context.Context, id shard.ID, _ []byte) error {
-	return s.remove(id, func(data *supervisor.DataDir) (string, error) {
+	return s.remove(id, func(data *datadir.Dir) (string, error) {
 		return data.SetAside(data.KeptSuffix(), "Cairn has asked for it")
 	})
 }
@@ -48,7 +48,7 @@ func (s *Storage) DeleteKept(_ context.Context, name string) error {
 }
 
 // remove stops the member of a shard, if there is one. It then disposes of its data, and forgets it.
-func (s *Storage) remove(id shard.ID, dispose func(*supervisor.DataDir) (kept string, _ error)) error {
+func (s *Storage) remove(id shard.ID, dispose func(*datadir.Dir) (kept string, _ error)) error {
 	data := s.dataDir(id)
 	if srv, err := s.server(id); err == nil {
 		srv.stop()
@@ -65,8 +65,8 @@ func (s *Storage) remove(id shard.ID, dispose func(*supervisor.DataDir) (kept st
 	return data.RemoveStateFiles()
 }
 
-func (s *Storage) dataDir(id shard.ID) *supervisor.DataDir {
-	return supervisor.NewDataDir(supervisor.DataDirConfig{
+func (s *Storage) dataDir(id shard.ID) *datadir.Dir {
+	return datadir.New(datadir.Config{
 		Shard:    id,
 		Path:     filepath.Join(s.dir(id), "data"),
 		StateDir: s.dir(id),

@@ -23,7 +23,9 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
 // Storage implements supervisor.Agent and shard.Keeper. It runs one etcd server for each copy.
@@ -164,7 +166,7 @@ func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 				err, srv.dir)
 		}
 	}
-	return s.remove(id, func(data *supervisor.DataDir) (string, error) { return data.Discard(isReplicated) })
+	return s.remove(id, func(data *datadir.Dir) (string, error) { return data.Discard(isReplicated) })
 }
 
 // Describe implements shard.Describer.
@@ -196,9 +198,9 @@ func (s *Storage) newServer(id shard.ID) *server {
 		data:       s.dataDir(id),
 		virtualIPs: s.cfg.VirtualIPs[id],
 		log:        log,
-		warnings:   supervisor.NewWarnings(log),
-		launcher:   supervisor.Launcher{LogFile: filepath.Join(s.dir(id), "etcd.log")},
-		state:      supervisor.StateStopped,
+		warnings:   health.NewWarnings(log),
+		launcher:   process.Launcher{LogFile: filepath.Join(s.dir(id), "etcd.log")},
+		state:      health.StateStopped,
 		status:     shard.Status{ID: id, Guarantees: shard.Guarantees{Fencing: shard.FencingBuiltIn}},
 		notify:     func() {},
 	}

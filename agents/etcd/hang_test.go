@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // The server never answers, and a named pipe makes the agent's next write block as it would on a hung disk.
@@ -69,7 +70,7 @@ func TestStatusReportsHungServerWhileWriteHangs(t *testing.T) {
 		all, _ := s.Status(t.Context())
 		return len(all[0].Warnings) > 0
 	})
-	await("the state", func() bool { return s.Reports()[0].State == supervisor.StateUnresponsive })
+	await("the state", func() bool { return s.Reports()[0].State == health.StateUnresponsive })
 	if len(followed) > 0 {
 		t.Error("Follow has returned, want it to hang")
 	}

@@ -5,27 +5,28 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/routing"
 )
 
 // The topics of the router's warnings.
 const (
-	topicVirtualIP supervisor.Topic = iota
+	topicVirtualIP health.Topic = iota
 	topicHook
 )
 
 // Reports implements supervisor.Agent. The leader is the primary, the other voters are standbys, and the epoch is
 // etcd's term. etcd measures no lag in bytes.
-func (s *Storage) Reports() (all []supervisor.Report) {
+func (s *Storage) Reports() (all []health.Report) {
 	for _, srv := range s.allServers() {
 		st := srv.currentStatus()
-		all = append(all, supervisor.Report{
+		all = append(all, health.Report{
 			Shard:    st.ID,
 			Port:     int(srv.currentPlacement().Self.clientAddress().Port()),
 			State:    srv.currentState(),
 			Epoch:    uint64(st.Term),
 			Warnings: st.Warnings,
-			Fields:   []supervisor.Field{supervisor.PositionField(st.Held.Position.Offset)},
+			Fields:   []health.Field{health.PositionField(st.Held.Position.Offset)},
 		})
 	}
 	return all
@@ -35,8 +36,8 @@ func (s *Storage) Reports() (all []supervisor.Report) {
 func (s *server) currentState() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.state != supervisor.StateStopped && time.Since(s.answeredAt) > s.cfg.UnresponsiveAfter {
-		return supervisor.StateUnresponsive
+	if s.state != health.StateStopped && time.Since(s.answeredAt) > s.cfg.UnresponsiveAfter {
+		return health.StateUnresponsive
 	}
 	return s.state
 }
@@ -53,8 +54,8 @@ func (s *server) currentStatus() shard.Status {
 // the address until it notices that it has lost its quorum, and cannot commit meanwhile.
 type routedServer struct{ *server }
 
-func (s *server) startRouter() *supervisor.Router {
-	return supervisor.StartRouter(supervisor.RouterConfig{
+func (s *server) startRouter() *routing.Router {
+	return routing.Start(routing.Config{
 		Copy:         routedServer{s},
 		Name:         s.name,
 		Addresses:    s.virtualIPs,
@@ -68,21 +69,21 @@ func (s *server) startRouter() *supervisor.Router {
 }
 
 func (r routedServer) Epoch() shard.Epoch      { return r.currentStatus().Term }
-func (r routedServer) HasLease() bool          { return r.currentState() == supervisor.StatePrimary }
+func (r routedServer) HasLease() bool          { return r.currentState() == health.StatePrimary }
 func (r routedServer) Patience() time.Duration { return 0 }
 
-func (r routedServer) ObserveRole(last supervisor.Role) supervisor.Role {
+func (r routedServer) ObserveRole(last routing.Role) routing.Role {
 	switch state := r.currentState(); {
-	case state == supervisor.StatePrimary:
-		return supervisor.RolePrimary
-	case state == supervisor.StateStandby:
-		return supervisor.RoleStandby
-	case state == supervisor.StateObserver:
-		return supervisor.RoleObserver
-	case state == supervisor.StateConnecting && last != supervisor.RolePrimary: // an election is in progress
+	case state == health.StatePrimary:
+		return routing.RolePrimary
+	case state == health.StateStandby:
+		return routing.RoleStandby
+	case state == health.StateObserver:
+		return routing.RoleObserver
+	case state == health.StateConnecting && last != routing.RolePrimary: // an election is in progress
 		return last
 	}
-	return supervisor.RoleNone
+	return routing.RoleNone
 }
 
 func (r routedServer) Peers() (all []netip.Addr) {

@@ -19,7 +19,11 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // server keeps the local member of one cluster running. Its directory has etcd's data and log, and the latest
@@ -28,12 +32,12 @@ type server struct {
 	cfg        *Config
 	name       string // of the shard
 	dir        string
-	data       *supervisor.DataDir
+	data       *datadir.Dir
 	virtualIPs []netip.Addr
 	log        *slog.Logger
-	warnings   *supervisor.Warnings // of the router
+	warnings   *health.Warnings // of the router
 	stop       func()
-	launcher   supervisor.Launcher // without a pid file, so no server outlives its agent
+	launcher   process.Launcher // without a pid file, so no server outlives its agent
 	// memberUnused is true if no process can have voted with the member id that the cluster lists for this address: the
 	// address was seen without a member, and the local etcd has not run since. Only the goroutine that start launches
 	// uses this field, rolledBack and launcher.
@@ -49,7 +53,7 @@ type server struct {
 	silentPolls int        // the polls in a row that the running etcd has not answered
 	placement   placement  // from the last call of Follow
 	voters      int        // the number of voters that the local member last reported, or 0 if unknown
-	state       string     // as in supervisor.Report
+	state       string     // as in health.Report
 	answeredAt  time.Time  // when the running etcd last answered, or was started
 	status      shard.Status
 	failure     string // why etcd last exited
@@ -155,7 +159,7 @@ func (s *server) run(ctx context.Context, flags []string) {
 	}
 	s.update(func(st *shard.Status) {
 		s.failure, s.silentPolls, st.Warnings = "", 0, nil
-		s.state = supervisor.StateStopped
+		s.state = health.StateStopped
 		st.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
 		if !errors.Is(err, context.Canceled) && !s.placement.Self.Leaving { // a member exits when it is removed
 			s.log.Warn("etcd has stopped", "reason", err)
@@ -192,15 +196,15 @@ func (s *server) supervise(ctx context.Context, flags []string) error {
 	if err := s.save(); err != nil {
 		return err
 	}
-	if err := supervisor.MkdirAll(s.path("data")); err != nil {
+	if err := disk.MkdirAll(s.path("data")); err != nil {
 		return err
 	}
 	s.data.Claim(labelEpoch, !s.data.HasFiles())
-	process, err := s.launcher.Start(ctx, s.command(flags))
+	p, err := s.launcher.Start(ctx, s.command(flags))
 	if err != nil {
 		return err
 	}
-	s.update(func(*shard.Status) { s.state, s.answeredAt = supervisor.StateConnecting, time.Now() })
+	s.update(func(*shard.Status) { s.state, s.answeredAt = health.StateConnecting, time.Now() })
 	running, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	var wg sync.WaitGroup
@@ -213,10 +217,10 @@ func (s *server) supervise(ctx context.Context, flags []string) error {
 		}
 	})
 	select {
-	case <-process.Exited():
-		stop(process.Err())
+	case <-p.Exited():
+		stop(p.Err())
 	case <-running.Done():
-		_ = process.Stop(context.WithoutCancel(ctx), stopTimeout) // it fails only if its context ends
+		_ = p.Stop(context.WithoutCancel(ctx), stopTimeout) // it fails only if its context ends
 	}
 	return context.Cause(running)
 }
@@ -248,7 +252,7 @@ func (s *server) poll(ctx context.Context) error {
 	if err != nil {
 		s.update(func(st *shard.Status) {
 			st.Leader, st.Followers = 0, nil
-			s.state = supervisor.StateConnecting
+			s.state = health.StateConnecting
 			s.silentPolls++
 			if s.silentPolls >= maxSilentPolls {
 				st.Warnings = []string{"etcd runs, but does not answer: check its disk, and " + s.path("etcd.log")}
@@ -260,7 +264,7 @@ func (s *server) poll(ctx context.Context) error {
 		return errDataLost
 	}
 	if own.Leader != 0 && s.data.IsFamiliar() {
-		s.data.SetLabel(labelEpoch, supervisor.Redundant)
+		s.data.SetLabel(labelEpoch, datadir.Redundant)
 	}
 	var members []*pb.Member
 	if !own.IsLearner {
@@ -293,19 +297,19 @@ func (s *server) poll(ctx context.Context) error {
 	return nil
 }
 
-// stateOf returns the supervisor.Report.State of a member that has answered.
+// stateOf returns the health.Report.State of a member that has answered.
 func stateOf(own *clientv3.StatusResponse, self replica) string {
 	switch {
 	case own.Leader == own.Header.MemberId:
-		return supervisor.StatePrimary
+		return health.StatePrimary
 	case own.Leader == 0:
-		return supervisor.StateConnecting
+		return health.StateConnecting
 	case self.Observer:
-		return supervisor.StateObserver
+		return health.StateObserver
 	case own.IsLearner:
-		return supervisor.StateCloning
+		return health.StateCloning
 	}
-	return supervisor.StateStandby
+	return health.StateStandby
 }
 
 // lead reports the progress of the followers, and adds and promotes those that join after Confirm has returned.
@@ -391,10 +395,10 @@ func (s *server) save() error {
 	s.saving.Lock()
 	defer s.saving.Unlock()
 	text, err := json.Marshal(s.currentPlacement())
-	if err := errors.Join(err, supervisor.MkdirAll(s.dir)); err != nil {
+	if err := errors.Join(err, disk.MkdirAll(s.dir)); err != nil {
 		return err
 	}
-	_, err = supervisor.WriteFile(s.path("placement.json"), string(text)+"\n")
+	_, err = disk.WriteFile(s.path("placement.json"), string(text)+"\n")
 	return err
 }
 
@@ -414,4 +418,4 @@ func (s *server) hasData() bool {
 
 func (s *server) path(name string) string { return filepath.Join(s.dir, name) }
 
-func pause(ctx context.Context, d time.Duration) { _ = supervisor.Wait(ctx, d) }
+func pause(ctx context.Context, d time.Duration) { _ = tasks.Wait(ctx, d) }

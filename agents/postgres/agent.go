@@ -40,7 +40,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/primary"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Agent runs the PostgreSQL servers of one node. It is a supervisor.Agent. It is safe for concurrent use.
@@ -82,7 +83,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	log.Info("using PostgreSQL", "bin_dir", cfg.BinDir)
 	for _, path := range []string{cfg.PasswordFile, cfg.SuperuserPasswordFile} {
 		// Only logged, because that is usual for a secret that is mounted into a container.
-		if supervisor.IsPublic(path) {
+		if disk.IsPublic(path) {
 			log.Warn("every account can read a password file: give it to the agent's user, with mode 600", "path", path)
 		}
 	}
@@ -99,7 +100,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	ctx, a.stopDraining = context.WithCancel(context.WithoutCancel(ctx))
 	go a.drainSpools(ctx)
 	// Agents before 0.3 kept the password in this file.
-	return a, supervisor.RemoveFile(filepath.Join(cfg.Directory, "pgpass"))
+	return a, disk.RemoveFile(filepath.Join(cfg.Directory, "pgpass"))
 }
 
 // Check returns the error that Open would return for the programs, files and settings in cfg. It changes nothing.
@@ -146,12 +147,12 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var disk syscall.Statfs_t
-	if err := syscall.Statfs(cmp.Or(a.cfg.WALDirectory, a.cfg.Directory), &disk); err != nil {
+	var volume syscall.Statfs_t
+	if err := syscall.Statfs(cmp.Or(a.cfg.WALDirectory, a.cfg.Directory), &volume); err != nil {
 		return fmt.Errorf("%s: %w", cmp.Or(a.cfg.WALDirectory, a.cfg.Directory), err)
 	}
 	a.machine.Account.Superuser = self.Username
-	a.machine.DiskBytes = disk.Blocks * uint64(disk.Bsize)
+	a.machine.DiskBytes = volume.Blocks * uint64(volume.Bsize)
 	if a.cfg.PasswordFile != "" {
 		a.machine.Account.Password, err = conf.ReadPassword(a.cfg.PasswordFile)
 	}
@@ -405,7 +406,7 @@ func (a *Agent) Release(ctx context.Context) error {
 			st := m.local.State()
 			return st.Phase == durable.Absent || st.Paused, nil
 		}
-		if supervisor.Poll(pausing, mayRelease) != nil {
+		if tasks.Poll(pausing, mayRelease) != nil {
 			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", m.local.ID(), a.cfg.Group)
 		}
 	}

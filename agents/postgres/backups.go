@@ -5,7 +5,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // BackUp implements shard.Archiver.
@@ -28,7 +28,7 @@ func (a *Agent) ListBackups(ctx context.Context, id shard.ID) ([]shard.Backup, e
 
 // drainSpools archives the spooled segments of all copies, including dropped ones, until ctx ends.
 func (a *Agent) drainSpools(ctx context.Context) {
-	for supervisor.Wait(ctx, archive.ArchiveRetryInterval) == nil {
+	for tasks.Wait(ctx, archive.ArchiveRetryInterval) == nil {
 		for _, m := range a.allCopies() {
 			m.archive.DrainSpool(ctx)
 		}

@@ -13,13 +13,13 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/standby"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/routing"
 )
 
 // managedCopy has the parts that manage the copy of one shard. Each part knows only parts that are listed above it.
 type managedCopy struct {
 	local    *local.Instance
-	router   *supervisor.Router // nil without virtual IP addresses and a hook
+	router   *routing.Router // nil without virtual IP addresses and a hook
 	archive  *archive.Keeper
 	watcher  *checks.Watcher
 	follower *standby.Follower
@@ -35,7 +35,7 @@ func manage(in *local.Instance) *managedCopy {
 	r := replace.New(in, k)
 	return &managedCopy{
 		local:    in,
-		router:   supervisor.StartRouter(routingOf(in)),
+		router:   routing.Start(routingOf(in)),
 		archive:  k,
 		watcher:  w,
 		follower: standby.NewFollower(in, k, w),

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // disks has the files of a copy without a server: a standby with one tablespace.
@@ -86,7 +87,7 @@ func TestDropKeepsTablespaceOfMissingDataDirectory(t *testing.T) {
 	}
 	all, err := a.ListKept(t.Context())
 	d.must(errors.Join(err, a.DeleteKept(t.Context(), all[0].Name)))
-	if got := d.drop(a); got != 0 || supervisor.Exists(all[0].Location) {
+	if got := d.drop(a); got != 0 || disk.Exists(all[0].Location) {
 		t.Errorf("got %d bytes after DeleteKept, want none", got)
 	}
 }
@@ -105,7 +106,7 @@ func TestDropDeletesOnlyStandbyThatWasSeenToStream(t *testing.T) {
 		c.change(d)
 		got := d.drop(d.open())
 		location := filepath.Join(d.table, "../../..")
-		if (got > 0) != c.kept || supervisor.Exists(d.data) || supervisor.IsEmpty(location) == c.kept {
+		if (got > 0) != c.kept || disk.Exists(d.data) || disk.IsEmpty(location) == c.kept {
 			t.Errorf("%s: got %d bytes of kept data, want kept = %t, with the tablespace", name, got, c.kept)
 		}
 	}

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 func TestIdleAgentsNoticeChangesAndLeaveNoStatistics(t *testing.T) {
@@ -21,7 +21,7 @@ func TestIdleAgentsNoticeChangesAndLeaveNoStatistics(t *testing.T) {
 	conn := p.session()
 	// askedAt returns when the server has last run a query about the configuration.
 	askedAt := func() time.Time {
-		c.Must(supervisor.Wait(c.Context(), supervisor.Tick))
+		c.Must(tasks.Wait(c.Context(), tasks.Tick))
 		rows, err := session.QueryConfig[struct{ At time.Time }](c.Context(), conn, "select now()")
 		c.Must(err)
 		return rows[0].At
@@ -40,7 +40,7 @@ func TestIdleAgentsNoticeChangesAndLeaveNoStatistics(t *testing.T) {
 			return nil
 		})
 		change()
-		c.Must(supervisor.Wait(c.Context(), supervisor.Tick)) // a reload reaches the session a moment later
+		c.Must(tasks.Wait(c.Context(), tasks.Tick)) // a reload reaches the session a moment later
 		if askedAt().Equal(before) {
 			t.Errorf("%s went unnoticed", name)
 		}

@@ -14,7 +14,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/internal/rig"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 const lastCopy = "the-only-copy-of-this-row"
@@ -117,7 +117,7 @@ func (c *cluster) removeWhileDown(m *machine, to ...*machine) {
 func (m *machine) startUntilRemoved() {
 	m.start()
 	m.cluster.Await("the removal of the copy", func() error {
-		if supervisor.Exists(m.Path("pg/0/data/PG_VERSION")) {
+		if disk.Exists(m.Path("pg/0/data/PG_VERSION")) {
 			return errors.New(m.Name + " still has its data directory")
 		}
 		return nil

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
 )
 
 //go:embed module/cairn.c
@@ -30,11 +31,11 @@ func InstallModule(ctx context.Context, binDir, output string) (string, error) {
 	}
 	// A server that was built with an old glibc, as conda-forge's is, includes xlocale.h. Since glibc 2.26, locale.h
 	// has its contents, so an empty file can stand in for it.
-	fallback, err := supervisor.MakeScratch("", "module")
+	fallback, err := datadir.MakeScratch("", "module")
 	if err != nil {
 		return "", err
 	}
-	defer supervisor.RemoveScratch(fallback)
+	defer datadir.RemoveScratch(fallback)
 	if err := os.WriteFile(filepath.Join(fallback, "xlocale.h"), nil, 0o644); err != nil {
 		return "", err
 	}

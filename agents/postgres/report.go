@@ -5,12 +5,12 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // Report describes one server. Besides the states of every agent, it may be rewinding or released. It is also
 // unresponsive if it accepts no logins.
-type Report = supervisor.Report
+type Report = health.Report
 
 // Reports describes the servers of this node, in the order of their shards.
 func (a *Agent) Reports() []Report {
@@ -36,7 +36,7 @@ func (m *managedCopy) report() Report {
 		Epoch:    uint64(st.Epoch),
 		Paused:   st.Paused,
 		Warnings: m.local.Status().Warnings,
-		Fields: []supervisor.Field{
+		Fields: []health.Field{
 			{Key: "timeline", Value: float64(at.Epoch), Metric: "timeline", Help: "Timeline of the server."},
 			{
 				Key:    "lsn",
@@ -48,7 +48,7 @@ func (m *managedCopy) report() Report {
 		},
 	}
 	if st.Delayed {
-		delay := supervisor.Field{Key: "replay_delay_seconds", Value: m.local.Config().ReplayDelay.Seconds()}
+		delay := health.Field{Key: "replay_delay_seconds", Value: m.local.Config().ReplayDelay.Seconds()}
 		r.Fields = append(r.Fields, delay)
 	}
 	diskStalls := m.local.Disks().Check() != nil // if so, the cases that read files must not be reached
@@ -56,26 +56,26 @@ func (m *managedCopy) report() Report {
 	case st.Released:
 		r.State = "released"
 	case o.Logins.RefusesAll, p != nil && p.DiskHung.Load():
-		r.State = supervisor.StateUnresponsive
+		r.State = health.StateUnresponsive
 	case diskStalls && p.Serves(): // a load balancer would end the sessions, and has no other primary yet
-		r.State = supervisor.StatePrimary
+		r.State = health.StatePrimary
 	case diskStalls, m.local.IsHung(), (p != nil || o.Streaming) && m.local.Server().IsStopping():
-		r.State = supervisor.StateUnresponsive
+		r.State = health.StateUnresponsive
 	case p.Serves():
-		r.State = supervisor.StatePrimary
+		r.State = health.StatePrimary
 	case p != nil && !p.Established.Load():
-		r.State = supervisor.StatePromoting
+		r.State = health.StatePromoting
 	case o.Streaming && m.local.IsObserver():
-		r.State = supervisor.StateObserver
+		r.State = health.StateObserver
 		r.LagBytes = o.Lag
 	case o.Streaming:
-		r.State = supervisor.StateStandby
+		r.State = health.StateStandby
 		r.LagBytes = o.Lag
 	case p == nil && r.State != "": // report the standby's activity, such as "cloning"
 	case m.local.Server().Running():
-		r.State = supervisor.StateFenced
+		r.State = health.StateFenced
 	default:
-		r.State = supervisor.StateStopped
+		r.State = health.StateStopped
 	}
 	return r
 }

@@ -6,15 +6,15 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/routing"
 )
 
 // routedCopy shows a copy to its router.
 type routedCopy struct{ local *local.Instance }
 
 // routingOf returns the configuration for the router of a copy.
-func routingOf(in *local.Instance) supervisor.RouterConfig {
-	return supervisor.RouterConfig{
+func routingOf(in *local.Instance) routing.Config {
+	return routing.Config{
 		Copy:         routedCopy{in},
 		Name:         in.Name(),
 		Addresses:    in.VirtualIPs(),
@@ -29,21 +29,21 @@ func routingOf(in *local.Instance) supervisor.RouterConfig {
 
 func (r routedCopy) Epoch() shard.Epoch { return r.local.State().Epoch }
 
-func (r routedCopy) ObserveRole(last supervisor.Role) supervisor.Role {
+func (r routedCopy) ObserveRole(last routing.Role) routing.Role {
 	switch st := r.local.State(); {
 	case r.local.Leadership().Serves():
-		return supervisor.RolePrimary
+		return routing.RolePrimary
 	case !st.HasData() || st.Released:
-		return supervisor.RoleNone
+		return routing.RoleNone
 	case r.local.Observed().Streaming && r.local.IsObserver():
-		return supervisor.RoleObserver
+		return routing.RoleObserver
 	case r.local.Observed().Streaming:
-		return supervisor.RoleStandby
-	case last == supervisor.RoleStandby || last == supervisor.RoleObserver:
+		return routing.RoleStandby
+	case last == routing.RoleStandby || last == routing.RoleObserver:
 		// It reconnects, restarts or is being promoted.
 		return last
 	}
-	return supervisor.RoleNone
+	return routing.RoleNone
 }
 
 func (r routedCopy) HasLease() bool {
@@ -63,7 +63,7 @@ func (r routedCopy) Patience() time.Duration {
 
 func (r routedCopy) Peers() []netip.Addr {
 	if c := r.local.LatestCopy(); c != nil {
-		return supervisor.PeerAddresses(c.Members)
+		return routing.PeerAddresses(c.Members)
 	}
 	return nil
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Reload replaces the settings of the configuration file. Those of the document still take precedence. If PostgreSQL
@@ -114,7 +114,7 @@ func (a *Agent) readDocument() (document Settings, _ error) {
 func (a *Agent) writeDocument(document Settings) error {
 	text, err := json.Marshal(document)
 	if err == nil {
-		_, err = supervisor.WriteFile(a.documentFile(), string(text)+"\n")
+		_, err = disk.WriteFile(a.documentFile(), string(text)+"\n")
 	}
 	return err
 }

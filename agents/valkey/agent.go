@@ -22,6 +22,7 @@ import (
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Agent runs the Valkey servers of one node. Pass it to supervisor.Main. It is safe for concurrent use.
@@ -29,7 +30,7 @@ type Agent struct {
 	*supervisor.Storage
 	machine  *machine
 	sentinel *sentinel
-	drivers  supervisor.Guarded[map[shard.ID]*driver] // of the latest server of each shard
+	drivers  tasks.Guarded[map[shard.ID]*driver] // of the latest server of each shard
 }
 
 // Open returns the agent for cfg.Directory, which must exist. No other agent may use that directory. The servers of a

@@ -22,7 +22,7 @@ import (
 	goredis "github.com/redis/go-redis/v9"
 
 	"github.com/cairndb/cairn/internal/rig"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 const (
@@ -226,7 +226,7 @@ func latestRequests(all []*application) (numbers []int) {
 // run alternates between scripts and transactions, or reads the length of watchedList, until ctx ends.
 func (a *application) run(ctx context.Context) {
 	var previous string
-	for n := 1; supervisor.Wait(ctx, 10*time.Millisecond) == nil; n++ {
+	for n := 1; tasks.Wait(ctx, 10*time.Millisecond) == nil; n++ {
 		a.mu.Lock()
 		a.started = n
 		a.mu.Unlock()

@@ -20,6 +20,8 @@ import (
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // The files in supervisor.Server.Dir.
@@ -44,7 +46,7 @@ type driver struct {
 	server   supervisor.Server
 	password string
 	local    *connection
-	record   supervisor.Guarded[record]
+	record   tasks.Guarded[record]
 	load     loadCounter
 	follower follower
 
@@ -79,7 +81,7 @@ func newDriver(m *machine, s supervisor.Server) (*driver, error) {
 	password, err := readPassword(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		password = rand.Text()
-		_, err = supervisor.WriteFile(path, password)
+		_, err = disk.WriteFile(path, password)
 	}
 	if err != nil {
 		return nil, err
@@ -122,7 +124,7 @@ func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 		directives = append(directives, directive{"bind", d.server.Host})
 	}
 	path := filepath.Join(d.server.Dir, configFile)
-	if _, err := supervisor.WriteFile(path, s.render(d.password, directives)); err != nil {
+	if _, err := disk.WriteFile(path, s.render(d.password, directives)); err != nil {
 		return nil, err
 	}
 	return exec.Command(cfg.program("valkey-server"), path), nil
@@ -281,7 +283,7 @@ func (d *driver) promote(ctx context.Context, e shard.Epoch, hasBacklog bool) (i
 			return nil, err
 		}
 	}
-	err := supervisor.Poll(ctx, func() (_ bool, err error) {
+	err := tasks.Poll(ctx, func() (_ bool, err error) {
 		i, err = d.local.info(ctx, "replication")
 		return i.isPrimary() && i.hasBacklog(), err
 	})
@@ -327,7 +329,7 @@ func (d *driver) store(change func(*record)) error {
 	if err != nil {
 		return err
 	}
-	if _, err := supervisor.WriteFile(filepath.Join(d.server.DataDir, recordFile), string(text)+"\n"); err != nil {
+	if _, err := disk.WriteFile(filepath.Join(d.server.DataDir, recordFile), string(text)+"\n"); err != nil {
 		return err
 	}
 	d.record.Update(func(r *record) { *r = next })

@@ -17,7 +17,7 @@ import (
 	"github.com/gomodule/redigo/redis"
 
 	"github.com/cairndb/cairn/internal/rig"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 func TestSwitchoverLosesNothingAndCopiesNothing(t *testing.T) {
@@ -259,7 +259,7 @@ func (m *machine) awaitJournal(text string) {
 		return exec.Command("grep", "-rqa", text, m.Path("valkey/0/data/appendonlydir")).Run()
 	})
 	ctx := m.cluster.Context()
-	m.cluster.Must(supervisor.Wait(ctx, 2*supervisor.UpkeepInterval)) // the agent stores the position once in this time
+	m.cluster.Must(tasks.Wait(ctx, 2*tasks.UpkeepInterval)) // the agent stores the position once in this time
 }
 
 func replicationUserOf(primary *machine) string {

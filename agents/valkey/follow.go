@@ -15,6 +15,8 @@ import (
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // follower is the state of a driver whose server follows.
@@ -23,7 +25,7 @@ type follower struct {
 	leader   *connection // to the leader or the foreign primary; nil before the first Follow
 	source   source      // from which the server replicates; zero if it is detached
 	seen     info        // the server's latest state
-	saving   supervisor.Pacer
+	saving   tasks.Pacer
 
 	upstream       upstreamState
 	lockedOut      bool        // see replicateOnce
@@ -240,7 +242,7 @@ func (d *driver) setAside(ctx context.Context, at shard.Position) error {
 		if os.Link(from, to) == nil { // the server never changes a snapshot, but replaces it
 			return nil
 		}
-		return supervisor.CopyFile(from, to) // the data directory may be a mount point
+		return disk.CopyFile(from, to) // the data directory may be a mount point
 	})
 	if err != nil {
 		if ctx.Err() == nil {
@@ -258,13 +260,13 @@ func (d *driver) saveSnapshot(ctx context.Context) error {
 		i, err = d.local.info(ctx, "persistence")
 		return i["rdb_bgsave_in_progress"] == "0" && i["aof_rewrite_in_progress"] == "0", err
 	}
-	if err := supervisor.Poll(ctx, isIdle); err != nil {
+	if err := tasks.Poll(ctx, isIdle); err != nil {
 		return err
 	}
 	if _, err := d.local.do(ctx, "BGSAVE"); err != nil {
 		return err
 	}
-	if err := supervisor.Poll(ctx, isIdle); err != nil {
+	if err := tasks.Poll(ctx, isIdle); err != nil {
 		return err
 	}
 	if i["rdb_last_bgsave_status"] != "ok" || i["rdb_changes_since_last_save"] != "0" {

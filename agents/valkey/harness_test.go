@@ -26,7 +26,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/valkey"
 	"github.com/cairndb/cairn/internal/rig"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 const password = "s3cret" // in each machine's password_file
@@ -153,12 +154,12 @@ func (c *cluster) settle(shard int) (primary *machine) {
 		for _, m := range c.machines {
 			state := m.report(shard).State
 			states[state]++
-			if state == supervisor.StatePrimary {
+			if state == health.StatePrimary {
 				primary = m
 			}
 		}
 		out, _ := c.Try("shard", "show", fmt.Sprint("valkey/", shard))
-		if states[supervisor.StatePrimary] != 1 || states[supervisor.StateStandby] != 2 ||
+		if states[health.StatePrimary] != 1 || states[health.StateStandby] != 2 ||
 			strings.Count(out, " caught up ") < 2 {
 			return fmt.Errorf("got the states %v", states)
 		}
@@ -172,7 +173,7 @@ func (c *cluster) awaitPrimary(not ...*machine) (primary *machine) {
 	c.Helper()
 	c.Await("a primary", func() error {
 		for _, m := range c.others(not...) {
-			if m.report(0).State == supervisor.StatePrimary {
+			if m.report(0).State == health.StatePrimary {
 				primary = m
 				return nil
 			}
@@ -286,15 +287,15 @@ func (m *machine) info(field string) string {
 }
 
 // report returns the agent's report about a shard, or the zero value if there is none.
-func (m *machine) report(shard int) (r supervisor.Report) {
-	var all []supervisor.Report
+func (m *machine) report(shard int) (r health.Report) {
+	var all []health.Report
 	client := http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{DisableKeepAlives: true}}
 	if resp, err := client.Get("http://" + m.IP + ":8009/status"); err == nil {
 		defer resp.Body.Close()
 		_ = json.NewDecoder(resp.Body).Decode(&all) // the agent may have been killed
 	}
 	for _, r := range all {
-		if r.State == supervisor.StatePrimary {
+		if r.State == health.StatePrimary {
 			m.cluster.Established()
 		}
 		if int(r.Shard) == shard {
@@ -341,7 +342,7 @@ func (c *cluster) startWriter() *writer {
 	}}
 	c.Cleanup(w.stop)
 	done.Go(func() {
-		for n := 0; supervisor.Wait(ctx, 20*time.Millisecond) == nil; {
+		for n := 0; tasks.Wait(ctx, 20*time.Millisecond) == nil; {
 			if conn, err := c.dialPrimary(c.name); err == nil {
 				n = w.write(ctx, conn, n)
 				_ = conn.Close()
@@ -354,7 +355,7 @@ func (c *cluster) startWriter() *writer {
 
 // write writes the numbers after n until there is an error, and returns the last one that it has tried.
 func (w *writer) write(ctx context.Context, conn redis.Conn, n int) int {
-	for supervisor.Wait(ctx, 5*time.Millisecond) == nil {
+	for tasks.Wait(ctx, 5*time.Millisecond) == nil {
 		n++
 		if _, err := conn.Do("SADD", writerKey, n); err != nil {
 			return n

@@ -8,7 +8,8 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // The append-only file
@@ -112,7 +113,7 @@ func (d *driver) trackJournal(ctx context.Context, i info) error {
 
 // awaitDurable puts the settings in force, and returns when the server stores writes as they demand.
 func (d *driver) awaitDurable(ctx context.Context) error {
-	return supervisor.Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		if err := d.update(ctx); err != nil {
 			return false, err
 		}
@@ -160,7 +161,7 @@ func (d *driver) readBase() (string, error) {
 }
 
 func (d *driver) hasFile(name string) bool {
-	return supervisor.Exists(filepath.Join(d.server.DataDir, name))
+	return disk.Exists(filepath.Join(d.server.DataDir, name))
 }
 
 func (i info) hasJournal() bool { return i["aof_enabled"] == "1" }

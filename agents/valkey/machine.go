@@ -16,7 +16,10 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // machine has what all servers of one agent share. It is safe for concurrent use.
@@ -45,7 +48,7 @@ func inspectMachine(ctx context.Context, cfg Config) (_ *machine, err error) {
 	if _, err := exec.LookPath(cfg.program("valkey-server")); err != nil {
 		return nil, fmt.Errorf("%w: install Valkey %d or later, or set bin_dir", err, minMajorVersion)
 	}
-	if !supervisor.Exists(cfg.Module) {
+	if !disk.Exists(cfg.Module) {
 		return nil, fmt.Errorf("module: %s does not exist: run cairn-valkey install-module", cfg.Module)
 	}
 	m.filePassword, err = readPassword(cfg.PasswordFile)
@@ -91,17 +94,17 @@ func (m *machine) resolve(ctx context.Context, file map[string]string, doc Docum
 func (m *machine) withTrialServer(ctx context.Context, s *settings, f func(*connection) error) error {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
-	dir, err := supervisor.MakeScratch(m.cfg.Directory, "") // the path of a socket must be short
+	dir, err := datadir.MakeScratch(m.cfg.Directory, "") // the path of a socket must be short
 	if err != nil {
 		return err
 	}
-	defer supervisor.RemoveScratch(dir)
+	defer datadir.RemoveScratch(dir)
 	password, file, socket := rand.Text(), filepath.Join(dir, configFile), filepath.Join(dir, socketFile)
 	directives := append(m.modules(), directive{"dir", dir}, directive{"port", "0"}, directive{"unixsocket", socket})
 	if err := os.WriteFile(file, []byte(s.render(password, directives)), 0o600); err != nil {
 		return err
 	}
-	launcher := supervisor.Launcher{LogFile: filepath.Join(dir, "log")}
+	launcher := process.Launcher{LogFile: filepath.Join(dir, "log")}
 	server, err := launcher.Start(ctx, exec.Command(m.cfg.program("valkey-server"), file))
 	if err != nil {
 		return err
@@ -110,7 +113,7 @@ func (m *machine) withTrialServer(ctx context.Context, s *settings, f func(*conn
 	c := connectLocally(socket, password)
 	defer c.close()
 	var about info
-	err = supervisor.Poll(ctx, func() (bool, error) {
+	err = tasks.Poll(ctx, func() (bool, error) {
 		if !server.Running() {
 			return false, fmt.Errorf("valkey-server refuses the settings: %s", explainRefusal(launcher.LogFile))
 		}

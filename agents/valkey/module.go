@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 //go:embed module/cairn.c
@@ -18,7 +19,7 @@ func findModule() string {
 	self, _ := os.Executable()
 	for _, dir := range []string{".", "../lib/cairn"} {
 		path := filepath.Join(filepath.Dir(self), dir, filepath.Base(DefaultModule))
-		if filepath.IsAbs(path) && supervisor.Exists(path) {
+		if filepath.IsAbs(path) && disk.Exists(path) {
 			return path
 		}
 	}

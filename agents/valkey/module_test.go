@@ -21,14 +21,15 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cairndb/cairn/internal/freeport"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // server is one Valkey with the module. The test stands in for the agent, and writes the lease file itself.
 type server struct {
 	*testing.T
 	dir, address string
-	process      *supervisor.Process
+	process      *process.Process
 	conn         redis.Conn // the agent's
 	lease        []atomic.Uint64
 }
@@ -52,7 +53,7 @@ func startServer(t *testing.T, args ...string) *server {
 	s.lease[leasePatience].Store(uint64(patience))
 
 	host, port, _ := strings.Cut(s.address, ":")
-	launcher := supervisor.Launcher{LogFile: filepath.Join(s.dir, "log")}
+	launcher := process.Launcher{LogFile: filepath.Join(s.dir, "log")}
 	s.process, err = launcher.Start(t.Context(), exec.Command(filepath.Join(binDir, "valkey-server"), append([]string{
 		"--bind", host, "--port", port, "--dir", s.dir, "--save", "", "--enable-debug-command", "yes",
 		"--replicaof", "127.0.0.1", "0", "--replica-serve-stale-data", "no", "--repl-diskless-sync-delay", "0",
@@ -142,7 +143,7 @@ func (s *server) await(what string, holds func() bool) {
 	s.Helper()
 	ctx, cancel := context.WithTimeout(s.Context(), patience)
 	defer cancel()
-	if err := supervisor.Poll(ctx, func() (bool, error) { return holds(), s.process.Err() }); err != nil {
+	if err := tasks.Poll(ctx, func() (bool, error) { return holds(), s.process.Err() }); err != nil {
 		s.Fatalf("waiting for %s: %v", what, err)
 	}
 }
@@ -324,9 +325,9 @@ func TestNoScriptOrTransactionIsHalfApplied(t *testing.T) {
 // incrementBoth increments the keys a and b together until ctx ends, in one of four ways.
 func incrementBoth(ctx context.Context, address string, kind int, done, failed *atomic.Int64) {
 	const script = "redis.call('incr', 'a') for i = 1, tonumber(ARGV[1]) do end return redis.call('incr', 'b')"
-	for supervisor.Wait(ctx, time.Millisecond) == nil {
+	for tasks.Wait(ctx, time.Millisecond) == nil {
 		conn, err := redis.Dial("tcp", address, redis.DialReadTimeout(patience))
-		for err == nil && supervisor.Wait(ctx, 2*time.Millisecond) == nil {
+		for err == nil && tasks.Wait(ctx, 2*time.Millisecond) == nil {
 			switch kind {
 			case 0:
 				_, err = conn.Do("EVAL", script, 0, 0)

@@ -16,7 +16,8 @@ import (
 	"github.com/gomodule/redigo/redis"
 
 	"github.com/cairndb/cairn/internal/rig"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 func TestMoveRebuildAndObserver(t *testing.T) {
@@ -29,7 +30,7 @@ func TestMoveRebuildAndObserver(t *testing.T) {
 	}
 	c.Cairn("shard", "move", "valkey/0", "--to", strings.Join(names, ","), "--wait")
 	c.Await("the deletion of the moved copy", func() error {
-		if supervisor.Exists(old.Path("valkey/0")) {
+		if disk.Exists(old.Path("valkey/0")) {
 			return errors.New("its directory exists")
 		}
 		return nil
@@ -43,7 +44,7 @@ func TestMoveRebuildAndObserver(t *testing.T) {
 
 	c.Cairn("policy", "set", "valkey", "observers=1")
 	c.Await("an observer", func() error {
-		observes := func(m *machine) bool { return m.report(0).State == supervisor.StateObserver }
+		observes := func(m *machine) bool { return m.report(0).State == health.StateObserver }
 		if !slices.ContainsFunc(c.machines, observes) {
 			return errors.New("there is none")
 		}

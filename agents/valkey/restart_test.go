@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/internal/rig"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // slowKeys is the number of keys that make a snapshot, or a rewrite of the append-only file, last two seconds.
@@ -105,7 +105,7 @@ func TestCrashAfterFullCopyKeepsCopiedData(t *testing.T) {
 	c.do("SET", "missed", "yes")
 	replica.start()
 	c.Await("the rewrite after the full copy", func() error {
-		if replica.report(0).State != supervisor.StateStandby || replica.info("aof_rewrite_in_progress") != "1" {
+		if replica.report(0).State != health.StateStandby || replica.info("aof_rewrite_in_progress") != "1" {
 			return errors.New("it does not run")
 		}
 		return nil

@@ -9,7 +9,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Avoiding a full copy after a restart
@@ -60,7 +60,7 @@ func (d *driver) handshake(ctx context.Context, i info, id string) error {
 	if err := errors.Join(conn.SetDeadline(deadline), letContinue(conn, i, id)); err != nil {
 		return err
 	}
-	return supervisor.Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		now, err := d.local.info(ctx, "replication")
 		return now.isStreaming(), err
 	})

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // sentinel answers the commands with which clients ask Sentinel for a primary and its replicas. It decides nothing, and
@@ -59,7 +60,7 @@ func startSentinel(listener net.Listener, m *machine, routes func() []supervisor
 			if conn, err := listener.Accept(); err == nil {
 				s.tasks.Go(func() { s.serve(ctx, conn) })
 			} else { // the process has run out of files
-				_ = supervisor.Wait(ctx, supervisor.Tick)
+				_ = tasks.Wait(ctx, tasks.Tick)
 			}
 		}
 	})
@@ -123,7 +124,7 @@ func (s *sentinel) answer(ctx context.Context, args []string) any {
 func (s *sentinel) awaitPrimaries(ctx context.Context, routes func() []supervisor.Route) (all []supervisor.Route) {
 	ctx, cancel := context.WithTimeout(ctx, primaryWait)
 	defer cancel()
-	_ = supervisor.Poll(ctx, func() (bool, error) {
+	_ = tasks.Poll(ctx, func() (bool, error) {
 		all = routes()
 		return !slices.ContainsFunc(all, func(r supervisor.Route) bool { return r.Primary == "" }), nil
 	})
@@ -214,7 +215,7 @@ func (s *sentinel) probeReplicas(ctx context.Context, r supervisor.Route) probe 
 // that this agent no longer knows, because a client that listens only here must then ask another agent.
 func (s *sentinel) watchServers(ctx context.Context) {
 	known := map[shard.ID]string{}
-	for supervisor.Wait(ctx, probeInterval) == nil {
+	for tasks.Wait(ctx, probeInterval) == nil {
 		lost := maps.Clone(known)
 		for _, r := range s.routes() {
 			if r.Primary == "" {
@@ -243,7 +244,7 @@ func describeServer(name, address, flags string) mapping {
 // for each replica, which is the only one of the two that node-redis hears.
 func (s *sentinel) announceSwitches(ctx context.Context) {
 	named := map[shard.ID]string{}
-	for supervisor.Wait(ctx, announceInterval) == nil {
+	for tasks.Wait(ctx, announceInterval) == nil {
 		for _, r := range s.routes() {
 			before := named[r.Shard]
 			if r.Primary == "" || r.Primary == before {

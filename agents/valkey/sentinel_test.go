@@ -11,11 +11,12 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // TestSentinelDialogue shows the bytes on the wire, with | in place of each CRLF.
 func TestSentinelDialogue(t *testing.T) {
-	var primary supervisor.Guarded[string]
+	var primary tasks.Guarded[string]
 	setPrimary := func(address string) { primary.Update(func(p *string) { *p = address }) }
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

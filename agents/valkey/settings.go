@@ -15,7 +15,8 @@ import (
 	"github.com/gomodule/redigo/redis"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // Reload replaces the parameters of the agent's file. Those of the document still take precedence. If Valkey refuses
@@ -46,7 +47,7 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 	m.changing.Lock()
 	defer m.changing.Unlock()
 	lacksCertificate := doc.TLS != TLSOff && m.certificate.Load() == nil
-	m.awaitsFirstDocument.Store(lacksCertificate && !supervisor.Exists(m.documentFile()))
+	m.awaitsFirstDocument.Store(lacksCertificate && !disk.Exists(m.documentFile()))
 	if !reflect.DeepEqual(doc, m.settings.Load().Document) {
 		if lacksCertificate {
 			return errors.Join(shard.ErrBusy, errNoCertificate)
@@ -60,7 +61,7 @@ func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
 		case s.password == "" && m.settings.Load().password != "" && len(a.Reports()) > 0:
 			return errNoPassword
 		}
-		if _, err := supervisor.WriteFile(m.documentFile(), string(c.Settings)); err != nil {
+		if _, err := disk.WriteFile(m.documentFile(), string(c.Settings)); err != nil {
 			return err
 		}
 		m.settings.Store(s)
@@ -87,7 +88,7 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 		if err := cmp.Or(d.verify(ctx, want, v.Differences), d.checkJournal()); err != nil {
 			return v, fmt.Errorf("%s/%d: %w", a.machine.cfg.Group, r.Shard, err)
 		}
-		if r.State == supervisor.StatePrimary && d.needsRestart.Load() {
+		if r.State == health.StatePrimary && d.needsRestart.Load() {
 			v.HandOver = append(v.HandOver, r.Shard)
 		}
 	}
@@ -99,11 +100,11 @@ func (a *Agent) SetCredentials(ctx context.Context, c shard.Credentials) error {
 	m := a.machine
 	m.changing.Lock()
 	defer m.changing.Unlock()
-	newRoots, err := supervisor.WriteFile(m.rootsFile(), string(c.Roots))
+	newRoots, err := disk.WriteFile(m.rootsFile(), string(c.Roots))
 	if err != nil {
 		return err
 	}
-	newKey, err := supervisor.WriteFile(m.keyFile(), string(c.Key)+"\n"+string(c.Chain))
+	newKey, err := disk.WriteFile(m.keyFile(), string(c.Key)+"\n"+string(c.Chain))
 	if newRoots || newKey || m.certificate.Load() == nil {
 		err = errors.Join(err, m.loadCertificate())
 	}
@@ -186,15 +187,15 @@ func (a *Agent) updateServers(ctx context.Context) (err error) {
 	defer cancel()
 	for _, r := range a.Reports() {
 		// A follower that does not stream updates itself before each attempt.
-		if isHealthy(r) || r.State == supervisor.StatePromoting {
+		if isHealthy(r) || r.State == health.StatePromoting {
 			err = errors.Join(err, a.driverOf(r.Shard).update(ctx))
 		}
 	}
 	return err
 }
 
-func isHealthy(r supervisor.Report) bool {
-	healthy := []string{supervisor.StatePrimary, supervisor.StateStandby, supervisor.StateObserver}
+func isHealthy(r health.Report) bool {
+	healthy := []string{health.StatePrimary, health.StateStandby, health.StateObserver}
 	return slices.Contains(healthy, r.State)
 }
 

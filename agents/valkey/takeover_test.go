@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
 // TestSentinelPageLosesNoWrite runs the commands of docs/how-to/sentinel.md, while an application writes through the
@@ -24,7 +24,7 @@ func TestSentinelPageLosesNoWrite(t *testing.T) {
 	c.Secure = true
 	c.name = "mymaster"
 	old := c.machines[0]
-	var sentinels []*supervisor.Process
+	var sentinels []*process.Process
 	for _, m := range c.machines {
 		settings := fmt.Sprintf("bind %s\nrequirepass %s\nprimaryauth %[2]s\n", m.IP, password)
 		if m != old {
@@ -117,10 +117,10 @@ func TestForeignPrimaryThatRestartsEmptyWipesNothing(t *testing.T) {
 }
 
 // startByHand starts one of Valkey's programs, which Cairn does not manage.
-func (m *machine) startByHand(program, settings string) *supervisor.Process {
+func (m *machine) startByHand(program, settings string) *process.Process {
 	c := m.cluster
 	m.Write(program+".conf", fmt.Sprintf("dir %s\nprotected-mode no\n%s\n", m.Dir, settings))
-	launcher := supervisor.Launcher{LogFile: m.Path(program + ".log")}
+	launcher := process.Launcher{LogFile: m.Path(program + ".log")}
 	p, err := launcher.Start(c.Context(), exec.Command(filepath.Join(binDir, program), m.Path(program+".conf")))
 	c.Must(err)
 	c.Cleanup(func() { _ = p.Stop(context.Background(), 0 /* limit */) })

@@ -149,12 +149,13 @@ func ruleDurable(t *tree) (found []finding) {
 }
 
 // deleters are the files of the kit through which all agents delete.
-var deleters = []string{"shard/supervisor/datadir.go", "shard/supervisor/remove.go"}
+var deleters = []string{
+	"shard/supervisor/datadir/datadir.go", "shard/supervisor/datadir/scratch.go", "shard/supervisor/disk/remove.go",
+}
 
-// ruleDeletion: agents and their kit delete nothing by themselves, because only supervisor.DataDir looks at what it
-// deletes.
+// ruleDeletion: agents and their kit delete nothing by themselves, because only datadir.Dir looks at what it deletes.
 func ruleDeletion(t *tree) (found []finding) {
-	const instead = "use supervisor.DataDir for data, RemoveScratch for a temporary directory, or RemoveFile"
+	const instead = "use datadir.Dir for data, datadir.RemoveScratch for a temporary directory, or disk.RemoveFile"
 	lowLevel := []string{"Unlink", "Unlinkat", "Rmdir"}
 	t.written(func(s *source) {
 		if !underAny(s.dir, []string{"agents", "shard/supervisor"}) || strings.HasSuffix(s.dir, "test") ||

@@ -52,10 +52,11 @@ func TestRules(t *testing.T) {
 			"standard library"},
 		{"foreign imports", src("allocator/a.go", "allocator", `import _ "sort"`), ""},
 
-		{"deletion", src("agents/etcd/a.go", "etcd", "import \"os\"\nvar f = os.RemoveAll"), "supervisor.DataDir"},
+		{"deletion", src("agents/etcd/a.go", "etcd", "import \"os\"\nvar f = os.RemoveAll"), "datadir.Dir"},
 		{"deletion", src("shard/supervisor/a.go", "supervisor", "import \"syscall\"\nvar f = syscall.Unlink"),
-			"supervisor.DataDir"},
-		{"deletion", src("shard/supervisor/remove.go", "supervisor", "import \"os\"\nvar f = os.RemoveAll"), ""},
+			"datadir.Dir"},
+		{"deletion", src("shard/supervisor/disk/a.go", "disk", "import \"os\"\nvar f = os.Remove"), "datadir.Dir"},
+		{"deletion", src("shard/supervisor/disk/remove.go", "disk", "import \"os\"\nvar f = os.Remove"), ""},
 		{"deletion", src("node/a.go", "node", "import \"os\"\nvar f = os.RemoveAll"), ""},
 
 		{"packages", src("node/util/a.go", "util", "// Package util is this."), "rename the package"},

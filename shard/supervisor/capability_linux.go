@@ -5,20 +5,13 @@ import (
 
 	"golang.org/x/sys/unix"
 	"kernel.org/pub/linux/libs/security/libcap/cap"
-)
 
-// checkCapability returns an error unless the process has CAP_NET_ADMIN.
-func checkCapability() error {
-	if effective, err := cap.GetProc().GetFlag(cap.Effective, cap.NET_ADMIN); err != nil || effective {
-		return err
-	}
-	return errors.New("a virtual IP address needs the capability CAP_NET_ADMIN: " +
-		"under systemd, install the drop-in /usr/share/cairn/virtual-ip.conf, or print the unit again")
-}
+	"github.com/cairndb/cairn/shard/supervisor/routing"
+)
 
 // setUIDWithCapability switches all threads from root to another user, and drops every capability except CAP_NET_ADMIN.
 func setUIDWithCapability(uid int) error {
-	if err := checkCapability(); err != nil {
+	if err := routing.CheckCapability(); err != nil {
 		return err
 	}
 	only, err := cap.FromText("cap_net_admin=ep")

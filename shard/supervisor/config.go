@@ -29,7 +29,7 @@ type Database struct {
 	Group, User string
 	// Port is the usual port of a server, which examples show. HTTPPort is the default port of Config.HTTP.
 	Port, HTTPPort int
-	// States lists the values of Report.State that only this database has.
+	// States lists the values of health.Report.State that only this database has.
 	States []string
 }
 

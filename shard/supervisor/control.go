@@ -16,6 +16,9 @@ import (
 	"text/tabwriter"
 
 	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only the agent's user,
@@ -56,7 +59,7 @@ func (c *Config) control(ctx context.Context, path string, request, result any) 
 
 // listenForControl opens the control socket. The members of the Unix group gid may run the commands that use it.
 func (c *Config) listenForControl(gid int) (net.Listener, error) {
-	if err := RemoveFile(c.controlSocket()); err != nil {
+	if err := disk.RemoveFile(c.controlSocket()); err != nil {
 		return nil, err
 	}
 	l, err := net.Listen("unix", c.controlSocket())
@@ -128,7 +131,7 @@ func (p program[C, P, A]) newStatus() *cobra.Command {
 
 // printStatus prints the JSON of an agent's reports as a table.
 func (p program[C, P, A]) printStatus(out io.Writer, group string, reports []byte) error {
-	var all []Report
+	var all []health.Report
 	var fields []map[string]json.RawMessage
 	if err := errors.Join(json.Unmarshal(reports, &all), json.Unmarshal(reports, &fields)); err != nil {
 		return err
@@ -140,7 +143,7 @@ func (p program[C, P, A]) printStatus(out io.Writer, group string, reports []byt
 	}
 	columns := p.Columns
 	if columns == nil {
-		columns = []string{PositionField(0).Key}
+		columns = []string{health.PositionField(0).Key}
 	}
 	w, warnings := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0), ""
 	fmt.Fprintf(w, "SHARD\tPORT\tSTATE\tEPOCH\t%s\tLAG\n", strings.ToUpper(strings.Join(columns, "\t")))

@@ -14,6 +14,12 @@ import (
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/routing"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // managedCopy is the copy of one shard in a Storage. This file runs its server, leader.go and follower.go have its
@@ -27,13 +33,13 @@ type managedCopy struct {
 	logFile string // of the server
 	log     *slog.Logger
 
-	calls    *Calls
-	store    *Store[ledger]
-	data     *DataDir
-	view     Guarded[view]
-	warnings *Warnings
-	disks    DiskWatch
-	router   *Router
+	calls    *tasks.Calls
+	store    *disk.Store[ledger]
+	data     *datadir.Dir
+	view     tasks.Guarded[view]
+	warnings *health.Warnings
+	disks    disk.Watch
+	router   *routing.Router
 	// runningLeads counts the calls of Storage.Lead that have not returned. The first lease arrives only after them.
 	runningLeads atomic.Int32
 
@@ -47,8 +53,8 @@ type managedCopy struct {
 // view is the state of a copy in memory. Reading it never waits for the server or the disk.
 type view struct {
 	ledger  ledger
-	process process // nil before the first start
-	driver  Driver  // of process
+	process serverProcess // nil before the first start
+	driver  Driver        // of process
 
 	seen        Observation
 	seenAt      time.Time // when the request for seen was sent; zero if process has never answered
@@ -75,7 +81,7 @@ const (
 
 // The topics of a copy's warnings.
 const (
-	topicFollow Topic = iota
+	topicFollow health.Topic = iota
 	topicStop
 	topicSpace
 	topicState
@@ -92,7 +98,7 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		return nil, err
 	}
 	dir := filepath.Join(cfg.Directory, strconv.FormatUint(uint64(id), 10))
-	store, err := OpenStore[ledger](dir, new(sync.Mutex))
+	store, err := disk.OpenStore[ledger](dir, new(sync.Mutex))
 	if err != nil {
 		return nil, err
 	}
@@ -101,13 +107,13 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		opts:    &s.opts,
 		id:      id,
 		name:    fmt.Sprintf("%s/%d", cfg.Group, id),
-		calls:   NewCalls(),
+		calls:   tasks.NewCalls(),
 		store:   store,
 		logFile: filepath.Join(dir, "server.log"),
 	}
-	m.launcher = s.newLauncher(&Launcher{LogFile: m.logFile, PIDFile: filepath.Join(dir, "server.pid")})
+	m.launcher = s.newLauncher(&process.Launcher{LogFile: m.logFile, PIDFile: filepath.Join(dir, "server.pid")})
 	m.log = s.log.With("shard", m.name)
-	m.warnings = NewWarnings(m.log)
+	m.warnings = health.NewWarnings(m.log)
 	m.server = Server{
 		Shard:    id,
 		Host:     host,
@@ -119,14 +125,14 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 	}
 	m.data = dataDirOf(cfg, m.server)
 	m.view.Update(func(v *view) { v.ledger = *store.Load() })
-	m.disks.Start(DiskConfig{
+	m.disks.Start(disk.WatchConfig{
 		Essential:    func() []string { return []string{dir} },
 		HasFiles:     func() bool { return m.view.Load().ledger.Exists },
 		OverdueAfter: cfg.UnresponsiveAfter,
 		Notify:       m.notify,
 		Log:          m.log,
 	})
-	m.router = StartRouter(RouterConfig{
+	m.router = routing.Start(routing.Config{
 		Copy:         routedCopy{m},
 		Name:         m.name,
 		Addresses:    cfg.VirtualIPs[id],
@@ -222,8 +228,8 @@ func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) 
 	})
 	m.calls.StartTask(c.Epoch, func(ctx context.Context) error {
 		go func() {
-			for Wait(ctx, UpkeepInterval) == nil {
-				m.warnings.Set(topicSpace, CheckDisk(m.server.Dir))
+			for tasks.Wait(ctx, tasks.UpkeepInterval) == nil {
+				m.warnings.Set(topicSpace, disk.CheckSpace(m.server.Dir))
 				if err := m.save(); err != nil {
 					m.warnings.Setf(topicState, "cannot store the state of the copy: %v", err)
 				} else {
@@ -298,7 +304,7 @@ func (m *managedCopy) awaitDetached(ctx context.Context) error {
 		return err
 	}
 	var last error
-	err := Poll(ctx, func() (bool, error) {
+	err := tasks.Poll(ctx, func() (bool, error) {
 		last = m.ensureDetached(ctx)
 		if last == nil {
 			_, last = m.observe(ctx)
@@ -337,7 +343,7 @@ func (m *managedCopy) ensureRunning(ctx context.Context) error {
 	return nil
 }
 
-func (m *managedCopy) launch(ctx context.Context, driver Driver) (process, error) {
+func (m *managedCopy) launch(ctx context.Context, driver Driver) (serverProcess, error) {
 	wasEmpty := !m.data.HasFiles()
 	if !wasEmpty {
 		if err := m.checkData(); err != nil {
@@ -348,7 +354,7 @@ func (m *managedCopy) launch(ctx context.Context, driver Driver) (process, error
 	if err != nil {
 		return nil, err
 	}
-	if err := Wait(ctx, m.launcher.Delay()); err != nil {
+	if err := tasks.Wait(ctx, m.launcher.Delay()); err != nil {
 		return nil, err
 	}
 	if err := m.record(func(l *ledger) { l.start(m.opts.Guarantees.Volatile) }); err != nil {
@@ -360,7 +366,7 @@ func (m *managedCopy) launch(ctx context.Context, driver Driver) (process, error
 }
 
 // attach replaces the process and its driver.
-func (m *managedCopy) attach(p process, driver Driver) {
+func (m *managedCopy) attach(p serverProcess, driver Driver) {
 	if previous := m.view.Load().driver; previous != nil {
 		previous.Close()
 	}

@@ -11,6 +11,8 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // This file labels, deletes and sets aside the data of the copies of a Storage.
@@ -64,21 +66,21 @@ func shardsIn(directory string) (ids []shard.ID, _ error) {
 	return slices.Compact(ids), err
 }
 
-func dataDirOf(cfg *Config, s Server) *DataDir {
-	former := KeptPlace{Kind: "data", Parent: filepath.Join(cfg.Directory, formerKeptDir)}
+func dataDirOf(cfg *Config, s Server) *datadir.Dir {
+	former := datadir.KeptPlace{Kind: "data", Parent: filepath.Join(cfg.Directory, formerKeptDir)}
 	former.Prefix = fmt.Sprint(s.Shard, "-")
-	return NewDataDir(DataDirConfig{
+	return datadir.New(datadir.Config{
 		Shard:     s.Shard,
 		Path:      s.DataDir,
 		StateDir:  s.Dir,
 		Log:       s.Log,
-		OtherKept: []KeptPlace{former},
+		OtherKept: []datadir.KeptPlace{former},
 	})
 }
 
 // label records what the data of the running server is worth. It leaves a volume alone that was mounted over the files
 // of that server.
-func (m *managedCopy) label(w Worth) {
+func (m *managedCopy) label(w datadir.Worth) {
 	if m.data.IsFamiliar() {
 		m.data.SetLabel(m.view.Load().ledger.Epoch, w)
 	}
@@ -91,8 +93,8 @@ func (m *managedCopy) storePosition(p shard.Position) {
 		return
 	}
 	path := filepath.Join(m.server.DataDir, positionFile)
-	if _, err := WriteFile(path, fmt.Sprintln(uint64(p.Epoch), p.Offset)); err != nil {
-		_ = RemoveFile(path) // the server reports a disk that fails
+	if _, err := disk.WriteFile(path, fmt.Sprintln(uint64(p.Epoch), p.Offset)); err != nil {
+		_ = disk.RemoveFile(path) // the server reports a disk that fails
 	}
 }
 
@@ -114,7 +116,7 @@ func (m *managedCopy) checkData() error {
 // stopIfCovered stops a server if a volume with other data was mounted over its directory. The server still works in
 // the hidden directory, so a driver that sets its records aside would save the wrong files.
 func (m *managedCopy) stopIfCovered(ctx context.Context) error {
-	if !m.data.hasOtherData() {
+	if !m.data.HasOtherData() {
 		return nil
 	}
 	if m.view.Load().ledger.Paused {
@@ -136,7 +138,7 @@ func (m *managedCopy) drop(ctx context.Context) error {
 	v := m.view.Load()
 	m.endRole()
 	if v.leads() { // a copy that still leads is dropped only with its whole group
-		m.label(Redundant)
+		m.label(datadir.Redundant)
 	} else if v.ledger.Unverified {
 		if err := m.setAside(ctx, "it may have writes that no other copy has"); err != nil {
 			return err
@@ -147,7 +149,7 @@ func (m *managedCopy) drop(ctx context.Context) error {
 	}
 	m.log.Info("deleting the copy", "path", m.server.Dir)
 	// The data goes first, so that no later copy can find it after a crash.
-	if _, err := m.data.Discard(RedundantAt(v.ledger.Epoch)); err != nil {
+	if _, err := m.data.Discard(datadir.RedundantAt(v.ledger.Epoch)); err != nil {
 		return err
 	}
 	if err := m.forget(ledger{}); err != nil {

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // openWithFiles returns a storage in a directory with the given files. It cannot start a server.
@@ -41,7 +42,7 @@ func TestDropKeepsDataThatTheLedgerDoesNotDescribe(t *testing.T) {
 			t.Fatal(err)
 		}
 		kept, err := s.ListKept(t.Context())
-		if err != nil || len(kept) != 1 || !Exists(filepath.Join(kept[0].Location, "rows")) {
+		if err != nil || len(kept) != 1 || !disk.Exists(filepath.Join(kept[0].Location, "rows")) {
 			t.Errorf("%s: got the kept data %+v and the error %v, want the rows", name, kept, err)
 		}
 	}
@@ -53,7 +54,7 @@ func TestDataKeptByVersion04IsListed(t *testing.T) {
 	if err != nil || len(kept) != 1 || kept[0].Shard != 3 || kept[0].Bytes != 4 {
 		t.Fatalf("got %+v and the error %v, want 4 bytes of shard 3", kept, err)
 	}
-	if err := s.DeleteKept(t.Context(), kept[0].Name); err != nil || Exists(kept[0].Location) {
+	if err := s.DeleteKept(t.Context(), kept[0].Name); err != nil || disk.Exists(kept[0].Location) {
 		t.Errorf("got the error %v, want the data to be deleted", err)
 	}
 }

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // This file simulates a database with a primary and replicas. Its servers keep their logs in real files. Its driver
@@ -78,7 +80,7 @@ func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 	defer m.world.lock()()
 	m.require(!orderly || m.server == nil || m.server.status == nil || !m.stored().hasRecords(),
 		"Command was told of an orderly stop after a crash")
-	m.require(Exists(d.server.DataDir), "DataDir does not exist")
+	m.require(disk.Exists(d.server.DataDir), "DataDir does not exist")
 	m.toldOrderly = orderly
 	return &exec.Cmd{}, nil
 }
@@ -123,7 +125,7 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (l
 		m.require(s.source != nil || s.positionLost || at == s.position(), "Follow was told the position %v", at)
 		m.require(m.ledgerFails || m.stored().Epoch == c.Epoch, "Follow precedes the record of its epoch")
 		if m.refuses {
-			return Refuse("the versions differ")
+			return tasks.Refuse("the versions differ")
 		}
 		leader, err := m.reach(c.Leader)
 		if err != nil {
@@ -182,7 +184,7 @@ func (d *driver) SetMembers(ctx context.Context, c shard.Copy) error {
 
 func (d *driver) PositionOf(ctx context.Context, member shard.Member) (shard.Position, error) {
 	m := d.agent.machine
-	if err := Wait(ctx, latency); err != nil {
+	if err := tasks.Wait(ctx, latency); err != nil {
 		return shard.Position{}, err
 	}
 	defer m.world.lock()()
@@ -210,10 +212,10 @@ func (d *driver) call(ctx context.Context, request func(*server) error) error {
 		m.require(d.calls == 1 && !d.closed, "a driver was called concurrently, or after Close")
 	})
 	defer m.world.do(func() { d.calls-- })
-	if err := Wait(ctx, latency); err != nil {
+	if err := tasks.Wait(ctx, latency); err != nil {
 		return err
 	}
-	return Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		defer m.world.lock()()
 		switch s := m.server; {
 		case d.agent.isDead() || !s.runs():
@@ -232,7 +234,7 @@ func (d *driver) call(ctx context.Context, request func(*server) error) error {
 func (m *machine) Put(ctx context.Context, _ shard.ID, key, value string) error {
 	var st *stream
 	var offset uint64
-	return Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		defer m.world.lock()()
 		s := m.server
 		if !s.serves() || st != nil && st != s.stream {

@@ -30,8 +30,8 @@
 // A database that acknowledges a write only when a majority has it should also implement [Synchronous].
 //
 // Main adds the commands run, status, reload, stop and unit, the configuration file ([Config]), the switch of the Unix
-// user, health checks and metrics ([Report]). To take settings from Cairn's rollouts, embed the storage in a type that
-// implements shard.Configurable.
+// user, health checks and metrics. To take settings from Cairn's rollouts, embed the storage in a type that implements
+// shard.Configurable.
 //
 // # Fencing
 //
@@ -44,12 +44,12 @@
 // If a database does not fit Driver, implement [Agent] yourself, and pass it to Main. The parts of Storage are then
 // still of use:
 //
-//   - [Calls] runs the calls for a copy one at a time, and one background task between them.
-//   - [Store] keeps a copy's state durably, and [Warnings] what its operator should know.
-//   - [DataDir] deletes data that is proven to be redundant, and keeps all other data for an operator.
-//   - [Launcher] starts a server with back-off, and finds it again after a restart of the agent.
-//   - [DiskWatch] notices a disk that hangs.
-//   - [Router] holds the virtual IP addresses, and runs the hook for each change of a role.
+//   - [tasks] runs the calls for a copy one at a time, and one background task between them.
+//   - [process] starts a server with back-off, and finds it again after a restart of the agent.
+//   - [disk] writes files and a copy's state durably, and notices a disk that is full or hangs.
+//   - [datadir] deletes data that is proven to be redundant, and keeps all other data for an operator.
+//   - [routing] holds the virtual IP addresses, and runs the hook for each change of a role.
+//   - [health] describes each server to operators and load balancers.
 //
 // The kit runs on Linux. It compiles for macOS, where servers cannot outlive their agent.
 package supervisor

@@ -29,7 +29,7 @@ type Driver interface {
 	// lacks some of the local records, Follow first saves them with Server.SetAside.
 	//
 	// The kit calls Follow twice a second for as long as the copy follows, so it must do nothing if all is in place.
-	// If it returns the result of Refuse, Cairn hears of the failure, and may place the copy elsewhere.
+	// If it returns the result of tasks.Refuse, Cairn hears of the failure, and may place the copy elsewhere.
 	Follow(ctx context.Context, c shard.Copy, at shard.Position) (leader shard.Position, _ error)
 	// Lead promotes the server, whose position is at. From now on, its records belong to c.Epoch, and only the
 	// followers of that epoch may replicate from it. Clients can write as soon as Lead has returned, so it must first

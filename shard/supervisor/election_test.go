@@ -21,6 +21,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // This file lets Cairn's real election logic drive three storages. It takes the place of Raft and of node/shards.
@@ -135,7 +137,7 @@ func runFaults(t *testing.T, k kind, r *rand.Rand) {
 	c.start()
 	for round := 0; round < 8 && !t.Failed(); round++ {
 		leader := c.awaitHealthy()
-		elapse(2 * UpkeepInterval)
+		elapse(2 * tasks.UpkeepInterval)
 		pick := func() *node { return append(slices.Clone(c.nodes), leader)[r.IntN(4)] }
 		var ends []func()
 		for _, i := range r.Perm(len(c.nodes))[:r.IntN(3)] {
@@ -229,7 +231,7 @@ func (c *cluster) start() {
 		all.Go(func() { n.write(ctx) })
 	}
 	all.Go(func() {
-		for Wait(ctx, failoverAfter) == nil {
+		for tasks.Wait(ctx, failoverAfter) == nil {
 			up := slices.DeleteFunc(slices.Clone(c.nodes), func(n *node) bool { return !n.up.Load() })
 			c.withRaft(func() {
 				if c.leader == 0 && len(up) >= 2 {
@@ -265,19 +267,19 @@ func (c *cluster) awaitHealthy() (leader *node) {
 		c.withRaft(func() { n = len(c.acked) })
 		return n
 	}
-	for before := count(); Wait(ctx, Tick) == nil; {
+	for before := count(); tasks.Wait(ctx, tasks.Tick) == nil; {
 		states := map[string]int{}
 		for _, n := range c.nodes {
 			for _, r := range n.agent.Load().Reports() {
 				if l := n.stored(); !l.New && !l.Lost && !l.RolledBack {
 					states[r.State]++
 				}
-				if r.State == StatePrimary {
+				if r.State == health.StatePrimary {
 					leader = n
 				}
 			}
 		}
-		if states[StatePrimary] == 1 && states[StateStandby] == 2 && count() > before {
+		if states[health.StatePrimary] == 1 && states[health.StateStandby] == 2 && count() > before {
 			return leader
 		}
 	}
@@ -322,7 +324,7 @@ func (n *node) start() {
 	n.core, n.started = leadership.Copy{}, false
 	n.up.Store(true)
 	done.Go(func() {
-		for Wait(ctx, stepInterval) == nil {
+		for tasks.Wait(ctx, stepInterval) == nil {
 			n.step(ctx)
 		}
 	})
@@ -347,7 +349,7 @@ func (n *node) restart() {
 func (n *node) write(ctx context.Context) {
 	c := n.cluster
 	var unleased time.Duration
-	for i := 0; Wait(ctx, writeInterval) == nil; i++ {
+	for i := 0; tasks.Wait(ctx, writeInterval) == nil; i++ {
 		n.set(func() {
 			unleased += writeInterval
 			if s := n.server; !s.serves() || s.stream.copy.HasLease() || n.agent.Load().isDead() || !c.async {

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // follow is shard.Storage.Follow.
@@ -40,7 +42,7 @@ func (f *follower) run(ctx context.Context) error {
 	m := f.copy
 	for healthyAt := time.Now(); ; {
 		streaming, err := f.step(ctx)
-		if IsRefusal(err) {
+		if tasks.IsRefusal(err) {
 			return err
 		}
 		if err != nil {
@@ -53,7 +55,7 @@ func (f *follower) run(ctx context.Context) error {
 			healthyAt = time.Now()
 			m.warnings.Clear(topicFollow)
 		case time.Since(healthyAt) <= m.cfg.UnresponsiveAfter:
-			pause = PollInterval(healthyAt)
+			pause = tasks.PollInterval(healthyAt)
 		case err != nil:
 			m.warnings.Setf(topicFollow, "the copy does not follow its leader: %v", err)
 		case time.Since(healthyAt) > connectWithin && !m.view.Load().seen.Cloning: // it remains while the server clones
@@ -100,7 +102,7 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 		v.leaderSeenAt = time.Now()
 	})
 	if caughtUp {
-		m.label(Redundant)
+		m.label(datadir.Redundant)
 	}
 	if caughtUp && (before.ledger.New || before.ledger.RolledBack) {
 		m.log.Info("the copy has caught up", "epoch", before.assignment.Epoch)
@@ -134,7 +136,7 @@ func (f *follower) ensureRunning(ctx context.Context) error {
 		}
 	}
 	if f.failedStarts > maxFailedStarts {
-		return Refuse("the server does not start: %w", v.process.Err())
+		return tasks.Refuse("the server does not start: %w", v.process.Err())
 	}
 	return m.ensureRunning(ctx)
 }

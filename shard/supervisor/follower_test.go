@@ -8,24 +8,28 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 func TestFollowerRestartsServerButNeverKillsIt(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		for range 2 * maxFailedStarts {
 			g.b.crashServer()
-			g.await("a restart", Tick/10, func() bool { return g.runs(g.b) })
+			g.await("a restart", tasks.Tick/10, func() bool { return g.runs(g.b) })
 			elapse(time.Second)
 		}
-		g.wantState(g.b, StateStandby)
+		g.wantState(g.b, health.StateStandby)
 		g.b.set(func() { g.b.server.suspended = true })
 		elapse(time.Minute)
-		g.wantState(g.b, StateUnresponsive)
+		g.wantState(g.b, health.StateUnresponsive)
 		g.elect(g.a, g.b, g.c)
 		g.want(g.kills(g.b) == 0, "the server was killed")
 		g.b.set(func() { g.b.server.suspended = false })
 		elapse(2 * time.Second)
-		g.wantState(g.b, StateStandby)
+		g.wantState(g.b, health.StateStandby)
 		g.want(len(g.b.status().Warnings) == 0, "got %q", g.b.status().Warnings)
 	})
 }
@@ -42,7 +46,7 @@ func TestFollowerFailsIfServerKeepsExitingOrRefuses(t *testing.T) {
 			m.set(func() { m.conditions = conditions{} })
 			g.follow(m)
 			elapse(time.Second)
-			g.wantState(m, StateStandby)
+			g.wantState(m, health.StateStandby)
 		}
 	})
 }
@@ -97,7 +101,7 @@ func TestOnlyFollowerThatHasCaughtUpRestartsForSettings(t *testing.T) {
 			starts := []int{g.a.starts, g.b.starts, g.c.starts}
 			g.want(slices.Equal(starts, []int{0, 1, 0}) && g.b.toldOrderly, "got the starts %v", starts)
 		})
-		g.wantState(g.b, StateStandby)
+		g.wantState(g.b, health.StateStandby)
 	})
 }
 
@@ -105,10 +109,10 @@ func TestPositionIsStoredWithinASecondOrWarnedAbout(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		repair := g.b.failLedger()
 		g.put("later")
-		elapse(UpkeepInterval + followInterval + Tick)
+		elapse(tasks.UpkeepInterval + followInterval + tasks.Tick)
 		g.want(hasWarning(g.b, "cannot store"), "got %q", g.b.status().Warnings)
 		repair()
-		elapse(UpkeepInterval + Tick)
+		elapse(tasks.UpkeepInterval + tasks.Tick)
 		for _, m := range []*machine{g.a, g.b} {
 			got, want := m.stored().Reached, g.a.status().Held.Position
 			g.want(got == want && len(m.status().Warnings) == 0, "%s has stored %v, want %v", m.Endpoint, got, want)
@@ -122,11 +126,13 @@ func TestFollowerRestartsWhenVolumeIsMountedOverItsFiles(t *testing.T) {
 		g.put("before")
 		elapse(time.Second)
 		g.b.set(func() { g.b.starts = 0 })
-		g.must(writeLabel(filepath.Join(g.b.dataDir(), ".cairn-label"), Label{ID: "other", Epoch: 1, Worth: Unique}))
+		const otherLabel = `{"id":"other","epoch":1,"worth":"unique"}`
+		_, err := disk.WriteFile(filepath.Join(g.b.dataDir(), ".cairn-label"), otherLabel)
+		g.must(err)
 		elapse(5 * time.Second)
 		g.world.do(func() { g.want(g.b.starts == 1 && !g.b.toldOrderly, "got %d starts, want one", g.b.starts) })
 		g.want(strings.Contains(g.b.status().SetAside, "mounted"), "got %+v", g.b.status())
-		g.wantState(g.b, StateStandby)
+		g.wantState(g.b, health.StateStandby)
 	})
 }
 

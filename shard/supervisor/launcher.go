@@ -4,42 +4,44 @@ import (
 	"context"
 	"os/exec"
 	"time"
+
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
-// launcher and process are all that a Storage uses of the operating system's processes. Real processes cannot run in
-// virtual time, so the tests have a second implementation.
+// launcher and serverProcess are all that a Storage uses of the operating system's processes. Real processes cannot run
+// in virtual time, so the tests have a second implementation.
 
-// launcher has the methods of Launcher.
+// launcher has the methods of process.Launcher.
 type launcher interface {
 	Delay() time.Duration
-	Start(context.Context, *exec.Cmd) (process, error)
-	Find() (process, error)
+	Start(context.Context, *exec.Cmd) (serverProcess, error)
+	Find() (serverProcess, error)
 }
 
-// process has the methods of Process.
-type process interface {
+// serverProcess has the methods of process.Process.
+type serverProcess interface {
 	PID() int
 	Exited() <-chan struct{}
 	Running() bool
 	Err() error
 	Succeeded() bool
-	State() ProcessState
+	State() process.State
 	Stop(ctx context.Context, limit time.Duration) error
 	Kill()
 }
 
-// osLauncher implements launcher. It keeps a nil *Process from becoming a process that is not nil.
-type osLauncher struct{ *Launcher }
+// osLauncher implements launcher. It keeps a nil pointer from becoming a serverProcess that is not nil.
+type osLauncher struct{ *process.Launcher }
 
-func newOSLauncher(l *Launcher) launcher { return osLauncher{l} }
+func newOSLauncher(l *process.Launcher) launcher { return osLauncher{l} }
 
-func (l osLauncher) Start(ctx context.Context, cmd *exec.Cmd) (process, error) {
+func (l osLauncher) Start(ctx context.Context, cmd *exec.Cmd) (serverProcess, error) {
 	return asProcess(l.Launcher.Start(ctx, cmd))
 }
 
-func (l osLauncher) Find() (process, error) { return asProcess(l.Launcher.Find()) }
+func (l osLauncher) Find() (serverProcess, error) { return asProcess(l.Launcher.Find()) }
 
-func asProcess(p *Process, err error) (process, error) {
+func asProcess(p *process.Process, err error) (serverProcess, error) {
 	if p == nil {
 		return nil, err
 	}

@@ -10,6 +10,9 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // errLeaseEnded ends the role of a leader that no longer serves. The right to serve also ends just before Yield.
@@ -45,7 +48,7 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 	if err := m.record(func(l *ledger) { l.lead(c) }); err != nil {
 		return err
 	}
-	m.label(WorthOfLeader(c))
+	m.label(datadir.WorthOfLeader(c))
 	m.detachedAt = 0
 	if err := v.driver.Lead(ctx, c, held.Position); err != nil {
 		m.stopServing(ctx)
@@ -82,7 +85,7 @@ func (m *managedCopy) setMembers(c shard.Copy) error {
 func (m *managedCopy) awaitCommit(ctx context.Context, c shard.Copy) error {
 	calledAt := time.Now()
 	var target *uint64
-	return Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		if err := m.checkLeads(c.Epoch); err != nil {
 			return false, err
 		}
@@ -118,7 +121,9 @@ func (m *managedCopy) checkSuccessor(ctx context.Context, e shard.Epoch, to shar
 		return fmt.Errorf("the server at %s cannot take over: %w", addressOf(to, m.id), err)
 	}
 	hasCaughtUp := func(f shard.Follower) bool { return f.Replica == to.Replica && f.CaughtUp }
-	err := Poll(ctx, func() (bool, error) { return slices.ContainsFunc(m.view.Load().followers, hasCaughtUp), nil })
+	err := tasks.Poll(ctx, func() (bool, error) {
+		return slices.ContainsFunc(m.view.Load().followers, hasCaughtUp), nil
+	})
 	if err != nil {
 		return fmt.Errorf("the server at %s cannot take over, because it has not caught up: see cairn shard show %s",
 			addressOf(to, m.id), m.name)
@@ -143,7 +148,7 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 		return shard.Position{}, err
 	}
 	var last error
-	err = Poll(ctx, func() (bool, error) {
+	err = tasks.Poll(ctx, func() (bool, error) {
 		var at shard.Position
 		at, last = m.view.Load().driver.PositionOf(ctx, to)
 		return last == nil && at == o.Position, nil
@@ -153,7 +158,7 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 			addressOf(to, m.id), o.Position.Offset, errors.Join(err, last))
 	}
 	m.view.Update(func(v *view) { v.ledger.yield() })
-	m.label(Redundant)
+	m.label(datadir.Redundant)
 	return o.Position, nil
 }
 
@@ -161,7 +166,7 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 // primary, so Cairn can let it continue.
 func (m *managedCopy) awaitSuccessor(ctx context.Context, e shard.Epoch, to shard.Member) error {
 	var last error
-	err := Poll(ctx, func() (bool, error) {
+	err := tasks.Poll(ctx, func() (bool, error) {
 		if v := m.view.Load(); v.assignment.Async || !v.leads() {
 			return true, nil
 		}
@@ -200,7 +205,7 @@ func (m *managedCopy) runLeader(ctx context.Context, c shard.Copy) error {
 	}
 	if errors.Is(err, errLeaseEnded) && m.view.Load().assignment.HandingOver() {
 		m.stopServing(ctx)
-		if Wait(ctx, yieldWait) != nil {
+		if tasks.Wait(ctx, yieldWait) != nil {
 			return nil
 		}
 	}
@@ -211,7 +216,7 @@ func (m *managedCopy) runLeader(ctx context.Context, c shard.Copy) error {
 
 // watchLeader returns the reason why the copy can no longer lead. The server counts the members in counted.
 func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error {
-	interval := Tick
+	interval := tasks.Tick
 	if m.needsWatchdog() {
 		interval = watchdogInterval
 	}
@@ -229,8 +234,8 @@ func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error
 			}
 			return silence.extend(interval, v.process.State(), v.assignment.FailoverAfter(), m.cfg.UnresponsiveAfter)
 		}
-		err := RunWatched(ctx, interval, check, func(ctx context.Context) error {
-			return Poll(ctx, func() (bool, error) {
+		err := tasks.RunWatched(ctx, interval, check, func(ctx context.Context) error {
+			return tasks.Poll(ctx, func() (bool, error) {
 				last = m.changeMembers(ctx, counted, next)
 				if errors.Is(last, errVotersChanged) {
 					return false, last
@@ -327,7 +332,9 @@ var errSilent = errors.New("the server does not answer")
 
 // extend adds an interval without an answer, and returns errSilent if the primary must be replaced. A process that does
 // no work gets as much time as a silent node. One that is busy, as with a slow command, gets unresponsiveAfter more.
-func (s *silence) extend(interval time.Duration, p ProcessState, failoverAfter, unresponsiveAfter time.Duration) error {
+func (s *silence) extend(
+	interval time.Duration, p process.State, failoverAfter, unresponsiveAfter time.Duration,
+) error {
 	s.stalled += interval
 	if s.total > 0 && (p.Work != s.work || p.State == "R") {
 		s.stalled = 0

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 var (
@@ -30,8 +32,8 @@ func TestFailureOfPrimaryIsReportedInTime(t *testing.T) {
 				defer g.a.failLedger()() // the report must not need the disk
 				notified := g.a.notified.Load()
 				g.a.set(func() { c.event(g.a.server) })
-				took := g.await("the failure", c.after+2*Tick, func() bool { return g.a.status().Failure != "" })
-				g.want(took >= c.after && (name != "crash" || took < Tick/10), "got a failure after %s", took)
+				took := g.await("the failure", c.after+2*tasks.Tick, func() bool { return g.a.status().Failure != "" })
+				g.want(took >= c.after && (name != "crash" || took < tasks.Tick/10), "got a failure after %s", took)
 				g.want(strings.Contains(g.a.status().Failure, c.text), "got %q", g.a.status().Failure)
 				g.want(g.a.notified.Load() > notified && g.kills(g.a) == 0, "want a notification before the clean-up")
 				g.wantError("Confirm", g.confirm(), c.text)
@@ -48,7 +50,7 @@ func TestFailureOfPrimaryIsReportedInTime(t *testing.T) {
 func TestOnlyNextEpochClearsFailure(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		g.a.crashServer()
-		elapse(Tick)
+		elapse(tasks.Tick)
 		g.fence(g.a, g.epoch)
 		g.want(g.a.status().Failure != "", "a late Fence has hidden the failure")
 		g.fence(g.a, g.epoch+1)
@@ -60,12 +62,12 @@ func TestShortSilenceIsNoFailure(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		for range 3 {
 			g.a.set(func() { g.a.server.suspended = true })
-			elapse(failoverAfter - 2*Tick)
+			elapse(failoverAfter - 2*tasks.Tick)
 			g.a.set(func() { g.a.server.suspended = false })
 			elapse(time.Second)
 		}
 		g.put("later")
-		g.wantState(g.a, StatePrimary)
+		g.wantState(g.a, health.StatePrimary)
 	})
 }
 
@@ -119,8 +121,9 @@ func TestWatchdogAwaitsFirstLeaseFromEndOfLead(t *testing.T) {
 		g.must(g.lead())
 		// An asynchronous primary acknowledges writes meanwhile, so its wait must be short.
 		g.want(time.Since(start) < time.Second == k.async, "Lead has taken %s", time.Since(start))
-		took := g.await("the end of writes", firstLeaseTimeout+Tick, func() bool { return !g.isPrimary(g.a) })
-		g.want(took > firstLeaseTimeout-Tick && g.a.status().Failure != "", "got %+v after %s", g.a.status(), took)
+		took := g.await("the end of writes", firstLeaseTimeout+tasks.Tick, func() bool { return !g.isPrimary(g.a) })
+		g.want(took > firstLeaseTimeout-tasks.Tick && g.a.status().Failure != "",
+			"got %+v after %s", g.a.status(), took)
 	})
 }
 
@@ -129,8 +132,8 @@ func TestWatchdogExpectsYieldAfterLeaseHasEndedForHandOver(t *testing.T) {
 		g.handingOver.Store(true)
 		g.lease.Store(0)
 		g.await("the end of writes", 2*watchdogInterval, func() bool { return !g.isPrimary(g.a) })
-		took := g.await("the failure", yieldWait+Tick, func() bool { return g.a.status().Failure != "" })
-		g.want(took > yieldWait-Tick, "got a failure after %s", took)
+		took := g.await("the failure", yieldWait+tasks.Tick, func() bool { return g.a.status().Failure != "" })
+		g.want(took > yieldWait-tasks.Tick, "got a failure after %s", took)
 	})
 }
 
@@ -221,7 +224,7 @@ func TestHandOverToSilentServerDoesNotStopLeader(t *testing.T) {
 func TestHandOverToServerThatDoesNotReplicateDoesNotStopLeader(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		g.fence(g.b, g.epoch+1)
-		elapse(2 * Tick)
+		elapse(2 * tasks.Tick)
 		err := g.a.agent.Load().PrepareYield(g.Context(), testShard, g.epoch, g.b.Member)
 		g.wantError("PrepareYield", err, "has not caught up")
 		g.put("later")
@@ -236,7 +239,7 @@ func TestLeaderWithFaultResignsOnlyIfOthersCanDoWithoutIt(t *testing.T) {
 		g.want(g.a.status().Failure == "" && g.a.status().Obstacle == "disk full", "got %+v", g.a.status())
 		g.c.set(func() { g.c.isCut = false })
 		g.await("the resignation", time.Second, func() bool { return g.a.status().Failure == "disk full" })
-		g.await("the end of writes", Tick, func() bool { return !g.isPrimary(g.a) })
+		g.await("the end of writes", tasks.Tick, func() bool { return !g.isPrimary(g.a) })
 		_, err := g.a.fence(g.Context(), g.epoch+1)
 		g.wantError("Fence", err, "disk full")
 		g.a.set(func() { g.a.fault = "" })

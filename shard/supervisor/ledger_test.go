@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 func TestLedgerKnowsWhenDataWasRolledBack(t *testing.T) {
@@ -101,17 +103,20 @@ func TestLedgerKnowsWhenOnlyThisCopyMayHaveWrites(t *testing.T) {
 
 func TestBusyPrimaryGetsMoreTimeThanOneThatHangs(t *testing.T) {
 	const failoverAfter, unresponsiveAfter = 2 * time.Second, 5 * time.Second
+	busy := func(check uint64) process.State { return process.State{State: "S", Work: check} }
 	for name, c := range map[string]struct {
-		state func(check uint64) ProcessState
+		state func(check uint64) process.State
 		want  time.Duration
 	}{
-		"suspended":       {func(uint64) ProcessState { return ProcessState{State: "T", Work: 7} }, failoverAfter},
-		"waits for disk":  {func(uint64) ProcessState { return ProcessState{State: "D", Work: 7} }, failoverAfter},
-		"waits for a CPU": {func(uint64) ProcessState { return ProcessState{State: "R", Work: 7} }, 7 * time.Second},
-		"busy":            {func(n uint64) ProcessState { return ProcessState{State: "S", Work: n} }, 7 * time.Second},
+		"suspended":       {func(uint64) process.State { return process.State{State: "T", Work: 7} }, failoverAfter},
+		"waits for disk":  {func(uint64) process.State { return process.State{State: "D", Work: 7} }, failoverAfter},
+		"waits for a CPU": {func(uint64) process.State { return process.State{State: "R", Work: 7} }, 7 * time.Second},
+		"busy":            {busy, 7 * time.Second},
 	} {
 		var s silence
-		for n := uint64(0); !errors.Is(s.extend(Tick, c.state(n), failoverAfter, unresponsiveAfter), errSilent); n++ {
+		var err error
+		for n := uint64(0); !errors.Is(err, errSilent); n++ {
+			err = s.extend(tasks.Tick, c.state(n), failoverAfter, unresponsiveAfter)
 		}
 		if s.total != c.want {
 			t.Errorf("%s: got a failure after %s, want it after %s", name, s.total, c.want)

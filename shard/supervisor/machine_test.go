@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
 // This file runs a real Storage on each simulated machine. Only the processes of the servers are simulated.
@@ -89,9 +91,10 @@ type agentRun struct {
 	ctx         context.Context // ends with the agent
 	exit        context.CancelFunc
 	openDrivers int
+	ledgerLink  string // leads to the machine's directory, unless failLedger has broken it
 }
 
-// handle is a server as an agent sees it. It implements process.
+// handle is a server as an agent sees it. It implements serverProcess.
 type handle struct {
 	agent   *agentRun
 	server  *server
@@ -186,8 +189,26 @@ func (m *machine) startAgent() error {
 		opts.Acks = append(opts.Acks, shard.AcksMajority)
 	}
 	var err error
-	a.Storage, err = openStorage(cfg, opts, slog.New(slog.DiscardHandler), func(*Launcher) launcher { return a })
+	newLauncher := func(*process.Launcher) launcher { return a }
+	a.Storage, err = openStorage(cfg, opts, slog.New(slog.DiscardHandler), newLauncher)
+	if err == nil {
+		err = a.linkLedger()
+	}
 	m.agent.Store(a)
+	return err
+}
+
+// linkLedger makes the copy reach its state.json through ledgerLink.
+func (a *agentRun) linkLedger() error {
+	c, err := a.copyOf(testShard)
+	if err != nil {
+		return err
+	}
+	a.ledgerLink = filepath.Join(memoryDir(a.machine.world.t), "link")
+	if err := os.Symlink(a.machine.dir, a.ledgerLink); err != nil {
+		return err
+	}
+	c.store, err = disk.OpenStore[ledger](filepath.Join(a.ledgerLink, fmt.Sprint(testShard)), new(sync.Mutex))
 	return err
 }
 
@@ -226,17 +247,17 @@ func (m *machine) replaceData(log []entry) {
 
 // failLedger makes each change of state.json fail, until the returned function is called.
 func (m *machine) failLedger() (repair func()) {
-	c, err := m.agent.Load().copyOf(testShard)
+	a := m.agent.Load()
+	c, err := a.copyOf(testShard)
 	m.must(err)
-	set := func(path string, fails bool) {
+	set := func(target string, fails bool) {
 		m.set(func() { m.ledgerFails = fails })
-		c.store.writing.Lock()
-		defer c.store.writing.Unlock()
-		c.store.path = path
+		m.must(c.store.Update(func(*ledger) { // excludes the writes of the copy
+			m.must(errors.Join(os.Remove(a.ledgerLink), os.Symlink(target, a.ledgerLink)))
+		}))
 	}
-	path := c.store.path
-	set(filepath.Join(os.DevNull, "state.json"), true)
-	return func() { set(path, false) }
+	set(os.DevNull, true)
+	return func() { set(m.dir, false) }
 }
 
 // set changes or reads the state of the machine.
@@ -248,7 +269,7 @@ func (m *machine) dataDir() string { return filepath.Join(m.copyDir(), "data") }
 
 // stored returns the ledger that is on the disk.
 func (m *machine) stored() *ledger {
-	store, err := OpenStore[ledger](m.copyDir(), new(sync.Mutex))
+	store, err := disk.OpenStore[ledger](m.copyDir(), new(sync.Mutex))
 	if err != nil {
 		m.must(err)
 		return &ledger{}
@@ -336,7 +357,7 @@ func (a *agentRun) newDriver(s Server) (Driver, error) {
 
 func (a *agentRun) Delay() time.Duration { return 0 }
 
-func (a *agentRun) Find() (process, error) {
+func (a *agentRun) Find() (serverProcess, error) {
 	defer a.machine.world.lock()()
 	if s := a.machine.server; s.runs() {
 		return handle{agent: a, server: s, adopted: true}, nil
@@ -344,7 +365,7 @@ func (a *agentRun) Find() (process, error) {
 	return nil, nil
 }
 
-func (a *agentRun) Start(context.Context, *exec.Cmd) (process, error) {
+func (a *agentRun) Start(context.Context, *exec.Cmd) (serverProcess, error) {
 	m := a.machine
 	defer m.world.lock()()
 	if a.isDead() {
@@ -383,15 +404,15 @@ func (h handle) Err() error {
 	return errors.Join(h.server.status, errors.New("see server.log"))
 }
 
-func (h handle) State() ProcessState {
+func (h handle) State() process.State {
 	defer h.agent.machine.world.lock()()
 	s := h.server
 	if s.suspended {
-		return ProcessState{State: "T", Work: s.work}
+		return process.State{State: "T", Work: s.work}
 	} else if s.busy {
 		s.work++
 	}
-	return ProcessState{State: "S", Work: s.work}
+	return process.State{State: "S", Work: s.work}
 }
 
 func (h handle) Kill() {

@@ -16,13 +16,14 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // Agent manages the servers of one node. It may also implement the optional interfaces of package shard.
 type Agent interface {
 	shard.Storage
 	// Reports describes the servers of this node. It must not wait for a server or its disk.
-	Reports() []Report
+	Reports() []health.Report
 	// Close stops the servers. Main calls it once, after the shards that this node leads have been handed over.
 	Close(context.Context) error
 }
@@ -50,7 +51,7 @@ type Program[C any, A Agent] struct {
 	Reload  func(ctx context.Context, agent A, cfg C) error
 	Reloads string // such as "parameters and pg_hba"
 
-	// Columns lists the keys of the Report.Fields that the command status shows. The default is "position".
+	// Columns lists the keys of the health.Report.Fields that the command status shows. The default is "position".
 	Columns []string
 
 	// Commands are additional commands. WithConfig helps to write them.

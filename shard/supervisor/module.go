@@ -10,6 +10,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
 )
 
 // LeaseHeader is the content of cairn_lease.h, with which a module inside a server checks the lease. Its functions are
@@ -21,11 +23,11 @@ var LeaseHeader string
 // CompileModule compiles C source, which may include "cairn_lease.h", into the shared library output. It runs $CC or cc
 // with the given additional flags. It replaces output atomically, so running servers keep the module that they have.
 func CompileModule(ctx context.Context, source []byte, output string, flags ...string) error {
-	headers, err := MakeScratch("", "module")
+	headers, err := datadir.MakeScratch("", "module")
 	if err != nil {
 		return err
 	}
-	defer RemoveScratch(headers)
+	defer datadir.RemoveScratch(headers)
 	if err := os.WriteFile(filepath.Join(headers, "cairn_lease.h"), []byte(LeaseHeader), 0o644); err != nil {
 		return err
 	}

@@ -14,83 +14,17 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/cairndb/cairn/shard"
-)
-
-// The values of Report.State that all databases share. Only the first three pass a health check.
-const (
-	StatePrimary      = "primary"      // the server may serve writes now
-	StateStandby      = "standby"      // the server receives the leader's log
-	StateObserver     = "observer"     // like a standby, but the copy never leads
-	StatePromoting    = "promoting"    // the copy was chosen to lead, and does not serve yet
-	StateConnecting   = "connecting"   // the copy is to follow a leader, and receives nothing yet
-	StateCloning      = "cloning"      // the copy receives all data
-	StateFenced       = "fenced"       // the server runs, but neither leads nor follows
-	StateUnresponsive = "unresponsive" // the server or its disk does not answer
-	StateStopped      = "stopped"      // no server runs
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 var sharedStates = []string{
-	StatePrimary, StateStandby, StateObserver, StatePromoting, StateConnecting, StateCloning, StateFenced,
-	StateUnresponsive, StateStopped,
-}
-
-// Report describes one server to operators and load balancers. The health checks, /status, /metrics and the command
-// status are all derived from it. Scripts rely on its JSON, so fields may only be added.
-type Report struct {
-	Shard shard.ID `json:"shard"`
-	Port  int      `json:"port"`
-	// State is one of the constants above, or one of Database.States.
-	State string `json:"state"`
-	// Epoch is the latest epoch that the copy has accepted.
-	Epoch uint64 `json:"epoch"`
-	// LagBytes is the part of the leader's log that a standby or an observer has not applied.
-	LagBytes int64    `json:"lag_bytes"`
-	Paused   bool     `json:"paused"`
-	Warnings []string `json:"warnings,omitempty"`
-	// Fields has the copy's position (see PositionField), and whatever else the database reports. In JSON, they follow
-	// the other fields in the same object. Decoding ignores them.
-	Fields []Field `json:"-"`
-}
-
-// Field is a number in a Report that only some databases have.
-type Field struct {
-	Key   string // in JSON, and in Program.Columns
-	Value float64
-	Text  string // if set, JSON and tables show this text instead of Value
-	// Metric is the name of the gauge for Value, without the agent's prefix, and Help describes it. Both are optional.
-	Metric, Help string
-}
-
-// PositionField returns the field "position", for a database that has no special term for the offset in its log.
-func PositionField(offset uint64) Field {
-	return Field{Key: "position", Value: float64(offset), Metric: "position", Help: "Offset of the copy in the log."}
-}
-
-// MarshalJSON implements json.Marshaler.
-func (r Report) MarshalJSON() ([]byte, error) {
-	type withoutMethods Report
-	object, err := json.Marshal(withoutMethods(r))
-	if err != nil {
-		return nil, err
-	}
-	for _, f := range r.Fields {
-		var value any = f.Value
-		if f.Text != "" {
-			value = f.Text
-		}
-		member, err := json.Marshal(map[string]any{f.Key: value})
-		if err != nil {
-			return nil, err
-		}
-		object[len(object)-1] = ','
-		object = append(object, member[1:]...)
-	}
-	return object, nil
+	health.StatePrimary, health.StateStandby, health.StateObserver, health.StatePromoting, health.StateConnecting,
+	health.StateCloning, health.StateFenced, health.StateUnresponsive, health.StateStopped,
 }
 
 // reporter serves the read-only HTTP API of an agent.
 type reporter struct {
-	reports func() []Report
+	reports func() []health.Report
 	prefix  string // of the metrics
 	group   string
 	states  []string
@@ -99,11 +33,11 @@ type reporter struct {
 // Handler returns the read-only HTTP API that Main serves at Config.HTTP: /status, /metrics, and health checks with
 // Patroni's paths, such as /primary, /replica and /health. A health check applies to shard 0, unless the query has
 // ?shard=N. With ?lag=SIZE, a standby that lags further fails the check.
-func (c *Config) Handler(reports func() []Report) http.Handler {
+func (c *Config) Handler(reports func() []health.Report) http.Handler {
 	return c.newReporter(reports).handler()
 }
 
-func (c *Config) newReporter(reports func() []Report) reporter {
+func (c *Config) newReporter(reports func() []health.Report) reporter {
 	return reporter{
 		reports: reports,
 		prefix:  "cairn_" + c.database.Name + "_",
@@ -115,15 +49,15 @@ func (c *Config) newReporter(reports func() []Report) reporter {
 func (h reporter) handler() http.Handler {
 	mux := http.NewServeMux()
 	for path, states := range map[string][]string{
-		"/{$}":        {StatePrimary},
-		"/primary":    {StatePrimary},
-		"/leader":     {StatePrimary},
-		"/read-write": {StatePrimary},
-		"/replica":    {StateStandby},
-		"/read-only":  {StatePrimary, StateStandby},
-		"/observer":   {StateObserver},
-		"/readiness":  {StatePrimary, StateStandby, StateObserver},
-		"/health":     {StatePrimary, StateStandby, StateObserver},
+		"/{$}":        {health.StatePrimary},
+		"/primary":    {health.StatePrimary},
+		"/leader":     {health.StatePrimary},
+		"/read-write": {health.StatePrimary},
+		"/replica":    {health.StateStandby},
+		"/read-only":  {health.StatePrimary, health.StateStandby},
+		"/observer":   {health.StateObserver},
+		"/readiness":  {health.StatePrimary, health.StateStandby, health.StateObserver},
+		"/health":     {health.StatePrimary, health.StateStandby, health.StateObserver},
 	} {
 		mux.HandleFunc(path, func(w http.ResponseWriter, req *http.Request) { h.serveHealthCheck(w, req, states) })
 	}
@@ -147,9 +81,9 @@ func processCollectors() []prometheus.Collector {
 }
 
 // all returns the reports in the order of their shards. The result is never nil, so its JSON is an array.
-func (h reporter) all() []Report {
-	all := append([]Report{}, h.reports()...)
-	slices.SortFunc(all, func(x, y Report) int { return cmp.Compare(x.Shard, y.Shard) })
+func (h reporter) all() []health.Report {
+	all := append([]health.Report{}, h.reports()...)
+	slices.SortFunc(all, func(x, y health.Report) int { return cmp.Compare(x.Shard, y.Shard) })
 	return all
 }
 
@@ -161,10 +95,10 @@ func (h reporter) serveHealthCheck(w http.ResponseWriter, req *http.Request, sta
 		return
 	}
 	all := h.reports()
-	switch i := slices.IndexFunc(all, func(r Report) bool { return r.Shard == shard.ID(id) }); {
+	switch i := slices.IndexFunc(all, func(r health.Report) bool { return r.Shard == shard.ID(id) }); {
 	case i < 0:
 		http.Error(w, fmt.Sprintf("this node has no copy of shard %d", id), http.StatusServiceUnavailable)
-	case slices.Contains(states, all[i].State) && (all[i].State == StatePrimary || all[i].LagBytes <= maxLag):
+	case slices.Contains(states, all[i].State) && (all[i].State == health.StatePrimary || all[i].LagBytes <= maxLag):
 		writeJSON(w, http.StatusOK, all[i])
 	default:
 		writeJSON(w, http.StatusServiceUnavailable, all[i])

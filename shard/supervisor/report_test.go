@@ -5,15 +5,20 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 func exampleReporter() reporter {
-	reports := []Report{
-		{Shard: 1, Port: 7001, State: StateStandby, LagBytes: 2048, Paused: true, Fields: []Field{PositionField(9)}},
-		{Port: 7000, State: StatePrimary, Epoch: 3, Fields: []Field{PositionField(1 << 40), {Key: "id", Text: "a"}}},
-		{Shard: 2, Port: 7002, State: "loading", Warnings: []string{"slow"}, Fields: []Field{PositionField(0)}},
+	at := func(offset uint64) []health.Field { return []health.Field{health.PositionField(offset)} }
+	id := health.Field{Key: "id", Text: "a"}
+	reports := []health.Report{
+		{Shard: 1, Port: 7001, State: health.StateStandby, LagBytes: 2048, Paused: true, Fields: at(9)},
+		{Port: 7000, State: health.StatePrimary, Epoch: 3, Fields: append(at(1<<40), id)},
+		{Shard: 2, Port: 7002, State: "loading", Warnings: []string{"slow"}, Fields: at(0)},
 	}
-	return reporter{reports: func() []Report { return reports }, prefix: "cairn_x_", group: "g", states: sharedStates}
+	all := func() []health.Report { return reports }
+	return reporter{reports: all, prefix: "cairn_x_", group: "g", states: sharedStates}
 }
 
 func get(url string) *httptest.ResponseRecorder {

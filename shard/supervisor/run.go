@@ -15,6 +15,8 @@ import (
 	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/agent"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/routing"
 )
 
 func (p program[C, P, A]) newRun() *cobra.Command {
@@ -59,7 +61,7 @@ func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int) error
 		return err
 	}
 	if len(cfg.VirtualIPs) > 0 { // not part of describe, which the node runs without the agent's capabilities
-		if err := checkCapability(); err != nil {
+		if err := routing.CheckCapability(); err != nil {
 			return fmt.Errorf("virtual_ips: %w", err)
 		}
 	}
@@ -94,16 +96,8 @@ func (c *Config) lockDirectory() (*os.File, error) {
 	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
 		return nil, errors.Join(fmt.Errorf("another agent is running in %s", c.Directory), f.Close())
 	}
-	if err := overwrite(f, fmt.Sprintln(os.Getpid())); err != nil {
+	if err := disk.Overwrite(f, fmt.Sprintln(os.Getpid())); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
 	return f, nil
-}
-
-// overwrite replaces the content of a small file in place, which works even on a full disk.
-func overwrite(f *os.File, content string) error {
-	if _, err := f.WriteAt([]byte(content), 0); err != nil {
-		return err
-	}
-	return f.Truncate(int64(len(content)))
 }

@@ -2,15 +2,16 @@ package supervisor
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"maps"
-	"net"
 	"net/netip"
 	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/routing"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Route is what a copy knows about the servers of its shard. An agent can use it to lead clients to the primary. All
@@ -53,16 +54,16 @@ func (m *managedCopy) status() shard.Status {
 	return st
 }
 
-func (m *managedCopy) report() Report {
+func (m *managedCopy) report() health.Report {
 	v := m.view.Load()
-	r := Report{
+	r := health.Report{
 		Shard:    m.id,
 		Port:     m.server.Port,
 		State:    m.state(v),
 		Epoch:    uint64(v.ledger.Epoch),
 		Paused:   v.ledger.Paused,
 		Warnings: m.allWarnings(v),
-		Fields:   []Field{PositionField(v.ledger.Reached.Offset)},
+		Fields:   []health.Field{health.PositionField(v.ledger.Reached.Offset)},
 	}
 	if v.role == following {
 		r.LagBytes = int64(v.leaderAt.Offset - min(v.leaderAt.Offset, v.ledger.Reached.Offset))
@@ -87,23 +88,23 @@ func (m *managedCopy) route() Route {
 func (m *managedCopy) state(v view) string {
 	switch {
 	case !v.running():
-		return StateStopped
+		return health.StateStopped
 	case v.seen.Cloning: // the server may be silent while it loads the data
-		return StateCloning
+		return health.StateCloning
 	case m.isUnresponsive(v):
-		return StateUnresponsive
+		return health.StateUnresponsive
 	case v.serves():
-		return StatePrimary
+		return health.StatePrimary
 	case v.leads():
-		return StatePromoting
+		return health.StatePromoting
 	case v.role != following || v.failure != "":
-		return StateFenced
+		return health.StateFenced
 	case !v.seen.Streaming || !v.reachesLeader():
-		return StateConnecting
+		return health.StateConnecting
 	case v.isObserver():
-		return StateObserver
+		return health.StateObserver
 	}
-	return StateStandby
+	return health.StateStandby
 }
 
 // obstacle returns why the copy could not take over now, or "".
@@ -147,40 +148,29 @@ func (r routedCopy) Epoch() shard.Epoch { return r.copy.view.Load().ledger.Epoch
 
 func (r routedCopy) HasLease() bool { return r.copy.view.Load().serves() }
 
-func (r routedCopy) ObserveRole(last Role) Role {
+func (r routedCopy) ObserveRole(last routing.Role) routing.Role {
 	v := r.copy.view.Load()
 	switch state := r.copy.state(v); {
-	case state == StatePrimary:
-		return RolePrimary
-	case state == StateStandby:
-		return RoleStandby
-	case state == StateObserver:
-		return RoleObserver
-	case v.ledger.Exists && (last == RoleStandby || last == RoleObserver):
+	case state == health.StatePrimary:
+		return routing.RolePrimary
+	case state == health.StateStandby:
+		return routing.RoleStandby
+	case state == health.StateObserver:
+		return routing.RoleObserver
+	case v.ledger.Exists && (last == routing.RoleStandby || last == routing.RoleObserver):
 		return last // it reconnects, restarts or is being promoted
 	}
-	return RoleNone
+	return routing.RoleNone
 }
 
 // Patience keeps the addresses for as long as a module lets clients wait for the lease.
 func (r routedCopy) Patience() time.Duration {
 	if v := r.copy.view.Load(); v.leads() {
-		return max(v.assignment.FailoverAfter(), Tick)
+		return max(v.assignment.FailoverAfter(), tasks.Tick)
 	}
 	return 0
 }
 
-func (r routedCopy) Peers() []netip.Addr { return PeerAddresses(r.copy.view.Load().assignment.Members) }
-
-// PeerAddresses resolves the hosts of a shard's members, for Routable.Peers. It omits those that it cannot resolve
-// quickly, and the holder of an address then only waits a little longer.
-func PeerAddresses(members []shard.Member) (all []netip.Addr) {
-	ctx, cancel := context.WithTimeout(context.Background(), peerLookupTimeout)
-	defer cancel()
-	for _, member := range members {
-		host, _, _ := net.SplitHostPort(member.Endpoint)
-		addresses, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
-		all = append(all, addresses...)
-	}
-	return all
+func (r routedCopy) Peers() []netip.Addr {
+	return routing.PeerAddresses(r.copy.view.Load().assignment.Members)
 }

@@ -11,6 +11,8 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
 // Storage runs the servers of one node through a Driver. It is an Agent, a shard.Supervisor and a shard.Keeper. To add
@@ -22,7 +24,7 @@ type Storage struct {
 	cfg         Config
 	opts        Options
 	log         *slog.Logger
-	newLauncher func(*Launcher) launcher
+	newLauncher func(*process.Launcher) launcher
 
 	mu     sync.Mutex
 	copies map[shard.ID]*managedCopy
@@ -34,7 +36,9 @@ func OpenStorage(cfg Config, opts Options, log *slog.Logger) (*Storage, error) {
 	return openStorage(cfg, opts, log, newOSLauncher)
 }
 
-func openStorage(cfg Config, opts Options, log *slog.Logger, newLauncher func(*Launcher) launcher) (*Storage, error) {
+func openStorage(
+	cfg Config, opts Options, log *slog.Logger, newLauncher func(*process.Launcher) launcher,
+) (*Storage, error) {
 	if opts.NewDriver == nil || opts.Guarantees.Fencing == 0 {
 		return nil, errors.New("the options of a storage need NewDriver and Guarantees.Fencing")
 	}
@@ -153,7 +157,7 @@ func (s *Storage) SetPaused(_ context.Context, id shard.ID, paused bool) error {
 	return m.record(func(l *ledger) { l.Paused = paused })
 }
 
-// Drop implements shard.Storage. Data that is not known to be redundant is set aside instead: see DataDir.
+// Drop implements shard.Storage. Data that is not known to be redundant is set aside instead: see package datadir.
 func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 	return s.call(ctx, id, anyEpoch, func(m *managedCopy) error { return m.drop(ctx) })
 }
@@ -169,7 +173,7 @@ func (s *Storage) Status(_ context.Context, ids ...shard.ID) (all []shard.Status
 }
 
 // Reports implements Agent.
-func (s *Storage) Reports() (all []Report) {
+func (s *Storage) Reports() (all []health.Report) {
 	for _, m := range s.existingCopies() {
 		all = append(all, m.report())
 	}

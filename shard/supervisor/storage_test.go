@@ -13,6 +13,9 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // group makes the calls of Cairn in an order that a test chooses. Time is virtual.
@@ -58,7 +61,7 @@ func TestCallsOfEarlierEpochChangeNothing(t *testing.T) {
 			g.fence(m, g.epoch) // it arrives after the Lead or Follow of its epoch
 		}
 		g.put("later")
-		g.await("the write to arrive", Tick, func() bool { return g.has(g.b, "later") })
+		g.await("the write to arrive", tasks.Tick, func() bool { return g.has(g.b, "later") })
 	})
 }
 
@@ -118,7 +121,7 @@ func TestServerIsPromotedOnlyWithDataOfItsElection(t *testing.T) {
 func TestCopyThatWasElectedAfterALossIsNotPromotedAfterAnother(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		g.put("second")
-		elapse(3 * UpkeepInterval)
+		elapse(3 * tasks.UpkeepInterval)
 		g.fence(g.b, g.epoch+1) // it copies nothing from now on
 		var log []entry
 		g.b.set(func() { log = g.b.entries() })
@@ -137,11 +140,11 @@ func TestSnapshotWithoutPositionReportsItsOwnAge(t *testing.T) {
 			return // the server reads the position from its log
 		}
 		g.put("early")
-		elapse(3 * UpkeepInterval)
+		elapse(3 * tasks.UpkeepInterval)
 		early, snapshot := g.b.stored().Reached, filepath.Join(g.b.dir, "snapshot")
 		g.must(os.CopyFS(snapshot, os.DirFS(g.b.dataDir())))
 		g.put("late")
-		elapse(3 * UpkeepInterval)
+		elapse(3 * tasks.UpkeepInterval)
 
 		g.b.killAgent()
 		g.b.set(func() { g.b.losesPosition = true })
@@ -209,7 +212,7 @@ func TestLostCopyDoesNotCountBeforeItsCloneHasEnded(t *testing.T) {
 		lost.Lost = true
 		g.must(g.tryFollow(g.b, lost))
 		elapse(30 * time.Second)
-		g.wantState(g.b, StateCloning)
+		g.wantState(g.b, health.StateCloning)
 		g.want(!g.b.status().Held.Whole && len(g.b.status().Warnings) == 0, "got %+v", g.b.status())
 		g.restart(g.b)
 		held, err := g.b.fence(g.Context(), g.epoch+1)
@@ -236,13 +239,13 @@ func TestSlowLoadOutlastsFenceAndDoesNotDelayStatus(t *testing.T) {
 		_, err := g.b.fence(g.Context(), g.epoch+1)
 		g.wantError("Fence", err, "loads its data")
 		elapse(10 * time.Second)
-		g.wantState(g.b, StateUnresponsive)
+		g.wantState(g.b, health.StateUnresponsive)
 		g.want(strings.Contains(g.b.status().Obstacle, "does not answer"), "got %+v", g.b.status())
 		elapse(time.Minute)
 		held := g.fence(g.b, g.epoch+1)
 		g.want(held.Whole && !held.RolledBack && held.Position == g.a.status().Held.Position, "got %+v", held)
 		g.b.set(func() { g.want(g.b.starts == 1 && g.b.toldOrderly, "want one start, after an orderly stop") })
-		g.wantState(g.b, StateFenced)
+		g.wantState(g.b, health.StateFenced)
 	})
 }
 
@@ -252,7 +255,7 @@ func TestFenceReportsServerThatExits(t *testing.T) {
 		g.b.set(func() { g.b.startFails = true })
 		_, err := g.b.fence(g.Context(), g.epoch+1)
 		g.wantError("Fence", err, "exit status 1")
-		g.wantState(g.b, StateStopped)
+		g.wantState(g.b, health.StateStopped)
 	})
 }
 
@@ -307,7 +310,7 @@ func TestDropDeletesRedundantCopyAndItsEpoch(t *testing.T) {
 		g.yield(g.b)
 		for _, m := range []*machine{g.a, g.c} {
 			g.must(g.drop(m))
-			g.want(IsEmpty(m.dataDir()) && len(m.keptKeys()) == 0 && !g.runs(m), "%s has data left", m.Endpoint)
+			g.want(disk.IsEmpty(m.dataDir()) && len(m.keptKeys()) == 0 && !g.runs(m), "%s has data left", m.Endpoint)
 			g.want(*m.stored() == ledger{}, "%s has kept its state", m.Endpoint)
 		}
 		g.elect(g.b, g.a)
@@ -349,15 +352,15 @@ func TestCopiesDescribeTheirRoles(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		const primary = "db1:7003"
 		route := func(m *machine) Route { return m.agent.Load().Routes()[0] }
-		g.wantState(g.a, StatePrimary)
-		g.wantState(g.b, StateStandby)
+		g.wantState(g.a, health.StatePrimary)
+		g.wantState(g.b, health.StateStandby)
 		g.want(route(g.a).Primary == primary && route(g.b).Primary == primary && len(route(g.b).Voters) == 3,
 			"got the routes %+v and %+v", route(g.a), route(g.b))
 		g.want(g.a.status().Connection == "test://db1:7000" && g.b.status().Connection == "", "want one connection")
 
 		g.members[2].Voter, g.members[2].Observer = false, true
 		g.follow(g.c)
-		g.wantState(g.c, StateObserver)
+		g.wantState(g.c, health.StateObserver)
 		g.want(len(route(g.c).Voters) == 2, "got the route %+v", route(g.c))
 
 		g.c.set(func() { g.c.lags = true })
@@ -371,10 +374,10 @@ func TestCopiesDescribeTheirRoles(t *testing.T) {
 		g.want(g.c.status().Held.Heard == g.a.status().Held.Position, "got %+v", g.c.status().Held)
 
 		g.c.set(func() { g.c.isCut = true })
-		elapse(followInterval + Tick)
-		g.wantState(g.c, StateConnecting)
+		elapse(followInterval + tasks.Tick)
+		g.wantState(g.c, health.StateConnecting)
 		g.lease.Store(0)
-		g.wantState(g.a, StatePromoting)
+		g.wantState(g.a, health.StatePromoting)
 		g.want(route(g.a).Primary == "" && route(g.c).Primary == "", "a primary is still named")
 	})
 }
@@ -392,7 +395,7 @@ func withGroup(t *testing.T, kinds []kind, test func(*group)) {
 		g := newGroup(t, k)
 		g.elect(g.a, g.b, g.c)
 		g.put("first")
-		elapse(2*UpkeepInterval + Tick/2)
+		elapse(2*tasks.UpkeepInterval + tasks.Tick/2)
 		test(g)
 	})
 }

@@ -13,11 +13,13 @@ import (
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
-// disk knows what a loss of power would leave of a directory tree: the content of each file, and the entries of each
-// directory, as they were at the latest fsync. The kernel reports those calls through a seccomp filter.
-type disk struct {
+// syncedTree knows what a loss of power would leave of a directory tree: the content of each file, and the entries of
+// each directory, as they were at the latest fsync. The kernel reports those calls through a seccomp filter.
+type syncedTree struct {
 	*testing.T
 	root   string
 	synced map[uint64][]string // by inode
@@ -38,7 +40,7 @@ type (
 
 func TestCallsSyncAllThatTheyWrite(t *testing.T) {
 	g := newGroup(t, asyncWatchdog)
-	d := disk{T: t, root: g.a.dir, synced: map[uint64][]string{}}
+	d := syncedTree{T: t, root: g.a.dir, synced: map[uint64][]string{}}
 	g.epoch, g.leader = 1, g.a
 	d.wantDurable("Fence", func() error {
 		_, err := g.a.fence(t.Context(), g.epoch)
@@ -56,15 +58,15 @@ func TestCallsSyncAllThatTheyWrite(t *testing.T) {
 	})
 	d.wantDurable("SetAside", func() error { return g.setAside(g.a) })
 	d.wantDurable("WriteFile", func() error {
-		_, err := WriteFile(filepath.Join(d.root, "file"), "content")
+		_, err := disk.WriteFile(filepath.Join(d.root, "file"), "content")
 		return err
 	})
-	d.wantDurable("MkdirAll", func() error { return MkdirAll(filepath.Join(d.root, "a", "b")) })
+	d.wantDurable("MkdirAll", func() error { return disk.MkdirAll(filepath.Join(d.root, "a", "b")) })
 }
 
 // wantDurable fails if a call leaves a new entry or a changed file that it has not synced. It sees only the syncs of
 // the calling goroutine, and ignores the database's own file.
-func (d disk) wantDurable(name string, call func() error) {
+func (d syncedTree) wantDurable(name string, call func() error) {
 	d.Helper()
 	d.walk(func(_ string, inode uint64, content []string) { d.synced[inode] = content })
 	listeners, done := make(chan int), make(chan error, 1)
@@ -98,7 +100,7 @@ func (d disk) wantDurable(name string, call func() error) {
 }
 
 // recordSync waits briefly for a call of fsync, and lets it continue.
-func (d disk) recordSync(listener int) {
+func (d syncedTree) recordSync(listener int) {
 	ready := []unix.PollFd{{Fd: int32(listener), Events: unix.POLLIN}}
 	var request seccompRequest
 	if n, _ := unix.Poll(ready, 10 /* milliseconds */); n != 1 || ready[0].Revents&unix.POLLIN == 0 ||
@@ -111,7 +113,7 @@ func (d disk) recordSync(listener int) {
 	ioctl(listener, unix.SECCOMP_IOCTL_NOTIF_SEND, unsafe.Pointer(&response)) // after a signal, the call is repeated
 }
 
-func (d disk) walk(visit func(path string, inode uint64, content []string)) {
+func (d syncedTree) walk(visit func(path string, inode uint64, content []string)) {
 	err := filepath.WalkDir(d.root, func(path string, _ fs.DirEntry, err error) error {
 		inode, content := readInode(path)
 		visit(path, inode, content)

@@ -13,7 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/pages"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // damageFile is in the agent's directory of the copy, where it outlasts a rewind. It has a pages.Damage in JSON.
@@ -100,7 +100,7 @@ func (r *damageRecord) update(ctx context.Context, suspects pages.Damage) (pages
 	}
 	text, err := json.Marshal(damage)
 	if err == nil {
-		_, err = supervisor.WriteFile(r.path(), string(text)+"\n")
+		_, err = disk.WriteFile(r.path(), string(text)+"\n")
 	}
 	return damage, err
 }

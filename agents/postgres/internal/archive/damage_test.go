@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/local/localtest"
 	"github.com/cairndb/cairn/agents/postgres/internal/pages/pagestest"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // newDamagedCopy returns a whole copy in which the second page of a table is damaged.
@@ -86,7 +86,7 @@ func TestOnlyNewIntactBackupLetsOthersExpire(t *testing.T) {
 		k := NewKeeper(newDamagedCopy(t, tool))
 		err := k.concludeBackup(t.Context(), c.before)
 		wantText(t, err, c.want)
-		if got := supervisor.Exists(expired); got != (err == nil) {
+		if got := disk.Exists(expired); got != (err == nil) {
 			t.Errorf("%s: backups have expired: %t", c.want, got)
 		}
 		if err := k.refuseDamagedCopy(t.Context()); (err != nil) != c.isDamaged {

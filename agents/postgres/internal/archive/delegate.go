@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Backups on a standby
@@ -52,7 +52,7 @@ func (k *Keeper) ServeBackups(ctx context.Context, c shard.Copy) {
 	}
 	d := deputy{keeper: k, local: k.local, copy: c, primary: session.Session{Open: open}}
 	defer d.primary.Close()
-	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
+	for tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil {
 		if !k.local.Observed().Streaming || k.local.State().Paused || k.local.IsObserver() {
 			continue
 		}
@@ -87,7 +87,7 @@ func (d *deputy) backUp(ctx context.Context, request int64) error {
 		}
 		return err
 	}
-	return supervisor.RunWatched(ctx, supervisor.UpkeepInterval, checkRequest, func(ctx context.Context) error {
+	return tasks.RunWatched(ctx, tasks.UpkeepInterval, checkRequest, func(ctx context.Context) error {
 		if err := d.keeper.refuseDamagedCopy(ctx); err != nil {
 			return err
 		}
@@ -136,7 +136,7 @@ func (d delegation) awaitCopying(ctx context.Context, donor shard.Member) error 
 	if err := session.BackupWanted.Post(ctx, d.conn, donor.Replica, request); err != nil {
 		return err
 	}
-	for accepted := false; supervisor.Wait(ctx, supervisor.Tick) == nil; {
+	for accepted := false; tasks.Wait(ctx, tasks.Tick) == nil; {
 		switch running, err := session.BackupRunning.Read(ctx, d.conn, donor.Replica); {
 		case err != nil:
 			return err
@@ -165,7 +165,7 @@ func (d delegation) secureWAL(ctx context.Context, timeline shard.Epoch) error {
 	if err != nil {
 		return err
 	}
-	return supervisor.Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		p, _ := d.keeper.local.WAL().ReadProgress() // a new primary may not have the file yet
 		return p.Timeline == timeline && p.Next >= lsn, nil
 	})

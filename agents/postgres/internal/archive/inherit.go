@@ -19,6 +19,10 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // archiveTask runs beside the task of a copy, and may wait for the repository. On a primary, it archives the
@@ -45,13 +49,13 @@ func (k *Keeper) Run(ctx context.Context, c shard.Copy) {
 		a.unusedSince = time.Time{}
 	})
 	t := &archiveTask{local: k.local, keeper: k, started: time.Now()}
-	for interval, failures := supervisor.Tick, 0; supervisor.Wait(ctx, interval) == nil; {
+	for interval, failures := tasks.Tick, 0; tasks.Wait(ctx, interval) == nil; {
 		err := t.step(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 		missing := t.inheritedBacklog()
-		interval = supervisor.Aligned(supervisor.UpkeepInterval)
+		interval = tasks.Aligned(tasks.UpkeepInterval)
 		if err == nil {
 			failures = 0
 		} else {
@@ -81,7 +85,7 @@ func (a *archiveTask) step(ctx context.Context) error {
 	}
 	// A standby has the file once its primary has set up the repository.
 	if archive == nil ||
-		!leads && (a.local.IsObserver() || !supervisor.Exists(a.local.Server().Path(wal.ProgressFile))) {
+		!leads && (a.local.IsObserver() || !disk.Exists(a.local.Server().Path(wal.ProgressFile))) {
 		return nil
 	}
 	recheck := time.Since(a.checkedAt) > repositoryCheckInterval
@@ -183,7 +187,7 @@ func (a *archiveTask) archiveInherited(ctx context.Context, p *local.Leadership,
 // that the archiver is working on such a file, or on the history of its own timeline.
 func (a *archiveTask) relieveArchiver() (busy bool, _ error) {
 	own, fails := wal.HistoryName(a.branch.Timeline), a.keeper.ArchiverFailure() != ""
-	if supervisor.Exists(a.local.WAL().StatusFile(own, wal.ReadySuffix)) && !fails {
+	if disk.Exists(a.local.WAL().StatusFile(own, wal.ReadySuffix)) && !fails {
 		return true, nil
 	}
 	for _, path := range a.local.WAL().Files("[0-9A-F]???????*") {
@@ -192,7 +196,7 @@ func (a *archiveTask) relieveArchiver() (busy bool, _ error) {
 		var err error
 		switch {
 		case name[:8] >= own[:8]:
-		case !supervisor.Exists(ready): // a checkpoint would give a file without a status to the archiver
+		case !disk.Exists(ready): // a checkpoint would give a file without a status to the archiver
 			err = os.WriteFile(done, nil, 0o600)
 		case fails:
 			err = os.Rename(ready, done)
@@ -203,7 +207,7 @@ func (a *archiveTask) relieveArchiver() (busy bool, _ error) {
 			return false, err
 		}
 	}
-	return busy || supervisor.Exists(a.local.WAL().StatusFile(own, wal.ReadySuffix)), nil
+	return busy || disk.Exists(a.local.WAL().StatusFile(own, wal.ReadySuffix)), nil
 }
 
 // predecessorMayRun reports whether a former primary may still be archiving. Its agent stops it within
@@ -216,7 +220,7 @@ func (a *archiveTask) predecessorMayRun(ctx context.Context, p *local.Leadership
 		if follows || m.Replica == c.Replica || m.Observer || err != nil {
 			return false
 		}
-		dialer := net.Dialer{Timeout: supervisor.Tick}
+		dialer := net.Dialer{Timeout: tasks.Tick}
 		probe, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(host, fmt.Sprint(port)))
 		if err == nil {
 			_ = probe.Close()
@@ -228,11 +232,11 @@ func (a *archiveTask) predecessorMayRun(ctx context.Context, p *local.Leadership
 // pushHistories gives the archive a history file for each new timeline number, because a recovery stops searching at
 // the first missing one. It starts with the newest, so that the search never ends at a placeholder.
 func (a *archiveTask) pushHistories(ctx context.Context, archive backup.Archive) error {
-	dir, err := supervisor.MakeScratch(a.local.Dir(), scratchName)
+	dir, err := datadir.MakeScratch(a.local.Dir(), scratchName)
 	if err != nil {
 		return err
 	}
-	defer supervisor.RemoveScratch(dir)
+	defer datadir.RemoveScratch(dir)
 	for t := a.branch.Timeline; t > max(1, a.progress.Timeline); t-- {
 		path, history := filepath.Join(dir, wal.HistoryName(t)), a.branch.HistoryOf(t)
 		// Without a repository, the agent cannot tell whether it would replace a file.
@@ -282,7 +286,7 @@ func (a *archiveTask) push(ctx context.Context, archive backup.Archive, path str
 func (a *archiveTask) followArchiver() {
 	b, p := a.branch, &a.progress
 	for end := b.RoundDown(a.local.ObservedPosition().Offset); p.Next < end; p.Next += b.SegmentBytes {
-		if supervisor.Exists(a.local.WAL().StatusFile(b.Segment(p.Next), wal.ReadySuffix)) {
+		if disk.Exists(a.local.WAL().StatusFile(b.Segment(p.Next), wal.ReadySuffix)) {
 			return
 		}
 		if status, err := os.Stat(a.local.WAL().StatusFile(b.Segment(p.Next), wal.DoneSuffix)); err == nil {
@@ -305,7 +309,7 @@ func (a *archiveTask) reviewGaps(ctx context.Context, archive backup.Archive) er
 	a.progress.Gaps = slices.DeleteFunc(a.progress.Gaps, func(g wal.ArchiveGap) bool {
 		precedes := func(b backup.Backup) bool { return uint64(b.StartLSN) < g.To }
 		return g.From >= g.To ||
-			time.Since(g.Found) > supervisor.EventWarningTTL && !slices.ContainsFunc(a.backups, precedes)
+			time.Since(g.Found) > health.EventWarningTTL && !slices.ContainsFunc(a.backups, precedes)
 	})
 	return nil
 }

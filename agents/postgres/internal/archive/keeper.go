@@ -20,7 +20,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // The archive
@@ -43,7 +45,7 @@ var archiveFailure = regexp.MustCompile(`(?m)((?:^ *[a-zA-Z].*\n)+).*LOG: +archi
 type Keeper struct {
 	local     *local.Instance
 	preparing *semaphore.Weighted // serializes prepareRepository
-	state     supervisor.Guarded[archiveState]
+	state     tasks.Guarded[archiveState]
 	damage    damageRecord
 }
 
@@ -149,7 +151,7 @@ func (k *Keeper) ObserveArchiver(ctx context.Context, conn *pgx.Conn) error {
 		k.local.Warnings().Clear(local.TopicArchive)
 	}
 	if stats.Mode != "on" || k.destination() == nil {
-		return errors.Join(supervisor.RemoveFile(k.local.Server().Path(wal.ProgressFile)),
+		return errors.Join(disk.RemoveFile(k.local.Server().Path(wal.ProgressFile)),
 			k.local.Record(durable.WALRetained{Bytes: 0}))
 	} else if p, ok := k.local.WAL().ReadProgress(); ok && stats.Runs {
 		return k.KeepUnarchived(p, k.local.ObservedPosition().Offset)
@@ -169,7 +171,7 @@ func (k *Keeper) readyBacklog(stats archiverStats) (b backlog) {
 	}
 	if b.bytes > 0 && (stats.Fails || min(time.Since(b.since), time.Since(stats.LastSuccess)) > archiveOverdue) {
 		b.failure = "archive_command fails or hangs: see " + k.local.Server().LogFile
-		tail, _ := supervisor.ReadLogTail(k.local.Server().LogFile) // the reason is optional
+		tail, _ := process.ReadLogTail(k.local.Server().LogFile) // the reason is optional
 		if all := archiveFailure.FindAllSubmatch(tail, -1); len(all) > 0 && stats.Fails {
 			b.failure = fmt.Sprintf("archive_command fails: %s (see %s)",
 				backup.Summarize(string(all[len(all)-1][1])), k.local.Server().LogFile)

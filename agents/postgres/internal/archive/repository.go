@@ -16,7 +16,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // ErrNoRepository means that the agent cannot take or read backups.
@@ -33,7 +34,7 @@ func (k *Keeper) BackUp(ctx context.Context, e shard.Epoch, incremental bool) er
 	}
 	leased, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
-	if err := supervisor.Poll(leased, func() (bool, error) { return k.permitArchiving(term) }); err != nil {
+	if err := tasks.Poll(leased, func() (bool, error) { return k.permitArchiving(term) }); err != nil {
 		return fmt.Errorf("wait for the primary's lease: %w", err)
 	}
 	before, err := k.prepareRepository(ctx)
@@ -242,7 +243,7 @@ const scratchName = "archive"
 func (k *Keeper) RemoveScratch() {
 	dirs, _ := filepath.Glob(filepath.Join(k.local.Dir(), scratchName+".*")) // the pattern is valid
 	for _, dir := range dirs {
-		_ = supervisor.RemoveScratch(dir) // it only takes space
+		_ = datadir.RemoveScratch(dir) // it only takes space
 	}
 }
 
@@ -257,11 +258,11 @@ func (k *Keeper) readArchived(
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, TransferTimeout)
 	defer cancel()
-	dir, err := supervisor.MakeScratch(k.local.Dir(), scratchName)
+	dir, err := datadir.MakeScratch(k.local.Dir(), scratchName)
 	if err != nil {
 		return err
 	}
-	defer supervisor.RemoveScratch(dir)
+	defer datadir.RemoveScratch(dir)
 	path, id := filepath.Join(dir, name), k.local.State().SystemID
 	if err := archive.Fetch(ctx, name, path); err != nil {
 		return err

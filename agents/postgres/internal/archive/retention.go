@@ -4,7 +4,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // How much WAL a copy keeps
@@ -28,7 +28,7 @@ func walToKeep(unarchived, diskBytes uint64) uint64 {
 
 // StandbyReserve returns the bytes that a standby keeps free on a disk of the given size.
 func StandbyReserve(size uint64) uint64 {
-	return standbyReserveFactor * max(supervisor.DiskReserve(size), FullDiskBytes)
+	return standbyReserveFactor * max(disk.Reserve(size), FullDiskBytes)
 }
 
 // StandbyBudget returns the WAL that fits beside a reserve. Receiving or removing WAL does not change that amount.

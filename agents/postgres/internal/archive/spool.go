@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // The spool
@@ -32,7 +32,7 @@ func (k *Keeper) SpoolBeforeDrop() error {
 	timeline := k.local.WAL().NewestHistory()
 	segments, err := k.local.WAL().CompleteSegments()
 	for name, start := range segments {
-		orphaned := start.Epoch < timeline || supervisor.Exists(k.local.WAL().StatusFile(name, wal.ReadySuffix))
+		orphaned := start.Epoch < timeline || disk.Exists(k.local.WAL().StatusFile(name, wal.ReadySuffix))
 		if orphaned && (start.Offset >= p.Next || p.IsInGap(start.Offset)) {
 			err = errors.Join(err, k.Spool(name, true /* move */))
 		}
@@ -43,35 +43,35 @@ func (k *Keeper) SpoolBeforeDrop() error {
 // Spool copies or moves a segment to the spool. A hard link would not do, because the server recycles its files.
 func (k *Keeper) Spool(name string, move bool) error {
 	from, to := k.local.Server().Path("pg_wal", name), filepath.Join(k.spoolDir(), name)
-	err := errors.Join(os.MkdirAll(k.spoolDir(), 0o700), supervisor.SyncDir(k.local.Dir()))
+	err := errors.Join(os.MkdirAll(k.spoolDir(), 0o700), disk.SyncDir(k.local.Dir()))
 	if other, ok := errors.AsType[wal.OtherDatabase](wal.CheckSegment(to, k.local.State().SystemID)); ok && err == nil {
 		err = k.setForeignAside(to, other.Found)
 	}
-	if err != nil || supervisor.Exists(to) {
+	if err != nil || disk.Exists(to) {
 		return err
 	}
 	if !move || os.Rename(from, to) != nil { // pg_wal may be on another file system
 		if full := server.CheckDisk(k.local.Dir()); full != "" {
 			return errors.New(full)
 		}
-		if err := supervisor.CopyFile(from, to); err != nil {
+		if err := disk.CopyFile(from, to); err != nil {
 			return err
 		}
 	}
 	k.local.Log().Info("keeping a segment until it is archived", "path", to)
-	return supervisor.SyncDir(k.spoolDir())
+	return disk.SyncDir(k.spoolDir())
 }
 
 // setForeignAside moves a spooled segment of an earlier database to the kept data, because its name is needed again.
 func (k *Keeper) setForeignAside(path string, systemID uint64) error {
 	dir := k.local.KeptSpoolDir(systemID)
-	if err := supervisor.MkdirAll(dir); err != nil {
+	if err := disk.MkdirAll(dir); err != nil {
 		return err
 	}
 	if err := os.Rename(path, filepath.Join(dir, filepath.Base(path))); err != nil {
 		return err
 	}
-	return supervisor.SyncDir(dir)
+	return disk.SyncDir(dir)
 }
 
 // DrainSpool archives the spooled segments, and records what is left for the status.
@@ -126,7 +126,7 @@ func (k *Keeper) pushSpooled(ctx context.Context) error {
 		if err := k.pushUnlessArchived(ctx, archive, path); err != nil {
 			return err
 		}
-		if err := supervisor.RemoveFile(path); err != nil {
+		if err := disk.RemoveFile(path); err != nil {
 			return err
 		}
 	}

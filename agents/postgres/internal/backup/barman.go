@@ -16,7 +16,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
 )
 
 // Barman is a repository in an S3 bucket, which the programs barman-cloud-* maintain.
@@ -166,11 +166,11 @@ func (t barmanTool) Info(ctx context.Context) (info Info, _ error) {
 
 // BackUp always takes a full backup.
 func (t barmanTool) BackUp(ctx context.Context, _ bool) error {
-	buffers, err := supervisor.MakeScratch("", "postgres") // Barman cannot clean up when it is killed
+	buffers, err := datadir.MakeScratch("", "postgres") // Barman cannot clean up when it is killed
 	if err != nil {
 		return err
 	}
-	defer supervisor.RemoveScratch(buffers)
+	defer datadir.RemoveScratch(buffers)
 	command := t.command("backup", "--gzip", "--immediate-checkpoint",
 		"--host="+t.server.SocketDir, fmt.Sprint("--port=", t.server.Port), "--user="+t.server.User)
 	// The backup ends with its session, which is idle while the files are copied.

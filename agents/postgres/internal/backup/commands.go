@@ -12,7 +12,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
 )
 
 // Commands are shell commands that run a tool such as WAL-G. Each gets CAIRN_GROUP and CAIRN_SHARD in its
@@ -76,11 +76,11 @@ func (t commandTool) Fetch(ctx context.Context, name, path string) error {
 }
 
 func (t commandTool) History(ctx context.Context, timeline uint32) (string, error) {
-	dir, err := supervisor.MakeScratch("", "postgres")
+	dir, err := datadir.MakeScratch("", "postgres")
 	if err != nil {
 		return "", err
 	}
-	defer supervisor.RemoveScratch(dir)
+	defer datadir.RemoveScratch(dir)
 	name := fmt.Sprintf("%08X.history", timeline)
 	if err := t.Fetch(ctx, name, filepath.Join(dir, name)); err != nil {
 		return "", err

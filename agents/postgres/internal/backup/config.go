@@ -11,7 +11,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // ErrNoSecret means that an option refers to a secret that the node has not sent.
@@ -126,7 +126,7 @@ func installFile(path, text string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
-	_, err := supervisor.WriteFile(path, text)
+	_, err := disk.WriteFile(path, text)
 	return err
 }
 

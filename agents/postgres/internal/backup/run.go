@@ -10,7 +10,8 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
 // Exit codes with which a tool reports that the archive lacks a file.
@@ -37,7 +38,7 @@ func run(ctx context.Context, title, dir string, argv ...string) ([]byte, error)
 
 // runWithStderr is like run, and leaves the program's messages in a buffer.
 func runWithStderr(ctx context.Context, stderr *bytes.Buffer, title, dir string, argv ...string) ([]byte, error) {
-	cmd := supervisor.Command(ctx, argv[0], argv[1:]...)
+	cmd := process.Command(ctx, argv[0], argv[1:]...)
 	cmd.Dir, cmd.Stderr, cmd.WaitDelay = dir, stderr, outputWait
 	out, err := cmd.Output()
 	messages := earlyMessages.Find(out)
@@ -92,6 +93,6 @@ func stopOnError(command, notFoundPattern string) string {
 }
 
 func removeSignalFiles(dir string) error {
-	return errors.Join(supervisor.RemoveFile(filepath.Join(dir, "recovery.signal")),
-		supervisor.RemoveFile(filepath.Join(dir, "standby.signal")))
+	return errors.Join(disk.RemoveFile(filepath.Join(dir, "recovery.signal")),
+		disk.RemoveFile(filepath.Join(dir, "standby.signal")))
 }

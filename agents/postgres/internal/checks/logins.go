@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // A server that refuses logins
@@ -31,7 +31,7 @@ func (p loginProbe) run(ctx context.Context, c shard.Copy, due <-chan struct{}) 
 	failures, refusedAll := 0, false
 	for {
 		if failures > 0 {
-			_ = supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval))
+			_ = tasks.Wait(ctx, tasks.Aligned(local.ProbeInterval))
 		} else {
 			select {
 			case <-due:

@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // loopbackCheck finds out whether the host of Config.Listen is a loopback address although other copies are on other
@@ -19,12 +19,12 @@ import (
 //
 // The check keeps the first address that it has resolved, because the agent and its servers keep their sockets too.
 type loopbackCheck struct {
-	address supervisor.Guarded[netip.Addr]
+	address tasks.Guarded[netip.Addr]
 }
 
 // run updates the copy's warning until ctx ends, or the result is final.
 func (l *loopbackCheck) run(ctx context.Context, in *local.Instance) {
-	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
+	for tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil {
 		own := l.address.Load()
 		if !own.IsValid() {
 			own = resolveHost(ctx, in.Config().Listen)

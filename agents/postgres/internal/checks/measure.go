@@ -7,14 +7,15 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // measure runs until ctx ends. It regularly measures the size of the copy, updates the warnings about its files and
 // processes, and rotates the server's log.
 func (w *Watcher) measure(ctx context.Context) {
 	// The first pauses are short, because a new copy grows.
-	for interval := supervisor.Tick; ; interval = supervisor.NextPause(interval, supervisor.Tick, measureInterval) {
+	for interval := tasks.Tick; ; interval = tasks.NextPause(interval, tasks.Tick, measureInterval) {
 		hadData := w.local.State().HasData()
 		bytes, unreadable, full := int64(0), "", ""
 		for _, dir := range append([]string{w.local.Server().RealPath()}, w.local.Server().TablespaceDirs()...) {
@@ -43,12 +44,12 @@ func (w *Watcher) measure(ctx context.Context) {
 		if err := w.archive.ReviewDamage(ctx); err != nil && ctx.Err() == nil {
 			w.local.Log().Warn("cannot check the pages that were damaged", "error", err)
 		}
-		if err := supervisor.RotateLog(w.local.Server().LogFile); err != nil {
+		if err := process.RotateLog(w.local.Server().LogFile); err != nil {
 			w.local.Log().Warn("cannot rotate the server's log", "error", err)
 		}
 		// The end of a clone ends the pause, so that a new standby does not report the size of an empty directory.
 		for start := time.Now(); time.Since(start) < interval && w.local.State().HasData() == hadData; {
-			if supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) != nil {
+			if tasks.Wait(ctx, tasks.Aligned(tasks.Tick)) != nil {
 				return
 			}
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local/localtest"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 func TestLargeCopyReportsLongCopyTime(t *testing.T) {
@@ -39,7 +39,7 @@ func TestCopyIsMeasuredWhenItsCloneEnds(t *testing.T) {
 		if err := in.Record(durable.CloneInstalled{}); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(2 * supervisor.Tick)
+		time.Sleep(2 * tasks.Tick)
 	})
 	if got := in.Observed().Bytes; got != 100 {
 		t.Errorf("got %d bytes, want 100", got)

@@ -6,14 +6,14 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // watchPostmaster keeps local.Instance.IsHung up to date until ctx ends. The agent's sessions cannot show that the
 // postmaster hangs: they are open already. It sends to loginsDue when the logins need a test.
 func (w *Watcher) watchPostmaster(ctx context.Context, loginsDue chan<- struct{}) {
 	var schedule probeSchedule
-	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
+	for tasks.Wait(ctx, tasks.Aligned(local.ProbeInterval)) == nil {
 		port, logins := schedule.next(time.Now(), w.local.Server().ReadPostmaster())
 		if logins {
 			select {
@@ -23,7 +23,7 @@ func (w *Watcher) watchPostmaster(ctx context.Context, loginsDue chan<- struct{}
 		}
 		if port {
 			w.testPort(ctx)
-			_ = supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) // the processes of the tests exit
+			_ = tasks.Wait(ctx, tasks.Aligned(tasks.Tick)) // the processes of the tests exit
 			schedule.settle(w.local.Server().ReadPostmaster())
 		}
 	}
@@ -34,7 +34,7 @@ func (w *Watcher) testPort(ctx context.Context) {
 	answered := make(chan struct{})
 	go func() {
 		defer close(answered)
-		for !w.local.AcceptsConnection(ctx) && supervisor.Wait(ctx, supervisor.Tick) == nil {
+		for !w.local.AcceptsConnection(ctx) && tasks.Wait(ctx, tasks.Tick) == nil {
 		}
 	}()
 	if pid, hung := w.awaitPostmaster(answered); hung {
@@ -54,13 +54,13 @@ func (w *Watcher) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool)
 		select {
 		case <-answered:
 			return 0, false
-		case <-time.After(supervisor.Tick):
+		case <-time.After(tasks.Tick):
 		}
 		now := server.ReadProcess(before.PID)
 		if (now.State == "R" || now.Work != before.Work) && !w.local.Server().IsStopping() {
-			waited += supervisor.Tick / local.BusyFactor
+			waited += tasks.Tick / local.BusyFactor
 		} else {
-			waited += supervisor.Tick
+			waited += tasks.Tick
 		}
 	}
 	return before.PID, true

@@ -13,7 +13,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // CREATE TABLESPACE
@@ -25,7 +26,7 @@ const tablespaceAccepted = "ok"
 
 // serveTablespaceChecks answers the module until ctx ends.
 func (w *Watcher) serveTablespaceChecks(ctx context.Context) {
-	_ = supervisor.RemoveFile(w.local.ModuleSocket()) // if this fails, ListenUnix returns an error
+	_ = disk.RemoveFile(w.local.ModuleSocket()) // if this fails, ListenUnix returns an error
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: w.local.ModuleSocket()})
 	if err != nil {
 		w.local.Log().Warn("cannot check new tablespaces, so they are refused", "error", err)
@@ -37,7 +38,7 @@ func (w *Watcher) serveTablespaceChecks(ctx context.Context) {
 	for ctx.Err() == nil {
 		conn, err := l.Accept()
 		if err != nil {
-			_ = supervisor.Wait(ctx, supervisor.Tick)
+			_ = tasks.Wait(ctx, tasks.Tick)
 			continue
 		}
 		_ = conn.SetDeadline(time.Now().Add(server.InspectTimeout + session.QueryTimeout))
@@ -67,7 +68,7 @@ func (w *Watcher) checkLocation(ctx context.Context, location string) error {
 	if err != nil {
 		return fmt.Errorf("on the primary: %w", errors.Unwrap(err))
 	}
-	defer supervisor.RemoveFile(marker.Name())
+	defer disk.RemoveFile(marker.Name())
 	defer marker.Close()
 	c := p.Members.Load()
 	for _, m := range c.Members {

@@ -18,7 +18,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/routing"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Could this copy take over now?
@@ -55,7 +57,7 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 		go w.serveTablespaceChecks(ctx)
 	}
 	checkedAt := time.Now()
-	for last := w.local.Status(); supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil; {
+	for last := w.local.Status(); tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil; {
 		w.checkExpiry()
 		var err error
 		if w.local.State().Phase == durable.Whole {
@@ -146,7 +148,7 @@ func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 		}
 	}
 	for _, l := range i.local.Server().TablespaceLinks() {
-		if !supervisor.Exists(l.Location) {
+		if !disk.Exists(l.Location) {
 			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", l.Location), nil
 		}
 	}
@@ -240,10 +242,10 @@ func (i *inspector) checkVirtualIPs(ctx context.Context, conn *pgx.Conn) (proble
 		if err := conn.QueryRow(ctx, "show listen_addresses").Scan(&listen); err != nil {
 			return "", err
 		}
-		if err := supervisor.CheckAddress(address); err != nil {
-			problem = supervisor.VirtualIPProblem(address, err)
+		if err := routing.CheckAddress(address); err != nil {
+			problem = routing.VirtualIPProblem(address, err)
 		} else if !listensOnAll(listen, address) {
-			problem = supervisor.VirtualIPProblem(address, fmt.Errorf("listen_addresses is %q: set it to '*'", listen))
+			problem = routing.VirtualIPProblem(address, fmt.Errorf("listen_addresses is %q: set it to '*'", listen))
 		}
 	}
 	if i.local.State().IsPrimary() {

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Parameters and backups
@@ -105,7 +105,7 @@ func (a AutoConf) SetTarget(stop map[string]string) error {
 		"recovery_target": "", "recovery_target_inclusive": "", "recovery_target_lsn": "",
 		"recovery_target_name": "", "recovery_target_time": "", "recovery_target_xid": "",
 	})
-	_, err = supervisor.WriteFile(a.server.Path(AutoFile), others+FormatParameters(stop))
+	_, err = disk.WriteFile(a.server.Path(AutoFile), others+FormatParameters(stop))
 	return err
 }
 
@@ -113,7 +113,7 @@ func (a AutoConf) SetTarget(stop map[string]string) error {
 func (a AutoConf) AppendParameters(p map[string]string) error {
 	old, err := os.ReadFile(a.server.Path("postgresql.auto.conf"))
 	if err == nil {
-		_, err = supervisor.WriteFile(a.server.Path("postgresql.auto.conf"), string(old)+FormatParameters(p))
+		_, err = disk.WriteFile(a.server.Path("postgresql.auto.conf"), string(old)+FormatParameters(p))
 	}
 	return err
 }

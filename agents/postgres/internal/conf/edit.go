@@ -10,7 +10,8 @@ import (
 
 	"github.com/google/renameio/v2"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // EditFile replaces a file that others write too with the result of edit. A missing file counts as empty. An
@@ -19,7 +20,7 @@ import (
 // to otherWriterWait, and any other edit is left to the next upkeep.
 func EditFile(path string, urgent bool, edit func(old string) string) (changed bool, err error) {
 	start := time.Now()
-	err = supervisor.Poll(context.Background(), func() (done bool, _ error) {
+	err = tasks.Poll(context.Background(), func() (done bool, _ error) {
 		content, err := os.ReadFile(path)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return false, err
@@ -49,7 +50,7 @@ func isAltered(path, old string) bool {
 	return string(now) != old
 }
 
-// replaceFileIf is like supervisor.WriteFile, but checks a condition after the slow sync, just before the rename.
+// replaceFileIf is like disk.WriteFile, but checks a condition after the slow sync, just before the rename.
 func replaceFileIf(path, content string, condition func() bool) (replaced bool, _ error) {
 	dir := filepath.Dir(path)
 	tmp, err := renameio.NewPendingFile(path, renameio.WithTempDir(dir), renameio.WithPermissions(0o600),
@@ -65,5 +66,5 @@ func replaceFileIf(path, content string, condition func() bool) (replaced bool, 
 	if err := os.Rename(tmp.Name(), path); err != nil { // CloseAtomicallyReplace would sync again
 		return false, err
 	}
-	return true, supervisor.SyncDir(dir)
+	return true, disk.SyncDir(dir)
 }

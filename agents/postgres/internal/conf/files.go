@@ -4,7 +4,7 @@ import (
 	"os"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // LocalFiles belong to a node, but clones and rewinds replace them with those of the primary.
@@ -27,7 +27,7 @@ func ReadFiles(s server.Server) map[string]string {
 // WriteFiles writes the result of ReadFiles to the data directory of a server.
 func WriteFiles(s server.Server, files map[string]string) error {
 	for name, content := range files {
-		if _, err := supervisor.WriteFile(s.Path(name), content); err != nil {
+		if _, err := disk.WriteFile(s.Path(name), content); err != nil {
 			return err
 		}
 	}

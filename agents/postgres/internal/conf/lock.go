@@ -10,7 +10,7 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // The lock of the parameters
@@ -54,7 +54,7 @@ func awaitLock(fd uintptr, log *slog.Logger) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	terminator.Go(func() {
-		for supervisor.Wait(ctx, alterSystemWait) == nil {
+		for tasks.Wait(ctx, alterSystemWait) == nil {
 			holder := syscall.Flock_t{Type: syscall.F_WRLCK}
 			if syscall.FcntlFlock(fd, syscall.F_GETLK, &holder) == nil && holder.Pid > 0 {
 				log.Warn("ending a session whose ALTER SYSTEM delays a change of the parameters", "pid", holder.Pid)

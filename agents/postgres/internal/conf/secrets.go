@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 var (
@@ -36,7 +36,7 @@ func (c *Config) ExposedSecrets() string {
 	}
 	var problems []string
 	for _, path := range files {
-		if !supervisor.IsPublic(path) {
+		if !disk.IsPublic(path) {
 			continue
 		}
 		content, _ := os.ReadFile(path) // if the agent cannot read the file, then not every account can

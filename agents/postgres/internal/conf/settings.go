@@ -12,7 +12,7 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
 )
 
 // Settings
@@ -106,11 +106,11 @@ func checkParameter(name, value string) error {
 
 // CheckParameters lets one version of PostgreSQL parse the parameters.
 func CheckParameters(ctx context.Context, p server.Programs, s *Settings) error {
-	dir, err := supervisor.MakeScratch("", "postgres")
+	dir, err := datadir.MakeScratch("", "postgres")
 	if err != nil {
 		return err
 	}
-	defer supervisor.RemoveScratch(dir)
+	defer datadir.RemoveScratch(dir)
 	for name, content := range map[string]string{
 		"postgresql.conf":      FormatParameters(s.Parameters),
 		"postgresql.auto.conf": "",

@@ -15,7 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // FileSettings are the parameters with which a server would start now. They may differ from the running ones.
@@ -74,7 +74,7 @@ func (f FileSettings) CheckLibraries(s server.Server, libDir string) string {
 				path = filepath.Join(libDir, name)
 			}
 			path = s.Resolve(path)
-			if !supervisor.Exists(path) && !supervisor.Exists(path+".so") {
+			if !disk.Exists(path) && !disk.Exists(path+".so") {
 				return fmt.Sprintf("the library %q of %s is not installed", name, parameter)
 			}
 		}

@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Reviewer checks declarations against one machine.
@@ -96,11 +97,11 @@ func (r Reviewer) checkInitdb(ctx context.Context, old, next *conf.Settings, exi
 }
 
 func (r Reviewer) tryInitdb(ctx context.Context, options conf.Initdb) error {
-	dir, err := supervisor.MakeScratch("", "postgres")
+	dir, err := datadir.MakeScratch("", "postgres")
 	if err != nil {
 		return err
 	}
-	defer supervisor.RemoveScratch(dir)
+	defer datadir.RemoveScratch(dir)
 	options.WALSegmentSize = 1
 	_, err = server.Server{Bin: r.Versions[0].Bin}.Run(ctx, "initdb", append(options.Args(), "--no-sync", "-D", dir)...)
 	return err
@@ -148,7 +149,7 @@ func (r Reviewer) checkExtensions(ctx context.Context, spec Spec, found *problem
 			}
 			for _, e := range spec.Databases[name].Extensions {
 				control := filepath.Join(strings.TrimSpace(shared), "extension", e.Name+".control")
-				if !e.Absent && plainName.MatchString(e.Name) && !supervisor.Exists(control) {
+				if !e.Absent && plainName.MatchString(e.Name) && !disk.Exists(control) {
 					found.add(objectPath("databases", name, "extensions"), "%s is not installed for PostgreSQL %d",
 						e.Name, version.Major)
 				}

@@ -13,7 +13,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Adoption
@@ -44,12 +45,12 @@ func (in *Instance) InspectForeign(ctx context.Context) (_ *pgx.Conn, f ForeignS
 		return nil, f, err
 	}
 	if !in.server.Running() {
-		return nil, f, supervisor.Refuse("adopt: no server of user %s runs in %s: start it",
+		return nil, f, tasks.Refuse("adopt: no server of user %s runs in %s: start it",
 			in.machine.Account.Superuser, in.server.Data)
 	}
 	conn, err := in.dialer.Connect(ctx)
 	if err != nil {
-		return nil, f, supervisor.Refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`",
+		return nil, f, tasks.Refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`",
 			err, in.machine.Account.Superuser)
 	}
 	// The agent must remember the server's addresses if they come from one of two sources that will not last. The
@@ -71,26 +72,26 @@ func (in *Instance) InspectForeign(ctx context.Context) (_ *pgx.Conn, f ForeignS
 	switch {
 	case err != nil:
 	case f.HasPatroni: // even a paused Patroni rewrites the settings for replication
-		err = supervisor.Refuse(
+		err = tasks.Refuse(
 			"adopt: Patroni still manages the server in %s: run patronictl pause --wait, then stop Patroni",
 			in.server.Data)
 	case f.Port != in.port:
-		err = supervisor.Refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen",
+		err = tasks.Refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen",
 			in.server.Data, f.Port, in.id, in.port)
 	case in.CheckPort() == nil: // the port is free, so the server is not listening there
-		err = supervisor.Refuse(
+		err = tasks.Refuse(
 			"adopt: the server in %s does not listen on %s: change its listen_addresses, and restart it",
 			in.server.Data, in.host)
 	case f.RecoveryTarget != "":
-		err = supervisor.Refuse(
+		err = tasks.Refuse(
 			"adopt: the server in %s has a %s, at which a standby would stop: remove it, and restart the server",
 			in.server.Data, f.RecoveryTarget)
 	case f.Libraries != "" && !listed && !strings.Contains(f.Libraries, "cairn"):
-		err = supervisor.Refuse(
+		err = tasks.Refuse(
 			"adopt: the server in %s loads libraries: add `shared_preload_libraries: %s` to parameters",
 			in.server.Data, f.Libraries)
-	case !f.Standby && supervisor.Exists(in.server.Path("standby.signal")):
-		err = supervisor.Refuse(
+	case !f.Standby && disk.Exists(in.server.Path("standby.signal")):
+		err = tasks.Refuse(
 			"adopt: the primary in %s is managed by another agent, or %s was deleted: stop the server, and start it again",
 			in.server.Data, in.dir)
 	}
@@ -104,7 +105,7 @@ func (in *Instance) InspectForeign(ctx context.Context) (_ *pgx.Conn, f ForeignS
 // primary.
 func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok bool, err error) {
 	if phase := in.State().Phase; !in.adopts || phase != durable.Absent && phase != durable.Empty ||
-		supervisor.IsEmpty(in.server.Data) {
+		disk.IsEmpty(in.server.Data) {
 		return held, false, nil
 	}
 	conn, f, err := in.InspectForeign(ctx)
@@ -117,7 +118,7 @@ func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 	} else if in.State().Phase == durable.Empty {
 		// Cairn has already told this copy to follow another leader. This primary has an unrelated history, so its
 		// position must not be compared with the positions of the other copies.
-		return held, false, supervisor.Refuse("%s is not a standby of the shard's leader: it was left alone",
+		return held, false, tasks.Refuse("%s is not a standby of the shard's leader: it was left alone",
 			in.server.Data)
 	}
 	err = conn.QueryRow(ctx, "select "+session.SQLTimeline+", "+session.SQLFlushed).
@@ -155,7 +156,7 @@ func (in *Instance) Release() error {
 	in.server.SignalAll(server.AnyTitle, syscall.SIGCONT)
 	in.warnings.Setf(TopicProblem, "%v", ErrReleased)
 	if st.IsPrimary() {
-		if err := supervisor.RemoveFile(in.server.Path("standby.signal")); err != nil {
+		if err := disk.RemoveFile(in.server.Path("standby.signal")); err != nil {
 			return err
 		}
 	}

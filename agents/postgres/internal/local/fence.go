@@ -11,7 +11,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Fence refuses all epochs below e, and returns what the copy holds.
@@ -60,7 +61,7 @@ func (in *Instance) Disconnect(ctx context.Context) error {
 	if err := in.Configure(Role{}); err != nil {
 		return err
 	}
-	err := supervisor.Poll(ctx, func() (bool, error) {
+	err := tasks.Poll(ctx, func() (bool, error) {
 		gone := in.server.SignalAll("walreceiver", syscall.SIGTERM) == 0
 		if !gone {
 			in.server.SignalAll("walreceiver", syscall.SIGCONT) // a suspended process cannot handle SIGTERM
@@ -94,7 +95,7 @@ func (in *Instance) ShutDownFenced(ctx context.Context, term *Leadership) {
 	in.killed = true
 	in.server.Signal(syscall.SIGINT)
 	start := time.Now()
-	_ = supervisor.Poll(ctx, func() (bool, error) { // after an error, the server is killed
+	_ = tasks.Poll(ctx, func() (bool, error) { // after an error, the server is killed
 		in.server.SignalAll("walsender", syscall.SIGTERM) // they would wait for standbys that follow another primary
 		stuck := time.Since(start) > sessionsExitTimeout &&
 			slices.ContainsFunc(in.server.ReadProcesses(), server.Process.IsSession)
@@ -108,8 +109,8 @@ func (in *Instance) KillPrimary(ctx context.Context) error {
 	switch st := in.State(); {
 	case !st.IsPrimary():
 		return nil
-	case st.Paused && !supervisor.Exists(in.server.Path("postmaster.pid")) &&
-		supervisor.Exists(in.server.Path("standby.signal")):
+	case st.Paused && !disk.Exists(in.server.Path("postmaster.pid")) &&
+		disk.Exists(in.server.Path("standby.signal")):
 		// An operator has stopped the server. Any processes belong to the operator's restart, which comes up as a
 		// standby, so do not kill them.
 		return in.Record(durable.PrimaryStopped{})

@@ -15,7 +15,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 var recoveringTitle = regexp.MustCompile(` recovering ([0-9A-F]{24})$`)
@@ -72,7 +73,7 @@ func (in *Instance) CheckListening(ctx context.Context, conn *pgx.Conn) error {
 		addresses == in.host || addresses == "*" {
 		return err
 	}
-	dialer := net.Dialer{Timeout: supervisor.Tick}
+	dialer := net.Dialer{Timeout: tasks.Tick}
 	probe, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
 	if errors.Is(err, syscall.ECONNREFUSED) {
 		return fmt.Errorf("the server does not listen on %s, but on %q: correct listen_addresses", in.host, addresses)
@@ -99,7 +100,7 @@ func (in *Instance) ObserveLocalReplay() {
 
 // WatchDisks starts the tests of the copy's disks. Only the first call has an effect.
 func (in *Instance) WatchDisks() {
-	in.disks.Start(supervisor.DiskConfig{
+	in.disks.Start(disk.WatchConfig{
 		Essential: func() []string { return []string{in.server.Data, in.server.Path("pg_wal"), in.dir} },
 		Secondary: func() (dirs []string) {
 			for _, l := range in.server.TablespaceLinks() {

@@ -11,10 +11,11 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
-// Suffixes of the scratch directories beside the data directory. The previous data has supervisor.OldSuffix until the
+// Suffixes of the scratch directories beside the data directory. The previous data has datadir.OldSuffix until the
 // new copy is whole.
 const (
 	NewSuffix    = ".cairn-new"    // while initdb or a clone writes it
@@ -52,7 +53,7 @@ func (in *Instance) Install(next server.Server, installed durable.Event) error {
 	if err := in.dirs.RemoveOldData(); err != nil {
 		return err
 	}
-	kept, err := in.Vacate(func(l supervisor.Label) error {
+	kept, err := in.Vacate(func(l datadir.Label) error {
 		if in.server.SystemID() != id {
 			return errors.New("the leader has another database")
 		}
@@ -86,7 +87,7 @@ func (in *Instance) MoveIn(next server.Server, suffix string, e shard.Epoch) err
 	if err := in.Data().Install(next.Data); err != nil {
 		return err
 	}
-	in.Data().SetLabel(e, supervisor.Redundant)
+	in.Data().SetLabel(e, datadir.Redundant)
 	return nil
 }
 
@@ -98,7 +99,7 @@ func (in *Instance) forgetSourcePaths(clone server.Server) error {
 	}
 	content, err := os.ReadFile(clone.Path("postgresql.conf"))
 	if err == nil {
-		_, err = supervisor.WriteFile(clone.Path("postgresql.conf"),
+		_, err = disk.WriteFile(clone.Path("postgresql.conf"),
 			authenticationFileLine.ReplaceAllString(string(content), ""))
 	}
 	return err

@@ -22,6 +22,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Instance is the copy of one shard: its server, its files and its state. Calls from Cairn run one at a time. Between
@@ -39,17 +42,17 @@ type Instance struct {
 	wal      wal.Dir
 	dirs     *Directories
 	dialer   *session.Dialer
-	calls    *supervisor.Calls
-	warnings *supervisor.Warnings
+	calls    *tasks.Calls
+	warnings *health.Warnings
 	recorder *recorder
 
 	self       session.SelfStandby // a primary starts it, and fencing stops it
-	disks      supervisor.DiskWatch
+	disks      disk.Watch
 	latestCopy atomic.Pointer[shard.Copy]
 	leadership atomic.Pointer[Leadership]
 	hungPID    atomic.Int64 // pid of a postmaster that accepts no connections, or 0
-	archiving  supervisor.Guarded[ArchiveSettings]
-	observed   supervisor.Guarded[Observation]
+	archiving  tasks.Guarded[ArchiveSettings]
+	observed   tasks.Guarded[Observation]
 
 	stamping  sync.Mutex                     // held by AdvanceStamp
 	stampedAt atomic.Pointer[shard.Position] // the observed position at the last stamp; nil if a stamp is due anyway
@@ -92,10 +95,10 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 		log:      log,
 		server:   s,
 		wal:      wal.Of(s),
-		calls:    supervisor.NewCalls(),
-		warnings: supervisor.NewWarnings(log),
+		calls:    tasks.NewCalls(),
+		warnings: health.NewWarnings(log),
 	}
-	store, err := supervisor.OpenStore[durable.State](dir, &in.files)
+	store, err := disk.OpenStore[durable.State](dir, &in.files)
 	if err != nil {
 		return nil, err
 	}
@@ -164,7 +167,7 @@ func (in *Instance) CheckData(ctx context.Context) error {
 	dir := in.inspectDirectory(st)
 	switch classify(st, dir) {
 	case unknownData:
-		return supervisor.Refuse(
+		return tasks.Refuse(
 			"%s contains data that this agent has not created: move it away, or list it under adopt",
 			in.server.Data)
 	case returned:
@@ -182,12 +185,12 @@ func (in *Instance) CheckData(ctx context.Context) error {
 		}
 		return in.Record(durable.DataVanished{})
 	case otherCluster:
-		return supervisor.Refuse(
+		return tasks.Refuse(
 			"%s belongs to another cluster (system identifier %d, not %d): move it away, or run cairn shard rebuild",
 			in.server.Data, dir.systemID, st.SystemID)
 	case promotedByHand:
 		// Its timeline may collide with one that Cairn assigns, so the server must neither lead nor follow.
-		refused := supervisor.Refuse("%s was promoted by hand, and was stopped: "+
+		refused := tasks.Refuse("%s was promoted by hand, and was stopped: "+
 			"run cairn shard rebuild, which keeps this data", in.server.Data)
 		return errors.Join(refused, in.server.Stop(ctx))
 	}
@@ -200,12 +203,12 @@ func (in *Instance) inspectDirectory(st durable.State) directoryFacts {
 	dir := directoryFacts{adopts: in.adopts}
 	switch {
 	case st.Phase == durable.Absent && !in.adopts:
-		dir.empty = supervisor.IsEmpty(in.server.Data)
+		dir.empty = disk.IsEmpty(in.server.Data)
 	case st.HasData(), st.Phase == durable.Lost && st.WasWhole:
 		dir.systemID = in.server.SystemID()
 		dir.labelledAt = in.Data().Label().Epoch
-		dir.isStandby = supervisor.Exists(in.server.Path("standby.signal"))
-		dir.hasVersion = supervisor.Exists(in.server.Path("PG_VERSION")) // last, in case the directory is disappearing
+		dir.isStandby = disk.Exists(in.server.Path("standby.signal"))
+		dir.hasVersion = disk.Exists(in.server.Path("PG_VERSION")) // last, in case the directory is disappearing
 	}
 	return dir
 }
@@ -213,7 +216,7 @@ func (in *Instance) inspectDirectory(st durable.State) directoryFacts {
 // PromotedByHand reports whether a standby has left recovery without the agent.
 func (in *Instance) PromotedByHand() bool {
 	st := in.State()
-	return st.HasData() && !st.IsPrimary() && !supervisor.Exists(in.server.Path("standby.signal"))
+	return st.HasData() && !st.IsPrimary() && !disk.Exists(in.server.Path("standby.signal"))
 }
 
 // WantsDelay reports whether the copy should be delayed once it is whole.

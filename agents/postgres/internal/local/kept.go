@@ -9,12 +9,13 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Deleting and keeping data
 //
-// supervisor.DataDir decides whether a data directory is deleted or kept. This file tells it what PostgreSQL adds. Data
+// datadir.Dir decides whether a data directory is deleted or kept. This file tells it what PostgreSQL adds. Data
 // that may have commits which no other copy has is kept until an operator deletes it:
 //
 //	data.cairn-kept-TIME            a data directory, listed as SHARD-data-TIME
@@ -37,29 +38,29 @@ var keptParameters = map[string]string{
 }
 
 // Data returns the data directory, and what was set aside from it.
-func (in *Instance) Data() *supervisor.DataDir { return in.dirs.data }
+func (in *Instance) Data() *datadir.Dir { return in.dirs.data }
 
 // LabelRedundant records that the leader has every commit of this copy that may have been acknowledged, or that those
 // which it lacks are saved. The caller has just found that out from the directory, or from a server that runs on it.
-func (in *Instance) LabelRedundant() { in.Data().SetLabel(in.State().Epoch, supervisor.Redundant) }
+func (in *Instance) LabelRedundant() { in.Data().SetLabel(in.State().Epoch, datadir.Redundant) }
 
-// ProveRedundant is the supervisor.Proof for a copy that Cairn has removed.
-func (in *Instance) ProveRedundant(l supervisor.Label) error {
+// ProveRedundant is the datadir.Proof for a copy that Cairn has removed.
+func (in *Instance) ProveRedundant(l datadir.Label) error {
 	switch st := in.State(); {
 	case in.server.SystemID() != st.SystemID:
 		return errors.New("it belongs to another cluster, or its control file is damaged")
 	case st.Superseded:
 		return errors.New("the shard was recovered from another copy")
-	case !supervisor.Exists(in.server.Path("standby.signal")): // even a primary has that file
+	case !disk.Exists(in.server.Path("standby.signal")): // even a primary has that file
 		return errors.New("it was promoted by hand")
 	default:
-		return supervisor.RedundantAt(st.Epoch)(l)
+		return datadir.RedundantAt(st.Epoch)(l)
 	}
 }
 
-// ProveReplaceable is the supervisor.Proof for a copy that is about to be rewound or cloned. Without synchronous
+// ProveReplaceable is the datadir.Proof for a copy that is about to be rewound or cloned. Without synchronous
 // commits, even a standby may have acknowledged commits that a later leader lacks.
-func (in *Instance) ProveReplaceable(l supervisor.Label) error {
+func (in *Instance) ProveReplaceable(l datadir.Label) error {
 	st, c := in.State(), in.LatestCopy()
 	if l.Epoch < st.Epoch && (c == nil || c.Async || st.Upstream != "") {
 		return errors.New("it was not compared with the present leader")
@@ -69,7 +70,7 @@ func (in *Instance) ProveReplaceable(l supervisor.Label) error {
 
 // Vacate clears the data of a stopped server, with its tablespaces, out of the way. It returns the path of the data if
 // it was kept. Otherwise, RemoveOldData deletes it.
-func (in *Instance) Vacate(proof supervisor.Proof) (kept string, _ error) {
+func (in *Instance) Vacate(proof datadir.Proof) (kept string, _ error) {
 	kept, err := in.Data().Vacate(proof)
 	if err != nil {
 		return kept, err
@@ -111,8 +112,8 @@ func (in *Instance) KeptSpoolDir(systemID uint64) string {
 	return filepath.Join(in.dir, keptWALDir, fmt.Sprint("unarchived-", systemID))
 }
 
-func (d *Directories) openData() *supervisor.DataDir {
-	return supervisor.NewDataDir(supervisor.DataDirConfig{
+func (d *Directories) openData() *datadir.Dir {
+	return datadir.New(datadir.Config{
 		Shard:      d.id,
 		Path:       d.server.Data,
 		StateDir:   d.stateDir,
@@ -121,9 +122,9 @@ func (d *Directories) openData() *supervisor.DataDir {
 		Parts:      d.partsOf,
 		BeforeMove: d.beforeMove,
 		InUse:      func(dir string) bool { return d.server.At(dir).Running() },
-		OtherKept: []supervisor.KeptPlace{
+		OtherKept: []datadir.KeptPlace{
 			{Kind: "wal", Parent: filepath.Join(d.stateDir, keptWALDir)},
-			{Kind: keptTablespace, Parent: d.stateDir, Prefix: keptTablespace + supervisor.KeptInfix},
+			{Kind: keptTablespace, Parent: d.stateDir, Prefix: keptTablespace + datadir.KeptInfix},
 		},
 	})
 }
@@ -133,7 +134,7 @@ func (d *Directories) partsOf(dir string) []string {
 }
 
 func (d *Directories) beforeMove(suffix string) error {
-	if supervisor.IsKept(suffix) {
+	if datadir.IsKept(suffix) {
 		if err := conf.AutoConfOf(d.server).AppendParameters(keptParameters); err != nil { // it may be damaged
 			d.log.Warn("cannot change the settings of the former data", "error", err)
 		}

@@ -8,7 +8,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // The parts of a copy
@@ -55,10 +57,10 @@ func (in *Instance) Dirs() *Directories { return in.dirs }
 func (in *Instance) Dialer() *session.Dialer { return in.dialer }
 
 // Calls returns what serializes the calls from Cairn, and runs the task between them.
-func (in *Instance) Calls() *supervisor.Calls { return in.calls }
+func (in *Instance) Calls() *tasks.Calls { return in.calls }
 
 // Disks returns the tests that WatchDisks starts.
-func (in *Instance) Disks() *supervisor.DiskWatch { return &in.disks }
+func (in *Instance) Disks() *disk.Watch { return &in.disks }
 
 // Warnings returns the warnings that Status reports.
-func (in *Instance) Warnings() *supervisor.Warnings { return in.warnings }
+func (in *Instance) Warnings() *health.Warnings { return in.warnings }

@@ -6,12 +6,12 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/internal/assert"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // recorder owns the durable state of a copy. It is the only code that writes state.json.
 type recorder struct {
-	store *supervisor.Store[durable.State]
+	store *disk.Store[durable.State]
 	stamp stampFile
 	log   *slog.Logger
 }

@@ -10,7 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 const (
@@ -219,7 +219,7 @@ func TestCheckDataRefusesWhatTheStateDoesNotDescribe(t *testing.T) {
 		in, _ := stampedCopy(t)
 		tamper(in)
 		want := in.State()
-		if err := in.Accept(t.Context(), 2); !supervisor.IsRefusal(err) || reopen(t, in).State() != want {
+		if err := in.Accept(t.Context(), 2); !tasks.IsRefusal(err) || reopen(t, in).State() != want {
 			t.Errorf("%s: got %+v and error %v, want a refusal", name, in.State(), err)
 		}
 	}

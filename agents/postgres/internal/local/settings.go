@@ -23,7 +23,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Role is the part of a server's settings that depends on its place in the shard.
@@ -211,7 +211,7 @@ func (in *Instance) writeParameters(p map[string]string) (changed bool, err erro
 		return false, err
 	}
 	defer unlock()
-	if changed, err = supervisor.WriteFile(in.server.Path(conf.PrivateFile), conf.FormatParameters(p)); err != nil {
+	if changed, err = disk.WriteFile(in.server.Path(conf.PrivateFile), conf.FormatParameters(p)); err != nil {
 		return false, err
 	}
 	autoChanged, err := conf.EditFile(in.server.Path(conf.AutoFile), urgent, withOurs)

@@ -9,7 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
 // DescribeSizing returns the result of conf.DescribeSizing for the running server.
@@ -52,8 +52,8 @@ func (in *Instance) nextSizing() (map[string]string, error) {
 // resources returns this copy's share of the machine. The copies have equal shares of the memory that the Cairn node
 // leaves.
 func (in *Instance) resources() (conf.Resources, error) {
-	var disk syscall.Statfs_t
-	if err := syscall.Statfs(in.server.Path("pg_wal"), &disk); err != nil {
+	var volume syscall.Statfs_t
+	if err := syscall.Statfs(in.server.Path("pg_wal"), &volume); err != nil {
 		return conf.Resources{}, err
 	}
 	entries, err := os.ReadDir(in.machine.Cfg.Directory)
@@ -64,9 +64,9 @@ func (in *Instance) resources() (conf.Resources, error) {
 		}
 	}
 	return conf.Resources{
-		MemoryBytes:  supervisor.ServerMemory() / max(copies, 1),
+		MemoryBytes:  process.ServerMemory() / max(copies, 1),
 		Cores:        runtime.GOMAXPROCS(0), // respects the affinity, and the quota of the cgroup
-		WALDiskBytes: int64(disk.Blocks) * int64(disk.Bsize),
+		WALDiskBytes: int64(volume.Blocks) * int64(volume.Bsize),
 	}, err
 }
 

@@ -11,7 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Stamps
@@ -112,7 +112,7 @@ func (file stampFile) write(stamp shard.Stamp) error {
 	path, text := string(file), fmt.Sprintf("%016x\n", uint64(stamp))
 	f, err := os.OpenFile(path, os.O_WRONLY, 0)
 	if errors.Is(err, fs.ErrNotExist) {
-		_, err = supervisor.WriteFile(path, text)
+		_, err = disk.WriteFile(path, text)
 		return err
 	} else if err != nil {
 		return err

@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/internal/assert"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // EnsureRunning starts the server as a standby, unless it is already running.
@@ -22,7 +22,7 @@ func (in *Instance) EnsureRunning(ctx context.Context) error {
 		return nil
 	}
 	if time.Since(in.lastStart) < startInterval {
-		return supervisor.AsRefusal(in.server.ExitError(server.StartFailure))
+		return tasks.AsRefusal(in.server.ExitError(server.StartFailure))
 	}
 	control, err := in.PrepareStart(ctx)
 	if err != nil {
@@ -67,7 +67,7 @@ func (in *Instance) PrepareStart(ctx context.Context) (control map[string]string
 func (in *Instance) CheckPort() error {
 	l, err := net.Listen("tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
 	if err != nil {
-		return supervisor.Refuse("%w: stop the process that uses the port, or change listen", err)
+		return tasks.Refuse("%w: stop the process that uses the port, or change listen", err)
 	}
 	return l.Close()
 }
@@ -83,7 +83,7 @@ func (in *Instance) StandbyOptions(ctx context.Context, control map[string]strin
 		out, err := in.server.Run(ctx, "postgres",
 			append([]string{"-C", limit.Name, "-D", in.server.Data}, in.ConfigOption()...)...)
 		if err != nil {
-			return nil, supervisor.AsRefusal(err)
+			return nil, tasks.AsRefusal(err)
 		}
 		if configured, _ := strconv.Atoi(strings.TrimSpace(out)); configured < needed {
 			options = append(options, fmt.Sprintf("--%s=%d", limit.Name, needed))
@@ -108,7 +108,7 @@ func (in *Instance) Start(ctx context.Context, options ...string) error {
 	in.killed = false
 	in.Observe(func(o *Observation) { o.Starts++ })
 	if err := in.server.Start(ctx, append(in.ConfigOption(), options...)); err != nil {
-		return supervisor.AsRefusal(err)
+		return tasks.AsRefusal(err)
 	}
 	return nil
 }

@@ -8,7 +8,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // Observation is what the agent has last seen of a copy.
@@ -33,7 +34,7 @@ type Observation struct {
 
 // The topics of warnings, in the order in which the status lists them.
 const (
-	TopicProblem supervisor.Topic = iota // why the copy neither leads nor streams
+	TopicProblem health.Topic = iota // why the copy neither leads nor streams
 	TopicDamage
 	TopicLoopback
 	TopicObstacle
@@ -67,7 +68,7 @@ const (
 )
 
 // riskTopics are the warnings that set shard.Status.AtRisk.
-var riskTopics = []supervisor.Topic{
+var riskTopics = []health.Topic{
 	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
 	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
 	TopicCertificate, TopicWALDirectory, TopicDamage,
@@ -129,7 +130,7 @@ func (in *Instance) Status() shard.Status {
 	st.Held.Missing = s.Phase == durable.Absent || s.Phase == durable.Lost
 	diskAnswers := in.disks.Check() == nil
 	st.Held.Missing = st.Held.Missing || diskAnswers && in.dirs.DataIsGone()
-	if st.SetAside != "" && (!diskAnswers || !supervisor.Exists(o.SetAsideDir)) {
+	if st.SetAside != "" && (!diskAnswers || !disk.Exists(o.SetAsideDir)) {
 		st.SetAside = ""
 	}
 	hungDisk := in.disks.Warning()

@@ -14,7 +14,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Tablespaces
@@ -35,7 +37,7 @@ import (
 type Directories struct {
 	id       shard.ID
 	server   server.Server
-	data     *supervisor.DataDir
+	data     *datadir.Dir
 	stateDir string
 	recorder *recorder
 	account  *session.Account
@@ -60,7 +62,7 @@ func (d *Directories) RecordOwnedDir(dir string) error {
 func (d *Directories) RecordLinkedTablespaces() error {
 	before := d.recorder.state()
 	dirs := append(before.OwnedDirs(), d.server.TablespaceDirs()...)
-	dirs = slices.DeleteFunc(dirs, func(dir string) bool { return !supervisor.Exists(dir) })
+	dirs = slices.DeleteFunc(dirs, func(dir string) bool { return !disk.Exists(dir) })
 	if d.DataIsGone() {
 		return nil
 	}
@@ -72,7 +74,7 @@ func (d *Directories) RemoveSibling(suffix string) error {
 	if err := d.data.RemoveScratch(d.server.RealPath() + suffix); err != nil {
 		return err
 	}
-	return d.release(func(dir string) bool { return strings.HasSuffix(dir, suffix) }, supervisor.RemoveScratch)
+	return d.release(func(dir string) bool { return strings.HasSuffix(dir, suffix) }, datadir.RemoveScratch)
 }
 
 // IsSiblingDir reports whether a directory is a result of SiblingDir.
@@ -92,12 +94,12 @@ func (d *Directories) CheckPlace(subject, location, version string) error {
 	var file syscall.Stat_t
 	switch dir := filepath.Join(location, version); {
 	case syscall.Stat(location, &file) != nil || int(file.Uid) != os.Geteuid():
-		return supervisor.Refuse("%s needs the directory %s on this machine: create or mount it, for the user %s",
+		return tasks.Refuse("%s needs the directory %s on this machine: create or mount it, for the user %s",
 			subject, location, d.account.Superuser)
 	case d.server.SharesTablespace(dir):
-		return supervisor.Refuse("%s needs %s, which another server on this machine uses", subject, dir)
-	case !supervisor.IsEmpty(dir) && !slices.Contains(owned, dir):
-		return supervisor.Refuse("%s needs %s, which has files of another copy: move it away", subject, dir)
+		return tasks.Refuse("%s needs %s, which another server on this machine uses", subject, dir)
+	case !disk.IsEmpty(dir) && !slices.Contains(owned, dir):
+		return tasks.Refuse("%s needs %s, which has files of another copy: move it away", subject, dir)
 	}
 	return nil
 }
@@ -107,7 +109,7 @@ func (d *Directories) StageTablespaces(all []Tablespace) (options []string, _ er
 	escape := strings.NewReplacer("=", `\=`).Replace
 	for _, t := range all {
 		dir := d.SiblingDir(t.Local, NewSuffix)
-		if err := errors.Join(supervisor.RemoveScratch(dir), os.Mkdir(dir, 0o700), d.RecordOwnedDir(dir)); err != nil {
+		if err := errors.Join(datadir.RemoveScratch(dir), os.Mkdir(dir, 0o700), d.RecordOwnedDir(dir)); err != nil {
 			return nil, err
 		}
 		options = append(options, "--tablespace-mapping="+escape(t.Location)+"="+escape(dir))
@@ -121,14 +123,14 @@ func (d *Directories) NewData() server.Server {
 }
 
 // RemoveOldData deletes the data that a clone or an upgrade has replaced.
-func (d *Directories) RemoveOldData() error { return d.RemoveSibling(supervisor.OldSuffix) }
+func (d *Directories) RemoveOldData() error { return d.RemoveSibling(datadir.OldSuffix) }
 
 // RemoveNewData deletes what an unfinished initdb or clone has written.
 func (d *Directories) RemoveNewData() error { return d.RemoveSibling(NewSuffix) }
 
 // DataIsGone reports whether the state promises data that the directory does not have.
 func (d *Directories) DataIsGone() bool {
-	return d.recorder.state().HasData() && !supervisor.Exists(d.server.Path("PG_VERSION"))
+	return d.recorder.state().HasData() && !disk.Exists(d.server.Path("PG_VERSION"))
 }
 
 // moveTablespaces moves the version directories of a stopped server from their locations to their SiblingDir. The data
@@ -140,9 +142,9 @@ func (d *Directories) moveTablespaces(suffix string) error {
 		var err error
 		switch {
 		case d.IsSiblingDir(l.Location): // an interrupted call has moved it
-		case !supervisor.Exists(dir) && !supervisor.Exists(filepath.Join(aside, version)):
+		case !disk.Exists(dir) && !disk.Exists(filepath.Join(aside, version)):
 		case d.server.SharesTablespace(dir):
-		case supervisor.IsKept(suffix):
+		case datadir.IsKept(suffix):
 			err = errors.Join(os.MkdirAll(aside, 0o700), l.Move(version, aside))
 		default:
 			err = errors.Join(os.MkdirAll(aside, 0o700), d.RecordOwnedDir(aside), l.Move(version, aside))
@@ -159,21 +161,21 @@ func (d *Directories) moveTablespaces(suffix string) error {
 func (d *Directories) keepOrphans() error {
 	isVersionDir := func(dir string) bool { return !d.IsSiblingDir(dir) }
 	return d.release(isVersionDir, func(dir string) error {
-		if !supervisor.HasFiles(dir) {
-			return supervisor.RemoveEmptyDirs(dir)
+		if !datadir.HasFiles(dir) {
+			return datadir.RemoveEmptyDirs(dir)
 		}
 		suffix := d.data.KeptSuffix()
 		location, version := filepath.Split(dir)
 		aside, link := d.SiblingDir(location, suffix), filepath.Join(d.stateDir, keptTablespace+suffix)
 		d.log.Warn("set data aside", "path", aside, "reason", "the data directory of this tablespace is missing")
-		if err := errors.Join(os.Symlink(aside, link), supervisor.SyncDir(d.stateDir)); err != nil {
+		if err := errors.Join(os.Symlink(aside, link), disk.SyncDir(d.stateDir)); err != nil {
 			return err
 		}
 		if err := os.Mkdir(aside, 0o700); err != nil {
-			return errors.Join(err, supervisor.RemoveFile(link))
+			return errors.Join(err, disk.RemoveFile(link))
 		}
-		return errors.Join(os.Rename(dir, filepath.Join(aside, version)), supervisor.SyncDir(aside),
-			supervisor.SyncDir(location))
+		return errors.Join(os.Rename(dir, filepath.Join(aside, version)), disk.SyncDir(aside),
+			disk.SyncDir(location))
 	})
 }
 
@@ -202,7 +204,7 @@ func (d *Directories) installTablespaces(next server.Server, suffix string) erro
 		if err := d.RecordOwnedDir(filepath.Join(location, version)); err != nil {
 			return err
 		}
-		if err := errors.Join(l.Move(version, location), supervisor.RemoveFile(l.Location)); err != nil {
+		if err := errors.Join(l.Move(version, location), disk.RemoveFile(l.Location)); err != nil {
 			return err
 		}
 	}

@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Further volumes
@@ -121,7 +122,7 @@ func (v volume) read() (volumeStamps, error) {
 	}
 	entries, err := os.ReadDir(v.dir)
 	if errors.Is(err, fs.ErrNotExist) {
-		return volumeStamps{}, supervisor.Refuse("%s is missing: mount its disk, or run cairn shard rebuild", v.dir)
+		return volumeStamps{}, tasks.Refuse("%s is missing: mount its disk, or run cairn shard rebuild", v.dir)
 	}
 	for _, e := range entries {
 		digits, isStamp := strings.CutPrefix(e.Name(), volumeStampPrefix)
@@ -157,7 +158,7 @@ func (v volume) check(stamps volumeStamps) error {
 	if stamps.present.Includes(stamps.recorded) {
 		return nil
 	}
-	return supervisor.Refuse("%s does not match the data directory, as if one of them was restored from a snapshot: "+
+	return tasks.Refuse("%s does not match the data directory, as if one of them was restored from a snapshot: "+
 		"mount the right disk, or run cairn shard rebuild", v.dir)
 }
 
@@ -177,5 +178,5 @@ func (v volume) write(present, next shard.Stamp) error {
 		digits := strconv.FormatUint(uint64(next), 16)
 		_ = unix.Setxattr(v.dir, stampAttribute, []byte(digits), 0 /* flags */) // some file systems have none
 	}
-	return supervisor.SyncDir(v.dir)
+	return disk.SyncDir(v.dir)
 }

@@ -9,7 +9,8 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // The WAL directory
@@ -48,16 +49,16 @@ func (in *Instance) placeWAL() error {
 	}
 	target := filepath.Join(in.machine.Cfg.WALDirectory, fmt.Sprintf("%s%d-%s", walDirPrefix, in.id, rand.Text()[:8]))
 	in.log.Info("moving the WAL", "to", target)
-	if err := errors.Join(os.Symlink(target, moving), supervisor.SyncDir(in.server.Data)); err != nil {
+	if err := errors.Join(os.Symlink(target, moving), disk.SyncDir(in.server.Data)); err != nil {
 		return err
 	}
-	if err := errors.Join(copyTree(path, target), supervisor.SyncDir(in.machine.Cfg.WALDirectory)); err != nil {
+	if err := errors.Join(copyTree(path, target), disk.SyncDir(in.machine.Cfg.WALDirectory)); err != nil {
 		return errors.Join(err, in.Data().RemoveScratch(moving))
 	}
-	if err := errors.Join(exchange(moving, path), supervisor.SyncDir(in.server.Data)); err != nil {
+	if err := errors.Join(exchange(moving, path), disk.SyncDir(in.server.Data)); err != nil {
 		return err
 	}
-	return supervisor.RemoveScratch(moving)
+	return datadir.RemoveScratch(moving)
 }
 
 // checkWALDisk refuses a WAL directory that is not the one that the agent has used before.
@@ -65,16 +66,16 @@ func (in *Instance) checkWALDisk() error {
 	marker := filepath.Join(in.machine.Cfg.WALDirectory, walMarker)
 	link := filepath.Join(in.machine.Cfg.Directory, walMarker)
 	if used, _ := os.Readlink(link); used == marker { // there is no link before the first use
-		if !supervisor.Exists(marker) {
+		if !disk.Exists(marker) {
 			return fmt.Errorf("%s is missing: mount the disk of wal_directory, or create that file on a new disk",
 				marker)
 		}
 		return nil
 	}
-	if _, err := supervisor.WriteFile(marker, ""); err != nil {
+	if _, err := disk.WriteFile(marker, ""); err != nil {
 		return fmt.Errorf("wal_directory: %w: create or mount it, for the user %s", err, in.machine.Account.Superuser)
 	}
-	return errors.Join(supervisor.RemoveFile(link), os.Symlink(marker, link))
+	return errors.Join(disk.RemoveFile(link), os.Symlink(marker, link))
 }
 
 // copyTree copies a directory durably.
@@ -89,7 +90,7 @@ func copyTree(from, to string) error {
 		if err != nil {
 			return err
 		}
-		return supervisor.SyncDir(path) // which syncs a file as well
+		return disk.SyncDir(path) // which syncs a file as well
 	})
 }
 

@@ -22,7 +22,8 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Checker verifies the pages of one data directory, whose server may be running.
@@ -101,7 +102,7 @@ func (c Checker) CheckAll(ctx context.Context) (Damage, error) {
 	}
 	for _, t := range tablespaces {
 		root := filepath.Join("pg_tblspc", t.Name(), c.versionDir)
-		if supervisor.Exists(filepath.Join(c.dir, root)) { // otherwise it was dropped
+		if disk.Exists(filepath.Join(c.dir, root)) { // otherwise it was dropped
 			roots = append(roots, root)
 		}
 	}
@@ -221,7 +222,7 @@ func (c Checker) isRewritten(page []byte) bool {
 
 // staysTheSame reports whether a page has the same bytes after a pause. If not, a server has just written it.
 func (c Checker) staysTheSame(ctx context.Context, f *os.File, index uint32, page []byte) (bool, error) {
-	if err := supervisor.Wait(ctx, rereadAfter); err != nil {
+	if err := tasks.Wait(ctx, rereadAfter); err != nil {
 		return false, err
 	}
 	again, err := io.ReadAll(io.NewSectionReader(f, c.offsetOf(index), int64(c.pageBytes)))

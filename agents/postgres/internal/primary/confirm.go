@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Changing the rule
@@ -85,7 +85,7 @@ func (r *replication) awaitUnlisted(ctx context.Context, conn *pgx.Conn) error {
 		return errors.New("it accepts no connections")
 	}
 	start := time.Now()
-	return supervisor.Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		if rule, err := queryRule(ctx, conn); err != nil || rule != conf.NoStandby {
 			return false, err
 		}

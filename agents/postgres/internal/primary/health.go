@@ -12,7 +12,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // baseFacts returns the facts that all watchers need. It reads only memory.
@@ -30,7 +31,7 @@ func (p *Task) baseFacts() facts {
 
 // watchConnections fails when the primary's postmaster hangs.
 func (p *Task) watchConnections(ctx context.Context) error {
-	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) == nil {
+	for tasks.Wait(ctx, tasks.Aligned(tasks.Tick)) == nil {
 		hung := p.local.IsHung()
 		f := p.baseFacts()
 		f.postmasterHung = hung
@@ -68,7 +69,7 @@ func (p *Task) observeWAL(ctx context.Context, conn *pgx.Conn, flushed bool) err
 			return err
 		}
 	}
-	p.walStall += supervisor.Tick
+	p.walStall += tasks.Tick
 	if !waits || p.baseFacts().mayHang() {
 		p.walStall = 0
 	}
@@ -81,7 +82,7 @@ func (p *Task) endStoppedSenders(senders []session.Sender) {
 	stopped := map[int]time.Duration{}
 	for _, s := range senders {
 		if process := server.ReadProcess(s.PID); strings.HasPrefix(s.Name, "cairn_") && process.IsSuspended() {
-			stopped[s.PID] = p.stoppedSenders[s.PID] + supervisor.Tick
+			stopped[s.PID] = p.stoppedSenders[s.PID] + tasks.Tick
 			if stopped[s.PID] > p.local.Config().UnresponsiveAfter && !p.local.State().Paused {
 				p.local.Log().Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
 				process.Terminate()
@@ -99,13 +100,13 @@ func (p *Task) watchDisk(ctx context.Context) error {
 	var flushed uint64
 	var excused time.Duration // the part of the present stall that precedes the latest flush
 	var grace time.Duration   // outlasts the stall, so that the other watchers first see the server answer again
-	for supervisor.Wait(ctx, supervisor.Aligned(supervisor.Tick)) == nil {
+	for tasks.Wait(ctx, tasks.Aligned(tasks.Tick)) == nil {
 		stall, offset := p.local.Disks().Stall(), p.local.ObservedPosition().Offset
 		if offset != flushed || stall.Waited < excused {
 			flushed, excused = offset, stall.Waited
 		}
-		grace = max(0, grace-supervisor.Tick)
-		if stall.Waited >= supervisor.DiskProbeInterval {
+		grace = max(0, grace-tasks.Tick)
+		if stall.Waited >= disk.ProbeInterval {
 			grace = p.local.Config().UnresponsiveAfter
 		}
 		p.awaitsDisk.Store(grace > 0 && len(conf.OtherVoters(*p.term.Members.Load())) == 0)
@@ -122,7 +123,7 @@ func (p *Task) watchDisk(ctx context.Context) error {
 // watchLogins fails when the primary has refused every login for a long time, and its standbys would do better.
 func (p *Task) watchLogins(ctx context.Context) error {
 	refused, logged := time.Duration(0), false
-	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
+	for tasks.Wait(ctx, tasks.Aligned(local.ProbeInterval)) == nil {
 		logins, f := p.local.Observed().Logins, p.baseFacts()
 		if !logins.RefusesAll || !f.mayResignForLogins() {
 			refused, logged = 0, false
@@ -152,7 +153,7 @@ func (p *Task) isDiskFull() bool { return server.HasLessSpaceThan(p.local.Server
 // for that. It still serves all other statements, so it keeps its role unless a standby can take over.
 func (p *Task) watchSpace(ctx context.Context) error {
 	var fullFor time.Duration
-	for supervisor.Wait(ctx, supervisor.Aligned(local.ProbeInterval)) == nil {
+	for tasks.Wait(ctx, tasks.Aligned(local.ProbeInterval)) == nil {
 		fullFor += local.ProbeInterval
 		if !p.isDiskFull() {
 			fullFor = 0

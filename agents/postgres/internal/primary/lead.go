@@ -20,7 +20,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Promoter makes a copy the primary. It keeps what must outlast the task of one epoch. Its methods run within the calls
@@ -165,7 +167,7 @@ func (p *Promoter) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 	if _, err := p.local.PrepareStart(ctx); err != nil {
 		return nil, err
 	}
-	if err := supervisor.RemoveFile(p.local.Server().Path("standby.signal")); err != nil {
+	if err := disk.RemoveFile(p.local.Server().Path("standby.signal")); err != nil {
 		return nil, err
 	}
 	if err := p.local.Start(ctx); err != nil {
@@ -182,7 +184,7 @@ func commitBarrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 		fmt.Sprint("epoch ", c.Epoch)).Scan(&lsn); err != nil {
 		return err
 	}
-	err := supervisor.Poll(ctx, func() (bool, error) {
+	err := tasks.Poll(ctx, func() (bool, error) {
 		senders, err := session.QuerySenders(ctx, conn)
 		return lsn <= c.Committed(func(m shard.Member) uint64 {
 			if m.Replica == c.Replica {
@@ -245,7 +247,7 @@ func (p *Promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	if err != nil {
 		return nil, err
 	}
-	err = supervisor.Poll(ctx, func() (bool, error) {
+	err = tasks.Poll(ctx, func() (bool, error) {
 		senders, err := session.QuerySenders(ctx, conn)
 		if err == nil {
 			p.replication.evictOtherGroups(c, senders)
@@ -256,7 +258,7 @@ func (p *Promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 	if err != nil {
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)
 	}
-	p.local.Data().SetLabel(c.Epoch, supervisor.WorthOfLeader(c))
+	p.local.Data().SetLabel(c.Epoch, datadir.WorthOfLeader(c))
 	if err := p.local.Record(durable.PrimaryAdopted{Adoption: f.Adoption(c.Epoch), Async: c.Async}); err != nil {
 		return nil, err
 	}

@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Task is the task of a copy that leads.
@@ -44,10 +44,10 @@ type Task struct {
 	successorPID int             // pid of the WAL sender for the hand-over that was prepared last; 0: unknown
 	reserved     session.Session // see reserveSession
 
-	callWaits  atomic.Bool                          // Lead or Confirm is waiting for the standbys
-	awaitsDisk atomic.Bool                          // its disk stalls, and no copy could take over
-	senders    supervisor.Guarded[[]session.Sender] // as the monitor has last seen them
-	lacksSlots atomic.Bool                          // the replication slot of some member could not be created
+	callWaits  atomic.Bool                     // Lead or Confirm is waiting for the standbys
+	awaitsDisk atomic.Bool                     // its disk stalls, and no copy could take over
+	senders    tasks.Guarded[[]session.Sender] // as the monitor has last seen them
+	lacksSlots atomic.Bool                     // the replication slot of some member could not be created
 }
 
 // run watches the server until one of the watchers fails, or the task is cancelled.
@@ -107,7 +107,7 @@ func (p *Task) watchdog(ctx context.Context) error {
 		return err
 	}
 	frozen, waited := false, time.Duration(0)
-	for interval := firstLeaseWait; supervisor.Wait(ctx, interval) == nil; {
+	for interval := firstLeaseWait; tasks.Wait(ctx, interval) == nil; {
 		waited += interval
 		f := p.baseFacts()
 		f.withoutLease = waited
@@ -127,7 +127,7 @@ func (p *Task) watchdog(ctx context.Context) error {
 		}
 		interval = watchdogInterval
 		if p.term.HasModule.Load() {
-			interval = supervisor.Aligned(supervisor.Tick)
+			interval = tasks.Aligned(tasks.Tick)
 		}
 	}
 	return ctx.Err()
@@ -145,7 +145,7 @@ func (p *Task) awaitEstablished(ctx context.Context) error {
 		if v := judge(f); v.action == resign {
 			return v.reason
 		}
-		if err := supervisor.Wait(ctx, watchdogInterval); err != nil {
+		if err := tasks.Wait(ctx, watchdogInterval); err != nil {
 			return err
 		}
 	}
@@ -178,13 +178,13 @@ func (p *Task) monitor(ctx context.Context) error {
 				return v.reason
 			}
 		}
-		if time.Since(lastUpkeep) >= supervisor.UpkeepInterval-supervisor.Tick/2 && ctx.Err() == nil {
+		if time.Since(lastUpkeep) >= tasks.UpkeepInterval-tasks.Tick/2 && ctx.Err() == nil {
 			lastUpkeep = time.Now()
 			p.upkeep(ctx, conn, err == nil)
 		}
 		if err == nil {
 			answered = time.Now()
-			idle, cancel := context.WithTimeout(ctx, supervisor.Aligned(supervisor.Tick))
+			idle, cancel := context.WithTimeout(ctx, tasks.Aligned(tasks.Tick))
 			// No notification ever arrives, but this wait ends at once if the postmaster dies.
 			_, _ = conn.WaitForNotification(idle)
 			cancel()
@@ -198,7 +198,7 @@ func (p *Task) monitor(ctx context.Context) error {
 		}
 		f := p.baseFacts()
 		f.query = query
-		interval := supervisor.PollInterval(answered)
+		interval := tasks.PollInterval(answered)
 		switch v := judge(f); {
 		case v.action == resign:
 			return v.reason
@@ -206,9 +206,9 @@ func (p *Task) monitor(ctx context.Context) error {
 			p.local.Warnings().Set(local.TopicProblem, v.reason.Error())
 			p.term.Members.Load().Notify() // see shard.Status.FollowersOutdated
 		case f.mayHang():
-			interval = supervisor.Tick
+			interval = tasks.Tick
 		}
-		_ = supervisor.Wait(ctx, interval)
+		_ = tasks.Wait(ctx, interval)
 	}
 	return ctx.Err()
 }

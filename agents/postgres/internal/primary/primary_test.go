@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/local/localtest"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 func TestLateConfirmKeepsTheMembers(t *testing.T) {
@@ -37,7 +38,7 @@ func TestHandOverRepeatsSlowCheckpoints(t *testing.T) {
 			calls := 0
 			err := repeatUntilQuick(ctx, func() error {
 				calls++
-				return supervisor.Wait(ctx, seconds[min(calls, len(seconds))-1]*time.Second)
+				return tasks.Wait(ctx, seconds[min(calls, len(seconds))-1]*time.Second)
 			})
 			if err != nil || calls != len(seconds) {
 				t.Errorf("%s: got %d checkpoints and error %v, want %d", name, calls, err, len(seconds))
@@ -69,17 +70,17 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 			defer cancel()
 			go func() { ended <- p.watchDisk(ctx) }()
 			go func() {
-				for tc.flushes && supervisor.Wait(ctx, 20*time.Second) == nil {
+				for tc.flushes && tasks.Wait(ctx, 20*time.Second) == nil {
 					in.Observe(func(o *local.Observation) { o.Held.Position.Offset++ })
 				}
 			}()
-			disks := supervisor.DiskConfig{
+			disks := disk.WatchConfig{
 				OverdueAfter: in.Config().UnresponsiveAfter,
 				Notify:       func() {},
 				Log:          in.Log(),
 			}
 			for range 3 {
-				in.Disks().TimeWrite(disks, "data", func() { _ = supervisor.Wait(ctx, tc.writeTakes) })
+				in.Disks().TimeWrite(disks, "data", func() { _ = tasks.Wait(ctx, tc.writeTakes) })
 			}
 			if got := len(ended) > 0; got != tc.ends {
 				t.Errorf("%s: got ended=%t, want %t", name, got, tc.ends)
@@ -91,7 +92,7 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 func TestResigningPrimaryIsKilledWhileItsPIDFileHangs(t *testing.T) {
 	in := localtest.New(t, durable.State{Role: durable.Primary})
 	overdue := make(chan struct{})
-	disks := supervisor.DiskConfig{Notify: func() { close(overdue) }, Log: in.Log()}
+	disks := disk.WatchConfig{Notify: func() { close(overdue) }, Log: in.Log()}
 	go in.Disks().TimeWrite(disks, "data", func() { select {} })
 	<-overdue
 	if err := syscall.Mkfifo(in.Server().Path("postmaster.pid"), 0o600); err != nil { // a read blocks for good

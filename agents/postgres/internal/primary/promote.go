@@ -16,7 +16,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // promote ends the recovery of a whole copy, and returns a session on the new primary. It works even if the server
@@ -78,7 +79,7 @@ func (p *Promoter) inspectStandby(
 ) (at shard.Position, restart bool, err error) {
 	queryCtx, cancel := p.local.Server().WithTimeoutOrLockWait(ctx, session.QueryTimeout)
 	defer cancel()
-	_ = supervisor.Poll(queryCtx, func() (bool, error) {
+	_ = tasks.Poll(queryCtx, func() (bool, error) {
 		_, err = own.Get(queryCtx)
 		return err == nil || errors.Is(err, server.ErrNotRunning), nil
 	})
@@ -148,7 +149,7 @@ func (p *Promoter) awaitPromotion(ctx context.Context, c shard.Copy, own *sessio
 		cancel(p.drivePromotion(attempt))
 	}()
 	var timeline uint64
-	err := supervisor.Poll(attempt, func() (bool, error) {
+	err := tasks.Poll(attempt, func() (bool, error) {
 		conn, err := own.Get(attempt)
 		if errors.Is(err, server.ErrNotRunning) {
 			return false, err
@@ -174,7 +175,7 @@ func (p *Promoter) awaitPromotion(ctx context.Context, c shard.Copy, own *sessio
 	if timeline != c.History {
 		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.History)
 	}
-	return supervisor.RemoveFile(p.local.Server().Path("promote"))
+	return disk.RemoveFile(p.local.Server().Path("promote"))
 }
 
 // drivePromotion requests the promotion, and terminates client sessions that may block it. It runs until ctx ends. It
@@ -185,21 +186,21 @@ func (p *Promoter) drivePromotion(ctx context.Context) error {
 	var before server.Process
 	var idle time.Duration
 	lastCheck := time.Now()
-	return supervisor.Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		// The promotion deletes this file. Repeat the request until then, because a server that is starting ignores the
 		// request.
-		if supervisor.Exists(p.local.Server().Path("standby.signal")) {
+		if disk.Exists(p.local.Server().Path("standby.signal")) {
 			if err := os.WriteFile(p.local.Server().Path("promote"), nil, 0o600); err != nil {
 				return false, err
 			}
 			p.local.Server().Signal(syscall.SIGUSR1)
 		}
-		if time.Since(lastCheck) < supervisor.Tick {
+		if time.Since(lastCheck) < tasks.Tick {
 			return false, nil
 		}
 		now := p.local.Server().StartupProcess()
 		works := func(p server.Process) bool { return p.IsActive() && (!p.IsSession() || now.PID == 0) }
-		idle += supervisor.Tick
+		idle += tasks.Tick
 		if now.Work != before.Work || slices.ContainsFunc(p.local.Server().ReadProcesses(), works) {
 			idle = 0
 		}

@@ -17,7 +17,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // replication sets the rule by which a primary waits for its standbys, and reports their progress. An adoption needs
@@ -30,12 +31,12 @@ type replication struct {
 	// that have stopped it.
 	replays map[int]local.ReplayProgress
 	// evictionLogs limits the messages about a standby that keeps connecting. It has the same users as replays.
-	evictionLogs supervisor.Pacer
+	evictionLogs tasks.Pacer
 }
 
 // markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see conf.QuorumRule).
 func (r *replication) markPrimary(c shard.Copy) error {
-	r.local.Data().SetLabel(c.Epoch, supervisor.WorthOfLeader(c))
+	r.local.Data().SetLabel(c.Epoch, datadir.WorthOfLeader(c))
 	if err := r.local.Record(durable.Promoted{Epoch: c.Epoch, Async: c.Async}); err != nil {
 		return err
 	}

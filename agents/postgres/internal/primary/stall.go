@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // stallDetector finds the voters that hold up commits. It has the progress of each voter that lacks WAL, by replica.
@@ -57,11 +57,11 @@ func (p *Task) watchStalls(ctx context.Context) error {
 	own := session.Session{Open: p.local.Dialer().ConnectWithLockTimeout}
 	defer own.Close()
 	var detector stallDetector
-	for interval := stallInterval; supervisor.Wait(ctx, interval) == nil; {
+	for interval := stallInterval; tasks.Wait(ctx, interval) == nil; {
 		c := p.term.Members.Load()
 		interval = stallInterval
 		if !c.All { // no standby can stall the commits
-			interval = supervisor.Aligned(supervisor.Tick)
+			interval = tasks.Aligned(tasks.Tick)
 		}
 		var sample stallSample
 		if c.All && conf.QuorumRule(*c) != conf.SelfName {

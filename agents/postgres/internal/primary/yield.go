@@ -16,7 +16,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // PrepareYield runs while the primary still serves. It checks the successor, writes a checkpoint, and waits for the
@@ -54,7 +55,7 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 	}
 	archived, cancel := context.WithTimeout(ctx, archiveWait)
 	defer cancel()
-	_ = supervisor.Poll(archived, func() (bool, error) {
+	_ = tasks.Poll(archived, func() (bool, error) {
 		return !p.local.WAL().Archiving() || p.archive.ArchiverFailure() != "", nil
 	})
 	return repeatUntilQuick(ctx, func() error { return p.replicateCheckpoint(ctx, conn, to) })
@@ -66,7 +67,7 @@ func (p *Task) prepareWithoutSession(ctx context.Context, to shard.Member, login
 	if ctx.Err() != nil || errors.Is(loginErr, server.ErrNotRunning) {
 		return loginErr
 	} else if stall := p.local.Disks().Stall(); stall.Waited > 0 {
-		return supervisor.HungDiskError{Dir: stall.Dir}
+		return disk.HungError{Dir: stall.Dir}
 	}
 	p.local.Log().Warn("skipping the checkpoint before a hand-over", "reason", loginErr)
 	p.successorPID = session.FindVoter(p.senders.Load(), *p.term.Members.Load(), to.Replica).PID
@@ -86,7 +87,7 @@ func (p *Task) replicateCheckpoint(ctx context.Context, conn *pgx.Conn, to shard
 	if err := conn.QueryRow(ctx, "select "+session.SQLFlushed).Scan(&lsn); err != nil {
 		return err
 	}
-	return supervisor.Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		senders, err := session.QuerySenders(ctx, conn)
 		s := session.FindVoter(senders, *p.term.Members.Load(), to.Replica)
 		p.successorPID = s.PID
@@ -180,7 +181,7 @@ func (p *Task) shutDown(ctx context.Context, to shard.Member) (at shard.Position
 		}
 	}
 	at.Epoch = p.local.Status().Held.Position.Epoch
-	err = supervisor.Poll(ctx, func() (bool, error) {
+	err = tasks.Poll(ctx, func() (bool, error) {
 		at.Offset, err = session.QueryReplayed(ctx, successor)
 		return at.Offset > wal.ParseLSN(control["Latest checkpoint location"]), err
 	})

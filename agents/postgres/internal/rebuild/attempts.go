@@ -10,14 +10,14 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // CloneAttempts tracks the attempts to clone since the copy was last whole. Each attempt costs the primary a
 // checkpoint, two segments of WAL and a read of its data. Cairn repeats a failed Follow at once, so this state must
 // outlive the standby's task, and even a drop of the copy.
 type CloneAttempts struct {
-	pauses     supervisor.Pacer
+	pauses     tasks.Pacer
 	leader     string // the endpoint that was cloned; a new leader resets the backoff
 	cause      error  // why the next attempt has to wait
 	unreadable string // the primary's file at which the last attempt has failed
@@ -45,7 +45,7 @@ func (r *Rebuilder) prepareClone(ctx context.Context) (all []local.Tablespace, e
 	if all, err = r.placeTablespaces(ctx); err == nil {
 		err = errors.Join(r.local.Dirs().RemoveNewData(), r.checkSpace(ctx, all))
 	}
-	if supervisor.IsRefusal(err) {
+	if tasks.IsRefusal(err) {
 		c.cause = err
 		c.pauses.WaitBriefly()
 	}
@@ -67,7 +67,7 @@ func (r *Rebuilder) onCloneEnded(ctx context.Context, err error) error {
 	if path := unreadablePath(err); r.leader.cannotRead(ctx, path) {
 		c.unreadable = path
 		c.pauses.WaitBriefly()
-		c.cause = supervisor.Refuse("%w; the next attempt starts when the primary can read that path", err)
+		c.cause = tasks.Refuse("%w; the next attempt starts when the primary can read that path", err)
 	} else {
 		c.cause = r.leader.refuseIfReady(ctx, fmt.Errorf("%w; the next attempt starts after %s", err, pause))
 	}

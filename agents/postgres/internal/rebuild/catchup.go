@@ -18,7 +18,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/internal/assert"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Standbys and the repository
@@ -73,10 +75,10 @@ func (r *Rebuilder) fetchSegment(ctx context.Context, to server.Server, name str
 		"a whole copy gets WAL from the archive")
 	ctx, cancel := context.WithTimeout(ctx, archive.TransferTimeout)
 	defer cancel()
-	path := to.Path("pg_wal", "fetched"+supervisor.ScratchSuffix, name)
+	path := to.Path("pg_wal", "fetched"+datadir.ScratchSuffix, name)
 	dir := filepath.Dir(path)
-	defer supervisor.RemoveScratch(dir)
-	if err := errors.Join(supervisor.RemoveScratch(dir), os.MkdirAll(dir, 0o700)); err != nil {
+	defer datadir.RemoveScratch(dir)
+	if err := errors.Join(datadir.RemoveScratch(dir), os.MkdirAll(dir, 0o700)); err != nil {
 		return err
 	}
 	if err := r.local.RepositoryFor(to).Fetch(ctx, name, path); err != nil {
@@ -89,7 +91,7 @@ func (r *Rebuilder) fetchSegment(ctx context.Context, to server.Server, name str
 	if err := errors.Join(f.Sync(), f.Close(), wal.CheckSegment(path, r.leader.Source.SystemID)); err != nil {
 		return err
 	}
-	return errors.Join(os.Rename(path, to.Path("pg_wal", name)), supervisor.SyncDir(to.Path("pg_wal")))
+	return errors.Join(os.Rename(path, to.Path("pg_wal", name)), disk.SyncDir(to.Path("pg_wal")))
 }
 
 // MayUseRepository reports whether the leader can commit without this copy. If not, the database is down, and must not
@@ -175,7 +177,7 @@ func (r *Rebuilder) restoreBackup(
 		}
 	}
 	for t := branch.Timeline; t > 1; t-- {
-		if _, err := supervisor.WriteFile(to.Path("pg_wal", wal.HistoryName(t)), branch.HistoryOf(t)); err != nil {
+		if _, err := disk.WriteFile(to.Path("pg_wal", wal.HistoryName(t)), branch.HistoryOf(t)); err != nil {
 			return err
 		}
 	}
@@ -214,5 +216,5 @@ func whileGrowing(ctx context.Context, dirs []string, f func(context.Context) er
 		before = size
 		return nil
 	}
-	return supervisor.RunWatched(ctx, cloneStallTimeout, checkGrowth, f)
+	return tasks.RunWatched(ctx, cloneStallTimeout, checkGrowth, f)
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Clone copies the leader's data from a backup, from another standby, or else from the leader itself. The copy's
@@ -69,10 +69,10 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 		return err
 	}
 	if err := r.local.Record(durable.CloneWritten{At: at, Origin: origin}); err != nil {
-		return supervisor.AsRefusal(err)
+		return tasks.AsRefusal(err)
 	}
 	if err := r.local.Install(next, durable.CloneInstalled{SystemID: next.SystemID()}); err != nil {
-		return supervisor.AsRefusal(err)
+		return tasks.AsRefusal(err)
 	}
 	r.rebuiltAt = time.Now()
 	r.fetched = fetchProgress{}
@@ -85,10 +85,10 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 	dir := r.local.Server().RealPath()
 	var inside, outside syscall.Stat_t
 	if err := syscall.Stat(filepath.Dir(dir), &outside); err != nil {
-		return supervisor.Refuse("cannot clone into %s: %w", dir, err)
+		return tasks.Refuse("cannot clone into %s: %w", dir, err)
 	}
 	if syscall.Stat(dir, &inside) == nil && inside.Dev != outside.Dev {
-		return supervisor.Refuse("cannot clone into %s, which is a mount point: use a directory below it", dir)
+		return tasks.Refuse("cannot clone into %s, which is a mount point: use a directory below it", dir)
 	}
 	var total int64
 	err := r.leader.Session.Conn.QueryRow(ctx, "select sum(pg_database_size(oid))::int8 from pg_database").Scan(&total)
@@ -114,10 +114,10 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 	for device, place := range places {
 		var disk syscall.Statfs_t
 		if err := syscall.Statfs(filepath.Dir(place), &disk); err != nil {
-			return supervisor.Refuse("cannot clone into %s: %w", place, err)
+			return tasks.Refuse("cannot clone into %s: %w", place, err)
 		}
 		if free := int64(disk.Bavail) * int64(disk.Bsize); free < needed[device] {
-			return supervisor.Refuse(
+			return tasks.Refuse(
 				"a clone needs %d MiB beside %s, and %d MiB are free: make room, or move that directory to another disk",
 				needed[device]>>20, place, free>>20)
 		}
@@ -153,7 +153,7 @@ func (r *Rebuilder) baseBackup(
 // awaitCopyRate returns the limit for a clone, in bytes per second. An agent that has just started waits for its node
 // to send the limit, because pg_basebackup keeps the rate with which it has started.
 func (r *Rebuilder) awaitCopyRate(ctx context.Context) (rate int64, _ error) {
-	err := supervisor.Poll(ctx, func() (bool, error) {
+	err := tasks.Poll(ctx, func() (bool, error) {
 		var known bool
 		rate, known = r.local.Machine().CopyLimit()
 		return known || time.Since(r.started) > copyRateWait, nil

@@ -12,7 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 func TestUnreadablePathComesFromProgramsAndQueries(t *testing.T) {
@@ -30,12 +30,12 @@ func TestBackupToolIsCancelledOnlyWhenItStalls(t *testing.T) {
 		dirs, start := []string{t.TempDir(), t.TempDir()}, time.Now()
 		err := whileGrowing(t.Context(), dirs, func(ctx context.Context) error {
 			// Never during a measurement.
-			for size := 1; size <= 7 && supervisor.Wait(ctx, 7*time.Minute) == nil; size++ {
+			for size := 1; size <= 7 && tasks.Wait(ctx, 7*time.Minute) == nil; size++ {
 				if err := os.WriteFile(filepath.Join(dirs[1], "table"), make([]byte, size), 0o600); err != nil {
 					return err
 				}
 			}
-			return supervisor.Wait(ctx, 24*time.Hour)
+			return tasks.Wait(ctx, 24*time.Hour)
 		})
 		idle := time.Since(start) - 49*time.Minute
 		if err == nil || idle < cloneStallTimeout || idle > 2*cloneStallTimeout {

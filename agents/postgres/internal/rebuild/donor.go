@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Clones of a standby
@@ -67,7 +67,7 @@ func (r *Rebuilder) copyDonor(ctx context.Context, to server.Server, all []local
 	r.local.Log().Info("copying the files of a standby", "standby", d.donor.Endpoint)
 	r.clones.usedDonor = true
 	upkeep := func() error { return d.upkeep(ctx) }
-	err = supervisor.RunWatched(ctx, supervisor.UpkeepInterval, upkeep, func(ctx context.Context) error {
+	err = tasks.RunWatched(ctx, tasks.UpkeepInterval, upkeep, func(ctx context.Context) error {
 		return r.baseBackup(ctx, d.donor.Endpoint, to, all, rate) // with a temporary slot on the donor
 	})
 	if err != nil {

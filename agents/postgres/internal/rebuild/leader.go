@@ -15,7 +15,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Leader is a standby's view of the server that it follows. Only the standby's task uses it.
@@ -41,7 +42,7 @@ func NewLeader(in *local.Instance, c shard.Copy) *Leader {
 
 // RefuseOtherCluster returns the refusal for local data whose system identifier is not the leader's.
 func (l *Leader) RefuseOtherCluster(id uint64) error {
-	return supervisor.Refuse("%s belongs to another cluster (system identifier %d, not %d): it was left alone",
+	return tasks.Refuse("%s belongs to another cluster (system identifier %d, not %d): it was left alone",
 		l.local.Server().Data, id, l.Source.SystemID)
 }
 
@@ -64,9 +65,9 @@ func (l *Leader) refreshConfig(ctx context.Context, to server.Server) error {
 		var content []byte
 		err := l.Session.Conn.QueryRow(ctx, "select pg_read_binary_file($1, 0, 1 << 24, true)", name).Scan(&content)
 		if err == nil && content == nil {
-			err = supervisor.RemoveFile(to.Path(name))
+			err = disk.RemoveFile(to.Path(name))
 		} else if err == nil {
-			_, err = supervisor.WriteFile(to.Path(name), string(content))
+			_, err = disk.WriteFile(to.Path(name), string(content))
 		}
 		if err != nil {
 			return err
@@ -77,7 +78,7 @@ func (l *Leader) refreshConfig(ctx context.Context, to server.Server) error {
 
 // RunTool runs a program that connects with toolConninfo, and writes to the directory of target.
 func (l *Leader) RunTool(ctx context.Context, target server.Server, program string, args ...string) error {
-	_, err := supervisor.WriteFile(l.local.Dialer().ToolPassfile(),
+	_, err := disk.WriteFile(l.local.Dialer().ToolPassfile(),
 		session.PassfileLine("*", "*", l.local.Dialer().Password()))
 	if err == nil {
 		_, err = target.Run(ctx, program, args...)
@@ -96,13 +97,13 @@ func (l *Leader) refuseIfReady(ctx context.Context, err error) error {
 	if l.Inspect(ctx) != nil {
 		return err
 	}
-	return supervisor.AsRefusal(err)
+	return tasks.AsRefusal(err)
 }
 
 // fetchConfig fetches the primary's configuration files if the clone lacks them. That happens if they are outside the
 // primary's data directory, as on Debian.
 func (l *Leader) fetchConfig(ctx context.Context, to server.Server) error {
-	if supervisor.Exists(to.Path("postgresql.conf")) {
+	if disk.Exists(to.Path("postgresql.conf")) {
 		return nil
 	}
 	conn, err := l.Session.Get(ctx)
@@ -119,7 +120,7 @@ func (l *Leader) fetchConfig(ctx context.Context, to server.Server) error {
 		union all select 'pg_hba.conf', pg_read_file(current_setting('hba_file'))
 		union all select 'pg_ident.conf', coalesce(pg_read_file(current_setting('ident_file'), 0, 1 << 24, true), '')`)
 	for _, f := range files {
-		if _, err := supervisor.WriteFile(to.Path(f.Name), f.Content); err != nil {
+		if _, err := disk.WriteFile(to.Path(f.Name), f.Content); err != nil {
 			return err
 		}
 	}
@@ -146,7 +147,7 @@ func (l *Leader) advanceOwnSlot(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
-	_ = supervisor.Poll(ctx, func() (bool, error) { // if the slot stays unusable, pg_basebackup reports the reason
+	_ = tasks.Poll(ctx, func() (bool, error) { // if the slot stays unusable, pg_basebackup reports the reason
 		conn := l.Session.Conn
 		_, err := conn.Exec(ctx, "select pg_replication_slot_advance($1, pg_current_wal_flush_lsn())", l.Slot())
 		return err == nil || conn.IsClosed(), nil

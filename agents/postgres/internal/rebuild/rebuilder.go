@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Rebuilder gives a standby the data that it cannot get by streaming. It belongs to one task of the standby.
@@ -55,7 +55,7 @@ func (r *Rebuilder) Freeze(ctx context.Context) (at shard.Position, _ error) {
 	switch st := r.local.State(); {
 	case st.Phase == durable.Lost:
 		if err := r.local.Record(durable.FloorLearned{Floor: r.leaderPosition()}); err != nil {
-			return at, supervisor.AsRefusal(err)
+			return at, tasks.AsRefusal(err)
 		}
 	case st.Phase == durable.Whole && !st.Superseded: // superseded data has acknowledged nothing since the recovery
 		return r.detach(ctx)
@@ -85,7 +85,7 @@ func (r *Rebuilder) AdoptStandby(ctx context.Context) error {
 	}
 	defer conn.Close(ctx)
 	if !f.Standby {
-		return supervisor.Refuse("%s is not a standby of the leader at %s: it was left alone",
+		return tasks.Refuse("%s is not a standby of the leader at %s: it was left alone",
 			r.local.Server().Data, r.copy.Leader.Endpoint)
 	} else if f.SystemID != r.leader.Source.SystemID {
 		return r.leader.RefuseOtherCluster(f.SystemID)

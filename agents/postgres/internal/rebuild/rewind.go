@@ -17,7 +17,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // PrepareRewind comes before a copy at a position discards its WAL after the LSN fork, by a rewind or by a clone. It
@@ -27,7 +29,7 @@ func (r *Rebuilder) PrepareRewind(ctx context.Context, fork uint64, at shard.Pos
 		return err
 	}
 	if err := r.SetAside(fork, at); err != nil {
-		return supervisor.AsRefusal(err)
+		return tasks.AsRefusal(err)
 	}
 	return nil
 }
@@ -52,14 +54,14 @@ func (r *Rebuilder) Rewind(ctx context.Context, at shard.Position) error {
 	if err := r.local.Stop(ctx, "rewind"); err != nil {
 		return err
 	}
-	images := filepath.Join(r.local.Dir(), "discarded"+supervisor.ScratchSuffix)
-	defer supervisor.RemoveScratch(images)
+	images := filepath.Join(r.local.Dir(), "discarded"+datadir.ScratchSuffix)
+	defer datadir.RemoveScratch(images)
 	if !hasDonor {
 		r.savePageImages(images, at)
 	}
 	err := r.local.Record(durable.RewindBegan{At: at})
 	if err != nil {
-		return supervisor.AsRefusal(err)
+		return tasks.AsRefusal(err)
 	}
 	r.rebuiltAt = time.Now()
 	files := conf.ReadFiles(r.local.Server())
@@ -102,12 +104,12 @@ func (r *Rebuilder) runRewind(ctx context.Context) (pages.Damage, error) {
 
 // savePageImages copies the WAL that a rewind discards to a scratch directory. A full disk must not prevent the rewind.
 func (r *Rebuilder) savePageImages(dir string, at shard.Position) {
-	err := supervisor.RemoveScratch(dir)
+	err := datadir.RemoveScratch(dir)
 	if err == nil {
 		_, err = r.copyWAL(dir, r.leader.ForkPoint(at.Epoch).Offset, at)
 	}
 	if err != nil {
-		err = errors.Join(err, supervisor.RemoveScratch(dir))
+		err = errors.Join(err, datadir.RemoveScratch(dir))
 		r.local.Log().Warn("cannot save the WAL before the rewind", "error", err)
 	}
 }
@@ -116,11 +118,11 @@ func (r *Rebuilder) savePageImages(dir string, at shard.Position) {
 func (r *Rebuilder) keepPageImages(images string, at shard.Position, damage pages.Damage) (err error) {
 	text := fmt.Sprintf("the primary is damaged (%s), and a rewind has copied that damage", damage)
 	kept := r.local.KeptWALDir(at)
-	if supervisor.Exists(images) && !supervisor.Exists(kept) { // otherwise SetAside has kept the same WAL
+	if disk.Exists(images) && !disk.Exists(kept) { // otherwise SetAside has kept the same WAL
 		parent := filepath.Dir(kept)
-		err = errors.Join(supervisor.MkdirAll(parent), os.Rename(images, kept), supervisor.SyncDir(parent))
+		err = errors.Join(disk.MkdirAll(parent), os.Rename(images, kept), disk.SyncDir(parent))
 	}
-	if supervisor.Exists(kept) {
+	if disk.Exists(kept) {
 		text += ": the WAL in " + kept + " has earlier images of the pages that it has changed"
 	}
 	r.local.ReportLoss(text)
@@ -135,7 +137,7 @@ func (r *Rebuilder) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 	if err != nil || control["Latest checkpoint's TimeLineID"] == fmt.Sprint(timeline) {
 		return err
 	}
-	if err := supervisor.RemoveFile(r.local.Server().Path("standby.signal")); err != nil {
+	if err := disk.RemoveFile(r.local.Server().Path("standby.signal")); err != nil {
 		return err
 	}
 	// The checkpoint must keep the WAL since the fork.
@@ -170,7 +172,7 @@ func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
 
 // copyWAL copies the segments from an LSN up to a position into a directory, and reports whether none was missing.
 func (r *Rebuilder) copyWAL(dir string, from uint64, at shard.Position) (isComplete bool, _ error) {
-	if err := supervisor.MkdirAll(dir); err != nil {
+	if err := disk.MkdirAll(dir); err != nil {
 		return false, err
 	}
 	saved := r.local.WAL().Files(wal.HistoryName(at.Epoch))
@@ -187,7 +189,7 @@ func (r *Rebuilder) copyWAL(dir string, from uint64, at shard.Position) (isCompl
 		}
 	}
 	for _, path := range saved {
-		if err := supervisor.CopyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
+		if err := disk.CopyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
 			return false, err
 		}
 	}

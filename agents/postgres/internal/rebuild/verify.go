@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/slots"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // This file has what a standby checks when it takes data from another server.
@@ -45,7 +45,7 @@ func (r *Rebuilder) verifyClone(ctx context.Context, clone server.Server) error 
 
 // findRewoundDamage returns the damaged pages in the files that pg_rewind has changed since a time.
 func (r *Rebuilder) findRewoundDamage(ctx context.Context, began time.Time) (pages.Damage, error) {
-	if !supervisor.Exists(r.local.Server().Path("backup_label")) { // pg_rewind has found nothing to do
+	if !disk.Exists(r.local.Server().Path("backup_label")) { // pg_rewind has found nothing to do
 		return nil, nil
 	}
 	end, err := r.local.WAL().MinRecoveryPoint(ctx) // pg_rewind has set it to the end of the leader's WAL

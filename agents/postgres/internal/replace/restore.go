@@ -22,7 +22,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Restores
@@ -68,7 +69,7 @@ func (r *Replacer) newRestore(s *step) *restore {
 		stage:   r.stage,
 		step:    s,
 		staged:  r.stage.server(),
-		reserve: supervisor.DiskReserve,
+		reserve: disk.Reserve,
 	}
 }
 
@@ -186,7 +187,7 @@ func (r *restore) restoreBackup(ctx context.Context) error {
 		return err
 	}
 	if len(dirs) > 0 { // with this file, the server would link to the original locations again
-		if err := supervisor.RemoveFile(r.staged.Path("tablespace_map")); err != nil {
+		if err := disk.RemoveFile(r.staged.Path("tablespace_map")); err != nil {
 			return err
 		}
 	}
@@ -208,10 +209,10 @@ func (r *restore) copyLocalFiles() error {
 	files := conf.ReadFiles(r.local.Server())
 	if r.staged.SystemID() != r.local.Server().SystemID() {
 		maps.DeleteFunc(files, func(name, _ string) bool {
-			return filepath.Ext(name) == ".conf" && supervisor.Exists(r.staged.Path(name))
+			return filepath.Ext(name) == ".conf" && disk.Exists(r.staged.Path(name))
 		})
 	}
-	if _, ok := files["postgresql.conf"]; !ok && !supervisor.Exists(r.staged.Path("postgresql.conf")) {
+	if _, ok := files["postgresql.conf"]; !ok && !disk.Exists(r.staged.Path("postgresql.conf")) {
 		files["postgresql.conf"] = "" // Debian keeps it outside the data directory, and so outside the backup
 	}
 	return conf.WriteFiles(r.staged, files)
@@ -245,7 +246,7 @@ func (r *restore) flushArchive(ctx context.Context) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	err = supervisor.Poll(ctx, func() (bool, error) {
+	err = tasks.Poll(ctx, func() (bool, error) {
 		p, err := archive.QueryProgress(ctx, conn)
 		return p != nil && p.Timeline == timeline && p.Next >= lsn, err
 	})
@@ -308,8 +309,8 @@ func (r *restore) completeOnce(ctx context.Context) error {
 		}
 	}
 	for _, l := range r.staged.TablespaceLinks() { // the replay of DROP TABLESPACE could not remove the link
-		if !supervisor.Exists(filepath.Join(l.Location, r.staged.VersionDir())) {
-			if err := supervisor.RemoveFile(l.Path); err != nil {
+		if !disk.Exists(filepath.Join(l.Location, r.staged.VersionDir())) {
+			if err := disk.RemoveFile(l.Path); err != nil {
 				return err
 			}
 		}
@@ -332,6 +333,6 @@ func (r *restore) markRestored(parent, abandoned shard.Epoch, now time.Time) err
 	if abandoned != 0 {
 		history = fmt.Appendf(history, "%s%d\n", abandonedComment, abandoned)
 	}
-	_, err = supervisor.WriteFile(path, string(history)+restoreComment+now.UTC().Format(time.RFC3339Nano)+"\n")
+	_, err = disk.WriteFile(path, string(history)+restoreComment+now.UTC().Format(time.RFC3339Nano)+"\n")
 	return err
 }

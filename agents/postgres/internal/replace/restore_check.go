@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/slots"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // check returns the reason why the restore cannot succeed on this copy, or a description of the plan. It changes
@@ -29,7 +29,7 @@ func (r *restore) check(ctx context.Context) (notes []string, _ error) {
 	switch phase := r.local.State().Phase; {
 	case origin == nil:
 		return nil, errors.New("the agent's configuration file names no repository: add backup or restore_from")
-	case (phase == durable.Absent || phase == durable.Empty) && !supervisor.IsEmpty(r.local.Server().Data):
+	case (phase == durable.Absent || phase == durable.Empty) && !disk.IsEmpty(r.local.Server().Data):
 		return nil, fmt.Errorf("%s contains data that this agent does not manage: move it away", r.local.Server().Data)
 	}
 	if r.step.isSource() {
@@ -201,7 +201,7 @@ func (r *restore) checkPlaces(locations []string, version string) error {
 func (r *restore) checkFreeSpace(locations []string) error {
 	dir := r.local.Server().RealPath()
 	parent := filepath.Dir(dir)
-	if !supervisor.Exists(parent) { // the node has never had a copy
+	if !disk.Exists(parent) { // the node has never had a copy
 		parent = filepath.Dir(parent)
 	}
 	var inside, outside syscall.Stat_t
@@ -212,14 +212,14 @@ func (r *restore) checkFreeSpace(locations []string) error {
 	counted := map[uint64]bool{}
 	for _, place := range append(locations, parent) {
 		var file syscall.Stat_t
-		var disk syscall.Statfs_t
-		if err := errors.Join(syscall.Stat(place, &file), syscall.Statfs(place, &disk)); err != nil {
+		var volume syscall.Statfs_t
+		if err := errors.Join(syscall.Stat(place, &file), syscall.Statfs(place, &volume)); err != nil {
 			return fmt.Errorf("cannot restore into %s: %w", place, err)
 		}
 		if !counted[uint64(file.Dev)] {
 			counted[uint64(file.Dev)] = true
-			reserve := r.reserve(disk.Blocks * uint64(disk.Bsize))
-			spare += max(0, int64(disk.Bavail)*int64(disk.Bsize)-int64(reserve))
+			reserve := r.reserve(volume.Blocks * uint64(volume.Bsize))
+			spare += max(0, int64(volume.Bavail)*int64(volume.Bsize)-int64(reserve))
 		}
 	}
 	if spare < r.plan.Bytes {

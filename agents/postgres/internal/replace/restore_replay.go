@@ -24,7 +24,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // The replay of a restore
@@ -94,7 +95,7 @@ func (r *restore) replay(ctx context.Context) error {
 	}
 	r.plan.End = end
 	signal := r.staged.Path("recovery.signal")
-	if err := errors.Join(wal.Of(r.staged).Cut(end), supervisor.RemoveFile(signal)); err != nil {
+	if err := errors.Join(wal.Of(r.staged).Cut(end), disk.RemoveFile(signal)); err != nil {
 		return err
 	}
 	if found, err := wal.Of(r.staged).ReadEnd(ctx); err != nil {
@@ -194,9 +195,9 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 	if err != nil {
 		return "", false, err
 	}
-	isFirstRun := supervisor.Exists(r.staged.Path("backup_label"))
-	_, err = supervisor.WriteFile(r.staged.Path("recovery.signal"), "")
-	err = errors.Join(err, supervisor.RemoveFile(r.staged.Path("standby.signal")),
+	isFirstRun := disk.Exists(r.staged.Path("backup_label"))
+	_, err = disk.WriteFile(r.staged.Path("recovery.signal"), "")
+	err = errors.Join(err, disk.RemoveFile(r.staged.Path("standby.signal")),
 		conf.AutoConfOf(r.staged).SetTarget(stop))
 	if err != nil {
 		return "", false, err
@@ -212,7 +213,7 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 		"recovery_target_timeline": fmt.Sprint(r.plan.Timeline),
 	}
 	err = r.runStaged(ctx, p, func() error {
-		return supervisor.Poll(ctx, func() (bool, error) { return !r.staged.Running(), nil })
+		return tasks.Poll(ctx, func() (bool, error) { return !r.staged.Running(), nil })
 	})
 	if err != nil && !errors.Is(err, server.ErrNotRunning) { // the log has the reason of an early exit
 		return "", false, err
@@ -227,12 +228,12 @@ func (r *restore) runToTarget(ctx context.Context, stop map[string]string) (log 
 // spaceGuard returns the beginning of a restore_command, which stops the server in dir before another segment would
 // take from the reserve of the disk. restore.watch alone can be too late, because the server does not wait for it.
 func (r *restore) spaceGuard(dir, segmentBytes string) (string, error) {
-	var disk syscall.Statfs_t
+	var volume syscall.Statfs_t
 	segment, err := strconv.ParseUint(segmentBytes, 10, 64)
-	if err := errors.Join(err, syscall.Statfs(dir, &disk)); err != nil {
+	if err := errors.Join(err, syscall.Statfs(dir, &volume)); err != nil {
 		return "", err
 	}
-	blocks := (r.reserve(disk.Blocks*uint64(disk.Bsize)) + segment) / uint64(disk.Bsize)
+	blocks := (r.reserve(volume.Blocks*uint64(volume.Bsize)) + segment) / uint64(volume.Bsize)
 	const freeBlocks = "stat -f -c %%a ." // PostgreSQL replaces %% with %
 	return fmt.Sprintf(`if [ "$(%s)" -lt %d ]; then exit %d; fi; `, freeBlocks, blocks, exitNoRoom), nil
 }
@@ -256,9 +257,9 @@ func (r *restore) runStaged(ctx context.Context, extra map[string]string, f func
 	for _, name := range slices.Sorted(maps.Keys(p)) {
 		options = append(options, "--"+name+"="+p[name])
 	}
-	defer supervisor.RemoveFile(p["hba_file"])
+	defer disk.RemoveFile(p["hba_file"])
 	err := errors.Join(os.WriteFile(p["hba_file"], []byte("local all all peer\n"), 0o600),
-		supervisor.RemoveFile(r.staged.LogFile))
+		disk.RemoveFile(r.staged.LogFile))
 	if err != nil {
 		return err
 	}
@@ -300,7 +301,7 @@ func (r *restore) runAsStandby(ctx context.Context, f func() error) error {
 		limits[limit.Name] = control[limit.Control]
 	}
 	return r.runStaged(ctx, limits, func() error {
-		err := supervisor.Poll(ctx, func() (bool, error) {
+		err := tasks.Poll(ctx, func() (bool, error) {
 			if !r.staged.Running() {
 				return false, fmt.Errorf("start the restored data: %w", r.staged.ExitError(server.StartFailure))
 			}
@@ -316,7 +317,7 @@ func (r *restore) runAsStandby(ctx context.Context, f func() error) error {
 
 // logIn opens a superuser's session on the staged server.
 func (r *restore) logIn(ctx context.Context, database string) (*pgx.Conn, error) {
-	err := supervisor.Poll(ctx, func() (bool, error) {
+	err := tasks.Poll(ctx, func() (bool, error) {
 		return r.staged.ReadPIDFile().Status == "ready", nil
 	})
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/archive"
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // resolveTime turns a target time into the LSN at which the last transaction up to that time ends: wal/outcomes.go has
@@ -72,7 +72,7 @@ func readSegments(ctx context.Context, origin backup.Reader, path string) wal.Se
 	return func(name string, read func(io.Reader) error) error {
 		ctx, cancel := context.WithTimeout(ctx, archive.TransferTimeout)
 		defer cancel()
-		if err := supervisor.RemoveFile(path); err != nil { // some tools overwrite no file
+		if err := disk.RemoveFile(path); err != nil { // some tools overwrite no file
 			return err
 		}
 		if err := origin.Fetch(ctx, name, path); errors.Is(err, backup.ErrNotFound) {
@@ -88,6 +88,6 @@ func readSegments(ctx context.Context, origin backup.Reader, path string) wal.Se
 		if err := read(f); err != nil {
 			return fmt.Errorf("read segment %s: %w", name, err)
 		}
-		return supervisor.RemoveFile(path)
+		return disk.RemoveFile(path)
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // This file keeps a restore from filling the disks, which the running server needs too.
@@ -32,7 +32,7 @@ func (r *restore) watch(ctx context.Context, f func(context.Context) error) erro
 	watchers.Go(func() { // a report measures all files, which takes too long for the guard to wait
 		for ctx.Err() == nil {
 			r.reportProgress(ctx)
-			_ = supervisor.Wait(ctx, supervisor.UpkeepInterval)
+			_ = tasks.Wait(ctx, tasks.UpkeepInterval)
 		}
 	})
 	err := f(ctx)
@@ -55,7 +55,7 @@ func guardSpace(ctx context.Context, measure func() []diskSpace) error {
 			}
 			pause = min(pause, time.Duration(d.free/freeBytesPerMillisecond)*time.Millisecond)
 		}
-		if supervisor.Wait(ctx, max(pause, time.Millisecond)) != nil {
+		if tasks.Wait(ctx, max(pause, time.Millisecond)) != nil {
 			return nil
 		}
 	}

@@ -5,7 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 func TestFastRestoreIsStoppedWithHalfOfReserveLeft(t *testing.T) {
@@ -15,9 +15,9 @@ func TestFastRestoreIsStoppedWithHalfOfReserveLeft(t *testing.T) {
 			start, free := time.Now(), size
 			err := guardSpace(t.Context(), func() []diskSpace {
 				free = size - min(size, bytesPerNanosecond*uint64(time.Since(start)))
-				return []diskSpace{{dir: "staged", free: free, reserve: supervisor.DiskReserve(size)}}
+				return []diskSpace{{dir: "staged", free: free, reserve: disk.Reserve(size)}}
 			})
-			if reserve := supervisor.DiskReserve(size); err == nil || free < reserve/2 || free >= reserve {
+			if reserve := disk.Reserve(size); err == nil || free < reserve/2 || free >= reserve {
 				t.Errorf("disk of %d MiB: got error %v with %d MiB free, want an error with %d to %d MiB",
 					size>>20, err, free>>20, reserve>>21, reserve>>20)
 			}

@@ -10,7 +10,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // stage is the place beside a copy's present data in which a replacement builds new data.
@@ -56,21 +57,21 @@ func (s stage) reclaimData(ctx context.Context) error {
 	if err := errors.Join(s.server().Kill(ctx), s.local.Server().Kill(ctx)); err != nil || s.local.Dirs().DataIsGone() {
 		return err
 	}
-	if control := s.local.Server().Path("global", "pg_control"); !supervisor.Exists(control) {
+	if control := s.local.Server().Path("global", "pg_control"); !disk.Exists(control) {
 		if err := os.Rename(control+".old", control); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
-	return errors.Join(supervisor.SyncDir(s.local.Server().Path("global")), s.local.Server().MarkStandby())
+	return errors.Join(disk.SyncDir(s.local.Server().Path("global")), s.local.Server().MarkStandby())
 }
 
 // removeCheckData deletes the database of a check, even if ctx has ended.
 func (s stage) removeCheckData(ctx context.Context) error {
 	trial := s.local.Server().At(s.local.Server().RealPath() + checkSuffix)
-	if !supervisor.Exists(trial.Data) {
+	if !disk.Exists(trial.Data) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), server.StopTimeout)
 	defer cancel()
-	return errors.Join(trial.Stop(ctx), supervisor.RemoveScratch(trial.Data))
+	return errors.Join(trial.Stop(ctx), datadir.RemoveScratch(trial.Data))
 }

@@ -8,7 +8,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // The switch to staged data
@@ -41,7 +42,7 @@ func (r *Replacer) switchData(ctx context.Context, e shard.Epoch, l shard.Lineag
 	staged, st := r.stage.server(), r.local.State()
 	// An earlier call may have been interrupted after its last rename.
 	installed := st.Staged.Complete && st.Phase == durable.Absent && st.KeepAs != "" &&
-		!supervisor.Exists(staged.Data) &&
+		!disk.Exists(staged.Data) &&
 		r.local.Server().SystemID() != 0
 	install := l.Prepared && st.Staged.Replacement == l.ID && st.Staged.Complete &&
 		(installed || staged.SystemID() != 0)
@@ -89,7 +90,7 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 		return err
 	}
 	if linked { // the staged data has the files of the directory that the agent knows
-		_, err = r.local.Vacate(func(supervisor.Label) error { return nil })
+		_, err = r.local.Vacate(func(datadir.Label) error { return nil })
 	} else {
 		err = r.local.MoveAside(r.local.State().KeepAs, "a restore or an upgrade replaces it")
 	}
@@ -103,8 +104,8 @@ func (r *Replacer) setDataAside(ctx context.Context, e shard.Epoch, linked bool)
 func (r *Replacer) keepAs(linked bool) string {
 	switch st := r.local.State(); {
 	case linked:
-		return supervisor.OldSuffix
-	case st.Phase == durable.Partial && supervisor.IsKept(st.KeepAs):
+		return datadir.OldSuffix
+	case st.Phase == durable.Partial && datadir.IsKept(st.KeepAs):
 		return st.KeepAs
 	}
 	return r.local.Data().KeptSuffix()
@@ -128,7 +129,7 @@ func (r *Replacer) forgetServer() {
 	r.local.ExpectRestart()
 	suffix := r.local.State().KeepAs
 	dir := r.local.Server().RealPath() + suffix
-	if suffix != "" && suffix != supervisor.OldSuffix {
+	if suffix != "" && suffix != datadir.OldSuffix {
 		r.local.Observe(func(o *local.Observation) {
 			o.SetAside = "the former data is in " + dir
 			o.SetAsideDir = dir

@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // The test takes the first steps of a switch by hand, and lets a new agent take the rest.
@@ -122,10 +123,10 @@ func TestDiscardAfterLaterCheck(t *testing.T) {
 	must(err)
 	must(r.Discard(t.Context(), 9))
 	<-r.last.done
-	if supervisor.Exists(data + local.StagedSuffix) {
+	if disk.Exists(data + local.StagedSuffix) {
 		t.Errorf("Discard has returned nil, but the staged data remains: %+v", in.State().Staged)
 	}
-	if !supervisor.Exists(data + "/global/pg_control") {
+	if !disk.Exists(data + "/global/pg_control") {
 		t.Error("the present data has no pg_control, and cannot start")
 	}
 }

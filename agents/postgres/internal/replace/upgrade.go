@@ -20,7 +20,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Major upgrades
@@ -154,7 +156,7 @@ func (u *upgrade) awaitReplay(ctx context.Context, lsn uint64) error {
 	}
 	defer conn.Close(ctx)
 	previous, movedAt := uint64(0), time.Now()
-	return supervisor.Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		replayed, err := session.QueryReplayed(ctx, conn)
 		switch {
 		case err != nil || replayed >= lsn:
@@ -204,7 +206,7 @@ func (u *upgrade) convertPrimary(ctx context.Context) error {
 		return err
 	}
 	u.step.report("running pg_upgrade", 0, 0)
-	err := supervisor.RemoveFile(u.local.Server().Path("standby.signal"))
+	err := disk.RemoveFile(u.local.Server().Path("standby.signal"))
 	if err == nil {
 		err = u.pgUpgradeUnlessHung(ctx, staged)
 	}
@@ -262,7 +264,7 @@ func (u *upgrade) convertStandby(ctx context.Context) error {
 	if _, err := staged.Run(ctx, "initdb", "--sync-only", "-D", staged.Data); err != nil {
 		return err
 	}
-	return errors.Join(supervisor.SyncDir(filepath.Dir(staged.Data)), u.startTrial(ctx, staged), staged.Stop(ctx))
+	return errors.Join(disk.SyncDir(filepath.Dir(staged.Data)), u.startTrial(ctx, staged), staged.Stop(ctx))
 }
 
 func (u *upgrade) buildFromSkeleton(ctx context.Context, staged server.Server) error {
@@ -299,9 +301,9 @@ func (f *remoteFile) Read(p []byte) (int, error) {
 // removeLinkedData deletes the former data after a switch, because the new server is about to change its tables. The
 // control file goes first, so that no server can start on what a crash leaves behind. r.mu is held.
 func (r *Replacer) removeLinkedData() error {
-	former := r.local.Server().At(r.local.Server().RealPath() + supervisor.OldSuffix)
-	err := errors.Join(supervisor.RemoveFile(former.Path("global", "pg_control")),
-		supervisor.RemoveFile(r.local.Server().Path(skeletonFile)))
+	former := r.local.Server().At(r.local.Server().RealPath() + datadir.OldSuffix)
+	err := errors.Join(disk.RemoveFile(former.Path("global", "pg_control")),
+		disk.RemoveFile(r.local.Server().Path(skeletonFile)))
 	if err != nil {
 		return err
 	}

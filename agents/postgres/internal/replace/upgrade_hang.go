@@ -11,7 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // A pg_upgrade that hangs
@@ -48,11 +48,11 @@ func (u *upgrade) awaitHang(ctx context.Context, target server.Server) error {
 	limit := upgradeIdleFactor * u.local.Config().UnresponsiveAfter
 	var before map[int]uint64
 	for idle := time.Duration(0); idle < limit; {
-		if supervisor.Wait(ctx, supervisor.UpkeepInterval) != nil {
+		if tasks.Wait(ctx, tasks.UpkeepInterval) != nil {
 			return nil
 		}
 		now := u.readWork(target)
-		idle += supervisor.UpkeepInterval
+		idle += tasks.UpkeepInterval
 		if !maps.Equal(now, before) {
 			idle = 0
 		}

@@ -15,7 +15,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // This file runs the programs of the new version, for the check of an upgrade and for the upgrade itself.
@@ -66,10 +68,10 @@ func (u *upgrade) copyConfiguration(target server.Server) error {
 		case e.IsDir():
 			return os.MkdirAll(to, 0o700)
 		case e.Type().IsRegular():
-			return errors.Join(supervisor.RemoveFile(to), copyContent(from, to))
+			return errors.Join(disk.RemoveFile(to), copyContent(from, to))
 		case e.Type() == fs.ModeSymlink:
 			destination, err := os.Readlink(from)
-			return errors.Join(err, supervisor.RemoveFile(to), os.Symlink(destination, to))
+			return errors.Join(err, disk.RemoveFile(to), os.Symlink(destination, to))
 		}
 		return nil
 	})
@@ -86,10 +88,10 @@ func (u *upgrade) copyConfiguration(target server.Server) error {
 		p["shared_preload_libraries"] = u.to.WithModule(libraries)
 	}
 	others, _ := conf.StripParameters(old, p)
-	if _, err := supervisor.WriteFile(target.Path(conf.AutoFile), others+conf.FormatParameters(p)); err != nil {
+	if _, err := disk.WriteFile(target.Path(conf.AutoFile), others+conf.FormatParameters(p)); err != nil {
 		return err
 	}
-	_, err = supervisor.WriteFile(target.Path(server.PredecessorFile),
+	_, err = disk.WriteFile(target.Path(server.PredecessorFile),
 		u.local.Server().Predecessors()+fmt.Sprintln(u.local.Server().SystemID()))
 	return err
 }
@@ -129,7 +131,7 @@ func (u *upgrade) startNewVersion(ctx context.Context, s server.Server, options 
 			u.to.Major, m[1])
 	}
 	if err = s.Start(ctx, options); err == nil {
-		err = supervisor.Poll(ctx, func() (bool, error) {
+		err = tasks.Poll(ctx, func() (bool, error) {
 			if !s.Running() {
 				return false, s.ExitError(server.StartFailure)
 			}
@@ -146,10 +148,10 @@ func (u *upgrade) startNewVersion(ctx context.Context, s server.Server, options 
 // directory. They outlive a cancelled call.
 func (u *upgrade) pgUpgrade(ctx context.Context, target server.Server, args ...string) error {
 	dir := u.workDir()
-	if err := errors.Join(supervisor.RemoveScratch(dir), os.Mkdir(dir, 0o700)); err != nil {
+	if err := errors.Join(datadir.RemoveScratch(dir), os.Mkdir(dir, 0o700)); err != nil {
 		return err
 	}
-	defer supervisor.RemoveScratch(dir) // it has a script that would delete the data directory
+	defer datadir.RemoveScratch(dir) // it has a script that would delete the data directory
 	const withoutLease = "--cairn.lease_file="
 	oldOptions := u.isolated(u.local.Server(), withoutLease, "--wal_keep_size=1TB")   // the way back may need a rewind
 	newOptions := u.isolated(target, withoutLease, "--"+conf.TablespaceParameter+"=") // no standby replays its WAL
@@ -171,7 +173,7 @@ func (u *upgrade) pgUpgrade(ctx context.Context, target server.Server, args ...s
 
 // workDir returns the working directory of pg_upgrade, and of the programs that it runs.
 func (u *upgrade) workDir() string {
-	return filepath.Join(u.local.Dir(), "upgrade"+supervisor.ScratchSuffix)
+	return filepath.Join(u.local.Dir(), "upgrade"+datadir.ScratchSuffix)
 }
 
 // quoteForUpgrade quotes the options of a server for two shells: that of pg_ctl, and before it that of pg_upgrade,
@@ -193,6 +195,6 @@ func (u *upgrade) explainFailure(target server.Server, output string) error {
 		output += fmt.Sprintf("\n== %s\n%s", name, report)
 		reason = strings.ReplaceAll(reason, target.Path(name), path) + string(reportedError.Find(report))
 	}
-	_, err := supervisor.WriteFile(path, output)
+	_, err := disk.WriteFile(path, output)
 	return errors.Join(fmt.Errorf("pg_upgrade has failed: %s", strings.Join(strings.Fields(reason), " ")), err)
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Test restores
@@ -129,7 +129,7 @@ func (v *Verifier) start(area drill.Area, target string) (refusal string) {
 // newRestore returns a restore that stops before the running standby would give up WAL for lack of space.
 func (v *Verifier) newRestore(s *step) *restore {
 	r := v.replacer.newRestore(s)
-	r.reserve = func(size uint64) uint64 { return archive.StandbyReserve(size) + supervisor.DiskReserve(size) }
+	r.reserve = func(size uint64) uint64 { return archive.StandbyReserve(size) + disk.Reserve(size) }
 	return r
 }
 

@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // modulePath returns the module that the servers of a version load, or "" if there is none. A module works with only
@@ -20,7 +20,7 @@ func (c *ProgramsConfig) modulePath(ctx context.Context, p Programs) (string, er
 	case "":
 		return findModule(ctx, p)
 	}
-	if path := filepath.Join(filepath.Dir(c.Module), ModuleName(p.Major)); supervisor.Exists(path) {
+	if path := filepath.Join(filepath.Dir(c.Module), ModuleName(p.Major)); disk.Exists(path) {
 		return path, nil
 	}
 	if _, err := os.Stat(c.Module); err != nil {
@@ -34,7 +34,7 @@ func (c *ProgramsConfig) modulePath(ctx context.Context, p Programs) (string, er
 func findModule(ctx context.Context, p Programs) (string, error) {
 	// An error counts as no module, because InstallModule cannot have worked without pg_config.
 	out, _ := exec.CommandContext(ctx, filepath.Join(p.Bin, "pg_config"), "--pkglibdir").Output()
-	if path := filepath.Join(strings.TrimSpace(string(out)), "cairn.so"); len(out) > 0 && supervisor.Exists(path) {
+	if path := filepath.Join(strings.TrimSpace(string(out)), "cairn.so"); len(out) > 0 && disk.Exists(path) {
 		return path, nil
 	}
 	self, err := os.Executable()
@@ -42,7 +42,7 @@ func findModule(ctx context.Context, p Programs) (string, error) {
 		return "", err
 	}
 	for _, dir := range []string{".", "../lib/cairn-postgres"} {
-		if path := filepath.Join(filepath.Dir(self), dir, ModuleName(p.Major)); supervisor.Exists(path) {
+		if path := filepath.Join(filepath.Dir(self), dir, ModuleName(p.Major)); disk.Exists(path) {
 			return path, nil
 		}
 	}

@@ -12,11 +12,12 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Process is what the kernel knows about one of a server's processes. Unlike a query, reading it needs no session.
-type Process supervisor.ProcessState
+type Process process.State
 
 // These patterns match process titles, as ps shows them. The optional group after "postgres: " matches cluster_name.
 var (
@@ -34,7 +35,7 @@ var (
 const AgentRole = "cairn"
 
 // ReadProcess reads a process from /proc. The state is empty if the process has exited.
-func ReadProcess(pid int) Process { return Process(supervisor.ReadProcess(pid)) }
+func ReadProcess(pid int) Process { return Process(process.ReadState(pid)) }
 
 // Postmaster shows whether a server's first process has had anything to do.
 type Postmaster struct {
@@ -143,10 +144,10 @@ func (p Process) IsSession() bool {
 func (p Process) IsCheckpointer() bool { return checkpointerTitle.MatchString(p.Title) }
 
 // IsSuspended reports whether a signal or a debugger has suspended the process.
-func (p Process) IsSuspended() bool { return supervisor.ProcessState(p).IsSuspended() }
+func (p Process) IsSuspended() bool { return process.State(p).IsSuspended() }
 
 // IsActive reports whether the process runs, or waits for a CPU or for the disk.
-func (p Process) IsActive() bool { return supervisor.ProcessState(p).IsActive() }
+func (p Process) IsActive() bool { return process.State(p).IsActive() }
 
 // Terminate asks the process to exit, even if it is suspended.
 func (p Process) Terminate() {
@@ -161,7 +162,7 @@ func (s Server) WithTimeoutOrLockWait(
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	go func() {
 		defer cancel()
-		for supervisor.Wait(ctx, supervisor.Tick) == nil && !s.AgentWaitsForLock() {
+		for tasks.Wait(ctx, tasks.Tick) == nil && !s.AgentWaitsForLock() {
 		}
 	}()
 	return ctx, cancel

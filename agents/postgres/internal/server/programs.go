@@ -16,7 +16,8 @@ import (
 	"github.com/google/renameio/v2"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Programs
@@ -117,7 +118,7 @@ func (all *Installations) Remember(p Programs) error {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	linkErr := renameio.Symlink(p.Bin, all.link(p.Major))
-	if err := errors.Join(linkErr, supervisor.SyncDir(all.cfg.Directory)); err != nil {
+	if err := errors.Join(linkErr, disk.SyncDir(all.cfg.Directory)); err != nil {
 		return err
 	}
 	all.found[p.Major] = p
@@ -145,7 +146,7 @@ func (all *Installations) Matching(ctx context.Context, other *pgx.Conn) (Progra
 	if p, err := all.InspectRemote(ctx, bin); err == nil && p.Major == major {
 		return p, all.Remember(p)
 	}
-	return p, supervisor.Refuse("the primary runs PostgreSQL %d from %s, but %w", major, bin, err)
+	return p, tasks.Refuse("the primary runs PostgreSQL %d from %s, but %w", major, bin, err)
 }
 
 // At returns the server on another data directory.
@@ -189,7 +190,7 @@ func (s Server) CheckVersion() error {
 		return err
 	}
 	if _, err := s.Installed.Find(s.Major()); err != nil {
-		return supervisor.Refuse("%s has data of PostgreSQL %d, but %w", s.Data, s.Major(), err)
+		return tasks.Refuse("%s has data of PostgreSQL %d, but %w", s.Data, s.Major(), err)
 	}
 	return nil
 }
@@ -198,7 +199,7 @@ func (s Server) CheckVersion() error {
 // with which the server would not start.
 func (s Server) CheckInstallation() string {
 	for _, program := range []string{"postgres", "pg_controldata"} {
-		if path := s.program(program); !supervisor.Exists(path) {
+		if path := s.program(program); !disk.Exists(path) {
 			return fmt.Sprintf("the server would not start: %s is missing: install it again", path)
 		}
 	}

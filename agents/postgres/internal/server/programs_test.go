@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // installVersion returns a directory whose program postgres only prints its version.
@@ -33,7 +33,7 @@ func TestDataChoosesItsPrograms(t *testing.T) {
 		"99\n": {Bin: other, Major: 99},
 		"97\n": {Bin: cfg.BinDir},
 	} {
-		if _, err := supervisor.WriteFile(s.Path("PG_VERSION"), version); err != nil || s.Programs() != want {
+		if _, err := disk.WriteFile(s.Path("PG_VERSION"), version); err != nil || s.Programs() != want {
 			t.Errorf("version %q: got %+v and the error %v, want %+v", version, s.Programs(), err, want)
 		}
 	}

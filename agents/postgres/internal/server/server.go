@@ -18,7 +18,10 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/datadir"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Server is the set of PostgreSQL processes on one data directory. It has no state, because the processes outlive the
@@ -98,11 +101,11 @@ func sharesDir(pid int, dir string) bool {
 // BinaryReplaced reports whether the program of the running postmaster has been replaced, as by a minor update.
 func (s Server) BinaryReplaced() bool {
 	program, _ := os.Readlink(fmt.Sprintf("/proc/%d/exe", s.ReadPIDFile().PID)) // fails if it has exited
-	return strings.HasSuffix(program, " (deleted)") && supervisor.Exists(s.program("postgres"))
+	return strings.HasSuffix(program, " (deleted)") && disk.Exists(s.program("postgres"))
 }
 
 // RealPath resolves symbolic links, also if the data directory was deleted.
-func (s Server) RealPath() string { return supervisor.RealPath(s.Data) }
+func (s Server) RealPath() string { return datadir.RealPath(s.Data) }
 
 // Signal signals the postmaster, if it runs.
 func (s Server) Signal(sig syscall.Signal) {
@@ -129,7 +132,7 @@ func (s Server) SignalAll(word string, sig syscall.Signal, except ...int) (n int
 func (s Server) Kill(ctx context.Context) error {
 	p := s.ReadPIDFile()
 	s.Signal(syscall.SIGKILL)
-	err := supervisor.Poll(ctx, func() (bool, error) {
+	err := tasks.Poll(ctx, func() (bool, error) {
 		return s.SignalAll(AnyTitle, syscall.SIGKILL) == 0, nil
 	})
 	if err != nil {
@@ -139,9 +142,9 @@ func (s Server) Kill(ctx context.Context) error {
 	// for a running postmaster.
 	lock := filepath.Join(p.SocketDir, fmt.Sprintf(".s.PGSQL.%d.lock", p.Port))
 	if content, _ := os.ReadFile(lock); bytes.HasPrefix(content, fmt.Appendf(nil, "%d\n%s\n", p.PID, s.Data)) {
-		_ = supervisor.RemoveFile(lock) // if this fails, the next start reports the stale file
+		_ = disk.RemoveFile(lock) // if this fails, the next start reports the stale file
 	}
-	return supervisor.RemoveFile(s.Path("postmaster.pid"))
+	return disk.RemoveFile(s.Path("postmaster.pid"))
 }
 
 // Stop shuts the server down, and kills it if the shutdown stalls.
@@ -159,7 +162,7 @@ func (s Server) Stop(ctx context.Context) error {
 func (s Server) AwaitExit(ctx context.Context, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_ = supervisor.Poll(ctx, func() (bool, error) { return !s.Running(), nil })
+	_ = tasks.Poll(ctx, func() (bool, error) { return !s.Running(), nil })
 }
 
 // Start starts the postmaster in its own Unix session (setsid), and returns when it has locked the data directory.
@@ -182,7 +185,7 @@ func (s Server) Start(ctx context.Context, options []string) error {
 	ctx, exited := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer exited(nil)
 	go func() { exited(cmd.Wait()) }()
-	if supervisor.Poll(ctx, func() (bool, error) { return s.ReadPIDFile().PID == cmd.Process.Pid, nil }) != nil {
+	if tasks.Poll(ctx, func() (bool, error) { return s.ReadPIDFile().PID == cmd.Process.Pid, nil }) != nil {
 		return s.ExitError(StartFailure)
 	}
 	return nil
@@ -199,7 +202,7 @@ var (
 
 // ExitError describes why the server is not running, according to the last line of its log that matches.
 func (s Server) ExitError(lines *regexp.Regexp) error {
-	tail, err := supervisor.ReadLogTail(s.LogFile)
+	tail, err := process.ReadLogTail(s.LogFile)
 	if err != nil {
 		return ErrNotRunning
 	}
@@ -244,7 +247,7 @@ func (s Server) Run(ctx context.Context, program string, args ...string) (string
 
 // RunIn is run with a working directory.
 func (s Server) RunIn(ctx context.Context, dir, program string, args ...string) (string, error) {
-	cmd := supervisor.Command(ctx, s.program(program), args...)
+	cmd := process.Command(ctx, s.program(program), args...)
 	var stderr bytes.Buffer
 	cmd.Dir = dir
 	cmd.Env = environment()
@@ -291,7 +294,7 @@ func environment() (env []string) {
 // MarkStandby creates standby.signal, so that the server next starts as a standby. PostgreSQL reads the file only at a
 // start, so lead also marks a running primary: after a crash or a restart by hand, that server does not accept writes.
 func (s Server) MarkStandby() error {
-	_, err := supervisor.WriteFile(s.Path("standby.signal"), "")
+	_, err := disk.WriteFile(s.Path("standby.signal"), "")
 	return err
 }
 

@@ -7,7 +7,7 @@ import (
 	"path/filepath"
 	"syscall"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // WalkFiles returns the size of a directory without the WAL, and an entry that the agent's user cannot read, if any.
@@ -42,7 +42,7 @@ func TotalSize(ctx context.Context, dirs []string) (total int64) {
 
 // CheckDisk returns a warning if the disk of a directory is almost full, or "".
 func CheckDisk(dir string) string {
-	if warning := supervisor.CheckDisk(dir); warning != "" {
+	if warning := disk.CheckSpace(dir); warning != "" {
 		return warning + ", but delete nothing in pg_wal"
 	}
 	return ""
@@ -51,6 +51,6 @@ func CheckDisk(dir string) string {
 // HasLessSpaceThan reports whether the disk of a directory is known to have fewer free bytes than limit. A file system
 // without a size has room.
 func HasLessSpaceThan(dir string, limit uint64) bool {
-	var disk syscall.Statfs_t
-	return syscall.Statfs(dir, &disk) == nil && disk.Blocks > 0 && disk.Bavail*uint64(disk.Bsize) < limit
+	var volume syscall.Statfs_t
+	return syscall.Statfs(dir, &volume) == nil && volume.Blocks > 0 && volume.Bavail*uint64(volume.Bsize) < limit
 }

@@ -11,7 +11,7 @@ import (
 
 	"github.com/google/renameio/v2"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // TablespaceLink is an entry of pg_tblspc.
@@ -71,14 +71,14 @@ func (s Server) SharesTablespace(dir string) bool {
 // crash has interrupted.
 func (l TablespaceLink) Move(version, location string) error {
 	from, to := filepath.Join(l.Location, version), filepath.Join(location, version)
-	if supervisor.Exists(from) || !supervisor.Exists(to) {
-		if err := supervisor.RemoveFile(to); err != nil { // succeeds only if it is empty
+	if disk.Exists(from) || !disk.Exists(to) {
+		if err := disk.RemoveFile(to); err != nil { // succeeds only if it is empty
 			return err
 		}
 		if err := os.Rename(from, to); err != nil {
 			return err
 		}
 	}
-	return errors.Join(supervisor.SyncDir(location), renameio.Symlink(location, l.Path),
-		supervisor.SyncDir(filepath.Dir(l.Path)))
+	return errors.Join(disk.SyncDir(location), renameio.Symlink(location, l.Path),
+		disk.SyncDir(filepath.Dir(l.Path)))
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // A primary that is alone
@@ -68,7 +68,7 @@ func (d *Dialer) runSelfStandby(ctx context.Context, needed <-chan struct{}) {
 		start := time.Now()
 		err := d.acknowledgeLocally(ctx, needed)
 		d.Log.Debug("the local replication connection has ended", "error", err)
-		_ = supervisor.Wait(ctx, supervisor.Tick-time.Since(start))
+		_ = tasks.Wait(ctx, tasks.Tick-time.Since(start))
 	}
 }
 

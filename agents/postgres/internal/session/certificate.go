@@ -18,7 +18,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // The certificate of the agents
@@ -57,15 +57,15 @@ func (a *Account) LoadCertificate(cfg *conf.Config) error {
 // StoreCertificate writes the certificate and the roots, and reports whether a file has changed, even after an error.
 func (a *Account) StoreCertificate(cfg *conf.Config, c shard.Credentials) (changed bool, _ error) {
 	pair, err := tls.X509KeyPair(c.Chain, c.Key) // a server with an invalid file would not start
-	if err := errors.Join(err, supervisor.MkdirAll(filepath.Dir(cfg.RootsFile()))); err != nil {
+	if err := errors.Join(err, disk.MkdirAll(filepath.Dir(cfg.RootsFile()))); err != nil {
 		return false, err
 	}
-	rootsChanged, err := supervisor.WriteFile(cfg.RootsFile(), string(c.Roots))
+	rootsChanged, err := disk.WriteFile(cfg.RootsFile(), string(c.Roots))
 	if err != nil {
 		return false, err
 	}
 	text := string(c.Key) + string(c.Chain) // pgx expects the key first
-	changed, err = supervisor.WriteFile(cfg.CertificateFile(), text)
+	changed, err = disk.WriteFile(cfg.CertificateFile(), text)
 	if err == nil {
 		a.certificate.Store(&Certificate{pair.Leaf, text})
 	}
@@ -109,12 +109,12 @@ func (d *Dialer) writeReceiverFile(primary string) error {
 	})
 	for _, e := range entries {
 		path := filepath.Join(d.Dir, e.Name())
-		if err := errors.Join(supervisor.RemoveFile(path), supervisor.SyncDir(d.Dir)); err != nil {
+		if err := errors.Join(disk.RemoveFile(path), disk.SyncDir(d.Dir)); err != nil {
 			return err
 		}
 	}
 	if keep != "" {
-		_, err = supervisor.WriteFile(keep, certificate.text)
+		_, err = disk.WriteFile(keep, certificate.text)
 		return err
 	}
 	return nil

@@ -23,6 +23,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Connections
@@ -117,7 +119,7 @@ func (d *Dialer) LocalConninfo(p server.PIDFile) string {
 
 // AwaitSession waits until the local server accepts a session, or has exited.
 func (d *Dialer) AwaitSession(ctx context.Context) (conn *pgx.Conn, err error) {
-	waitErr := supervisor.Poll(ctx, func() (bool, error) {
+	waitErr := tasks.Poll(ctx, func() (bool, error) {
 		conn, err = d.Connect(ctx)
 		return err == nil || errors.Is(err, server.ErrNotRunning), nil
 	})
@@ -132,7 +134,7 @@ func (d *Dialer) AwaitSession(ctx context.Context) (conn *pgx.Conn, err error) {
 func (d *Dialer) ConnectReloaded(ctx context.Context) (conn *pgx.Conn, err error) {
 	since := time.Now()
 	d.Server.Signal(syscall.SIGHUP)
-	err = supervisor.Poll(ctx, func() (loaded bool, err error) {
+	err = tasks.Poll(ctx, func() (loaded bool, err error) {
 		if time.Since(since) > ReloadTimeout {
 			return false, fmt.Errorf("the server has not reloaded its settings: see %s", d.Server.LogFile)
 		}
@@ -241,7 +243,7 @@ func (d *Dialer) ForgetReceiver() {
 func (d *Dialer) RemoveFiles() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return errors.Join(supervisor.RemoveFile(d.Passfile()), supervisor.RemoveFile(d.ToolPassfile()),
+	return errors.Join(disk.RemoveFile(d.Passfile()), disk.RemoveFile(d.ToolPassfile()),
 		d.writeReceiverFile(""))
 }
 
@@ -251,9 +253,9 @@ func (d *Dialer) writePassfileLocked(primary string) error {
 		host, port, _ := supervisor.Address(primary, d.ID)
 		content = PassfileLine(host, fmt.Sprint(port), d.Password())
 	}
-	_, err := supervisor.WriteFile(d.Passfile(), content)
+	_, err := disk.WriteFile(d.Passfile(), content)
 	if err != nil {
-		_ = supervisor.RemoveFile(d.Passfile()) // revokes the old password even if the disk is full
+		_ = disk.RemoveFile(d.Passfile()) // revokes the old password even if the disk is full
 	}
 	return err
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // ErrNoDonor means that only the primary's files can be copied now.
@@ -32,7 +32,7 @@ func PrepareDonor(ctx context.Context, primary *pgx.Conn, c shard.Copy) (donor s
 	defer cancel()
 	for {
 		donor, err := queryDonor(ctx, primary, c, flushed) // the end of waiting would close the session
-		if !errors.Is(err, ErrNoDonor) || supervisor.Wait(waiting, supervisor.Tick) != nil {
+		if !errors.Is(err, ErrNoDonor) || tasks.Wait(waiting, tasks.Tick) != nil {
 			return donor, err
 		}
 	}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // SQL expressions for the position of a primary.
@@ -30,7 +30,7 @@ func (d *Dialer) QueryEnd(ctx context.Context) (end wal.End, err error) {
 		return end, err
 	}
 	defer conn.Close(ctx)
-	err = supervisor.Poll(ctx, func() (bool, error) {
+	err = tasks.Poll(ctx, func() (bool, error) {
 		var received *uint64
 		var idle bool
 		err := conn.QueryRow(ctx, `

@@ -9,7 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Sender is a connection of a standby to the primary.
@@ -73,7 +73,7 @@ func MajorityStreams(c shard.Copy, senders []Sender, find func([]Sender, shard.C
 
 // DropSlots drops the agent's physical slots that meet a condition, and ends their connections.
 func DropSlots(ctx context.Context, conn *pgx.Conn, condition string, args ...any) error {
-	return supervisor.Poll(ctx, func() (bool, error) {
+	return tasks.Poll(ctx, func() (bool, error) {
 		tag, err := conn.Exec(ctx, `
 			select case when active then pg_terminate_backend(active_pid)
 			            else pg_drop_replication_slot(slot_name) is null end

@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgproto3"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // walStream is the receiving end of physical replication. It reads only the positions, and discards the WAL. The
@@ -45,7 +45,7 @@ func startStream(ctx context.Context, conn *pgconn.PgConn, lsn uint64) (*walStre
 
 // receive waits for the next message, for at most a tick, and updates serverEnd.
 func (s *walStream) receive(ctx context.Context) error {
-	soon, cancel := context.WithTimeout(ctx, supervisor.Tick)
+	soon, cancel := context.WithTimeout(ctx, tasks.Tick)
 	defer cancel()
 	message, err := s.nextMessage(soon)
 	if pgconn.Timeout(err) {

@@ -11,7 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // stateHeader is the start of ReplicationSlotOnDisk, which is the same in all supported versions.
@@ -68,11 +68,11 @@ func Install(s server.Server, name string, state []byte) error {
 	if err := os.MkdirAll(dir+unfinishedSuffix, 0o700); err != nil {
 		return err
 	}
-	if _, err := supervisor.WriteFile(dir+unfinishedSuffix+"/state", string(state)); err != nil {
+	if _, err := disk.WriteFile(dir+unfinishedSuffix+"/state", string(state)); err != nil {
 		return err
 	}
 	if err := os.Rename(dir+unfinishedSuffix, dir); err != nil {
 		return err
 	}
-	return supervisor.SyncDir(s.Path("pg_replslot"))
+	return disk.SyncDir(s.Path("pg_replslot"))
 }

@@ -10,7 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // recordFile is beside the slots, so a clone, a rewind and a restore discard it together with them.
@@ -40,7 +40,7 @@ func (r Record) Write(s server.Server) error {
 	}
 	text, err := json.Marshal(r)
 	if err == nil {
-		_, err = supervisor.WriteFile(s.Path(recordFile), string(text)+"\n")
+		_, err = disk.WriteFile(s.Path(recordFile), string(text)+"\n")
 	}
 	return err
 }

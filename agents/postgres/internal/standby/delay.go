@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Delayed observers
@@ -104,10 +104,10 @@ func (s *task) leaveBranch(ctx context.Context, fork, end shard.Position) error 
 		return s.local.SetDelayed(ctx, false)
 	}
 	if err := s.rebuilder.SetAside(fork.Offset, end); err != nil {
-		return supervisor.AsRefusal(err)
+		return tasks.AsRefusal(err)
 	}
 	if err := s.local.WAL().ResetIncoming(fork); err != nil {
-		return supervisor.AsRefusal(err)
+		return tasks.AsRefusal(err)
 	}
 	s.local.Log().Info("discarding WAL that was not replayed",
 		"timeline", fork.Epoch, "from", wal.FormatLSN(fork.Offset))
@@ -137,7 +137,7 @@ func (s *task) runReceiver(ctx context.Context, args ...string) error {
 
 // watchDelayed follows a delayed server and its receiver, and does their upkeep. It returns when step has work to do.
 func (s *task) watchDelayed(ctx context.Context) error {
-	for supervisor.Wait(ctx, supervisor.Tick) == nil {
+	for tasks.Wait(ctx, tasks.Tick) == nil {
 		if !s.local.WantsDelay() || !s.local.Server().Running() || s.local.IsHung() || s.local.Dirs().DataIsGone() ||
 			s.local.PromotedByHand() {
 			return rebuild.InProgress("restarting")

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Follower makes a copy follow its leaders. It keeps what must outlast the task of one epoch. Its methods run within
@@ -26,7 +26,7 @@ type Follower struct {
 
 	// Used by the task, and by calls that have stopped it.
 	clones   rebuild.CloneAttempts
-	restarts supervisor.Pacer // spaces out the restarts that settings, logical slots and updates require
+	restarts tasks.Pacer // spaces out the restarts that settings, logical slots and updates require
 }
 
 // NewFollower returns the follower of a copy.

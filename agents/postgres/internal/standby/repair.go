@@ -14,7 +14,8 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // repair observes a standby that does not stream from a leader that is ready, and does what next decides. It always
@@ -33,7 +34,7 @@ func (s *task) repair(ctx context.Context) error {
 		epoch:       s.copy.Epoch,
 		leader:      s.leader.Source,
 		foreign:     s.copy.Upstream != "",
-		adoptable:   s.local.Adopts() && !s.local.State().HasData() && !supervisor.IsEmpty(s.local.Server().Data),
+		adoptable:   s.local.Adopts() && !s.local.State().HasData() && !disk.IsEmpty(s.local.Server().Data),
 		restarted:   !s.local.StartedAt().Before(s.started),
 		leaderLacks: map[uint64]bool{},
 	}
@@ -129,7 +130,7 @@ func (s *task) localPosition(ctx context.Context) (wal.End, error) {
 		return end, nil
 	}
 	before := s.local.Server().StartupProcess()
-	if err := supervisor.Wait(ctx, supervisor.Tick); err != nil {
+	if err := tasks.Wait(ctx, tasks.Tick); err != nil {
 		return end, err
 	}
 	if now := s.local.Server().StartupProcess(); now.PID == 0 || now.IsActive() || now.Work != before.Work {

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // restartFacts decide when a standby applies the parameters that need a restart.
@@ -110,7 +110,7 @@ func (s *task) upkeep(task context.Context) error {
 	}
 	needed := facts.useful || len(slots) > 0
 	if !needed {
-		*s.restarts = supervisor.Pacer{}
+		*s.restarts = tasks.Pacer{}
 	}
 	if ok, err := s.lockRestart(ctx, leader, needed && !facts.justAdopted && !paused && s.checkRestart(ctx)); !ok {
 		return err

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // task is the task of a copy that follows. Each step compares the copy with the leader, and removes one difference.
@@ -33,8 +33,8 @@ type task struct {
 	replayedAt time.Time // when replayed last changed, or could not be read
 	replay     local.ReplayProgress
 	lastUpkeep time.Time
-	restarting bool              // this standby holds the restart lock; see lockRestart
-	restarts   *supervisor.Pacer // outlasts the task
+	restarting bool         // this standby holds the restart lock; see lockRestart
+	restarts   *tasks.Pacer // outlasts the task
 
 	endObserved   bool // the status of a delayed copy has the end of its WAL
 	checker       checks.FileChecker
@@ -56,19 +56,19 @@ func (s *task) run(ctx context.Context) error {
 	}
 	for since, previous := time.Now(), rebuild.InProgress(""); ; {
 		err := s.step(ctx)
-		if supervisor.IsRefusal(err) || ctx.Err() != nil {
+		if tasks.IsRefusal(err) || ctx.Err() != nil {
 			return err
 		}
 		if current, _ := errors.AsType[rebuild.InProgress](err); err == nil || current != previous {
 			since, previous = time.Now(), current
 		}
-		interval := supervisor.PollInterval(since)
+		interval := tasks.PollInterval(since)
 		if err == nil {
-			interval = supervisor.Aligned(supervisor.Tick)
+			interval = tasks.Aligned(tasks.Tick)
 		} else if time.Since(since) > local.StuckAfter {
 			s.local.Warnings().Setf(local.TopicProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
 		}
-		if err := supervisor.Wait(ctx, interval); err != nil {
+		if err := tasks.Wait(ctx, interval); err != nil {
 			return err
 		}
 	}
@@ -78,7 +78,7 @@ func (s *task) run(ctx context.Context) error {
 // from the leader.
 func (s *task) step(ctx context.Context) error {
 	if s.local.Dirs().DataIsGone() && !s.local.State().Paused {
-		return supervisor.Refuse("the data directory %s has disappeared", s.local.Server().Data)
+		return tasks.Refuse("the data directory %s has disappeared", s.local.Server().Data)
 	}
 	if err := s.local.CheckData(ctx); err != nil {
 		return err
@@ -127,7 +127,7 @@ func (s *task) runServer(ctx context.Context, st durable.State) error {
 	}
 	if !s.local.HasRole(r) {
 		if err := s.local.Configure(r); err != nil {
-			return supervisor.AsRefusal(err)
+			return tasks.AsRefusal(err)
 		}
 	}
 	if (st.Rewinds > 0 || st.Origin != durable.FromLeader) &&
@@ -247,13 +247,13 @@ func (s *task) onStreaming(ctx context.Context) error {
 	if st := s.local.State(); st.IsUnverified() || st.Upstream != s.copy.Upstream {
 		err := s.local.Record(durable.Streamed{Upstream: s.copy.Upstream})
 		if err := errors.Join(err, s.local.Reconfigure()); err != nil {
-			return supervisor.AsRefusal(err)
+			return tasks.AsRefusal(err)
 		}
 	}
 	if s.local.WantsDelay() && !s.local.State().Delayed {
 		return s.startDelay(ctx)
 	}
-	if time.Since(s.lastUpkeep) >= supervisor.UpkeepInterval-supervisor.Tick/2 {
+	if time.Since(s.lastUpkeep) >= tasks.UpkeepInterval-tasks.Tick/2 {
 		s.lastUpkeep = time.Now()
 		s.local.LabelRedundant()
 		s.rebuilder.FollowArchive(ctx)

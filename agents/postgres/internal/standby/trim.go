@@ -14,14 +14,15 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // walTrimmer runs beside the task of a standby, because a checkpoint may take minutes.
 type walTrimmer struct {
 	local       *local.Instance
 	copy        shard.Copy
-	checkpoints supervisor.Pacer
+	checkpoints tasks.Pacer
 }
 
 // trimWAL keeps the standby within its conf.WALBudget, until the result is called.
@@ -31,7 +32,7 @@ func (s *task) trimWAL(ctx context.Context) (stop func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		for supervisor.Wait(ctx, supervisor.Aligned(supervisor.UpkeepInterval)) == nil {
+		for tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil {
 			if err := t.step(ctx); err != nil && ctx.Err() == nil {
 				s.local.Log().Warn("cannot remove replayed WAL", "error", err)
 			}
@@ -75,7 +76,7 @@ func (t *walTrimmer) step(ctx context.Context) error {
 	}
 	_, oldestNow, err := t.local.WAL().Measure(replayed)
 	if oldestNow > oldest {
-		t.checkpoints = supervisor.Pacer{}
+		t.checkpoints = tasks.Pacer{}
 	}
 	return err
 }
@@ -127,12 +128,12 @@ func (t *walTrimmer) removeSegments(before uint64) error {
 		case !used:
 			continue
 		case start.Offset+uint64(info.Size()) > before ||
-			supervisor.Exists(t.local.WAL().StatusFile(name, wal.ReadySuffix)):
+			disk.Exists(t.local.WAL().StatusFile(name, wal.ReadySuffix)):
 			return nil
 		}
 		t.local.Log().Info("removing a replayed segment, because the disk is full", "file", name)
 		status := t.local.WAL().StatusFile(name, wal.DoneSuffix)
-		if err := errors.Join(supervisor.RemoveFile(path), supervisor.RemoveFile(status)); err != nil {
+		if err := errors.Join(disk.RemoveFile(path), disk.RemoveFile(status)); err != nil {
 			return err
 		}
 	}
@@ -155,7 +156,7 @@ func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
 		return err
 	}
 	defer own.Close(ctx)
-	err = supervisor.Poll(ctx, func() (bool, error) {
+	err = tasks.Poll(ctx, func() (bool, error) {
 		if !t.local.Observed().Streaming {
 			return false, errors.New("the standby has stopped streaming")
 		}

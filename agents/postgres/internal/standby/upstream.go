@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Following a foreign primary
@@ -25,7 +25,7 @@ func (f *Follower) DropUpstreamSlot(ctx context.Context, upstream string) {
 	conn, err := f.local.Dialer().ConnectPeer(ctx, upstream)
 	if err == nil {
 		defer conn.Close(ctx)
-		err = supervisor.Poll(ctx, func() (bool, error) {
+		err = tasks.Poll(ctx, func() (bool, error) {
 			_, err := conn.Exec(ctx, rebuild.SQLDropSlot, f.local.UpstreamSlot())
 			if session.HasCode(err, session.ObjectInUse) { // its WAL sender has yet to exit
 				return false, nil
@@ -45,7 +45,7 @@ func (s *task) watchUpstream(ctx context.Context, upstream string) {
 	defer s.local.Observe(func(o *local.Observation) { o.UpstreamRunning, o.ShutDownAt = false, 0 })
 	var end shard.Position // of the WAL, when it was last read
 	var shutDownAt uint64
-	for supervisor.Wait(ctx, supervisor.Tick) == nil {
+	for tasks.Wait(ctx, tasks.Tick) == nil {
 		running := s.local.Observed().Streaming || s.local.Dialer().Answers(ctx, upstream)
 		if running {
 			shutDownAt = 0 // if it has started again, an earlier shutdown record proves nothing
@@ -57,7 +57,7 @@ func (s *task) watchUpstream(ctx context.Context, upstream string) {
 		}
 		s.local.Observe(func(o *local.Observation) { o.UpstreamRunning, o.ShutDownAt = running, shutDownAt })
 		if running && s.local.State().Phase != durable.Whole {
-			_ = supervisor.Wait(ctx, local.ProbeInterval) // a clone may take hours, and each probe is a login
+			_ = tasks.Wait(ctx, local.ProbeInterval) // a clone may take hours, and each probe is a login
 		}
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 const (
@@ -73,7 +73,7 @@ func (d Dir) ReadProgress() (p ArchiveProgress, ok bool) {
 func (d Dir) WriteProgress(p ArchiveProgress) error {
 	text, err := json.Marshal(p)
 	if err == nil {
-		_, err = supervisor.WriteFile(d.server.Path(ProgressFile), string(text)+"\n")
+		_, err = disk.WriteFile(d.server.Path(ProgressFile), string(text)+"\n")
 	}
 	return err
 }

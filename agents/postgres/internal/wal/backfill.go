@@ -6,7 +6,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Backfill
@@ -58,16 +58,16 @@ func (d Dir) InstallBackfill(names []string) error {
 	for _, name := range names {
 		path := d.server.Path("pg_wal", backfillDir, name)
 		if err := CheckSegment(path, d.server.SystemID()); err != nil {
-			return errors.Join(err, supervisor.RemoveFile(path))
+			return errors.Join(err, disk.RemoveFile(path))
 		}
-		if _, err := supervisor.WriteFile(d.StatusFile(name, DoneSuffix), ""); err != nil {
+		if _, err := disk.WriteFile(d.StatusFile(name, DoneSuffix), ""); err != nil {
 			return err
 		}
 		if err := os.Rename(path, d.server.Path("pg_wal", name)); err != nil {
 			return err
 		}
 	}
-	return supervisor.SyncDir(d.server.Path("pg_wal"))
+	return disk.SyncDir(d.server.Path("pg_wal"))
 }
 
 // DiscardBackfill deletes the segments that were fetched, but not installed.
@@ -77,7 +77,7 @@ func (d Dir) DiscardBackfill() error {
 		return nil
 	}
 	for _, e := range entries {
-		err = errors.Join(err, supervisor.RemoveFile(d.server.Path("pg_wal", backfillDir, e.Name())))
+		err = errors.Join(err, disk.RemoveFile(d.server.Path("pg_wal", backfillDir, e.Name())))
 	}
 	return err
 }

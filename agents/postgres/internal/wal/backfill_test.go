@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // newStandby returns the WAL of a standby that has only segment 14, and the recorded segments of its primary.
@@ -60,7 +60,7 @@ func TestBackfillResumesAndInstallsArchivedSegments(t *testing.T) {
 	}
 	for _, name := range names {
 		got, err := os.ReadFile(d.server.Path("pg_wal", name))
-		if !bytes.Equal(got, primary[name]) || !supervisor.Exists(d.StatusFile(name, DoneSuffix)) {
+		if !bytes.Equal(got, primary[name]) || !disk.Exists(d.StatusFile(name, DoneSuffix)) {
 			t.Errorf("%s differs from the primary's segment, or is not marked as archived: %v", name, err)
 		}
 	}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Dir is the directory pg_wal of a server. Its methods need no session.
@@ -72,17 +72,17 @@ func (d Dir) Cut(end shard.Position) error {
 	doneFile := func(name string) string { return d.server.Path("pg_wal", "archive_status", name+".done") }
 	for _, path := range unwanted {
 		done := doneFile(filepath.Base(path))
-		if err := errors.Join(supervisor.RemoveFile(path), supervisor.RemoveFile(done)); err != nil {
+		if err := errors.Join(disk.RemoveFile(path), disk.RemoveFile(done)); err != nil {
 			return err
 		}
 	}
 	// The shortened segment must never be archived. The next timeline starts with a copy of it.
 	name := fmt.Sprintf("%08X%s", uint64(end.Epoch), filepath.Base(last)[8:])
-	if _, err := supervisor.WriteFile(doneFile(name), ""); err != nil {
+	if _, err := disk.WriteFile(doneFile(name), ""); err != nil {
 		return err
 	}
-	_, err = supervisor.WriteFile(d.server.Path("pg_wal", name), string(segment))
-	return errors.Join(err, supervisor.SyncDir(d.server.Path("pg_wal")))
+	_, err = disk.WriteFile(d.server.Path("pg_wal", name), string(segment))
+	return errors.Join(err, disk.SyncDir(d.server.Path("pg_wal")))
 }
 
 // Measure returns the space of a standby that has replayed up to an LSN, and the start of its oldest segment.
@@ -97,8 +97,8 @@ func (d Dir) Measure(replayed uint64) (_ Space, oldest uint64, _ error) {
 			break
 		}
 	}
-	var disk syscall.Statfs_t
-	err := syscall.Statfs(d.server.Path("pg_wal"), &disk)
-	block := uint64(disk.Bsize)
-	return Space{Size: disk.Blocks * block, Free: disk.Bavail * block, Replayed: replayed - oldest}, oldest, err
+	var volume syscall.Statfs_t
+	err := syscall.Statfs(d.server.Path("pg_wal"), &volume)
+	block := uint64(volume.Bsize)
+	return Space{Size: volume.Blocks * block, Free: volume.Bavail * block, Replayed: replayed - oldest}, oldest, err
 }

@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Incoming WAL
@@ -34,13 +34,13 @@ func (d Dir) ResetIncoming(end shard.Position) error {
 		return err
 	}
 	dir, last := d.server.Path("pg_wal", IncomingDir), end.Offset-1
-	err = errors.Join(d.RemoveIncoming(), os.Mkdir(dir, 0o700), supervisor.SyncDir(d.server.Path("pg_wal")))
+	err = errors.Join(d.RemoveIncoming(), os.Mkdir(dir, 0o700), disk.SyncDir(d.server.Path("pg_wal")))
 	if err != nil {
 		return err
 	}
 	name := fmt.Sprintf("%08X%08X%08X", uint64(end.Epoch), last>>32, uint32(last)/uint32(size))
 	partial := filepath.Join(dir, name+partialSuffix)
-	if !supervisor.Exists(d.server.Path("pg_wal", name)) {
+	if !disk.Exists(d.server.Path("pg_wal", name)) {
 		return os.WriteFile(partial, nil, 0o600)
 	}
 	return os.Link(d.server.Path("pg_wal", name), partial)
@@ -51,11 +51,11 @@ func (d Dir) RemoveIncoming() error {
 	dir := d.server.Path("pg_wal", IncomingDir)
 	entries, _ := os.ReadDir(dir) // if it exists, and cannot be read, it cannot be removed either
 	for _, e := range entries {
-		if err := supervisor.RemoveFile(filepath.Join(dir, e.Name())); err != nil {
+		if err := disk.RemoveFile(filepath.Join(dir, e.Name())); err != nil {
 			return err
 		}
 	}
-	return supervisor.RemoveFile(dir)
+	return disk.RemoveFile(dir)
 }
 
 // LinkIncoming shows the server the files that pg_receivewal has created. It may run beside that program. It links
@@ -66,7 +66,7 @@ func (d Dir) LinkIncoming() error {
 		err = d.linkIncomingFile(entries[i].Name())
 		// pg_receivewal has finished with a segment when it has created a later one.
 		if err == nil && i < len(entries)-1 && !strings.Contains(entries[i].Name(), ".history") {
-			err = supervisor.RemoveFile(d.server.Path("pg_wal", IncomingDir, entries[i].Name()))
+			err = disk.RemoveFile(d.server.Path("pg_wal", IncomingDir, entries[i].Name()))
 		}
 	}
 	if errors.Is(err, fs.ErrNotExist) { // the next call finds a file that was just renamed
@@ -97,10 +97,10 @@ func (d Dir) linkIncomingFile(name string) error {
 		}
 	}
 	link := d.server.Path("pg_wal", IncomingDir+".tmp") // only a rename can replace a recycled segment
-	if err := errors.Join(supervisor.RemoveFile(link), os.Link(from, link)); err != nil {
+	if err := errors.Join(disk.RemoveFile(link), os.Link(from, link)); err != nil {
 		return err
 	}
-	return errors.Join(os.Rename(link, to), supervisor.SyncDir(d.server.Path("pg_wal")))
+	return errors.Join(os.Rename(link, to), disk.SyncDir(d.server.Path("pg_wal")))
 }
 
 // ReceivedEnd returns the end of a delayed server's WAL, while pg_receivewal does not run.

@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Branch is the WAL that leads to a timeline: the segments that a recovery to that timeline reads.
@@ -109,7 +109,7 @@ func (d Dir) CompleteSegments() (map[string]shard.Position, error) {
 		if err == nil && b.timelineAt(start.Offset) == start.Epoch {
 			name := b.Segment(start.Offset)
 			if d.HasSegment(b.Segment(start.Offset+b.SegmentBytes)) ||
-				supervisor.Exists(d.StatusFile(name, ReadySuffix)) {
+				disk.Exists(d.StatusFile(name, ReadySuffix)) {
 				complete[name] = start
 			}
 		}

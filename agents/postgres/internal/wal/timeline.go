@@ -11,7 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // Timelines
@@ -69,7 +69,7 @@ func HistoryName(timeline shard.Epoch) string { return fmt.Sprintf("%08X.history
 
 // ReserveTimelines makes the next promotion of a server on timeline `current` choose `next`.
 func (d Dir) ReserveTimelines(current, next shard.Epoch) error {
-	if supervisor.Exists(d.server.Path("pg_wal", HistoryName(next))) {
+	if disk.Exists(d.server.Path("pg_wal", HistoryName(next))) {
 		return fmt.Errorf("timeline %d is in use already: was a server promoted by hand?", next)
 	}
 	return d.writePlaceholders(current, next)
@@ -78,8 +78,8 @@ func (d Dir) ReserveTimelines(current, next shard.Epoch) error {
 // writePlaceholders creates the missing history files between two timelines.
 func (d Dir) writePlaceholders(current, next shard.Epoch) error {
 	for t := current + 1; t < next; t++ {
-		if path := d.server.Path("pg_wal", HistoryName(t)); !supervisor.Exists(path) {
-			if _, err := supervisor.WriteFile(path, Placeholder); err != nil {
+		if path := d.server.Path("pg_wal", HistoryName(t)); !disk.Exists(path) {
+			if _, err := disk.WriteFile(path, Placeholder); err != nil {
 				return err
 			}
 		}
@@ -99,7 +99,7 @@ func (d Dir) TrimHistories() error {
 		if string(content) != Placeholder && len(d.Files(filepath.Base(path)[:8]+strings.Repeat("?", 16))) > 0 {
 			break
 		}
-		if err := supervisor.RemoveFile(path); err != nil {
+		if err := disk.RemoveFile(path); err != nil {
 			return err
 		}
 	}

@@ -1,0 +1,14 @@
+package disk
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// ProbeInterval is the pause between two test writes to a disk. Each costs a commit of the file system's journal,
+	// and the pause adds to a failover.
+	ProbeInterval = time.Second
+	// A disk is almost full if free < min(lowDiskBytes, size/lowDiskDivisor). A database
+	// may well write lowDiskBytes of log between two checkpoints.
+	lowDiskBytes   = 1 << 30
+	lowDiskDivisor = 10
+)
