@@ -83,7 +83,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	log.Info("using PostgreSQL", "bin_dir", cfg.BinDir)
 	for _, path := range []string{cfg.PasswordFile, cfg.SuperuserPasswordFile} {
 		// Only logged, because that is usual for a secret that is mounted into a container.
-		if disk.IsPublic(path) {
+		if conf.IsPublic(path) {
 			log.Warn("every account can read a password file: give it to the agent's user, with mode 600", "path", path)
 		}
 	}

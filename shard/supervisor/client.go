@@ -42,7 +42,7 @@ func WithClient[C any, P Configuration[C]](
 		}
 		workDir, _ := os.Getwd()          // without it, the client starts in the agent's directory
 		P(&cfg).shared().VirtualIPs = nil // so that the client gets no capability
-		if err := P(&cfg).shared().BecomeUser(); err != nil {
+		if err := P(&cfg).shared().becomeUser(); err != nil {
 			return err
 		}
 		_ = os.Chdir(workDir) // the user of the servers may have no access to it

@@ -92,14 +92,14 @@ func ReadConfig[C any, P Configuration[C]](path string) (c C, _ error) {
 	if err != nil {
 		return c, err
 	}
-	if c, err = ParseConfig[C, P](data, absolute); err != nil {
+	if c, err = parseConfig[C, P](data, absolute); err != nil {
 		return *new(C), fmt.Errorf("%s: %w", path, err)
 	}
 	return c, nil
 }
 
-// ParseConfig is like ReadConfig, for the content of the file with the given absolute path.
-func ParseConfig[C any, P Configuration[C]](data []byte, path string) (_ C, err error) {
+// parseConfig is like ReadConfig, for the content of the file with the given absolute path.
+func parseConfig[C any, P Configuration[C]](data []byte, path string) (_ C, err error) {
 	var file struct {
 		Known   C                    `yaml:",inline"`
 		Unknown map[string]yaml.Node `yaml:",inline"`
@@ -177,11 +177,8 @@ func (c *Config) Resolve(path string) string {
 	return filepath.Join(filepath.Dir(c.file), path)
 }
 
-// Socket returns the Unix socket on which the agent serves its Cairn node.
-func (c *Config) Socket() string { return filepath.Join(c.Directory, "agent.sock") }
-
 // LeaseFile returns the file in which a server's module finds the lease.
-func (c *Config) LeaseFile() string { return c.Socket() + ".lease" }
+func (c *Config) LeaseFile() string { return c.socket() + ".lease" }
 
 // Address returns where the server of a shard listens, given the endpoint of its node: shard n uses PORT+n.
 func Address(endpoint string, id shard.ID) (host string, port int, err error) {
@@ -198,6 +195,9 @@ func Address(endpoint string, id shard.ID) (host string, port int, err error) {
 }
 
 func (c *Config) shared() *Config { return c }
+
+// socket returns the Unix socket on which the agent serves its Cairn node.
+func (c *Config) socket() string { return filepath.Join(c.Directory, "agent.sock") }
 
 func (c *Config) controlSocket() string { return filepath.Join(c.Directory, "control.sock") }
 

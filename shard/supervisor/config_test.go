@@ -24,7 +24,7 @@ func exampleProgram() (p program[exampleConfig, *exampleConfig, Agent]) {
 }
 
 func TestConfigGetsDefaultsAndAbsolutePaths(t *testing.T) {
-	c, err := ParseConfig[exampleConfig]([]byte("{directory: data, listen: 'db1:7000', key_file: key}"), "/etc/x.yaml")
+	c, err := parseConfig[exampleConfig]([]byte("{directory: data, listen: 'db1:7000', key_file: key}"), "/etc/x.yaml")
 	got, want := fmt.Sprintln(c.Group, c.User, c.HTTP, c.Directory, c.KeyFile), "x x db1:8010 /etc/data /etc/key\n"
 	if err != nil || got != want {
 		t.Errorf("got %q and error %v, want %q", got, err, want)
@@ -37,7 +37,7 @@ func TestConfigErrorsNameKeys(t *testing.T) {
 		"listen: 0.0.0.0:7000":  "such as db1:7000\ndirectory: required, such as /var/lib/cairn-x",
 		"http: '8010'":          `http: "8010" is not HOST:PORT`,
 	} {
-		if _, err := ParseConfig[exampleConfig]([]byte(text), "/x.yaml"); !strings.Contains(fmt.Sprint(err), want) {
+		if _, err := parseConfig[exampleConfig]([]byte(text), "/x.yaml"); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%q: got error %v, want %q", text, err, want)
 		}
 	}

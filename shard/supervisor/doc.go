@@ -1,22 +1,22 @@
 // Package supervisor is a kit for agents: programs that let Cairn manage a database whose servers are separate
-// processes. Cairn's agents for PostgreSQL, Valkey and etcd are built with it, and use nothing that you cannot.
-// docs/tutorials/agent.md writes a whole agent with it.
+// processes. You write a driver, which speaks to one server, and the kit does the rest. docs/tutorials/agent.md writes
+// a whole agent for Redis with this package alone.
 //
-// # A database with a primary and replicas
+// # Writing a driver
 //
-// Implement [Driver], which starts, promotes, detaches and observes one server. [OpenStorage] turns it into a
-// shard.Storage, and [Main] into a program:
+// Implement [Driver], which starts, promotes, detaches and observes one server of a database with a primary and
+// replicas. [Server] tells the driver where that server runs, [Address] finds the servers of the other members, and an
+// [Observation] is what the driver reports back. [OpenStorage] turns the driver into a shard.Storage:
 //
-//	supervisor.Main(supervisor.Program[Config, *supervisor.Storage]{
-//		Database: supervisor.Database{Name: "example", Title: "Example", Port: 7000, HTTPPort: 8010},
-//		Open: func(_ context.Context, cfg Config, log *slog.Logger) (*supervisor.Storage, error) {
-//			return supervisor.OpenStorage(cfg.Config, supervisor.Options{
-//				Acks:       []shard.Acks{shard.AcksAsync},
-//				Guarantees: shard.Guarantees{Fencing: shard.FencingModule, Volatile: true},
-//				NewDriver:  newDriver,
-//			}, log)
-//		},
-//	})
+//	func open(_ context.Context, cfg config, log *slog.Logger) (*supervisor.Storage, error) {
+//		return supervisor.OpenStorage(cfg.Config, supervisor.Options{
+//			Acks:       []shard.Acks{shard.AcksAsync},
+//			Guarantees: shard.Guarantees{Fencing: shard.FencingModule, Volatile: true},
+//			NewDriver:  newDriver,
+//		}, log)
+//	}
+//
+// A database that acknowledges a write only when a majority has it should also implement [Synchronous].
 //
 // The storage guarantees the following, whatever the driver does:
 //
@@ -27,22 +27,29 @@
 //   - A server that may have the only copy of some writes is neither killed nor deleted, unless it cannot fence itself.
 //   - Status never waits for the server or its disk.
 //
-// A database that acknowledges a write only when a majority has it should also implement [Synchronous].
+// # Making a program
 //
-// Main adds the commands run, status, reload, stop and unit, the configuration file ([Config]), the switch of the Unix
-// user, health checks and metrics. To take settings from Cairn's rollouts, embed the storage in a type that implements
-// shard.Configurable.
+// Name the database in a [Database], embed [Config] in the type of your configuration file, and call [Main]:
+//
+//	func main() {
+//		supervisor.Main(supervisor.Program[config, *supervisor.Storage]{Database: database, Open: open})
+//	}
+//
+// Main adds the commands that run and control the agent, the switch of the Unix user, health checks and metrics.
+// [WithConfig] and [WithClient] help to add commands of your own. To take settings from Cairn's rollouts, embed the
+// storage in a type that implements shard.Configurable.
 //
 // # Fencing
 //
 // A former primary must stop serving even if its agent is stopped. Only code inside the server can ensure that. A
-// module in C includes [LeaseHeader], and [CompileModule] builds it. A server in Go reads the lease with package
+// module in C includes cairn_lease.h, and [CompileModule] builds it. A server in Go reads the lease with package
 // shard/agent. Without either, the storage runs a watchdog, and Cairn warns about the weaker guarantee.
 //
-// # Other databases
+// # Larger agents
 //
-// If a database does not fit Driver, implement [Agent] yourself, and pass it to Main. The parts of Storage are then
-// still of use:
+// A database may not fit Driver, for example because it elects its own leaders. Then implement [Agent] yourself, and
+// pass it to Main. The packages below this one are the parts of which [Storage] is built, and any agent may import
+// them. Cairn's agents for PostgreSQL, Valkey and etcd use nothing that yours cannot.
 //
 //   - [tasks] runs the calls for a copy one at a time, and one background task between them.
 //   - [process] starts a server with back-off, and finds it again after a restart of the agent.

@@ -165,7 +165,7 @@ func (p program[C, P, A]) newDescribe() *cobra.Command {
 		cfg := P(&own).shared()
 		separate := cfg.runsSeparately()
 		if !separate { // otherwise this user cannot read the agent's files
-			if err := cfg.BecomeUser(); err != nil {
+			if err := cfg.becomeUser(); err != nil {
 				return err
 			}
 		}
@@ -177,7 +177,7 @@ func (p program[C, P, A]) newDescribe() *cobra.Command {
 		return json.NewEncoder(os.Stdout).Encode(map[string]any{
 			"Separate": separate,
 			"Name":     cfg.Group,
-			"Socket":   cfg.Socket(),
+			"Socket":   cfg.socket(),
 			"Endpoint": cfg.Listen,
 		})
 	})

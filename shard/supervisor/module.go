@@ -14,21 +14,21 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor/datadir"
 )
 
-// LeaseHeader is the content of cairn_lease.h, with which a module inside a server checks the lease. Its functions are
-// cairn_lease_open, cairn_lease_holds, cairn_lease_deadline, cairn_lease_patience and cairn_lease_now.
-//
 //go:embed cairn_lease.h
-var LeaseHeader string
+var leaseHeader string
 
 // CompileModule compiles C source, which may include "cairn_lease.h", into the shared library output. It runs $CC or cc
 // with the given additional flags. It replaces output atomically, so running servers keep the module that they have.
+//
+// With that header, a module inside a server checks the lease. Its functions are cairn_lease_open, cairn_lease_holds,
+// cairn_lease_deadline, cairn_lease_patience and cairn_lease_now.
 func CompileModule(ctx context.Context, source []byte, output string, flags ...string) error {
 	headers, err := datadir.MakeScratch("", "module")
 	if err != nil {
 		return err
 	}
 	defer datadir.RemoveScratch(headers)
-	if err := os.WriteFile(filepath.Join(headers, "cairn_lease.h"), []byte(LeaseHeader), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(headers, "cairn_lease.h"), []byte(leaseHeader), 0o644); err != nil {
 		return err
 	}
 	cc := exec.CommandContext(ctx, cmp.Or(os.Getenv("CC"), "cc"), slices.Concat(

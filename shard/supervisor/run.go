@@ -45,7 +45,7 @@ run a program is also an admin of the Cairn cluster.`),
 
 func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int) error {
 	cfg := P(&own).shared()
-	if err := cfg.BecomeUser(); err != nil {
+	if err := cfg.becomeUser(); err != nil {
 		return err
 	}
 	lock, err := cfg.lockDirectory()
@@ -80,7 +80,7 @@ func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int) error
 		defer s.Close()
 	}
 	log.Info("agent started", "version", p.Version, "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP)
-	if err := agent.ServeShared(ctx, cfg.Socket(), socketGroup, a); err != nil {
+	if err := agent.ServeShared(ctx, cfg.socket(), socketGroup, a); err != nil {
 		return err
 	}
 	log.Info("stopping the servers")

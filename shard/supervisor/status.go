@@ -3,7 +3,6 @@ package supervisor
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"time"
@@ -116,11 +115,7 @@ func (m *managedCopy) obstacle(v view) string {
 }
 
 func (m *managedCopy) allWarnings(v view) []string {
-	byTopic := m.warnings.ByTopic()
-	var all []string
-	for _, topic := range slices.Sorted(maps.Keys(byTopic)) {
-		all = append(all, byTopic[topic])
-	}
+	all := m.warnings.All()
 	if obstacle := m.obstacle(v); obstacle != "" {
 		all = append(all, obstacle)
 	}

@@ -17,10 +17,9 @@ import (
 // noGroup is the group id for sockets that only their owner may use.
 const noGroup = -1
 
-// BecomeUser creates the agent's directory, and makes it the working directory. As root, it then switches to
+// becomeUser creates the agent's directory, and makes it the working directory. As root, it then switches to
 // Config.User, and keeps only the capability that virtual IP addresses need. No child process inherits that capability.
-// Main calls BecomeUser for its own commands.
-func (c *Config) BecomeUser() error {
+func (c *Config) becomeUser() error {
 	if os.Geteuid() == 0 {
 		if err := c.leaveRoot(); err != nil {
 			return err

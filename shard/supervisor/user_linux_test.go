@@ -9,12 +9,12 @@ import (
 	"testing"
 )
 
-// BecomeUser cannot be undone, so it runs in a child process, which gets the agent's directory in this variable.
+// becomeUser cannot be undone, so it runs in a child process, which gets the agent's directory in this variable.
 const directoryVariable = "CAIRN_TEST_DIRECTORY"
 
 func TestRootFollowsOnlyItsOwnLinks(t *testing.T) {
 	if dir := os.Getenv(directoryVariable); dir != "" {
-		_ = (&Config{Directory: dir, User: "daemon"}).BecomeUser() // the user has no access to the test's directory
+		_ = (&Config{Directory: dir, User: "daemon"}).becomeUser() // the user has no access to the test's directory
 		return
 	}
 	if os.Geteuid() != 0 {

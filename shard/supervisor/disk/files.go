@@ -62,24 +62,6 @@ func SyncDir(dir string) error { return platform.SyncDir(dir) }
 // MkdirAll creates a directory and its missing parents durably. Only their owner has access to them.
 func MkdirAll(dir string) error { return platform.MkdirAll(dir, 0o700) }
 
-// IsPublic reports whether a file exists, and every account may read it.
-func IsPublic(path string) bool {
-	if path == "" {
-		return false
-	}
-	path, err := filepath.EvalSymlinks(path)
-	if err != nil {
-		return false
-	}
-	for needed := os.FileMode(0o004); ; needed, path = 0o001, filepath.Dir(path) {
-		if info, err := os.Stat(path); err != nil || info.Mode()&needed == 0 {
-			return false
-		} else if path == filepath.Dir(path) {
-			return true
-		}
-	}
-}
-
 // Overwrite replaces the content of a small file in place, which works even on a full disk.
 func Overwrite(f *os.File, content string) error {
 	if _, err := f.WriteAt([]byte(content), 0); err != nil {

@@ -2,13 +2,23 @@ package conf
 
 import (
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-const validConfig = "directory: pg\nlisten: db1:5432\npassword_file: password\nbin_dir: /opt/pg\n"
+const validConfig = "directory: /var/lib/pg\nlisten: db1:5432\npassword_file: password\nbin_dir: /opt/pg\n"
+
+func readConfig(t *testing.T, content string) (Config, error) {
+	path := filepath.Join(t.TempDir(), "pg.yaml")
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return supervisor.ReadConfig[Config](path)
+}
 
 func TestConfigErrorsNameTheKey(t *testing.T) {
 	for config, want := range map[string]string{
@@ -24,7 +34,7 @@ func TestConfigErrorsNameTheKey(t *testing.T) {
 		"parameters: {include: x}":   "is not a name",
 		"parameters: {a: \"1\\n2\"}": "on one line",
 	} {
-		if _, err := supervisor.ParseConfig[Config]([]byte(config), "/etc/pg.yaml"); (err == nil) != (want == "") ||
+		if _, err := readConfig(t, config); (err == nil) != (want == "") ||
 			!strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%q: got error %v, want %q", config, err, want)
 		}
@@ -35,7 +45,7 @@ func TestConfigErrorsNameTheKey(t *testing.T) {
 func FuzzConfig(f *testing.F) {
 	f.Add(`parameters: {work_mem: 4MB, archive_command: 'cp "%p" ''a b'' \ # x'}`)
 	f.Fuzz(func(t *testing.T, rest string) {
-		c, err := supervisor.ParseConfig[Config]([]byte(validConfig+rest), "/etc/pg.yaml")
+		c, err := readConfig(t, validConfig+rest)
 		if err != nil {
 			return
 		}
@@ -49,7 +59,7 @@ func FuzzConfig(f *testing.F) {
 }
 
 func TestRoutingKeysAreValidated(t *testing.T) {
-	const rest = "directory: pg\nlisten: 10.0.0.1:5432\npassword_file: password\nbin_dir: bin\n"
+	const rest = "directory: /var/lib/pg\nlisten: 10.0.0.1:5432\npassword_file: password\nbin_dir: bin\n"
 	for line, want := range map[string]string{
 		"virtual_ips: {0: [10.0.0.100, 'fd00::100']}":     "<nil>",
 		"virtual_ips: {0: [10.0.0.100], 1: [10.0.0.100]}": "listed twice",
@@ -58,7 +68,7 @@ func TestRoutingKeysAreValidated(t *testing.T) {
 		"virtual_ips: {0: [10.0.0.100/24]}":               `"/24"`,
 		"on_role_change_timeout: -1s":                     "not positive",
 	} {
-		_, err := supervisor.ParseConfig[Config]([]byte(rest+line), "/etc/pg.yaml")
+		_, err := readConfig(t, rest+line)
 		if !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: got %v, want %s", line, err, want)
 		}

@@ -3,12 +3,12 @@ package conf
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/backup"
-	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 var (
@@ -36,7 +36,7 @@ func (c *Config) ExposedSecrets() string {
 	}
 	var problems []string
 	for _, path := range files {
-		if !disk.IsPublic(path) {
+		if !IsPublic(path) {
 			continue
 		}
 		content, _ := os.ReadFile(path) // if the agent cannot read the file, then not every account can
@@ -50,4 +50,22 @@ func (c *Config) ExposedSecrets() string {
 			"machine sees in the list of processes: let the command read it from a file, and restart the agent")
 	}
 	return strings.Join(problems, "; ")
+}
+
+// IsPublic reports whether a file exists, and every account may read it.
+func IsPublic(path string) bool {
+	if path == "" {
+		return false
+	}
+	path, err := filepath.EvalSymlinks(path)
+	if err != nil {
+		return false
+	}
+	for needed := os.FileMode(0o004); ; needed, path = 0o001, filepath.Dir(path) {
+		if info, err := os.Stat(path); err != nil || info.Mode()&needed == 0 {
+			return false
+		} else if path == filepath.Dir(path) {
+			return true
+		}
+	}
 }
