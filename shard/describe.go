@@ -1,5 +1,7 @@
 package shard
 
+import "time"
+
 // Describer is an optional interface of a Storage that declares its name, and the groups that it can run. The flag
 // --storage NAME takes its defaults from that declaration, and Cairn refuses a group whose guarantees the storage
 // cannot keep. A storage that is no Describer is trusted with every group for which it has the capabilities (see
@@ -18,6 +20,25 @@ type Description struct {
 	Acks []Acks
 	// SelfElecting is set if the database elects its own leaders. Acks is then ignored.
 	SelfElecting bool
+	// FailoverAfter is the least default of the policy failover_after, for a database whose failover is costly. Only
+	// the group's own policy can set a shorter wait. Zero leaves the default to the cluster.
+	FailoverAfter time.Duration
+
+	// Title is the name of the product, such as "PostgreSQL".
+	Title string
+	// Terms are used by cairn shard show and the console, which also gives each shard a summary if Terms.Leader is set.
+	Terms Terms
+}
+
+// Terms are the words that the users of a database know, in lower case unless they are abbreviations.
+type Terms struct {
+	Leader   string `yaml:"leader"`   // such as "primary"
+	Follower string `yaml:"follower"` // such as "standby"
+	// Epoch and Offset name the parts of a Position, such as "timeline" and "LSN". Set both or neither.
+	Epoch  string `yaml:"epoch,omitempty"`
+	Offset string `yaml:"offset,omitempty"`
+	// HexOffset is set if an offset is written as its two halves in hexadecimal, such as 0/16B3748.
+	HexOffset bool `yaml:"hex_offset,omitempty"`
 }
 
 // Acks is the condition under which a leader acknowledges a write.

@@ -8,6 +8,8 @@ import (
 	"os/exec"
 	"strings"
 
+	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -19,14 +21,21 @@ type Config struct {
 	Flags   []string `yaml:"flags"`   // for etcd, in addition to the agent's
 }
 
-// Database returns the names and defaults of the agent.
-func Database() supervisor.Database {
-	return supervisor.Database{Name: "etcd", Title: "etcd", Port: 2379, HTTPPort: 8007}
+// Profile describes etcd to Cairn's tools.
+func Profile() profile.Profile {
+	return profile.Profile{
+		Name:       "etcd",
+		Port:       2379,
+		HTTPPort:   8007,
+		Terms:      shard.Terms{Leader: "leader", Follower: "follower"},
+		Connection: `{{or .Primary (join "," .Endpoints)}}`,
+		Client:     `etcdctl --endpoints {{join "," .Endpoints}} member list`,
+	}
 }
 
 // EnsureDefaults sets the fields that are empty and have a default, and resolves relative paths.
 func (c *Config) EnsureDefaults() {
-	c.SetDefaults(Database())
+	c.SetDefaults(Profile())
 	c.Program = cmp.Or(c.Program, "etcd")
 	if c.File() != "" && strings.Contains(c.Program, "/") {
 		c.Program = c.Resolve(c.Program)

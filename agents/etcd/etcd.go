@@ -171,7 +171,9 @@ func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 
 // Describe implements shard.Describer.
 func (s *Storage) Describe() shard.Description {
-	return shard.Description{Name: "etcd", SelfElecting: true}
+	d := Profile().Description()
+	d.SelfElecting = true
+	return d
 }
 
 // Status implements shard.Storage.

@@ -182,7 +182,9 @@ func (a *Agent) Close(ctx context.Context) error {
 
 // Describe implements shard.Describer.
 func (a *Agent) Describe() shard.Description {
-	return shard.Description{Name: "postgres", Acks: []shard.Acks{shard.AcksMajority, shard.AcksAsync}}
+	d := Profile().Description()
+	d.Acks = []shard.Acks{shard.AcksMajority, shard.AcksAsync}
+	return d
 }
 
 // Supports implements shard.Capable.

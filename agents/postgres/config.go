@@ -1,13 +1,16 @@
 package postgres
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
+	"github.com/cairndb/cairn/agents/postgres/internal/preflight"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -21,8 +24,13 @@ type Settings = conf.Settings
 // directory.
 func ReadConfig(path string) (Config, error) { return supervisor.ReadConfig[Config](path) }
 
-// Database returns the names and defaults of the agent.
-func Database() supervisor.Database { return conf.Database() }
+// Profile describes PostgreSQL to Cairn's tools.
+func Profile() profile.Profile { return conf.Profile() }
+
+// CheckMachine answers the requests of cairn setup. See supervisor.Program.
+func CheckMachine(ctx context.Context, cfg Config, req profile.CheckRequest) profile.CheckReport {
+	return preflight.Check(ctx, &cfg, req)
+}
 
 // BinDirs returns the directories with the programs of the installed versions of PostgreSQL, oldest first.
 func BinDirs() []string { return server.BinDirs() }

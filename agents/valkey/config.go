@@ -45,16 +45,11 @@ type Config struct {
 // DefaultModule is where the packages and the command install-module put the fencing module.
 const DefaultModule = "/usr/lib/cairn/cairn-valkey.so"
 
-// Database returns the names and defaults of the agent.
-func Database() supervisor.Database {
-	return supervisor.Database{Name: "valkey", Title: "Valkey", Port: 6379, HTTPPort: 8009}
-}
-
 // EnsureDefaults implements supervisor.Configuration.
 func (c *Config) EnsureDefaults() {
-	c.SetDefaults(Database())
+	c.SetDefaults(Profile())
 	host, _, _ := net.SplitHostPort(c.Listen)
-	c.Sentinel = cmp.Or(c.Sentinel, net.JoinHostPort(host, defaultSentinelPort))
+	c.Sentinel = cmp.Or(c.Sentinel, net.JoinHostPort(host, strconv.Itoa(defaultSentinelPort)))
 	c.Module = cmp.Or(c.Module, findModule())
 	for _, path := range []*string{&c.BinDir, &c.Module, &c.PasswordFile, &c.UpstreamPasswordFile, &c.UpstreamCAFile} {
 		*path = c.Resolve(*path)

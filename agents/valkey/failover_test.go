@@ -47,6 +47,17 @@ func TestSwitchoverLosesNothingAndCopiesNothing(t *testing.T) {
 	}
 }
 
+//test:ci
+func TestSilentPrimaryGetsDefaultWaitOfCluster(t *testing.T) {
+	c := startCluster(t, 3)
+	old := c.settle(0)
+	resume := old.Suspend(rig.All)
+	c.awaitPrimary(old)
+	resume()
+	c.AwaitOutput("events --shard valkey/0", "failover_after is ")
+	c.Must(rig.Contains(c.Cairn("events", "--shard", "valkey/0"), "failover_after is 1.5s"))
+}
+
 func TestEmptyRestartedPrimaryWipesNothing(t *testing.T) {
 	c := startCluster(t, 3)
 	w := c.startWriter()

@@ -160,7 +160,7 @@ func (c *cluster) settle(shard int) (primary *machine) {
 		}
 		out, _ := c.Try("shard", "show", fmt.Sprint("valkey/", shard))
 		if states[health.StatePrimary] != 1 || states[health.StateStandby] != 2 ||
-			strings.Count(out, " caught up ") < 2 {
+			strings.Count(out, " streaming ") < 2 {
 			return fmt.Errorf("got the states %v", states)
 		}
 		return nil

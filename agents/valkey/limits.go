@@ -28,7 +28,7 @@ const (
 
 // Limits of the answers to Sentinel's commands.
 const (
-	defaultSentinelPort = "26379"
+	defaultSentinelPort = 26379
 	// maxSessions is the default of Sentinel's maxclients.
 	maxSessions = 10_000
 	// maxArguments and maxArgumentBytes limit a command. Clients send only names and passwords.

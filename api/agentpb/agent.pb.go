@@ -174,6 +174,9 @@ type Description struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Acks          []metapb.ShardAcks     `protobuf:"varint,2,rep,packed,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"` // MAJORITY, ASYNC or both; the first is the default
 	SelfElecting  bool                   `protobuf:"varint,3,opt,name=self_electing,json=selfElecting,proto3" json:"self_electing,omitempty"`
+	FailoverAfter uint64                 `protobuf:"varint,4,opt,name=failover_after,json=failoverAfter,proto3" json:"failover_after,omitempty"` // nanoseconds
+	Title         string                 `protobuf:"bytes,5,opt,name=title,proto3" json:"title,omitempty"`
+	Terms         *metapb.StorageTerms   `protobuf:"bytes,6,opt,name=terms,proto3" json:"terms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -227,6 +230,27 @@ func (x *Description) GetSelfElecting() bool {
 		return x.SelfElecting
 	}
 	return false
+}
+
+func (x *Description) GetFailoverAfter() uint64 {
+	if x != nil {
+		return x.FailoverAfter
+	}
+	return 0
+}
+
+func (x *Description) GetTitle() string {
+	if x != nil {
+		return x.Title
+	}
+	return ""
+}
+
+func (x *Description) GetTerms() *metapb.StorageTerms {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
 }
 
 type LendRequest struct {
@@ -4255,11 +4279,14 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x03now\x18\x01 \x01(\x04R\x03now\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x1a\n" +
 	"\bfeatures\x18\x03 \x03(\tR\bfeatures\x12=\n" +
-	"\vdescription\x18\x04 \x01(\v2\x1b.cairn.agent.v1.DescriptionR\vdescription\"t\n" +
+	"\vdescription\x18\x04 \x01(\v2\x1b.cairn.agent.v1.DescriptionR\vdescription\"\xe4\x01\n" +
 	"\vDescription\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x04acks\x18\x02 \x03(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12#\n" +
-	"\rself_electing\x18\x03 \x01(\bR\fselfElecting\"\xce\x01\n" +
+	"\rself_electing\x18\x03 \x01(\bR\fselfElecting\x12%\n" +
+	"\x0efailover_after\x18\x04 \x01(\x04R\rfailoverAfter\x12\x14\n" +
+	"\x05title\x18\x05 \x01(\tR\x05title\x121\n" +
+	"\x05terms\x18\x06 \x01(\v2\x1b.cairn.meta.v1.StorageTermsR\x05terms\"\xce\x01\n" +
 	"\vLendRequest\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05until\x18\x02 \x01(\x04R\x05until\x12/\n" +
@@ -4674,138 +4701,140 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	nil,                                // 81: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
 	nil,                                // 82: cairn.agent.v1.Objects.SecretsEntry
 	(metapb.ShardAcks)(0),              // 83: cairn.meta.v1.ShardAcks
-	(metapb.ShardPartition)(0),         // 84: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 85: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 86: cairn.meta.v1.ShardArchive
-	(*metapb.ShardGuarantees)(nil),     // 87: cairn.meta.v1.ShardGuarantees
-	(*metapb.ShardBackup)(nil),         // 88: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 89: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 90: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 91: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 92: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 93: cairn.meta.v1.ShardPart
-	(*metapb.Review)(nil),              // 94: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),            // 95: cairn.meta.v1.Declared
-	(*metapb.DrillCall)(nil),           // 96: cairn.meta.v1.DrillCall
-	(*metapb.DrillAnswer)(nil),         // 97: cairn.meta.v1.DrillAnswer
+	(*metapb.StorageTerms)(nil),        // 84: cairn.meta.v1.StorageTerms
+	(metapb.ShardPartition)(0),         // 85: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 86: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 87: cairn.meta.v1.ShardArchive
+	(*metapb.ShardGuarantees)(nil),     // 88: cairn.meta.v1.ShardGuarantees
+	(*metapb.ShardBackup)(nil),         // 89: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 90: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 91: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 92: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 93: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 94: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 95: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 96: cairn.meta.v1.Declared
+	(*metapb.DrillCall)(nil),           // 97: cairn.meta.v1.DrillCall
+	(*metapb.DrillAnswer)(nil),         // 98: cairn.meta.v1.DrillAnswer
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	2,  // 0: cairn.agent.v1.AttachResponse.description:type_name -> cairn.agent.v1.Description
 	83, // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
-	4,  // 2: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
-	6,  // 3: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
-	7,  // 4: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
-	7,  // 5: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	84, // 6: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	85, // 7: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	85, // 8: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
-	9,  // 9: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
-	8,  // 10: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
-	8,  // 11: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
-	8,  // 12: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
-	7,  // 13: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	85, // 14: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	24, // 15: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
-	9,  // 16: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
-	25, // 17: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	86, // 18: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	87, // 19: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
-	7,  // 20: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	88, // 21: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	77, // 22: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	89, // 23: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
-	7,  // 24: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
-	7,  // 25: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	90, // 26: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	91, // 27: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	91, // 28: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	78, // 29: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	92, // 30: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	93, // 31: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
-	61, // 32: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
-	63, // 33: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	63, // 34: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	79, // 35: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	80, // 36: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
-	81, // 37: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	82, // 38: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
-	70, // 39: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	94, // 40: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
-	70, // 41: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	95, // 42: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	96, // 43: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
-	97, // 44: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
-	0,  // 45: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	3,  // 46: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	10, // 47: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	12, // 48: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	14, // 49: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	16, // 50: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	18, // 51: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	20, // 52: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	22, // 53: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	26, // 54: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	28, // 55: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	30, // 56: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	32, // 57: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	34, // 58: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	36, // 59: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	38, // 60: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	40, // 61: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	42, // 62: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	44, // 63: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	46, // 64: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	48, // 65: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	50, // 66: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	52, // 67: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	54, // 68: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	56, // 69: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	58, // 70: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	60, // 71: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	64, // 72: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	66, // 73: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	68, // 74: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	71, // 75: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	73, // 76: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	75, // 77: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
-	1,  // 78: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	5,  // 79: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	11, // 80: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	13, // 81: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	15, // 82: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	17, // 83: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	19, // 84: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	21, // 85: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	23, // 86: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	27, // 87: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	29, // 88: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	31, // 89: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	33, // 90: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	35, // 91: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	37, // 92: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	39, // 93: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	41, // 94: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	43, // 95: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	45, // 96: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	47, // 97: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	49, // 98: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	51, // 99: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	53, // 100: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	55, // 101: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	57, // 102: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	59, // 103: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	62, // 104: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	65, // 105: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	67, // 106: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	69, // 107: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	72, // 108: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	74, // 109: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	76, // 110: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
-	78, // [78:111] is the sub-list for method output_type
-	45, // [45:78] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	84, // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
+	4,  // 3: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
+	6,  // 4: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
+	7,  // 5: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
+	7,  // 6: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
+	85, // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	86, // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	86, // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	9,  // 10: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
+	8,  // 11: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
+	8,  // 12: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
+	8,  // 13: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
+	7,  // 14: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
+	86, // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	24, // 16: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
+	9,  // 17: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
+	25, // 18: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
+	87, // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	88, // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
+	7,  // 21: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
+	89, // 22: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	77, // 23: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	90, // 24: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	7,  // 25: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
+	7,  // 26: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
+	91, // 27: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	92, // 28: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	92, // 29: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	78, // 30: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	93, // 31: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	94, // 32: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	61, // 33: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
+	63, // 34: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	63, // 35: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	79, // 36: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	80, // 37: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
+	81, // 38: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	82, // 39: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	70, // 40: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
+	95, // 41: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	70, // 42: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
+	96, // 43: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	97, // 44: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	98, // 45: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	0,  // 46: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	3,  // 47: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	10, // 48: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	12, // 49: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	14, // 50: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	16, // 51: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	18, // 52: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	20, // 53: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	22, // 54: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	26, // 55: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	28, // 56: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	30, // 57: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	32, // 58: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	34, // 59: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	36, // 60: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	38, // 61: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	40, // 62: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	42, // 63: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	44, // 64: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	46, // 65: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	48, // 66: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	50, // 67: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	52, // 68: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	54, // 69: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	56, // 70: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	58, // 71: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	60, // 72: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	64, // 73: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	66, // 74: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	68, // 75: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	71, // 76: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	73, // 77: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	75, // 78: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	1,  // 79: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	5,  // 80: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	11, // 81: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	13, // 82: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	15, // 83: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	17, // 84: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	19, // 85: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	21, // 86: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	23, // 87: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	27, // 88: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	29, // 89: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	31, // 90: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	33, // 91: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	35, // 92: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	37, // 93: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	39, // 94: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	41, // 95: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	43, // 96: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	45, // 97: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	47, // 98: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	49, // 99: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	51, // 100: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	53, // 101: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	55, // 102: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	57, // 103: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	59, // 104: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	62, // 105: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	65, // 106: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	67, // 107: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	69, // 108: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	72, // 109: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	74, // 110: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	76, // 111: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	79, // [79:112] is the sub-list for method output_type
+	46, // [46:79] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }

@@ -4302,6 +4302,8 @@ type StorageDescription struct {
 	Modes         []string               `protobuf:"bytes,2,rep,name=modes,proto3" json:"modes,omitempty"`      // the values of --replication that it supports; the first is the default
 	Splits        bool                   `protobuf:"varint,3,opt,name=splits,proto3" json:"splits,omitempty"`   // it can run a partitioned group
 	Follows       bool                   `protobuf:"varint,4,opt,name=follows,proto3" json:"follows,omitempty"` // it can follow a foreign primary
+	Title         string                 `protobuf:"bytes,5,opt,name=title,proto3" json:"title,omitempty"`      // the name of the product
+	Terms         *StorageTerms          `protobuf:"bytes,6,opt,name=terms,proto3" json:"terms,omitempty"`      // unset: the storage has no words of its own
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4364,6 +4366,97 @@ func (x *StorageDescription) GetFollows() bool {
 	return false
 }
 
+func (x *StorageDescription) GetTitle() string {
+	if x != nil {
+		return x.Title
+	}
+	return ""
+}
+
+func (x *StorageDescription) GetTerms() *StorageTerms {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
+}
+
+// StorageTerms are the words that the users of a database know. See shard.Terms.
+type StorageTerms struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Leader        string                 `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
+	Follower      string                 `protobuf:"bytes,2,opt,name=follower,proto3" json:"follower,omitempty"`
+	Epoch         string                 `protobuf:"bytes,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Offset        string                 `protobuf:"bytes,4,opt,name=offset,proto3" json:"offset,omitempty"`
+	HexOffset     bool                   `protobuf:"varint,5,opt,name=hex_offset,json=hexOffset,proto3" json:"hex_offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StorageTerms) Reset() {
+	*x = StorageTerms{}
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StorageTerms) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StorageTerms) ProtoMessage() {}
+
+func (x *StorageTerms) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StorageTerms.ProtoReflect.Descriptor instead.
+func (*StorageTerms) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *StorageTerms) GetLeader() string {
+	if x != nil {
+		return x.Leader
+	}
+	return ""
+}
+
+func (x *StorageTerms) GetFollower() string {
+	if x != nil {
+		return x.Follower
+	}
+	return ""
+}
+
+func (x *StorageTerms) GetEpoch() string {
+	if x != nil {
+		return x.Epoch
+	}
+	return ""
+}
+
+func (x *StorageTerms) GetOffset() string {
+	if x != nil {
+		return x.Offset
+	}
+	return ""
+}
+
+func (x *StorageTerms) GetHexOffset() bool {
+	if x != nil {
+		return x.HexOffset
+	}
+	return false
+}
+
 // ShardGuarantees says how much of the contract a copy keeps. See shard.Guarantees.
 type ShardGuarantees struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4375,7 +4468,7 @@ type ShardGuarantees struct {
 
 func (x *ShardGuarantees) Reset() {
 	*x = ShardGuarantees{}
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4387,7 +4480,7 @@ func (x *ShardGuarantees) String() string {
 func (*ShardGuarantees) ProtoMessage() {}
 
 func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4400,7 +4493,7 @@ func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGuarantees.ProtoReflect.Descriptor instead.
 func (*ShardGuarantees) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ShardGuarantees) GetFencing() ShardFencing {
@@ -4433,7 +4526,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4445,7 +4538,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4458,7 +4551,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -4521,7 +4614,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4533,7 +4626,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4546,7 +4639,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -4575,7 +4668,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4587,7 +4680,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4600,7 +4693,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -5028,12 +5121,21 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x11until_unix_micros\x18\x02 \x01(\x03R\x0funtilUnixMicros\x12#\n" +
 	"\rpending_bytes\x18\x03 \x01(\x04R\fpendingBytes\x129\n" +
 	"\x19pending_since_unix_micros\x18\x04 \x01(\x03R\x16pendingSinceUnixMicros\x12\x18\n" +
-	"\afailure\x18\x05 \x01(\tR\afailure\"p\n" +
+	"\afailure\x18\x05 \x01(\tR\afailure\"\xb9\x01\n" +
 	"\x12StorageDescription\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05modes\x18\x02 \x03(\tR\x05modes\x12\x16\n" +
 	"\x06splits\x18\x03 \x01(\bR\x06splits\x12\x18\n" +
-	"\afollows\x18\x04 \x01(\bR\afollows\"d\n" +
+	"\afollows\x18\x04 \x01(\bR\afollows\x12\x14\n" +
+	"\x05title\x18\x05 \x01(\tR\x05title\x121\n" +
+	"\x05terms\x18\x06 \x01(\v2\x1b.cairn.meta.v1.StorageTermsR\x05terms\"\x8f\x01\n" +
+	"\fStorageTerms\x12\x16\n" +
+	"\x06leader\x18\x01 \x01(\tR\x06leader\x12\x1a\n" +
+	"\bfollower\x18\x02 \x01(\tR\bfollower\x12\x14\n" +
+	"\x05epoch\x18\x03 \x01(\tR\x05epoch\x12\x16\n" +
+	"\x06offset\x18\x04 \x01(\tR\x06offset\x12\x1d\n" +
+	"\n" +
+	"hex_offset\x18\x05 \x01(\bR\thexOffset\"d\n" +
 	"\x0fShardGuarantees\x125\n" +
 	"\afencing\x18\x01 \x01(\x0e2\x1b.cairn.meta.v1.ShardFencingR\afencing\x12\x1a\n" +
 	"\bvolatile\x18\x02 \x01(\bR\bvolatile\"\xfc\x01\n" +
@@ -5139,7 +5241,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),           // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),           // 1: cairn.meta.v1.ReplicaKind
@@ -5189,16 +5291,17 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*ShardBackup)(nil),        // 45: cairn.meta.v1.ShardBackup
 	(*ShardArchive)(nil),       // 46: cairn.meta.v1.ShardArchive
 	(*StorageDescription)(nil), // 47: cairn.meta.v1.StorageDescription
-	(*ShardGuarantees)(nil),    // 48: cairn.meta.v1.ShardGuarantees
-	(*StoreIdentity)(nil),      // 49: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),        // 50: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),        // 51: cairn.meta.v1.NodeAddress
-	(*ReplacementMark)(nil),    // 52: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),       // 53: cairn.meta.v1.ShardLineage
-	(*NodeReport)(nil),         // 54: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 55: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 56: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 57: cairn.meta.v1.Replacement
+	(*StorageTerms)(nil),       // 48: cairn.meta.v1.StorageTerms
+	(*ShardGuarantees)(nil),    // 49: cairn.meta.v1.ShardGuarantees
+	(*StoreIdentity)(nil),      // 50: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),        // 51: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),        // 52: cairn.meta.v1.NodeAddress
+	(*ReplacementMark)(nil),    // 53: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),       // 54: cairn.meta.v1.ShardLineage
+	(*NodeReport)(nil),         // 55: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 56: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 57: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 58: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -5212,14 +5315,14 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
 	21, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	52, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	53, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	53, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	54, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
 	4,  // 13: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
 	16, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
 	17, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
 	17, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
 	21, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	52, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	53, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
 	21, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
 	21, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
 	23, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
@@ -5228,11 +5331,11 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
 	28, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
 	30, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	54, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	55, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
 	31, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
 	24, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
 	33, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	55, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	56, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
 	28, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
 	30, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
 	31, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
@@ -5249,8 +5352,8 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	17, // 45: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
 	7,  // 46: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
 	8,  // 47: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	56, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	57, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	57, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	58, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
 	14, // 50: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
 	42, // 51: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
 	41, // 52: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
@@ -5260,14 +5363,15 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	11, // 56: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 57: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
 	4,  // 58: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	12, // 59: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	24, // 60: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	51, // 61: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	62, // [62:62] is the sub-list for method output_type
-	62, // [62:62] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	48, // 59: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 60: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	24, // 61: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	52, // 62: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	63, // [63:63] is the sub-list for method output_type
+	63, // [63:63] is the sub-list for method input_type
+	63, // [63:63] is the sub-list for extension type_name
+	63, // [63:63] is the sub-list for extension extendee
+	0,  // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5284,7 +5388,7 @@ func file_api_metapb_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   39,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/etcd"
 	"github.com/cairndb/cairn/shard/agent"
+	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -26,9 +27,9 @@ func main() {
 		return
 	}
 	supervisor.Main(supervisor.Program[etcd.Config, *etcd.Storage]{
-		Database: etcd.Database(),
-		Version:  version,
-		Example:  "flags: [--quota-backend-bytes=8000000000]",
+		Profile: etcd.Profile(),
+		Version: version,
+		Example: "flags: [--quota-backend-bytes=8000000000]",
 		Help: map[string]string{
 			"run": `Each shard is one etcd cluster. Shard n serves clients on the port of listen
 plus 2n, and its peers on the next port.`,
@@ -37,6 +38,10 @@ plus 2n, and its peers on the next port.`,
 			return etcd.Open(cfg, log)
 		},
 		Check: func(_ context.Context, cfg etcd.Config) error { return cfg.CheckProgram() },
+		CheckMachine: func(_ context.Context, cfg etcd.Config, _ profile.CheckRequest) (r profile.CheckReport) {
+			r.Refuse("etcd", cfg.CheckProgram())
+			return r
+		},
 	})
 }
 

@@ -21,8 +21,8 @@ var version string
 
 func main() {
 	supervisor.Main(supervisor.Program[postgres.Config, *postgres.Agent]{
-		Database: postgres.Database(),
-		Version:  version,
+		Profile: postgres.Profile(),
+		Version: version,
 		Example: `password_file: /etc/cairn/postgres.password
 parameters:
   shared_buffers: 1GB
@@ -37,8 +37,9 @@ rejects the new settings, nothing changes.
 If a parameter needs a restart, the standbys restart one at a time. A primary
 restarts at its next hand-over, which you can start with "cairn shard transfer".`,
 		},
-		Open:  open,
-		Check: postgres.Check,
+		Open:         open,
+		Check:        postgres.Check,
+		CheckMachine: postgres.CheckMachine,
 		Reload: func(ctx context.Context, a *postgres.Agent, cfg postgres.Config) error {
 			return a.Reload(ctx, cfg.Settings)
 		},

@@ -17,8 +17,8 @@ var version string
 
 func main() {
 	supervisor.Main(supervisor.Program[valkey.Config, *valkey.Agent]{
-		Database: valkey.Database(),
-		Version:  version,
+		Profile: valkey.Profile(),
+		Version: version,
 		Example: `password_file: /etc/cairn/valkey.password
 parameters:
   maxmemory: 4gb
@@ -32,8 +32,9 @@ the new settings, nothing changes.
 If a parameter needs a restart, a replica restarts at once. A primary restarts
 after its next switchover, which you can start with "cairn shard transfer".`,
 		},
-		Open:  valkey.Open,
-		Check: valkey.Check,
+		Open:         valkey.Open,
+		Check:        valkey.Check,
+		CheckMachine: valkey.CheckMachine,
 		Reload: func(ctx context.Context, a *valkey.Agent, cfg valkey.Config) error {
 			return a.Reload(ctx, cfg.Parameters)
 		},

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -82,8 +83,9 @@ func newShardShow(e cli.Env) *cobra.Command {
   REPLAY    data that the copy has not applied, including LAG; it delays a failover to the copy
   WAITING   why the copy cannot take its next step
 
-For PostgreSQL, the table uses that database's terms. The leader is the primary, the other voters are standbys, a
-standby that has caught up is streaming, and the position is a TIMELINE and an LSN. The JSON is the same for all.
+The table uses the terms that the database declares. For PostgreSQL, the leader is the primary, the other voters are
+standbys, a standby that has caught up is streaming, and the position is a TIMELINE and an LSN. The JSON is the same
+for all.
 
 The table of guarantees has the weakest level of fencing among the voters, and what an acknowledged write means.
 
@@ -118,7 +120,7 @@ partitioned group, it prints the split or merge that created the shard, and whet
 		if err != nil {
 			return err
 		}
-		return out.shard(group, resp.Shards[0], events)
+		return out.shard(group, termsOf(resp.Group), resp.Shards[0], events)
 	}
 	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
@@ -152,7 +154,7 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 	return rows
 }
 
-func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterpb.ListEventsResponse) error {
+func (p printer) shard(group string, t terms, st *clusterpb.ShardStatus, events *clusterpb.ListEventsResponse) error {
 	v := toShardView(st)
 	v.Warnings = p.roleWarnings(st.Descriptor_)
 	v.Guarantees = toGuaranteesView(st)
@@ -172,7 +174,7 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 	for _, e := range events.Events {
 		v.Events = append(v.Events, p.eventView(e))
 	}
-	rows := slices.Concat(p.summaryRows(group, st, v), p.copyRows(st, v.Members),
+	rows := slices.Concat(p.summaryRows(group, t, v), p.copyRows(t, st, v.Members),
 		p.guaranteeRows(v.Guarantees), v.Backups.rows())
 	if splits := p.splitRows(v.splitsView); len(splits) > 0 {
 		rows = slices.Concat(rows, [][]string{nil}, splits)
@@ -199,18 +201,15 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 }
 
 // summaryRows returns the first table of cairn shard show.
-func (p printer) summaryRows(group string, st *clusterpb.ShardStatus, v shardView) [][]string {
-	if !isPostgres(st) {
-		return p.shardRows(group, v)
-	}
-	v.State = postgresState(v.State)
+func (p printer) summaryRows(group string, t terms, v shardView) [][]string {
+	v.State = t.state(v.State)
 	rows := p.shardRows(group, v)
-	rows[0][slices.Index(rows[0], "LEADER")] = "PRIMARY"
+	rows[0][slices.Index(rows[0], "LEADER")] = strings.ToUpper(t.leader())
 	return rows
 }
 
 // copyRows returns an empty line and the table of a shard's copies.
-func (p printer) copyRows(st *clusterpb.ShardStatus, copies []copyView) [][]string {
+func (p printer) copyRows(t terms, st *clusterpb.ShardStatus, copies []copyView) [][]string {
 	rows := [][]string{nil}
 	addRow := func(node, role, sync, state string, position []string, rest ...string) {
 		row := []string{node, role}
@@ -219,16 +218,8 @@ func (p printer) copyRows(st *clusterpb.ShardStatus, copies []copyView) [][]stri
 		}
 		rows = append(rows, slices.Concat(row, []string{state}, position, rest))
 	}
-	positionTitles := []string{"POSITION"}
-	if isPostgres(st) {
-		positionTitles = []string{"TIMELINE", "LSN"}
-	}
-	addRow("NODE", "ROLE", "SYNC", "STATE", positionTitles, "SIZE", "LAG", "REPLAY", "WAITING")
+	addRow("NODE", "ROLE", "SYNC", "STATE", t.positionTitles(), "SIZE", "LAG", "REPLAY", "WAITING")
 	for _, c := range copies {
-		role, state, position := c.title(), c.State, []string{orDash(c.Position)}
-		if isPostgres(st) {
-			role, state, position = postgresCells(st, &c)
-		}
 		size, lag, replay := "-", "-", "-"
 		if c.Position != "" {
 			size = byteCount(c.Bytes)
@@ -236,8 +227,8 @@ func (p printer) copyRows(st *clusterpb.ShardStatus, copies []copyView) [][]stri
 		if c.Lag != nil {
 			lag, replay = byteCount(*c.Lag), byteCount(*c.Replay)
 		}
-		addRow(p.nodes.Name(c.Node), role, orDash(c.Sync), state, position, size, lag, replay,
-			orDash(oneLine(p.nodes.WithNames(c.Waiting))))
+		addRow(p.nodes.Name(c.Node), t.role(st, &c), orDash(c.Sync), t.state(c.State), t.position(st, &c),
+			size, lag, replay, orDash(oneLine(p.nodes.WithNames(c.Waiting))))
 	}
 	return rows
 }

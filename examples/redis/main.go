@@ -14,10 +14,17 @@ import (
 	"github.com/gomodule/redigo/redis"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-var database = supervisor.Database{Name: "redis", Title: "Redis", Port: 6379, HTTPPort: 8010}
+var database = profile.Profile{
+	Name:     "redis",
+	Title:    "Redis",
+	Port:     6379,
+	HTTPPort: 8010,
+	Client:   "redis-cli -u redis://{{.Leader}}",
+}
 
 type config struct {
 	supervisor.Config `yaml:",inline"`
@@ -26,7 +33,13 @@ type config struct {
 func (c *config) EnsureDefaults() { c.SetDefaults(database) }
 
 func main() {
-	supervisor.Main(supervisor.Program[config, *supervisor.Storage]{Database: database, Open: open})
+	supervisor.Main(supervisor.Program[config, *supervisor.Storage]{Profile: database, CheckMachine: check, Open: open})
+}
+
+func check(context.Context, config, profile.CheckRequest) (r profile.CheckReport) {
+	_, err := exec.LookPath("redis-server")
+	r.Refuse("redis", err)
+	return r
 }
 
 func open(_ context.Context, cfg config, log *slog.Logger) (*supervisor.Storage, error) {

@@ -237,7 +237,7 @@ var postgresLayers = [][]string{
 	{"server"},
 	{"wal", "conf", "pages"},
 	{"session"},
-	{"local", "drill", "slots"},
+	{"local", "drill", "slots", "preflight"},
 	{"archive", "localtest"},
 	{"checks", "rebuild", "replace", "declare"},
 	{"standby", "primary"},

@@ -299,8 +299,8 @@ func durationKey(name, about string, field func(*metapb.PolicyRecord) *uint64) K
 func failoverAfterKey() Key {
 	return Key{
 		Name: "failover_after",
-		About: fmt.Sprintf("how long to wait for a silent leader (default: %s, and %s for PostgreSQL)",
-			defaultFailoverAfter, serverFailoverAfter),
+		About: fmt.Sprintf("how long to wait for a silent leader (default: %s, or longer if the database asks)",
+			defaultFailoverAfter),
 		Details: "A leader that returns within this time continues without a failover. Cairn does not wait for a " +
 			"process that is known to have ended.",
 		Takes:        "a time such as 0, 500ms or 10s",

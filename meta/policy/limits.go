@@ -10,9 +10,6 @@ import (
 const (
 	// defaultFailoverAfter outlasts most pauses of a busy machine, and is close to etcd's election timeout.
 	defaultFailoverAfter = 1500 * time.Millisecond
-	// serverFailoverAfter is the default for a database whose server is restarted by a failover. It is longer, because
-	// the restart ends all sessions.
-	serverFailoverAfter = 5 * time.Second
 	// maxFailoverAfter is the upper limit of failover_after. A longer wait could lock an operator out: the setting
 	// cannot be lowered while Cairn's own ranges wait for a leader.
 	maxFailoverAfter = 5 * time.Minute

@@ -29,7 +29,7 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 	full := scheduler.Policies([]*metapb.PolicyRecord{p})
 	c := p.Cluster
 	p.Placement.Replicas = uint32(full.Default.Replicas)
-	p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(nil, stored, false /* runsServers */)))
+	p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(nil, stored, 0 /* least */)))
 	c.ScatterWidth = uint32(full.ScatterWidth)
 	c.FailedAfterMillis = millis(full.Default.FailedAfter)
 	// Cairn's own keyspaces (`root`, `meta` and `sys`) have a separate timeout.
@@ -54,24 +54,23 @@ func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.
 		p.Placement.SplitLoad = cmp.Or(p.Placement.SplitLoad, cluster.GetPlacement().GetSplitLoad())
 	}
 	// Leave the value unset if it depends on a shard group's kind of storage, which only the group's nodes know.
-	limit := FailoverAfter(stored, cluster, false /* runsServers */)
-	if !ks.Managed() || limit == FailoverAfter(stored, cluster, true /* runsServers */) {
-		p.Placement.FailoverAfterMillis = new(millis(limit))
+	if !ks.Managed() || p.Placement.FailoverAfterMillis != nil {
+		p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(stored, cluster, 0 /* least */)))
 	}
 	return p
 }
 
 // FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. Both records may be nil.
-// runsServers reports that the keyspace is a shard group whose storage is a shard.Supervisor. Only the record of such a
-// group can lower its wait below serverFailoverAfter, because the cluster's value is chosen for cheaper failovers.
-func FailoverAfter(stored, cluster *metapb.PolicyRecord, runsServers bool) time.Duration {
+// least is the default that the storage of a shard group declares, or 0. Only the group's own record can set a shorter
+// wait, because the cluster's value is chosen for cheaper failovers.
+func FailoverAfter(stored, cluster *metapb.PolicyRecord, least time.Duration) time.Duration {
 	own := nonNilView(stored).Placement.FailoverAfterMillis
 	limit := defaultFailoverAfter
 	if set := cmp.Or(own, nonNilView(cluster).Placement.FailoverAfterMillis); set != nil {
 		limit = time.Duration(min(*set, millis(maxFailoverAfter))) * time.Millisecond
 	}
-	if runsServers && own == nil {
-		return max(limit, serverFailoverAfter)
+	if own == nil {
+		return max(limit, min(least, maxFailoverAfter))
 	}
 	return limit
 }

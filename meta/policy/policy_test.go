@@ -186,8 +186,8 @@ func TestClusterCannotShortenFailoverOfServers(t *testing.T) {
 		{unset, "0", 0, 0},
 	} {
 		cluster, group := record(t, "failover_after="+tc.cluster), record(t, "failover_after="+tc.group)
-		servers := FailoverAfter(group, cluster, true /* runsServers */)
-		others := FailoverAfter(group, cluster, false /* runsServers */)
+		servers := FailoverAfter(group, cluster, 5*time.Second)
+		others := FailoverAfter(group, cluster, 0 /* least */)
 		if servers != tc.wantServers || others != tc.wantOthers {
 			t.Errorf("cluster %s, group %s: got %s for servers and %s for others, want %s and %s",
 				tc.cluster, tc.group, servers, others, tc.wantServers, tc.wantOthers)

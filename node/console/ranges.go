@@ -24,7 +24,7 @@ func (s *sample) addKeyspaces(r *diagnosis.Records, placement *diagnosis.Placeme
 			entry.Partition, shards = enumName("SHARD_PARTITION_", group.Partition), uint32(len(r.Ranges))
 		}
 		before, _ := s.previous["keyspace/"+name].(keyspaceEntry)
-		entry.Postgres = before.Postgres || s.survey.postgres[name] // it stays a database while no copy answers
+		entry.Database = cmp.Or(s.survey.databases[name], before.Database) // it stays one while no agent answers
 		all[uint64(id)] = name
 		s.maxGroupShards = max(s.maxGroupShards, shards)
 		s.view["keyspace/"+name] = entry

@@ -25,7 +25,7 @@ type survey struct {
 	omitted uint64            // number of events that were left out
 	next    map[uint64]uint64 // by node: the position of the last event that was read
 
-	postgres map[string]bool // by group: PostgreSQL stores it
+	databases map[string]databaseEntry // by group, if its storage has declared its terms
 
 	problems       []*clusterpb.Problem
 	inferredBefore []*clusterpb.Problem // sample.inferred at the start of the survey, which supersedes them
@@ -41,7 +41,7 @@ func newSurvey(r *inspect.Result, after map[uint64]uint64) *survey {
 		leaders:      map[uint64]uint64{},
 		usage:        map[uint64]usageEntry{},
 		hot:          map[uint64]bool{},
-		postgres:     map[string]bool{},
+		databases:    map[string]databaseEntry{},
 		stuck:        r.Cluster.Stuck,
 		problems:     r.Cluster.Status.GetDiagnosis().GetProblems(),
 		explanations: r.Explanations,
@@ -65,6 +65,11 @@ func newSurvey(r *inspect.Result, after map[uint64]uint64) *survey {
 func (s *survey) mergeCopies(answers []inspect.Answer) {
 	for _, a := range answers {
 		s.agents[a.Record.NodeId] = a.Status.GetAgents()
+		for _, agent := range a.Status.GetAgents() {
+			if t := agent.Storage.GetTerms(); t != nil {
+				s.databases[agent.Group] = databaseEntry{agent.Storage.Title, t.Leader, t.Follower, t.Epoch}
+			}
+		}
 		for _, shard := range a.Status.GetShards() {
 			id := shard.Descriptor_.GetRangeId()
 			for _, c := range shard.Copies {
@@ -73,11 +78,8 @@ func (s *survey) mergeCopies(answers []inspect.Answer) {
 				}
 				usage := s.usage[id]
 				usage.Bytes = max(usage.Bytes, round(float64(c.Bytes)))
-				if c.Database == "postgres" {
-					s.postgres[shard.Descriptor_.GetShard().GetGroup()] = true
-					if c.Serves {
-						usage.Lag = lagByNode(shard.Descriptor_, c.Followers)
-					}
+				if _, ok := s.databases[shard.Descriptor_.GetShard().GetGroup()]; ok && c.Serves {
+					usage.Lag = lagByNode(shard.Descriptor_, c.Followers)
 				}
 				s.usage[id] = usage
 			}

@@ -80,7 +80,16 @@ type loadEntry struct {
 type keyspaceEntry struct {
 	Constraints string `json:"constraints,omitempty"`
 	Partition   string `json:"partition,omitempty"` // key or hash, if it is a group whose shards can split
-	Postgres    bool   `json:"postgres,omitempty"`  // a survey has found that PostgreSQL stores the group
+	// Database is set if a survey has found a storage that declares its terms.
+	Database databaseEntry `json:"database,omitzero"`
+}
+
+// databaseEntry is a part of shard.Description.
+type databaseEntry struct {
+	Title    string `json:"title"`
+	Leader   string `json:"leader"`
+	Follower string `json:"follower"`
+	Epoch    string `json:"epoch,omitempty"`
 }
 
 // rangeEntry has the key "range/ID". Its lists and Leader hold node IDs.
@@ -112,7 +121,7 @@ type rangeEntry struct {
 type usageEntry struct {
 	Rate  float64 `json:"rate"`
 	Bytes float64 `json:"bytes,omitempty"` // of a shard's largest copy
-	// Lag has, by node, the bytes that a standby of PostgreSQL has not replayed. It omits a lag that is unknown.
+	// Lag has, by node, the bytes that a follower in a database has not applied. It omits a lag that is unknown.
 	Lag map[uint64]float64 `json:"lag,omitempty"`
 }
 

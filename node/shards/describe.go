@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -25,6 +26,8 @@ func (g *localGroup) description() *metapb.StorageDescription {
 		Name:    declared.Name,
 		Splits:  splits && (g.agent == nil || g.agent.Supports(agentwire.FeatureSplit)),
 		Follows: shard.Supports(g.Storage, shard.Upstream),
+		Title:   cmp.Or(declared.Title, declared.Name),
+		Terms:   agentwire.EncodeTerms(declared.Terms),
 	}
 	for _, mode := range modesOf(declared, shard.Supports(g.Storage, shard.InSync)) {
 		out.Modes = append(out.Modes, mode.String())

@@ -46,22 +46,25 @@ func (h *host) applyFailoverAfter() {
 	defer h.mu.Unlock()
 	records := *h.policies.Load()
 	cluster := policy.Of(records, 0 /* ks: the whole cluster */)
-	limits := map[base.KeyspaceID]time.Duration{0: policy.FailoverAfter(nil, cluster, false /* runsServers */)}
+	limits := map[base.KeyspaceID]time.Duration{0: policy.FailoverAfter(nil, cluster, 0 /* least */)}
 	for _, r := range records {
-		limits[base.KeyspaceID(r.KeyspaceId)] = policy.FailoverAfter(r, cluster, h.isSupervised(r.ShardGroup))
+		limits[base.KeyspaceID(r.KeyspaceId)] = policy.FailoverAfter(r, cluster, h.leastFailoverAfter(r.ShardGroup))
 	}
 	h.store.SetFailoverAfter(limits)
 }
 
-// isSupervised reports whether the storage of a group is a shard.Supervisor, as far as this node knows.
-func (h *host) isSupervised(group string) bool {
-	return slices.ContainsFunc(h.groups, func(g *localGroup) bool {
-		_, supervises := g.Storage.(shard.Supervisor)
-		if a := g.agent; a != nil {
-			supervises = a.Supervises()
+// leastFailoverAfter returns shard.Description.FailoverAfter of a group's storage, as far as this node knows it.
+func (h *host) leastFailoverAfter(group string) time.Duration {
+	for _, g := range h.groups {
+		switch describer, describes := g.Storage.(shard.Describer); {
+		case g.Name != group:
+		case g.agent != nil:
+			return g.agent.LeastFailoverAfter()
+		case describes:
+			return describer.Describe().FailoverAfter
 		}
-		return g.Name == group && supervises
-	})
+	}
+	return 0
 }
 
 // failoverAfter returns the setting that is in force for a group.

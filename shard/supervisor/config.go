@@ -16,22 +16,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/profile"
 )
-
-// Database describes the kind of database that an agent manages. It supplies names and defaults.
-type Database struct {
-	// Name is a short word in lower case, such as "postgres". The agent's program is called cairn-NAME, and its metrics
-	// start with cairn_NAME_.
-	Name string
-	// Title is the name of the product, such as "PostgreSQL".
-	Title string
-	// Group and User are the defaults of Config.Group and Config.User. Both default to Name.
-	Group, User string
-	// Port is the usual port of a server, which examples show. HTTPPort is the default port of Config.HTTP.
-	Port, HTTPPort int
-	// States lists the values of health.Report.State that only this database has.
-	States []string
-}
 
 // Config has the keys that the configuration file of every agent has. An agent embeds it in its own configuration:
 //
@@ -41,7 +27,7 @@ type Database struct {
 //	}
 //
 //	func (c *Config) EnsureDefaults() {
-//		c.SetDefaults(supervisor.Database{Name: "example", Title: "Example", Port: 7000, HTTPPort: 8010})
+//		c.SetDefaults(profile.Profile{Name: "example", Title: "Example", Port: 7000, HTTPPort: 8010})
 //		c.PasswordFile = c.Resolve(c.PasswordFile)
 //	}
 //
@@ -67,8 +53,8 @@ type Config struct {
 	// UnresponsiveAfter is how long a server or its disk may fail to answer before it counts as hung.
 	UnresponsiveAfter time.Duration `yaml:"unresponsive_after"`
 
-	file     string
-	database Database
+	file    string
+	profile profile.Profile
 }
 
 // Configuration is satisfied by a pointer to an agent's configuration C, which embeds Config.
@@ -120,13 +106,14 @@ func parseConfig[C any, P Configuration[C]](data []byte, path string) (_ C, err 
 }
 
 // SetDefaults sets the fields that are empty and have a default, and resolves Directory.
-func (c *Config) SetDefaults(db Database) {
+func (c *Config) SetDefaults(p profile.Profile) {
+	p.EnsureDefaults()
 	host, _, _ := net.SplitHostPort(c.Listen)
-	c.database = db
+	c.profile = p
 	c.Directory = c.Resolve(c.Directory)
-	c.Group = cmp.Or(c.Group, db.Group, db.Name)
-	c.User = cmp.Or(c.User, db.User, db.Name)
-	c.HTTP = cmp.Or(c.HTTP, net.JoinHostPort(host, strconv.Itoa(db.HTTPPort)))
+	c.Group = cmp.Or(c.Group, p.Group)
+	c.User = cmp.Or(c.User, p.User)
+	c.HTTP = cmp.Or(c.HTTP, net.JoinHostPort(host, strconv.Itoa(p.HTTPPort)))
 	c.OnRoleChangeTimeout = cmp.Or(c.OnRoleChangeTimeout, defaultHookTimeout)
 	c.UnresponsiveAfter = cmp.Or(c.UnresponsiveAfter, defaultUnresponsiveAfter)
 }
@@ -142,10 +129,10 @@ func (c *Config) Validate() error {
 	host, port, err := Address(c.Listen, 0)
 	require(err == nil && host != "" && port > 0 && !net.ParseIP(host).IsUnspecified(),
 		"listen: %q is not the HOST:PORT at which other nodes reach this one, such as db1:%d",
-		c.Listen, c.database.Port)
+		c.Listen, c.profile.Port)
 	_, _, err = net.SplitHostPort(c.HTTP)
 	require(err == nil, "http: %q is not HOST:PORT", c.HTTP)
-	require(c.Directory != "", "directory: required, such as /var/lib/%s", c.database.program())
+	require(c.Directory != "", "directory: required, such as /var/lib/%s", c.profile.Program())
 	require(len(c.Directory)+maxSocketName <= maxSocketPath,
 		"directory: %s is too long for the Unix sockets in it", c.Directory)
 	require(c.UnresponsiveAfter >= time.Second, "unresponsive_after: %s is less than 1s", c.UnresponsiveAfter)
@@ -202,5 +189,3 @@ func (c *Config) socket() string { return filepath.Join(c.Directory, "agent.sock
 func (c *Config) controlSocket() string { return filepath.Join(c.Directory, "control.sock") }
 
 func (c *Config) pidFile() string { return filepath.Join(c.Directory, "agent.pid") }
-
-func (db Database) program() string { return "cairn-" + db.Name }

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 type exampleConfig struct {
@@ -14,12 +16,12 @@ type exampleConfig struct {
 }
 
 func (c *exampleConfig) EnsureDefaults() {
-	c.SetDefaults(exampleProgram().Database)
+	c.SetDefaults(exampleProgram().Profile)
 	c.KeyFile = c.Resolve(c.KeyFile)
 }
 
 func exampleProgram() (p program[exampleConfig, *exampleConfig, Agent]) {
-	p.Database = Database{Name: "x", Title: "X", Port: 7000, HTTPPort: 8010}
+	p.Profile = profile.Profile{Name: "x", Title: "X", Port: 7000, HTTPPort: 8010}
 	return p
 }
 

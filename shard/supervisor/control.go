@@ -123,7 +123,7 @@ func (p program[C, P, A]) newStatus() *cobra.Command {
 		_ = cfg.control(ctx, "/version", nil /* request */, &running)
 		if running != p.Version {
 			c.PrintErrf("warning: the agent runs %s, and this program is %s: see %s stop --help\n",
-				running, p.Version, p.Database.program())
+				running, p.Version, p.Profile.Program())
 		}
 		return p.printStatus(c.OutOrStdout(), cfg.Group, reports)
 	})
@@ -138,7 +138,7 @@ func (p program[C, P, A]) printStatus(out io.Writer, group string, reports []byt
 	}
 	if len(all) == 0 {
 		_, err := fmt.Fprintf(out, "this node has no copies: "+
-			"if the group does not exist, run cairn shard-group create %s --storage %s\n", group, p.Database.Name)
+			"if the group does not exist, run cairn shard-group create %s --storage %s\n", group, p.Profile.Name)
 		return err
 	}
 	columns := p.Columns

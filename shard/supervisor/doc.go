@@ -29,10 +29,10 @@
 //
 // # Making a program
 //
-// Name the database in a [Database], embed [Config] in the type of your configuration file, and call [Main]:
+// Describe the database in a [profile.Profile], embed [Config] in the type of your configuration file, and call [Main]:
 //
 //	func main() {
-//		supervisor.Main(supervisor.Program[config, *supervisor.Storage]{Database: database, Open: open})
+//		supervisor.Main(supervisor.Program[config, *supervisor.Storage]{Profile: database, Open: open})
 //	}
 //
 // Main adds the commands that run and control the agent, the switch of the Unix user, health checks and metrics.

@@ -112,6 +112,7 @@ type Options struct {
 	Capabilities []shard.Capability
 	// NewDriver returns the driver for a server. It must not talk to that server, which may not run yet.
 	NewDriver func(Server) (Driver, error)
-	// Connection returns shard.Status.Connection for a leader. It is optional, and must not block.
+	// Connection returns shard.Status.Connection for a leader. It must not block. By default, the kit expands
+	// the Connection of the profile for this server.
 	Connection func(shard.Copy) string
 }

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/process"
 )
@@ -177,7 +178,7 @@ func (m *machine) startAgent() error {
 	a := &agentRun{machine: m}
 	a.ctx, a.exit = context.WithCancel(context.Background())
 	cfg := Config{Directory: m.dir, Listen: m.Endpoint}
-	cfg.SetDefaults(Database{Name: "test"})
+	cfg.SetDefaults(profile.Profile{Name: "test"})
 	opts := Options{
 		Acks:         []shard.Acks{shard.AcksAsync},
 		Guarantees:   w.Guarantees,

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
@@ -28,10 +29,10 @@ type Agent interface {
 	Close(context.Context) error
 }
 
-// Program describes the command of an agent with the configuration C. Only Database and Open are required.
+// Program describes the command of an agent with the configuration C. Only Profile and Open are required.
 type Program[C any, A Agent] struct {
-	// Database must be the value that the configuration passes to Config.SetDefaults.
-	Database Database
+	// Profile must be the value that the configuration passes to Config.SetDefaults.
+	Profile profile.Profile
 	// Version is the version of the program. The default is that of Cairn.
 	Version string
 	// Example has the lines of an example file that follow the keys directory and listen. The help shows it.
@@ -45,6 +46,9 @@ type Program[C any, A Agent] struct {
 	// Check returns the error that Open would return for the programs and files in cfg, and changes nothing. A node
 	// calls it before it starts the agent, so that "cairn start" can fail with that error. An agent may be running.
 	Check func(ctx context.Context, cfg C) error
+	// CheckMachine answers a request of "cairn setup", "cairn join" or "cairn demo". Unlike for Check, the process has
+	// not switched to Config.User, and Config.Directory may not exist. The kit checks only that the user exists.
+	CheckMachine func(ctx context.Context, cfg C, req profile.CheckRequest) profile.CheckReport
 
 	// Reload applies the keys in Reloads to a running agent. cfg is what the command reload has read, and has passed
 	// through encoding/json. Without Reload, the program has no such command.
@@ -63,11 +67,12 @@ type Program[C any, A Agent] struct {
 // program adds the type of the pointer to the configuration, which callers of Main need not spell out.
 type program[C any, P Configuration[C], A Agent] struct{ Program[C, A] }
 
-// Main runs the command line of an agent. It provides the commands run, status, reload, stop and unit, and what "cairn
-// start" needs to start the agent. After an error, it ends the process: with the code 2 if the command line is wrong,
-// and otherwise with 1.
+// Main runs the command line of an agent. It provides the commands run, status, reload, stop, unit and profile, and
+// what "cairn start" and "cairn setup" need. After an error, it ends the process: with the code 2 if the command line
+// is wrong, and otherwise with 1.
 func Main[C any, P Configuration[C], A Agent](p Program[C, A]) {
 	p.Version = cmp.Or(p.Version, base.Release)
+	p.Profile.EnsureDefaults()
 	code := 2
 	root := program[C, P, A]{p}.newRoot()
 	root.PersistentPreRun = func(*cobra.Command, []string) { code = 1 }
@@ -112,9 +117,9 @@ func startProcess() context.Context {
 }
 
 func (p program[C, P, A]) newRoot() *cobra.Command {
-	example := fmt.Sprintf("directory: /var/lib/{program}\nlisten: 10.0.0.1:%d\n%s", p.Database.Port, p.Example)
+	example := fmt.Sprintf("directory: /var/lib/{program}\nlisten: 10.0.0.1:%d\n%s", p.Profile.Port, p.Example)
 	root := &cobra.Command{
-		Use:   p.Database.program(),
+		Use:   p.Profile.Program(),
 		Short: p.expand("Run {title} under Cairn"),
 		Long: p.expand(`{program} is the agent that runs and repairs the {title} servers of one
 node, as Cairn decides. This command starts a node with the agent:
@@ -130,7 +135,7 @@ FILE is YAML:
 	}
 	cobra.AddTemplateFunc("plainBooleans", strings.NewReplacer("[=true|false]", "             ").Replace)
 	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsages | plainBooleans"))
-	root.AddCommand(p.newRun(), p.newStatus(), p.newStop(), p.newUnit(), p.newDescribe())
+	root.AddCommand(p.newRun(), p.newStatus(), p.newStop(), p.newUnit(), p.newProfile(), p.newCheck(), p.newDescribe())
 	if p.Reload != nil {
 		root.AddCommand(p.newReload())
 	}
@@ -148,13 +153,12 @@ FILE is YAML:
 
 // expand fills in the placeholders of a help text.
 func (p program[C, P, A]) expand(text string) string {
-	db := p.Database
-	flag := "--agent program=" + db.program() + ",file=FILE"
-	if db.Name == "postgres" || db.Name == "valkey" { // cairn start has a shorthand for these
-		flag = "--" + db.Name + " FILE"
-	}
-	return strings.NewReplacer("{program}", db.program(), "{title}", db.Title, "{flag}", flag,
-		"{file}", "/etc/cairn/"+db.Name+".yaml").Replace(text)
+	return strings.NewReplacer(
+		"{program}", p.Profile.Program(),
+		"{title}", p.Profile.Title,
+		"{flag}", "--agent program="+p.Profile.Program()+",file=FILE",
+		"{file}", p.Profile.File(),
+	).Replace(text)
 }
 
 // newDescribe returns the hidden command that "cairn start" runs to check the configuration file, and to learn the

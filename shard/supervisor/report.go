@@ -40,9 +40,9 @@ func (c *Config) Handler(reports func() []health.Report) http.Handler {
 func (c *Config) newReporter(reports func() []health.Report) reporter {
 	return reporter{
 		reports: reports,
-		prefix:  "cairn_" + c.database.Name + "_",
+		prefix:  "cairn_" + c.profile.Name + "_",
 		group:   c.Group,
-		states:  slices.Concat(sharedStates, c.database.States),
+		states:  slices.Concat(sharedStates, c.profile.States),
 	}
 }
 

@@ -47,7 +47,7 @@ func (m *managedCopy) status() shard.Status {
 		UpstreamRunning:  v.seen.UpstreamRunning || v.assignment.Upstream != "" && (v.seenAt.IsZero() || !v.running()),
 		UpstreamShutDown: v.seen.UpstreamShutDown,
 	}
-	if v.leads() && m.opts.Connection != nil {
+	if v.leads() {
 		st.Connection = m.opts.Connection(v.assignment)
 	}
 	return st

@@ -42,6 +42,9 @@ func openStorage(
 	if opts.NewDriver == nil || opts.Guarantees.Fencing == 0 {
 		return nil, errors.New("the options of a storage need NewDriver and Guarantees.Fencing")
 	}
+	if opts.Connection == nil {
+		opts.Connection = cfg.connection
+	}
 	ids, err := shardsIn(cfg.Directory)
 	if err != nil {
 		return nil, err
@@ -76,7 +79,9 @@ func (s *Storage) Close(ctx context.Context) error {
 
 // Describe implements shard.Describer.
 func (s *Storage) Describe() shard.Description {
-	return shard.Description{Name: s.cfg.database.Name, Acks: s.opts.Acks}
+	d := s.cfg.profile.Description()
+	d.Acks = s.opts.Acks
+	return d
 }
 
 // Supports implements shard.Capable.

@@ -85,7 +85,7 @@ user must be a member of the socket group.`,
 		}
 		unit := template.Must(template.New("unit").Funcs(template.FuncMap{"word": unitWord}).Parse(unitTemplate))
 		return unit.Execute(c.OutOrStdout(), map[string]string{
-			"Title":       p.Database.Title,
+			"Title":       p.Profile.Title,
 			"User":        cfg.User,
 			"SocketGroup": *group,
 			"Directory":   cfg.Directory,

@@ -26,7 +26,7 @@ func (c *Config) becomeUser() error {
 		}
 	}
 	if err := os.MkdirAll(c.Directory, 0o755); err != nil {
-		return fmt.Errorf("directory: %w: create it, or start the unit %s first", err, c.database.program())
+		return fmt.Errorf("directory: %w: create it, or start the unit %s first", err, c.profile.Program())
 	}
 	if err := withholdCapability(); err != nil {
 		return fmt.Errorf("keep CAP_NET_ADMIN from the servers: %w", err)

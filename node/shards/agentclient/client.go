@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -71,7 +70,7 @@ type Client struct {
 	flush   chan chan struct{}      // requests a call of Lend; the channel that is sent is closed after the answer
 	wg      sync.WaitGroup          // the goroutines for which Run waits
 
-	supervises atomic.Bool // the agent of the latest session has agentwire.FeatureSupervise
+	leastFailoverAfter atomic.Int64 // see LeastFailoverAfter
 
 	// configuring is a mutex that guards config and serializes the calls of Configure and Verify. It is a semaphore
 	// because a wait for a sync.Mutex would stop the clock of testing/synctest.
@@ -111,8 +110,10 @@ func New(cfg Config) (a *Client, err error) {
 // Attached reports whether the agent has a session now.
 func (a *Client) Attached() bool { return a.session.Load() != nil }
 
-// Supervises reports whether the agent of the latest session is a shard.Supervisor, even if that session has ended.
-func (a *Client) Supervises() bool { return a.supervises.Load() }
+// LeastFailoverAfter returns shard.Description.FailoverAfter of the latest session, even if that session has ended.
+func (a *Client) LeastFailoverAfter() time.Duration {
+	return time.Duration(a.leastFailoverAfter.Load())
+}
 
 // Lender returns the lender through which the node grants and revokes the agent's rights to serve.
 func (a *Client) Lender() *store.Lender { return a.lender }
@@ -189,7 +190,7 @@ func (a *Client) serve(ctx context.Context, copies Copies, current *session) err
 	assert.Debug(!a.Attached(), "an agent has two sessions")
 	ctx, end := context.WithCancelCause(ctx)
 	current.ctx = ctx
-	a.supervises.Store(slices.Contains(current.features, agentwire.FeatureSupervise))
+	a.leastFailoverAfter.Store(int64(current.description.FailoverAfter))
 	copies.OnAttaching()
 	a.lender.OnAttached()
 	a.activateSession(current)

@@ -24,7 +24,7 @@ const (
 type Report struct {
 	Shard shard.ID `json:"shard"`
 	Port  int      `json:"port"`
-	// State is one of the constants above, or one of supervisor.Database.States.
+	// State is one of the constants above, or one of profile.Profile.States.
 	State string `json:"state"`
 	// Epoch is the latest epoch that the copy has accepted.
 	Epoch uint64 `json:"epoch"`

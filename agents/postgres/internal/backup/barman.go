@@ -90,7 +90,7 @@ func (b *Barman) validate() error {
 }
 
 func (b *Barman) install(dir string, secrets map[string]string) error {
-	variables, err := resolveSecrets(map[string]string{
+	variables, err := ResolveSecrets(map[string]string{
 		"AWS_ACCESS_KEY_ID":     b.AccessKeyID,
 		"AWS_SECRET_ACCESS_KEY": b.SecretAccessKey,
 		"AWS_DEFAULT_REGION":    b.Region,

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
@@ -21,6 +22,9 @@ var secretReference = regexp.MustCompile(`\$\{secret:([^}]*)\}`)
 
 // Config selects the tool. It is a section of the agent's configuration file.
 type Config struct {
+	// URL is a profile.Repository. It stands for the options with which pgBackRest keeps encrypted backups there.
+	// PgBackRest may override them.
+	URL string `yaml:"url"`
 	// PgBackRest has options of pgBackRest, such as repo1-path. "stanza" names the stanza of shard 0, and shard n adds
 	// "-n" to it. The default is GROUP-SHARD. "config" names an existing file, which replaces all other options.
 	PgBackRest map[string]string `yaml:"pgbackrest"`
@@ -32,6 +36,9 @@ type Config struct {
 
 // Validate returns all problems of the configuration.
 func (c *Config) Validate() error {
+	if _, err := profile.ParseRepository(c.URL); err != nil && c.URL != "" {
+		return fmt.Errorf("url: %w", err)
+	}
 	var results []error // one for each selected tool
 	if len(c.PgBackRest) > 0 {
 		results = append(results, validateOptions(c.PgBackRest))
@@ -57,7 +64,7 @@ func (c *Config) Install(dir string, secrets map[string]string) error {
 	if c.Barman != nil {
 		return c.Barman.install(dir, secrets)
 	}
-	options, err := resolveSecrets(c.PgBackRest, secrets)
+	options, err := ResolveSecrets(c.PgBackRest, secrets)
 	if err != nil {
 		return err
 	}
@@ -101,8 +108,8 @@ func (c *Config) BacksUpStandbys() bool { return c != nil && c.Barman != nil }
 // VerifiesPages reports whether the tool verifies the checksum of each page that it copies. c may be nil.
 func (c *Config) VerifiesPages() bool { return c != nil && len(c.PgBackRest) > 0 }
 
-// resolveSecrets returns a copy of the options in which each ${secret:NAME} is replaced.
-func resolveSecrets(options, secrets map[string]string) (map[string]string, error) {
+// ResolveSecrets returns a copy of the options in which each ${secret:NAME} is replaced.
+func ResolveSecrets(options, secrets map[string]string) (map[string]string, error) {
 	resolved := map[string]string{}
 	var errs []error
 	for name, value := range options {

@@ -78,21 +78,11 @@ func (s *Settings) Equal(other *Settings) bool {
 		slices.Equal(s.Names, other.Names) && s.Sizing == other.Sizing && s.Initdb == other.Initdb
 }
 
-// Database returns the names and defaults of the agent.
-func Database() supervisor.Database {
-	return supervisor.Database{
-		Name:     "postgres",
-		Title:    "PostgreSQL",
-		Group:    "pg",
-		Port:     5432,
-		HTTPPort: 8008,
-		States:   []string{"rewinding", "released"},
-	}
-}
-
 // EnsureDefaults sets the fields that are empty and have a default, and resolves relative paths.
 func (c *Config) EnsureDefaults() {
-	c.SetDefaults(Database())
+	c.SetDefaults(Profile())
+	c.Backup.EnsureDefaults()
+	c.RestoreFrom.EnsureDefaults()
 	for _, p := range []*string{
 		&c.BinDir, &c.Module, &c.PasswordFile, &c.SuperuserPasswordFile, &c.ServerCAFile, &c.UpstreamCAFile,
 		&c.WALDirectory,

@@ -210,9 +210,12 @@ func (s Server) CheckInstallation() string {
 }
 
 // BinDirs returns the directories with the programs of the installed versions of PostgreSQL, oldest first. Without
-// Debian's layout, it looks in PATH.
+// the layout of Debian or RHEL, it looks in PATH.
 func BinDirs() (dirs []string) {
 	found, _ := filepath.Glob("/usr/lib/postgresql/[1-9][0-9]/bin/postgres") // the pattern is valid
+	if len(found) == 0 {
+		found, _ = filepath.Glob("/usr/pgsql-[1-9][0-9]/bin/postgres")
+	}
 	if path, err := exec.LookPath("postgres"); len(found) == 0 && err == nil {
 		found = []string{path}
 	}

@@ -32,7 +32,7 @@ export interface Entries {
     documents?: { name: string; version: number; differences?: string[]; problem?: string }[]
   }
   load: { evidence?: string; rate: number; sync: number; late: number; trip: number; disk: number }
-  keyspace: { constraints?: string; partition?: string; postgres?: boolean }
+  keyspace: { constraints?: string; partition?: string; database?: { title: string; leader: string; follower: string; epoch?: string } }
   drill: { passed: boolean; ended: number; seconds: number; detail: string }
   range: {
     keyspace: string

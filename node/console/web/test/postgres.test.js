@@ -40,7 +40,7 @@ describe('PostgreSQL', { skip: !installed && 'needs PostgreSQL and pgBackRest' }
 
   it('shows commands that reach the primary, and no password', () => visit(browser, url, async page => {
     await shows(page, 'sslmode=verify-full')
-    const commands = (await page.locator('.connect code').allInnerTexts()).join(' && ').replace(/USER|DATABASE/g, 'shop')
+    const commands = (await page.locator('.connect code').allInnerTexts()).join(' && psql ').replace(/USER|DATABASE/g, 'shop')
     assert.equal(await shell(`${commands} -Atc 'select ssl, pg_is_in_recovery() from pg_stat_ssl where pid = pg_backend_pid()'`), 't|f\n')
     await page.locator('.log li').first().waitFor()
     await page.locator('.loads figcaption', { hasText: /[1-9]\d* requests?\/s/ }).first().waitFor()

@@ -18,7 +18,6 @@ export interface ShardStatus {
   copies: {
     node_id: string
     serves: boolean
-    database: string
     connection: string
     position?: { epoch: string; offset: string }
     waiting: string
@@ -47,7 +46,8 @@ interface BackupStatus {
   next_unix_micros: string
 }
 
-export const isPostgres = (range: Range) => state.timeline.get('keyspace', range.keyspace)?.postgres ?? false
+/** databaseOf returns the name and the terms that the storage of a shard has declared, if any. */
+export const databaseOf = (range: Range) => state.timeline.get('keyspace', range.keyspace)?.database
 const leaderOf = (status?: ShardStatus) => status?.copies.find(c => c.serves)
 
 /** useShardStatus returns the present status of a shard. It is undefined for the past, and while the node does not answer. */
@@ -68,7 +68,7 @@ export function lagOf(status: ShardStatus | undefined, node: number) {
 /** utc formats a time as the commands do, or returns '' for an unset one. */
 const utc = (micros: string) => (micros === '0' ? '' : new Date(Number(micros) / 1000).toISOString().replace(/\.\d+/, ''))
 
-/** Database sums up a shard of PostgreSQL for the overview. */
+/** Database sums up a shard for the overview. */
 export function Database({ range }: { range: Range }) {
   const status = useShardStatus(range)
   return (
@@ -81,12 +81,13 @@ export function Database({ range }: { range: Range }) {
 
 /** Standbys names the primary, and draws the lag of each other copy. */
 export function Standbys({ range }: { range: Range }) {
+  const { title, leader, follower } = databaseOf(range)!
   const history = state.timeline.seriesWithGaps('usage', range.id)
   const standbys = holders(range).filter(id => id !== range.leader && roleOf(range, id) !== 'witness')
   const lines = standbys.map((id): Points => history.map(([time, usage]) => [time, usage?.lag?.[id]]))
   const top = Math.max(LEAST_LAG_SCALE, peak(lines))
   const from = Math.max(moment() - SPAN, history[0]?.[0] ?? state.timeline.start)
-  const primary = range.upstream ? `${verb('is')} following ${range.upstream}` : `${verb('has')} ${range.leader ? `its primary on n${range.leader}` : 'no primary'}`
+  const primary = range.upstream ? `${verb('is')} following ${range.upstream}` : `${verb('has')} ${range.leader ? `its ${leader} on n${range.leader}` : `no ${leader}`}`
   const charts = standbys.map((id, i) => {
     const node = cluster().node.get(id)
     const lag = range.leader && node?.up ? usageOf(range)?.lag?.[id] : undefined
@@ -94,7 +95,7 @@ export function Standbys({ range }: { range: Range }) {
       <figure key={id} class={lag === undefined ? 'unknown' : ''}>
         <figcaption>
           <Mark kind={lag === undefined && node?.up ? 'gone' : pileOf(range, node)} /> <Linked text={`n${id}`} />{' '}
-          <span class="soft">{roleOf(range, id) ?? 'standby'}{outOfSync(range).includes(id) && ', not in sync'}, lag</span> <b>{lag === undefined ? 'unknown' : bytes(lag)}</b>
+          <span class="soft">{roleOf(range, id) ?? follower}{outOfSync(range).includes(id) && ', not in sync'}, lag</span> <b>{lag === undefined ? 'unknown' : bytes(lag)}</b>
         </figcaption>
         <Chart label={`The lag of ${node?.name}`} lines={{ this: lines[i] }} from={from} to={moment()} top={top} />
       </figure>
@@ -102,31 +103,35 @@ export function Standbys({ range }: { range: Range }) {
   })
   return (
     <section class="standbys">
-      <h2><Linked text={`PostgreSQL r${range.id} ${primary}`} /></h2>
+      <h2><Linked text={`${title} r${range.id} ${primary}`} /></h2>
       <div class="charts fit">{charts}</div>
-      <p class="foot">{charts.length > 0 ? `The last ${elapsed(from)}, from 0 to ${bytes(top)}. The lag is unknown where a line has a gap.` : `It ${verb('has')} no standby.`}</p>
+      <p class="foot">{charts.length > 0 ? `The last ${elapsed(from)}, from 0 to ${bytes(top)}. The lag is unknown where a line has a gap.` : `It ${verb('has')} no ${follower}.`}</p>
     </section>
   )
 }
 
-function Unreported() {
-  return <Verdict mark="gone" text={isPast() ? 'This is known only for the present.' : 'This is unknown, because no primary has reported it.'} />
+function Unreported({ range }: { range: Range }) {
+  return <Verdict mark="gone" text={isPast() ? 'This is known only for the present.' : `This is unknown, because no ${databaseOf(range)?.leader ?? 'leader'} has reported it.`} />
 }
 
 export function Connect({ range, status }: { range: Range; status?: ShardStatus }) {
-  // The database reports the URL, and an operator pastes it into a shell. So it must not pass for an option of psql.
-  const url = leaderOf(status)?.connection.match(/^postgresql:\/\/[!-~]+$/)?.[0]
+  // An operator pastes this into a shell, and the database may be hostile. So it must not pass for a client's option,
+  // and the database does not get to name that client.
+  const url = leaderOf(status)?.connection.match(/^[a-z][a-z0-9+.-]*:\/\/[!-~]+$/)?.[0]
   const roots = `${range.keyspace}-ca.crt`
   return (
     <section class="connect">
       <h2>How to connect</h2>
       {url ? <>
         <p class="acts">
-          {url.includes(`sslrootcert=${roots}`) && <Command text={`cairn ca export --group ${quote(range.keyspace)} > ${quote(roots)}`} />}
-          <Command text={`psql ${quote(url)}`} />
+          {url.includes(roots) && <Command text={`cairn ca export --group ${quote(range.keyspace)} > ${quote(roots)}`} />}
+          <Command text={quote(url)} />
         </p>
-        <p class="foot">Replace USER and DATABASE. {!url.includes('sslmode=verify-full') && 'The client does not verify the server, because the setting tls is not on.'}</p>
-      </> : <Unreported />}
+        <p class="foot">
+          Give this URL to your client. {url.includes('USER') && 'Replace the words in capitals. '}
+          {!url.includes(roots) && "It does not make the client verify the server with the group's CA."}
+        </p>
+      </> : <Unreported range={range} />}
     </section>
   )
 }
@@ -149,12 +154,12 @@ function backupFacts(backups: BackupStatus) {
 export function Backups({ range, status }: { range: Range; status?: ShardStatus }) {
   const leader = leaderOf(status)
   const problems = status?.copies.flatMap(c => c.backup_problems.map(p => `n${c.node_id}: ${p.cause}`)) ?? []
-  if (!isPostgres(range) && !leader?.backups && problems.length === 0) return null
+  if (!databaseOf(range) && !leader?.backups && problems.length === 0) return null
   return (
     <section class="backups">
       <h2>Backups</h2>
       {leader?.backups && <Facts facts={{ ...backupFacts(leader.backups), Repository: leader.archive?.repository }} />}
-      {leader?.position ? <RestorableWindow backups={leader.backups} /> : <Unreported />}
+      {leader?.position ? <RestorableWindow backups={leader.backups} /> : <Unreported range={range} />}
       {problems.map(text => <Verdict mark="dead" text={sentence(text)} />)}
     </section>
   )

@@ -7,7 +7,7 @@ import { Picture } from '../picture/Picture'
 import { shownRows } from '../picture/rows'
 import { ProblemItem } from '../problems'
 import { href, isPast, param } from '../state'
-import { Database, isPostgres } from './Database'
+import { Database, databaseOf } from './Database'
 import { Story } from './Events'
 import { Load } from './Load'
 import { Progress } from './Operations'
@@ -31,7 +31,7 @@ export function Overview() {
   const total = info?.problems ?? 0
   const shown = param('problems') ? problems : problems.slice(0, MOST_PROBLEMS)
   const active = operations.filter(op => op.active)
-  const databases = useMemo(() => shards.filter(isPostgres), [shards])
+  const databases = useMemo(() => shards.filter(databaseOf), [shards])
   const needs = `${total === 0 ? 'Nothing' : `${capital(word(total))} thing${total > 1 ? 's' : ''}`} ${verb(total > 1 ? 'need' : 'needs')} you.`
   const known = total > 0 || (info?.surveyed && info.problems === 0) // the history of version 0.3 has no problems
   return (
@@ -55,7 +55,7 @@ export function Overview() {
       <Picture rows={shownRows()} kind={mainKind()} tools />
       {shards.length === 0 && !info?.partial && !isPast() && total === 0 && <NextSteps missing={3 - nodes.length} address={nodes[0]?.address} />}
       {databases.slice(0, MOST_DATABASES).map(range => <Database key={range.id} range={range} />)}
-      {databases.length > MOST_DATABASES && <p class="foot"><a href={href('shards')}>{count(databases.length - MOST_DATABASES, 'more shard')} of PostgreSQL</a></p>}
+      {databases.length > MOST_DATABASES && <p class="foot"><a href={href('shards')}>{count(databases.length - MOST_DATABASES, 'more shard')}</a></p>}
       <div class="two lead"><Story title="Recent events" about={e => e.kind !== 'called' /* audited calls would crowd out their results */} /><Load /></div>
     </Page>
   )

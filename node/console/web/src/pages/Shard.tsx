@@ -1,12 +1,12 @@
 import { call, useAnswer, type Explanation } from '../api'
 import { cluster, holders, isAlone, isLeaving, lacksCopies, nodeName, outOfSync, pileOf, roleOf, usageOf, type Node, type Range } from '../cluster'
-import { bytes, number, sentence } from '../format'
+import { bytes, capital, number, sentence } from '../format'
 import { Facts, Missing, Page, Pending, Verdict } from '../parts/common'
 import { Mark } from '../parts/Mark'
 import { Linked, nodeList, verb } from '../parts/text'
 import { href, idsParam, isPast, moment, param, setParams, state, toggleId } from '../state'
 import type { Event } from '../view'
-import { Backups, Connect, Drills, isPostgres, lagOf, Standbys, useShardStatus, type Cut, type ShardStatus } from './Database'
+import { Backups, Connect, databaseOf, Drills, lagOf, Standbys, useShardStatus, type Cut, type ShardStatus } from './Database'
 import { Story } from './Events'
 import { Sieve } from './Sieve'
 
@@ -41,7 +41,7 @@ function Details({ range }: { range: Range }) {
       <div class="two lead">
         <div>
           <Copies range={range} status={status} explanation={answer.value} />
-          {isPostgres(range) && <><Standbys range={range} /><Connect range={range} status={status} /></>}
+          {databaseOf(range) && <><Standbys range={range} /><Connect range={range} status={status} /></>}
           {answer.value ? <Sieve range={range} explanation={answer.value} /> : (
             <section>
               <h2>What does the planner say?</h2>
@@ -52,9 +52,9 @@ function Details({ range }: { range: Range }) {
         </div>
         <div>
           <Backups range={range} status={status} />
-          {isPostgres(range) && <Drills range={range} />}
+          {databaseOf(range) && <Drills range={range} />}
           {range.span && status && <Splits group={range.keyspace} status={status} />}
-          <IfStopped range={range} leader={isPostgres(range) ? 'primary' : 'leader'} />
+          <IfStopped range={range} leader={databaseOf(range)?.leader ?? 'leader'} />
           <Story about={e => (e.shard === undefined ? e.range === range.id : involves(e, range.name))} />
         </div>
       </div>
@@ -114,29 +114,30 @@ function hereBecause(range: Range, node: Node) {
   return alone ? `it is the only copy in ${node.zone}` : 'it takes its share of the copies'
 }
 
-function describeRole(range: Range, id: number, postgres: boolean) {
+function describeRole(range: Range, id: number) {
   const role = roleOf(range, id)
   const silent = !cluster().node.get(id)?.up
   if (role) return silent ? `${role}, silent` : role
-  const [leader, voter, learner] = postgres ? ['primary', 'standby', 'new standby'] : ['leads', 'follows', 'arrives']
+  const terms = databaseOf(range)
+  const [leader, voter, learner] = terms ? [terms.leader, terms.follower, `new ${terms.follower}`] : ['leads', 'follows', 'arrives']
   const activity = silent ? 'silent' : id === range.leader ? leader : range.voters.includes(id) ? voter : learner
   return range.inSync ? `${activity}, ${range.inSync.includes(id) ? 'in sync' : 'not in sync'}` : activity
 }
 
 function Copies({ range, status, explanation }: { range: Range; status?: ShardStatus; explanation?: Explanation }) {
-  const postgres = isPostgres(range)
+  const database = databaseOf(range)
   return (
     <section>
       <h2 class="sr">Copies</h2>
       <table class="own">
-        <thead><tr><th>Copy on</th><th>Role</th>{postgres && <th>Timeline</th>}<th>Here because</th></tr></thead>
+        <thead><tr><th>Copy on</th><th>Role</th>{database?.epoch && <th>{capital(database.epoch)}</th>}<th>Here because</th></tr></thead>
         <tbody>
           {holders(range).map(id => {
             const node = cluster().node.get(id)
             const chosen = explanation?.from_node === `${id}`
             const copy = status?.copies.find(c => c.node_id === `${id}`)
             const lag = lagOf(status, id)
-            const observerLag = status && !postgres && roleOf(range, id) === 'observer' && (lag ? `it lags by ${lag}` : 'its lag is unknown')
+            const observerLag = status && !database && roleOf(range, id) === 'observer' && (lag ? `it lags by ${lag}` : 'its lag is unknown')
             const remarks = [node && hereBecause(range, node), observerLag, copy?.waiting, copy?.warnings].flat().filter(Boolean)
             return (
               <tr key={id} class={chosen ? 'on' : ''}>
@@ -144,8 +145,8 @@ function Copies({ range, status, explanation }: { range: Range; status?: ShardSt
                   <button aria-pressed={chosen} title="Ask where this copy could go" onClick={() => setParams({ from: `${id}` })}><Mark kind={pileOf(range, node)} /> <b>{nodeName(id)}</b></button>
                   {' '}<span class="soft x">{node?.zone}</span>
                 </td>
-                <td>{describeRole(range, id, postgres)}</td>
-                {postgres && <td>{Number(copy?.position?.epoch) || '–'}</td>}
+                <td>{describeRole(range, id)}</td>
+                {database?.epoch && <td>{Number(copy?.position?.epoch) || '–'}</td>}
                 <td><Linked text={remarks.join('; ')} /></td>
               </tr>
             )

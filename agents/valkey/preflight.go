@@ -1,0 +1,54 @@
+package valkey
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+
+	"github.com/cairndb/cairn/shard/profile"
+)
+
+const (
+	condaBinDir    = "/opt/valkey/bin"
+	howToGetValkey = "Debian has it from version 14 on; on other systems, run micromamba create -p /opt/valkey " +
+		"-c conda-forge 'valkey-server>=9', or name its directory with --set bin_dir=DIR"
+)
+
+var versionBanner = regexp.MustCompile(`^Valkey server v=((\d+)\S*)`)
+
+// CheckMachine answers the requests of cairn setup (see supervisor.Program). Without bin_dir, it chooses the
+// valkey-server in PATH, or else the one that its advice installs.
+func CheckMachine(ctx context.Context, cfg Config, _ profile.CheckRequest) (r profile.CheckReport) {
+	candidates := []string{cmp.Or(cfg.BinDir, condaBinDir)}
+	if program, err := exec.LookPath("valkey-server"); err == nil && cfg.BinDir == "" {
+		candidates = []string{filepath.Dir(program), condaBinDir}
+	}
+	var first error
+	for _, dir := range candidates {
+		banner, err := cfg.RunAsUser(ctx, nil /* env */, filepath.Join(dir, "valkey-server"), "--version")
+		err = cmp.Or(err, checkBanner(banner))
+		if err == nil {
+			return profile.CheckReport{Keys: map[string]string{"bin_dir": dir}}
+		}
+		first = cmp.Or(first, err)
+	}
+	r.Refuse("valkey", fmt.Errorf("version %d or later is needed: %w. %s", minMajorVersion, first, howToGetValkey))
+	return r
+}
+
+// checkBanner checks the output of valkey-server --version.
+func checkBanner(banner string) error {
+	match := versionBanner.FindStringSubmatch(banner)
+	if match == nil {
+		return errors.New("valkey-server reports no version of Valkey")
+	}
+	if major, _ := strconv.Atoi(match[2]); major < minMajorVersion {
+		return fmt.Errorf("this machine has %s", match[1])
+	}
+	return nil
+}
