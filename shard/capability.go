@@ -6,14 +6,14 @@ type Capability string
 
 // Capabilities.
 const (
-	// InSync means that the storage obeys Copy.All, and reports Follower.Stalled. Groups with witnesses need it.
+	// InSync means that the storage obeys Mode.All, and reports Follower.Stalled. Groups with witnesses need it.
 	InSync Capability = "in-sync"
-	// Upstream means that the storage obeys Copy.Upstream. Groups that follow a foreign primary need it.
+	// Upstream means that the storage obeys Mode.Upstream. Groups that follow a foreign primary need it.
 	Upstream Capability = "upstream"
-	// Recovery means that the storage can follow a leader with data from before a recovery (see Epoch.Recoveries).
-	// That data may contain acknowledged writes that the leader lacks, so the storage sets them aside, and reports
-	// them in Status.SetAside. It does so even if Drop comes right after Follow. Without this capability, the copies
-	// that a recovery has not chosen are dropped or overwritten.
+	// Recovery means that the storage can follow a leader with data from before a recovery (see Epoch.Recoveries). That
+	// data may contain acknowledged writes that the leader lacks, so the storage sets them aside, and reports them in
+	// Divergence.SetAside. It does so even if Drop comes right after Follow. Without this capability, the copies that a
+	// recovery has not chosen are dropped or overwritten.
 	Recovery Capability = "recovery"
 	// Dataless means that the storage stores nothing, like that of Owner. Groups without data need it, and all other
 	// groups refuse it.

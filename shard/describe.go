@@ -47,14 +47,14 @@ type Acks int
 // The ways to acknowledge a write.
 const (
 	AcksMajority Acks = iota + 1 // when Copy.Committed has reached the write
-	AcksAsync                    // when the leader has the write (see Copy.Async)
+	AcksAsync                    // when the leader has the write (see Mode.Async)
 )
 
 // Guarantees says how much of the contract a copy keeps, where the contract leaves a choice.
 type Guarantees struct {
 	Fencing Fencing
 	// Volatile is set if positions describe memory, and the leader does not sync a write before it acknowledges it.
-	// Only an asynchronous group allows that. After a crash, such a copy reports Held.RolledBack.
+	// Only an asynchronous group allows that. After a crash, such a copy reports AsyncHeld.RolledBack.
 	Volatile bool
 }
 

@@ -70,8 +70,8 @@
 //   - Replicate only with copies of the same [Copy.GroupID], and count only the acknowledgements of the present epoch.
 //   - Never report a position that the copy does not hold, except without [Held.Whole]. If the data has disappeared,
 //     report [Held.Missing], and then obey [Copy.Lost].
-//   - Leads becomes false before Yield arrives. That is no failure (see [Copy.HandingOver]). Leads may also return
-//     after a short pause, so add [Copy.FailoverAfter] to each time-out after which you report a failure.
+//   - Leads becomes false before Yield arrives. That is no failure (see [ServerInfo.HandingOver]). Leads may also
+//     return after a short pause, so add [Copy.FailoverAfter] to each time-out after which you report a failure.
 //
 // # Time limits
 //
@@ -90,9 +90,9 @@
 //
 // # Asynchronous groups
 //
-// If [Copy.Async] is set, the leader acknowledges a write alone, and a failover may lose it. Cairn reports each such
+// If [Mode.Async] is set, the leader acknowledges a write alone, and a failover may lose it. Cairn reports each such
 // failover as a possible loss. A follower sets aside the records that a new leader lacks, and reports them in
-// [Status.SetAside]. A hand-over loses nothing. Four rules are relaxed:
+// [Divergence.SetAside]. A hand-over loses nothing. Four rules are relaxed:
 //
 //  1. The leader need not sync before it acknowledges, and a position may describe memory. Report that in
 //     [Guarantees.Volatile]. The accepted epoch must still be durable.
@@ -101,8 +101,9 @@
 //     arrival of the request, and no later leader's write can reach the copy between the check and the read.
 //  3. Lead need not wait for a majority. Cairn calls Confirm before it changes the members or hands over. Confirm must
 //     wait until Committed has reached both the epoch's first record and all acknowledged writes.
-//  4. A volatile copy whose server has crashed reports [Held.RolledBack], with the position of the data that it has
-//     loaded. If the crash comes after Fence, the Lead of that epoch must fail, because Cairn has chosen other data.
+//  4. A volatile copy whose server has crashed reports [AsyncHeld.RolledBack], with the position of the data that it
+//     has loaded. If the crash comes after Fence, the Lead of that epoch must fail, because Cairn has chosen other
+//     data.
 //
 // After a failed Yield, the repeated Lead may fail too. The same copy then gets the first chance at the next epoch.
 //
@@ -116,7 +117,7 @@
 // # Witnesses
 //
 // A witness votes in Cairn's elections, but has no data, so a majority of the votes says nothing about the data.
-// In a group with witnesses, Cairn instead records which copies are in sync. A write needs all of them ([Copy.All]),
+// In a group with witnesses, Cairn instead records which copies are in sync. A write needs all of them ([Mode.All]),
 // and only they may lead. To support such groups:
 //
 //  1. Use Committed, with the Copy of the latest Lead or Confirm, also for the writes that are already waiting.
@@ -178,7 +179,7 @@
 // # Databases that elect their own leaders
 //
 // In a group that was created with --replication self-electing, Cairn places the members, and publishes the leader that
-// the database reports in [Status.Leader]. Cairn never calls Fence or Lead, and uses the other methods as follows:
+// the database reports in [Election.Leader]. Cairn never calls Fence or Lead, and uses the other methods as follows:
 //
 //   - It calls Follow on every member whenever the shard changes. At epoch 0 the members form a new shard, and at later
 //     epochs they join the existing one.

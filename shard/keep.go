@@ -17,7 +17,7 @@ type Keeper interface {
 	// A Salvager stores note, which has at most 4 KiB, and returns it in Kept.Note. Other storages may ignore it.
 	SetAside(ctx context.Context, id ID, note []byte) error
 	// ListKept returns everything that SetAside has kept, and all that the storage has set aside itself (see
-	// Status.SetAside). Drop changes none of that.
+	// Divergence.SetAside). Drop changes none of that.
 	ListKept(ctx context.Context) ([]Kept, error)
 	// DeleteKept deletes the data that ListKept reports under a name. It does nothing for any other name. Cairn calls
 	// it only if an operator asks for that.

@@ -168,13 +168,13 @@ func (o *owner) status(id ID) Status {
 	if s == nil {
 		return st
 	}
-	st.Span, st.Requests, st.Failure = s.copy.Span, s.load.Load(), s.failure
+	st.Span, st.Usage.Requests, st.Failure = s.copy.Keys.Span, s.load.Load(), s.failure
 	obstacle := s.resting()
 	if c != nil && c.overdue {
 		obstacle = errOverdue
 	}
 	if obstacle != nil {
-		st.Obstacle, st.Warnings = obstacle.Error(), []string{obstacle.Error()}
+		st.Health.Obstacle, st.Health.Warnings = obstacle.Error(), []string{obstacle.Error()}
 	}
 	for _, m := range s.copy.Members {
 		if s.called == s.epoch && m.Replica != s.copy.Replica {
@@ -220,7 +220,7 @@ func (o *owner) start(s *ownedShard) {
 		Ownership: Ownership{
 			ID:       s.copy.ID,
 			Epoch:    s.epoch,
-			Span:     s.copy.Span,
+			Span:     s.copy.Keys.Span,
 			ctx:      ctx,
 			hasLease: s.copy.HasLease,
 			load:     &s.load,

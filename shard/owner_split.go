@@ -11,7 +11,7 @@ func (o *owner) SplitKey(_ context.Context, id ID, _ bool) ([]byte, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if s := o.shards[id]; s != nil {
-		return s.copy.Span.middle(), nil
+		return s.copy.Keys.Span.middle(), nil
 	}
 	return nil, nil
 }

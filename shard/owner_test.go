@@ -100,7 +100,7 @@ func TestOwnerYieldsWithoutFailure(t *testing.T) {
 	testOwner(t, untilCancelled, func(o *ownerTest) {
 		o.want(o.lead(1), nil)
 		o.want(o.yield(1), nil)
-		o.want(o.status().Failure+o.status().Obstacle, "")
+		o.want(o.status().Failure+o.status().Health.Obstacle, "")
 		o.want(o.lead(1) == nil, false)
 		o.want(o.lead(2), nil)
 		o.want(len(o.calls), 2)
@@ -116,7 +116,7 @@ func TestOwnerKeepsShardWhileFunctionIgnoresContext(t *testing.T) {
 		o.want(o.lead(1), nil)
 		o.want(o.yield(1), errOverdue)
 		o.want(o.lead(1), nil)
-		o.want(o.status().Obstacle, errOverdue.Error())
+		o.want(o.status().Health.Obstacle, errOverdue.Error())
 		o.want(o.status().Failure, "")
 		elapse(time.Minute)
 		o.want(o.status().Failure, "the owner's function has returned too late for a hand-over")

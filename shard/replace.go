@@ -23,7 +23,7 @@ type Replacer interface {
 	// Follow and Replace. It does nothing, without delay, if the copy has l.ID already. Otherwise it fails if the copy
 	// has accepted an epoch above e, or else does the following, so that a repeated call completes it after a crash:
 	//
-	//  1. It stops the copy, accepts e, and sets the present data aside, if there is any (see Status.SetAside).
+	//  1. It stops the copy, accepts e, and sets the present data aside, if there is any (see Divergence.SetAside).
 	//  2. If l.Prepared is set, and the data that the replacement l.ID has built still exists, that data becomes a
 	//     whole copy, at a position above zero. Otherwise the copy is Missing, and Follow creates it like a new one.
 	//  3. It stores l.ID, until Drop.
@@ -105,6 +105,7 @@ type Progress struct {
 	// Result is what the source passes on to the other copies and to later steps, in at most 4 KiB. If it changes after
 	// the step was done, Cairn discards the attempt.
 	Result string
-	// History is the highest Copy.History that the new data or its archive has used. The next leader gets a higher one.
+	// History is the highest ServerInfo.History that the new data or its archive has used. The next leader gets a
+	// higher one.
 	History uint64
 }

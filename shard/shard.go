@@ -16,7 +16,8 @@ type ID uint32
 type Epoch uint64
 
 // Recoveries returns how often the shard had been recovered (cairn recover or cairn shard recover) when the epoch
-// began. A leader may lack acknowledged writes of epochs with fewer recoveries, and may use their Copy.History again.
+// began. A leader may lack acknowledged writes of epochs with fewer recoveries, and may use their ServerInfo.History
+// again.
 func (e Epoch) Recoveries() uint64 {
 	const termBits = 40 // the lower bits are a term of Raft
 	return uint64(e) >> termBits
@@ -24,7 +25,7 @@ func (e Epoch) Recoveries() uint64 {
 
 // Position is a position in the log of a shard: the epoch in which the record was written, and its offset. Two copies
 // that have a record at the same position have the same record there. The zero Position is the start of the log. A
-// database whose log cannot store numbers as large as epochs may use Copy.History instead.
+// database whose log cannot store numbers as large as epochs may use ServerInfo.History instead.
 type Position struct {
 	Epoch  Epoch
 	Offset uint64
@@ -64,7 +65,7 @@ type Copy struct {
 	// Members lists all copies, including the local one. A member's Endpoint is empty until this node has learned it.
 	// Leader.Endpoint is always set.
 	Members []Member
-	// Generation grows with every change of Members or All.
+	// Generation grows with every change of Members or Mode.All.
 	Generation uint64
 	// Lost reports that this node had a copy whose data has disappeared. The new copy therefore lacks writes that the
 	// old copy acknowledged. Lost is set only in the Follow that creates the new copy, so store it durably.
@@ -84,57 +85,22 @@ type Copy struct {
 	// true again within about that time: delay clients instead of failing them, and add this duration to every time-out
 	// after which the storage reports a Failure. An operator can change it at any time.
 	FailoverAfter func() time.Duration
-	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, Impairment, AtRisk or
-	// Leader changes, and when a follower catches up, falls behind or stalls. It does not block.
+	// Notify makes Cairn read the copy's Status soon. Call it when Failure, Health, Divergence.SetAside or Election
+	// changes, and when a follower catches up, falls behind or stalls. It does not block.
 	Notify func()
 
 	// Every database needs the fields above. Each of the following matters only to a storage with the named feature.
 
-	// Other modes of replication (see Description and Capable):
-
-	// Async is set if the leader acknowledges a write alone, so that a failover may lose the latest writes. The package
-	// comment lists the rules that this relaxes.
-	Async bool
-	// All is set if a write needs every voter instead of a majority, as in a group with witnesses. The voters are then
-	// the shard's in-sync set, which may consist of the leader alone. Members does not list witnesses.
-	//
-	// Any voter may become the next leader without a comparison of positions. So never stop waiting for a voter
-	// on your own: report it as Stalled, and Cairn repeats Lead or Confirm without it. Writes that are waiting then
-	// need only the remaining voters. All may change with Generation, within an epoch. It requires the capability
-	// InSync.
-	All bool
-	// Upstream is the address of a primary that Cairn does not manage. If it is set, the shard has no leader, and
-	// Follow makes the copy replicate from that primary. Leader is then zero, and Epoch is below that of the first
-	// leader. The copy must report the primary's records with an epoch of at most Held.History. It requires the
-	// capability Upstream.
-	Upstream string
-
-	// Splits and merges (see Splitter):
-
-	// Partition is the way in which the group assigns keys to shards. Unless it is Modulo, the shard owns each key for
-	// which Span contains Partition.RoutingKey(key).
-	Partition Partition
-	Span      Span
-
-	// Servers in other processes, and logs with a format of their own:
-
-	// Slot is the index of the copy's lease in the lease file of an agent. In a Modulo group it equals ID.
-	Slot    uint32
-	History uint64 // numbers the leaders like Epoch, but usually in steps of one: for example, PostgreSQL's timeline
-	// HandingOver reports that Leads has become false because of a hand-over, so that Yield is on its way, or has been
-	// called. A watchdog should then not take the missing lease for a failure. It must still keep clients out.
-	HandingOver func() bool
-
-	// Stamps (see Stamper):
-
-	// Stamp is set only with Lost. It is the stamp with which the new copy starts (see Stamper).
-	Stamp Stamp
+	Mode   Mode       // asynchronous groups, witnesses, and primaries that Cairn does not manage
+	Keys   Keys       // splits and merges
+	Server ServerInfo // servers in other processes
+	Stamp  Stamp      // stamps: the one with which a lost copy starts again; set only with Lost (see Stamper)
 }
 
 // Committed returns the highest offset that enough members have acknowledged. synced returns the offset up to which a
 // voter, which may be the leader itself, has synced the leader's log.
 func (c *Copy) Committed(synced func(Member) uint64) uint64 {
-	if c.All {
+	if c.Mode.All {
 		return c.syncedByAll(synced)
 	}
 	var voters quorum.JointConfig
@@ -199,33 +165,9 @@ type Held struct {
 
 	// Every database needs the fields above. The following are optional.
 
-	// Asynchronous groups (see Copy.Async):
-
-	// Heard is the latest position that the copy knows its leader to have reached. Cairn uses it only to report lost
-	// writes in an asynchronous group (see Copy.Async).
-	Heard Position
-	// RolledBack reports that the copy may lack records that it has once held, because its server has crashed and
-	// Position describes an older file. Set it until the copy has reached a position that a leader had after the crash,
-	// or has led. Only a volatile copy sets it (see Guarantees). If too few other copies remain, it may still lead.
-	RolledBack bool
-
-	// Databases that existed before their group:
-
-	// CannotCreate is set with Missing if the shard's data exists elsewhere, so that this copy must not become its
-	// first leader.
-	CannotCreate bool
-	// History is the highest Copy.History that the copy knows, or 0 if the database does not use it. A primary that was
-	// running before its group was created reports its own history number minus one. Cairn adds one for the first
-	// leader, so the primary keeps its number.
-	History uint64
-
-	// Only in the answer to Fence:
-
-	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Among the
-	// copies that have every acknowledged write, the quickest leads.
-	LeadDelay time.Duration
-	// Stamp is the stamp in the copy's data. Only a Stamper sets it.
-	Stamp Stamp
+	Async     AsyncHeld // asynchronous groups
+	Origin    Origin    // databases that existed before their group
+	Candidacy Candidacy // the choice among the copies that could lead
 }
 
 // Status is the state of a copy, for placement and for operators.
@@ -245,68 +187,22 @@ type Status struct {
 
 	// Every database needs the fields above. The following are optional.
 
-	// For operators:
+	Health     Health         // warnings for operators, and reasons to prefer another leader
+	Usage      Usage          // balancing
+	Divergence Divergence     // asynchronous groups and recoveries
+	Election   Election       // databases that elect their own leaders
+	Upstream   UpstreamStatus // primaries that Cairn does not manage
 
-	// Warnings describe what an operator should know about the copy, such as a guarantee that does not hold. cairn
-	// shard show prints them.
-	Warnings []string
-	// Obstacle is the reason why the copy could not take over now, or not follow a new leader, although it may have
-	// caught up: for example, its server would not start again. Cairn hands over only if the new leader and a majority
-	// of the copies have no obstacle. A failover ignores obstacles. Repeat the text in Warnings.
-	Obstacle string
-	// Impairment is the reason why a leader fails some requests that another copy could serve: for example, its disk is
-	// full. Cairn then hands over as soon as another copy can take over. Until then, the leader continues, unlike after
-	// a Failure. It also counts as an Obstacle. As a follower, report that Obstacle for as long as the cause lasts, so
-	// that the copy does not get the role back.
-	Impairment string
-	// Damage describes data of this copy that is known to be corrupt. It counts as an Obstacle, and Cairn refuses to
-	// rebuild an intact copy while the leader reports damage. Repeat the text in Warnings.
-	Damage string
-	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
-	// alert, but it prevents nothing.
-	AtRisk bool
-	// SetAside describes the latest records that the copy has set aside (see Copy.Async), and where to find them. Cairn
-	// records each new text as an event.
-	SetAside string
-	// Loss describes the latest thing that the shard has lost and the copy could not set aside, such as a replication
-	// slot of a client. Cairn records each new text as an event.
-	Loss string
+	// Span is Keys.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
+	Span Span
+	// Archive is set if the copy archives its log, or has a repository for backups (see Archiver). Cairn keeps the
+	// pointer, so the value must not change afterwards.
+	Archive *Archive
 	// Connection tells clients how to reach the shard's leader, for example as a URL. Cairn reads it from the leader,
 	// and shows it to every viewer, so it must not contain a secret.
 	Connection string
 	// Database is the same as Description.Name, for a storage that is no Describer.
 	Database string
-
-	// For placement:
-
-	// Requests counts the requests that the copy has served without a call of Copy.Leads. The count is cumulative, and
-	// it does not matter when counting started.
-	Requests uint64
-	// CopyTime estimates how long it takes to build another copy. To balance the cluster, Cairn prefers to
-	// move shards that are quick to copy. It also allows more time for moving a shard that is slow to copy.
-	CopyTime time.Duration
-
-	// For the features that their comments name:
-
-	// Span is Copy.Span, or that of the Part from which Cut has created the copy. Only a Splitter sets it.
-	Span Span
-	// FollowersOutdated reports that the leader cannot observe its followers now, so Followers is their last known
-	// state. Cairn then checks whether the other nodes can reach the database, as it does if no follower has caught up.
-	FollowersOutdated bool
-	// Reconciled is the latest epoch whose leader is known to have every acknowledged write of this copy. Only a Keeper
-	// sets it. If a later leader was elected with a possible loss (see Copy.Async), Cairn calls SetAside before Drop.
-	Reconciled Epoch
-	// Archive is set if the copy archives its log, or has a repository for backups (see Archiver). Cairn keeps the
-	// pointer, so the value must not change afterwards.
-	Archive *Archive
-	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects
-	// its own leaders sets them.
-	Leader uint64
-	Term   Epoch
-	// UpstreamRunning reports that the primary in Copy.Upstream answers, or has not been asked yet. UpstreamShutDown
-	// reports that the copy's log ends with the record of that primary's orderly shutdown, so the copy lacks none of
-	// its writes. Cairn reads both, and Held, to decide about a promotion.
-	UpstreamRunning, UpstreamShutDown bool
 }
 
 // Follower is a copy as its leader sees it.
@@ -319,7 +215,7 @@ type Follower struct {
 	// BytesUnapplied is the data that the copy has synced, but has not applied yet. Optional.
 	BytesUnapplied int64
 	// Stalled reports that the copy has acknowledged nothing for StallTimeout while a write, Lead or Confirm waits for
-	// it. If Copy.All is set, Cairn then removes the copy from the voters. Call Copy.Notify when Stalled changes.
+	// it. If Mode.All is set, Cairn then removes the copy from the voters. Call Copy.Notify when Stalled changes.
 	// Report it also for a voter that has never connected.
 	Stalled bool
 }
@@ -332,7 +228,7 @@ const StallTimeout = 500 * time.Millisecond
 // Cairn may call the methods concurrently, for one shard too, and may repeat any call. A context ends when the call has
 // become pointless, so background work must not use it. A call with a lower epoch than the copy has accepted must fail
 // and change nothing. After a restart, a copy neither leads nor follows until Cairn calls it again. The package comment
-// lists the time limit of each call, and what Copy.Async relaxes.
+// lists the time limit of each call, and what Mode.Async relaxes.
 //
 // A new shard gets Fence, then Lead on one node and Follow on the others. So does a failover, at a higher epoch. A
 // planned hand-over starts with Yield. To move a copy, Cairn adds a member without a vote (Follow there, Confirm on the
@@ -355,14 +251,14 @@ type Storage interface {
 	// earlier ones. The leader replicates to all members, also those without a vote. Lead is repeated at the same epoch
 	// if Yield fails.
 	//
-	// If c.All is set, Cairn may cancel a waiting Lead, and repeat it at the same epoch with other voters. So keep
+	// If c.Mode.All is set, Cairn may cancel a waiting Lead, and repeat it at the same epoch with other voters. So keep
 	// replicating after ctx ends. Put c.Members in force before serving, whatever was stored before a restart. A
 	// cancelled call may arrive late, even after Drop: change nothing if ctx has already ended, or if the copy leads
 	// at c.Epoch with a higher Generation.
 	Lead(ctx context.Context, c Copy) error
 	// Confirm makes the leader replicate to c.Members, and count their acknowledgements, from now on. It returns when
 	// no write can be acknowledged by the previous voters alone any more, and c.Committed has reached everything that
-	// was acknowledged before. If c.All is set, each voter may lead afterwards. A cancelled call may arrive late:
+	// was acknowledged before. If c.Mode.All is set, each voter may lead afterwards. A cancelled call may arrive late:
 	// change nothing if ctx has already ended, or if c.Generation is lower than the present one.
 	Confirm(ctx context.Context, c Copy) error
 	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position at which

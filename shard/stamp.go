@@ -29,7 +29,7 @@ func (s Stamp) Includes(earlier Stamp) bool { return earlier == 0 || s-earlier <
 //
 // Each copy stores a Stamp where a snapshot of its data includes it. The stamp changes only in AdvanceStamps, and
 // remains if the copy discards records or receives a snapshot. A copy that replaces a lost one starts with Copy.Stamp.
-// Any other new copy may start with 0, also after Cut and Switch. Fence returns the stamp in Held.Stamp.
+// Any other new copy may start with 0, also after Cut and Switch. Fence returns the stamp in Candidacy.Stamp.
 type Stamper interface {
 	// AdvanceStamps replaces the stamp of each active copy by the Next one, and returns the new stamps when they are
 	// durable. A copy is active if its log has changed since its last stamp, or if Follow was called for it. The

@@ -24,8 +24,8 @@ func (s *Storage) Reports() (all []health.Report) {
 			Shard:    st.ID,
 			Port:     int(srv.currentPlacement().Self.clientAddress().Port()),
 			State:    srv.currentState(),
-			Epoch:    uint64(st.Term),
-			Warnings: st.Warnings,
+			Epoch:    uint64(st.Election.Term),
+			Warnings: st.Health.Warnings,
 			Fields:   []health.Field{health.PositionField(st.Held.Position.Offset)},
 		})
 	}
@@ -46,7 +46,7 @@ func (s *server) currentStatus() shard.Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	st := s.status
-	st.Warnings = append(s.warnings.All(), st.Warnings...)
+	st.Health.Warnings = append(s.warnings.All(), st.Health.Warnings...)
 	return st
 }
 
@@ -68,7 +68,7 @@ func (s *server) startRouter() *routing.Router {
 	})
 }
 
-func (r routedServer) Epoch() shard.Epoch      { return r.currentStatus().Term }
+func (r routedServer) Epoch() shard.Epoch      { return r.currentStatus().Election.Term }
 func (r routedServer) HasLease() bool          { return r.currentState() == health.StatePrimary }
 func (r routedServer) Patience() time.Duration { return 0 }
 

@@ -158,9 +158,9 @@ func (s *server) run(ctx context.Context, flags []string) {
 		err = errRolledBack
 	}
 	s.update(func(st *shard.Status) {
-		s.failure, s.silentPolls, st.Warnings = "", 0, nil
+		s.failure, s.silentPolls, st.Health.Warnings = "", 0, nil
 		s.state = health.StateStopped
-		st.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
+		st.Election.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
 		if !errors.Is(err, context.Canceled) && !s.placement.Self.Leaving { // a member exits when it is removed
 			s.log.Warn("etcd has stopped", "reason", err)
 			st.Failure = fmt.Sprint("etcd has stopped: ", err)
@@ -251,11 +251,12 @@ func (s *server) poll(ctx context.Context) error {
 	own, err := statusOf(ctx, p.Self)
 	if err != nil {
 		s.update(func(st *shard.Status) {
-			st.Leader, st.Followers = 0, nil
+			st.Election.Leader, st.Followers = 0, nil
 			s.state = health.StateConnecting
 			s.silentPolls++
 			if s.silentPolls >= maxSilentPolls {
-				st.Warnings = []string{"etcd runs, but does not answer: check its disk, and " + s.path("etcd.log")}
+				warning := "etcd runs, but does not answer: check its disk, and " + s.path("etcd.log")
+				st.Health.Warnings = []string{warning}
 			}
 		})
 		return nil
@@ -272,16 +273,17 @@ func (s *server) poll(ctx context.Context) error {
 	}
 	leads := own.Leader == own.Header.MemberId
 	s.update(func(st *shard.Status) {
-		st.Leader, st.Term, st.Bytes = 0, shard.Epoch(own.RaftTerm), own.DbSize
+		term := shard.Epoch(own.RaftTerm)
+		st.Election, st.Bytes = shard.Election{Term: term}, own.DbSize
 		s.silentPolls = 0
 		s.state, s.answeredAt = stateOf(own, p.Self), time.Now()
-		st.Warnings = own.Errors // such as the alarm NOSPACE, during which etcd answers but refuses all writes
-		st.Held = shard.Held{Position: shard.Position{Epoch: st.Term, Offset: own.RaftAppliedIndex}, Whole: true}
+		st.Health.Warnings = own.Errors // such as the alarm NOSPACE, during which etcd answers but refuses all writes
+		st.Held = shard.Held{Position: shard.Position{Epoch: term, Offset: own.RaftAppliedIndex}, Whole: true}
 		for _, m := range members {
 			// etcd reads own.Leader between Header.RaftTerm and RaftTerm. If the terms differ, the leader may belong to
 			// the earlier one.
 			if r := p.replicaAt(m.PeerURLs[0]); r != nil && m.ID == own.Leader && own.Header.RaftTerm == own.RaftTerm {
-				st.Leader = r.ID
+				st.Election.Leader = r.ID
 			}
 		}
 		if members != nil {
@@ -384,8 +386,7 @@ func (s *server) update(f func(*shard.Status)) {
 	defer s.mu.Unlock()
 	old, st := s.status, &s.status
 	f(st)
-	if st.Leader != old.Leader || st.Term != old.Term || st.Failure != old.Failure ||
-		!slices.Equal(st.Followers, old.Followers) {
+	if st.Election != old.Election || st.Failure != old.Failure || !slices.Equal(st.Followers, old.Followers) {
 		s.notify()
 	}
 }

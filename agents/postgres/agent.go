@@ -5,8 +5,8 @@
 // standbys, promotion, pg_rewind and pg_basebackup. docs/tutorials/postgres.md is the tutorial, and
 // docs/rfc/0011-postgres.md has the argument for its safety. The binary is cmd/cairn-postgres.
 //
-// In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an
-// LSN. Do not compare it with shard.Copy.Epoch, which is Cairn's epoch.
+// In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.ServerInfo.History), and its Offset is
+// an LSN. Do not compare it with shard.Copy.Epoch, which is Cairn's epoch.
 //
 // A copy is whole if it has every commit that it has acknowledged (see durable.Phase). The module is a library that the
 // server loads, and that keeps clients out of a primary without a lease. A hand-over is a switchover.
@@ -209,9 +209,9 @@ func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.He
 
 // Follow implements shard.Storage.
 func (a *Agent) Follow(ctx context.Context, c shard.Copy) error {
-	if c.Upstream != "" {
-		c.Leader.Endpoint = c.Upstream
-	} else if c.History == 0 {
+	if c.Mode.Upstream != "" {
+		c.Leader.Endpoint = c.Mode.Upstream
+	} else if c.Server.History == 0 {
 		return errors.New("PostgreSQL does not elect its leaders: create the group with --storage postgres")
 	}
 	return a.call(ctx, c.ID, c.Epoch, func(ctx context.Context, m *managedCopy) error {
@@ -292,7 +292,7 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
 	for _, m := range a.allCopies() {
 		if st := m.local.Status(); (len(ids) == 0 || slices.Contains(ids, m.local.ID())) &&
-			(!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {
+			(!st.Held.Missing || len(st.Health.Warnings)+len(st.Followers) > 0) {
 			st.Archive = m.archive.Status()
 			all = append(all, st)
 		}

@@ -39,7 +39,8 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	}
 	copyOf := func(group, replica uint64) shard.Copy {
 		return shard.Copy{
-			GroupID: group, Replica: replica, Epoch: 1, History: 1, Leader: members[0], Members: members,
+			GroupID: group, Replica: replica, Epoch: 1, Leader: members[0], Members: members,
+			Server:        shard.ServerInfo{History: 1},
 			FailoverAfter: func() time.Duration { return 0 },
 			HasLease:      func() bool { return true }, Notify: func() {},
 		}
@@ -91,7 +92,7 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledgeAfterAdoption(t *testing.T) {
 		adopt := func(group uint64, standby *machine) {
 			copyFor := func(m *machine) shard.Copy {
 				c := s.copyFor(m)
-				c.GroupID, c.All = group, false
+				c.GroupID, c.Mode.All = group, false
 				return c
 			}
 			led := s.start(func(ctx context.Context) error { return s.agents[primary].Lead(ctx, copyFor(primary)) })

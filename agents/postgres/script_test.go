@@ -76,10 +76,10 @@ func (s *script) copyFor(m *machine) shard.Copy {
 	c := shard.Copy{
 		Replica:       s.member(m).Replica,
 		Epoch:         s.epoch,
-		History:       uint64(s.epoch),
+		Server:        shard.ServerInfo{History: uint64(s.epoch)},
 		Generation:    s.generation,
 		Leader:        s.member(s.leader),
-		All:           true,
+		Mode:          shard.Mode{All: true},
 		FailoverAfter: func() time.Duration { return patience },
 		HasLease:      func() bool { return true },
 		Notify:        func() {},

@@ -51,7 +51,7 @@ const (
 
 // Follow implements supervisor.Driver.
 func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (shard.Position, error) {
-	if c.Upstream != "" {
+	if c.Mode.Upstream != "" {
 		return d.followUpstream(ctx, c, at)
 	}
 	asking, cancel := context.WithTimeout(ctx, peerTimeout)
@@ -125,26 +125,27 @@ func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Posi
 		return shard.Position{}, err
 	}
 	logins := func() ([]login, error) { return []login{l}, nil }
-	primary, err := f.connectTo(c.Upstream, logins).info(asking, "replication")
+	primary, err := f.connectTo(c.Mode.Upstream, logins).info(asking, "replication")
 	_, unreachable := errors.AsType[*net.OpError](err)
 	switch {
 	case unreachable || errors.Is(err, context.DeadlineExceeded):
 		if f.upstream != upstreamRetired {
 			f.upstream = upstreamSilent
 		}
-		return shard.Position{}, fmt.Errorf("ask %s: %w", c.Upstream, err)
+		return shard.Position{}, fmt.Errorf("ask %s: %w", c.Mode.Upstream, err)
 	case err != nil:
 		f.upstream = upstreamRunning
-		return shard.Position{}, fmt.Errorf("ask %s: %w: check the keys that start with upstream_", c.Upstream, err)
+		return shard.Position{}, fmt.Errorf("ask %s: %w: check the keys that start with upstream_",
+			c.Mode.Upstream, err)
 	case primary["master_port"] == "0":
 		f.upstream = upstreamRetiring
 		if primary["master_replid"] == f.seen["master_replid"] && primary.offset() == f.seen.offset() {
 			f.upstream = upstreamRetired
 		}
-		return shard.Position{}, fmt.Errorf("%s has been retired: run cairn shard promote", c.Upstream)
+		return shard.Position{}, fmt.Errorf("%s has been retired: run cairn shard promote", c.Mode.Upstream)
 	}
 	f.upstream = upstreamRunning
-	want := source{address: c.Upstream, user: l.user, password: l.password, tls: l.tls != nil}
+	want := source{address: c.Mode.Upstream, user: l.user, password: l.password, tls: l.tls != nil}
 	if want.tls && d.machine.certificate.Load() == nil {
 		return shard.Position{}, fmt.Errorf("upstream_ca_file: %w", errNoCertificate)
 	}
@@ -153,7 +154,7 @@ func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Posi
 		return shard.Position{}, err
 	}
 	if !primary.isPrimary() {
-		return shard.Position{}, fmt.Errorf("%s has become a replica of %s", c.Upstream, primary.primary())
+		return shard.Position{}, fmt.Errorf("%s has become a replica of %s", c.Mode.Upstream, primary.primary())
 	}
 	position, _ := d.record.Load().History.positionOf(primary)
 	return position, nil
@@ -282,8 +283,8 @@ func (f *follower) observe(i info, unplaced bool, o *supervisor.Observation) {
 	if i.primary() != f.source.address { // it was changed by hand
 		f.source = source{}
 	}
-	o.UpstreamRunning = f.upstream == upstreamRunning
-	o.UpstreamShutDown = f.upstream == upstreamRetired
+	o.Upstream.Running = f.upstream == upstreamRunning
+	o.Upstream.ShutDown = f.upstream == upstreamRetired
 }
 
 func (f *follower) connectTo(address string, logins func() ([]login, error)) *connection {

@@ -137,7 +137,7 @@ func TestFollowerOfForeignPrimaryReconnectsOnlyThroughAgent(t *testing.T) {
 	foreign, s := newSimulated(t, nil), newSimulated(t, nil)
 	foreign.set("role:master", "master_port:", "master_replid:foreign", "master_repl_offset:50")
 	s.machine.upstream.password = "theirs"
-	c := shard.Copy{Epoch: 1, Upstream: foreign.address}
+	c := shard.Copy{Epoch: 1, Mode: shard.Mode{Upstream: foreign.address}}
 	step := func(commands ...string) {
 		t.Helper()
 		_, err := s.follow(c)
@@ -149,7 +149,7 @@ func TestFollowerOfForeignPrimaryReconnectsOnlyThroughAgent(t *testing.T) {
 	s.set("master_link_status:up", "master_replid:foreign", "slave_repl_offset:50", "db0:keys=1")
 	step("CONFIG SET primaryuser cairn-waits", "!REPLICAOF")
 	step("!")
-	s.want(s.observe().UpstreamRunning, "got %+v", s.observe())
+	s.want(s.observe().Upstream.Running, "got %+v", s.observe())
 	s.set("master_link_status:down")
 	step("CONFIG SET primaryuser  primaryauth theirs", replicaOf(foreign), "!BGSAVE")
 	foreign.set("master_replid:restarted")
@@ -161,6 +161,6 @@ func TestFollowerOfForeignPrimaryReconnectsOnlyThroughAgent(t *testing.T) {
 		_, err := s.follow(c)
 		s.wantError(err, "retired")
 		o := s.observe()
-		s.want(!o.UpstreamRunning && o.UpstreamShutDown == (offset == "60"), "at offset %s, got %+v", offset, o)
+		s.want(!o.Upstream.Running && o.Upstream.ShutDown == (offset == "60"), "at offset %s, got %+v", offset, o)
 	}
 }

@@ -65,7 +65,13 @@ func delayFence(delay time.Duration) func(*faults) {
 // crashServer lets a leader behave like a server that has restarted empty.
 func (d *database) crashServer(leader *node) {
 	d.storages[leader].with(func(f *faults) {
-		f.lie = func(h *shard.Held) { *h = shard.Held{Whole: true, RolledBack: true, Stamp: h.Stamp} }
+		f.lie = func(h *shard.Held) {
+			*h = shard.Held{
+				Whole:     true,
+				Async:     shard.AsyncHeld{RolledBack: true},
+				Candidacy: shard.Candidacy{Stamp: h.Candidacy.Stamp},
+			}
+		}
 		f.report = func(s *shard.Status) { s.Failure = "server crashed" }
 	}).latest.Notify()
 }
@@ -114,7 +120,7 @@ func TestCacheGetsLeaderAfterCrashOfAll(t *testing.T) {
 	d.expect("first")
 	d.await("no copy is rolled back any more", func() bool {
 		for _, f := range d.storages {
-			if all, _ := f.Status(d.ctx); len(all) == 0 || all[0].Held.RolledBack {
+			if all, _ := f.Status(d.ctx); len(all) == 0 || all[0].Held.Async.RolledBack {
 				return false
 			}
 		}

@@ -69,14 +69,14 @@ func TestLeaderKnowsThatItHandsOver(t *testing.T) {
 	d := newDatabase(t, 3, client.ShardGroupOptions{})
 	leader, followers, _ := d.roles()
 	led := d.storages[leader].with(nil).latest
-	if led.HandingOver() {
+	if led.Server.HandingOver() {
 		t.Error("a leader that serves is handing over")
 	}
 	var knew atomic.Bool
 	d.storages[leader].with(func(f *faults) {
 		f.before = func(_ context.Context, call string) error {
 			if call == "Yield" {
-				knew.Store(led.HandingOver() && !led.HasLease())
+				knew.Store(led.Server.HandingOver() && !led.HasLease())
 			}
 			return nil
 		}

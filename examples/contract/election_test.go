@@ -145,7 +145,10 @@ func (m *raftMember) Status(context.Context, ...shard.ID) (out []shard.Status, e
 			return nil
 		}
 		st := m.raft.Status()
-		out = []shard.Status{{Held: shard.Held{Whole: true}, Leader: st.Lead, Term: shard.Epoch(st.GetTerm())}}
+		out = []shard.Status{{
+			Held:     shard.Held{Whole: true},
+			Election: shard.Election{Leader: st.Lead, Term: shard.Epoch(st.GetTerm())},
+		}}
 		for id, p := range st.Progress {
 			out[0].Followers = append(out[0].Followers, shard.Follower{
 				Replica:  id,

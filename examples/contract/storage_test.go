@@ -204,7 +204,7 @@ func TestLostMajorityWaitsForOperator(t *testing.T) {
 func TestAsyncFailoverReportsPossibleLoss(t *testing.T) {
 	d := newDatabase(t, 3, client.ShardGroupOptions{Async: true})
 	leader, _, _ := d.roles()
-	if !d.storages[leader].with(nil).latest.Async {
+	if !d.storages[leader].with(nil).latest.Mode.Async {
 		t.Error("the storage does not know that its group is async")
 	}
 	d.kill(leader)

@@ -40,7 +40,7 @@ func TestFailoverNeedsNoAnswerOfFailedStorage(t *testing.T) {
 }
 
 func TestOnlyForcedTransferBecomesFailover(t *testing.T) {
-	d, leader, follower := breakSupervisedLeader(t, func(s *shard.Status) { s.Obstacle = "the disk hangs" })
+	d, leader, follower := breakSupervisedLeader(t, func(s *shard.Status) { s.Health.Obstacle = "the disk hangs" })
 	id := d.shard().RangeId
 	ctx, cancel := context.WithCancel(d.ctx)
 	defer cancel()

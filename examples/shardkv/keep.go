@@ -78,7 +78,7 @@ func (r *replica) keepSuperseded() {
 func (r *replica) keepTail(offset uint64) {
 	offset = max(offset, r.meta.Start.Offset)
 	end := position(r.meta.Last)
-	if !r.assignment.Async || offset >= end.Offset || end == r.keptAt {
+	if !r.assignment.Mode.Async || offset >= end.Offset || end == r.keptAt {
 		return
 	}
 	content := fmt.Sprintf("records %d to %d", offset+1, end.Offset)

@@ -200,7 +200,7 @@ func (r *replica) advanceCommit() {
 		r.meta.Committed = max(r.meta.Committed, m)
 	}
 	r.apply(r.meta.Committed)
-	if r.assignment.Async {
+	if r.assignment.Mode.Async {
 		// Apply all records of earlier epochs. Snapshots contain only applied records, and must not replace a
 		// follower's log by a shorter one.
 		r.apply(r.leader.first)

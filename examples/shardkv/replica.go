@@ -32,7 +32,7 @@ type replica struct {
 	route      *kvpb.Route   // where to send clients; nil if unknown
 	holdUntil  time.Time     // the end of the leader's latest pause; see awaitServing
 	failure    string        // why the copy has stopped following; reported by Status
-	rollback   *rollback     // nil unless the copy reports shard.Held.RolledBack
+	rollback   *rollback     // nil unless the copy reports shard.AsyncHeld.RolledBack
 
 	setAside string         // where the copy has saved data that it has discarded; reported by Status
 	keptAt   shard.Position // the end of the log at that time
@@ -72,12 +72,12 @@ func (r *replica) acceptEpoch(e shard.Epoch) error {
 
 // open creates the copy if necessary, and lets requests find it. The caller must persist a new copy.
 func (r *replica) open(c shard.Copy) {
-	r.meta.Exists, r.meta.Volatile = true, c.Async && r.db.allowsVolatile
-	if c.Partition == shard.Modulo {
+	r.meta.Exists, r.meta.Volatile = true, c.Mode.Async && r.db.allowsVolatile
+	if c.Keys.Partition == shard.Modulo {
 		return
 	}
 	if !r.partitioned() {
-		r.meta.Extents, r.chunks = []*kvpb.Extent{newExtent(c.Span)}, []chunk{{start: c.Span.Start}}
+		r.meta.Extents, r.chunks = []*kvpb.Extent{newExtent(c.Keys.Span)}, []chunk{{start: c.Keys.Span.Start}}
 		b := r.db.pebble.NewBatch()
 		storeChunk(b, r.meta.Extents[0], r.chunks[0])
 		r.write(b)

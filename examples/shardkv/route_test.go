@@ -19,15 +19,14 @@ func TestCopyServesOnlyKeysOfItsSpan(t *testing.T) {
 	defer db.Close()
 	self, load := shard.Member{Replica: 1, Endpoint: "self", Voter: true}, 0
 	err = db.Lead(t.Context(), shard.Copy{
-		ID:        3,
-		Partition: shard.ByKey,
-		Span:      shard.Span{Start: "g", End: "m"},
-		Replica:   1,
-		Epoch:     5,
-		Leader:    self,
-		Members:   []shard.Member{self},
-		Leads:     func() bool { load++; return true },
-		HasLease:  func() bool { return true },
+		ID:       3,
+		Keys:     shard.Keys{Partition: shard.ByKey, Span: shard.Span{Start: "g", End: "m"}},
+		Replica:  1,
+		Epoch:    5,
+		Leader:   self,
+		Members:  []shard.Member{self},
+		Leads:    func() bool { load++; return true },
+		HasLease: func() bool { return true },
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -50,7 +50,7 @@ func (s *solo) open(dir string) {
 func (s *solo) copyOf(p shard.Part, leader shard.Member) shard.Copy {
 	always := func() bool { return true }
 	return shard.Copy{
-		ID: p.ID, Partition: s.partition, Span: p.Span, Epoch: s.epoch, Replica: s.self.Replica,
+		ID: p.ID, Keys: shard.Keys{Partition: s.partition, Span: p.Span}, Epoch: s.epoch, Replica: s.self.Replica,
 		Leader: leader, Members: []shard.Member{leader}, Leads: always, HasLease: always,
 	}
 }

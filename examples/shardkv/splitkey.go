@@ -68,7 +68,7 @@ func (r *replica) splitLoad() []byte {
 // If neither side has any, it chooses a side with items. So two splits isolate a hot key, and then the result is nil.
 func (r *replica) splitBeside(point string, requests []string) []byte {
 	next := point + "\x00"
-	if r.assignment.Partition == shard.ByHash {
+	if r.assignment.Keys.Partition == shard.ByHash {
 		next = string(prefixEnd([]byte(point))) // empty after the highest hash
 	}
 	below, _ := slices.BinarySearch(requests, point)
@@ -88,7 +88,7 @@ func (r *replica) splitBeside(point string, requests []string) []byte {
 
 // point returns the part of a key by which requests are routed. A split cannot separate keys with the same point.
 func (r *replica) point(k string) string {
-	if r.assignment.Partition == shard.ByHash {
+	if r.assignment.Keys.Partition == shard.ByHash {
 		return (k + string(make([]byte, hashBytes)))[:hashBytes]
 	}
 	return k

@@ -6,7 +6,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// If a write needs all voters (shard.Copy.All), one silent follower stops the shard. The leader must not give up on
+// If a write needs all voters (shard.Mode.All), one silent follower stops the shard. The leader must not give up on
 // that follower alone. It reports the follower as stalled, and Cairn calls Lead or Confirm with fewer voters.
 
 // awaited is a voter whose acknowledgement the leader waits for. The voter may never have connected.
@@ -19,7 +19,7 @@ type awaited struct {
 // trackStalls updates the voters that the leader waits for, and notifies Cairn if one has stalled or recovered.
 func (r *replica) trackStalls() {
 	l, now := r.leader, time.Now()
-	waits := r.assignment.All && len(l.writes)+l.calls > 0
+	waits := r.assignment.Mode.All && len(l.writes)+l.calls > 0
 	if !waits && len(l.awaited) == 0 {
 		return
 	}
@@ -64,7 +64,7 @@ func (r *replica) trackStallsSoon() {
 // isOverdue reports whether a follower has taken too long to acknowledge the latest records to count as caught up.
 func (r *replica) isOverdue(f *follower) bool {
 	limit := maxLag
-	if r.assignment.All {
+	if r.assignment.Mode.All {
 		limit = shard.StallTimeout // otherwise Cairn would make a stalled follower a voter again
 	}
 	return !f.sentAt.IsZero() && time.Since(f.sentAt) >= limit

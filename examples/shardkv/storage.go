@@ -153,7 +153,8 @@ func (d *DB) drop(id shard.ID) error {
 // status returns the state of the given copies, or of all copies if ids is empty.
 func (d *DB) status(ids []shard.ID) (out []shard.Status) {
 	for r := range d.eachLocked(ids...) {
-		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
+		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure}
+		s.Divergence.SetAside = r.setAside
 		s.Span, s.Guarantees = r.span(), r.guarantees()
 		for _, m := range r.assignment.Members {
 			if r.leader != nil && m.Replica != r.assignment.Replica {
@@ -175,17 +176,16 @@ func (d *DB) status(ids []shard.ID) (out []shard.Status) {
 
 // held describes how much of the shard's log this copy has. Cairn uses it to choose a leader.
 func (r *replica) held() shard.Held {
+	candidacy := shard.Candidacy{Stamp: shard.Stamp(r.meta.Stamp)}
 	if r.meta.Lost {
-		return shard.Held{Position: position(r.meta.Floor), Stamp: shard.Stamp(r.meta.Stamp)}
+		return shard.Held{Position: position(r.meta.Floor), Candidacy: candidacy}
 	}
 	return shard.Held{
-		Position: position(r.meta.Last),
-		Whole:    r.meta.Exists,
-		Missing:  !r.meta.Exists,
-		Heard:    position(r.leaderEnd),
-		Stamp:    shard.Stamp(r.meta.Stamp),
-
-		RolledBack: r.rollback != nil,
+		Position:  position(r.meta.Last),
+		Whole:     r.meta.Exists,
+		Missing:   !r.meta.Exists,
+		Async:     shard.AsyncHeld{Heard: position(r.leaderEnd), RolledBack: r.rollback != nil},
+		Candidacy: candidacy,
 	}
 }
 

@@ -251,7 +251,7 @@ func TestDivergingTail(t *testing.T) {
 	for _, async := range []bool{false, true} {
 		t.Run(fmt.Sprint("async=", async), func(t *testing.T) {
 			c := newCopies(t)
-			c.goal.Async = async
+			c.goal.Mode.Async = async
 			c.elect(0, 1)
 			c.put("a", "")
 			c.check(c.leader.Confirm(c.ctx, c.goalOf(0)))
@@ -268,7 +268,7 @@ func TestDivergingTail(t *testing.T) {
 			c.check(err)
 			c.elect(0, 1)
 			c.wantKeys("a", "b")
-			_, file, _ := strings.Cut(c.status(c.leader).SetAside, "records 3 to 3 are in ")
+			_, file, _ := strings.Cut(c.status(c.leader).Divergence.SetAside, "records 3 to 3 are in ")
 			// "tail" in base 64
 			if saved, _ := os.ReadFile(file); strings.Contains(string(saved), "dGFpbA==") != async {
 				t.Errorf("set aside %q in file %q, want the tail only in an async group", saved, file)

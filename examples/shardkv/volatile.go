@@ -5,7 +5,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file has the volatile mode, which uses what shard.Copy.Async allows. A leader then acknowledges a write without
+// This file has the volatile mode, which uses what shard.Mode.Async allows. A leader then acknowledges a write without
 // a sync, and serves without waiting for its followers.
 
 // AllowVolatile makes the copies of asynchronous groups volatile. Call it before Cairn starts.

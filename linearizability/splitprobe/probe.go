@@ -182,7 +182,7 @@ func (p *Probe) SplitKey(ctx context.Context, id shard.ID, byLoad bool) ([]byte,
 	var span shard.Span
 	p.mu.Lock()
 	if l := p.leases[id]; l != nil {
-		span = l.copy.Span
+		span = l.copy.Keys.Span
 	}
 	p.mu.Unlock()
 	if p.pass(ctx, AtSplitKey, id) != nil {
@@ -277,7 +277,7 @@ func (p *Probe) endLease(id shard.ID, limit shard.Epoch) {
 }
 
 func leaderRecord(kind Kind, c *shard.Copy, at time.Duration) Record {
-	return Record{Kind: kind, Shard: c.ID, Span: c.Span, Epoch: c.Epoch, At: at}
+	return Record{Kind: kind, Shard: c.ID, Span: c.Keys.Span, Epoch: c.Epoch, At: at}
 }
 
 func (p *Probe) print(r Record) { fmt.Fprintln(p.out, r) }

@@ -58,11 +58,11 @@ func (s *auditedStorage) audit(c shard.Copy) {
 		if id == c.ID {
 			continue
 		}
-		if c.Partition != shard.Modulo && st.Span.Overlaps(c.Span) {
+		if c.Keys.Partition != shard.Modulo && st.Span.Overlaps(c.Keys.Span) {
 			s.t.Errorf("shard %d gets a call while the copy of shard %d overlaps it", c.ID, id)
 		}
-		if other, ok := s.latest.Load(id); ok && other.(shard.Copy).Slot == c.Slot {
-			s.t.Errorf("shards %d and %d share slot %d", c.ID, id, c.Slot)
+		if other, ok := s.latest.Load(id); ok && other.(shard.Copy).Server.Slot == c.Server.Slot {
+			s.t.Errorf("shards %d and %d share slot %d", c.ID, id, c.Server.Slot)
 		}
 	}
 }

@@ -123,14 +123,14 @@ func (cu *cleanup) keepIfLossWasMissed(ctx context.Context) (kept bool, _ error)
 		return false, nil
 	}
 	all, err := c.group.Storage.Status(ctx, c.shard)
-	if err != nil || len(all) == 0 || all[0].Reconciled == 0 {
+	if err != nil || len(all) == 0 || all[0].Divergence.Reconciled == 0 {
 		return false, err
 	}
 	lossEpoch, err := cu.readLossEpoch(ctx)
 	if err != nil {
 		return false, fmt.Errorf("the removed copy is kept until the shard answers: %w", err)
 	}
-	if all[0].Reconciled >= lossEpoch {
+	if all[0].Divergence.Reconciled >= lossEpoch {
 		return false, nil
 	}
 	return true, cu.setAside(ctx, fmt.Sprintf("it may have writes that the shard has lost at epoch %d", lossEpoch))

@@ -89,13 +89,14 @@ func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.
 
 // facts returns the input of the copy's state machine. c.mu is held.
 func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r role) leadership.Facts {
+	elected := c.status.Election
 	f := leadership.Facts{
 		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads, Successor: c.handOver.successor(),
-		Elected: leadership.Elected{Replica: base.ReplicaID(c.status.Leader), Term: uint64(c.status.Term)},
+		Elected: leadership.Elected{Replica: base.ReplicaID(elected.Leader), Term: uint64(elected.Term)},
 
 		Version:    c.host.store.ClusterVersion(),
 		StopForCut: c.cutter.hasOrder(),
-		Impairment: c.status.Impairment,
+		Impairment: c.status.Health.Impairment,
 		Policy:     c.host.policyOf(d),
 		NeverLeads: c.host.neverLeads(d),
 		Now:        c.host.store.Now(),
@@ -150,8 +151,9 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	}
 	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
 	failed := c.started && st.Failure != ""
-	st.SetAside = cmp.Or(st.SetAside, old.SetAside) // a text that disappears and returns is no new event
-	st.Obstacle = cmp.Or(st.Obstacle, st.Impairment, st.Damage, c.prober.obstacle())
+	// A text that disappears and returns is no new event.
+	st.Divergence.SetAside = cmp.Or(st.Divergence.SetAside, old.Divergence.SetAside)
+	st.Health.Obstacle = cmp.Or(st.Health.Obstacle, st.Health.Impairment, st.Health.Damage, c.prober.obstacle())
 	c.status, c.statusAt = st, requestedAt
 	c.started = c.started && !failed
 	mustLeave := c.inSync.onStatus()
@@ -166,29 +168,29 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	if mustProbe {
 		c.host.spawn(c.prober.run)
 	}
-	if st.SetAside != "" && st.SetAside != old.SetAside {
+	if what := st.Divergence.SetAside; what != "" && what != old.Divergence.SetAside {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{
 			Kind:    clusterpb.Kind_KIND_POSSIBLE_LOSS,
-			Message: "set aside: " + st.SetAside,
+			Message: "set aside: " + what,
 		})
 	}
-	if st.Loss != "" && st.Loss != old.Loss {
-		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_POSSIBLE_LOSS, Message: st.Loss})
+	if loss := st.Divergence.Loss; loss != "" && loss != old.Divergence.Loss {
+		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_POSSIBLE_LOSS, Message: loss})
 	}
-	if st.Obstacle != old.Obstacle {
+	if st.Health.Obstacle != old.Health.Obstacle {
 		c.obstacles.onOwnChanged()
 	}
-	if st.Leader != old.Leader || st.Term != old.Term || st.Impairment != old.Impairment || mustLeave {
+	if st.Election != old.Election || st.Health.Impairment != old.Health.Impairment || mustLeave {
 		c.wake()
 	}
 	if !leads {
 		return
 	}
 	c.inSync.review()
-	if l, ok := c.host.store.Lease(c.id); ok && !first && st.Requests > old.Requests {
-		l.CountRequests(c.id, st.Requests-old.Requests)
+	if l, ok := c.host.store.Lease(c.id); ok && !first && st.Usage.Requests > old.Usage.Requests {
+		l.CountRequests(c.id, st.Usage.Requests-old.Usage.Requests)
 	}
-	c.host.observer.OnShardSized(c.id, st.Bytes, st.CopyTime)
+	c.host.observer.OnShardSized(c.id, st.Bytes, st.Usage.CopyTime)
 	if !slices.Equal(caughtUp(&old), caughtUp(&st)) {
 		c.host.observer.OnShardChanged(c.id)
 	}
@@ -224,8 +226,8 @@ func (c *localCopy) onStorageEnded() {
 	c.obsolete = true
 	c.started = false
 	c.paused = nil
-	c.status.Leader, c.status.Followers, c.status.Archive = 0, nil, nil
-	c.status.Impairment = ""
+	c.status.Election.Leader, c.status.Followers, c.status.Archive = 0, nil, nil
+	c.status.Health.Impairment = ""
 	c.claim.endCreation()
 	c.inSync.onStorageEnded()
 	c.core.OnRestarted()

@@ -57,9 +57,9 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 	}
 	if status != nil {
 		out.Warnings, out.Guarantees = warningsOf(status), agentwire.EncodeGuarantees(status.Guarantees)
-		out.Damage = status.Damage
+		out.Damage = status.Health.Damage
 		latest.Archive, latest.Database, readAt = status.Archive, status.Database, time.Now()
-		out.UpstreamRunning, out.UpstreamShutDown = status.UpstreamRunning, status.UpstreamShutDown
+		out.UpstreamRunning, out.UpstreamShutDown = status.Upstream.Running, status.Upstream.ShutDown
 	}
 	out.Database = latest.Database
 	c.backups.inspect(out, latest.Archive, readAt)
@@ -67,9 +67,9 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 	if v := c.serving.Load(); v != nil {
 		lease, ok := c.host.store.Lease(c.id) // not c.leads, which counts a request
 		out.Serves = ok && lease.Term() == v.term
-	} else if latest.Leader != 0 { // elected by the database
+	} else if latest.Election.Leader != 0 { // elected by the database
 		l := c.descriptor().GetShardLeader()
-		out.Serves = problem == "" && l.GetNodeId() == out.NodeId && l.GetReplicaId() == latest.Leader
+		out.Serves = problem == "" && l.GetNodeId() == out.NodeId && l.GetReplicaId() == latest.Election.Leader
 	}
 	if out.Serves {
 		out.Connection = latest.Connection

@@ -59,12 +59,12 @@ func modesOf(d shard.Description, hasInSync bool) (modes []desc.Mode) {
 
 // warningsOf returns the warnings of a copy's storage, and those that follow from the rest of its status.
 func warningsOf(st *shard.Status) []string {
-	warnings := slices.Clone(st.Warnings)
+	warnings := slices.Clone(st.Health.Warnings)
 	if st.Guarantees.Fencing == shard.FencingWatchdog {
 		warnings = append(warnings,
 			"only a watchdog fences the server, so a former leader can continue to serve while its agent is stopped")
 	}
-	if st.Held.RolledBack {
+	if st.Held.Async.RolledBack {
 		warnings = append(warnings, "the server has crashed, and may lack writes until it has caught up with a leader")
 	}
 	return warnings

@@ -229,9 +229,9 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 	if err != nil {
 		return nil, err
 	}
-	crashed := held.RolledBack && desc.ModeOf(d) == desc.ModeAsync &&
+	crashed := held.Async.RolledBack && desc.ModeOf(d) == desc.ModeAsync &&
 		!fe.copy.host.store.ClusterVersion().Less(base.VersionCrashedCopies)
-	rolledBack = rolledBack || held.RolledBack && !crashed
+	rolledBack = rolledBack || held.Async.RolledBack && !crashed
 	answer := leadership.Held{Position: positionOf(held.Position), RolledBack: rolledBack}
 	if err := answer.CheckRolledBack(d); err != nil {
 		return nil, err
@@ -239,9 +239,9 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 	return &nodepb.FenceResponse{
 		Position:        answer.Position.Proto(),
 		Whole:           held.Whole,
-		History:         held.History,
-		Heard:           positionOf(held.Heard).Proto(),
-		LeadDelayMicros: (held.LeadDelay + fe.prober.leadDelay()).Microseconds(),
+		History:         held.Origin.History,
+		Heard:           positionOf(held.Async.Heard).Proto(),
+		LeadDelayMicros: (held.Candidacy.LeadDelay + fe.prober.leadDelay()).Microseconds(),
 		RolledBack:      rolledBack,
 		Crashed:         crashed,
 		NotServed:       fe.claim.isDurable() && fe.claim.stored().GetRecovery() < d.Recovery,
@@ -270,5 +270,5 @@ func (fe *fencer) fenceStorage(
 	case fe.claim.mayHaveAcked(replica):
 		return held, errLost
 	}
-	return shard.Held{Whole: !held.CannotCreate}, nil // a new copy is empty, but has no gaps
+	return shard.Held{Whole: !held.Origin.CannotCreate}, nil // a new copy is empty, but has no gaps
 }

@@ -82,7 +82,7 @@ func (rb *rollback) onFenced(held shard.Held) (rolledBack bool, err error) {
 	c := rb.copy
 	_, hasStamps := c.group.Storage.(shard.Stamper)
 	if a := c.group.agent; hasStamps && (a == nil || !a.LacksFeature(agentwire.FeatureStamp)) {
-		err = rb.check(held.Stamp)
+		err = rb.check(held.Candidacy.Stamp)
 	}
 	return c.rolledBack.Load(), err
 }

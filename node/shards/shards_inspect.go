@@ -196,8 +196,8 @@ func (s *Shards) Counts() (out []GroupCounts) {
 			if latest.Failure != "" {
 				n.Failed++
 			}
-			rolledBack := c.rolledBack.Load() || latest.Held.RolledBack
-			if (latest.AtRisk || latest.Obstacle != "" || rolledBack) && c.kind() != desc.Observer {
+			rolledBack := c.rolledBack.Load() || latest.Held.Async.RolledBack
+			if (latest.Health.AtRisk || latest.Health.Obstacle != "" || rolledBack) && c.kind() != desc.Observer {
 				n.AtRisk++
 			}
 		}

@@ -90,7 +90,7 @@ func (s *Shards) ReadPosition(
 	}
 	resp := &nodepb.ReadPositionResponse{
 		Position:        positionOf(all[0].Held.Position).Proto(),
-		UpstreamRunning: all[0].UpstreamRunning,
+		UpstreamRunning: all[0].Upstream.Running,
 	}
 	if right := c.serving.Load(); right != nil && all[0].Failure == "" {
 		resp.ServingEpoch = right.epoch

@@ -201,7 +201,7 @@ func (s *Shards) SurveyCopies(ctx context.Context, survey *clusterpb.Survey) {
 			r.Copy = &clusterpb.Copy{
 				Whole:    whole,
 				Position: positionOf(h.Position).Proto(),
-				Heard:    positionOf(h.Heard).Proto(),
+				Heard:    positionOf(h.Async.Heard).Proto(),
 			}
 		}
 	}

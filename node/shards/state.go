@@ -28,7 +28,7 @@ type copyState struct {
 	id      base.RangeID
 	part    *metapb.ShardCopy            // keyspace, span and first known generation; nil in a modulo group
 	span    shard.Span                   // that of part
-	slot    atomic.Uint32                // shard.Copy.Slot; valid while the copy is claimed
+	slot    atomic.Uint32                // shard.ServerInfo.Slot; valid while the copy is claimed
 	group   *localGroup                  // nil: this node has no storage for the group
 	serving atomic.Pointer[servingRight] // nil unless the copy leads
 	woken   chan struct{}                // capacity 1: something has changed since the current step started

@@ -23,22 +23,25 @@ func (c *copyState) desiredCopy(f leadership.Facts) (shard.Copy, error) {
 	goal := shard.Copy{
 		Group:         c.groupName,
 		ID:            c.shard,
-		Partition:     shard.Partition(d.Shard.Partition),
-		Span:          c.span,
-		Slot:          c.slot.Load(),
 		Replica:       uint64(f.Replica),
 		Epoch:         shard.Epoch(leadership.CurrentEpoch(d)),
-		Upstream:      d.Shard.Upstream,
-		History:       leader.GetHistory(),
 		Generation:    d.Generation,
 		GroupID:       cmp.Or(d.Shard.GroupId, d.KeyspaceId),
-		Async:         desc.ModeOf(d) == desc.ModeAsync,
-		All:           desc.HasInSyncSet(d) || desc.ConvertingAcks(d),
 		Notify:        func() { c.group.monitor.notify(c.shard) },
 		Leads:         func() bool { return c.leads(leader.GetEpoch()) },
 		HasLease:      func() bool { return c.lease(leader.GetEpoch()) != nil },
-		HandingOver:   func() bool { return leader != nil && c.handedOver.Load() == leader.Epoch },
 		FailoverAfter: func() time.Duration { return c.host.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
+		Mode: shard.Mode{
+			Upstream: d.Shard.Upstream,
+			Async:    desc.ModeOf(d) == desc.ModeAsync,
+			All:      desc.HasInSyncSet(d) || desc.ConvertingAcks(d),
+		},
+		Keys: shard.Keys{Partition: shard.Partition(d.Shard.Partition), Span: c.span},
+		Server: shard.ServerInfo{
+			Slot:        c.slot.Load(),
+			History:     leader.GetHistory(),
+			HandingOver: func() bool { return leader != nil && c.handedOver.Load() == leader.Epoch },
+		},
 	}
 	for _, r := range d.Replicas {
 		if r.Kind == desc.Witness {

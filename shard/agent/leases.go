@@ -44,8 +44,8 @@ func OpenLeases(path string) (*Leases, error) {
 	return &Leases{mapped}, nil
 }
 
-// Holds reports whether the copy with a slot (see shard.Copy.Slot) may serve at an epoch now. It is the same check as
-// shard.Copy.HasLease.
+// Holds reports whether the copy with a slot (see shard.ServerInfo.Slot) may serve at an epoch now. It is the same
+// check as shard.Copy.HasLease.
 func (l *Leases) Holds(slot uint32, e shard.Epoch) bool {
 	return slot < maxShards && l.file.holds(slot, uint64(e))
 }

@@ -164,7 +164,7 @@ func hasFeature(s shard.Storage, feature string) (ok bool) {
 }
 
 // needsDescription reports whether a storage would lose writes with a node that ignores its description. Such a node
-// would also ignore shard.Held.RolledBack.
+// would also ignore shard.AsyncHeld.RolledBack.
 func needsDescription(s shard.Storage) bool {
 	d, ok := s.(shard.Describer)
 	return ok && slices.Equal(d.Describe().Acks, []shard.Acks{shard.AcksAsync})

@@ -255,7 +255,8 @@ func TestServeWaitsForHandOver(t *testing.T) {
 func TestPartitionedCopyReadsItsSlot(t *testing.T) {
 	n, _ := leading(t)
 	for id, slot := range map[uint32]uint32{maxShards: 3, 3: 4} {
-		c := shard.Copy{ID: shard.ID(id), Slot: slot, Epoch: 5, Partition: shard.ByKey}
+		c := shard.Copy{ID: shard.ID(id), Epoch: 5}
+		c.Keys.Partition, c.Server.Slot = shard.ByKey, slot
 		_, err := n.Lead(n.session, &agentpb.LeadRequest{Copy: agentwire.EncodeCopy(c)})
 		n.want(codes.OK, err)
 		if got, want := n.db.led.Load().Leads(), slot == 3; got != want {
@@ -272,11 +273,11 @@ func TestCopyLearnsWhyItsRightHasEnded(t *testing.T) {
 		_, err := n.Lend(n.session, &agentpb.LendRequest{Number: n.number, Until: future, Changes: ended})
 		n.want(codes.OK, err)
 		n.leads(false)
-		if got := n.db.led.Load().HandingOver(); got != planned {
+		if got := n.db.led.Load().Server.HandingOver(); got != planned {
 			t.Errorf("got HandingOver %t, want %t", got, planned)
 		}
 		n.lend(future, 5)
-		if n.db.led.Load().HandingOver() {
+		if n.db.led.Load().Server.HandingOver() {
 			t.Error("the copy is handing over although its right has returned")
 		}
 	}

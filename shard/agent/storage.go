@@ -32,7 +32,7 @@ func (a *server) Follow(ctx context.Context, req *agentpb.FollowRequest) (*agent
 // Lead implements agentpb.AgentServer. The copy serves once Lend has granted it the right to do so.
 func (a *server) Lead(ctx context.Context, req *agentpb.LeadRequest) (*agentpb.LeadResponse, error) {
 	c := a.decode(req.Copy)
-	if c.Slot >= maxShards {
+	if c.Server.Slot >= maxShards {
 		return nil, errShardNumber
 	}
 	return &agentpb.LeadResponse{}, a.storage.Lead(ctx, c)
@@ -237,11 +237,11 @@ func (a *server) Salvage(ctx context.Context, req *agentpb.SalvageRequest) (*age
 func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	c := agentwire.DecodeCopy(m)
 	var requests atomic.Uint64
-	c.HasLease = func() bool { return c.Slot < maxShards && a.file.holds(c.Slot, uint64(c.Epoch)) }
-	c.HandingOver = func() bool {
+	c.HasLease = func() bool { return c.Server.Slot < maxShards && a.file.holds(c.Server.Slot, uint64(c.Epoch)) }
+	c.Server.HandingOver = func() bool {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		return c.Epoch != 0 && a.session.ctx.Err() == nil && a.session.handingOver[c.Slot] == uint64(c.Epoch)
+		return c.Epoch != 0 && a.session.ctx.Err() == nil && a.session.handingOver[c.Server.Slot] == uint64(c.Epoch)
 	}
 	c.FailoverAfter = func() time.Duration { return time.Duration(a.failoverAfter.Load()) }
 	c.Leads = func() bool {

@@ -179,7 +179,7 @@ func (r *remote) lend(id shard.ID) error {
 	if !ok {
 		return nil
 	}
-	right := &agentpb.Right{Shard: c.Slot}
+	right := &agentpb.Right{Shard: c.Server.Slot}
 	if c.HasLease() {
 		right.Epoch = uint64(c.Epoch)
 	}

@@ -6,7 +6,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// asyncChecks run with shard.Copy.Async. They allow all that it relaxes, and require none of it.
+// asyncChecks run with shard.Mode.Async. They allow all that it relaxes, and require none of it.
 var asyncChecks = []check{
 	{"AsyncLowerEpochsAreRefused", asynchronously(lowerEpochsAreRefused)},
 	{"AsyncOnlyLeaderWithLeaseServes", asynchronously(onlyLeaderWithLeaseServes)},
@@ -71,11 +71,11 @@ func restartedCopyDoesNotUnderstate(g *group) {
 	g.changeMembers(g.members...)
 	had := g.fence(g.b, g.epoch+1).Position
 	g.restart(g.b)
-	if held := g.fence(g.b, g.epoch+1); before(held.Position, had) && !held.RolledBack {
+	if held := g.fence(g.b, g.epoch+1); before(held.Position, had) && !held.Async.RolledBack {
 		g.Fatalf("Fence after a restart: got %+v, want the position %+v, or RolledBack", held, had)
 	}
 	g.elect(g.a, g.b)
-	for s, _ := g.status(g.b); s.Held.RolledBack || s.Held.Position == (shard.Position{}); s, _ = g.status(g.b) {
+	for s, _ := g.status(g.b); s.Held.Async.RolledBack || s.Held.Position == (shard.Position{}); s, _ = g.status(g.b) {
 		g.pause("a copy that follows still reports RolledBack")
 	}
 }

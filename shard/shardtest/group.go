@@ -28,8 +28,8 @@ type group struct {
 	groupID    uint64
 	id         shard.ID
 	members    []*node
-	all        bool // see shard.Copy.All
-	async      bool // see shard.Copy.Async
+	all        bool // see shard.Mode.All
+	async      bool // see shard.Mode.Async
 	generation uint64
 	epoch      shard.Epoch
 	leader     *node
@@ -137,9 +137,11 @@ func (g *group) copyFor(n *node) shard.Copy {
 	epoch, leads := g.epoch, n == g.leader
 	c := shard.Copy{
 		Group: "shardtest", GroupID: g.groupID, ID: g.id, Replica: n.Replica,
-		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation, All: g.all,
-		Partition: g.partition, Span: g.span, Slot: uint32(g.id), Async: g.async,
-		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) },
+		Epoch: epoch, Leader: g.leader.Member, Generation: g.generation,
+		Server: shard.ServerInfo{History: uint64(epoch), Slot: uint32(g.id)},
+		Mode:   shard.Mode{All: g.all, Async: g.async},
+		Keys:   shard.Keys{Partition: g.partition, Span: g.span},
+		Leads:  func() bool { return leads && g.lease.Load() == uint64(epoch) },
 		Notify: func() {
 			select {
 			case n.notified <- struct{}{}:
@@ -148,9 +150,9 @@ func (g *group) copyFor(n *node) shard.Copy {
 		},
 	}
 	if g.partition != shard.Modulo {
-		c.Slot-- // so that an agent cannot pass by using the ID
+		c.Server.Slot-- // so that an agent cannot pass by using the ID
 	}
-	c.HandingOver = func() bool { return false }
+	c.Server.HandingOver = func() bool { return false }
 	c.HasLease, c.FailoverAfter = c.Leads, func() time.Duration { return 0 }
 	for _, m := range g.members {
 		c.Members = append(c.Members, m.Member)

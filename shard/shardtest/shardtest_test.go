@@ -78,11 +78,11 @@ func (s sample) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.He
 	if s.flaw == "accepts lower epochs" {
 		err = nil
 	}
-	if s.flaw == "volatile, and hides a rollback" && held.RolledBack {
+	if s.flaw == "volatile, and hides a rollback" && held.Async.RolledBack {
 		held = shard.Held{Whole: true}
 	}
 	if s.flaw == "omits the stamp" {
-		held.Stamp = 0
+		held.Candidacy.Stamp = 0
 	}
 	return held, err
 }
@@ -99,7 +99,7 @@ func (s sample) Follow(ctx context.Context, c shard.Copy) error {
 }
 
 func (s sample) Lead(ctx context.Context, c shard.Copy) error {
-	s.partition.Store(int32(c.Partition))
+	s.partition.Store(int32(c.Keys.Partition))
 	if s.flaw == "ignores the lease" {
 		c.Leads = func() bool { return true }
 	}
@@ -124,7 +124,7 @@ func (s sample) Lead(ctx context.Context, c shard.Copy) error {
 func (s sample) misread(c shard.Copy) shard.Copy {
 	switch s.flaw {
 	case "ignores All":
-		c.All = false
+		c.Mode.All = false
 	case "ignores Generation":
 		c.Generation = 0
 	case "does not notify":

@@ -49,12 +49,12 @@ func stampShowsRollback(g *group) {
 	g.put("b")
 	second := g.advanceStamp(g.b, first)
 	g.restartFrom(g.b, g.takeImage(g.b))
-	if held := g.fence(g.b, g.epoch+1); held.Stamp != second {
-		g.Fatalf("Fence after a crash: got the stamp %#x, want %#x", held.Stamp, second)
+	if held := g.fence(g.b, g.epoch+1); held.Candidacy.Stamp != second {
+		g.Fatalf("Fence after a crash: got the stamp %#x, want %#x", held.Candidacy.Stamp, second)
 	}
 	g.restartFrom(g.b, backup)
-	if held := g.fence(g.b, g.epoch+1); held.Stamp.Includes(second) {
-		g.Fatalf("Fence on a backup: got the stamp %#x, want one before %#x", held.Stamp, second)
+	if held := g.fence(g.b, g.epoch+1); held.Candidacy.Stamp.Includes(second) {
+		g.Fatalf("Fence on a backup: got the stamp %#x, want one before %#x", held.Candidacy.Stamp, second)
 	}
 }
 
@@ -79,8 +79,8 @@ func lostCopyInheritsStamp(g *group) {
 	g.must("Follow", g.b, g.b.Follow(g.ctx, lost))
 	g.put("b")
 	g.awaitCaughtUp(g.b)
-	if held := g.fence(g.b, g.epoch+1); !held.Stamp.Includes(lost.Stamp) {
+	if held := g.fence(g.b, g.epoch+1); !held.Candidacy.Stamp.Includes(lost.Stamp) {
 		g.Fatalf("Fence of a copy that replaces a lost one: got the stamp %#x, want Copy.Stamp, which is %#x",
-			held.Stamp, lost.Stamp)
+			held.Candidacy.Stamp, lost.Stamp)
 	}
 }

@@ -9,8 +9,8 @@
  *	if (!cairn_lease_open(&lease, path) || !cairn_lease_holds(&lease, slot, epoch))
  *		delay or refuse the request;
  *
- * slot is shard.Copy.Slot, and epoch is shard.Copy.Epoch. Only cairn_lease_open must not run concurrently with other
- * calls. This file needs C11 and Linux. docs/how-to/agents.md describes the layout of the file.
+ * slot is shard.Copy.Server.Slot, and epoch is shard.Copy.Epoch. Only cairn_lease_open must not run concurrently with
+ * other calls. This file needs C11 and Linux. docs/how-to/agents.md describes the layout of the file.
  */
 #ifndef CAIRN_LEASE_H
 #define CAIRN_LEASE_H

@@ -158,13 +158,13 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 		stored, term := m.stored(), [2]uint64{c.GroupID, uint64(c.Epoch)}
 		m.require(!s.primary && s.source == nil, "Lead precedes Detach")
 		m.require(s.positionLost || at == s.position(), "Lead was told the position %v", at)
-		m.require(stored.Epoch == c.Epoch && !stored.New && (stored.Unverified || !c.Async),
+		m.require(stored.Epoch == c.Epoch && !stored.New && (stored.Unverified || !c.Mode.Async),
 			"Lead precedes its record: got %+v", stored)
 		m.require(!w.promoted[term], "a second promotion at epoch %d", c.Epoch)
 		w.promoted[term] = true
 		s.primary, s.positionLost = true, false
 		s.stream = &stream{leader: s, agent: d.agent, copy: c, acked: map[string]uint64{}}
-		if !c.Async {
+		if !c.Mode.Async {
 			s.append(entry{epoch: c.Epoch, key: "-", value: "-"})
 			s.stream.first = uint64(len(s.log))
 		}
@@ -246,7 +246,7 @@ func (m *machine) Put(ctx context.Context, _ shard.ID, key, value string) error 
 			offset = uint64(len(s.log))
 		}
 		m.world.replicate()
-		return st.copy.Async || st.committed >= offset, nil
+		return st.copy.Mode.Async || st.committed >= offset, nil
 	})
 }
 
@@ -258,7 +258,7 @@ func (m *machine) Get(_ context.Context, _ shard.ID, key string) (value string, 
 	}
 	m.world.replicate()
 	for i, e := range s.log {
-		if e.key == key && (s.stream.copy.Async || uint64(i) < s.stream.committed) {
+		if e.key == key && (s.stream.copy.Mode.Async || uint64(i) < s.stream.committed) {
 			value = e.value
 		}
 	}

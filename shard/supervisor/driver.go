@@ -24,9 +24,9 @@ type Driver interface {
 	// Detach ends writes and replication, so that the position of the server no longer changes. A former primary must
 	// continue to send its log to the replicas that are connected.
 	Detach(context.Context) error
-	// Follow makes the server replicate from c.Leader at c.Epoch, or from c.Upstream, and returns the present position
-	// of that server. It must fail unless that server leads at this epoch. at is the local position. If the leader
-	// lacks some of the local records, Follow first saves them with Server.SetAside.
+	// Follow makes the server replicate from c.Leader at c.Epoch, or from c.Mode.Upstream, and returns the present
+	// position of that server. It must fail unless that server leads at this epoch. at is the local position. If the
+	// leader lacks some of the local records, Follow first saves them with Server.SetAside.
 	//
 	// The kit calls Follow twice a second for as long as the copy follows, so it must do nothing if all is in place.
 	// If it returns the result of tasks.Refuse, Cairn hears of the failure, and may place the copy elsewhere.
@@ -35,8 +35,8 @@ type Driver interface {
 	// followers of that epoch may replicate from it. Clients can write as soon as Lead has returned, so it must first
 	// wait until the server's settings are in force, above all those that make writes durable.
 	//
-	// Unless c.Async is set, Lead also writes a first record, and the server acknowledges a write only when a majority
-	// of c.Members has it. The kit waits until a majority has that record.
+	// Unless c.Mode.Async is set, Lead also writes a first record, and the server acknowledges a write only when a
+	// majority of c.Members has it. The kit waits until a majority has that record.
 	Lead(ctx context.Context, c shard.Copy, at shard.Position) error
 	// PositionOf asks the server of another member for its position. The kit calls it on the leader, for a hand-over.
 	PositionOf(context.Context, shard.Member) (shard.Position, error)
@@ -77,10 +77,10 @@ type Observation struct {
 	// Fault is the reason why the server cannot accept writes, such as a full disk. A leader with a fault resigns if
 	// the other copies can do without it. A copy whose promotion has failed is not elected while its fault lasts.
 	Fault string
-	// Warnings, Requests and the state of a foreign primary are as in shard.Status.
-	Warnings                          []string
-	Requests                          uint64
-	UpstreamRunning, UpstreamShutDown bool
+	// Warnings, Requests and Upstream are as in shard.Health, shard.Usage and shard.Status.
+	Warnings []string
+	Requests uint64
+	Upstream shard.UpstreamStatus
 }
 
 // Server tells a driver where its server runs.

@@ -467,8 +467,8 @@ func (n *node) answer(ctx context.Context, e shard.Epoch) (leadership.Held, erro
 	return leadership.Held{
 		Position:   leadership.Position{Epoch: uint64(held.Position.Epoch), Offset: held.Position.Offset},
 		Whole:      held.Whole || held.Missing,
-		RolledBack: held.RolledBack && !n.cluster.async,
-		Crashed:    held.RolledBack && n.cluster.async,
+		RolledBack: held.Async.RolledBack && !n.cluster.async,
+		Crashed:    held.Async.RolledBack && n.cluster.async,
 	}, err
 }
 
@@ -535,10 +535,10 @@ func (n *node) copyFor(f leadership.Facts) shard.Copy {
 		Leader:        members[l.ReplicaId-1],
 		Members:       members,
 		Generation:    f.Descriptor.Generation,
-		Async:         c.async,
+		Mode:          shard.Mode{Async: c.async},
 		Leads:         hasLease,
 		HasLease:      hasLease,
-		HandingOver:   c.handingOver.Load,
+		Server:        shard.ServerInfo{HandingOver: c.handingOver.Load},
 		FailoverAfter: func() time.Duration { return failoverAfter },
 		Notify:        func() {},
 	}

@@ -30,7 +30,7 @@ func TestFollowerRestartsServerButNeverKillsIt(t *testing.T) {
 		g.b.set(func() { g.b.server.suspended = false })
 		elapse(2 * time.Second)
 		g.wantState(g.b, health.StateStandby)
-		g.want(len(g.b.status().Warnings) == 0, "got %q", g.b.status().Warnings)
+		g.want(len(g.b.status().Health.Warnings) == 0, "got %q", g.b.status().Health.Warnings)
 	})
 }
 
@@ -81,7 +81,7 @@ func TestFollowerKeepsDivergedWritesUntilItCanSaveThem(t *testing.T) {
 
 		notified := g.a.notified.Load()
 		g.a.set(func() { g.a.saveFails, g.a.cloneTime = false, time.Minute })
-		g.await("the report", time.Second, func() bool { return g.a.status().SetAside != "" })
+		g.await("the report", time.Second, func() bool { return g.a.status().Divergence.SetAside != "" })
 		g.want(slices.Contains(g.a.keptKeys(), "alone"), "the write was not kept")
 		g.want(g.a.stored().SetAside != "" && g.a.notified.Load() > notified, "the report was not stored and sent")
 	})
@@ -110,12 +110,13 @@ func TestPositionIsStoredWithinASecondOrWarnedAbout(t *testing.T) {
 		repair := g.b.failLedger()
 		g.put("later")
 		elapse(tasks.UpkeepInterval + followInterval + tasks.Tick)
-		g.want(hasWarning(g.b, "cannot store"), "got %q", g.b.status().Warnings)
+		g.want(hasWarning(g.b, "cannot store"), "got %q", g.b.status().Health.Warnings)
 		repair()
 		elapse(tasks.UpkeepInterval + tasks.Tick)
 		for _, m := range []*machine{g.a, g.b} {
 			got, want := m.stored().Reached, g.a.status().Held.Position
-			g.want(got == want && len(m.status().Warnings) == 0, "%s has stored %v, want %v", m.Endpoint, got, want)
+			g.want(got == want && len(m.status().Health.Warnings) == 0,
+				"%s has stored %v, want %v", m.Endpoint, got, want)
 		}
 	})
 }
@@ -131,7 +132,7 @@ func TestFollowerRestartsWhenVolumeIsMountedOverItsFiles(t *testing.T) {
 		g.must(err)
 		elapse(5 * time.Second)
 		g.world.do(func() { g.want(g.b.starts == 1 && !g.b.toldOrderly, "got %d starts, want one", g.b.starts) })
-		g.want(strings.Contains(g.b.status().SetAside, "mounted"), "got %+v", g.b.status())
+		g.want(strings.Contains(g.b.status().Divergence.SetAside, "mounted"), "got %+v", g.b.status())
 		g.wantState(g.b, health.StateStandby)
 	})
 }

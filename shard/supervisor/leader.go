@@ -63,9 +63,9 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 // hasLostSinceElection reports whether the copy may hold less than Cairn has assumed when it began an epoch.
 func (m *managedCopy) hasLostSinceElection(e shard.Epoch, held shard.Held) bool {
 	if m.answered != e {
-		return held.RolledBack
+		return held.Async.RolledBack
 	}
-	return held.Position.Compare(m.answer.Position) < 0 || held.RolledBack && !m.answer.RolledBack
+	return held.Position.Compare(m.answer.Position) < 0 || held.Async.RolledBack && !m.answer.Async.RolledBack
 }
 
 // setMembers passes a later generation of the members to the leader's task.
@@ -167,7 +167,7 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 func (m *managedCopy) awaitSuccessor(ctx context.Context, e shard.Epoch, to shard.Member) error {
 	var last error
 	err := tasks.Poll(ctx, func() (bool, error) {
-		if v := m.view.Load(); v.assignment.Async || !v.leads() {
+		if v := m.view.Load(); v.assignment.Mode.Async || !v.leads() {
 			return true, nil
 		}
 		last = m.checkSuccessor(ctx, e, to)
@@ -203,7 +203,7 @@ func (m *managedCopy) runLeader(ctx context.Context, c shard.Copy) error {
 		}
 		return nil
 	}
-	if errors.Is(err, errLeaseEnded) && m.view.Load().assignment.HandingOver() {
+	if errors.Is(err, errLeaseEnded) && m.view.Load().assignment.Server.HandingOver() {
 		m.stopServing(ctx)
 		if tasks.Wait(ctx, yieldWait) != nil {
 			return nil
@@ -274,7 +274,7 @@ func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error
 func (m *managedCopy) changeMembers(ctx context.Context, counted, next shard.Copy) error {
 	driver, canChange := m.view.Load().driver.(Synchronous)
 	switch {
-	case next.Async || slices.Equal(counted.Members, next.Members):
+	case next.Mode.Async || slices.Equal(counted.Members, next.Members):
 		return nil
 	case canChange:
 		return m.ask(func() error { return driver.SetMembers(ctx, next) })

@@ -236,7 +236,7 @@ func TestLeaderWithFaultResignsOnlyIfOthersCanDoWithoutIt(t *testing.T) {
 		g.c.set(func() { g.c.isCut = true })
 		g.a.set(func() { g.a.fault = "disk full" })
 		elapse(10 * time.Second)
-		g.want(g.a.status().Failure == "" && g.a.status().Obstacle == "disk full", "got %+v", g.a.status())
+		g.want(g.a.status().Failure == "" && g.a.status().Health.Obstacle == "disk full", "got %+v", g.a.status())
 		g.c.set(func() { g.c.isCut = false })
 		g.await("the resignation", time.Second, func() bool { return g.a.status().Failure == "disk full" })
 		g.await("the end of writes", tasks.Tick, func() bool { return !g.isPrimary(g.a) })

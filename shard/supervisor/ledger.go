@@ -40,7 +40,7 @@ type ledger struct {
 
 	New        bool `json:"new,omitempty"`         // the copy has not received the shard's data yet
 	Lost       bool `json:"lost,omitempty"`        // see shard.Copy.Lost
-	RolledBack bool `json:"rolled_back,omitempty"` // see shard.Held.RolledBack
+	RolledBack bool `json:"rolled_back,omitempty"` // see shard.AsyncHeld.RolledBack
 	Unverified bool `json:"unverified,omitempty"`  // the copy may have writes that the next leader lacks
 	OtherData  bool `json:"other_data,omitempty"`  // Reached may describe another directory than the present one
 
@@ -48,7 +48,7 @@ type ledger struct {
 	// when the copy has yielded, or has caught up with another leader. Invariant: Ahead implies Unverified.
 	Ahead bool `json:"ahead,omitempty"`
 
-	SetAside string `json:"set_aside,omitempty"` // see shard.Status.SetAside
+	SetAside string `json:"set_aside,omitempty"` // see shard.Divergence.SetAside
 }
 
 var errLost = errors.New("the copy was lost, and has not caught up with a leader yet")
@@ -66,7 +66,7 @@ func (l *ledger) follow(c shard.Copy, volatile bool) {
 	l.create()
 	l.accept(c.Epoch)
 	l.Unverified = l.Unverified || l.hasRecords() && l.Reached.Epoch < c.Epoch
-	if c.Upstream != "" {
+	if c.Mode.Upstream != "" {
 		l.History = uint64(c.Epoch)
 	}
 	// To an election, a volatile copy that has lost its disk is like one that has lost its memory.
@@ -156,8 +156,8 @@ func (l *ledger) lead(c shard.Copy) {
 	assert.Debug(l.Led < c.Epoch && !l.Lost, "a copy is promoted twice in an epoch, or although it was lost")
 	l.catchUp()
 	l.Led = c.Epoch
-	l.Unverified = c.Async
-	l.Ahead = c.Async
+	l.Unverified = c.Mode.Async
+	l.Ahead = c.Mode.Async
 }
 
 // yield records that a successor has all records of this leader.
@@ -186,14 +186,17 @@ func (l *ledger) held() (shard.Held, error) {
 	case l.Lost && l.Goal == shard.Position{}:
 		return shard.Held{}, errLost
 	case l.Lost:
-		return shard.Held{Position: l.Goal, Heard: l.Heard, History: l.History}, nil
+		return shard.Held{
+			Position: l.Goal,
+			Async:    shard.AsyncHeld{Heard: l.Heard},
+			Origin:   shard.Origin{History: l.History},
+		}, nil
 	}
 	return shard.Held{
-		Position:   l.Reached,
-		Whole:      true,
-		Heard:      l.Heard,
-		RolledBack: l.RolledBack,
-		History:    l.History,
+		Position: l.Reached,
+		Whole:    true,
+		Async:    shard.AsyncHeld{Heard: l.Heard, RolledBack: l.RolledBack},
+		Origin:   shard.Origin{History: l.History},
 	}, nil
 }
 

@@ -38,7 +38,8 @@ func TestLedgerKnowsWhenDataWasRolledBack(t *testing.T) {
 		l.start(c.volatile)
 		l.observe(c.restarted)
 		held, err := l.held()
-		if err != nil || held.RolledBack != c.want || held.Position.Offset != c.wantOffset || held.Heard.Offset < 100 {
+		if err != nil || held.Async.RolledBack != c.want || held.Position.Offset != c.wantOffset ||
+			held.Async.Heard.Offset < 100 {
 			t.Errorf("%s: got %+v, %v, want RolledBack %t at offset %d, and offset 100 as heard",
 				c.name, held, err, c.want, c.wantOffset)
 		}
@@ -56,7 +57,7 @@ func TestLeaderWithoutPositionOutranksItsFollowersUntilItYields(t *testing.T) {
 		"crash after it has caught up": {(*ledger).catchUp, 3},
 	} {
 		l := ledger{Epoch: 5, Exists: true, Reached: promotedAt}
-		l.lead(shard.Copy{Epoch: 5, Async: true})
+		l.lead(shard.Copy{Epoch: 5, Mode: shard.Mode{Async: true}})
 		c.event(&l)
 		l.observe(Observation{PositionLost: true})
 		if want := (shard.Position{Epoch: c.wantEpoch, Offset: 100}); l.Reached != want {
@@ -70,11 +71,11 @@ func TestLostCopyDoesNotCountUntilItHasCaughtUp(t *testing.T) {
 		var l ledger
 		l.follow(shard.Copy{Epoch: 3, Lost: true}, volatile)
 		l.follow(shard.Copy{Epoch: 4}, volatile) // Lost is set only once
-		if held, err := l.held(); err == nil && !held.RolledBack {
+		if held, err := l.held(); err == nil && !held.Async.RolledBack {
 			t.Errorf("volatile %t: got %+v, want an error or RolledBack", volatile, held)
 		}
 		l.catchUp()
-		if held, err := l.held(); err != nil || held.RolledBack {
+		if held, err := l.held(); err != nil || held.Async.RolledBack {
 			t.Errorf("volatile %t, after catching up: got %+v, %v", volatile, held, err)
 		}
 	}
@@ -90,7 +91,7 @@ func TestLedgerKnowsWhenOnlyThisCopyMayHaveWrites(t *testing.T) {
 		"recovery":            {func(l *ledger) { l.accept(afterRecovery) }, true},
 		"same leader":         {func(l *ledger) { l.follow(shard.Copy{Epoch: 3}, true) }, false},
 		"new leader":          {func(l *ledger) { l.follow(shard.Copy{Epoch: 4}, true) }, true},
-		"asynchronous leader": {func(l *ledger) { l.lead(shard.Copy{Epoch: 3, Async: true}) }, true},
+		"asynchronous leader": {func(l *ledger) { l.lead(shard.Copy{Epoch: 3, Mode: shard.Mode{Async: true}}) }, true},
 		"synchronous leader":  {func(l *ledger) { l.lead(shard.Copy{Epoch: 3}) }, false},
 	} {
 		l := ledger{Epoch: 3, Exists: true, Reached: shard.Position{Epoch: 3, Offset: 100}}

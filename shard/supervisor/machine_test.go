@@ -323,7 +323,7 @@ func (m *machine) fence(ctx context.Context, e shard.Epoch) (held shard.Held, _ 
 			m.require(s.source.copy.Epoch >= e, "the server replicates after Fence")
 		} else if s.runs() && s.primary {
 			m.require(s.stream.copy.Epoch >= e, "the server is a primary after Fence")
-		} else if s.runs() && !s.positionLost && !held.RolledBack && m.stored().Epoch == e && held.Whole {
+		} else if s.runs() && !s.positionLost && !held.Async.RolledBack && m.stored().Epoch == e && held.Whole {
 			m.require(held.Position == s.position(), "Fence: got %v, want %v", held.Position, s.position())
 		}
 	}

@@ -30,22 +30,22 @@ func (m *managedCopy) status() shard.Status {
 	held, _ := v.ledger.held() // a lost copy holds nothing
 	held.Whole = held.Whole && !v.ledger.New && !v.seen.Cloning
 	if m.opts.Guarantees.Volatile && !v.running() && !v.ledger.Orderly {
-		held.RolledBack = true
+		held.Async.RolledBack = true
 	}
 	st := shard.Status{
-		ID:               m.id,
-		Held:             held,
-		Bytes:            v.seen.Bytes,
-		Followers:        v.followers,
-		Failure:          v.failure,
-		Guarantees:       m.opts.Guarantees,
-		Warnings:         m.allWarnings(v),
-		Obstacle:         m.obstacle(v),
-		SetAside:         v.ledger.SetAside,
-		Reconciled:       m.data.Reconciled(),
-		Requests:         v.seen.Requests,
-		UpstreamRunning:  v.seen.UpstreamRunning || v.assignment.Upstream != "" && (v.seenAt.IsZero() || !v.running()),
-		UpstreamShutDown: v.seen.UpstreamShutDown,
+		ID:         m.id,
+		Held:       held,
+		Bytes:      v.seen.Bytes,
+		Followers:  v.followers,
+		Failure:    v.failure,
+		Guarantees: m.opts.Guarantees,
+		Health:     shard.Health{Warnings: m.allWarnings(v), Obstacle: m.obstacle(v)},
+		Divergence: shard.Divergence{SetAside: v.ledger.SetAside, Reconciled: m.data.Reconciled()},
+		Usage:      shard.Usage{Requests: v.seen.Requests},
+		Upstream:   v.seen.Upstream,
+	}
+	if v.assignment.Mode.Upstream != "" && (v.seenAt.IsZero() || !v.running()) { // it has not been asked yet
+		st.Upstream.Running = true
 	}
 	if v.leads() {
 		st.Connection = m.opts.Connection(v.assignment)
@@ -79,7 +79,7 @@ func (m *managedCopy) route() Route {
 		}
 	}
 	if v.serves() || v.reachesLeader() {
-		r.Primary = cmp.Or(v.assignment.Upstream, addressOf(v.assignment.Leader, m.id))
+		r.Primary = cmp.Or(v.assignment.Mode.Upstream, addressOf(v.assignment.Leader, m.id))
 	}
 	return r
 }

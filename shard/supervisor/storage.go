@@ -111,7 +111,7 @@ func (s *Storage) Lead(ctx context.Context, c shard.Copy) error {
 	m.runningLeads.Add(1)
 	defer m.runningLeads.Add(-1)
 	err = s.call(ctx, c.ID, c.Epoch, func(m *managedCopy) error { return m.lead(ctx, c) })
-	if err != nil || c.Async {
+	if err != nil || c.Mode.Async {
 		return err
 	}
 	return s.Confirm(ctx, c)

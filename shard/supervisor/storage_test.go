@@ -151,7 +151,8 @@ func TestSnapshotWithoutPositionReportsItsOwnAge(t *testing.T) {
 		g.b.crashServer()
 		g.must(errors.Join(os.RemoveAll(g.b.dataDir()), os.Rename(snapshot, g.b.dataDir()), g.b.startAgent()))
 		held, err := g.b.fence(g.Context(), g.epoch+1)
-		g.want(err == nil && held.RolledBack && held.Position == early, "got %+v and %v, want %v", held, err, early)
+		g.want(err == nil && held.Async.RolledBack && held.Position == early,
+			"got %+v and %v, want %v", held, err, early)
 	})
 }
 
@@ -178,7 +179,7 @@ func TestCopyIsRolledBackUntilItHasCaughtUp(t *testing.T) {
 				g.b.set(func() { g.b.cloneTime = time.Second })
 				c.event(g)
 				g.b.set(func() { g.b.lags = true })
-				g.want(g.fence(g.b, g.epoch+1).RolledBack == want, "want RolledBack %t", want)
+				g.want(g.fence(g.b, g.epoch+1).Async.RolledBack == want, "want RolledBack %t", want)
 				g.elect(g.a, g.b, g.c)
 				g.put("missed")
 				elapse(3 * time.Second)
@@ -187,10 +188,11 @@ func TestCopyIsRolledBackUntilItHasCaughtUp(t *testing.T) {
 					g.follow(g.b)
 					elapse(3 * time.Second)
 				}
-				g.want(g.b.status().Held.RolledBack == want, "while the copy lags, want RolledBack %t", want)
+				g.want(g.b.status().Held.Async.RolledBack == want, "while the copy lags, want RolledBack %t", want)
 				notified := g.b.notified.Load()
 				g.b.set(func() { g.b.lags = false })
-				g.await("the copy to catch up", 2*time.Second, func() bool { return !g.b.status().Held.RolledBack })
+				g.await("the copy to catch up", 2*time.Second,
+					func() bool { return !g.b.status().Held.Async.RolledBack })
 				g.want(!want || g.b.notified.Load() > notified, "Cairn was not notified")
 			})
 		})
@@ -200,7 +202,7 @@ func TestCopyIsRolledBackUntilItHasCaughtUp(t *testing.T) {
 func TestStatusOfCrashedVolatileCopyIsRolledBackAtOnce(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
 		g.a.crashServer()
-		g.want(g.a.status().Held.RolledBack == g.world.Volatile, "got %+v", g.a.status().Held)
+		g.want(g.a.status().Held.Async.RolledBack == g.world.Volatile, "got %+v", g.a.status().Held)
 	})
 }
 
@@ -213,12 +215,12 @@ func TestLostCopyDoesNotCountBeforeItsCloneHasEnded(t *testing.T) {
 		g.must(g.tryFollow(g.b, lost))
 		elapse(30 * time.Second)
 		g.wantState(g.b, health.StateCloning)
-		g.want(!g.b.status().Held.Whole && len(g.b.status().Warnings) == 0, "got %+v", g.b.status())
+		g.want(!g.b.status().Held.Whole && len(g.b.status().Health.Warnings) == 0, "got %+v", g.b.status())
 		g.restart(g.b)
 		held, err := g.b.fence(g.Context(), g.epoch+1)
 		g.must(err)
 		if g.world.Volatile {
-			g.want(held.RolledBack, "Fence: got %+v", held)
+			g.want(held.Async.RolledBack, "Fence: got %+v", held)
 			return
 		}
 		g.want(!held.Whole && held.Position == g.a.status().Held.Position, "Fence: got %+v", held)
@@ -240,10 +242,10 @@ func TestSlowLoadOutlastsFenceAndDoesNotDelayStatus(t *testing.T) {
 		g.wantError("Fence", err, "loads its data")
 		elapse(10 * time.Second)
 		g.wantState(g.b, health.StateUnresponsive)
-		g.want(strings.Contains(g.b.status().Obstacle, "does not answer"), "got %+v", g.b.status())
+		g.want(strings.Contains(g.b.status().Health.Obstacle, "does not answer"), "got %+v", g.b.status())
 		elapse(time.Minute)
 		held := g.fence(g.b, g.epoch+1)
-		g.want(held.Whole && !held.RolledBack && held.Position == g.a.status().Held.Position, "got %+v", held)
+		g.want(held.Whole && !held.Async.RolledBack && held.Position == g.a.status().Held.Position, "got %+v", held)
 		g.b.set(func() { g.want(g.b.starts == 1 && g.b.toldOrderly, "want one start, after an orderly stop") })
 		g.wantState(g.b, health.StateFenced)
 	})
@@ -265,7 +267,7 @@ func TestServerThatCannotSaveIsNeitherKilledNorMoved(t *testing.T) {
 		g.wantError("SetAside", g.setAside(g.a), "has not saved")
 		g.wantError("Drop", g.drop(g.a), "has not saved")
 		time.AfterFunc(2*defaultUnresponsiveAfter, func() {
-			g.a.require(hasWarning(g.a, "has not saved its data"), "got %q", g.a.status().Warnings)
+			g.a.require(hasWarning(g.a, "has not saved its data"), "got %q", g.a.status().Health.Warnings)
 		})
 		g.wantError("Close", g.a.stopAgent(time.Minute), "has not exited")
 		g.want(g.has(g.a, "first") && g.kills(g.a) == 0 && !g.a.stored().Orderly, "the server has not survived")
@@ -371,7 +373,7 @@ func TestCopiesDescribeTheirRoles(t *testing.T) {
 		g.want(slices.Equal(g.a.status().Followers, want), "got the followers %+v", g.a.status().Followers)
 		g.want(g.a.notified.Load() > notified, "Cairn was not notified")
 		g.want(g.c.agent.Load().Reports()[0].LagBytes == 1, "got %+v", g.c.agent.Load().Reports())
-		g.want(g.c.status().Held.Heard == g.a.status().Held.Position, "got %+v", g.c.status().Held)
+		g.want(g.c.status().Held.Async.Heard == g.a.status().Held.Position, "got %+v", g.c.status().Held)
 
 		g.c.set(func() { g.c.isCut = true })
 		elapse(followInterval + tasks.Tick)
@@ -422,10 +424,10 @@ func (g *group) copyFor(m *machine) shard.Copy {
 		Leader:        g.leader.Member,
 		Members:       slices.Clone(g.members),
 		Generation:    g.generation,
-		Async:         g.world.async,
+		Mode:          shard.Mode{Async: g.world.async},
 		Leads:         hasLease,
 		HasLease:      hasLease,
-		HandingOver:   g.handingOver.Load,
+		Server:        shard.ServerInfo{HandingOver: g.handingOver.Load},
 		FailoverAfter: func() time.Duration { return failoverAfter },
 		Notify:        func() { m.notified.Add(1) },
 	}
@@ -588,5 +590,5 @@ func (g *group) wantState(m *machine, want string) {
 }
 
 func hasWarning(m *machine, text string) bool {
-	return slices.ContainsFunc(m.status().Warnings, func(w string) bool { return strings.Contains(w, text) })
+	return slices.ContainsFunc(m.status().Health.Warnings, func(w string) bool { return strings.Contains(w, text) })
 }

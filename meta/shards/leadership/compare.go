@@ -12,7 +12,7 @@ import (
 // sync when its storage started asks the others before it leads, and gives way to one that holds more. This only
 // selects among the copies that may lead, so it cannot lose a write.
 //
-// Stamps recognize such a copy without asking another one (Held.RolledBack). The comparison remains for storages
+// Stamps recognize such a copy without asking another one (AsyncHeld.RolledBack). The comparison remains for storages
 // without stamps, and for a backup that is younger than the copy's last stamp.
 
 // trust tells whether the local copy may lead without a comparison. A restart of the storage resets it.

@@ -18,7 +18,7 @@ type Lease interface {
 
 // Right is the right of a copy to serve at an epoch, while its replica holds the lease of a term.
 type Right struct {
-	Shard       uint32 // the index in the agent's table of rights (shard.Copy.Slot)
+	Shard       uint32 // the index in the agent's table of rights (shard.ServerInfo.Slot)
 	Epoch, Term uint64
 }
 

@@ -43,7 +43,7 @@ type Held struct {
 	Position Position
 	Whole    bool // the initial data transfer has finished, so the copy can lead
 	// History is the highest number that the copy has seen in the database's own count of leaders, such as PostgreSQL's
-	// timeline. See shard.Held.History.
+	// timeline. See shard.Origin.History.
 	History uint64
 	Heard   Position // latest position of its leader that the copy knows
 
@@ -85,7 +85,7 @@ func (h Held) Check(d *metapb.RangeDescriptor) error {
 	return h.CheckRolledBack(d)
 }
 
-// RolledBack describes a copy with Held.RolledBack to an operator.
+// RolledBack describes a copy with AsyncHeld.RolledBack to an operator.
 const RolledBack = "the data is older than what the copy has acknowledged"
 
 // CheckRolledBack returns an error if the answer must not count, because the copy was rolled back. Like a lost copy, it

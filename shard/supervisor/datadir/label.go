@@ -42,7 +42,7 @@ type Proof func(Label) error
 
 // WorthOfLeader returns the worth of the data of a copy that is about to lead.
 func WorthOfLeader(c shard.Copy) Worth {
-	if c.Async {
+	if c.Mode.Async {
 		return Unique
 	}
 	return Redundant
@@ -78,8 +78,8 @@ func (d *Dir) Check(proof Proof) error {
 // Label reads the label of the directory that is there now.
 func (d *Dir) Label() Label { return readLabel(d.labelFile()) }
 
-// Reconciled returns shard.Status.Reconciled, which is the epoch of the label that the agent has last written. It does
-// not touch the disk.
+// Reconciled returns shard.Divergence.Reconciled, which is the epoch of the label that the agent has last written. It
+// does not touch the disk.
 func (d *Dir) Reconciled() shard.Epoch { return d.written.Load().Epoch }
 
 // IsFamiliar reports whether the directory is the one that the agent has last labelled. That is also assumed if neither

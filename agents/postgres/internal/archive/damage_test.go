@@ -56,13 +56,13 @@ func TestDamageIsReportedUntilPageIsRepaired(t *testing.T) {
 	in.ForgetServer()
 	restarted := NewKeeper(in)
 	wantText(t, restarted.ReviewDamage(t.Context()), "<nil>")
-	wantText(t, in.Status().Damage, page)
-	wantText(t, in.Status().Warnings, "cairn shard rebuild")
+	wantText(t, in.Status().Health.Damage, page)
+	wantText(t, in.Status().Health.Warnings, "cairn shard rebuild")
 
 	pagestest.WriteTable(t, in.Server().Path(pagestest.Table))
 	wantText(t, restarted.refuseDamagedCopy(t.Context()), "<nil>")
-	if st := in.Status(); st.Damage != "" || len(st.Warnings) > 0 {
-		t.Errorf("after the repair: got %q and the warnings %v", st.Damage, st.Warnings)
+	if st := in.Status(); st.Health.Damage != "" || len(st.Health.Warnings) > 0 {
+		t.Errorf("after the repair: got %q and the warnings %v", st.Health.Damage, st.Health.Warnings)
 	}
 }
 

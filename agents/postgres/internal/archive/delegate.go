@@ -44,7 +44,7 @@ type deputy struct {
 
 // ServeBackups takes the backups that the leader of c asks for, until ctx ends. A primary returns at once.
 func (k *Keeper) ServeBackups(ctx context.Context, c shard.Copy) {
-	if !k.local.Config().Backup.BacksUpStandbys() || c.Upstream != "" || c.Replica == c.Leader.Replica {
+	if !k.local.Config().Backup.BacksUpStandbys() || c.Mode.Upstream != "" || c.Replica == c.Leader.Replica {
 		return
 	}
 	open := func(ctx context.Context) (*pgx.Conn, error) {

@@ -29,7 +29,7 @@ func (w *Watcher) measure(ctx context.Context) {
 		}
 		w.local.Observe(func(o *local.Observation) {
 			o.Bytes = bytes
-			o.CopyTime = w.local.Machine().CloneTime(bytes)
+			o.Usage.CopyTime = w.local.Machine().CloneTime(bytes)
 		})
 		w.local.Warnings().Set(local.TopicDisk, cmp.Or(full, server.CheckDisk(w.local.Server().Path("pg_wal"))))
 		if unreadable == "" {

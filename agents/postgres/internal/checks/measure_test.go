@@ -23,7 +23,7 @@ func TestLargeCopyReportsLongCopyTime(t *testing.T) {
 		go NewWatcher(in, archive.NewKeeper(in)).measure(t.Context())
 		synctest.Wait()
 	})
-	if got := in.Observed().CopyTime; got < time.Hour {
+	if got := in.Observed().Usage.CopyTime; got < time.Hour {
 		t.Errorf("got %s for 100 GiB, want more than an hour", got)
 	}
 }

@@ -177,7 +177,7 @@ func (w *Watcher) InspectSettings(
 		fencing = shard.FencingModule
 	}
 	w.local.Observe(func(o *local.Observation) {
-		o.Requests += requests
+		o.Usage.Requests += requests
 		o.Guarantees.Fencing = fencing
 	})
 	const risks = "without the module, a former primary can serve stale reads, " +

@@ -54,9 +54,9 @@ func QuorumRule(c shard.Copy) string {
 	for _, m := range OtherVoters(c) {
 		names = append(names, strings.Join(VoterNames(c, m.Replica), ", "))
 	}
-	if c.All && len(names) == 0 {
+	if c.Mode.All && len(names) == 0 {
 		return SelfName
-	} else if c.All {
+	} else if c.Mode.All {
 		return anyOf(len(names), names)
 	}
 	n := 0
@@ -76,7 +76,7 @@ func QuorumRule(c shard.Copy) string {
 			n = max(n, len(names)-standbys+need)
 		}
 	}
-	if c.Async || n == 0 {
+	if c.Mode.Async || n == 0 {
 		return ""
 	}
 	return anyOf(n, names)

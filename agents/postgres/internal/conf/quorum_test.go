@@ -16,7 +16,7 @@ import (
 // voters. If the rule asked for one standby fewer, some set would not.
 func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		c := shard.Copy{Replica: 0, Epoch: 7, All: rapid.Bool().Draw(t, "all")}
+		c := shard.Copy{Replica: 0, Epoch: 7, Mode: shard.Mode{All: rapid.Bool().Draw(t, "all")}}
 		kinds := []shard.Member{{Voter: true}, {Voter: true, Joining: true}, {Voter: true, Leaving: true}, {}}
 		c.Members = append(c.Members, rapid.SampledFrom(kinds[:3]).Draw(t, "leader"))
 		c.Members = append(c.Members, rapid.SliceOfN(rapid.SampledFrom(kinds), 0, 6).Draw(t, "others")...)
@@ -28,7 +28,7 @@ func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 			c.Members[i].Replica = uint64(i)
 		}
 		rule = QuorumRule(c)
-		if c.All && rule == "" {
+		if c.Mode.All && rule == "" {
 			t.Fatal("the rule for an in-sync set is empty")
 		}
 		_, _ = fmt.Sscanf(rule, "ANY %d", &n) // an empty rule or SelfName asks for none
@@ -68,7 +68,7 @@ func TestFailoverNeedsMajorityOrAllStandbys(t *testing.T) {
 		{voters: 2, inSyncSet: true, working: []uint64{1}, want: true},
 		{voters: 3, inSyncSet: true, working: []uint64{1}},
 	} {
-		c := shard.Copy{Replica: tc.voters, All: tc.inSyncSet}
+		c := shard.Copy{Replica: tc.voters, Mode: shard.Mode{All: tc.inSyncSet}}
 		for i := range tc.voters {
 			c.Members = append(c.Members, shard.Member{Replica: i + 1, Voter: true})
 		}
@@ -94,9 +94,10 @@ func TestQuorumRule(t *testing.T) {
 			"ANY 2 (cairn_r1_e0, cairn_r1_e0_g0, cairn_r2_e0, cairn_r2_e0_g0, cairn_r3_e0, cairn_r3_e0_g0)",
 		},
 		{"vl", shard.Copy{Epoch: 7, GroupID: 9}, "ANY 1 (cairn_r1_e7, cairn_r1_e7_g9)"},
-		{"vvv", shard.Copy{Async: true}, ""},
-		{"vvv", shard.Copy{All: true}, "ANY 2 (cairn_r1_e0, cairn_r1_e0_g0, cairn_r2_e0, cairn_r2_e0_g0)"},
-		{"vo", shard.Copy{All: true}, SelfName},
+		{"vvv", shard.Copy{Mode: shard.Mode{Async: true}}, ""},
+		{"vvv", shard.Copy{Mode: shard.Mode{All: true}},
+			"ANY 2 (cairn_r1_e0, cairn_r1_e0_g0, cairn_r2_e0, cairn_r2_e0_g0)"},
+		{"vo", shard.Copy{Mode: shard.Mode{All: true}}, SelfName},
 	} {
 		for i, kind := range tc.members {
 			m := kinds[kind]

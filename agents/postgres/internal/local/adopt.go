@@ -124,7 +124,7 @@ func (in *Instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 	err = conn.QueryRow(ctx, "select "+session.SQLTimeline+", "+session.SQLFlushed).
 		Scan(&held.Position.Epoch, &held.Position.Offset)
 	held.Whole = true
-	held.History = uint64(held.Position.Epoch) - 1
+	held.Origin.History = uint64(held.Position.Epoch) - 1
 	return held, err == nil, err
 }
 

@@ -69,12 +69,12 @@ func heldByState(st durable.State, adopts bool) (shard.Held, error) {
 		// An empty copy has everything up to the zero position, so it may become the first leader and run initdb,
 		// unless there is data to adopt.
 		return shard.Held{
-			Missing:      st.Phase == durable.Absent,
-			CannotCreate: adopts,
-			Whole:        st.Phase == durable.Empty && !adopts,
+			Missing: st.Phase == durable.Absent,
+			Origin:  shard.Origin{CannotCreate: adopts},
+			Whole:   st.Phase == durable.Empty && !adopts,
 		}, nil
 	case durable.Lost:
 		return shard.Held{}, errors.New("the copy has lost its data, and has not reached a leader since")
 	}
-	return shard.Held{Position: st.Floor, History: uint64(st.Floor.Epoch)}, nil
+	return shard.Held{Position: st.Floor, Origin: shard.Origin{History: uint64(st.Floor.Epoch)}}, nil
 }

@@ -28,11 +28,11 @@ func (in *Instance) Fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 		return held, err
 	}
 	in.Observe(func(o *Observation) {
-		held.Heard = o.Held.Heard
+		held.Async.Heard = o.Held.Async.Heard
 		o.Failure = ""
 		o.Held.Position = held.Position
 	})
-	held.Stamp, err = in.currentStamp()
+	held.Candidacy.Stamp, err = in.currentStamp()
 	return held, err
 }
 
@@ -151,9 +151,11 @@ func (in *Instance) Held(ctx context.Context) (shard.Held, error) {
 	}
 	progress, _ := in.wal.ReadProgress() // zero without an archive
 	return shard.Held{
-		Position:  end.Position,
-		Whole:     true,
-		History:   uint64(max(end.Epoch, in.State().ArchivedTimeline, progress.ArchivedTimeline)),
-		LeadDelay: in.leadDelay(end),
+		Position: end.Position,
+		Whole:    true,
+		Origin: shard.Origin{
+			History: uint64(max(end.Epoch, in.State().ArchivedTimeline, progress.ArchivedTimeline)),
+		},
+		Candidacy: shard.Candidacy{LeadDelay: in.leadDelay(end)},
 	}, nil
 }

@@ -62,7 +62,7 @@ func (in *Instance) Install(next server.Server, installed durable.Event) error {
 	if kept != "" {
 		in.Observe(func(o *Observation) {
 			o.SetAsideDir = kept
-			o.SetAside = "a database that the leader does not have is in " + kept
+			o.Divergence.SetAside = "a database that the leader does not have is in " + kept
 		})
 	}
 	if err != nil {

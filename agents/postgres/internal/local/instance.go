@@ -154,7 +154,7 @@ func (in *Instance) member() shard.Member {
 // isUpstream reports whether an endpoint is that of the foreign primary that the copy follows, or has last followed.
 func (in *Instance) isUpstream(endpoint string) bool {
 	c := in.LatestCopy()
-	return c != nil && c.Upstream == endpoint || in.State().Upstream == endpoint
+	return c != nil && c.Mode.Upstream == endpoint || in.State().Upstream == endpoint
 }
 
 // IsObserver reports whether the copy is a member that never leads.
@@ -221,7 +221,7 @@ func (in *Instance) PromotedByHand() bool {
 
 // WantsDelay reports whether the copy should be delayed once it is whole.
 func (in *Instance) WantsDelay() bool {
-	return in.IsObserver() && in.machine.Cfg.ReplayDelay > 0 && in.LatestCopy().Upstream == ""
+	return in.IsObserver() && in.machine.Cfg.ReplayDelay > 0 && in.LatestCopy().Mode.Upstream == ""
 }
 
 // VirtualIPs returns the addresses that the copy holds as the primary.

@@ -62,7 +62,7 @@ func (in *Instance) ProveRedundant(l datadir.Label) error {
 // commits, even a standby may have acknowledged commits that a later leader lacks.
 func (in *Instance) ProveReplaceable(l datadir.Label) error {
 	st, c := in.State(), in.LatestCopy()
-	if l.Epoch < st.Epoch && (c == nil || c.Async || st.Upstream != "") {
+	if l.Epoch < st.Epoch && (c == nil || c.Mode.Async || st.Upstream != "") {
 		return errors.New("it was not compared with the present leader")
 	}
 	return in.ProveRedundant(l)

@@ -63,7 +63,7 @@ func (m *Machine) CopyLimit() (bytesPerSecond int64, known bool) {
 	return m.copyRate.Load(), known
 }
 
-// CloneTime returns shard.Status.CopyTime. A move needs it, because the primary sees no progress while the new copy
+// CloneTime returns shard.Usage.CopyTime. A move needs it, because the primary sees no progress while the new copy
 // restores a backup, syncs its files, or replays its local WAL.
 func (m *Machine) CloneTime(bytes int64) time.Duration {
 	rate := min(cmp.Or(m.copyRate.Load(), slowCloneRate), slowCloneRate)

@@ -49,7 +49,7 @@ func stampedCopy(t *testing.T) (*Instance, shard.Stamp) {
 	writeDataDir(t, in.server.Data, testSystemID)
 	stamp := in.AdvanceStamp()
 	if stamp == 0 {
-		t.Fatalf("the copy got no stamp: %v", in.Status().Warnings)
+		t.Fatalf("the copy got no stamp: %v", in.Status().Health.Warnings)
 	}
 	return in, stamp
 }
@@ -89,7 +89,11 @@ func TestCopyUnderRepairReportsItsFloorAndStamp(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			in, stamp := stampedCopy(t)
-			want := shard.Held{Position: testPosition, History: uint64(testPosition.Epoch), Stamp: stamp}
+			want := shard.Held{
+				Position:  testPosition,
+				Origin:    shard.Origin{History: uint64(testPosition.Epoch)},
+				Candidacy: shard.Candidacy{Stamp: stamp},
+			}
 			for i, e := range events {
 				must(t, in.Record(e))
 				must(t, os.RemoveAll(in.server.Path(stampPath))) // as the tools do
@@ -269,7 +273,7 @@ func TestCloneKeepsAsynchronousDataThatWasNotComparedWithLeader(t *testing.T) {
 		in, _ := stampedCopy(t)
 		in.LabelRedundant()
 		must(t, in.Record(durable.EpochAccepted{Epoch: epoch}))
-		in.SetLatestCopy(shard.Copy{Epoch: epoch, Async: true})
+		in.SetLatestCopy(shard.Copy{Epoch: epoch, Mode: shard.Mode{Async: true}})
 		clone := in.dirs.NewData()
 		writeDataDir(t, clone.Data, testSystemID)
 		must(t, in.Record(durable.CloneWritten{At: testPosition}))

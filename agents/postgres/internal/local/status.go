@@ -22,7 +22,7 @@ type Observation struct {
 	Stalled   []uint64 // the replicas that hold up the commits of a primary
 
 	Logins      LoginResult
-	SetAsideDir string // the directory that Status.SetAside names
+	SetAsideDir string // the directory that Divergence.SetAside names
 
 	ShutDownAt uint64 // the LSN at which the shutdown record of a foreign primary ends, or 0
 
@@ -67,7 +67,7 @@ const (
 	TopicStamp
 )
 
-// riskTopics are the warnings that set shard.Status.AtRisk.
+// riskTopics are the warnings that set shard.Health.AtRisk.
 var riskTopics = []health.Topic{
 	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
 	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
@@ -105,11 +105,11 @@ func (in *Instance) MarkNotStreaming() { in.Observe(func(o *Observation) { o.Str
 
 // ReportLoss makes Cairn record an event about something that the shard has lost, unless that is the latest report.
 func (in *Instance) ReportLoss(text string) {
-	if in.Observed().Loss == text {
+	if in.Observed().Divergence.Loss == text {
 		return
 	}
 	in.log.Warn("reporting a loss", "loss", text)
-	in.Observe(func(o *Observation) { o.Loss = text })
+	in.Observe(func(o *Observation) { o.Divergence.Loss = text })
 	if c := in.LatestCopy(); c != nil {
 		c.Notify()
 	}
@@ -122,37 +122,37 @@ func (in *Instance) Status() shard.Status {
 	st := o.Status
 	st.ID = in.id
 	st.Database = "postgres"
-	st.Reconciled = in.Data().Reconciled()
-	st.UpstreamShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
-	st.FollowersOutdated = len(st.Followers) > 0 && time.Since(o.HealthyAt) > StuckAfter
+	st.Divergence.Reconciled = in.Data().Reconciled()
+	st.Upstream.ShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
+	st.Health.FollowersOutdated = len(st.Followers) > 0 && time.Since(o.HealthyAt) > StuckAfter
 	st.Followers = markStalled(st.Followers, o.Stalled)
 	st.Held.Whole = s.Phase == durable.Whole
 	st.Held.Missing = s.Phase == durable.Absent || s.Phase == durable.Lost
 	diskAnswers := in.disks.Check() == nil
 	st.Held.Missing = st.Held.Missing || diskAnswers && in.dirs.DataIsGone()
-	if st.SetAside != "" && (!diskAnswers || !disk.Exists(o.SetAsideDir)) {
-		st.SetAside = ""
+	if st.Divergence.SetAside != "" && (!diskAnswers || !disk.Exists(o.SetAsideDir)) {
+		st.Divergence.SetAside = ""
 	}
 	hungDisk := in.disks.Warning()
 	for _, text := range []string{hungDisk, o.Logins.Warning} {
 		if text != "" {
-			st.Warnings = append(st.Warnings, text)
-			st.AtRisk = true
+			st.Health.Warnings = append(st.Health.Warnings, text)
+			st.Health.AtRisk = true
 		}
 	}
 	if o.Logins.RefusesAll {
-		st.Obstacle = cmp.Or(st.Obstacle, o.Logins.Warning)
+		st.Health.Obstacle = cmp.Or(st.Health.Obstacle, o.Logins.Warning)
 	}
-	st.Obstacle = cmp.Or(hungDisk, st.Obstacle)
+	st.Health.Obstacle = cmp.Or(hungDisk, st.Health.Obstacle)
 	texts := in.warnings.ByTopic()
-	st.Damage = texts[TopicDamage]
+	st.Health.Damage = texts[TopicDamage]
 	for _, t := range slices.Sorted(maps.Keys(texts)) {
-		st.Warnings = append(st.Warnings, texts[t])
+		st.Health.Warnings = append(st.Health.Warnings, texts[t])
 		// On a primary, TopicSlots reports slots that are already lost, which is no risk for the next failover.
-		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) ||
+		st.Health.AtRisk = st.Health.AtRisk || slices.Contains(riskTopics, t) ||
 			t == TopicSlots && !s.IsPrimary() && s.Phase == durable.Whole
 	}
-	st.AtRisk = st.AtRisk && !in.IsObserver() // no failover involves an observer
+	st.Health.AtRisk = st.Health.AtRisk && !in.IsObserver() // no failover involves an observer
 	return st
 }
 

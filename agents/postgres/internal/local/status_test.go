@@ -11,7 +11,8 @@ func TestStatusWarnsOfRefusedLogins(t *testing.T) {
 	for _, all := range []bool{false, true} {
 		in := testInstance(t, durable.State{Phase: durable.Whole, Role: durable.Primary})
 		in.Observe(func(o *Observation) { o.Logins = LoginResult{Warning: "refused", RefusesAll: all} })
-		if got := in.Status(); !got.AtRisk || !slices.Contains(got.Warnings, "refused") || (got.Obstacle != "") != all {
+		if got := in.Status().Health; !got.AtRisk || !slices.Contains(got.Warnings, "refused") ||
+			(got.Obstacle != "") != all {
 			t.Errorf("got %+v, want the warning, a risk, and an obstacle: %t", got, all)
 		}
 	}

@@ -22,7 +22,7 @@ func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
 				t.Helper()
 				in.MarkActive()
 				if in.AdvanceStamp() == 0 {
-					t.Fatalf("the copy got no stamp: %v", in.Status().Warnings)
+					t.Fatalf("the copy got no stamp: %v", in.Status().Health.Warnings)
 				}
 			}
 			wantRefusal := func(text string) {

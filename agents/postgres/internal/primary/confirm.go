@@ -103,7 +103,7 @@ func (r *replication) awaitUnlisted(ctx context.Context, conn *pgx.Conn) error {
 // reserveSession keeps a session ready for holdCommits if c has an in-sync set. When a standby has to be removed, the
 // commits that wait for it may occupy all connection slots, or hold locks on catalogs.
 func (p *Task) reserveSession(ctx context.Context, c shard.Copy) {
-	if !c.All {
+	if !c.Mode.All {
 		p.reserved.Close()
 		return
 	}

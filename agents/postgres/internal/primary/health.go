@@ -20,7 +20,7 @@ import (
 func (p *Task) baseFacts() facts {
 	return facts{
 		paused:            p.local.State().Paused,
-		async:             p.term.Members.Load().Async,
+		async:             p.term.Members.Load().Mode.Async,
 		awaitsDisk:        p.awaitsDisk.Load(),
 		failoverAfter:     p.term.FailoverAfter(),
 		unresponsiveAfter: p.local.UnresponsiveAfter(),
@@ -164,13 +164,13 @@ func (p *Task) watchSpace(ctx context.Context) error {
 		if f.isImpaired() {
 			impairment = "the disk of " + p.local.Server().Data + " is full"
 		}
-		if impairment == p.local.Observed().Impairment {
+		if impairment == p.local.Observed().Health.Impairment {
 			continue
 		}
 		if impairment != "" {
 			p.local.Log().Warn("asking for a hand-over", "reason", impairment)
 		}
-		p.local.Observe(func(o *local.Observation) { o.Impairment = impairment })
+		p.local.Observe(func(o *local.Observation) { o.Health.Impairment = impairment })
 		p.term.Members.Load().Notify()
 	}
 	return ctx.Err()

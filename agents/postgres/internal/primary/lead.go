@@ -84,13 +84,13 @@ func (p *Promoter) Lead(ctx context.Context, c shard.Copy) (err error) {
 	defer p.task.callWaits.Store(false)
 	p.task.reserveSession(ctx, c)
 	if err := commitBarrier(ctx, conn, c); err != nil {
-		if c.All && ctx.Err() != nil {
+		if c.Mode.All && ctx.Err() != nil {
 			return err
 		}
 		return errors.Join(err, p.abortLead(ctx))
 	}
 	p.task.term.Established.Store(true)
-	p.local.Log().Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", conf.QuorumRule(c),
+	p.local.Log().Info("leading", "epoch", c.Epoch, "timeline", c.Server.History, "rule", conf.QuorumRule(c),
 		"took", time.Since(start).Round(time.Millisecond))
 	return nil
 }
@@ -105,7 +105,7 @@ func (p *Promoter) abortLead(ctx context.Context) error {
 // startPrimary returns a session on a primary that has the rule and the slots for c. With an in-sync set, it continues
 // after ctx has ended, until InterruptPromotion is called.
 func (p *Promoter) startPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
-	if c.All {
+	if c.Mode.All {
 		detached, cancel := context.WithCancel(context.WithoutCancel(ctx))
 		defer cancel()
 		p.promotion.Store(&promotion{epoch: c.Epoch, cancel: cancel})
@@ -158,7 +158,7 @@ func (p *Promoter) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 	if err := p.local.Initdb(ctx); err != nil {
 		return nil, err
 	}
-	if c.History > 1 { // initdb creates timeline 1, and only a promotion reaches a later one
+	if c.Server.History > 1 { // initdb creates timeline 1, and only a promotion reaches a later one
 		return p.promote(ctx, c)
 	}
 	if err := p.replication.markPrimary(c); err != nil {
@@ -219,9 +219,9 @@ func (p *Promoter) watchPrimary(c shard.Copy) *Task {
 	p.local.BeginLeadership(t.term)
 	p.local.Observe(func(o *local.Observation) {
 		o.Activity = "leading"
-		o.Held.Position.Epoch = shard.Epoch(c.History)
+		o.Held.Position.Epoch = shard.Epoch(c.Server.History)
 	})
-	p.inheritSlots(shard.Epoch(c.History))
+	p.inheritSlots(shard.Epoch(c.Server.History))
 	p.watcher.StartTask(c, t.run)
 	p.local.Calls().OnStopTask(t.reserved.Close)
 	return t
@@ -259,7 +259,7 @@ func (p *Promoter) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, e
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)
 	}
 	p.local.Data().SetLabel(c.Epoch, datadir.WorthOfLeader(c))
-	if err := p.local.Record(durable.PrimaryAdopted{Adoption: f.Adoption(c.Epoch), Async: c.Async}); err != nil {
+	if err := p.local.Record(durable.PrimaryAdopted{Adoption: f.Adoption(c.Epoch), Async: c.Mode.Async}); err != nil {
 		return nil, err
 	}
 	return p.replication.setRule(ctx, c, false /* commitsWait */)

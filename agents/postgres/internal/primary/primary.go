@@ -204,7 +204,7 @@ func (p *Task) monitor(ctx context.Context) error {
 			return v.reason
 		case v.action == warn:
 			p.local.Warnings().Set(local.TopicProblem, v.reason.Error())
-			p.term.Members.Load().Notify() // see shard.Status.FollowersOutdated
+			p.term.Members.Load().Notify() // see shard.Health.FollowersOutdated
 		case f.mayHang():
 			interval = tasks.Tick
 		}
@@ -222,7 +222,7 @@ func (p *Task) sample(ctx context.Context, conn *pgx.Conn) error {
 	p.senders.Update(func(s *[]session.Sender) { *s = senders })
 	c := p.term.Members.Load()
 	p.replication.evictOtherGroups(*c, senders)
-	quorate := c.Async || session.MajorityStreams(*c, senders, session.FindVoter)
+	quorate := c.Mode.Async || session.MajorityStreams(*c, senders, session.FindVoter)
 	if conf.QuorumRule(*c) == conf.SelfName {
 		quorate = session.FindSender(senders, conf.SelfName).Flushed > 0
 	}
@@ -258,7 +258,7 @@ func (p *Task) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy, se
 	})
 	slices.SortFunc(others, func(a, b session.Sender) int { return b.PID - a.PID }) // usually the newest first
 	excess := len(others) + len(c.Members) - 1 - limit
-	if c.All {
+	if c.Mode.All {
 		excess++ // for conf.SelfName
 	}
 	for _, s := range others[:min(max(excess, 0), len(others))] {

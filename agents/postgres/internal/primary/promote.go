@@ -46,7 +46,8 @@ func (p *Promoter) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err 
 			return nil, err
 		}
 	}
-	err = errors.Join(p.replication.markPrimary(c), p.local.WAL().ReserveTimelines(at.Epoch, shard.Epoch(c.History)))
+	timeline := shard.Epoch(c.Server.History)
+	err = errors.Join(p.replication.markPrimary(c), p.local.WAL().ReserveTimelines(at.Epoch, timeline))
 	if err != nil {
 		return nil, err
 	}
@@ -54,7 +55,7 @@ func (p *Promoter) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err 
 		return nil, fmt.Errorf("promote the server: %w", err)
 	}
 	slots := sessionsPerCopy*len(c.Members) + 1 // one for the inspector
-	if c.All {
+	if c.Mode.All {
 		slots += 2 // for watchStalls and reserveSession
 	}
 	return own.Conn, freeConnectionSlots(ctx, own.Conn, slots)
@@ -172,8 +173,8 @@ func (p *Promoter) awaitPromotion(ctx context.Context, c shard.Copy, own *sessio
 	if err != nil {
 		return context.Cause(attempt)
 	}
-	if timeline != c.History {
-		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.History)
+	if timeline != c.Server.History {
+		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.Server.History)
 	}
 	return disk.RemoveFile(p.local.Server().Path("promote"))
 }

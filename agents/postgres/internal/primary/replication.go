@@ -37,7 +37,7 @@ type replication struct {
 // markPrimary records that the server is about to lead, and sets its synchronous_standby_names (see conf.QuorumRule).
 func (r *replication) markPrimary(c shard.Copy) error {
 	r.local.Data().SetLabel(c.Epoch, datadir.WorthOfLeader(c))
-	if err := r.local.Record(durable.Promoted{Epoch: c.Epoch, Async: c.Async}); err != nil {
+	if err := r.local.Record(durable.Promoted{Epoch: c.Epoch, Async: c.Mode.Async}); err != nil {
 		return err
 	}
 	return r.local.Configure(primaryRole(c, conf.QuorumRule(c)))

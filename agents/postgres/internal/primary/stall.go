@@ -60,11 +60,11 @@ func (p *Task) watchStalls(ctx context.Context) error {
 	for interval := stallInterval; tasks.Wait(ctx, interval) == nil; {
 		c := p.term.Members.Load()
 		interval = stallInterval
-		if !c.All { // no standby can stall the commits
+		if !c.Mode.All { // no standby can stall the commits
 			interval = tasks.Aligned(tasks.Tick)
 		}
 		var sample stallSample
-		if c.All && conf.QuorumRule(*c) != conf.SelfName {
+		if c.Mode.All && conf.QuorumRule(*c) != conf.SelfName {
 			var err error
 			if sample, err = p.sampleStalls(ctx, &own); err != nil {
 				continue // this says nothing about the standbys, and the monitor reports a primary that does not answer

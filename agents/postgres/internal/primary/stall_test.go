@@ -11,7 +11,7 @@ import (
 
 func TestOnlyVoterThatHoldsUpCommitIsStalled(t *testing.T) {
 	const leader, current, slow, silent, absent, reconnecting, observer = 1, 2, 3, 4, 5, 6, 7
-	c := shard.Copy{Replica: leader, All: true}
+	c := shard.Copy{Replica: leader, Mode: shard.Mode{All: true}}
 	for replica := uint64(leader); replica <= observer; replica++ {
 		c.Members = append(c.Members, shard.Member{Replica: replica, Voter: replica != observer})
 	}

@@ -97,7 +97,7 @@ func (r *Rebuilder) fetchSegment(ctx context.Context, to server.Server, name str
 // MayUseRepository reports whether the leader can commit without this copy. If not, the database is down, and must not
 // also depend on the repository. A copy that has started to use the repository continues.
 func (r *Rebuilder) MayUseRepository(ctx context.Context) bool {
-	if r.local.Repository() == nil || r.copy.Upstream != "" {
+	if r.local.Repository() == nil || r.copy.Mode.Upstream != "" {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
@@ -105,7 +105,7 @@ func (r *Rebuilder) MayUseRepository(ctx context.Context) bool {
 	c := *r.local.LatestCopy()
 	c.Replica = c.Leader.Replica
 	senders, err := session.QuerySenders(ctx, r.leader.Session.Conn)
-	return r.local.State().Origin == durable.FromBackup || r.fetched.to != 0 || c.All ||
+	return r.local.State().Origin == durable.FromBackup || r.fetched.to != 0 || c.Mode.All ||
 		err == nil && session.MajorityStreams(c, senders, session.FindVoter)
 }
 

@@ -33,7 +33,7 @@ type donation struct {
 // until the copy is whole, so the caller falls back to the leader whatever is wrong with the standby.
 func (r *Rebuilder) cloneStandby(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) bool {
 	hasTried := r.clones.usedDonor || r.local.State().Origin == durable.FromStandby
-	if r.copy.Upstream != "" || !r.leader.Source.Managed || hasTried {
+	if r.copy.Mode.Upstream != "" || !r.leader.Source.Managed || hasTried {
 		return false
 	}
 	err := r.copyDonor(ctx, to, all, rate)

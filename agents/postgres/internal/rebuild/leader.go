@@ -173,7 +173,7 @@ func (l *Leader) Inspect(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
-	foreign := l.copy.Upstream != ""
+	foreign := l.copy.Mode.Upstream != ""
 	if foreign {
 		if err := l.prepareUpstream(ctx, conn); err != nil {
 			return err
@@ -225,7 +225,7 @@ func (l *Leader) LacksWAL(ctx context.Context, lsn uint64) (gone bool) {
 
 // Slot returns the name of the copy's slot on the server that it streams from.
 func (l *Leader) Slot() string {
-	if l.copy.Upstream != "" {
+	if l.copy.Mode.Upstream != "" {
 		return l.local.UpstreamSlot()
 	}
 	return conf.SlotName(l.copy.Replica)

@@ -150,7 +150,7 @@ func (r *Rebuilder) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 // SetAside saves the WAL that a rewind discards, if it may contain acknowledged commits. That WAL runs from the LSN of
 // the fork to the copy's position, and may span several timelines. If all of it was saved, the data is redundant.
 func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
-	if !r.copy.Async && r.local.State().Upstream == "" && r.local.Data().Check(r.local.ProveRedundant) == nil {
+	if !r.copy.Mode.Async && r.local.State().Upstream == "" && r.local.Data().Check(r.local.ProveRedundant) == nil {
 		return nil
 	}
 	dir := r.local.KeptWALDir(at)
@@ -163,7 +163,7 @@ func (r *Rebuilder) SetAside(from uint64, at shard.Position) error {
 	}
 	r.local.Observe(func(o *local.Observation) {
 		o.SetAsideDir = dir
-		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump",
+		o.Divergence.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump",
 			wal.FormatLSN(from), wal.FormatLSN(at.Offset), at.Epoch, dir)
 	})
 	r.copy.Notify()

@@ -18,7 +18,7 @@ func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
 	const size = 0x100 // the size of a WAL segment
 	s := &Rebuilder{
 		local: localtest.New(t, durable.State{}),
-		copy:  shard.Copy{Async: true, Notify: func() {}},
+		copy:  shard.Copy{Mode: shard.Mode{Async: true}, Notify: func() {}},
 	}
 	discarded := []string{
 		"000000020000000000000002", "000000020000000000000003", "00000003.history",
@@ -41,7 +41,10 @@ func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
 func TestDataIsRedundantOnlyIfAllDiscardedWALWasSaved(t *testing.T) {
 	const size = 0x100
 	for first, want := range map[int]bool{2: true, 3: false} {
-		s := &Rebuilder{local: localtest.New(t, durable.State{}), copy: shard.Copy{Async: true, Notify: func() {}}}
+		s := &Rebuilder{
+			local: localtest.New(t, durable.State{}),
+			copy:  shard.Copy{Mode: shard.Mode{Async: true}, Notify: func() {}},
+		}
 		server := s.local.Server()
 		err := errors.Join(os.Mkdir(server.Path("pg_wal"), 0o700), os.Mkdir(server.Path("pg_replslot"), 0o700))
 		for segment := first; segment <= 4; segment++ {

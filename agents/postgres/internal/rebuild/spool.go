@@ -15,7 +15,7 @@ import (
 // FollowArchive copies the leader's wal.ArchiveProgress, and spools the segments that only a standby can archive. Call
 // it regularly, and before the copy discards its WAL. A failure is no reason to keep the copy from following.
 func (r *Rebuilder) FollowArchive(ctx context.Context) {
-	if !r.archive.IsInUse() || r.copy.Upstream != "" {
+	if !r.archive.IsInUse() || r.copy.Mode.Upstream != "" {
 		return
 	}
 	if st := r.local.State(); !st.HasData() || st.SystemID != r.leader.Source.SystemID {
@@ -44,7 +44,7 @@ func (r *Rebuilder) copyProgress(ctx context.Context) error {
 			return err
 		}
 	}
-	end := max(r.leader.Source.Flushed, r.local.Observed().Held.Heard.Offset)
+	end := max(r.leader.Source.Flushed, r.local.Observed().Held.Async.Heard.Offset)
 	return errors.Join(r.local.WAL().WriteProgress(*p), r.archive.KeepUnarchived(*p, end))
 }
 

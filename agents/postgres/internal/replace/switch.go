@@ -131,7 +131,7 @@ func (r *Replacer) forgetServer() {
 	dir := r.local.Server().RealPath() + suffix
 	if suffix != "" && suffix != datadir.OldSuffix {
 		r.local.Observe(func(o *local.Observation) {
-			o.SetAside = "the former data is in " + dir
+			o.Divergence.SetAside = "the former data is in " + dir
 			o.SetAsideDir = dir
 		})
 	}

@@ -109,8 +109,8 @@ func (u *upgrade) checkCopy() error {
 	case u.clonesLater():
 	case !u.local.IsHealthy():
 		return fmt.Errorf("the server neither leads nor streams: see cairn shard show %s", u.local.Name())
-	case status.Obstacle != "":
-		return errors.New(status.Obstacle)
+	case status.Health.Obstacle != "":
+		return errors.New(status.Health.Obstacle)
 	case archived != nil && archived.Failure != "": // afterwards, it accepts only WAL of the new version
 		return fmt.Errorf("repair the archive first: %s", archived.Failure)
 	}

@@ -115,7 +115,7 @@ func (v *Verifier) start(area drill.Area, target string) (refusal string) {
 	}
 	t := &testRestore{area: area, step: &step{}} // without replicas, the local copy is the source
 	if c := r.local.LatestCopy(); c != nil {
-		t.step.History = c.History
+		t.step.History = c.Server.History
 	}
 	restore := v.newRestore(t.step)
 	restore.target = restoreTarget{lsn: wal.ParseLSN(target)}

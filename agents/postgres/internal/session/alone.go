@@ -32,10 +32,10 @@ func (s *SelfStandby) Update(d *Dialer, c shard.Copy) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	alone, acknowledging := conf.QuorumRule(c) == conf.SelfName, s.needed == nil
-	if !c.All || acknowledging && !alone {
+	if !c.Mode.All || acknowledging && !alone {
 		s.stopLocked()
 	}
-	if c.All && s.cancel == nil {
+	if c.Mode.All && s.cancel == nil {
 		ctx, cancel := context.WithCancel(context.Background())
 		s.cancel = cancel
 		s.needed = make(chan struct{})

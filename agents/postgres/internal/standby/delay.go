@@ -177,7 +177,7 @@ func (s *task) observeDelayed(ctx context.Context) error {
 		o.Starts = 0
 		o.Lag = max(0, int64(s.leader.Source.Flushed-replayed))
 		o.Held.Position = shard.Position{Epoch: s.leader.Source.Timeline, Offset: sender.Flushed}
-		o.Held.Heard = shard.Position{Epoch: s.leader.Source.Timeline, Offset: s.leader.Source.Flushed}
+		o.Held.Async.Heard = shard.Position{Epoch: s.leader.Source.Timeline, Offset: s.leader.Source.Flushed}
 	})
 	return nil
 }

@@ -49,7 +49,7 @@ func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
 	if err := f.local.Accept(ctx, c.Epoch); err != nil {
 		return err
 	}
-	err := f.local.Record(durable.FollowBegan{Lost: c.Lost, Stamp: c.Stamp, Upstream: c.Upstream})
+	err := f.local.Record(durable.FollowBegan{Lost: c.Lost, Stamp: c.Stamp, Upstream: c.Mode.Upstream})
 	if err != nil {
 		return err
 	}
@@ -66,7 +66,7 @@ func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
 		afterFailover: fenced,
 	}
 	s.session.Open = func(ctx context.Context) (*pgx.Conn, error) { return f.local.Dialer().Connect(ctx) }
-	f.local.Observe(func(o *local.Observation) { o.UpstreamRunning = c.Upstream != "" })
+	f.local.Observe(func(o *local.Observation) { o.Upstream.Running = c.Mode.Upstream != "" })
 	f.watcher.StartTask(c, s.run)
 	return nil
 }

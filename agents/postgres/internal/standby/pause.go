@@ -40,7 +40,7 @@ func (s *task) awaitResume(ctx context.Context) error {
 		s.neededSince = time.Time{}
 		return nil
 	}
-	if s.copy.Upstream != "" { // no commit waits for this copy
+	if s.copy.Mode.Upstream != "" { // no commit waits for this copy
 		return checks.ErrReplayPaused
 	}
 	senders, err := session.QuerySenders(ctx, s.leader.Session.Conn)

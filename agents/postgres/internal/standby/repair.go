@@ -33,7 +33,7 @@ func (s *task) repair(ctx context.Context) error {
 		state:       s.local.State(),
 		epoch:       s.copy.Epoch,
 		leader:      s.leader.Source,
-		foreign:     s.copy.Upstream != "",
+		foreign:     s.copy.Mode.Upstream != "",
 		adoptable:   s.local.Adopts() && !s.local.State().HasData() && !disk.IsEmpty(s.local.Server().Data),
 		restarted:   !s.local.StartedAt().Before(s.started),
 		leaderLacks: map[uint64]bool{},

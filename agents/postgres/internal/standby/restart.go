@@ -148,7 +148,7 @@ func (s *task) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool) (
 		return false, err
 	}
 	// No commit of a foreign primary waits for this standby.
-	if !wanted || s.local.IsObserver() || s.copy.Upstream != "" {
+	if !wanted || s.local.IsObserver() || s.copy.Mode.Upstream != "" {
 		return wanted, nil
 	}
 	if err := leader.QueryRow(ctx, "select pg_try_advisory_lock(hashtext('cairn-postgres restart'))").

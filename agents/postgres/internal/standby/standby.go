@@ -47,12 +47,12 @@ func (s *task) run(ctx context.Context) error {
 	defer s.leader.Session.Close()
 	stopTrimming := s.trimWAL(ctx)
 	defer stopTrimming()
-	if s.copy.Upstream != "" {
+	if s.copy.Mode.Upstream != "" {
 		var watcher sync.WaitGroup
 		defer watcher.Wait()
 		watch, cancel := context.WithCancel(ctx)
 		defer cancel()
-		watcher.Go(func() { s.watchUpstream(watch, s.copy.Upstream) })
+		watcher.Go(func() { s.watchUpstream(watch, s.copy.Mode.Upstream) })
 	}
 	for since, previous := time.Now(), rebuild.InProgress(""); ; {
 		err := s.step(ctx)
@@ -210,7 +210,7 @@ func (s *task) observeStreaming(ctx context.Context) bool {
 			}
 			// A receiver starts at the beginning of a segment, and reports that until the leader has sent new WAL.
 			o.Held.Position = shard.Position{Epoch: r.Timeline, Offset: max(r.Flushed, r.Replayed)}
-			o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: r.Heard}
+			o.Held.Async.Heard = shard.Position{Epoch: r.Timeline, Offset: r.Heard}
 		}
 	})
 	return streaming
@@ -244,8 +244,8 @@ func (s *task) onStreaming(ctx context.Context) error {
 		return errors.Join(rebuild.InProgress("connecting"), s.local.Dirs().RemoveOldData())
 	}
 	s.local.Warnings().Clear(local.TopicProblem)
-	if st := s.local.State(); st.IsUnverified() || st.Upstream != s.copy.Upstream {
-		err := s.local.Record(durable.Streamed{Upstream: s.copy.Upstream})
+	if st := s.local.State(); st.IsUnverified() || st.Upstream != s.copy.Mode.Upstream {
+		err := s.local.Record(durable.Streamed{Upstream: s.copy.Mode.Upstream})
 		if err := errors.Join(err, s.local.Reconfigure()); err != nil {
 			return tasks.AsRefusal(err)
 		}

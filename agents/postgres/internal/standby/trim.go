@@ -172,7 +172,7 @@ func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
 // checkpointLeader returns the LSN of a new checkpoint of the primary, or 0 for a foreign primary, which the agent
 // does not burden.
 func (t *walTrimmer) checkpointLeader(ctx context.Context) (lsn uint64, _ error) {
-	if t.copy.Upstream != "" {
+	if t.copy.Mode.Upstream != "" {
 		return 0, nil
 	}
 	conn, err := t.local.Dialer().ConnectPeer(ctx, t.copy.Leader.Endpoint)

@@ -13,7 +13,7 @@ import (
 
 // Following a foreign primary
 //
-// If shard.Copy.Upstream is set, the copy is an ordinary standby whose leader has no agent. So the copy creates its own
+// If shard.Mode.Upstream is set, the copy is an ordinary standby whose leader has no agent. So the copy creates its own
 // slot there, and finds out for Cairn whether a promotion is safe. It logs in as server.AgentRole, which the operator
 // has created on that primary.
 
@@ -39,10 +39,10 @@ func (f *Follower) DropUpstreamSlot(ctx context.Context, upstream string) {
 	}
 }
 
-// watchUpstream keeps Status.UpstreamRunning and UpstreamShutDown up to date until ctx ends. It reports that the
-// primary has stopped only together with the position that the copy had afterwards.
+// watchUpstream keeps Status.Upstream up to date until ctx ends. It reports that the primary has stopped only together
+// with the position that the copy had afterwards.
 func (s *task) watchUpstream(ctx context.Context, upstream string) {
-	defer s.local.Observe(func(o *local.Observation) { o.UpstreamRunning, o.ShutDownAt = false, 0 })
+	defer s.local.Observe(func(o *local.Observation) { o.Upstream.Running, o.ShutDownAt = false, 0 })
 	var end shard.Position // of the WAL, when it was last read
 	var shutDownAt uint64
 	for tasks.Wait(ctx, tasks.Tick) == nil {
@@ -55,7 +55,7 @@ func (s *task) watchUpstream(ctx context.Context, upstream string) {
 				shutDownAt = at.Offset
 			}
 		}
-		s.local.Observe(func(o *local.Observation) { o.UpstreamRunning, o.ShutDownAt = running, shutDownAt })
+		s.local.Observe(func(o *local.Observation) { o.Upstream.Running, o.ShutDownAt = running, shutDownAt })
 		if running && s.local.State().Phase != durable.Whole {
 			_ = tasks.Wait(ctx, local.ProbeInterval) // a clone may take hours, and each probe is a login
 		}

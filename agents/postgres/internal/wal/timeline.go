@@ -18,8 +18,8 @@ import (
 //
 // A position is a timeline and an LSN. PostgreSQL does not keep timelines unique: two standbys that are promoted
 // independently choose the same number, and neither replication nor pg_rewind notices. So each leader uses the timeline
-// that Cairn has assigned to it in shard.Copy.History. A promotion takes the first number without a history file, and
-// the agent fills the numbers below with placeholders.
+// that Cairn has assigned to it in shard.ServerInfo.History. A promotion takes the first number without a history file,
+// and the agent fills the numbers below with placeholders.
 
 // Placeholder is the history of a timeline that was never used. No server can follow it, because it forks before the
 // first record.
