@@ -127,6 +127,10 @@ func TestOnlyCopyStartsAfterFailedDropOfTablespace(t *testing.T) {
 	p.Kill()
 	// The statement ends at the first entry that is not empty, so the order of the directory decides about the stamp.
 	p.byHand("find", location, "-name", "pgsql_tmp.cairn-stamp-*", "-delete")
+	// The copy has no extended attributes, like a volume on NFS version 3.
+	p.byHand("cp", "-r", "--preserve=mode", "--no-preserve=xattr", location, location+".copy")
+	p.byHand("rm", "-r", location)
+	p.byHand("mv", location+".copy", location)
 	p.start()
 	p.awaitValue("select v from t where not pg_is_in_recovery()", "a")
 }

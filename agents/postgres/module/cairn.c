@@ -18,6 +18,8 @@
 #include "access/transam.h"
 #include "access/xact.h"
 #include "access/xlog.h"
+#include "catalog/objectaccess.h"
+#include "catalog/pg_tablespace_d.h"
 #include "executor/executor.h"
 #include "fmgr.h"
 #include "libpq/auth.h"
@@ -62,6 +64,9 @@ void _PG_init(void);
 #define PARAMETERS_LOCK_FILE "pg_replslot/postgresql.auto.conf.lock"
 #define PARAMETERS_LOCK_POLL_US 5000
 
+/* This file tells the agent that DROP TABLESPACE may have removed a stamp (agents/postgres/internal/local/volumes.go). */
+#define DROP_MARKER_FORMAT "pg_replslot/cairn-stamp-%u.drop"
+
 static char *lease_file; /* empty: the server is not managed */
 static int shard;
 static bool unverified;
@@ -77,6 +82,7 @@ static bool poll_is_replicated; /* the standbys have all WAL that the present po
 static ClientAuthentication_hook_type next_login;
 static ExecutorRun_hook_type next_run;
 static ProcessUtility_hook_type next_utility;
+static object_access_hook_type next_object_access;
 static const PQcommMethods *next_methods;
 static PQcommMethods sender_methods;
 
@@ -448,6 +454,30 @@ check_tablespace(const char *location)
 						"All copies must be up."));
 }
 
+/*
+ * DROP TABLESPACE removes empty directories, such as the agent's stamp, until it finds one that has files, and then fails.
+ * Without the marker, the agent would take the tablespace for an old image after a crash, and would not start the server.
+ * The server calls this hook after it has checked the privileges, and before it removes anything.
+ */
+static void
+on_object_access(ObjectAccessType access, Oid catalog, Oid object, int column, void *arg)
+{
+	char *marker;
+	int fd;
+
+	if (next_object_access)
+		next_object_access(access, catalog, object, column, arg);
+	if (access != OAT_DROP || catalog != TableSpaceRelationId)
+		return;
+	marker = psprintf(DROP_MARKER_FORMAT, object);
+	fd = OpenTransientFile(marker, O_WRONLY | O_CREAT);
+	if (fd < 0)
+		ereport(ERROR, errcode_for_file_access(), errmsg("could not create file \"%s\": %m", marker));
+	CloseTransientFile(fd);
+	fsync_fname(marker, false);
+	fsync_fname("pg_replslot", true);
+}
+
 static void
 on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityContext context, ParamListInfo params, QueryEnvironment *env,
 		   DestReceiver *dest, QueryCompletion *completion)
@@ -496,6 +526,8 @@ _PG_init(void)
 	ExecutorRun_hook = on_run;
 	next_utility = ProcessUtility_hook;
 	ProcessUtility_hook = on_utility;
+	next_object_access = object_access_hook;
+	object_access_hook = on_object_access;
 	RegisterXactCallback(on_transaction, NULL);
 	RegisterSubXactCallback(on_subtransaction, NULL);
 	CacheRegisterSyscacheCallback(AMOID, on_cache_reset, (Datum) 0); /* any cache that rarely changes will do */

@@ -12,8 +12,6 @@ import (
 	"strings"
 	"syscall"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
@@ -29,29 +27,28 @@ import (
 //
 //	VOLUME/pgsql_tmp.cairn-stamp-STAMP ──▶ data/pg_replslot/cairn-stamp-NAME
 //
-// Invariant: the stamp of a volume includes its record. A volume that has a record but no stamp is thus an image from
-// before its first stamp. Clones and rewinds lose the records, and the first stamp after them creates new ones.
+// Invariant: the stamp of a volume includes its record, unless DROP TABLESPACE has removed the stamp. Any other volume
+// that has a record but no stamp is thus an image from before its first stamp. Clones and rewinds lose the records, and
+// the first stamp after them creates new ones.
 
 // volumeStampPrefix starts the name of an empty directory, which ends with the stamp. DROP TABLESPACE removes such a
 // directory, but would fail at a file. PostgreSQL's tools copy no name that starts with pgsql_tmp.
 const volumeStampPrefix = "pgsql_tmp.cairn-stamp-"
 
-// stampAttribute is the extended attribute in which the directory of a tablespace repeats its stamp. A DROP TABLESPACE
-// that fails may remove the stamp, but leaves the attribute. The attribute alone would not do, because some file
-// systems have none, and rsync -a does not copy them.
-const stampAttribute = "user.cairn.stamp"
+// dropMarkerSuffix follows the name of a record in the name of an empty file. The server's module creates that file,
+// durably, before DROP TABLESPACE removes anything (module/cairn.c). A drop that fails may have removed the stamp.
+const dropMarkerSuffix = ".drop"
 
 // volume is a directory of a server that is outside its data directory.
 type volume struct {
-	dir          string
-	record       stampFile // its name ends with "wal", or with the OID of the tablespace
-	isTablespace bool
+	dir    string
+	record stampFile // its name ends with "wal", or with the OID of the tablespace
 }
 
 func volumesOf(s server.Server) (all []volume) {
 	add := func(name, dir string) {
 		record := stampFile(s.Path(stampPath + "-" + name))
-		all = append(all, volume{dir: dir, record: record, isTablespace: name != "wal"})
+		all = append(all, volume{dir: dir, record: record})
 	}
 	for _, link := range s.TablespaceLinks() {
 		add(filepath.Base(link.Path), filepath.Join(link.Location, s.VersionDir()))
@@ -67,6 +64,7 @@ func volumesOf(s server.Server) (all []volume) {
 }
 
 // checkVolumes returns a refusal unless the WAL and the tablespaces of a stopped server belong to its data directory.
+// It deletes the drop markers of the tablespaces that have a stamp again.
 //
 // It does not wait for stampVolumes, which may hang. So it can miss a stamp that is being renamed, until the next try.
 func (in *Instance) checkVolumes() error {
@@ -76,6 +74,12 @@ func (in *Instance) checkVolumes() error {
 			return err
 		}
 		if err := v.check(stamps); err != nil {
+			return err
+		}
+		if stamps.present == 0 {
+			continue
+		}
+		if err := disk.RemoveFile(v.dropMarker()); err != nil {
 			return err
 		}
 	}
@@ -95,8 +99,7 @@ func (in *Instance) stampVolumes() error {
 		if err != nil {
 			return err
 		}
-		// A running server has passed the check. A DROP TABLESPACE may since have removed the stamp, where the file
-		// system has no extended attributes.
+		// A running server has passed the check. It may since have replayed a DROP TABLESPACE, which leaves no marker.
 		if err := v.check(stamps); err != nil && (stamps.present != 0 || !in.server.Running()) {
 			return err
 		}
@@ -111,8 +114,13 @@ func (in *Instance) stampVolumes() error {
 	return nil
 }
 
-// volumeStamps are the stamp of a volume and its record. Each is 0 if it is missing.
-type volumeStamps struct{ present, recorded shard.Stamp }
+// volumeStamps are the stamp of a volume and its record.
+type volumeStamps struct {
+	present, recorded shard.Stamp // 0 if missing
+	removedByDrop     bool        // a DROP TABLESPACE that failed explains why the stamp is missing
+}
+
+func (v volume) dropMarker() string { return string(v.record) + dropMarkerSuffix }
 
 // read returns a refusal if the volume is missing.
 func (v volume) read() (volumeStamps, error) {
@@ -127,35 +135,18 @@ func (v volume) read() (volumeStamps, error) {
 	for _, e := range entries {
 		digits, isStamp := strings.CutPrefix(e.Name(), volumeStampPrefix)
 		if present, err := strconv.ParseUint(digits, 16, 63); isStamp && err == nil {
-			return volumeStamps{shard.Stamp(present), recorded}, nil
+			return volumeStamps{present: shard.Stamp(present), recorded: recorded}, nil
 		}
 	}
-	// A failed drop leaves other entries. Without a record, a rewind has removed the stamp, and a new series starts.
-	if len(entries) > 0 && recorded != 0 {
-		return volumeStamps{v.readAttribute(), recorded}, err
-	}
-	return volumeStamps{recorded: recorded}, err
-}
-
-// readAttribute returns the stamp in stampAttribute, or 0 if there is none.
-func (v volume) readAttribute() shard.Stamp {
-	var digits [16]byte
-	n, err := unix.Getxattr(v.dir, stampAttribute, digits[:])
-	if err != nil {
-		return 0
-	}
-	stamp, err := strconv.ParseUint(string(digits[:n]), 16, 63)
-	if err != nil {
-		return 0
-	}
-	return shard.Stamp(stamp)
+	// A drop fails only if the tablespace has other entries.
+	return volumeStamps{recorded: recorded, removedByDrop: len(entries) > 0 && disk.Exists(v.dropMarker())}, err
 }
 
 // check returns a refusal unless the stamp of the volume includes its record. Either side may be the outdated one: a
 // rewind starts a new series of stamps, which does not include the record in an earlier image of the data directory.
 // That image can have pages whose WAL the rewind has removed, so it must not start either.
 func (v volume) check(stamps volumeStamps) error {
-	if stamps.present.Includes(stamps.recorded) {
+	if stamps.present.Includes(stamps.recorded) || stamps.removedByDrop {
 		return nil
 	}
 	return tasks.Refuse("%s does not match the data directory, as if one of them was restored from a snapshot: "+
@@ -173,10 +164,6 @@ func (v volume) write(present, next shard.Stamp) error {
 	}
 	if err != nil {
 		return err
-	}
-	if v.isTablespace {
-		digits := strconv.FormatUint(uint64(next), 16)
-		_ = unix.Setxattr(v.dir, stampAttribute, []byte(digits), 0 /* flags */) // some file systems have none
 	}
 	return disk.SyncDir(v.dir)
 }

@@ -6,8 +6,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-
-	"golang.org/x/sys/unix"
 )
 
 func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
@@ -80,29 +78,42 @@ func TestServerStartsAfterFailedDropOfTablespace(t *testing.T) {
 	must(t, os.MkdirAll(database, 0o700))
 	must(t, os.Mkdir(in.server.Path("pg_tblspc"), 0o700))
 	must(t, os.Symlink(location, in.server.Path("pg_tblspc/16384")))
-	if err := unix.Setxattr(location, stampAttribute, []byte("0"), 0 /* flags */); err != nil {
-		t.Skip("SKIPPED: needs a TMPDIR with extended attributes:", err)
-	}
-	v := volumesOf(in.server)[0]
-	stampAndDrop := func() {
+	removeStamp := func() {
 		t.Helper()
-		must(t, in.stampVolumes())
 		must(t, exec.Command("find", dir, "-name", volumeStampPrefix+"*", "-delete").Run())
 	}
-	for range 2 { // the second round continues from the attribute
-		stampAndDrop()
-		must(t, in.checkVolumes())
+	failToDrop := func() {
+		t.Helper()
+		must(t, os.WriteFile(in.server.Path("pg_replslot/cairn-stamp-16384.drop"), nil, 0o600)) // as the module does
+		removeStamp()
 	}
-
-	recorded, err := v.record.read()
+	wantRefusal := func(volume string) {
+		t.Helper()
+		if in.checkVolumes() == nil {
+			t.Errorf("%s was accepted, want a refusal", volume)
+		}
+	}
+	must(t, in.stampVolumes())
+	v := volumesOf(in.server)[0]
+	first, err := v.read()
 	must(t, err)
-	must(t, v.record.write(recorded+1))
-	if in.checkVolumes() == nil {
-		t.Error("an image from right after an earlier drop was accepted")
-	}
-	must(t, v.record.write(recorded))
+
+	failToDrop()
+	must(t, in.checkVolumes())
+	must(t, in.checkVolumes()) // the server has crashed again
+	must(t, in.stampVolumes())
+
+	failToDrop()
+	must(t, v.write(0, first.present))
+	wantRefusal("an image with an older stamp")
+
+	failToDrop()
 	must(t, os.Remove(database))
-	if in.checkVolumes() == nil {
-		t.Error("a tablespace whose files were deleted was accepted")
-	}
+	wantRefusal("a tablespace whose files were deleted")
+	must(t, os.Mkdir(database, 0o700))
+
+	must(t, in.stampVolumes())
+	must(t, in.checkVolumes())
+	removeStamp()
+	wantRefusal("an image without a stamp, after a start with the new stamp,")
 }
