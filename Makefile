@@ -105,8 +105,8 @@ FOUR_AT_ONCE = $(if $(filter 2 3,$(shell nproc 2>/dev/null)),-p 4)
 GO_TEST      = GOGC=300 go test -vet=off $(FOUR_AT_ONCE) $(TEST_FLAGS)
 test.default = $(GO_TEST) -short $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
 # With -short, searches try fewer seeds or are skipped. This suite runs their packages in full.
-test.long = $(GO_TEST) -timeout 30m $$(grep -rl --include='*_test.go' 'testing.Short()' . | sed 's|/[^/]*$$||' | \
-	sort -u | grep -vE '/($(NOT_TESTED))$$')
+test.long = $(GO_TEST) -timeout 1h $$(grep -rl --include='*_test.go' 'testing.Short()' $(or $(PACKAGES),.) | \
+	sed 's|/[^/]*$$||' | sort -u | grep -vE '/($(NOT_TESTED))$$')
 test.properties = tools/properties.sh 3
 # The abstract models check designs, and share no code with the product.
 test.designs = $(GO_TEST) ./linearizability/designs/...
@@ -128,8 +128,9 @@ test: ## run each package's tests; SUITE=long, properties, designs, race, invari
 	$(suite)
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
-E2E = go test -count=1 -timeout $(if $(filter -real,$(E2E_FLAGS)),2h,25m) ./node/e2e $(TEST_FLAGS) $(E2E_FLAGS)
+E2E = go test -count=1 -timeout $(if $(filter -real,$(E2E_FLAGS)),2h,1h) ./node/e2e $(TEST_FLAGS) $(E2E_FLAGS)
 e2e.default    = $(E2E) && .ci/session && .ci/session-services
+e2e.virtual    = $(E2E) -run TestInVirtualTime
 e2e.rollouts   = $(E2E) -v -run 'Test(Rollouts|Upgrade)\w+UnderLoad' -rollouts
 e2e.outage     = $(E2E) -v -run TestInVirtualTime/TestServesWithoutSys -sys-outage=1h
 e2e.endurance  = $(E2E) -v -run TestInVirtualTime -timeout 2h -endurance=48h
@@ -170,17 +171,15 @@ test-servers.states = go test -tags servers -count=1 -p 1 -parallel 4 -timeout 2
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey)
 test-servers.endurance = go test -tags servers -count=1 -timeout 0 -v -run '^TestEndurance$$' \
 	$(or $(PACKAGES),./agents/postgres ./agents/valkey) -endurance $(or $(FOR),2h) $(FAULT_FLAGS)
-# These tests reach each hook of the two C modules.
-MODULE_TESTS := TestModule TestNoScriptOrTransactionIsHalfApplied TestSwitchoverLosesNothing \
-	TestHandOverAndFailover TestWokenPrimaryRefusesReads TestSessionsOutlastPauseOfNode TestCancelledCommitStaysInvisible \
-	TestCommitPreparedIsNotRefused TestCommitStaysInvisibleWhenPostmasterDies TestSubscriptionLosesNoRowInFailover \
-	TestPrimaryWithoutLeaseCommitsNothingOutside TestLogicalConsumerGetsNoDiscardedCommit TestPollOfLogicalSlot \
-	TestAgentKeepsConcurrentAlterSystem TestTablespaces
-test-servers.sanitizers = go test -tags servers -count=1 -p 1 -timeout 1h -v -exec $(CURDIR)/tools/sanitize.sh \
-	-run '$(or $(value RUN),^($(subst $() ,|,$(MODULE_TESTS))))' $(or $(PACKAGES),./agents/valkey ./agents/postgres)
+# These suites run the tests that have the mark //test:SUITE. Those for the sanitizers reach each hook of the C modules.
+MARKED = tools/test-marked.sh $(SUITE)
+test-servers.ci              = $(MARKED) -parallel 3
+test-servers.ci-faults       = $(MARKED) -parallel 3
+test-servers.newest-postgres = $(MARKED) -parallel 3 -postgres newest
+test-servers.sanitizers      = $(MARKED) -exec $(CURDIR)/tools/sanitize.sh
 
 .PHONY: test-servers
-test-servers: ## test the agents with real servers (over an hour; select with RUN, POSTGRES=18, TLS=on); SUITE=faults, states, endurance or sanitizers
+test-servers: ## test the agents with real servers (over an hour; select with RUN, POSTGRES=18, TLS=on); SUITE=ci, faults, states, endurance or sanitizers
 	$(suite) | grep --line-buffered -v '^=== '
 
 ##@ Search for bugs

@@ -27,6 +27,7 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
+//test:ci
 func TestCairnManagesMembers(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)

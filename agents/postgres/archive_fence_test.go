@@ -31,6 +31,7 @@ func (m *machine) archiveForeignTimeline(segments int) {
 	plain.Kill()
 }
 
+//test:ci
 func TestServerPromotedByHandDoesNotArchive(t *testing.T) {
 	for name, configure := range map[string]func(*machine){
 		"repository": withRepository,
@@ -72,6 +73,7 @@ func TestServerPromotedByHandDoesNotArchive(t *testing.T) {
 	}
 }
 
+//test:ci
 func TestRestoreIgnoresForeignTimeline(t *testing.T) {
 	c, m := startAlone(t, withRepository)
 	m.backUp()
@@ -124,6 +126,8 @@ func TestArchiveOutlastsFailoverToForeignTimeline(t *testing.T) {
 }
 
 // The tool reports success for segments that it drops, as pgBackRest does with archive-push-queue-max.
+//
+//test:ci
 func TestRestoreToLatestRefusesShortArchive(t *testing.T) {
 	c, m := startAlone(t, func(m *machine) {
 		withCommands(m)

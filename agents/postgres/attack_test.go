@@ -44,6 +44,8 @@ type attacker struct {
 // TestAttackersStayWithinThreatModel tries the threat model of docs/how-to/security.md. The separation of the Unix
 // users comes from the package, so checkAttacks in tools/release attacks it. TestNoCallMissesItsCheck in package node
 // makes every call that a viewer must not make.
+//
+//test:ci
 func TestAttackersStayWithinThreatModel(t *testing.T) {
 	c := startShop(t, func(m *machine) {
 		m.parameters["shared_preload_libraries"] = "pg_stat_statements"

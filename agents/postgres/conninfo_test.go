@@ -47,6 +47,7 @@ func (c *cluster) documentedOptions(pattern *regexp.Regexp) map[string]string {
 	return found
 }
 
+//test:ci
 func TestDocumentedConnectionStringsFindPrimary(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()

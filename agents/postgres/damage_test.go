@@ -48,6 +48,7 @@ func (c *cluster) backups() (names []string) {
 	return names
 }
 
+//test:ci
 func TestDamageIsReportedAndDoesNotSpread(t *testing.T) {
 	c := startCluster(t, func(m *machine) {
 		withRepository(m)
@@ -123,6 +124,7 @@ func (c *cluster) failOverToDamagedCopy() (old, damaged *machine, file string) {
 	return old, damaged, file
 }
 
+//test:ci
 func TestRewindDoesNotCopyDamage(t *testing.T) {
 	c := startCluster(t, nil)
 	old, _, file := c.failOverToDamagedCopy()
@@ -190,6 +192,8 @@ func TestDrillDoesNotPassWithoutChecksums(t *testing.T) {
 }
 
 // These statements destroy files before they commit, so a replay that stops only at their commit goes too far.
+//
+//test:ci
 func TestRestoreToJustBeforeDrop(t *testing.T) {
 	c, m := startAlone(t, withRepository)
 	m.byHand("mkdir", m.ownDir("volume")+"/fast")

@@ -103,6 +103,7 @@ func (c *cluster) asShop(statements ...string) (string, error) {
 	return query(conn, statements...)
 }
 
+//test:ci
 func TestApplyCreatesSecureDatabase(t *testing.T) {
 	c := startShop(t, func(m *machine) { delete(m.parameters, "shared_buffers") })
 	primary := c.healthy()
@@ -279,6 +280,8 @@ func TestTLSTurnsOnAndRotatesUnderLoad(t *testing.T) {
 }
 
 // A standby's connection string must stop working when it follows another primary, even before it has reloaded.
+//
+//test:ci
 func TestReceiverCannotLogInToFormerPrimary(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.cluster.Secure, m.cluster.tls = true, "on" })
 	former := c.healthy()

@@ -104,6 +104,7 @@ func (d *hangingDisk) wantFailover(warnings ...string) (next *machine) {
 	return next
 }
 
+//test:ci
 func TestHungDiskCausesFailover(t *testing.T) {
 	d := newHangingDisk(t, "pg/0")
 	c := startCluster(t, d.attach)
@@ -153,6 +154,7 @@ func TestStandbyWithSlowDiskLeavesSet(t *testing.T) {
 	c.awaitPair()
 }
 
+//test:ci
 func TestHungDiskIsOutwaitedUnlessTransferIsForced(t *testing.T) {
 	d := newHangingDisk(t, "pg/0")
 	c := startCluster(t, d.attach)

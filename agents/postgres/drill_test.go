@@ -41,6 +41,7 @@ func (c *cluster) findInRepository(pattern string) string {
 	return paths[0]
 }
 
+//test:ci
 func TestDrillFindsDamagedBackup(t *testing.T) {
 	c := startCluster(t, func(m *machine) {
 		m.cluster.Secure = true

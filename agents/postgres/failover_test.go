@@ -29,6 +29,9 @@ func (c *cluster) wantRefused(what string, err error) {
 	}
 }
 
+//test:ci
+//test:newest-postgres
+//test:sanitizers
 func TestHandOverAndFailover(t *testing.T) {
 	c := startCluster(t, nil)
 	libpq := func(sql string) {
@@ -86,6 +89,8 @@ func TestHandOverAndFailover(t *testing.T) {
 }
 
 // A clone reconnects under another name when it is complete. A load balancer must not see it come, go and come again.
+//
+//test:ci
 func TestNewStandbyStaysHealthy(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3)
@@ -115,6 +120,8 @@ func TestNewStandbyStaysHealthy(t *testing.T) {
 	watchers.Wait()
 }
 
+//test:ci
+//test:newest-postgres
 func TestRewindBeforeFirstCheckpointDiscardsTail(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["checkpoint_timeout"] = "1h" })
 	old := c.primary()
@@ -239,6 +246,8 @@ func TestHandOverEndsSessionsThatNeverEnd(t *testing.T) {
 	c.AwaitOutput("shard show pg/0", "planned hand-over from "+old.Name)
 }
 
+//test:ci
+//test:sanitizers
 func TestSessionsOutlastPauseOfNode(t *testing.T) {
 	for name, configure := range map[string]func(*machine){"module": nil, "no module": withoutModule} {
 		t.Run(name, func(t *testing.T) {
@@ -262,6 +271,7 @@ func TestSessionsOutlastPauseOfNode(t *testing.T) {
 	}
 }
 
+//test:ci
 func TestFormerPrimaryIsShutDownCleanly(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.healthy()
@@ -273,6 +283,9 @@ func TestFormerPrimaryIsShutDownCleanly(t *testing.T) {
 	old.wantLog("killing the primary", 0)
 }
 
+//test:ci
+//test:newest-postgres
+//test:sanitizers
 func TestWokenPrimaryRefusesReads(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()
@@ -290,6 +303,8 @@ func TestWokenPrimaryRefusesReads(t *testing.T) {
 	c.wantRefused("a login", err)
 }
 
+//test:ci
+//test:sanitizers
 func TestCancelledCommitStaysInvisible(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["max_prepared_transactions"] = 2 })
 	p := c.primary()
@@ -316,6 +331,8 @@ func TestCancelledCommitStaysInvisible(t *testing.T) {
 }
 
 // A refusal promises that nothing was committed.
+//
+//test:sanitizers
 func TestCommitPreparedIsNotRefusedAfterItsEffect(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["max_prepared_transactions"] = 1 })
 	p := c.primary()

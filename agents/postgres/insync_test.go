@@ -53,6 +53,8 @@ func TestInSyncSetChangesWithoutCheckpointer(t *testing.T) {
 }
 
 // The sender of the removed standby has not reloaded, so it would count in the place of a standby that stays.
+//
+//test:ci
 func TestRemovedStandbyDoesNotAcknowledge(t *testing.T) {
 	runScript(t, 4, func(s *script) {
 		s.open()
@@ -139,6 +141,7 @@ func TestInterruptedLeadKeepsTheServer(t *testing.T) {
 	})
 }
 
+//test:ci
 func TestDelayedObserverKeepsReceiving(t *testing.T) {
 	runScript(t, 3, func(s *script) {
 		first, second, observer := s.machines[0], s.machines[1], s.machines[2]

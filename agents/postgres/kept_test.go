@@ -47,6 +47,7 @@ func (c *cluster) wantRowKept(m *machine, mount func(), rows string) {
 	c.AwaitOutput("shard kept ls", m.Name, "pg/0-data-")
 }
 
+//test:ci
 func TestLateVolumeAfterRecovery(t *testing.T) {
 	c := startWithWitness(t)
 	primary, standby := c.awaitPair()
@@ -64,6 +65,7 @@ func TestLateVolumeAfterRecovery(t *testing.T) {
 	c.wantRowKept(primary, mount, "a,d")
 }
 
+//test:ci
 func TestLateVolumeAfterAsyncFailover(t *testing.T) {
 	c := startCluster(t, nil, "--replication", "async")
 	old := c.primary()
@@ -79,6 +81,8 @@ func TestLateVolumeAfterAsyncFailover(t *testing.T) {
 }
 
 // The volume returns to a snapshot from before the recovery, which also removes what the agent had kept on it.
+//
+//test:ci
 func TestVolumeRolledBackToBeforeRecovery(t *testing.T) {
 	c := startWithWitness(t)
 	primary, standby := c.awaitPair()
@@ -125,6 +129,8 @@ func (m *machine) startUntilRemoved() {
 }
 
 // Only one of four standbys has received a commit. It fails together with the primary, whose disk is lost.
+//
+//test:ci
 func TestStandbyThatMissesAsyncFailoverIsKeptWhenRemoved(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 5)

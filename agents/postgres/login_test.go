@@ -27,6 +27,7 @@ func (m *machine) awaitUnresponsive(path string) {
 	m.cluster.Await("a failing "+path, func() error { return rig.Contains(fmt.Sprint(m.check(path)), "unresponsive") })
 }
 
+//test:ci
 func TestRefusedLoginsAreReported(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()
@@ -120,6 +121,7 @@ func TestForcedTransferKeepsAsynchronousPrimary(t *testing.T) {
 	old.wantPrimary(postmaster, "a forced transfer")
 }
 
+//test:ci
 func TestRefusedLoginsDoNotPreventSwitchover(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
 	c.primary().startSilentConsumer()

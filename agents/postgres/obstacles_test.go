@@ -72,6 +72,7 @@ func (m *machine) wantPrimary(postmaster int, during string) {
 	}
 }
 
+//test:ci
 func TestFailoverDuringCatalogLock(t *testing.T) {
 	c := startCluster(t, nil)
 	first := c.primary()

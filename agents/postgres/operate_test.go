@@ -110,6 +110,8 @@ func TestAlterSystemIsRevertedWithoutModule(t *testing.T) {
 }
 
 // The agent rewrites postgresql.auto.conf within a second after each ALTER SYSTEM.
+//
+//test:sanitizers
 func TestAgentKeepsConcurrentAlterSystem(t *testing.T) {
 	c := startCluster(t, nil)
 	p, count := c.primary(), 0

@@ -11,6 +11,8 @@ import (
 )
 
 // The reader never waits for its client, so only the module can tell it that the postmaster has died.
+//
+//test:sanitizers
 func TestCommitStaysInvisibleWhenPostmasterDies(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()

@@ -35,6 +35,8 @@ func (m *machine) address() string {
 	return fmt.Sprintf("host=%s port=%d user=%s dbname=postgres", m.IP, m.port, superuser())
 }
 
+//test:ci
+//test:sanitizers
 func TestSubscriptionLosesNoRowInFailover(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["wal_receiver_status_interval"] = "1s" })
 	old, publisher := c.primary(), c.startOutsider()
@@ -63,6 +65,8 @@ func TestSubscriptionLosesNoRowInFailover(t *testing.T) {
 }
 
 // Without standbys, only the lease stops the workers. The agent is paused too, so that it cannot stop the server.
+//
+//test:sanitizers
 func TestPrimaryWithoutLeaseCommitsNothingOutside(t *testing.T) {
 	c, m := startAlone(t, func(*machine) {})
 	outsider := c.startOutsider()
@@ -93,6 +97,8 @@ func TestPrimaryWithoutLeaseCommitsNothingOutside(t *testing.T) {
 	m.awaitValue(sqlAllRows, "a,b")
 }
 
+//test:ci
+//test:sanitizers
 func TestLogicalConsumerGetsNoDiscardedCommit(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
 	old, consumer := c.primary(), c.startOutsider()
@@ -118,6 +124,7 @@ func TestLogicalConsumerGetsNoDiscardedCommit(t *testing.T) {
 	consumer.awaitValue(sqlAllRows, "a,b")
 }
 
+//test:sanitizers
 func TestPollOfLogicalSlotWaitsForStandbys(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
 	p := c.primary()

@@ -98,6 +98,8 @@ type insertLoad struct {
 }
 
 // The configuration is outside the data directory, as on Debian.
+//
+//test:ci
 func TestPatroniPage(t *testing.T) {
 	startPatroni(t, 3, "{sync}", "true", "{config}", "etc").runPage()
 }

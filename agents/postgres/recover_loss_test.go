@@ -35,6 +35,7 @@ func TestShardRecoverContinuesFromObserver(t *testing.T) {
 	observer.awaitValue(selectRows, "a,b,c")
 }
 
+//test:ci
 func TestRebuildKeepsDataUntilItIsDeleted(t *testing.T) {
 	c := startWithWitness(t)
 	primary, standby := c.awaitPair()

@@ -78,6 +78,7 @@ func (c *cluster) listRepository() string {
 	return list.String()
 }
 
+//test:ci
 func TestRestorePage(t *testing.T) {
 	c := startCluster(t, withRepository)
 	p := c.primary()
@@ -115,6 +116,7 @@ func TestRestorePage(t *testing.T) {
 	c.machines[0].awaitFiles("pg/0/data.*", 0)
 }
 
+//test:ci
 func TestDisasterPage(t *testing.T) {
 	lost := startCluster(t, withRepository)
 	p := lost.primary()

@@ -53,6 +53,8 @@ func TestStandbyWithFullDiskStreamsAgain(t *testing.T) {
 }
 
 // The archive is down, and all disks have less room than the quarter that a standby may fill with unarchived WAL.
+//
+//test:ci
 func TestStandbysOutlastFullDiskOfPrimary(t *testing.T) {
 	c := newCluster(t, 3)
 	for _, m := range c.machines {

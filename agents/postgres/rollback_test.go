@@ -29,6 +29,7 @@ func (c *cluster) awaitStamp(m, primary *machine) {
 	}
 }
 
+//test:ci
 func TestRestoredDataDirectoryDoesNotLead(t *testing.T) {
 	c := startWithWitness(t)
 	primary, standby := c.awaitPair()
@@ -63,6 +64,8 @@ func TestRestoredDataDirectoryDoesNotLead(t *testing.T) {
 }
 
 // One standby catches up from the archive, the other is healthy, and the primary dies.
+//
+//test:ci
 func TestFailoverDuringArchiveCatchUp(t *testing.T) {
 	c := startCluster(t, func(m *machine) {
 		withLittleWAL(m)

@@ -177,6 +177,7 @@ func TestVirtualIPProblemsAreReported(t *testing.T) {
 	l.AwaitOutput("shard show pg/0", "cannot take over", "ndisc_notify=1")
 }
 
+//test:ci
 func TestOnlyAgentHasCapability(t *testing.T) {
 	t.Parallel()
 	for name, launch := range map[string]string{
@@ -306,6 +307,7 @@ func needProgram(t *testing.T, name string) {
 	}
 }
 
+//test:ci
 func TestHAProxyPage(t *testing.T) {
 	needProgram(t, "haproxy")
 	c := startCluster(t, nil)
@@ -330,6 +332,7 @@ func TestHAProxyPage(t *testing.T) {
 	proxy.awaitValue("select pg_is_in_recovery()", "t")
 }
 
+//test:ci
 func TestPgBouncerPageHidesSwitchovers(t *testing.T) {
 	needProgram(t, "pgbouncer")
 	t.Parallel()

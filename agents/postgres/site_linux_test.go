@@ -18,6 +18,8 @@ import (
 
 // TestSecondSitePage runs the commands of the page. Between its blocks, the test waits for what the page tells its
 // reader to wait for.
+//
+//test:ci
 func TestSecondSitePage(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 6)

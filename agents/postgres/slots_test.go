@@ -17,6 +17,7 @@ const (
 
 func withLogicalWAL(m *machine) { m.parameters["wal_level"] = "logical" }
 
+//test:ci
 func TestIdleSlotSurvivesRebuildAndDrill(t *testing.T) {
 	c := startCluster(t, withLogicalWAL)
 	c.Cairn("policy", "set", "balance=off")

@@ -20,6 +20,12 @@ import (
 )
 
 // TestStates holds a copy in the main states of package durable, and lets each event of statetable happen to it.
+//
+// CI runs the cells that have found a bug, and each kind of event at least once.
+//
+//test:ci fetching/kill-primary last-copy/roll-back-wal last-copy/roll-back-data superseded/late-data
+//test:ci with-tablespace/roll-back-tablespace with-tablespace/replace-tablespace diverged/recover
+//test:ci lagging/hand-over rewinding/restart-agent cloning/replace-agent
 func TestStates(t *testing.T) {
 	statetable.Table[gatedCluster]{
 		New:       newGatedCluster,

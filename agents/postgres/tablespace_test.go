@@ -16,6 +16,8 @@ import (
 )
 
 // Each machine sees its own volume at the same path.
+//
+//test:sanitizers
 func TestTablespaces(t *testing.T) {
 	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
 		t.Skip("SKIPPED: needs the right to mount:", err)
@@ -106,6 +108,8 @@ func TestTablespaces(t *testing.T) {
 }
 
 // A failed DROP TABLESPACE may remove the stamp of the tablespace. No standby could hide a refusal to start here.
+//
+//test:ci
 func TestOnlyCopyStartsAfterFailedDropOfTablespace(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1)

@@ -232,6 +232,7 @@ func (c *cluster) wantNoLeftovers() {
 	}
 }
 
+//test:ci
 func TestUpgradeUnderLoad(t *testing.T) {
 	needLaterVersion(t)
 	c := startWithTablespace(t)

@@ -39,6 +39,8 @@ func (m *machine) pgCtl(args ...string) {
 }
 
 // The primary archives, so its shutdown record is the first record of a segment.
+//
+//test:ci
 func TestMigrationPageLosesNoCommit(t *testing.T) {
 	c, old := startForeignPrimary(t, 3, "archive_mode = on\narchive_command = true\n")
 	c.Must(os.Symlink(old.Path("password"), filepath.Join(c.Dir, "password")))

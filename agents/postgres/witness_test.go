@@ -51,6 +51,7 @@ func (c *cluster) awaitPair() (primary, standby *machine) {
 	return primary, standby
 }
 
+//test:ci
 func TestTwoCopiesAndWitness(t *testing.T) {
 	c := startWithWitness(t)
 	former, next := c.awaitPair()

@@ -57,6 +57,7 @@ type application struct {
 	errors  map[string]int // since the last report
 }
 
+//test:ci
 func TestClientsFollowPrimary(t *testing.T) {
 	c := startCluster(t, 3)
 	all := c.startApplications()

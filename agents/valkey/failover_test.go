@@ -20,6 +20,8 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
+//test:ci
+//test:sanitizers
 func TestSwitchoverLosesNothingAndCopiesNothing(t *testing.T) {
 	c := startCluster(t, 3)
 	w := c.startWriter()
@@ -58,6 +60,7 @@ func TestSilentPrimaryGetsDefaultWaitOfCluster(t *testing.T) {
 	c.Must(rig.Contains(c.Cairn("events", "--shard", "valkey/0"), "failover_after is 1.5s"))
 }
 
+//test:ci
 func TestEmptyRestartedPrimaryWipesNothing(t *testing.T) {
 	c := startCluster(t, 3)
 	w := c.startWriter()
@@ -74,6 +77,8 @@ func TestEmptyRestartedPrimaryWipesNothing(t *testing.T) {
 
 // A primary is alone with some writes when it is suspended. It must not be killed, must refuse clients when it wakes,
 // and must save those writes before it follows.
+//
+//test:ci
 func TestFormerPrimaryRefusesClientsAndSavesItsWrites(t *testing.T) {
 	c := startCluster(t, 3)
 	old := c.settle(0)
@@ -116,6 +121,8 @@ func TestFormerPrimaryRefusesClientsAndSavesItsWrites(t *testing.T) {
 
 // A group starts from a file that records no position. When a server later crashes and loads that file
 // again, it must not pass for a copy with all writes.
+//
+//test:ci
 func TestSeedFileDoesNotPassForLaterData(t *testing.T) {
 	seed := startServer(t)
 	seed.must(seed.conn.Do("CAIRN.LEAD", 1))
@@ -149,6 +156,7 @@ func TestSeedFileDoesNotPassForLaterData(t *testing.T) {
 	}
 }
 
+//test:ci
 func TestKilledAgentsKeepDataInMemory(t *testing.T) {
 	c := startCluster(t, 3)
 	w := c.startWriter()
@@ -206,6 +214,8 @@ func TestRestartsOfAllMachines(t *testing.T) {
 }
 
 // Without persistence, the data is lost, but the shard must serve again without an operator, and report the loss.
+//
+//test:ci
 func TestCrashOfAllServersWithoutFiles(t *testing.T) {
 	c := startCluster(t, 3)
 	c.startWriter().stop()

@@ -33,6 +33,8 @@ const (
 var endurance = flag.Duration("endurance", 0, "run TestEndurance for this long")
 
 // TestFaults produces the table in docs/reference/valkey.md. The same faults and clients meet three systems at once.
+//
+//test:ci-faults cairn/(switchover|kill-server|stop-agent.isolate)/leader
 func TestFaults(t *testing.T) {
 	logging.Disable()
 	systems := []string{"cairn", "sentinel", "tuned"}

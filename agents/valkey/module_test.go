@@ -155,6 +155,8 @@ func (s *server) must(_ any, err error) {
 	}
 }
 
+//test:ci
+//test:sanitizers
 func TestModuleHoldsClientsWhileLeaseIsLate(t *testing.T) {
 	s := startPrimary(t)
 	client := s.dial()
@@ -177,6 +179,9 @@ func TestModuleHoldsClientsWhileLeaseIsLate(t *testing.T) {
 
 // The first lease arrives only after the agent has synced its files. Until then, the node leads nothing, so the lease
 // file asks for no patience.
+//
+//test:ci
+//test:sanitizers
 func TestModuleHoldsClientsUntilFirstLease(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
@@ -194,6 +199,8 @@ func TestModuleHoldsClientsUntilFirstLease(t *testing.T) {
 	s.await("the end of a role that never gets a lease", func() bool { return s.has("role:slave") })
 }
 
+//test:ci
+//test:sanitizers
 func TestModuleRefusesClientsAfterLease(t *testing.T) {
 	s := startPrimary(t)
 	reader, idle := s.dial(), s.dial()
@@ -217,6 +224,9 @@ func TestModuleRefusesClientsAfterLease(t *testing.T) {
 }
 
 // A command may begin under the lease, or be released by it, and then wait behind a slow one.
+//
+//test:ci
+//test:sanitizers
 func TestModuleDropsRepliesLongAfterLease(t *testing.T) {
 	for _, held := range []bool{false, true} {
 		t.Run(fmt.Sprint("held=", held), func(t *testing.T) {
@@ -240,6 +250,8 @@ func TestModuleDropsRepliesLongAfterLease(t *testing.T) {
 	}
 }
 
+//test:ci
+//test:sanitizers
 func TestModuleRefusesToDetachWhileLoading(t *testing.T) {
 	primary := startPrimary(t)
 	primary.must(primary.conn.Do("DEBUG", "POPULATE", 2000, "key", 100))
@@ -252,6 +264,8 @@ func TestModuleRefusesToDetachWhileLoading(t *testing.T) {
 	replica.await("the end of loading", func() bool { return replica.has("master_link_status:up") })
 }
 
+//test:ci
+//test:sanitizers
 func TestModuleKeepsPasswordsOutOfSlowLog(t *testing.T) {
 	s := startPrimary(t, "--slowlog-log-slower-than", "0")
 	s.must(s.asAgent("CONFIG", "SET", "primaryauth", "hunter2"))
@@ -263,6 +277,9 @@ func TestModuleKeepsPasswordsOutOfSlowLog(t *testing.T) {
 
 // Each script and each transaction increments two keys. The lease is late or over at random moments, also in the middle
 // of a slow script. The keys must stay equal on the primary and on its replica, and no late lease may cause an error.
+//
+//test:ci
+//test:sanitizers
 func TestNoScriptOrTransactionIsHalfApplied(t *testing.T) {
 	for _, threads := range []string{"1", "3"} {
 		t.Run("io-threads="+threads, func(t *testing.T) {

@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
+//test:ci
 func TestMoveRebuildAndObserver(t *testing.T) {
 	c := startCluster(t, 4)
 	w := c.startWriter()
@@ -75,6 +76,7 @@ func TestGroupWithGuaranteesThatValkeyCannotKeepIsRefused(t *testing.T) {
 	}
 }
 
+//test:ci
 func TestSeveralShards(t *testing.T) {
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
@@ -114,6 +116,7 @@ func TestSeveralShards(t *testing.T) {
 	}
 }
 
+//test:ci
 func TestRolloutAndRollingRestart(t *testing.T) {
 	c := newCluster(t, 3)
 	for _, m := range c.machines {
@@ -177,6 +180,7 @@ groups:
         reports: {password: "${secret:shop}", rules: "~* +@read"}
 `
 
+//test:ci
 func TestUsersAndTLS(t *testing.T) {
 	c := newCluster(t, 3)
 	c.Secure = true

@@ -67,6 +67,7 @@ func (c *cluster) restartInOrder() {
 	c.start()
 }
 
+//test:ci
 func TestCrashRightAfterOrderlyRestartLosesNothing(t *testing.T) {
 	c := startDurableCluster(t)
 	c.restartInOrder()
@@ -83,6 +84,7 @@ func TestCrashRightAfterOrderlyRestartLosesNothing(t *testing.T) {
 	c.wantNumbers(acked)
 }
 
+//test:ci
 func TestOrderlyRestartCopiesNothing(t *testing.T) {
 	c := startDurableCluster(t)
 	c.restartInOrder()

@@ -17,6 +17,10 @@ import (
 )
 
 // TestStates holds a copy in each state of the kit's ledger, and lets each event of package statetable happen to it.
+//
+// CI runs the cells that have found a bug, and each kind of event at least once.
+//
+//test:ci crashed/kill-primary superseded/late-data diverged/recover last-copy/roll-back-data lagging/hand-over
 func TestStates(t *testing.T) {
 	statetable.Table[journaledCluster]{
 		New:       newJournaledCluster,

@@ -19,6 +19,8 @@ import (
 
 // TestSentinelPageLosesNoWrite runs the commands of docs/how-to/sentinel.md, while an application writes through the
 // same addresses and with the same password throughout.
+//
+//test:ci
 func TestSentinelPageLosesNoWrite(t *testing.T) {
 	c := newCluster(t, 3)
 	c.Secure = true

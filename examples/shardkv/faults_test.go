@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/shard/faulttest"
 )
 
+//test:ci-faults (switchover|isolate|power-loss)/leader
 func TestFaults(t *testing.T) { faulttest.Run(t, faultConfig(t, "majority")) }
 
 func TestFaultsAsync(t *testing.T) { faulttest.Run(t, faultConfig(t, "async")) }

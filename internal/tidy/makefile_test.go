@@ -15,10 +15,12 @@ var (
 	makeTarget = regexp.MustCompile(`(?m)^([a-z0-9%-]+):(?:$|[^=].*)`)
 	// makeCommand matches a call of make in a code span or at a prompt, and captures the targets.
 	makeCommand = regexp.MustCompile("(?:`|^\\$ )make((?: [a-z][a-z0-9-]*)+)")
+	// testMark matches a mark of tools/test-marked.sh, and captures its name.
+	testMark = regexp.MustCompile(`^//test:(\S*)`)
 )
 
-// ruleMakefile checks that the Makefile has few targets, that make help lists all of them, and that the documents name
-// only targets that exist.
+// ruleMakefile checks that the Makefile has few targets, that make help lists all of them, that the documents name only
+// targets that exist, and that a suite runs each marked test.
 func ruleMakefile(t *tree) (found []finding) {
 	var targets []string
 	for _, match := range makeTarget.FindAllStringSubmatch(t.text["Makefile"], -1) {
@@ -36,6 +38,9 @@ func ruleMakefile(t *tree) (found []finding) {
 		if strings.HasSuffix(file, ".md") && file != "CHANGELOG.md" {
 			found = append(found, unknownTargets(file, text, targets)...)
 		}
+		if strings.HasSuffix(file, "_test.go") {
+			found = append(found, unknownMarks(file, text, t.text["Makefile"])...)
+		}
 	}
 	return found
 }
@@ -48,6 +53,20 @@ func unknownTargets(file, text string, targets []string) (found []finding) {
 					found = append(found, finding{where(file, i), "make has no target " + target + ": see make help"})
 				}
 			}
+		}
+	}
+	return found
+}
+
+func unknownMarks(file, text, makefile string) (found []finding) {
+	for i, line := range strings.Split(text, "\n") {
+		match := testMark.FindStringSubmatch(line)
+		if match == nil {
+			continue
+		}
+		suite := regexp.MustCompile(`(?m)^test-servers\.` + regexp.QuoteMeta(match[1]) + ` += \$\(MARKED\)`)
+		if !suite.MatchString(makefile) {
+			found = append(found, finding{where(file, i), "no suite runs this mark: see MARKED in the Makefile"})
 		}
 	}
 	return found

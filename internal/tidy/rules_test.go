@@ -169,6 +169,9 @@ func TestRules(t *testing.T) {
 		{"makefile", map[string]string{"Makefile": strings.Repeat("a: ## do a\n", maxMakeTargets+1)}, "merge variants"},
 		{"makefile", map[string]string{"Makefile": "a:\nb: a ## do b\n"}, "make help omits a"},
 		{"makefile", map[string]string{"Makefile": "a: ## do a\n", "a.md": "`make a b N=1`"}, "no target b"},
+		{"makefile",
+			map[string]string{"Makefile": "test-servers.ci = $(MARKED)\n", "a_test.go": "//test:ci\npackage a"}, ""},
+		{"makefile", src("node/a_test.go", "node", "//test:typo"), "no suite runs this mark"},
 
 		{"language", src("transport/a.go", "transport", "// f say"+"s\n// whether it is.\nfunc f() {}"),
 			"reports whether"},
