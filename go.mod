@@ -2,6 +2,12 @@ module github.com/cairndb/cairn
 
 go 1.26.0
 
+// Patterns such as ./... skip these directories, which npm and the tests change while other checks run.
+ignore (
+	./out
+	node_modules
+)
+
 require (
 	github.com/anishathalye/porcupine v1.3.1
 	github.com/cespare/xxhash/v2 v2.3.0
