@@ -20,7 +20,6 @@ import (
 	"github.com/cairndb/cairn/bench/suites/ranges"
 	"github.com/cairndb/cairn/bench/suites/shards"
 	"github.com/cairndb/cairn/bench/suites/valkey"
-	"github.com/cairndb/cairn/bench/suites/watches"
 )
 
 func main() {
@@ -59,14 +58,11 @@ standard error, and prints a report. Every suite accepts --quick and -o table|js
 			root.AddCommand(command)
 		}
 	}
-	addGroup("Puts and gets", kv.Throughput(), kv.TLS(), valkey.Suite())
+	addGroup("Puts and gets", kv.Throughput(), valkey.Suite())
 	addGroup("All of etcd's API", api.Calls(), api.Kubernetes())
-	addGroup("Faults and hand-overs", failover.Suite(), shards.Suite(), postgres.Suite(), postgres.Large())
+	addGroup("Faults and hand-overs", failover.Suite(), shards.Suite(), postgres.Suite())
 	addGroup("The cost for a database", postgres.Cost())
-	addGroup("Shards that split and merge", shards.Splits(), shards.Growth())
-	addGroup("Many ranges", ranges.Active(), ranges.Idle(), ranges.IdleLoad(), ranges.Txns(), ranges.Snapshot())
-	addGroup("Many keys", ranges.Scan())
-	addGroup("Watches and leases", watches.Fanout(), watches.CatchUp(), watches.Idle(), watches.Leases())
+	addGroup("Many ranges", ranges.Active(), ranges.Idle(), ranges.Txns())
 	addGroup("Components", allocator.Suite())
 	root.AddCommand(shards.NodeCommand())
 	return root

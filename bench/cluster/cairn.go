@@ -49,9 +49,6 @@ func (r RangeStatus) Voters() (nodes []uint64) {
 // CLI runs a command against the first node of a Cairn cluster. It decodes the output into result, unless that is nil.
 func (c *Cluster) CLI(ctx context.Context, result any, args ...string) error {
 	host := c.Nodes[0].Client.Advertised
-	if c.TLS != nil {
-		host = c.Nodes[0].store() // the socket in the store needs no credentials
-	}
 	output, err := Output(ctx, c.System.(Cairn).Binary, append(args, "--host", host, "-o", "json")...)
 	if err != nil || result == nil {
 		return err
@@ -89,9 +86,7 @@ func (s Cairn) command(c *Cluster, node *Node) []string {
 	if slices.Contains(c.founders, node) {
 		args = append(args, "--bootstrap-expect", strconv.Itoa(len(c.founders)))
 	}
-	if c.TLS != nil {
-		args = append(args, "--cert", c.TLS.file, "--key", c.TLS.keyFile, "--client-ca", c.TLS.file)
-	} else if node.Machine != nil {
+	if node.Machine != nil {
 		args = append(args, "--insecure")
 	}
 	if c.Profile {
@@ -108,9 +103,6 @@ func (Cairn) prepare(ctx context.Context, c *Cluster) error {
 	}
 	if !status.fullyReplicated() {
 		return fmt.Errorf("got ranges %v, want %d voters in each", status.Ranges, Size)
-	}
-	if c.TLS != nil {
-		return c.CLI(ctx, nil, "user", "grant", certificateUser, "--role", "readwrite")
 	}
 	return nil
 }

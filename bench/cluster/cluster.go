@@ -11,9 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
-	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -35,7 +33,7 @@ const (
 type System interface {
 	// command returns the program and the arguments of a node.
 	command(*Cluster, *Node) []string
-	// prepare returns nil once the cluster has its replicas and users. It is called repeatedly.
+	// prepare returns nil once the cluster has its replicas. It is called repeatedly.
 	prepare(context.Context, *Cluster) error
 	isLeader(context.Context, *Node) (bool, error)
 	// syncs returns the number of times that the node has synced a file, according to its metrics.
@@ -48,9 +46,8 @@ type Config struct {
 	Name    string
 	Dir     string // for the stores and the logs
 	System  System
-	Flags   []string     // additional flags for all nodes
-	Profile bool         // enables SaveProfiles
-	TLS     *Certificate // enables mutual TLS
+	Flags   []string // additional flags for all nodes
+	Profile bool     // enables SaveProfiles
 
 	// Machines has a machine for each initial node. If it is empty, the cluster runs on loopback.
 	Machines []*Machine
@@ -66,7 +63,6 @@ type Cluster struct {
 	Nodes []*Node
 
 	founders []*Node // the initial nodes
-	token    string  // the join token of a Cairn cluster with TLS
 	closers  []io.Closer
 }
 
@@ -108,9 +104,6 @@ func (c *Cluster) Restart(node *Node) (err error) {
 		node.Kill()
 	}
 	cmd := node.Machine.Command(slices.Concat(c.System.command(c, node), c.Flags, node.Flags)...)
-	if c.token != "" {
-		cmd.Env = append(os.Environ(), "CAIRN_TOKEN="+c.token)
-	}
 	node.Process, err = StartProcess(cmd, node.Dir+".log")
 	return err
 }
@@ -163,9 +156,6 @@ func (c *Cluster) Leader(ctx context.Context) (leader *Node, err error) {
 func (c *Cluster) Connect(perNode int) (clients load.Clients, err error) {
 	for _, node := range slices.Repeat(c.Nodes, perNode) {
 		config := clientv3.Config{Endpoints: []string{node.Client.Advertised}, Logger: zap.NewNop()}
-		if c.TLS != nil {
-			config.TLS = c.TLS.client
-		}
 		client, err := clientv3.New(config)
 		if err != nil {
 			return nil, err
@@ -185,13 +175,6 @@ func (c *Cluster) Endpoints() (addresses []string) {
 }
 
 func (c *Cluster) start(ctx context.Context) error {
-	if cairn, ok := c.System.(Cairn); ok && c.TLS != nil {
-		token, err := Output(ctx, cairn.Binary, "token", "create", "--bootstrap")
-		if err != nil {
-			return err
-		}
-		c.token = strings.TrimSpace(string(token))
-	}
 	if len(c.Machines) == 0 {
 		c.Machines = make([]*Machine, Size)
 	}

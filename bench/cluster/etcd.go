@@ -15,10 +15,7 @@ import (
 type Etcd struct{ Binary string }
 
 func (s Etcd) command(c *Cluster, node *Node) []string {
-	scheme := "http://"
-	if c.TLS != nil {
-		scheme = "https://"
-	}
+	const scheme = "http://"
 	var members []string
 	for _, member := range c.founders {
 		members = append(members, member.Name+"="+scheme+member.Peer.Advertised)
@@ -32,12 +29,6 @@ func (s Etcd) command(c *Cluster, node *Node) []string {
 		"--listen-peer-urls", scheme + node.Peer.Listen,
 		"--initial-advertise-peer-urls", scheme + node.Peer.Advertised,
 		"--initial-cluster", strings.Join(members, ","),
-	}
-	if c.TLS != nil {
-		for _, prefix := range []string{"--", "--peer-"} {
-			args = append(args, prefix+"cert-file", c.TLS.file, prefix+"key-file", c.TLS.keyFile)
-			args = append(args, prefix+"trusted-ca-file", c.TLS.file, prefix+"client-cert-auth")
-		}
 	}
 	if c.Profile {
 		args = append(args, "--enable-pprof")

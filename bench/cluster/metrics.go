@@ -35,7 +35,7 @@ func (c *Cluster) BytesWritten() (float64, error) {
 	return usage.Written, err
 }
 
-// Syncs returns the number of times that the nodes have synced a file. It does not support TLS.
+// Syncs returns the number of times that the nodes have synced a file.
 func (c *Cluster) Syncs() (total float64, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
 	defer cancel()

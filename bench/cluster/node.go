@@ -9,7 +9,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/cairndb/cairn/internal/freeport"
@@ -31,12 +30,9 @@ type Node struct {
 // Address is a HOST:PORT of a node. Its two forms differ only if the node is behind a relay.
 type Address struct{ Listen, Advertised string }
 
-// dial returns a connection that notices the restart of a server within 10 ms. The certificate may be nil.
-func dial(address string, certificate *Certificate) (*grpc.ClientConn, error) {
+// dial returns a connection that notices the restart of a server within 10 ms.
+func dial(address string) (*grpc.ClientConn, error) {
 	security := insecure.NewCredentials()
-	if certificate != nil {
-		security = credentials.NewTLS(certificate.client)
-	}
 	const delay = 10 * time.Millisecond
 	return grpc.NewClient(address, grpc.WithTransportCredentials(security), grpc.WithConnectParams(grpc.ConnectParams{
 		Backoff:           backoff.Config{BaseDelay: delay, Multiplier: 1, MaxDelay: delay},
@@ -61,7 +57,7 @@ func (c *Cluster) newNode(machine *Machine) (_ *Node, err error) {
 	if err != nil {
 		return nil, err
 	}
-	node.Conn, err = dial(node.Client.Advertised, c.TLS)
+	node.Conn, err = dial(node.Client.Advertised)
 	if err != nil {
 		return nil, err
 	}

@@ -83,16 +83,6 @@ func TCPSegments() (float64, error) {
 	return *counters.OutSegs, nil
 }
 
-// LoopbackBytes returns the number of bytes that the machine has sent to itself.
-func LoopbackBytes() (float64, error) {
-	self, err := procfs.Self()
-	if err != nil {
-		return 0, err
-	}
-	devices, err := self.NetDev()
-	return float64(devices["lo"].TxBytes), err
-}
-
 // DescribeMachine returns the number of cores, the versions of Linux and Go, and the current load.
 func DescribeMachine() (string, error) {
 	release, releaseErr := os.ReadFile("/proc/sys/kernel/osrelease")

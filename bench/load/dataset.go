@@ -1,14 +1,11 @@
 package load
 
 import (
-	"bytes"
 	"context"
 	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -64,18 +61,6 @@ func (d Dataset) Value(n int) []byte {
 		value = binary.LittleEndian.AppendUint64(value, random.Uint64())
 	}
 	return value[:d.ValueBytes]
-}
-
-// Check returns an error unless Store writes this key with this value.
-func (d Dataset) Check(key, value []byte) error {
-	n, err := strconv.Atoi(strings.TrimPrefix(string(key), "key/"))
-	if err != nil || n >= d.Keys || Key(n) != string(key) {
-		return fmt.Errorf("got key %q, which was never written", key)
-	}
-	if !bytes.Equal(value, d.Value(n)) {
-		return fmt.Errorf("got a wrong value for key %q", key)
-	}
-	return nil
 }
 
 // Batches returns the number of transactions that store the dataset.

@@ -75,21 +75,3 @@ func TestOpenLoopKeepsItsRateWhileOperationsHang(t *testing.T) {
 		}
 	})
 }
-
-func TestCheckAcceptsOnlyStoredPairs(t *testing.T) {
-	data := Dataset{Keys: 10, ValueBytes: 20}
-	for _, c := range []struct {
-		key   string
-		value int
-		valid bool
-	}{
-		{"key/000000000003", 3, true},
-		{Key(3), 4, false},
-		{Key(10), 10, false},
-		{"key/3", 3, false},
-	} {
-		if err := data.Check([]byte(c.key), data.Value(c.value)); (err == nil) != c.valid {
-			t.Errorf("%+v: got error %v", c, err)
-		}
-	}
-}

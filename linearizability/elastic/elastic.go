@@ -1,6 +1,5 @@
 // Package elastic takes a group of the sample database from one shard through growth, hot spots and deletion, and
-// measures how Cairn follows without an operator. The benchmark shard-growth runs it at full size, and node/e2e runs it
-// in virtual time and asserts the bounds.
+// measures how Cairn follows without an operator. node/e2e runs it in virtual time, and asserts the bounds.
 package elastic
 
 import (
@@ -65,7 +64,6 @@ type Phase struct {
 	Splits, Merges, Copies, HandOvers int
 	Requests                          int
 	Errors                            []error
-	Slowest                           time.Duration
 }
 
 // Run runs the phases grow, settle, hot spot (twice), delete and merge on an empty group that is partitioned by key.

@@ -133,7 +133,6 @@ func (r *run) request(ctx context.Context, key string, call func(context.Context
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.phase.Requests++
-	r.phase.Slowest = max(r.phase.Slowest, time.Since(start))
 	if err != nil {
 		r.phase.Errors = append(r.phase.Errors, fmt.Errorf("%s: key %s: %w", start.Format(time.StampMilli), key, err))
 		return

@@ -29,7 +29,6 @@ func (c *cluster) createWithTriggers(flags string, policy ...string) *client.Sha
 	return routes
 }
 
-// This is the benchmark shard-growth with less data and load.
 func TestShardsFollowGrowthAndHotSpots(t *testing.T) {
 	cfg := elastic.Config{
 		Nodes:      5,

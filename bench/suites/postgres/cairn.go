@@ -61,10 +61,6 @@ func (m *cairnManager) start(ctx context.Context) (err error) {
 		return err
 	}
 	commands := [][]string{{"shard-group", "create", "pg", "--storage", "postgres"}}
-	if m.db.witnesses > 0 {
-		commands[0] = append(commands[0],
-			fmt.Sprint("replicas=", m.db.copies()), fmt.Sprint("witnesses=", m.db.witnesses))
-	}
 	if m.db.losesMetadata {
 		for _, machine := range m.db.machines[servers:] {
 			if err := m.Add(machine); err != nil {
@@ -84,10 +80,8 @@ func (m *cairnManager) start(ctx context.Context) (err error) {
 }
 
 func (m *cairnManager) setUp(ctx context.Context, node *cluster.Node, installDir string) error {
-	if i := slices.Index(m.db.machines, node.Machine); i >= servers {
+	if slices.Index(m.db.machines, node.Machine) >= servers {
 		node.Flags = []string{"--locality", "role=metadata"}
-		return nil
-	} else if i >= m.db.copies() {
 		return nil
 	}
 	configFile, passwordFile := filepath.Join(node.Dir, "postgres.yaml"), filepath.Join(node.Dir, "password")
@@ -114,7 +108,6 @@ func (m *cairnManager) switchOver(ctx context.Context, current roles) error {
 
 func (m *cairnManager) roles(ctx context.Context) (roles, error) {
 	var view struct {
-		InSync  []uint64 `json:"in_sync"`
 		Members []struct {
 			Node        uint64
 			Role, State string
@@ -129,15 +122,12 @@ func (m *cairnManager) roles(ctx context.Context) (roles, error) {
 			votersByState[member.State] = append(votersByState[member.State], member.Node)
 		}
 	}
-	if len(votersByState["leading"]) != 1 || len(votersByState["caught up"]) != m.db.copies()-1 {
+	if len(votersByState["leading"]) != 1 || len(votersByState["caught up"]) != servers-1 {
 		return roles{}, fmt.Errorf("got copies %v, want one to lead and the others to have caught up", view.Members)
-	}
-	if m.db.witnesses > 0 && len(view.InSync) != m.db.copies() {
-		return roles{}, fmt.Errorf("got the nodes %v in sync, want all copies", view.InSync)
 	}
 	machineOf, err := m.checkNodes(ctx)
 	primary := machineOf[votersByState["leading"][0]]
-	return roles{primary: primary, successor: (primary + 1) % m.db.copies()}, err
+	return roles{primary: primary, successor: (primary + 1) % servers}, err
 }
 
 // checkNodes returns the machine of each node ID. It fails unless all nodes are reachable and the metadata is in place.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -365,4 +366,13 @@ func (db *database) addUsage(ctx context.Context, total programUsage, sign float
 		}
 	}
 	return nil
+}
+
+// removeAll deletes the directories that match a pattern.
+func removeAll(pattern string) error {
+	paths, err := filepath.Glob(pattern)
+	for _, path := range paths {
+		err = errors.Join(err, os.RemoveAll(path))
+	}
+	return err
 }

@@ -76,7 +76,7 @@ func (b *benchmark) startDatabase(ctx context.Context, w worker) (_ *database, e
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("start %s: %w", db, err), db.stop())
 	}
-	for i := range db.copies() {
+	for i := range servers {
 		go db.writers.run(ctx, db, i)
 	}
 	log.Printf("%s: ready", db)
@@ -107,7 +107,7 @@ func (db *database) health(ctx context.Context) (roles, error) {
 	}
 	standbys, err := db.query(ctx, current.primary, `SELECT pid FROM pg_stat_replication
 		WHERE state = 'streaming' AND replay_lsn IS NOT NULL AND NOT pg_is_in_recovery()`)
-	if want := db.copies() - 1; err == nil && len(standbys) != want {
+	if want := servers - 1; err == nil && len(standbys) != want {
 		err = fmt.Errorf("%d standbys stream from %s, want %d", len(standbys), machineName(current.primary), want)
 	}
 	return current, err

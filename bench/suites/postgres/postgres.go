@@ -44,11 +44,8 @@ type system struct {
 	name       string
 	clusters   int           // that share the trials, because Patroni's trials are mostly spent waiting
 	period     time.Duration // of the manager's timers; a fault comes at a random time within it
-	witnesses  int           // machines, at the end of the servers, that run only the manager
 	newManager func(*database) manager
 }
-
-func (s system) copies() int { return servers - s.witnesses }
 
 // worker runs trials on one cluster.
 type worker struct {

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/bench/cluster"
@@ -50,20 +49,6 @@ baseline is the keyspace with 10 ranges, or else the first one. The rounds start
 	}
 }
 
-// Snapshot returns the suite that reads several ranges with one request.
-func Snapshot() suite.Suite {
-	return suite.Suite{
-		Name:       "snapshot",
-		Summary:    "Consistent reads over 1, 2 and 10 ranges (3 minutes)",
-		Method:     "Four clients read the same 1,000 keys with one request each, with and without puts to those keys.",
-		Rounds:     5,
-		Length:     5 * time.Second,
-		Quick:      "--rounds=1 --length=1s",
-		CanProfile: true,
-		Run:        compareSnapshots,
-	}
-}
-
 func compareActive(ctx context.Context, env *suite.Env, operation string, data load.Dataset, counts []int) error {
 	c, subjects, err := startWithKeyspaces(ctx, env, data, counts)
 	if err != nil {
@@ -86,35 +71,6 @@ func compareActive(ctx context.Context, env *suite.Env, operation string, data l
 		Measure: func(_ string, ranges rangeCount, out *report.Block) error {
 			ctx := load.WithKeyspace(ctx, ranges.keyspace())
 			return env.Measure(ctx, c, clientCount, data.Operations(c.Clients)[operation], out)
-		},
-	}.Run(ctx, env)
-}
-
-func compareSnapshots(ctx context.Context, env *suite.Env) error {
-	const readers, putsPerSecond = 4, 200
-	data := load.Dataset{Keys: 1000, ValueBytes: valueBytes}
-	c, subjects, err := startWithKeyspaces(ctx, env, data, []int{1, 2, 10})
-	if err != nil {
-		return err
-	}
-	readAll := func(ctx context.Context, r load.Request) error {
-		resp, err := c.Clients.For(r).Get(ctx, load.Key(0), clientv3.WithRange(load.Key(data.Keys)))
-		if err == nil && len(resp.Kvs) != data.Keys {
-			return fmt.Errorf("got %d keys, want %d", len(resp.Kvs), data.Keys)
-		}
-		return err
-	}
-	return suite.Comparison[string, rangeCount]{
-		Title:    fmt.Sprintf("Reads of %d keys", data.Keys),
-		Cases:    []string{"idle", fmt.Sprint(putsPerSecond, " puts/s")},
-		Subjects: subjects,
-		Measure: func(caseName string, ranges rangeCount, out *report.Block) error {
-			ctx := load.WithKeyspace(ctx, ranges.keyspace())
-			if caseName != "idle" {
-				puts := load.StartOpenLoop(ctx, putsPerSecond, env.Seed, data.Put(c.Clients))
-				defer func() { out.CountErrors("failed puts", puts.Stop().Errors()) }()
-			}
-			return env.Measure(ctx, c, readers, readAll, out)
 		},
 	}.Run(ctx, env)
 }

@@ -65,40 +65,6 @@ together. Then one node restarts, and finally the leader of the default keyspace
 	}
 }
 
-// IdleLoad returns the suite that measures the effect of idle ranges on an active range.
-func IdleLoad() suite.Suite {
-	var count int
-	var settleTime time.Duration
-	return suite.Suite{
-		Name:    "idle-load",
-		Summary: "Puts to one range beside 10,000 idle ranges (4 minutes)",
-		Method:  "The baseline is a second cluster without idle ranges.",
-		Rounds:  9,
-		Length:  8 * time.Second,
-		Quick:   "--ranges=100 --settle=1s --rounds=1 --length=1s",
-		Flags: func(f *pflag.FlagSet) {
-			f.IntVar(&count, "ranges", 10_000, "number of idle ranges")
-			f.DurationVar(&settleTime, "settle", 30*time.Second, "time for the idle ranges to hibernate")
-		},
-		Run: func(ctx context.Context, env *suite.Env) error {
-			control, controlErr := startIdle(ctx, env, 0)
-			subject, subjectErr := startIdle(ctx, env, count)
-			if err := errors.Join(controlErr, subjectErr, load.Sleep(ctx, settleTime)); err != nil {
-				return err
-			}
-			data := load.Dataset{Keys: 10_000, ValueBytes: valueBytes}
-			return suite.Comparison[string, idleCluster]{
-				Title:    fmt.Sprint(clientCount, " clients"),
-				Cases:    []string{"put"},
-				Subjects: []idleCluster{control, subject},
-				Measure: func(_ string, c idleCluster, out *report.Block) error {
-					return env.Measure(ctx, c.Cluster, clientCount, data.Put(c.Clients), out)
-				},
-			}.Run(ctx, env)
-		},
-	}
-}
-
 // startIdle starts a cluster with additional ranges, and waits until all of them are quiescent.
 func startIdle(ctx context.Context, env *suite.Env, count int) (c idleCluster, err error) {
 	c.ranges = cluster.BuiltinRanges + count

@@ -1,4 +1,4 @@
-// Package ranges measures keyspaces that have many ranges or many keys.
+// Package ranges measures keyspaces that have many ranges.
 package ranges
 
 import (
