@@ -3,7 +3,6 @@ package linearizability
 import (
 	"bytes"
 	"errors"
-	"io"
 	"testing"
 	"time"
 
@@ -184,27 +183,4 @@ func FuzzReadHistory(f *testing.F) {
 			t.Fatalf("history is nil = %t, but the error is %v", h == nil, err)
 		}
 	})
-}
-
-func BenchmarkHistoryFile(b *testing.B) {
-	w, err := NewWriter(io.Discard)
-	if err != nil {
-		b.Fatal(err)
-	}
-	h := &History{}
-	req, resp := &pb.PutRequest{
-		Key:   []byte("s001/register/r/1.2"),
-		Value: []byte("c12-345"),
-	}, &pb.PutResponse{Header: &pb.ResponseHeader{Revision: 12345}}
-	for b.Loop() {
-		op := h.Invoke(7, 4, req)
-		if err := w.Invoke(op); err != nil {
-			b.Fatal(err)
-		}
-		h.Return(op, OK, resp, "")
-		if err := w.Return(op); err != nil {
-			b.Fatal(err)
-		}
-		h.Ops = h.Ops[:0]
-	}
 }

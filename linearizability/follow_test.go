@@ -150,27 +150,3 @@ func FuzzFollowMessages(f *testing.F) {
 		}
 	})
 }
-
-// BenchmarkFollowLog reports the size of an event in a history.
-func BenchmarkFollowLog(b *testing.B) {
-	f := NewWatchRecorder(1)
-	events := []*mvccpb.Event{{}}
-	for i := 0; b.Loop(); i++ {
-		events[0].Kv = &mvccpb.KeyValue{
-			Key:            []byte("w/3/1"),
-			Value:          []byte("c12-345678"),
-			ModRevision:    int64(i),
-			CreateRevision: int64(i - 40),
-			Version:        9,
-		}
-		events[0].PrevKv = &mvccpb.KeyValue{
-			Key:            []byte("w/3/1"),
-			Value:          []byte("c12-345671"),
-			ModRevision:    int64(i - 7),
-			CreateRevision: int64(i - 40),
-			Version:        8,
-		}
-		f.Events(time.Duration(i)*10*time.Microsecond, int64(i), events, false)
-	}
-	b.ReportMetric(float64(len(f.log))/float64(f.resp.Events), "B/event")
-}

@@ -1,7 +1,6 @@
 package shardkv
 
 import (
-	"crypto/rand"
 	"fmt"
 	"maps"
 	mathrand "math/rand/v2"
@@ -19,7 +18,7 @@ import (
 // solo is a database with the only copies of a partitioned group. The test takes the role of Cairn. Package shardtest
 // checks the contract, and these tests check what the database promises beyond it.
 type solo struct {
-	testing.TB
+	*testing.T
 	db        *DB
 	self      shard.Member
 	partition shard.Partition
@@ -28,8 +27,8 @@ type solo struct {
 	lastID    shard.ID
 }
 
-func newSolo(t testing.TB, p shard.Partition) *solo {
-	s := &solo{TB: t, partition: p, shards: []shard.Part{{}}}
+func newSolo(t *testing.T, p shard.Partition) *solo {
+	s := &solo{T: t, partition: p, shards: []shard.Part{{}}}
 	s.open(t.TempDir())
 	t.Cleanup(func() { must(s.db.Close()) })
 	s.lead()
@@ -74,8 +73,8 @@ func (s *solo) move() {
 	s.lead()
 }
 
-// cut replaces the shards [i, j) by shards with the given spans, and returns the duration of Cut.
-func (s *solo) cut(i, j int, spans ...shard.Span) time.Duration {
+// cut replaces the shards [i, j) by shards with the given spans.
+func (s *solo) cut(i, j int, spans ...shard.Span) {
 	c, start := shard.Cut{}, shard.Position{Epoch: s.epoch}
 	for _, p := range s.shards[i:j] {
 		p.Position = value(s.db.Yield(s.Context(), p.ID, s.epoch, s.self))
@@ -86,24 +85,22 @@ func (s *solo) cut(i, j int, spans ...shard.Span) time.Duration {
 		c.To = append(c.To, shard.Part{ID: s.lastID, Span: span, Position: start})
 	}
 	s.shards = slices.Replace(s.shards, i, j, c.To...)
-	defer s.lead()
-	began := time.Now()
 	must(s.db.Cut(s.Context(), c))
-	return time.Since(began)
+	s.lead()
 }
 
 func (s *solo) find(k string) int {
 	return slices.IndexFunc(s.shards, func(p shard.Part) bool { return p.Span.Contains([]byte(k)) })
 }
 
-func (s *solo) split(k string) time.Duration {
+func (s *solo) split(k string) {
 	i := s.find(k)
 	span := s.shards[i].Span
-	return s.cut(i, i+1, shard.Span{Start: span.Start, End: k}, shard.Span{Start: k, End: span.End})
+	s.cut(i, i+1, shard.Span{Start: span.Start, End: k}, shard.Span{Start: k, End: span.End})
 }
 
-func (s *solo) merge(i int) time.Duration {
-	return s.cut(i, i+2, shard.Span{Start: s.shards[i].Span.Start, End: s.shards[i+1].Span.End})
+func (s *solo) merge(i int) {
+	s.cut(i, i+2, shard.Span{Start: s.shards[i].Span.Start, End: s.shards[i+1].Span.End})
 }
 
 func (s *solo) do(k string, txn *kvpb.Txn) {
@@ -277,7 +274,7 @@ func TestPausedLeaderHoldsRequests(t *testing.T) {
 		"deposed":      {steps{fence}, false, maxLeaderWait},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s := &solo{TB: t, db: value(Open(t.TempDir())), partition: shard.ByKey, shards: []shard.Part{{}}}
+			s := &solo{T: t, db: value(Open(t.TempDir())), partition: shard.ByKey, shards: []shard.Part{{}}}
 			t.Cleanup(func() { must(s.db.Close()) })
 			s.self = shard.Member{Replica: 1, Endpoint: "self", Voter: true}
 			s.lead()
@@ -316,33 +313,5 @@ func TestLayoutOfModuloShardIsUnchanged(t *testing.T) {
 	resp := value(s.db.Do(t.Context(), &kvpb.DoRequest{Txn: &kvpb.Txn{ReadTo: []byte("z")}}))
 	if items := resp.Result.GetItems(); len(items) != 1 || string(items[0].Value) != "v" {
 		t.Errorf("got %v, want the stored item", resp)
-	}
-}
-
-// BenchmarkLargeShard fills a shard with items of 4 KiB in random order, moves it, and then splits and merges it.
-func BenchmarkLargeShard(b *testing.B) {
-	for _, megabytes := range []int{10, 1000, 2000} {
-		b.Run(fmt.Sprint(megabytes, "MB"), func(b *testing.B) {
-			s, start := newSolo(b, shard.ByKey), time.Now()
-			for range megabytes * 16 {
-				txn := &kvpb.Txn{}
-				for range 16 {
-					v := make([]byte, 4<<10)
-					value(rand.Read(v))
-					txn.Puts = append(txn.Puts, &kvpb.Item{Key: v[:16], Value: v})
-				}
-				s.do("any", txn)
-			}
-			filling := time.Since(start)
-			s.move()
-			moving := time.Since(start) - filling
-			var cutting time.Duration
-			for b.Loop() {
-				cutting += s.split(s.splitKey(0, false /* byLoad */)) + s.merge(0)
-			}
-			b.ReportMetric(float64(megabytes)/filling.Seconds(), "MB/s-written")
-			b.ReportMetric(float64(megabytes)/moving.Seconds(), "MB/s-moved")
-			b.ReportMetric(cutting.Seconds()*1000/float64(2*b.N), "ms/cut")
-		})
 	}
 }

@@ -58,13 +58,6 @@ func TestWindow(t *testing.T) {
 	expect("long ago", 0, 0)
 }
 
-func BenchmarkRecord(b *testing.B) {
-	var h Histogram
-	for b.Loop() {
-		h.Record(3 * time.Millisecond)
-	}
-}
-
 func TestTotals(t *testing.T) {
 	var h Histogram
 	for _, d := range []time.Duration{

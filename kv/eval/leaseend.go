@@ -12,7 +12,7 @@ import (
 // Revoking a lease deletes all of its keys in one revision, as in etcd, because clients may rely on it. Since this is a
 // single command however many keys there are, each key must be cheap. The first maxPointDeletes keys are looked up like
 // those of any write. For the rest, the index and the data are iterated side by side, the index is deleted as a span,
-// and no key is cached. A key then costs a step of two iterators and a tombstone (BenchmarkRevoke of meta/apply).
+// and no key is cached. A key then costs a step of two iterators and a tombstone.
 
 // maxPointDeletes is the number of lease keys that are deleted one by one. With fewer keys, it does not pay to open
 // another iterator and to leave a range tombstone in the engine.

@@ -203,16 +203,3 @@ func lastRead(h *linearizability.History) *linearizability.Op {
 		}
 	}
 }
-
-// BenchmarkCycles checks a history with a million operations.
-func BenchmarkCycles(b *testing.B) {
-	h := (&listStore{rand: base.NewRand(1)}).run(1_000_000)
-	b.ReportAllocs()
-	for b.Loop() {
-		found, work := cycles(h, "k/")
-		if len(found) > 0 {
-			b.Fatal(found[0].What)
-		}
-		b.ReportMetric(float64(work)/float64(len(h.Ops)), "steps/operation")
-	}
-}

@@ -15,7 +15,7 @@ import (
 
 // Splits and merges rewrite the state of client leases, because unlike data it is stored under the range's id. This
 // takes about a hundred bytes for each lease and each attached key, all in the batch of the split or merge. 100,000
-// keys take about a tenth of a second of the range's applier (BenchmarkSplitLeased).
+// keys take about a tenth of a second of the range's applier.
 //
 // A lease's record goes to the range that contains its anchor key. The spans of its attachments, and its entries in the
 // index of leased keys, go to the range that contains their keys. If a lease has keys in the part that is no longer its

@@ -192,22 +192,3 @@ func TestLeaseIsEndingUntilRevoked(t *testing.T) {
 		is(id, false, "after its revoke")
 	}
 }
-
-// BenchmarkKeepAlive measures keep-alives and steps with a million leases, each of which is renewed once.
-func BenchmarkKeepAlive(b *testing.B) {
-	const n = 1_000_000
-	l := lessor.New(0, nil /* clock */)
-	l.Load(records(n, 60), 0)
-	now := base.Instant(0)
-	b.ReportAllocs()
-	b.ResetTimer()
-	for i := range b.N {
-		if ttl, _ := l.KeepAlive(int64(i*7919%n+1), now); ttl == 0 {
-			b.Fatal("lease not found")
-		}
-		if i%1000 == 0 {
-			now = now.Add(20 * time.Millisecond) // a million in 20 s
-			l.Step(now, base.Never)
-		}
-	}
-}

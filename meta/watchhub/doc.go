@@ -47,7 +47,7 @@
 // # Bounds
 //
 // The constants in limits.go limit tails, the events that a cursor holds back, concurrent pulls, the queue of a stream
-// and the work of a step. An idle watch that shares its key with no other takes about half a kilobyte (BenchmarkIdle).
+// and the work of a step. An idle watch that shares its key with no other takes about half a kilobyte.
 // Created and Canceled responses are queued even if the stream is full. The hub's owner bounds them by not reading a
 // client's requests while too much waits to be sent to that client.
 package watchhub

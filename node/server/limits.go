@@ -9,7 +9,7 @@ const (
 	// log covers hours.
 	slowCallThreshold = 500 * time.Millisecond
 	slowCallInterval  = 10 * time.Second // varies in [time.Millisecond, 10 * time.Second]
-	// serverBufferBytes is the size of a connection's write buffer. In BenchmarkPut of node/server, with 256 clients on
+	// serverBufferBytes is the size of a connection's write buffer. With small puts from 256 clients on
 	// 8 connections and two cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
 	serverBufferBytes = 64 << 10 // varies in [1 << 10, 64 << 10]
 	// serverStreams limits the concurrent streams of a connection. etcd has no limit.

@@ -2,7 +2,6 @@ package server
 
 import (
 	"fmt"
-	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
@@ -239,14 +238,5 @@ func TestCountingByKeyspaceAllocatesNothing(t *testing.T) {
 	pass := &authz.Pass{Call: authz.Call{Method: &authz.Method{Needs: authz.Keys}}}
 	if n := testing.AllocsPerRun(100, func() { counts.record(pass, time.Millisecond, nil) }); n != 0 {
 		t.Errorf("got %v allocations, want 0", n)
-	}
-}
-
-func BenchmarkScrape(b *testing.B) {
-	h := MetricsHandler(testReading, slog.New(slog.DiscardHandler))
-	for b.Loop() {
-		w := httptest.NewRecorder()
-		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
-		_, _ = io.Copy(io.Discard, w.Body)
 	}
 }

@@ -7,10 +7,12 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
@@ -93,6 +95,14 @@ func newSteppedCluster(b testing.TB, ranges int) *steppedCluster {
 const handSpace = 70
 
 func handKey(id int) []byte { return fmt.Appendf(nil, "key%06d", id) }
+
+func encodePut(b testing.TB, key []byte) []byte {
+	put, err := proto.Marshal(&pb.PutRequest{Key: key, Value: make([]byte, 128)})
+	must(b, err)
+	cmd, err := proto.Marshal(&kvpb.Command{Body: &kvpb.Command_Put{Put: put}})
+	must(b, err)
+	return cmd
+}
 
 // singleKeyDescriptor returns a range for a single key.
 func singleKeyDescriptor(id int) *metapb.RangeDescriptor {
