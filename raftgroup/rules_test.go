@@ -257,6 +257,31 @@ func TestNewReplicaIsSilentUntilIDIsDurable(t *testing.T) {
 	}
 }
 
+// TestProbeOfReplicaWithoutTermHasTerm: a pre-vote creates a replica, but gives it no term. Raft would take a probe
+// with term 0 for a local message.
+func TestProbeOfReplicaWithoutTermHasTerm(t *testing.T) {
+	l := newLone(t, nil)
+	preVote := message(2, &raftpb.Message{Type: raftpb.MsgPreVote.Enum(), Term: new(uint64(6))})
+	preVote.Range = 99
+	preVote.ToReplica, preVote.Raft.To = 4, new(uint64(4))
+	for range time.Minute / TickInterval {
+		l.world.now = l.world.now.Add(TickInterval)
+		events := l.durable()
+		if _, created := l.node.loop.Status(99); !created { // the loop first waits for a split to create the replica
+			events.Messages = []Message{preVote}
+		}
+		for _, m := range l.step(events).Messages {
+			if m.Range == 99 && m.Raft.GetType() == raftpb.MsgHeartbeatResp {
+				if got := m.Raft.GetTerm(); got != 1 {
+					t.Errorf("got a probe with term %d, want 1", got)
+				}
+				return
+			}
+		}
+	}
+	t.Error("got no probe within a minute")
+}
+
 // TestRemovalNotificationIsForOneReplica: a replica destroys itself only if the notification that it was removed is for
 // this replica, not for a previous one on the node.
 func TestRemovalNotificationIsForOneReplica(t *testing.T) {

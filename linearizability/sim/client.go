@@ -42,7 +42,7 @@ func (c *client) scheduleNext() {
 		c.do(req, false /* final */, func(op *linearizability.Op) {
 			c.rangeInfo.workload.Ended(op)
 			if op.Outcome != linearizability.OK {
-				c.nodeIndex = w.servingNode(int(c.rand.Int63n(int64(len(w.nodes)))))
+				c.nodeIndex = int(c.rand.Int63n(int64(len(w.nodes))))
 			}
 			c.scheduleNext()
 		})

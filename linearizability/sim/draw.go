@@ -59,7 +59,7 @@ func Draw(seed uint64, only Filter) *Plan {
 	// Each kind of fault joins the pool with a probability of quarters/4.
 	quarters := 1 + r.Int63n(4)
 	// The kinds at the end of the table have their own draw functions, which are called below.
-	specialKinds := len(splitKinds) + len(mergeKinds) + len(placementKinds) + len(targetedKinds) +
+	specialKinds := len(splitKinds) + len(mergeKinds) + len(targetedKinds) +
 		len(staleStoreKinds) + len(txnKinds) + len(damageKinds)
 	for i := range kinds[:len(kinds)-specialKinds] {
 		if only.allows(kinds[i].Class) && r.Int63n(4) < quarters {
@@ -88,7 +88,6 @@ func Draw(seed uint64, only Filter) *Plan {
 	p.SingleReplica = r.Int63n(10) == 0
 	drawSplits(r, p, only)
 	drawMerges(r, p, only)
-	drawPlacement(r, p, only)
 	drawLocks(r, p, only)
 	drawTargeted(r, p, only)
 	drawStaleStores(r, p, only)

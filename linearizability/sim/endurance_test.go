@@ -30,8 +30,8 @@ const (
 	// workingDay is the part of a day that is simulated, apart from the recovery. The rest is skipped, as if all
 	// machines were suspended.
 	workingDay = 10 * time.Second
-	// survivors is the number of nodes that are never restarted or removed. They have the lowest ids. At any time, the
-	// cluster has two other members.
+	// survivors is the number of nodes that are never restarted or replaced. They have the lowest ids. On each day, two
+	// other nodes get replicas too.
 	survivors = 3
 )
 
@@ -46,8 +46,6 @@ func TestEndurance(t *testing.T) {
 		Version:      PlanVersion,
 		Seed:         *enduranceSeed,
 		Nodes:        survivors + 2 + days/2,
-		Spare:        days / 2,
-		Allocator:    true,
 		Ranges:       4,
 		Workload:     []string{"txn", "cross-bank", "cross-lock", "cross-append"},
 		Clients:      2,
@@ -61,8 +59,8 @@ func TestEndurance(t *testing.T) {
 	for _, n := range w.nodes {
 		n.start()
 	}
-	if w.await("elect the first leaders", firstElectionLimit, w.allHaveLeaders) && w.setup() {
-		w.system.stepOperations()
+	if w.await("elect the first leaders", firstElectionLimit, w.allHaveLeaders) {
+		w.setup()
 	}
 	var sizes []map[string]float64
 	var simulated time.Duration
@@ -79,7 +77,7 @@ func TestEndurance(t *testing.T) {
 		t.Fatalf("day %d: %s: %s", len(sizes), v.Checker, v.What)
 	}
 	t.Logf("%s simulated, %d successful requests", simulated.Round(time.Second), w.result.OK)
-	for _, what := range []string{"ranges merged", "replica changes", "nodes left", "leases expired", "elections"} {
+	for _, what := range []string{"ranges merged", "replica changes", "replicas destroyed", "leases expired", "elections"} {
 		t.Logf("%s: %d", what, w.result.Seen[what])
 		if w.result.Seen[what] == 0 {
 			t.Errorf("got no %s", what)
@@ -102,16 +100,11 @@ func (w *world) workDay(day int, r *base.Rand) {
 	}
 	older, newer := survivors+day/2, survivors+day/2+1
 	w.plan.Faults = []Fault{{Kind: "kill", Node: newer, At: between(r, 0, workingDay), For: 2 * time.Second}}
-	if day%2 == 1 {
-		w.plan.Faults = append(w.plan.Faults, Fault{Kind: "node-in"}, Fault{
-			Kind: "decommission",
-			Node: older,
-			At:   workingDay / 2,
-		})
+	for _, peers := range [][]int{{0, 1, older}, {2, older, newer}} {
+		move := Fault{Kind: "move", At: between(r, 0, workingDay/2), Range: int(r.Int63n(16)), Peers: peers}
+		w.plan.Faults = append(w.plan.Faults, move)
 	}
-	for _, kind := range []FaultKind{
-		"split", "split", "split", "split", "split-txn", "split-txn", "relocate", "relocate", "merge", "pause",
-	} {
+	for _, kind := range []FaultKind{"split", "split", "split", "split", "split-txn", "split-txn", "merge", "pause"} {
 		f := Fault{Kind: kind, At: between(r, 0, workingDay/2), For: time.Second, Node: int(r.Int63n(survivors))}
 		drawSplit(r, w.plan, &f)
 		w.plan.Faults = append(w.plan.Faults, f)
@@ -120,12 +113,15 @@ func (w *world) workDay(day int, r *base.Rand) {
 	faults.schedule()
 	w.runUntil(w.now+workingDay, func() bool { return false })
 	w.clientsStopped = true
-	w.await("end the clients' requests", w.recoveryLimit(), w.clientsIdle)
+	w.await("end the clients' requests", recoverLimit, w.clientsIdle)
 	for tries := 0; tries < 300 && faults.merge(&Fault{Range: tries}); tries++ {
 		w.runUntil(w.now+time.Second, func() bool { return false })
 	}
 	faults.heal()
-	w.await("become idle", w.recoveryLimit(), func() bool { return w.converged() && w.noClientLeases() })
+	for i, rg := range w.ranges { // the older node loses its replicas, so that every second day can replace it
+		rg.relocate(w.nodes[i%survivors].id, w.nodes[(i+1)%survivors].id, w.nodes[newer].id)
+	}
+	w.await("become idle", recoverLimit, func() bool { return w.converged() && w.noClientLeases() })
 }
 
 // sizes returns the number of keys of each kind, and of elements in each field of the product's types, summed over the
@@ -242,11 +238,9 @@ func (s *sizeWalk) count(field string, n int) {
 	}
 }
 
-// perNode lists the name prefixes of the sizes that grow slightly with each node that was ever a member.
+// perNode lists the name prefixes of the sizes that grow slightly with each node that has ever had a replica.
 var perNode = []string{
-	"disk: store/seen", "memory: store.Witness.seen", "memory: support.Supporter.",
-	"memory: raftgroup.Loop.promises", "memory: liveness.",
-	"memory: scheduler.Scheduler.nodes", "memory: allocator.",
+	"disk: store/seen", "memory: store.Witness.seen", "memory: support.Supporter.", "memory: raftgroup.Loop.promises",
 }
 
 // quantityOf returns an empty quantity for the named size. A size that is known to grow gets a limit, which depends on

@@ -16,7 +16,6 @@ const (
 	rangeClass      = "F12"
 	applyStallClass = "F13"
 	crashPointClass = "F16"
-	placementClass  = "W9"
 	splitMergeClass = "W12"
 )
 

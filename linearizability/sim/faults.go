@@ -418,7 +418,7 @@ var kinds = append([]kind{
 		for _, i := range f.Peers {
 			on = append(on, base.NodeID(i+1))
 		}
-		in.world.relocate(in.world.ranges[f.Range%len(in.world.ranges)], on...)
+		in.world.ranges[f.Range%len(in.world.ranges)].relocate(on...)
 		return nil, true
 	}},
 	{"churn", rangeClass, "move ranges continuously", func(r *base.Rand, p *Plan, f *Fault) {
@@ -496,7 +496,7 @@ var kinds = append([]kind{
 			restart(n)
 		}, true
 	}},
-}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placementKinds,
+}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds,
 	targetedKinds, staleStoreKinds, txnKinds, damageKinds)...)
 
 // moveToRandomNodes moves a range to three random nodes.
@@ -509,7 +509,7 @@ func (in *injector) moveToRandomNodes(r *rangeInfo) {
 	for _, i := range sortedKeys(on) {
 		nodes = append(nodes, base.NodeID(i+1))
 	}
-	in.world.relocate(r, nodes...)
+	r.relocate(nodes...)
 }
 
 // armIngest moves a range, and lets nodes crash when they ingest a snapshot.

@@ -78,14 +78,6 @@ func newGateway(p *process) *gateway {
 func (g *gateway) serve(
 	ks base.KeyspaceID, op *linearizability.Op, timeout time.Duration, done func(proto.Message, error),
 ) {
-	if w := g.process.node.world; w.system != nil {
-		if !g.process.membership.serves() {
-			w.count("requests to a fenced node")
-			done(nil, errFenced)
-			return
-		}
-		done = w.system.checkServes(g.process.node, done)
-	}
 	c := &call{
 		keyspace:   ks,
 		key:        keyOf(op.Request),

@@ -215,8 +215,9 @@ func (in *injector) mergePair(left, right *rangeInfo, retries int) {
 		for _, rep := range l.Replicas {
 			on = append(on, base.NodeID(rep.NodeId))
 		}
-		if len(on) == 3 || w.system != nil {
-			w.collocate(left, right, on)
+		if len(on) == 3 {
+			left.relocate(on...)
+			right.relocate(on...)
 		}
 	}
 	if retries > 0 {
@@ -255,9 +256,6 @@ func (w *world) recordSubsumed(id base.RangeID, by *metapb.RangeDescriptor, at [
 		return
 	}
 	w.merged[id] = true
-	if w.system != nil {
-		w.system.lastChange = w.now
-	}
 	w.ranges = slices.DeleteFunc(w.ranges, func(o *rangeInfo) bool { return o == r })
 	w.subsumed = append(w.subsumed, r)
 	w.count("ranges merged")

@@ -34,7 +34,6 @@ type node struct {
 // slowness is the effect of active faults on a node's disk and appliers.
 type slowness struct {
 	syncStalls, applyStalls int           // numbers of active faults that block syncs and applies
-	slowWrites              int           // number of faults that make the node report slow writes
 	factors                 []int64       // factors by which faults slow down syncs; the largest applies
 	stalledSince            time.Duration // time of the first active sync stall
 	slowSync, slowSyncAt    time.Duration // length and end of the slowest recent sync
@@ -87,9 +86,6 @@ type process struct {
 
 	leaseServer *leaseServer
 
-	membership *membership // membership and placement are used only in runs with schedulers
-	placement  *placement
-
 	loaded                  bool // the first pass has loaded the replicas
 	stepQueued, applyQueued bool // a pass of the loop, or an apply, is already queued
 	pausedSincePass         bool // the loop's clock, which only a pass advances, still shows a time before a pause
@@ -130,9 +126,6 @@ func (n *node) start() {
 		n.staleCopy.end()
 	}
 	n.incarnation++
-	if w.system != nil {
-		delete(w.system.fenced, n.id) // the new process does not know that the node was fenced
-	}
 	p := &process{node: n, peers: newPeers(n)}
 	p.identity, err = w.newPeerIdentity(n.id, eng)
 	if err != nil {
@@ -162,8 +155,6 @@ func (n *node) start() {
 		p.leaseServer = newLeaseServer(p)
 		p.gateway = newGateway(p)
 		p.ranges = newRangeController(p)
-		p.membership = newMembership(p)
-		p.placement = newPlacement(p)
 		p.store.Observe(store.Observers{
 			Replicas:  []store.ReplicaObserver{p},
 			Applies:   []store.ApplyObserver{p.leaseServer.lessor},
@@ -182,10 +173,6 @@ func (n *node) start() {
 	p.sendKeepalives()
 	p.stepSupport()
 	p.ranges.tick()
-	if w.system != nil {
-		p.membership.tick()
-		p.placement.tick()
-	}
 	p.expireRequests()
 	p.probeReads()
 	p.afterEvent()
@@ -508,9 +495,6 @@ func (p *process) OnReplicaChanged(c raftgroup.StateChange) {
 	}
 	w.hashEvent(noteRole, uint64(p.node.id), uint64(c.Range), uint64(c.Role), c.Term, uint64(c.Leader))
 	w.tracef("%s %s is %s at term %d, leader %d: %s", p.node.id, c.Range, roleName(c), c.Term, c.Leader, c.Reason)
-	if c.Role != raftgroup.Leader {
-		p.placement.onLeadershipLost(c.Range)
-	}
 	w.rules.onStateChange(p, &c)
 	p.leaseServer.lessor.OnReplicaChanged(c)
 	p.callbacks = append(p.callbacks, func() { p.gateway.onStateChange(&c) })

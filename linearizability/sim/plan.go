@@ -34,10 +34,6 @@ type Plan struct {
 	// when a fault moves it.
 	SingleReplica bool `json:"Alone,omitempty"`
 
-	// Allocator enables the product's schedulers, which place replicas. The last Spare nodes are not members at first.
-	Allocator bool `json:",omitempty"`
-	Spare     int  `json:",omitempty"`
-
 	LogKeep int // entries kept in a log; a small number makes snapshots frequent
 
 	// SegmentBytes is the size of a log segment; small segments are recycled often. The default is 8192.

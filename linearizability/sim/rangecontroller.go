@@ -136,16 +136,10 @@ func (m *rangeController) publish(d *metapb.RangeDescriptor) {
 
 // step takes the next step of a replica change, if any.
 func (m *rangeController) step(r *rangeInfo, st *raftgroup.Status) {
-	if len(r.goal.Voters) == 0 && m.process.node.world.system == nil {
+	if len(r.goal.Voters) == 0 {
 		return
 	}
-	var step change.Step
-	var done bool
-	if m.process.node.world.system != nil {
-		step, done = m.nextAssignedStep(st)
-	} else {
-		step, done = change.Next(st.Descriptor, m.observe(st), r.goal)
-	}
+	step, done := change.Next(st.Descriptor, change.Observe(st, m.downNodes()), r.goal)
 	switch {
 	case done:
 	case step.Transfer != 0:
@@ -188,10 +182,6 @@ func (m *rangeController) propose(r *rangeInfo, st *raftgroup.Status, step chang
 			w.count("stale replica changes")
 		}
 	})
-}
-
-func (m *rangeController) observe(st *raftgroup.Status) change.Observed {
-	return change.Observe(st, m.downNodes())
 }
 
 func (m *rangeController) downNodes() (down []base.NodeID) {

@@ -81,49 +81,37 @@ func errText(op *linearizability.Op) string {
 	return op.Outcome.String() + ": " + op.Err
 }
 
-// checkRecovery runs after all faults were healed. Within recoveryLimit each range must have a leader and identical
+// checkRecovery runs after all faults were healed. Within recoverLimit each range must have a leader and identical
 // replicas on the right nodes, and each node must serve clients.
 func (w *world) checkRecovery() {
 	w.clientsStopped = true
 	if !w.await("end the clients' requests", 2*clientTimeout+10*w.plan.Think, w.clientsIdle) ||
-		!w.await("converge after the faults", w.recoveryLimit(), w.converged) {
+		!w.await("converge after the faults", recoverLimit, w.converged) {
 		return
 	}
 	for _, r := range slices.Clone(w.ranges) { // a merge may still complete
 		if r.workload == nil {
 			continue
 		}
-		for i, n := range w.nodes {
-			if w.system != nil && !n.process.membership.serves() {
-				continue
-			}
+		for i := range w.nodes {
 			c := w.newClient(r, w.plan.Clients+1+i)
 			c.nodeIndex = i
 			// No workload uses this key.
 			req := &pb.PutRequest{Key: fmt.Appendf(nil, "\xffprobe%d", i), Value: []byte("x")}
 			op := w.doSync(c, req, true /* final */)
-			if w.system != nil && !n.process.membership.serves() {
-				continue // the node has left meanwhile
-			}
 			if op == nil || op.Outcome != linearizability.OK {
 				w.violate("liveness", "after recovery: put on %s through node %d failed: %s", r.id, i+1, errText(op))
 			}
 		}
 		c := w.newClient(r, w.plan.Clients)
 		for _, req := range r.workload.Final() {
-			c.nodeIndex = w.servingNode(c.nodeIndex)
 			op := w.doSync(c, req, true /* final */)
-			// If the node has left the cluster meanwhile, repeat the request at another node.
-			if w.system != nil && !w.nodes[c.nodeIndex].process.membership.serves() {
-				c.nodeIndex = w.servingNode(c.nodeIndex)
-				op = w.doSync(c, req, true /* final */)
-			}
 			if op == nil || op.Outcome != linearizability.OK {
 				w.violate("liveness", "after recovery: %v on %s failed: %s", req, r.id, errText(op))
 			}
 		}
 	}
-	w.await("converge after the final requests", w.recoveryLimit(), w.converged)
+	w.await("converge after the final requests", recoverLimit, w.converged)
 	w.await("expire abandoned client leases", leaseLimit, w.noClientLeases)
 	w.await("quiesce all ranges", quiesceLimit, w.quiescent)
 }
@@ -197,11 +185,6 @@ func (w *world) whyNotConverged() string {
 			return fmt.Sprintf("%s: %s", r.id, what)
 		}
 	}
-	if w.system != nil {
-		if what := w.system.whyNotConverged(); what != "" {
-			return what
-		}
-	}
 	for _, r := range w.subsumed {
 		for _, n := range w.nodes {
 			if n.process == nil {
@@ -233,11 +216,7 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 	if v := l.process.store.View(r.id); v != nil && (v.Intents != nil || v.Records != nil) {
 		return fmt.Sprintf("unfinished transactions: intents %v, records %v", v.Intents, v.Records)
 	}
-	if w.system != nil {
-		if what := w.policyViolation(r, st.Descriptor); what != "" {
-			return what
-		}
-	} else if len(r.goal.Voters) > 0 {
+	if len(r.goal.Voters) > 0 {
 		if step, done := change.Next(st.Descriptor, change.Observe(&st, nil), r.goal); !done {
 			return fmt.Sprintf("voters must move to %v: %s", r.goal.Voters, step.Reason)
 		}

@@ -87,17 +87,12 @@ func (p *Plan) Validate() error {
 		bad("invalid clients (%d), operations (%d), length (%s) or think time (%s)",
 			p.Clients, p.Ops, p.Length, p.Think)
 	}
-	if p.Spare < 0 || p.Spare > p.Nodes-3 {
-		bad("%d spare nodes of %d: need at least 3 members", p.Spare, p.Nodes)
-	}
 	if len(p.Faults) > maxFaults {
 		bad("%d faults: at most %d are allowed", len(p.Faults), maxFaults)
 	}
 	for i, f := range p.Faults {
-		if k, ok := kindNamed(f.Kind); !ok {
+		if _, ok := kindNamed(f.Kind); !ok {
 			bad("fault %d: unknown kind %q", i, f.Kind)
-		} else if k.Class == placementClass && !p.Allocator {
-			bad("fault %d: %q requires a plan with Allocator", i, f.Kind)
 		}
 		if f.Node < Leader || f.Range < 0 || f.At < 0 || f.For < 0 {
 			bad("fault %d: invalid node (%d), range (%d), start (%s) or duration (%s)", i, f.Node, f.Range, f.At, f.For)

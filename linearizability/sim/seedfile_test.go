@@ -116,7 +116,7 @@ func TestShrink(t *testing.T) {
 // When Shrink removes a node, the faults that refer to it move to the remaining nodes.
 func TestShrinkRetargetsFaults(t *testing.T) {
 	p := Draw(3, Filter{})
-	p.Nodes, p.Spare = 5, 0
+	p.Nodes = 5
 	p.Faults = []Fault{
 		{Kind: "transfer", Node: 4},
 		{Kind: "kill", Node: Leader},

@@ -112,7 +112,6 @@ func (s *shrinker) shrinkSizes() {
 // removeLastNode removes the node with the highest index, and moves the faults that refer to it to other nodes.
 func removeLastNode(p *Plan) {
 	p.Nodes--
-	p.Spare = max(0, p.Spare-1)
 	p.Clock = p.Clock[:min(len(p.Clock), p.Nodes)]
 	removed := p.Nodes
 	for i := range p.Faults {

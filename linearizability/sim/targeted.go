@@ -30,9 +30,7 @@ var targetedKinds = append([]kind{
 		func(r *base.Rand, p *Plan, f *Fault) {
 			f.Range, f.For = int(r.Int63n(16)), between(r, 5*time.Second, 15*time.Second)
 		}, func(in *injector, f *Fault) (func(), bool) {
-			if in.world.system == nil {
-				in.moveToRandomNodes(in.world.ranges[f.Range%len(in.world.ranges)])
-			}
+			in.moveToRandomNodes(in.world.ranges[f.Range%len(in.world.ranges)])
 			in.world.stepRepeats++
 			return func() { in.world.stepRepeats-- }, true
 		}},
@@ -59,7 +57,7 @@ func drawTargeted(r *base.Rand, p *Plan, only Filter) {
 	if len(p.Faults) == 0 {
 		return // a fault-free plan stays fault-free
 	}
-	if !p.Allocator && r.Int63n(4) == 0 {
+	if r.Int63n(4) == 0 {
 		add("shrink", 1)
 	}
 	if p.Nodes > 3 && r.Int63n(4) == 0 {
@@ -92,7 +90,7 @@ func shrink(in *injector, f *Fault) (func(), bool) {
 	l := w.leader(r)
 	d := w.newestDescriptor(r)
 	voters := change.Voters(d)
-	if l == nil || w.system != nil || len(voters) != 3 || len(d.Replicas) != 3 || !slices.Contains(voters, l.id) {
+	if l == nil || len(voters) != 3 || len(d.Replicas) != 3 || !slices.Contains(voters, l.id) {
 		return nil, false
 	}
 	keptVoter := slices.DeleteFunc(slices.Clone(voters), func(n base.NodeID) bool { return n == l.id })[f.Amount%2]
@@ -105,12 +103,12 @@ func shrink(in *injector, f *Fault) (func(), bool) {
 	w.queue.put(w.now+shrinkAfter, func() {
 		if l := w.leader(r); !ended && !w.merged[r.id] && l != nil && l != down {
 			w.count("ranges shrunk to two nodes")
-			w.relocate(r, l.id, keptVoter)
+			r.relocate(l.id, keptVoter)
 		}
 	})
 	restoreVoters := func() {
 		if !w.merged[r.id] {
-			w.relocate(r, voters...)
+			r.relocate(voters...)
 		}
 	}
 	return func() {

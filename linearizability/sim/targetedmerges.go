@@ -133,8 +133,9 @@ func (in *injector) mergeNow(left, right *rangeInfo) {
 	w := in.world
 	l, r := w.newestDescriptor(left), w.newestDescriptor(right)
 	if desc.Mergeable(l, r) != nil {
-		if on := change.Voters(l); !desc.SameNodes(l, r) && !desc.IsFrozen(r) && (len(on) == 3 || w.system != nil) {
-			w.collocate(left, right, on)
+		if on := change.Voters(l); !desc.SameNodes(l, r) && !desc.IsFrozen(r) && len(on) == 3 {
+			left.relocate(on...)
+			right.relocate(on...)
 		}
 		return
 	}

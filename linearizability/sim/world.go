@@ -50,10 +50,6 @@ type world struct {
 	storeStarts      uint64 // number of process starts, including those on stale store copies
 	mergeHooks       []*mergeHook
 	indexGenerations map[string]uint64 // newest generation acknowledged by the index, by key
-
-	system     *systemTable // nil in runs without schedulers
-	mergeGoals map[base.RangeID]mergeGoal
-	placements placementHistory
 }
 
 // rangeInfo describes a range and the workload on it.
@@ -106,11 +102,6 @@ func newWorld(p *Plan, trace io.Writer) *world {
 	}
 	w.indexRange = w.addRange(base.RangeMeta, base.KeyspaceMeta, "" /* workload */)
 	w.rules.tiling = newTiling(w)
-	if p.Allocator {
-		w.system = newSystemTable(w)
-		w.mergeGoals = make(map[base.RangeID]mergeGoal)
-		w.placements = newPlacementHistory()
-	}
 	for i := range p.Nodes {
 		w.addNode(i)
 	}
@@ -158,6 +149,9 @@ func (w *world) addRange(id base.RangeID, ks base.KeyspaceID, workload string) *
 	return r
 }
 
+// relocate makes the leader of a range move its voters to the given nodes.
+func (r *rangeInfo) relocate(nodes ...base.NodeID) { r.goal = change.VotersOn(nodes...) }
+
 // discoverRange adds a range when the first node reports it.
 func (w *world) discoverRange(d *metapb.RangeDescriptor) {
 	id := base.RangeID(d.GetRangeId())
@@ -173,9 +167,6 @@ func (w *world) discoverRange(d *metapb.RangeDescriptor) {
 	}
 	w.ranges, w.byID[id] = append(w.ranges, r), r
 	w.count("ranges created")
-	if w.system != nil {
-		w.system.lastChange = w.now
-	}
 	if w.onRangeCreated != nil {
 		w.onRangeCreated(r)
 	}
@@ -298,9 +289,6 @@ func (w *world) run() {
 	for _, r := range w.ranges {
 		w.addClients(r)
 	}
-	if w.system != nil {
-		w.system.stepOperations()
-	}
 	end := w.now + w.plan.Length
 	faults := newInjector(w)
 	faults.schedule()
@@ -336,19 +324,8 @@ func (w *world) newClient(r *rangeInfo, i int) *client {
 		rangeInfo: r,
 		number:    i,
 		rand:      rand,
-		nodeIndex: w.servingNode(int(rand.Int63n(int64(len(w.nodes))))),
+		nodeIndex: int(rand.Int63n(int64(len(w.nodes)))),
 	}
-}
-
-// servingNode returns i or, in runs with schedulers, the index of the next node that serves clients.
-func (w *world) servingNode(i int) int {
-	for k := range w.nodes {
-		at := (i + k) % len(w.nodes)
-		if p := w.nodes[at].process; w.system == nil || p != nil && p.membership.serves() {
-			return at
-		}
-	}
-	return i
 }
 
 func (w *world) clientsIdle() bool {
