@@ -52,7 +52,7 @@ func (c *client) scheduleNext() {
 // actsInBursts reports whether the clients of a range act in simultaneous bursts, so that requests for several ranges
 // overlap.
 func (r *rangeInfo) actsInBursts() bool {
-	return r.workloadName == snapshotWorkload || r.crossesRanges && !r.usesLeases
+	return r.workloadName == snapshotWorkload || r.crossesRanges
 }
 
 // nextRequestTime returns the time of the next request.
@@ -137,7 +137,7 @@ var errRefused = errors.New("connection refused")
 // isReadOnly reports whether a request is read-only.
 func isReadOnly(req proto.Message) bool {
 	switch r := req.(type) {
-	case *pb.RangeRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
+	case *pb.RangeRequest:
 		return true
 	case *pb.TxnRequest:
 		return isReadOnlyTxn(r)

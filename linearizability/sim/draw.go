@@ -88,7 +88,6 @@ func Draw(seed uint64, only Filter) *Plan {
 	p.SingleReplica = r.Int63n(10) == 0
 	drawSplits(r, p, only)
 	drawMerges(r, p, only)
-	drawLocks(r, p, only)
 	drawTargeted(r, p, only)
 	drawStaleStores(r, p, only)
 	drawTxns(p, only)
@@ -118,27 +117,6 @@ func (n *node) clusterVersion() base.Version {
 	}
 	current, _ := base.ParseRelease(base.Release) // it is valid
 	return current
-}
-
-// drawLocks replaces some workloads by workloads that take locks.
-func drawLocks(r *base.Rand, p *Plan, only Filter) {
-	for i, name := range p.Workload {
-		lockWorkload, splittable := "lock", name == spreadWorkload || name == snapshotWorkload
-		if splittable {
-			lockWorkload = "spread-lock"
-		}
-		if r.Int63n(4) > 0 {
-			continue
-		}
-		p.Workload[i] = lockWorkload
-		for range 4 { // so that the locks are soon in several ranges
-			f := Fault{Kind: "split", At: between(r, p.Length/20, p.Length/3)}
-			drawSplit(r, p, &f)
-			if splittable && only.allows(splitMergeClass) {
-				p.Faults = append(p.Faults, f)
-			}
-		}
-	}
 }
 
 func (o Filter) allows(class string) bool {

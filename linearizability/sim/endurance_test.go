@@ -47,7 +47,7 @@ func TestEndurance(t *testing.T) {
 		Seed:         *enduranceSeed,
 		Nodes:        survivors + 2 + days/2,
 		Ranges:       4,
-		Workload:     []string{"txn", "cross-bank", "cross-lock", "cross-append"},
+		Workload:     []string{"txn", "cross-bank", "spread", "cross-append"},
 		Clients:      2,
 		Think:        time.Second,
 		LogKeep:      20,
@@ -77,7 +77,7 @@ func TestEndurance(t *testing.T) {
 		t.Fatalf("day %d: %s: %s", len(sizes), v.Checker, v.What)
 	}
 	t.Logf("%s simulated, %d successful requests", simulated.Round(time.Second), w.result.OK)
-	for _, what := range []string{"ranges merged", "replica changes", "replicas destroyed", "leases expired", "elections"} {
+	for _, what := range []string{"ranges merged", "replica changes", "replicas destroyed", "elections"} {
 		t.Logf("%s: %d", what, w.result.Seen[what])
 		if w.result.Seen[what] == 0 {
 			t.Errorf("got no %s", what)
@@ -121,7 +121,7 @@ func (w *world) workDay(day int, r *base.Rand) {
 	for i, rg := range w.ranges { // the older node loses its replicas, so that every second day can replace it
 		rg.relocate(w.nodes[i%survivors].id, w.nodes[(i+1)%survivors].id, w.nodes[newer].id)
 	}
-	w.await("become idle", recoverLimit, func() bool { return w.converged() && w.noClientLeases() })
+	w.await("become idle", recoverLimit, w.converged)
 }
 
 // sizes returns the number of keys of each kind, and of elements in each field of the product's types, summed over the

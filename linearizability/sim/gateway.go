@@ -91,22 +91,9 @@ func (g *gateway) serve(
 		g.process.node.world.commands[op] = xxhash.Sum64(c.data)
 	}
 	g.clientCalls = append(g.clientCalls, c)
-	switch req := op.Request.(type) {
-	case *pb.LeaseGrantRequest, *pb.LeaseRevokeRequest, *pb.LeaseKeepAliveRequest,
-		*pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
-		c.write = !isReadOnly(req)
+	if _, compacts := op.Request.(*pb.CompactionRequest); compacts && ks.CanSplit() {
 		g.setDeadline(c)
-		g.serveLeaseRequest(c)
-		return
-	case *pb.CompactionRequest:
-		if ks.CanSplit() {
-			g.setDeadline(c)
-			g.compact(c, nil, nil, nil)
-			return
-		}
-	}
-	if c.write && ks.CanSplit() {
-		g.writeWithLeases(c)
+		g.compact(c, nil, nil, nil)
 		return
 	}
 	g.begin(c)
@@ -166,6 +153,26 @@ func (g *gateway) compact(c *call, key []byte, last proto.Message, refusal error
 		}
 	}
 	propose(answered)
+}
+
+// propose sends a command to the range of a key.
+func (g *gateway) propose(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, done func(proto.Message, error)) {
+	if cmd.NowMicros == 0 {
+		cmd.NowMicros = g.micros()
+	}
+	cmd.DeleteBytes = deleteBytes
+	data, err := proto.Marshal(cmd)
+	if err != nil {
+		panic(err)
+	}
+	g.begin(&call{
+		keyspace: ks,
+		key:      key,
+		write:    true,
+		data:     data,
+		deadline: g.now().Add(base.RequestTimeout),
+		done:     done,
+	})
 }
 
 func (g *gateway) begin(c *call) {
@@ -261,8 +268,7 @@ func (g *gateway) try(c *call) {
 	here := g.process.node.id
 	c.route.Keyspace, c.route.Key = c.keyspace, c.key
 	to := c.route.Node(d, g.localReplica(id))
-	_, needsLeader := c.req.(*kvpb.QueryLeasesRequest)
-	if !c.write && !needsLeader && c.multi.barrier == nil && g.process.store.View(id) != nil {
+	if !c.write && c.multi.barrier == nil && g.process.store.View(id) != nil {
 		to = here
 	}
 	c.tries++
@@ -367,7 +373,7 @@ func (g *gateway) onError(c *call, err error) {
 	}
 	next := c.route.Failed(g.cache, err, g.now())
 	var several *base.SeveralRanges
-	if errors.As(next.Err, &several) && g.startMultiRangeRead(c, several) || g.startReadTxn(c, next.Err) {
+	if errors.As(next.Err, &several) && g.startMultiRangeRead(c, several) || g.startTxn(c, next.Err) {
 		return
 	}
 	if next.Err != nil {

@@ -9,7 +9,6 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -43,10 +42,6 @@ func (g *gateway) serveLocal(id base.RangeID, c *call, deadline base.Instant, do
 	}
 	if c.descriptor {
 		g.readAtIndex(id, c, deadline, done)
-		return
-	}
-	if req, ok := c.req.(*kvpb.QueryLeasesRequest); ok {
-		done(g.answerLeaseQuery(id, req))
 		return
 	}
 	if r, ok := c.req.(*pb.RangeRequest); ok && r.Serializable {

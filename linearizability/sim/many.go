@@ -250,7 +250,6 @@ func (s *Summary) Merge(o *Summary) {
 // requiredSituations are the counters in Summary.Seen that must not be zero after a large run. A zero means that the
 // simulator no longer exercises that code.
 var requiredSituations = [...]string{
-	"leases granted", "leases attached to another range", "leases expired", "leases expired in several ranges",
 	"entries with several commands", "log segments recycled",
 	"transactions over ranges", "transactions interrupted by a crash", "intents recovered",
 	"records recovered", "reads that waited for a lock", "commits behind another intent",

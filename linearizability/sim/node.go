@@ -84,8 +84,6 @@ type process struct {
 	gateway  *gateway
 	ranges   *rangeController
 
-	leaseServer *leaseServer
-
 	loaded                  bool // the first pass has loaded the replicas
 	stepQueued, applyQueued bool // a pass of the loop, or an apply, is already queued
 	pausedSincePass         bool // the loop's clock, which only a pass advances, still shows a time before a pause
@@ -152,14 +150,9 @@ func (n *node) start() {
 	})
 	if err == nil {
 		p.store.SetFailoverAfter(map[base.KeyspaceID]time.Duration{0: w.plan.FailoverAfter})
-		p.leaseServer = newLeaseServer(p)
 		p.gateway = newGateway(p)
 		p.ranges = newRangeController(p)
-		p.store.Observe(store.Observers{
-			Replicas:  []store.ReplicaObserver{p},
-			Applies:   []store.ApplyObserver{p.leaseServer.lessor},
-			Transfers: p.leaseServer.lessor,
-		})
+		p.store.Observe(store.Observers{Replicas: []store.ReplicaObserver{p}})
 		p.driver, err = p.store.StartStepped(processTransport{p})
 	}
 	if err != nil {
@@ -236,7 +229,6 @@ func (p *process) afterEvent() {
 			}
 		})
 	}
-	p.leaseServer.schedule()
 	p.gateway.scheduleRecovery()
 	n.world.rules.checkLeases(p)
 	for _, m := range p.driver.TakeSnapshotSends() {
@@ -441,7 +433,6 @@ func (n *node) die(why string) {
 	w.tracef("%s ends: %s", n.id, why)
 	p.driver.Stop()
 	w.rules.checkCrashImage(n)
-	p.leaseServer.lessor.Stop()
 	p.gateway.resetClients()
 	w.resetConnections(n.index, n.incarnation)
 }
@@ -496,7 +487,6 @@ func (p *process) OnReplicaChanged(c raftgroup.StateChange) {
 	w.hashEvent(noteRole, uint64(p.node.id), uint64(c.Range), uint64(c.Role), c.Term, uint64(c.Leader))
 	w.tracef("%s %s is %s at term %d, leader %d: %s", p.node.id, c.Range, roleName(c), c.Term, c.Leader, c.Reason)
 	w.rules.onStateChange(p, &c)
-	p.leaseServer.lessor.OnReplicaChanged(c)
 	p.callbacks = append(p.callbacks, func() { p.gateway.onStateChange(&c) })
 }
 

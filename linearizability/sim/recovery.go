@@ -7,8 +7,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -27,8 +25,6 @@ const (
 	firstElectionLimit = 20 * time.Second
 	recoverLimit       = 60 * time.Second
 	quiesceLimit       = 10 * time.Second
-	// The longest session TTL is 5 s; a new leader restarts it, and a revocation may be retried.
-	leaseLimit = 30 * time.Second
 )
 
 // allHaveLeaders reports whether every range has a leader.
@@ -112,44 +108,7 @@ func (w *world) checkRecovery() {
 		}
 	}
 	w.await("converge after the final requests", recoverLimit, w.converged)
-	w.await("expire abandoned client leases", leaseLimit, w.noClientLeases)
 	w.await("quiesce all ranges", quiesceLimit, w.quiescent)
-}
-
-// noClientLeases reports whether all client leases and their keys have expired. Sessions end with the clients.
-func (w *world) noClientLeases() bool {
-	for _, r := range w.ranges {
-		if !r.usesLeases {
-			continue
-		}
-		for _, o := range w.ranges {
-			if l := w.leader(o); o.keyspace == r.keyspace && (l == nil || !w.rangeWithoutLeases(l, o)) {
-				return false
-			}
-		}
-	}
-	return true
-}
-
-func (w *world) rangeWithoutLeases(l *node, r *rangeInfo) bool {
-	store := l.process.store
-	recs, _, err := store.ClientLeases(r.id, 0, 1)
-	if err != nil || len(recs) > 0 {
-		return false
-	}
-	out := &pb.RangeResponse{}
-	d := w.newestDescriptor(r)
-	req := &pb.RangeRequest{Key: d.Start, RangeEnd: d.End}
-	if len(req.Key) == 0 {
-		req.Key = []byte{0}
-	}
-	if len(req.RangeEnd) == 0 {
-		req.RangeEnd = []byte{0}
-	}
-	if err := store.Read(r.id, req, out); err != nil {
-		return false
-	}
-	return !slices.ContainsFunc(out.Kvs, func(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 })
 }
 
 // quiescent reports whether all leaders hold their leases and are quiescent.

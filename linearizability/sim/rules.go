@@ -377,9 +377,6 @@ func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command
 	if proto.Unmarshal(command, cmd) != nil {
 		return
 	}
-	if cmd.GetLeaseCheckpoint() != nil {
-		r.world.count("lease checkpoints")
-	}
 	if s := cmd.GetSplit(); s != nil {
 		r.offset[base.RangeID(s.RightRangeId)] = place - apply.InitialIndex
 	}

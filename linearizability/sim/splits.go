@@ -185,9 +185,6 @@ func (m *rangeController) splitKey(r *rangeInfo, randomBits uint64) []byte {
 		return nil
 	}
 	kind, _ := workloads.Named(r.workloadName)
-	if kind.SplitKey == nil && kind.UsesLeases {
-		return nil // the workload expects leases and their keys in one range
-	}
 	if kind.SplitKey == nil {
 		// The workload's keys must stay in one range, so split before or after all of them.
 		outside := []string{"\x01", "A", "a", "~", "\xff", "\xffprobe1"}

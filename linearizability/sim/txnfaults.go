@@ -38,7 +38,7 @@ func drawTxns(p *Plan, only Filter) {
 	if !only.Txns && (r.Int63n(4) > 0 || p.Ranges < 2 || len(p.Faults) == 0) || !only.allows(splitMergeClass) {
 		return
 	}
-	names := []string{"cross-append", "cross-bank", "cross-snapshot", "cross-snapshot", "cross-lock"}
+	names := []string{"cross-append", "cross-bank", "cross-snapshot", "cross-snapshot"}
 	p.Workload[p.Ranges-1] = names[r.Int63n(int64(len(names)))]
 	add := func(n int64, k *kind, from, to time.Duration) {
 		for range n {

@@ -123,15 +123,20 @@ func (g *gateway) countTxn(err error) {
 	g.process.node.world.count("transactions over ranges")
 }
 
-// startReadTxn handles the error of a read-only transaction that needs a coordinator. It returns false for other calls
-// and errors.
-func (g *gateway) startReadTxn(c *call, err error) bool {
-	req, ok := c.req.(*pb.TxnRequest)
-	if !ok || c.write || !isSeveralRanges(err) {
+// startTxn handles the error of a request that needs a coordinator. It returns false for other calls and errors.
+func (g *gateway) startTxn(c *call, err error) bool {
+	req, isTxn := c.req.(*pb.TxnRequest)
+	cmd := &kvpb.Command{}
+	if !isSeveralRanges(err) || proto.Unmarshal(c.data, cmd) != nil || !isTxn && !txn.MaySpanRanges(cmd) {
 		return false
 	}
 	g.startCoroutine(c.keyspace, c, "transactions", func(co *coroutine) func() {
-		resp, err := txn.Run(txnExecutor{co}, req)
+		var resp proto.Message
+		if c.write {
+			resp, err = txn.Write(txnExecutor{co}, cmd)
+		} else {
+			resp, err = txn.Run(txnExecutor{co}, req)
+		}
 		return func() {
 			g.countTxn(err)
 			g.end(c, resp, err)

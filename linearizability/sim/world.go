@@ -63,7 +63,6 @@ type rangeInfo struct {
 	history      *linearizability.History
 	clients      []*client
 
-	usesLeases    bool // whether the workload uses client leases
 	crossesRanges bool
 }
 
@@ -136,14 +135,14 @@ func (w *world) addRange(id base.RangeID, ks base.KeyspaceID, workload string) *
 	}
 	if workload != "" {
 		kind, ok := workloads.Named(workload)
-		if !ok || kind.UsesWatches {
-			w.violate("plan", "unknown workload %q; note that workloads with watches need real nodes", workload)
+		if !ok || kind.UsesWatches || kind.UsesLeases {
+			w.violate("plan", "unknown workload %q; note that workloads with watches or leases need real nodes", workload)
 			return r
 		}
 		r.workload, r.history = kind.New("", 0 /* size */), &linearizability.History{
 			Clock: func() time.Duration { return w.now },
 		}
-		r.usesLeases, r.crossesRanges = kind.UsesLeases, kind.CrossesRanges
+		r.crossesRanges = kind.CrossesRanges
 	}
 	w.ranges, w.byID[id] = append(w.ranges, r), r
 	return r
@@ -298,8 +297,7 @@ func (w *world) run() {
 	w.check()
 }
 
-// minConcurrentClients is the minimum number of clients for workloads that need concurrency: multi-range reads and
-// locks.
+// minConcurrentClients is the minimum number of clients for workloads with multi-range reads.
 const minConcurrentClients = 4
 
 func (w *world) addClients(r *rangeInfo) {
@@ -307,7 +305,7 @@ func (w *world) addClients(r *rangeInfo) {
 		return
 	}
 	clients := w.plan.Clients
-	if r.actsInBursts() || r.usesLeases {
+	if r.actsInBursts() {
 		clients = max(clients, minConcurrentClients)
 	}
 	for i := range clients {
@@ -402,7 +400,6 @@ func (w *world) close() {
 			n.staleCopy.end()
 		}
 		if n.process != nil {
-			n.process.leaseServer.lessor.Stop()
 			n.process.gateway.stopCoroutines()
 			n.process.driver.Stop()
 			n.process = nil

@@ -285,15 +285,6 @@ func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 
 // finishRevocation finishes the revocation of a lease that may hold keys in several ranges.
 func (l *Lessor) finishRevocation(h *leadership, r lessor.Revoke, ending *kvpb.LeaseRevokeResponse) {
-	if l.cfg.End != nil {
-		l.cfg.End(h.keyspace, ending, func(err error) {
-			if err != nil {
-				l.onRevokeFailed(h, r, err)
-			}
-			l.signal()
-		})
-		return
-	}
 	l.spawn(func() {
 		// The revocation is retried after this time.
 		ctx, cancel := context.WithTimeout(l.ctx, lessor.RevokeTimeout)

@@ -23,8 +23,7 @@ import (
 // ranges when it ends. The stored state changes only by commands in the logs of these ranges. Each step may be
 // repeated, and the leader of the anchor range continues a sequence that was interrupted.
 //
-// An Executor carries out the steps. In a node it uses the router. The simulator has its own Executor, which can crash
-// a node between two steps.
+// An Executor carries out the steps. In a node it uses the router. Tests wrap it, to act between two steps.
 
 // Executor carries out the steps of a Coordinator.
 type Executor interface {
@@ -157,19 +156,8 @@ func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision
 	}
 }
 
-// Write proposes a client's write. A range knows only the leases that are anchored in it or attached to it. If it
-// refuses a lease as unknown, Write attaches the lease and tries again. Only the simulator calls Write: node/etcdapi
-// proposes the write itself, and calls Leases.WriteAttached after a refusal.
-func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error) {
-	msg, err := c.Propose(key, cmd)
-	if !c.Keyspace.CanSplit() || !IsNotFound(err) {
-		return msg, err
-	}
-	return c.WriteAttached(key, cmd)
-}
-
-// WriteAttached attaches the leases of a write that its range refused, and proposes the write again. That is safe,
-// because a refused write has had no effect.
+// WriteAttached attaches the leases of a write that its range refused, and proposes the write again. A range knows only
+// the leases that are anchored in it or attached to it. The repetition is safe, because a refused write has no effect.
 func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Message, err error) {
 	puts := leasedPuts(cmd)
 	for tries, refusals := 0, 0; tries < leaseAttachTries; {

@@ -44,9 +44,6 @@ type Config struct {
 	Store   *store.Store
 	Cluster Cluster
 	Logger  *slog.Logger
-	// End, if set, replaces Cluster.EndLease. It returns at once and calls done later. It is for callers that step the
-	// Lessor themselves and have no goroutine that could wait.
-	End func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error))
 	// HibernateAfter is the time after which the store hibernates idle ranges; 0: store.HibernateAfter.
 	HibernateAfter time.Duration
 }
@@ -220,9 +217,9 @@ func (l *Lessor) signal() {
 	}
 }
 
-// Step does the work that is due for all leaderships. It returns the time of the next step, unless Due reports a change
-// earlier. A caller without goroutines, such as the simulator, calls Step instead of Start.
-func (l *Lessor) Step() base.Instant {
+// step does the work that is due for all leaderships. It returns the time of the next step, unless a change is reported
+// earlier.
+func (l *Lessor) step() base.Instant {
 	next := base.Never
 	for _, h := range l.busyLeaderships() {
 		next = min(next, l.stepLeadership(h))
@@ -230,22 +227,12 @@ func (l *Lessor) Step() base.Instant {
 	return next
 }
 
-// Due reports whether a change since the last call requires a Step.
-func (l *Lessor) Due() bool {
-	select {
-	case <-l.wake:
-		return true
-	default:
-		return false
-	}
-}
-
 // run steps the leaderships when they are due.
 func (l *Lessor) run() {
 	timer := time.NewTimer(time.Hour)
 	defer timer.Stop()
 	for {
-		next := l.Step()
+		next := l.step()
 		if next == base.Never {
 			timer.Stop() // until a change is reported
 		} else {

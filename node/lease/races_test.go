@@ -109,7 +109,7 @@ func TestRefusedAttachmentIsNotMissingLease(t *testing.T) {
 					other := &kvpb.LeaseDetach{Key: key, Id: id, GrantedRevision: 99}
 					c.propose("0", &kvpb.Command{Body: &kvpb.Command_LeaseDetach{LeaseDetach: other}})
 				}
-			}).Write([]byte("0a"), &kvpb.Command{
+			}).WriteAttached([]byte("0a"), &kvpb.Command{
 				Body: &kvpb.Command_Put{Put: routertest.Encode(&pb.PutRequest{Key: []byte("0a"), Lease: id})},
 			})
 			return err
@@ -158,8 +158,9 @@ func TestLeasesOfOneWriteAreAttachedInParallel(t *testing.T) {
 				<-time.After(delay)
 			}
 		})
+		write := &kvpb.Command{Body: &kvpb.Command_Txn{Txn: routertest.Encode(puts)}}
 		start := time.Now()
-		_, err := slow.Write([]byte("0a"), &kvpb.Command{Body: &kvpb.Command_Txn{Txn: routertest.Encode(puts)}})
+		_, err := slow.WriteAttached([]byte("0a"), write)
 		if took := time.Since(start); err != nil || took >= 2*delay {
 			t.Errorf("got error %v after %s, want success after %s", err, took, delay)
 		}
