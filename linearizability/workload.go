@@ -32,8 +32,6 @@ type Kind struct {
 	// SplitKey adjusts a proposed split key, so that the split does not separate keys that the workload's checkers need
 	// in one range. It is nil if the workload needs a keyspace with a single range.
 	SplitKey func(key []byte) []byte
-	// CrossesRanges marks a workload with transactions over several ranges.
-	CrossesRanges bool
 	// ObservesCluster marks a workload that only reads the state of nodes and ranges, with ListNodes, ListRanges and
 	// Ask.
 	ObservesCluster bool

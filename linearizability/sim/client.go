@@ -49,16 +49,11 @@ func (c *client) scheduleNext() {
 	})
 }
 
-// actsInBursts reports whether the clients of a range act in simultaneous bursts, so that requests for several ranges
-// overlap.
-func (r *rangeInfo) actsInBursts() bool {
-	return r.workloadName == snapshotWorkload || r.crossesRanges
-}
-
-// nextRequestTime returns the time of the next request.
+// nextRequestTime returns the time of the next request. The clients of multi-range reads act in simultaneous bursts, so
+// that their requests overlap.
 func (c *client) nextRequestTime() time.Duration {
 	w := c.world
-	if !c.rangeInfo.actsInBursts() {
+	if c.rangeInfo.workloadName != snapshotWorkload {
 		return w.now + exponential(c.rand, w.plan.Think) + time.Microsecond
 	}
 	if burst := 10 * w.plan.Think; c.rand.Int63n(10) == 0 {

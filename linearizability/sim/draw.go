@@ -7,10 +7,16 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
+// The simulator runs only these workloads. Those with watches, client leases or transactions over several ranges need
+// real nodes.
+var (
+	singleRangeWorkloads = []string{"register", "set", "append", "txn", "bank", "monotonic"}
+	simulatedWorkloads   = append([]string{spreadWorkload, snapshotWorkload}, singleRangeWorkloads...)
+)
+
 // Filter restricts the plans that Draw returns.
 type Filter struct {
 	Classes []string // fault classes to draw from, such as F01; empty means all
-	Txns    bool     // every plan has transactions over several ranges
 }
 
 // Draw generates the random plan for a seed. The same arguments always give the same plan.
@@ -26,14 +32,10 @@ func Draw(seed uint64, only Filter) *Plan {
 		Ops:     300 + int(r.Int63n(1200)),
 		LogKeep: []int{5, 20, 100, 1000}[r.Int63n(4)],
 	}
-	if only.Txns {
-		p.Ranges = max(p.Ranges, 2)
-	}
 	p.Think = time.Duration(int64(p.Length)*int64(p.Ranges*p.Clients)/int64(p.Ops)) * 3 / 4
 	p.Pebble = r.Int63n(50) == 0
-	names := []string{"register", "set", "append", "txn", "bank", "monotonic"}
 	for range p.Ranges {
-		p.Workload = append(p.Workload, names[r.Int63n(int64(len(names)))])
+		p.Workload = append(p.Workload, singleRangeWorkloads[r.Int63n(int64(len(singleRangeWorkloads)))])
 	}
 	p.Network = NetworkPlan{
 		Delay:  between(r, 50*time.Microsecond, 2*time.Millisecond),
@@ -59,8 +61,7 @@ func Draw(seed uint64, only Filter) *Plan {
 	// Each kind of fault joins the pool with a probability of quarters/4.
 	quarters := 1 + r.Int63n(4)
 	// The kinds at the end of the table have their own draw functions, which are called below.
-	specialKinds := len(splitKinds) + len(mergeKinds) + len(targetedKinds) +
-		len(staleStoreKinds) + len(txnKinds) + len(damageKinds)
+	specialKinds := len(splitKinds) + len(mergeKinds) + len(targetedKinds) + len(staleStoreKinds) + len(damageKinds)
 	for i := range kinds[:len(kinds)-specialKinds] {
 		if only.allows(kinds[i].Class) && r.Int63n(4) < quarters {
 			pool = append(pool, &kinds[i])
@@ -90,7 +91,6 @@ func Draw(seed uint64, only Filter) *Plan {
 	drawMerges(r, p, only)
 	drawTargeted(r, p, only)
 	drawStaleStores(r, p, only)
-	drawTxns(p, only)
 	drawDamage(p, only)
 	drawSegmentsAndUpgrade(p)
 	p.FailoverAfter = max(0, between(r, -2*time.Second, 2*time.Second))

@@ -47,7 +47,7 @@ func TestEndurance(t *testing.T) {
 		Seed:         *enduranceSeed,
 		Nodes:        survivors + 2 + days/2,
 		Ranges:       4,
-		Workload:     []string{"txn", "cross-bank", "spread", "cross-append"},
+		Workload:     []string{"txn", "spread", "spread", "snapshot"},
 		Clients:      2,
 		Think:        time.Second,
 		LogKeep:      20,
@@ -104,7 +104,7 @@ func (w *world) workDay(day int, r *base.Rand) {
 		move := Fault{Kind: "move", At: between(r, 0, workingDay/2), Range: int(r.Int63n(16)), Peers: peers}
 		w.plan.Faults = append(w.plan.Faults, move)
 	}
-	for _, kind := range []FaultKind{"split", "split", "split", "split", "split-txn", "split-txn", "merge", "pause"} {
+	for _, kind := range []FaultKind{"split", "split", "split", "split", "split", "split", "merge", "pause"} {
 		f := Fault{Kind: kind, At: between(r, 0, workingDay/2), For: time.Second, Node: int(r.Int63n(survivors))}
 		drawSplit(r, w.plan, &f)
 		w.plan.Faults = append(w.plan.Faults, f)

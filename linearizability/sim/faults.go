@@ -497,7 +497,7 @@ var kinds = append([]kind{
 		}, true
 	}},
 }, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds,
-	targetedKinds, staleStoreKinds, txnKinds, damageKinds)...)
+	targetedKinds, staleStoreKinds, damageKinds)...)
 
 // moveToRandomNodes moves a range to three random nodes.
 func (in *injector) moveToRandomNodes(r *rangeInfo) {

@@ -27,9 +27,7 @@ type gateway struct {
 	waiting     []*call // calls that wait for a leader or a descriptor, in order
 	remoteCalls map[uint64]*call
 	nextID      uint64
-	clientCalls []*call               // unanswered calls from clients, in order
-	recovering  bool                  // a scan for overdue transactions is queued
-	coroutines  map[*coroutine]func() // maps each running coroutine to its stop function
+	clientCalls []*call // unanswered calls from clients, in order
 }
 
 // call is a request in progress.
@@ -64,7 +62,6 @@ func newGateway(p *process) *gateway {
 		process:     p,
 		cache:       route.NewCache(base.MaxCachedDescriptors),
 		remoteCalls: make(map[uint64]*call),
-		coroutines:  make(map[*coroutine]func()),
 	}
 	for _, r := range p.node.world.ranges {
 		if r.id < firstSplitRange {
@@ -373,7 +370,7 @@ func (g *gateway) onError(c *call, err error) {
 	}
 	next := c.route.Failed(g.cache, err, g.now())
 	var several *base.SeveralRanges
-	if errors.As(next.Err, &several) && g.startMultiRangeRead(c, several) || g.startTxn(c, next.Err) {
+	if errors.As(next.Err, &several) && g.startMultiRangeRead(c, several) {
 		return
 	}
 	if next.Err != nil {
@@ -472,10 +469,6 @@ var errDied = &base.Ambiguous{Cause: errors.New("connection reset")}
 
 // resetClients resets the connections of all clients.
 func (g *gateway) resetClients() {
-	for co := range g.coroutines {
-		g.process.node.world.count(co.name + " interrupted by a crash")
-	}
-	g.stopCoroutines()
 	open := g.clientCalls
 	g.clientCalls = nil
 	for _, c := range open {

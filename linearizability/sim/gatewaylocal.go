@@ -48,7 +48,6 @@ func (g *gateway) serveLocal(id base.RangeID, c *call, deadline base.Instant, do
 		done(g.read(id, c.req))
 		return
 	}
-	done = g.awaitingLocks(id, c, deadline, done)
 	if lease, ok := p.store.Lease(id); ok && lease.CaughtUp() {
 		g.readUnderLease(id, c, deadline, lease, done)
 		return

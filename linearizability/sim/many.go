@@ -250,10 +250,7 @@ func (s *Summary) Merge(o *Summary) {
 // requiredSituations are the counters in Summary.Seen that must not be zero after a large run. A zero means that the
 // simulator no longer exercises that code.
 var requiredSituations = [...]string{
-	"entries with several commands", "log segments recycled",
-	"transactions over ranges", "transactions interrupted by a crash", "intents recovered",
-	"records recovered", "reads that waited for a lock", "commits behind another intent",
-	"multi-range reads that met a transaction",
+	"entries with several commands", "log segments recycled", "multi-range reads", "ranges merged", "replica changes",
 }
 
 // UnreachedSituations returns the required situations that did not occur.

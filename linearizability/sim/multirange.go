@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"errors"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -15,6 +16,9 @@ import (
 )
 
 // Multi-range reads: meta/txn decides the steps, and each of its requests is a separate call.
+
+// errNoCoordinator answers a read that wants to choose its revision with a transaction.
+var errNoCoordinator = errors.New("the simulator runs no transactions over several ranges")
 
 // multiRange is the state of a call that belongs to a multi-range read.
 type multiRange struct {
@@ -117,12 +121,8 @@ func (g *gateway) execute(c *call, a txn.ReadRequest) {
 	case txn.ReadPart:
 		s.req, s.multi.part = a.Request, true
 		g.begin(s)
-	case txn.Lock:
-		g.process.node.world.count("multi-range reads that met a transaction")
-		g.startCoroutine(c.keyspace, c, "transactions", func(co *coroutine) func() {
-			revision, err := txn.FixRevision(txnExecutor{co}, a.Request.Key, a.Request.RangeEnd)
-			return func() { answer(txn.ReadResponse{Revision: revision, Err: err}) }
-		})
+	case txn.Lock: // the read then tries write barriers again
+		g.process.later(0, func() { answer(txn.ReadResponse{Err: errNoCoordinator}) })
 	case txn.Pause:
 		g.process.later(a.For, func() { answer(txn.ReadResponse{}) })
 	}

@@ -229,7 +229,6 @@ func (p *process) afterEvent() {
 			}
 		})
 	}
-	p.gateway.scheduleRecovery()
 	n.world.rules.checkLeases(p)
 	for _, m := range p.driver.TakeSnapshotSends() {
 		// Delay the packing, so that a snapshot may contain later state than Raft asked for.

@@ -172,9 +172,6 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 	case desc.IsFrozen(st.Descriptor) || st.Descriptor.Absorbing != 0:
 		return "unfinished merge: " + desc.Format(st.Descriptor)
 	}
-	if v := l.process.store.View(r.id); v != nil && (v.Intents != nil || v.Records != nil) {
-		return fmt.Sprintf("unfinished transactions: intents %v, records %v", v.Intents, v.Records)
-	}
 	if len(r.goal.Voters) > 0 {
 		if step, done := change.Next(st.Descriptor, change.Observe(&st, nil), r.goal); !done {
 			return fmt.Sprintf("voters must move to %v: %s", r.goal.Voters, step.Reason)

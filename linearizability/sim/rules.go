@@ -40,8 +40,7 @@ type rules struct {
 	// refused holds the hashes of writes that a range rejected, because it did not contain their keys or was frozen.
 	// Such a write is retried, and so may appear in a log twice.
 	refused      map[uint64]bool
-	prepared     map[base.RangeID]bool // ranges with a TxnPrepare in their logs
-	logEnds      []rangeIndex          // new ends of the logs that this pass has overwritten
+	logEnds      []rangeIndex // new ends of the logs that this pass has overwritten
 	leaseHolders map[base.RangeID]base.NodeID
 	leaseless    map[nodeRange]leaselessLeader
 }
@@ -108,7 +107,6 @@ func newRules(w *world) *rules {
 		positions:      make(map[keyspaceData]int64),
 		offset:         make(map[base.RangeID]int64),
 		refused:        make(map[uint64]bool),
-		prepared:       make(map[base.RangeID]bool),
 		leaseHolders:   make(map[base.RangeID]base.NodeID),
 		leaseless:      make(map[nodeRange]leaselessLeader),
 	}
@@ -385,10 +383,7 @@ func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command
 		right := base.RangeID(m.Right.Descriptor_.RangeId)
 		r.offset[id] = max(r.offset[id], r.offset[right]+int64(r.committed[right])-int64(e.GetIndex()))
 	}
-	if cmd.GetTxnPrepare() != nil {
-		r.prepared[id] = true
-	}
-	if cmd.GetPut() == nil || r.prepared[id] { // the store proposes a put again if a transaction locks its key
+	if cmd.GetPut() == nil {
 		return
 	}
 	if first, ok := r.puts[at]; ok && !r.refused[at.sum] {

@@ -62,8 +62,6 @@ type rangeInfo struct {
 	workload     linearizability.Workload
 	history      *linearizability.History
 	clients      []*client
-
-	crossesRanges bool
 }
 
 // Limits that stop a run which does not terminate.
@@ -135,14 +133,13 @@ func (w *world) addRange(id base.RangeID, ks base.KeyspaceID, workload string) *
 	}
 	if workload != "" {
 		kind, ok := workloads.Named(workload)
-		if !ok || kind.UsesWatches || kind.UsesLeases {
-			w.violate("plan", "unknown workload %q; note that workloads with watches or leases need real nodes", workload)
+		if !ok || !slices.Contains(simulatedWorkloads, workload) {
+			w.violate("plan", "cannot simulate workload %q (valid workloads: %v)", workload, simulatedWorkloads)
 			return r
 		}
 		r.workload, r.history = kind.New("", 0 /* size */), &linearizability.History{
 			Clock: func() time.Duration { return w.now },
 		}
-		r.crossesRanges = kind.CrossesRanges
 	}
 	w.ranges, w.byID[id] = append(w.ranges, r), r
 	return r
@@ -297,7 +294,7 @@ func (w *world) run() {
 	w.check()
 }
 
-// minConcurrentClients is the minimum number of clients for workloads with multi-range reads.
+// minConcurrentClients is the minimum number of clients for the workload with multi-range reads.
 const minConcurrentClients = 4
 
 func (w *world) addClients(r *rangeInfo) {
@@ -305,7 +302,7 @@ func (w *world) addClients(r *rangeInfo) {
 		return
 	}
 	clients := w.plan.Clients
-	if r.actsInBursts() {
+	if r.workloadName == snapshotWorkload {
 		clients = max(clients, minConcurrentClients)
 	}
 	for i := range clients {
@@ -400,7 +397,6 @@ func (w *world) close() {
 			n.staleCopy.end()
 		}
 		if n.process != nil {
-			n.process.gateway.stopCoroutines()
 			n.process.driver.Stop()
 			n.process = nil
 		}

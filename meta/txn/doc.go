@@ -16,8 +16,7 @@
 //
 // Transactions whose locks do not conflict share a range, which executes them in the order of their revisions (RFC 33).
 //
-// The package does no I/O. An Executor sends the commands: node/router with goroutines, the simulator with events.
-// meta/apply applies them.
+// The package does no I/O. An Executor, such as that of node/router, sends the commands. meta/apply applies them.
 //
 // # Reads
 //

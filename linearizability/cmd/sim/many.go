@@ -33,7 +33,7 @@ func newMany() *cobra.Command {
 				return err
 			}
 			m.Command = func() *exec.Cmd {
-				args := []string{"worker", fmt.Sprint("--txns=", m.Only.Txns)}
+				args := []string{"worker"}
 				for _, class := range m.Only.Classes {
 					args = append(args, "--class", class)
 				}
@@ -57,7 +57,6 @@ func newMany() *cobra.Command {
 	f.IntVar(&m.Workers, "workers", runtime.NumCPU(), "number of processes")
 	f.DurationVar(&m.Limit, "limit", 5*time.Minute, "time limit for one seed")
 	f.StringSliceVar(&m.Only.Classes, "class", nil, "inject only faults of these classes (see sim list)")
-	f.BoolVar(&m.Only.Txns, "txns", false, "add cross-range transactions to every seed")
 	f.StringVar(&seedDir, "keep", "out/sim", "directory for shrunk failing seeds")
 	f.IntVar(&shrinkBudget, "shrink", 300, "maximum number of runs to shrink a failing seed; 0 keeps it unchanged")
 	f.StringVar(&summaryPath, "summary", "", "write statistics to this file, for sim merge")
@@ -161,7 +160,6 @@ func newWorker() *cobra.Command {
 			return sim.RunWorker(cmd.InOrStdin(), cmd.OutOrStdout(), only)
 		},
 	}
-	c.Flags().BoolVar(&only.Txns, "txns", false, "add cross-range transactions to every seed")
 	c.Flags().StringSliceVar(&only.Classes, "class", nil, "only faults of these classes")
 	return c
 }

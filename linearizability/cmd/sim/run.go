@@ -14,7 +14,6 @@ import (
 
 func newRun() *cobra.Command {
 	var (
-		only        sim.Filter
 		seed        uint64
 		file, trace string
 		twice, plan bool
@@ -23,10 +22,10 @@ func newRun() *cobra.Command {
 		Use: "run", Short: "Simulate one seed or a seed file, and write its trace", Args: cobra.NoArgs,
 		Example: "  sim run --seed 1046\n" +
 			"  sim run --seed 1046 --trace -\n" +
-			"  sim run --file linearizability/sim/testdata/seeds/removed-by-all.json --twice\n" +
+			"  sim run --file linearizability/sim/testdata/seeds/late-answer.json --twice\n" +
 			"  sim run --seed 7 --plan",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			p := sim.Draw(seed, only)
+			p := sim.Draw(seed, sim.Filter{})
 			if file != "" {
 				f, err := sim.ReadSeedFile(file)
 				if err != nil {
@@ -45,7 +44,6 @@ func newRun() *cobra.Command {
 	c.Flags().StringVar(&trace, "trace", "", "file for the trace, or - for standard output")
 	c.Flags().BoolVar(&twice, "twice", false, "run twice and compare the hashes")
 	c.Flags().BoolVar(&plan, "plan", false, "print the cluster, workloads and faults as JSON, without running them")
-	c.Flags().BoolVar(&only.Txns, "txns", false, "add cross-range transactions to the seed")
 	return c
 }
 

@@ -10,7 +10,6 @@ import (
 
 func newShrink() *cobra.Command {
 	var (
-		only   sim.Filter
 		seed   uint64
 		budget int
 		dir    string
@@ -19,7 +18,7 @@ func newShrink() *cobra.Command {
 		Use: "shrink", Short: "Shrink a failing seed and write it to a file", Args: cobra.NoArgs,
 		Example: "  sim shrink --seed 1046 --to linearizability/sim/testdata/seeds",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			path, err := shrinkAndSave(sim.Draw(seed, only), budget, dir)
+			path, err := shrinkAndSave(sim.Draw(seed, sim.Filter{}), budget, dir)
 			if err == nil {
 				fmt.Fprintln(cmd.OutOrStdout(), path)
 			}
@@ -29,7 +28,6 @@ func newShrink() *cobra.Command {
 	c.Flags().Uint64Var(&seed, "seed", 1, "the seed")
 	c.Flags().IntVar(&budget, "runs", 500, "maximum number of runs")
 	c.Flags().StringVar(&dir, "to", "out/sim", "directory for the file")
-	c.Flags().BoolVar(&only.Txns, "txns", false, "add cross-range transactions to the seed")
 	return c
 }
 
