@@ -55,7 +55,7 @@ etcdctl: ## build the unmodified etcdctl into bin/
 generate: ## regenerate all generated files that are committed (the last step, the console, needs Node.js 20)
 	$(BUF) generate
 	go test ./cmd/cairn -run TestReferenceIsCurrent -rewrite
-	go test ./cmd/cairn/internal/declaration -run TestSchemaIsCurrent -rewrite
+	go test ./internal/provision/declaration -run TestSchemaIsCurrent -rewrite
 	go test ./cmd/cairn-kube -run TestGeneratedFilesOfChartAreCurrent -rewrite
 	go test . ./node/rest -run 'TestLinkedPackagesAreListed|TestDocsPageIsUpToDate' -rewrite
 	go test ./linearizability/mutants -rewrite

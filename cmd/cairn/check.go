@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // Additional exit codes of cairn debug check.
@@ -195,7 +196,7 @@ func (p printer) checkResult(v *checkView) error {
 		(time.Duration(s.Micros) * time.Microsecond).Round(10*time.Millisecond))
 	if s.Replicas > 0 {
 		fmt.Fprintf(&b, "compared the data of %s: %s, %s\n", cli.Plural(int(s.Replicas), "replica", "replicas"),
-			cli.Plural(int(s.Versions), "key version", "key versions"), byteCount(s.Bytes))
+			cli.Plural(int(s.Versions), "key version", "key versions"), base.FormatBytes(s.Bytes))
 	}
 	if s.Settled > 0 {
 		fmt.Fprintf(&b, "ignored %s that did not persist\n", cli.Plural(int(s.Settled), "difference", "differences"))

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/meta/diagnosis"
 )
 
@@ -135,7 +136,7 @@ func printEvents(
 	out printer,
 ) error {
 	var unreachable []uint64
-	err := cli.Wait{Interval: pollInterval}.Until(ctx, func(ctx context.Context) (bool, error) {
+	err := await.Loop{Interval: pollInterval}.Until(ctx, func(ctx context.Context) (bool, error) {
 		if req.After != nil {
 			out.nodes = cli.FetchDirectory(ctx, cl) // nodes may have joined
 		}
@@ -146,7 +147,7 @@ func printEvents(
 		case err != nil && req.After == nil:
 			return false, err
 		case err != nil:
-			return false, cli.Retryable(err)
+			return false, await.Retryable(err)
 		}
 		if len(resp.Unreachable) > 0 && !slices.Equal(resp.Unreachable, unreachable) {
 			fmt.Fprintf(e.Err, "events of unreachable nodes are missing: %s\n", out.nodes.List(resp.Unreachable))
@@ -159,7 +160,7 @@ func printEvents(
 		unreachable = resp.Unreachable
 		return !follow, out.events(resp.Events)
 	})
-	switch stopped, ok := errors.AsType[*cli.StoppedError](err); {
+	switch stopped, ok := errors.AsType[*await.StoppedError](err); {
 	case !ok:
 		return err
 	case stopped.PollsFailed || !follow:

@@ -31,16 +31,6 @@ func orDash(s string) string {
 	return s
 }
 
-func byteCount(n uint64) string {
-	switch {
-	case n < 10<<10:
-		return fmt.Sprintf("%d bytes", n)
-	case n < 10<<20:
-		return fmt.Sprintf("%d KiB", n>>10)
-	}
-	return fmt.Sprintf("%d MiB", n>>20)
-}
-
 // bytesString formats a size with a unit: 1.5 GiB.
 func bytesString(n uint64) string {
 	units := []string{"B", "KiB", "MiB", "GiB", "TiB", "PiB"}

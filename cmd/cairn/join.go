@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/security/pki"
 )
@@ -277,14 +278,14 @@ func (in *installer) isMember(ctx context.Context) bool {
 
 // awaitNode waits for a condition, unless the node stops for good.
 func (in *installer) awaitNode(ctx context.Context, condition func() bool) error {
-	wait := cli.Wait{Limit: nodeStartTimeout, Interval: pollInterval}
+	wait := await.Loop{Limit: nodeStartTimeout, Interval: pollInterval}
 	err := wait.Until(ctx, func(ctx context.Context) (bool, error) {
 		if condition() {
 			return true, nil
 		}
 		return false, in.machine.UnitFailure(ctx)
 	})
-	if _, stopped := errors.AsType[*cli.StoppedError](err); stopped && ctx.Err() == nil {
+	if _, stopped := errors.AsType[*await.StoppedError](err); stopped && ctx.Err() == nil {
 		return fmt.Errorf("the node is not ready after %s: %s", nodeStartTimeout, setup.LastLogLine(ctx, "cairn"))
 	}
 	return err

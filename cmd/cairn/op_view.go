@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/shards/replacement"
 )
@@ -126,7 +127,7 @@ func (p printer) operation(op *metapb.Operation) error {
 	}
 	add("progress", v.progress())
 	if v.BytesLeft > 0 {
-		add("data left", fmt.Sprintf("%s of %s", byteCount(v.BytesLeft), byteCount(v.BytesTotal)))
+		add("data left", fmt.Sprintf("%s of %s", base.FormatBytes(v.BytesLeft), base.FormatBytes(v.BytesTotal)))
 	}
 	add("eta", v.eta())
 	add("reason", op.Rollout.GetReason())

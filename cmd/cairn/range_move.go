@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -293,7 +294,7 @@ func toWhyView(id uint64, resp *clusterpb.ExplainRangeResponse, st *clusterpb.Sh
 		splitsView: toSplitsView(st),
 	}
 	if st != nil && toShardView(st).Leader == 0 {
-		v.Outage = whyNotReady(st)
+		v.Outage = shardstatus.WhyNotReady(st)
 	}
 	if v.running != "" { // a merge may include a move, so one line describes both
 		v.InProgress, v.running = strings.TrimSuffix(v.running+"; "+v.InProgress, "; "), ""

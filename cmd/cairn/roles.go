@@ -2,10 +2,8 @@ package main
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
@@ -81,30 +79,4 @@ func (p printer) roleWarnings(d *metapb.RangeDescriptor) (warnings []string) {
 		warnings = append(warnings, fmt.Sprintf("the witness on %s shares %s with a copy", p.nodes.Name(witness), zone))
 	}
 	return warnings
-}
-
-// missingMajority returns a message if too few voters of a shard have answered, or "".
-func missingMajority(st *clusterpb.ShardStatus) string {
-	voters, reachable := 0, 0
-	for _, r := range st.Descriptor_.GetReplicas() {
-		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
-			continue
-		}
-		voters++
-		if copyOn(st, r.NodeId) != nil {
-			reachable++
-		}
-	}
-	if 2*reachable > voters {
-		return ""
-	}
-	return fmt.Sprintf("no majority: %d of %d copies are reachable", reachable, voters)
-}
-
-// copyOn returns a node's report on its copy, or nil.
-func copyOn(st *clusterpb.ShardStatus, node uint64) *clusterpb.CopyStatus {
-	if i := slices.IndexFunc(st.Copies, func(c *clusterpb.CopyStatus) bool { return c.NodeId == node }); i >= 0 {
-		return st.Copies[i]
-	}
-	return nil
 }

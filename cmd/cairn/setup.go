@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+	"github.com/cairndb/cairn/internal/provision"
 )
 
 func newSetup(e cli.Env) *cobra.Command {
@@ -97,8 +98,7 @@ func (in *installer) setUpCluster(ctx context.Context, noWait bool) error {
 	if done, err := in.invite(ctx, machines, noWait); done || err != nil {
 		return err
 	}
-	a := newApplier(in.env, in.conn, nil /* names */, nil /* file */)
-	if err := a.await(ctx, 0 /* limit */, a.whyNotReplicated); err != nil {
+	if err := provision.New(provisionConfig(ctx, in.env, in.conn)).AwaitReplicated(ctx); err != nil {
 		return err
 	}
 	return in.out.Value(map[string]any{"changed": in.changed},
@@ -142,9 +142,9 @@ func (in *installer) invite(ctx context.Context, machines int, noWait bool) (don
 		return true, in.out.Value(view, "%s", text)
 	}
 	in.sayf("\n%s", text)
-	a := newApplier(in.env, in.conn, nil /* names */, nil /* file */)
-	return false, a.await(ctx, 0 /* limit */, func(ctx context.Context) (string, error) {
-		members, err := fetchMembers(ctx, a.cluster)
+	p := provision.New(provisionConfig(ctx, in.env, in.conn))
+	return false, p.Await(ctx, func(ctx context.Context) (string, error) {
+		members, err := fetchMembers(ctx, clusterpb.NewClusterClient(in.conn))
 		if len(members) >= machines {
 			return "", nil
 		}

@@ -17,8 +17,9 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
-	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+	"github.com/cairndb/cairn/internal/provision"
+	"github.com/cairndb/cairn/internal/provision/declaration"
 )
 
 // This file has what cairn setup postgres and cairn setup valkey share.
@@ -141,17 +142,16 @@ func (s *databaseSetup) readOrWriteDeclaration() (*declaration.File, error) {
 }
 
 // createDatabase applies the declaration, unless an earlier run has finished. The operator may have changed the cluster
-// since then, and the file would undo that. restore is called first if the database comes from the backups.
-func (s *databaseSetup) createDatabase(
-	ctx context.Context, file *declaration.File, restore func(context.Context, *declaration.File) error,
-) error {
+// since then, and the file would undo that.
+func (s *databaseSetup) createDatabase(ctx context.Context, file *declaration.File) error {
+	ctx = cli.WithoutNotices(ctx)
+	p := provision.New(provisionConfig(ctx, s.env, s.conn))
 	cluster := clusterpb.NewClusterClient(s.conn)
 	_, err := findShardGroup(ctx, cluster, s.group())
 	switch hasReported := s.recovery == nil || s.recovery.Connection != ""; {
 	case err == nil && hasReported:
 		s.sayf("the database exists: to change it, use cairn apply -f %s", setup.DeclarationFile)
-		names := cli.FetchDirectory(ctx, cluster)
-		return newShardWait(s.env, cluster, printer{nodes: names}).awaitComplete(ctx, s.group())
+		return p.AwaitComplete(ctx, s.group())
 	case err != nil && status.Code(err) != codes.NotFound:
 		return err
 	case s.recovery != nil: // the file may be that of an earlier group
@@ -160,23 +160,13 @@ func (s *databaseSetup) createDatabase(
 			return err
 		}
 	}
+	db := provision.Database{Group: s.group(), File: file, HasRepository: s.machine.Backup != nil}
 	if s.recovers {
-		if err := restore(ctx, file); err != nil {
-			return err
-		}
+		db.Restore = &provision.Restore{TakeOver: true}
 	}
-	return s.apply(ctx, file)
-}
-
-// apply applies a declaration, and waits until all copies have caught up.
-func (s *databaseSetup) apply(ctx context.Context, file *declaration.File) error {
-	a := newApplier(s.env, s.conn, cli.FetchDirectory(ctx, clusterpb.NewClusterClient(s.conn)), file)
-	changes, err := a.apply(ctx, printer{Output: cli.Output{Writer: s.env.Err}}.changeTable)
-	if err != nil {
-		return err
-	}
-	s.changed = s.changed || len(changes) > 0
-	return newShardWait(s.env, a.cluster, a.silentPrinter()).awaitComplete(ctx, s.group())
+	changed, err := p.Provision(ctx, db)
+	s.changed = s.changed || changed
+	return withExitCode(err)
 }
 
 // endpoints returns where the servers of the group listen.

@@ -6,16 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
-	"slices"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/agents/postgres/pgurl"
-	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
-	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+	"github.com/cairndb/cairn/internal/provision/declaration"
 )
 
 // reservedDatabase matches the names that a declaration would refuse for a database or its owner.
@@ -115,10 +112,7 @@ func (s *postgresSetup) run(ctx context.Context, noWait bool) error {
 }
 
 func (s *postgresSetup) finish(ctx context.Context, file *declaration.File) error {
-	if err := s.createDatabase(ctx, file, s.restore); err != nil {
-		return err
-	}
-	if err := s.takeFirstBackup(ctx); err != nil {
+	if err := s.createDatabase(ctx, file); err != nil {
 		return err
 	}
 	return s.report(ctx)
@@ -205,51 +199,6 @@ func (s *postgresSetup) storeSecrets(ctx context.Context) error {
 		secrets = append(secrets, [2]string{pgurl.SecretPassphrase, r.Passphrase}, [2]string{r.Database, r.Password})
 	}
 	return s.setSecrets(ctx, secrets, isMissing)
-}
-
-// hasBackup reports whether the repository has a backup of the database that the shard has now.
-func (s *postgresSetup) hasBackup(ctx context.Context) (bool, error) {
-	resp, err := clusterpb.NewClusterClient(s.conn).ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: s.group()})
-	isUsable := func(b *metapb.ShardBackup) bool { return !b.Outdated && !b.Damaged }
-	return slices.ContainsFunc(resp.GetBackups(), isUsable), err
-}
-
-// restore creates the group without its objects, so that no client can use the empty database, and then replaces that
-// database by the one in the repository.
-func (s *postgresSetup) restore(ctx context.Context, file *declaration.File) error {
-	empty := *file
-	empty.Groups = slices.Clone(file.Groups)
-	for i := range empty.Groups {
-		empty.Groups[i].Objects = nil
-	}
-	if err := s.apply(ctx, &empty); err != nil {
-		return err
-	}
-	if restored, err := s.hasBackup(ctx); restored || err != nil {
-		return err
-	}
-	return s.runCommand(ctx, "shard", "restore", s.group()+"/0", "--latest", "--option", "take-over-repository=true")
-}
-
-func (s *postgresSetup) takeFirstBackup(ctx context.Context) error {
-	if s.machine.Backup == nil {
-		return nil
-	}
-	if done, err := s.hasBackup(ctx); done || err != nil {
-		return err
-	}
-	return s.runCommand(ctx, "shard", "backup", "create", s.group()+"/0")
-}
-
-// runCommand runs another command of this program on the local node, and waits for its operation.
-func (s *postgresSetup) runCommand(ctx context.Context, args ...string) error {
-	s.changed = true
-	e := s.env
-	e.Out = e.Err
-	if run(ctx, e, append(args, "--wait", "--host", cli.UsualStore)) != cli.ExitOK {
-		return fmt.Errorf("cairn %s %s has failed: remove the cause, and repeat the setup", args[0], args[1])
-	}
-	return nil
 }
 
 func (s *postgresSetup) report(ctx context.Context) error {

@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
-	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+	"github.com/cairndb/cairn/internal/provision/declaration"
 )
 
 const setupValkeyHelp = `Set up Valkey 9 or later on this machine and others, with TLS and a user for the application.
@@ -87,7 +87,7 @@ func (s *valkeySetup) storeSecrets(ctx context.Context) error {
 }
 
 func (s *valkeySetup) finish(ctx context.Context, file *declaration.File) error {
-	if err := s.createDatabase(ctx, file, nil /* restore */); err != nil {
+	if err := s.createDatabase(ctx, file); err != nil {
 		return err
 	}
 	endpoints, err := s.endpoints(ctx)

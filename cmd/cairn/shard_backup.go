@@ -1,26 +1,15 @@
 package main
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"slices"
-	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
-	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/meta/shards/backup"
 )
-
-// maxBackupRequestPause limits the time between two requests for the same backup while the status of its shard does
-// not change. The pause is long because each request enters the audit log.
-const maxBackupRequestPause = 10 * time.Minute
 
 // backupRequestView is the output of cairn shard backup create. Scripts rely on its JSON: fields may only be added.
 type backupRequestView struct {
@@ -29,13 +18,6 @@ type backupRequestView struct {
 	Repository string      `json:"repository"`
 	DryRun     bool        `json:"dry_run"`
 	Backup     *backupView `json:"backup,omitempty"` // only with --wait
-}
-
-// backupProgress is the part of a shard's status that changes when a backup starts or ends. It is zero without a
-// leader.
-type backupProgress struct {
-	epoch                  uint64
-	runningSince, listedAt int64
 }
 
 // newShardBackup returns the commands for the backups of a shard.
@@ -70,118 +52,17 @@ backups, set the policies full_backups and incremental_backups.`,
 		}
 		var resp *clusterpb.BackUpShardResponse
 		if *flags.wait && !req.DryRun {
-			resp, err = newShardWait(e, cl, out).takeBackup(ctx, req, *flags.limit)
+			resp, err = newShardWait(e, cl, out).Backup(cli.WithoutNotices(ctx), req, *flags.limit)
 		} else {
-			resp, err = requestBackup(ctx, cl, req)
+			resp, err = await.RequestBackup(ctx, cl, req)
 		}
 		if err != nil {
-			return err
+			return withExitCode(err)
 		}
 		return out.backupRequest(req, resp)
 	}
 	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
-}
-
-func requestBackup(
-	ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.BackUpShardRequest,
-) (*clusterpb.BackUpShardResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
-	defer cancel()
-	return cl.BackUpShard(ctx, req)
-}
-
-// earlierBackups returns the backups that exist before a request. It returns none if the repository cannot be read,
-// because the request itself reports that better.
-func earlierBackups(
-	ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.BackUpShardRequest,
-) []*metapb.ShardBackup {
-	ctx, cancel := context.WithTimeout(cli.WithoutNotices(ctx), cli.ChangeTimeout)
-	defer cancel()
-	resp, _ := cl.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: req.Group, Shard: req.Shard})
-	return resp.GetBackups()
-}
-
-// requestNewBackup is like requestBackup, but starts a new request if the answer is one of the earlier backups. The
-// time of a request comes from the clock of the first leader. If that clock was behind, the next leader takes an
-// earlier backup for a new one.
-func requestNewBackup(
-	ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.BackUpShardRequest, earlier []*metapb.ShardBackup,
-) (*clusterpb.BackUpShardResponse, error) {
-	resp, err := requestBackup(ctx, cl, req)
-	isAnswer := func(b *metapb.ShardBackup) bool {
-		return b.Name == resp.Backup.Name && b.StartedUnixMicros == resp.Backup.StartedUnixMicros
-	}
-	if resp.GetBackup() == nil || !slices.ContainsFunc(earlier, isAnswer) {
-		return resp, err
-	}
-	req.SinceUnixMicros = 0
-	return requestBackup(ctx, cl, req)
-}
-
-// takeBackup requests a backup, and repeats the request whenever the shard's status changes, until the backup is
-// complete or has failed. A limit of 0 means no limit.
-func (w *shardWait) takeBackup(
-	ctx context.Context, req *clusterpb.BackUpShardRequest, limit time.Duration,
-) (*clusterpb.BackUpShardResponse, error) {
-	earlier := earlierBackups(ctx, w.client, req)
-	resp, err := requestBackup(ctx, w.client, req)
-	if err != nil || resp.Waiting == "" {
-		return resp, err
-	}
-	name := cli.ShardName(req.Group, req.Shard)
-	backoff := base.Backoff{Min: pollInterval, Max: maxBackupRequestPause}
-	pause := backoff.Min
-	askedAt := time.Now()
-	var seen backupProgress
-	poll := func(ctx context.Context) (bool, error) {
-		current, err := w.backupProgress(ctx, req)
-		if current.epoch != 0 && (current != seen || time.Since(askedAt) > pause) {
-			var next *clusterpb.BackUpShardResponse
-			req.SinceUnixMicros = resp.SinceUnixMicros
-			if next, err = requestNewBackup(ctx, w.client, req, earlier); err == nil {
-				resp = next
-				seen = current
-				askedAt = time.Now()
-				pause = backoff.Next(pause)
-			}
-		}
-		switch code := status.Code(err); {
-		case code == codes.FailedPrecondition || code == codes.NotFound || err != nil && ctx.Err() != nil:
-			return false, err
-		case err != nil:
-			w.reason = status.Convert(err).Message()
-			err = cli.Retryable(err)
-		case current.epoch == 0:
-			w.reason = "the shard has no leader"
-			seen = current
-		default:
-			w.reason = cmp.Or(resp.Waiting, w.reported)
-		}
-		w.report(name)
-		return resp.Waiting == "", err
-	}
-	err = cli.Wait{Limit: limit, Interval: pollInterval}.Until(cli.WithoutNotices(ctx), poll)
-	if _, stopped := errors.AsType[*cli.StoppedError](err); stopped {
-		return nil, cli.ExitErrorf(exitStillRunning, "stopped waiting for the backup: %s: see cairn shard show %s",
-			w.names.WithNames(cmp.Or(w.reason, resp.Waiting)), name)
-	}
-	return resp, err
-}
-
-func (w *shardWait) backupProgress(ctx context.Context, req *clusterpb.BackUpShardRequest) (backupProgress, error) {
-	ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
-	defer cancel()
-	resp, err := w.client.ListShards(ctx, &clusterpb.ListShardsRequest{Group: req.Group, First: req.Shard, Limit: 1})
-	if err != nil {
-		return backupProgress{}, err
-	}
-	v := toShardView(resp.Shards[0])
-	if v.Leader == 0 {
-		return backupProgress{}, nil
-	}
-	st := copyOn(resp.Shards[0], v.Leader).Backups
-	return backupProgress{v.Epoch, st.GetRunningSinceUnixMicros(), st.GetListedUnixMicros()}, nil
 }
 
 func (p printer) backupRequest(req *clusterpb.BackUpShardRequest, resp *clusterpb.BackUpShardResponse) error {

@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
@@ -70,7 +71,7 @@ other backups can be restored.`,
 				kind += ", damaged"
 			}
 			views, rows = append(views, v), append(rows, []string{
-				v.Name, kind, v.Started, v.Finished, byteCount(v.Bytes),
+				v.Name, kind, v.Started, v.Finished, base.FormatBytes(v.Bytes),
 			})
 		}
 		return out.Rows(views, rows)
@@ -96,7 +97,7 @@ func toBackupView(b *metapb.ShardBackup) *backupView {
 }
 
 func (v *backupView) String() string {
-	return fmt.Sprintf("%s (%s, %s), finished at %s", v.Name, v.Kind, byteCount(v.Bytes), v.Finished)
+	return fmt.Sprintf("%s (%s, %s), finished at %s", v.Name, v.Kind, base.FormatBytes(v.Bytes), v.Finished)
 }
 
 // toBackupStatusView returns nil if there is no leader, or if it has neither a repository nor a schedule.
@@ -140,7 +141,7 @@ func (v *backupStatusView) rows() [][]string {
 		next = v.Kind + ", due at " + v.Next
 	}
 	if v.UnarchivedBytes > 0 {
-		window += fmt.Sprintf(" (%s not archived yet)", byteCount(v.UnarchivedBytes))
+		window += fmt.Sprintf(" (%s not archived yet)", base.FormatBytes(v.UnarchivedBytes))
 	}
 	return [][]string{
 		nil,

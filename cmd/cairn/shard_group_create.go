@@ -3,16 +3,16 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
-	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/provision"
+	"github.com/cairndb/cairn/internal/provision/declaration"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/policy"
 )
 
 // manyShards is the size above which the creation of a group takes a noticeable time.
@@ -48,12 +48,6 @@ With --storage, the default is the one that the agents declare. A mode that thei
 
 With key and hash, shards split and merge as their size and load change. The database must support that.`
 
-// groupFlags are the flags that describe a new shard group.
-type groupFlags struct {
-	shards                                  uint32
-	storage, replication, follow, partition string
-}
-
 func newShardGroupCreate(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "create NAME [KEY=VALUE…]",
@@ -76,18 +70,15 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 			return completePolicyKeys(c, args, word)
 		},
 	}
-	var flags groupFlags
-	flags.register(c)
+	flags := addGroupFlags(c)
 	wait := c.Flags().Bool("wait", false,
 		"return only when every shard serves clients, and all its copies have caught up")
 	dry := dryRunFlag(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		group, groupProblems := flags.group()
-		placement, placementProblems := firstPlacement(desc.GroupMode(group), args[1:])
-		if err := cli.JoinUsageErrors(append(placementProblems, groupProblems...)...); err != nil {
-			return err
-		}
-		if err := checkStorageIsUnderstood(ctx, cl, flags.storage); err != nil {
+		group, groupProblems := provision.NewGroup(flags)
+		placement, placementProblems := provision.FirstPlacement(desc.GroupMode(group), args[1:])
+		problems := slices.Concat(repeatedKeys(args[1:]), placementProblems, groupProblems)
+		if err := cli.JoinUsageErrors(problems...); err != nil {
 			return err
 		}
 		if group.Shards > manyShards && !*dry {
@@ -99,7 +90,7 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 			ShardGroup: group,
 			Placement:  placement,
 			DryRun:     *dry,
-			Storage:    flags.storage,
+			Storage:    flags.Storage,
 		})
 		if err != nil {
 			return err
@@ -109,7 +100,7 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 				"would create shard group %s with %s\n", args[0], cli.Plural(int(group.Shards), "shard", "shards"))
 		}
 		if *wait {
-			if err := newShardWait(e, cl, out).awaitComplete(ctx, args[0]); err != nil {
+			if err := newShardWait(e, cl, out).Complete(cli.WithoutNotices(ctx), args[0]); err != nil {
 				return err
 			}
 		}
@@ -119,86 +110,21 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 	return c
 }
 
-func (f *groupFlags) register(c *cobra.Command) {
-	set := c.Flags()
-	set.Uint32Var(&f.shards, "shards", 0,
+// addGroupFlags adds the flags that describe a new shard group.
+func addGroupFlags(c *cobra.Command) *declaration.Group {
+	f, set := &declaration.Group{}, c.Flags()
+	set.Uint32Var(&f.Shards, "shards", 0,
 		"create `N` shards, from 1 to 100000 (required without --storage or --partition)")
-	set.StringVar(&f.partition, "partition", "modulo", "assign keys to shards by `SCHEME`: modulo, key or hash")
-	set.StringVar(&f.storage, "storage", "",
+	set.StringVar(&f.Partition, "partition", "modulo", "assign keys to shards by `SCHEME`: modulo, key or hash")
+	set.StringVar(&f.Storage, "storage", "",
 		"use the defaults of the `DATABASE` that the group's agents declare, such as postgres; "+
 			"with none, a shard has an owner but no data")
-	set.StringVar(&f.replication, "replication", "", "replicate in `MODE`: "+strings.Join(desc.ModeNames(), ", "))
-	set.StringVar(&f.follow, "follow", "",
+	set.StringVar(&f.Replication, "replication", "", "replicate in `MODE`: "+strings.Join(desc.ModeNames(), ", "))
+	set.StringVar(&f.Follow, "follow", "",
 		"replicate from the primary at `HOST:PORT`, which Cairn does not manage, until cairn shard promote")
 	c.MarkFlagsOneRequired("shards", "storage", "partition")
 	cli.CompleteValues(c, "storage", "none")
 	cli.CompleteValues(c, "partition", "modulo", "key", "hash")
 	cli.CompleteValues(c, "replication", desc.ModeNames()...)
-}
-
-// group returns the settings of the group. It leaves the mode open if the cluster has to choose it.
-func (f *groupFlags) group() (g *metapb.ShardGroup, problems []error) {
-	g = &metapb.ShardGroup{Shards: f.shards, Upstream: f.follow, Election: metapb.ShardElection_SHARD_ELECTION_CAIRN}
-	if f.replication != "" {
-		if mode, err := desc.ParseMode(f.replication); err != nil {
-			problems = append(problems, fmt.Errorf("--replication: %w", err))
-		} else {
-			desc.SetGroupMode(g, mode)
-		}
-	}
-	switch f.partition {
-	case "modulo":
-	case "key":
-		g.Partition = metapb.ShardPartition_SHARD_PARTITION_KEY
-	case "hash":
-		g.Partition = metapb.ShardPartition_SHARD_PARTITION_HASH
-	default:
-		problems = append(problems, fmt.Errorf("--partition: unknown value %q (valid: modulo, key, hash)", f.partition))
-	}
-	implied := desc.ImpliedStorage(f.storage) // a node of version 0.3 would ignore the name of the storage
-	desc.SetDefaultMode(g, implied)
-	problems = append(problems, desc.CheckStorage(implied, g, 0 /* witnesses */))
-	if f.storage != "" || f.partition != "modulo" {
-		g.Shards = max(g.Shards, 1)
-	}
-	return g, problems
-}
-
-// checkStorageIsUnderstood returns an error if a node might ignore the name of a storage, as those of version 0.3 do.
-// It would create the group with a mode that cannot be changed, and that the storage may refuse.
-func checkStorageIsUnderstood(ctx context.Context, cl clusterpb.ClusterClient, storage string) error {
-	if storage == "" || desc.ImpliedStorage(storage) != nil {
-		return nil
-	}
-	resp, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
-	if err != nil {
-		return err
-	}
-	version := base.ClusterVersion(resp.Version)
-	if version == base.ClusterVersion("") { // the cluster is being created, and has not stored its version yet
-		return nil
-	}
-	return version.Require(base.VersionCrashedCopies)
-}
-
-// firstPlacement returns the policy of a new group, from assignments of the form KEY=VALUE.
-func firstPlacement(mode desc.Mode, assignments []string) (_ *metapb.PlacementPolicy, problems []error) {
-	p := &metapb.PlacementPolicy{}
-	problems = repeatedKeys(assignments)
-	for _, a := range assignments {
-		record := &metapb.PolicyRecord{Placement: p}
-		err := policy.Set(record, a)
-		if record.Cluster != nil {
-			err = fmt.Errorf("%s applies to the whole cluster: set it with cairn policy set", a)
-		}
-		problems = append(problems, err)
-	}
-	switch {
-	case p.Replicas > 0:
-	case p.Witnesses > 0:
-		p.Replicas = p.Witnesses + 1
-	case mode != desc.ModeDataless: // the cluster chooses the number for a group without data
-		p.Replicas = 3
-	}
-	return p, problems
+	return f
 }

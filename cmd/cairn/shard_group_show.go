@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/policy"
 )
@@ -94,7 +95,7 @@ func newShardGroupShow(e cli.Env) *cobra.Command {
 		for _, a := range v.Agents {
 			rows = append(rows, []string{
 				out.nodes.Name(a.Node), a.Endpoint, fmt.Sprint(a.Copies), fmt.Sprint(a.Leaders),
-				byteCount(a.Bytes), fmt.Sprintf("%.0f", a.QPS),
+				base.FormatBytes(a.Bytes), fmt.Sprintf("%.0f", a.QPS),
 				cmp.Or(a.Problem, "attached"),
 			})
 		}

@@ -3,6 +3,7 @@ package main
 import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -29,7 +30,7 @@ func toGuaranteesView(st *clusterpb.ShardStatus) *guaranteesView {
 		if inNew, inOld := desc.Votes(r.Role); r.Kind != desc.Copy || !inNew && !inOld {
 			continue
 		}
-		reported := copyOn(st, r.NodeId).GetGuarantees()
+		reported := shardstatus.CopyOn(st, r.NodeId).GetGuarantees()
 		v.Volatile = v.Volatile || reported.GetVolatile()
 		if level := reported.GetFencing(); level == 0 {
 			v.Unreported = append(v.Unreported, r.NodeId)

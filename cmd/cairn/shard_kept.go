@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -60,7 +61,7 @@ or its database does not answer, the command prints what the others keep, and th
 			v := toKeptView(k)
 			views = append(views, v)
 			rows = append(rows, []string{
-				out.nodes.Name(v.Node), v.Name, v.Shard, byteCount(v.Bytes), v.Since, v.Location,
+				out.nodes.Name(v.Node), v.Name, v.Shard, base.FormatBytes(v.Bytes), v.Since, v.Location,
 			})
 		}
 		if err := out.Rows(views, rows); err != nil || len(resp.Unlisted) == 0 {
@@ -108,7 +109,7 @@ cannot be undone. cairn shard kept ls prints the names.`,
 		if *dry {
 			verb = "would delete"
 		}
-		return out.Value(v, "%s %s on %s (%s)\n", verb, v.Location, out.nodes.Name(v.Node), byteCount(v.Bytes))
+		return out.Value(v, "%s %s on %s (%s)\n", verb, v.Location, out.nodes.Name(v.Node), base.FormatBytes(v.Bytes))
 	}
 	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
@@ -167,15 +168,16 @@ const setAsideTimeout = 6 * time.Minute
 // awaitCopy waits until a copy that was just set aside is whole again, and has caught up.
 func (w *shardWait) awaitCopy(ctx context.Context, rebuilt *clusterpb.RebuildCopyRequest) error {
 	req := &clusterpb.ListShardsRequest{Group: rebuilt.Group, First: rebuilt.Shard, Limit: 1}
-	return w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
+	return w.Until(cli.WithoutNotices(ctx), req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
 		st := resp.Shards[0]
-		r, own := desc.ReplicaOn(st.Descriptor_, base.NodeID(rebuilt.NodeId)), copyOn(st, rebuilt.NodeId)
+		r, own := desc.ReplicaOn(st.Descriptor_, base.NodeID(rebuilt.NodeId)), shardstatus.CopyOn(st, rebuilt.NodeId)
 		if r == nil { // the copy has moved, so its replacement has caught up
 			return "no node reports a copy", st.Descriptor_ != nil
 		}
-		state := toCopyView(st.Descriptor_, r, own, copyOn(st, toShardView(st).Leader)).State
-		isReady := own.GetWhole() && (own.Serves || state == "caught up" && !desc.OutOfSync(st.Descriptor_, r))
-		return cmp.Or(whyNotReady(st), fmt.Sprintf("n%d is copying the leader", rebuilt.NodeId)), isReady
+		hasCaughtUp := shardstatus.StateOf(st, r) == shardstatus.CaughtUp
+		isReady := own.GetWhole() && (own.Serves || hasCaughtUp && !desc.OutOfSync(st.Descriptor_, r))
+		copying := fmt.Sprintf("n%d is copying the leader", rebuilt.NodeId)
+		return cmp.Or(shardstatus.WhyNotReady(st), copying), isReady
 	})
 }
 

@@ -13,6 +13,8 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -143,7 +145,7 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 			v.State += ", hot"
 		}
 		row := []string{
-			cli.ShardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), byteCount(v.Bytes),
+			cli.ShardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), base.FormatBytes(v.Bytes),
 			fmt.Sprintf("%.0f", v.QPS), orDash(p.replicaList(v.descriptor)),
 		}
 		if v.Span != nil {
@@ -158,16 +160,16 @@ func (p printer) shard(group string, t terms, st *clusterpb.ShardStatus, events 
 	v := toShardView(st)
 	v.Warnings = p.roleWarnings(st.Descriptor_)
 	v.Guarantees = toGuaranteesView(st)
-	v.Backups = toBackupStatusView(copyOn(st, v.Leader))
+	v.Backups = toBackupStatusView(shardstatus.CopyOn(st, v.Leader))
 	for _, r := range st.Descriptor_.GetReplicas() {
-		c := toCopyView(st.Descriptor_, r, copyOn(st, r.NodeId), copyOn(st, v.Leader))
+		c := toCopyView(st, r)
 		if slices.Contains(events.Unreachable, r.NodeId) {
 			c.State = "unreachable"
 			if l := st.Descriptor_.GetShardLeader(); v.Leader == 0 && l.GetNodeId() == r.NodeId && !l.GetClosed() {
 				c.Waiting = "last known leader: if only a link is broken, it still serves. Ask another node with --host"
 			}
 		} else if v.Leader == 0 {
-			c.Waiting = cmp.Or(c.Waiting, missingMajority(st))
+			c.Waiting = cmp.Or(c.Waiting, shardstatus.MissingMajority(st))
 		}
 		v.Members = append(v.Members, c)
 	}
@@ -222,10 +224,10 @@ func (p printer) copyRows(t terms, st *clusterpb.ShardStatus, copies []copyView)
 	for _, c := range copies {
 		size, lag, replay := "-", "-", "-"
 		if c.Position != "" {
-			size = byteCount(c.Bytes)
+			size = base.FormatBytes(c.Bytes)
 		}
 		if c.Lag != nil {
-			lag, replay = byteCount(*c.Lag), byteCount(*c.Replay)
+			lag, replay = base.FormatBytes(*c.Lag), base.FormatBytes(*c.Replay)
 		}
 		addRow(p.nodes.Name(c.Node), t.role(st, &c), orDash(c.Sync), t.state(c.State), t.position(st, &c),
 			size, lag, replay, orDash(oneLine(p.nodes.WithNames(c.Waiting))))

@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 )
@@ -92,7 +93,7 @@ func toSplitsView(st *clusterpb.ShardStatus) (v splitsView) {
 	if !desc.Partitioned(d) {
 		return v
 	}
-	group, partition, leader := d.Shard.Group, d.Shard.Partition, copyOn(st, d.ShardLeader.GetNodeId())
+	group, partition, leader := d.Shard.Group, d.Shard.Partition, shardstatus.CopyOn(st, d.ShardLeader.GetNodeId())
 	v.Span, v.Triggers, v.Hot = new(toSpanView(partition, d.Start, d.End)), leader.GetTriggers(), leader.GetHot()
 	if origin := d.Shard.Origin; origin != nil {
 		v.Origin, v.origin = new(toCutView(partition, origin)), cutTitle(group, origin)+": "+origin.Reason

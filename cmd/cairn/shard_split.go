@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
@@ -125,13 +126,12 @@ func reshardCommand(c *cobra.Command, e cli.Env, start startReshard) *cobra.Comm
 func (w *shardWait) awaitReshard(
 	ctx context.Context, r *clusterpb.Reshard, limit time.Duration,
 ) (*clusterpb.Reshard, error) {
-	err := cli.Wait{Limit: limit}.Until(cli.WithoutNotices(ctx), func(ctx context.Context) (bool, error) {
+	err := await.Loop{Limit: limit}.Until(cli.WithoutNotices(ctx), func(ctx context.Context) (bool, error) {
 		if hasEnded(r) {
 			return true, nil
 		}
-		w.reason = r.Waiting
-		if w.reason != "" {
-			w.report("the " + cutTitle(r.Group, r.Cut))
+		if r.Waiting != "" {
+			w.Explain("the "+cutTitle(r.Group, r.Cut), r.Waiting)
 		}
 		ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
 		defer cancel()
@@ -141,11 +141,11 @@ func (w *shardWait) awaitReshard(
 			r = resp.Reshard
 			return hasEnded(r), nil
 		case codes.Unavailable, codes.DeadlineExceeded:
-			return false, cli.Retryable(err)
+			return false, await.Retryable(err)
 		}
 		return false, err
 	})
-	if stopped, ok := errors.AsType[*cli.StoppedError](err); ok {
+	if stopped, ok := errors.AsType[*await.StoppedError](err); ok {
 		return nil, cli.ExitErrorf(exitStillRunning, "%v, but the %s may still complete: see cairn shard show %s",
 			stopped, cutTitle(r.Group, r.Cut), cli.ShardName(r.Group, r.Shard))
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/shardstatus"
 )
 
 // terms translates the tables of cairn shard show into the words that a database has declared. The zero value keeps
@@ -61,7 +62,7 @@ func (t terms) positionTitles() []string {
 
 // position returns a cell for each of positionTitles.
 func (t terms) position(st *clusterpb.ShardStatus, c *copyView) []string {
-	switch at := copyOn(st, c.Node).GetPosition(); {
+	switch at := shardstatus.CopyOn(st, c.Node).GetPosition(); {
 	case t.declared.GetEpoch() == "":
 		return []string{orDash(c.Position)}
 	case at.GetOffset() == 0:

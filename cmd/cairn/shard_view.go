@@ -5,6 +5,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
@@ -54,7 +55,7 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 	v := shardView{
 		Shard:  st.Shard,
 		Range:  d.GetRangeId(),
-		State:  "no leader",
+		State:  shardstatus.State(st),
 		Paused: d.GetShard().GetPaused(),
 		Epoch:  l.GetEpoch(),
 		Copies: desc.NodesOfKind(d, desc.Copy),
@@ -69,56 +70,27 @@ func toShardView(st *clusterpb.ShardStatus) shardView {
 	for _, c := range st.Copies {
 		v.Bytes = max(v.Bytes, c.Bytes)
 	}
-	switch c := copyOn(st, l.GetNodeId()); {
-	case c.GetServes():
-		v.State, v.Leader, v.Endpoint, v.QPS = "led", l.NodeId, l.Endpoint, c.Rate
-	case v.Upstream != "":
-		v.State = "following"
-	case desc.IsStopped(d):
-		v.State = "stopped"
-	case c != nil && d.GetShard().GetUnsettled():
-		v.State = "opening"
-	case c != nil && l.Closed && !desc.BeginsLineage(d):
-		v.State = "handing over"
+	if c := shardstatus.Leader(st); c != nil {
+		v.Leader, v.Endpoint, v.QPS = l.NodeId, l.Endpoint, c.Rate
 	}
 	return v
 }
 
-func toCopyView(d *metapb.RangeDescriptor, r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
+func toCopyView(st *clusterpb.ShardStatus, r *metapb.Replica) copyView {
+	c, state := shardstatus.CopyOn(st, r.NodeId), shardstatus.StateOf(st, r)
 	v := copyView{
 		Node:     r.NodeId,
-		roleView: toRoleView(d, r),
-		State:    "complete",
+		roleView: toRoleView(st.Descriptor_, r),
+		State:    string(state),
 		Bytes:    c.GetBytes(),
 		Waiting:  c.GetWaiting(),
-		Warnings: c.GetWarnings(),
+		Warnings: shardstatus.Warnings(c),
 	}
-	for _, p := range c.GetBackupProblems() {
-		v.Warnings = append(v.Warnings, p.Cause)
+	if f := shardstatus.Follower(st, r); f != nil {
+		v.Lag, v.Replay = &f.BytesLeft, new(f.BytesLeft+f.BytesUnapplied)
 	}
-	for _, f := range leader.GetFollowers() {
-		if f.ReplicaId == r.ReplicaId {
-			v.Replay = new(f.BytesLeft + f.BytesUnapplied)
-			v.State, v.Lag = "behind", &f.BytesLeft
-			if f.Stalled {
-				v.State = "stalled"
-			} else if f.CaughtUp {
-				v.State = "caught up"
-			}
-		}
+	if state != shardstatus.Voting && state != shardstatus.NoData {
+		v.Position = fmt.Sprintf("%d:%d", c.Position.Epoch, c.Position.Offset)
 	}
-	switch {
-	case r.Kind == desc.Witness && c != nil:
-		v.State = "voting"
-		return v
-	case c.GetPosition() == nil:
-		v.State = "no data"
-		return v
-	case c == leader:
-		v.State = "leading"
-	case !c.Whole:
-		v.State = "copying"
-	}
-	v.Position = fmt.Sprintf("%d:%d", c.Position.Epoch, c.Position.Offset)
 	return v
 }

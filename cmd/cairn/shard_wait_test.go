@@ -65,7 +65,7 @@ func TestShardWaitReportsItsReasonOnce(t *testing.T) {
 		"waiting for orders/0: db2: disk full (0 of 1 shards are ready)\n": func(
 			ctx context.Context, w *shardWait,
 		) error {
-			return w.awaitComplete(ctx, "orders")
+			return w.Complete(ctx, "orders")
 		},
 		"waiting for orders/0: db2: disk full\n": func(ctx context.Context, w *shardWait) error {
 			_, err := w.transfer(ctx, "orders/0", &clusterpb.TransferRangeRequest{ToNode: 2})

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // This file adds the data that was set aside to cairn status. Nothing deletes that data, so an operator must learn of
@@ -41,7 +42,7 @@ func (p printer) kept(all []keptView) error {
 	var b strings.Builder
 	for _, k := range all[:min(len(all), shownKept)] {
 		node := p.nodes.Name(k.Node)
-		fmt.Fprintf(&b, "KEPT: %s has set aside %s of %s in %s\n", node, byteCount(k.Bytes), k.Shard, k.Location)
+		fmt.Fprintf(&b, "KEPT: %s has set aside %s of %s in %s\n", node, base.FormatBytes(k.Bytes), k.Shard, k.Location)
 		fmt.Fprintf(&b, "  if you do not need it: cairn shard kept rm %s --node %s\n", k.Name, node)
 	}
 	if more := all[min(len(all), shownKept):]; len(more) > 0 {
@@ -49,7 +50,7 @@ func (p printer) kept(all []keptView) error {
 		for _, k := range more {
 			bytes += k.Bytes
 		}
-		fmt.Fprintf(&b, "%d more with %s: list all with cairn shard kept ls\n", len(more), byteCount(bytes))
+		fmt.Fprintf(&b, "%d more with %s: list all with cairn shard kept ls\n", len(more), base.FormatBytes(bytes))
 	}
 	_, err := fmt.Fprint(p.Writer, "\n", b.String())
 	return err

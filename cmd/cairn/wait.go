@@ -10,12 +10,13 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/await"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/meta/operation"
 )
 
@@ -25,7 +26,7 @@ const (
 	exitStillRunning = 5 // the timeout passed or the node became unreachable; the operation is still running
 )
 
-// pollInterval is how often a command asks for new events, or for the progress of a backup.
+// pollInterval is how often a command asks for new events, or for the state of a node.
 const pollInterval = 500 * time.Millisecond
 
 // waitFlags are the flags of a command that starts an operation.
@@ -99,13 +100,12 @@ func (w waitFlags) follow(
 func awaitOperation(
 	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, id uint64, limit time.Duration, out printer,
 ) error {
-	watch := operationWatch{client: cl, id: id, progress: newProgress(e.Err, out.nodes)}
-	err := cli.Wait{Limit: limit}.Until(ctx, watch.receive)
-	watch.progress.end()
+	progress := newProgress(e.Err, out.nodes)
+	last, err := await.Operation(ctx, cl, id, limit, progress.show)
+	progress.end()
 	if err != nil {
-		return watch.explain(err)
+		return withExitCode(err)
 	}
-	last := watch.last
 	if err := out.operation(last); err != nil {
 		return err
 	}
@@ -116,49 +116,18 @@ func awaitOperation(
 	return nil
 }
 
-// operationWatch follows the changes of an operation.
-type operationWatch struct {
-	client   clusterpb.ClusterClient
-	id       uint64
-	progress *progress
-
-	stream clusterpb.Cluster_WatchOperationClient // nil at first, and after it has broken
-	last   *metapb.Operation                      // nil until the node has sent the operation
-}
-
-// receive waits for the next change and shows it. If the stream breaks, the next call restarts the watch.
-func (w *operationWatch) receive(ctx context.Context) (finished bool, err error) {
-	if w.stream == nil {
-		w.stream, err = w.client.WatchOperation(ctx, &clusterpb.WatchOperationRequest{OpId: w.id})
+// withExitCode gives an error of the packages await and provision the exit code that the commands describe for it.
+func withExitCode(err error) error {
+	if invalid, ok := errors.AsType[*provision.InvalidError](err); ok {
+		return &cli.UsageError{Problems: invalid.Problems}
 	}
-	var resp *clusterpb.WatchOperationResponse
-	if err == nil {
-		resp, err = w.stream.Recv()
+	if _, ok := errors.AsType[*provision.FailedError](err); ok {
+		return cli.ExitErrorf(exitUnsuccessful, "%v", err)
 	}
-	switch {
-	case errors.Is(err, io.EOF) || status.Code(err) == codes.Unavailable:
-		w.stream = nil
-		return false, cli.Retryable(err)
-	case err != nil:
-		return false, err
+	if _, ok := errors.AsType[*await.StillRunningError](err); ok {
+		return cli.ExitErrorf(exitStillRunning, "%v", err)
 	}
-	w.last = resp.Operation
-	w.progress.show(w.last)
-	return !operation.Active(w.last), nil
-}
-
-// explain converts the error that has ended the wait. If the node has never sent the operation, that is an
-// ordinary failure, because the operation may not exist.
-func (w *operationWatch) explain(err error) error {
-	stopped, ok := errors.AsType[*cli.StoppedError](err)
-	if !ok {
-		stopped = &cli.StoppedError{Cause: err, PollsFailed: true}
-	}
-	if stopped.PollsFailed && w.last == nil {
-		return stopped.Cause
-	}
-	return cli.ExitErrorf(exitStillRunning,
-		"%v, but operation %d is still running: see cairn op show %[2]d", stopped, w.id)
+	return err
 }
 
 // progress shows the progress of an operation: as a bar on a terminal, otherwise as one line per change.
@@ -183,7 +152,7 @@ func (p *progress) show(op *metapb.Operation) {
 	if v.Total > 0 {
 		line = v.progress()
 		if v.BytesTotal > 0 && v.BytesLeft > 0 {
-			line += ", " + byteCount(v.BytesLeft) + " left"
+			line += ", " + base.FormatBytes(v.BytesLeft) + " left"
 		}
 		if v.Estimate > 0 {
 			line += ", ETA " + v.eta()
@@ -192,7 +161,7 @@ func (p *progress) show(op *metapb.Operation) {
 	if op.Replacement != nil && operation.Active(op) {
 		line, v.Total, v.Left = v.Stage, v.BytesTotal, v.BytesLeft
 		if v.Left > 0 { // the bar shows bytes
-			line += ", " + byteCount(v.Left) + " left"
+			line += ", " + base.FormatBytes(v.Left) + " left"
 		}
 	}
 	if v.Waiting != "" {

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // shownForecasts is the maximum number of unavailable or blocked ranges that cairn what-if prints as text.
@@ -136,7 +137,7 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would be unavailable, and %d would be blocked\n",
-		cli.Plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
+		cli.Plural(int(v.Moves), "replica", "replicas"), base.FormatBytes(v.Bytes),
 		cli.Plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
 	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
 	if v.Unavailable == 0 { // otherwise the outage needs no further failure

@@ -33,6 +33,9 @@ var layers = []struct {
 	{layer: 3, packages: []string{"client"}, sees: []string{"internal", "api", "meta/route", "shard"}},
 	{layer: 3, packages: []string{"linearizability", "linearizability/growth"}, sees: []string{"internal", "api"}},
 	{layer: 3, packages: []string{"node/recorder"}},
+	{layer: 3, packages: []string{"internal/shardstatus"}, sees: []string{"api", "internal/base", "meta"}},
+	{layer: 4, packages: []string{"internal/await"}, sees: []string{"api", "internal", "meta"}},
+	{layer: 8, packages: []string{"internal/provision"}},
 	{layer: 6, packages: []string{"shard/supervisor"}, sees: []string{"api", "shard", "internal"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
 	{
@@ -191,6 +194,7 @@ func ruleLayers(t *tree) (found []finding) {
 			case s.test && dir == "internal/loopdisk": // or let a disk hang
 			case s.test && dir == "internal/testnet": // or cut a link
 			case s.test && dir == "shard/faulttest": // or inject faults
+			case s.test && underAny(dir, []string{"internal/dial", "internal/provision"}): // or create a database
 			case s.test && dir == "meta/shards/leadership" && entry == "shard/supervisor": // or elect the kit's copies
 			case s.test && dir == "." && isExample: // an example needs a node to run against
 			case to == layer && !underAny(dir, sameLayer[entry]):

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/internal/platform"
 )
 
@@ -86,7 +87,7 @@ func retryCall(ctx context.Context, address string, call func(clusterpb.ClusterC
 // retry repeats a function until it succeeds or ctx ends, and returns its last result.
 func retry(ctx context.Context, try func() error) error {
 	var last error
-	stopped := cli.Wait{Interval: pollInterval}.Until(ctx, func(context.Context) (bool, error) {
+	stopped := await.Loop{Interval: pollInterval}.Until(ctx, func(context.Context) (bool, error) {
 		last = try()
 		return last == nil, nil
 	})

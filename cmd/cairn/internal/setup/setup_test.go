@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/pgurl"
-	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
+	"github.com/cairndb/cairn/internal/provision/declaration"
 )
 
 func TestEntriesKeepWhatTheOperatorHasWritten(t *testing.T) {

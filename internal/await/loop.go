@@ -1,4 +1,6 @@
-package cli
+// Package await waits for a cluster: for an operation to end, for shards to serve, and for a backup. The commands of
+// cairn and the package provision share it. Its texts refer to nodes by ID, such as n3.
+package await
 
 import (
 	"context"
@@ -9,15 +11,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// retryPause is the delay after a poll that has failed, and maxFailedPolls the number of consecutive failures at which
-// a wait stops. Together they outlast the restart of a node.
-const (
-	retryPause     = 500 * time.Millisecond
-	maxFailedPolls = 60
-)
-
-// Wait is the loop with which all commands wait for the cluster.
-type Wait struct {
+// Loop polls the cluster. Every wait is built on it.
+type Loop struct {
 	Limit    time.Duration // the value of --timeout; 0: no limit
 	Interval time.Duration // the pause between two polls; 0 if a poll blocks until there is news
 }
@@ -37,12 +32,12 @@ func (e *StoppedError) Error() string {
 // retryableError is the result of Retryable.
 type retryableError struct{ error }
 
-// Retryable marks an error of a poll, so that Wait.Until polls again.
+// Retryable marks an error of a poll, so that Loop.Until polls again.
 func Retryable(err error) error { return retryableError{err} }
 
 // Until calls poll until it reports that the wait is over, or returns an error that is not Retryable. It returns that
 // error, or a *StoppedError. All calls get the same context, which ends with the wait.
-func (w Wait) Until(ctx context.Context, poll func(context.Context) (done bool, err error)) error {
+func (w Loop) Until(ctx context.Context, poll func(context.Context) (done bool, err error)) error {
 	ctx, cancel := withWaitLimit(ctx, w.Limit)
 	defer cancel()
 	for failures := 0; ctx.Err() == nil; {

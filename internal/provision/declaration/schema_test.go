@@ -26,7 +26,7 @@ import (
 
 var rewrite = flag.Bool("rewrite", false, "write the JSON Schema")
 
-const schemaFile = "../../../../deploy/declaration.schema.json"
+const schemaFile = "../../../deploy/declaration.schema.json"
 
 type schema = jsonschema.Schema
 
@@ -148,7 +148,7 @@ func TestSchemaAcceptsReferenceAndRejectsMistakes(t *testing.T) {
 		must(t, json.Unmarshal(encoded, &value)) // the library does not take json.Number
 		return resolved.Validate(value)
 	}
-	page, err := os.ReadFile("../../../../docs/reference/declaration.md")
+	page, err := os.ReadFile("../../../docs/reference/declaration.md")
 	must(t, err)
 	example := string(regexp.MustCompile("(?s)```yaml\n(.*?)```").FindSubmatch(page)[1])
 	_, err = Parse("the reference", example)
@@ -163,7 +163,7 @@ func TestSchemaAcceptsReferenceAndRejectsMistakes(t *testing.T) {
 		}
 	}
 
-	page, err = os.ReadFile("../../../../docs/reference/valkey.md")
+	page, err = os.ReadFile("../../../docs/reference/valkey.md")
 	must(t, err)
 	settings := string(regexp.MustCompile("(?s)# Settings for all nodes.*?```yaml(.*?)```").FindSubmatch(page)[1])
 	const cache = "version: 1\ngroups:\n  cache:\n    storage: valkey\n    "

@@ -1,4 +1,4 @@
-package cli
+package await
 
 import (
 	"context"
@@ -32,7 +32,7 @@ func TestWaitEnds(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			polls := 0
-			wait := Wait{Limit: 150500 * time.Millisecond, Interval: time.Second}
+			wait := Loop{Limit: 150500 * time.Millisecond, Interval: time.Second}
 			err := wait.Until(t.Context(), func(context.Context) (bool, error) {
 				polls++
 				return c.poll(polls)

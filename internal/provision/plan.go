@@ -1,4 +1,4 @@
-package main
+package provision
 
 import (
 	"cmp"
@@ -16,21 +16,16 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
-	"github.com/cairndb/cairn/cmd/cairn/internal/declaration"
-	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/await"
+	"github.com/cairndb/cairn/internal/provision/declaration"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
 // This file compares a declaration with the cluster. It changes nothing, and records each mistake in applier.problems.
 
-// startPatience is how long a plan waits for an agent or a leader that may just be starting. After that, it continues
-// without them, because the declaration may be what repairs them.
-const startPatience = 30 * time.Second
-
 // plan returns the steps that make the cluster match the declaration.
-func (a *applier) plan(ctx context.Context) ([]applyStep, error) {
+func (a *applier) plan(ctx context.Context) ([]step, error) {
 	steps, err := a.planPolicy(ctx, "" /* group */, a.file.Policy, []string{"policy"})
 	if err != nil {
 		return nil, err
@@ -50,23 +45,11 @@ func (a *applier) plan(ctx context.Context) ([]applyStep, error) {
 	return steps, nil
 }
 
-// fetchGroups returns the shard groups whose creation has ended, by name.
-func fetchGroups(ctx context.Context, cl clusterpb.ClusterClient) (map[string]*metapb.ShardGroup, error) {
-	resp, err := cl.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
-	groups := map[string]*metapb.ShardGroup{}
-	for _, k := range resp.GetKeyspaces() {
-		if k.ShardGroup != nil && k.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
-			groups[k.Name] = k.ShardGroup
-		}
-	}
-	return groups, err
-}
-
 // planGroup plans one group. present is nil if the group does not exist.
 func (a *applier) planGroup(
 	ctx context.Context, g *declaration.Group, present *metapb.ShardGroup,
-) (steps []applyStep, err error) {
-	var shape []applyStep
+) (steps []step, err error) {
+	var shape []step
 	problems := len(a.problems)
 	if present == nil {
 		shape, err = a.planCreation(ctx, g)
@@ -95,27 +78,33 @@ func (a *applier) refusal(path []string, err error) error {
 }
 
 func (a *applier) problemf(path []string, format string, args ...any) {
-	a.problems = append(a.problems, a.file.Errorf(path, "%s", a.names.WithNames(fmt.Sprintf(format, args...))))
+	a.problems = append(a.problems, a.file.Errorf(path, "%s", a.cfg.Names(fmt.Sprintf(format, args...))))
 }
 
 func (a *applier) planPolicy(
 	ctx context.Context, group string, want declaration.Policy, path []string,
-) ([]applyStep, error) {
+) ([]step, error) {
 	if len(want) == 0 {
 		return nil, nil
 	}
-	scope := policyScope{keyspace: group}
-	before, req, err := scope.buildChange(ctx, a.cluster, want.Assignments())
+	current, err := a.cluster.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: group})
 	if err != nil {
 		return nil, err
 	}
-	step := applyStep{what: "set the policy of " + cmp.Or(group, "the cluster")}
-	for _, k := range policy.KeysOf(before) {
-		if old, now := k.Get(before), k.Get(req.Policy); old != now {
-			step.changes = append(step.changes, change{strings.Join(path, ".") + "." + k.Name, old, now, policyCost(k)})
+	before := current.Stored
+	req := &clusterpb.SetPolicyRequest{Keyspace: group, Policy: proto.CloneOf(before)}
+	for _, assignment := range want.Assignments() {
+		if err := policy.Set(req.Policy, assignment); err != nil {
+			a.problemf(path, "%v", err)
 		}
 	}
-	if len(step.changes) == 0 {
+	s := step{what: "set the policy of " + cmp.Or(group, "the cluster")}
+	for _, k := range policy.KeysOf(before) {
+		if old, now := k.Get(before), k.Get(req.Policy); old != now {
+			s.changes = append(s.changes, Change{strings.Join(path, ".") + "." + k.Name, old, now, policyCost(k)})
+		}
+	}
+	if len(s.changes) == 0 {
 		return nil, nil
 	}
 	check := proto.CloneOf(req)
@@ -124,11 +113,11 @@ func (a *applier) planPolicy(
 	for _, w := range resp.GetWarnings() {
 		a.warnf("%s", w)
 	}
-	step.run = func(ctx context.Context) error {
+	s.run = func(ctx context.Context) error {
 		_, err := a.cluster.SetPolicy(ctx, req)
 		return err
 	}
-	return []applyStep{step}, a.refusal(path, err)
+	return []step{s}, a.refusal(path, err)
 }
 
 func policyCost(k policy.Key) string {
@@ -142,21 +131,10 @@ func policyCost(k policy.Key) string {
 	return ""
 }
 
-func flagsOf(g *declaration.Group) groupFlags {
-	return groupFlags{
-		shards:      g.Shards,
-		storage:     g.Storage,
-		replication: g.Replication,
-		follow:      g.Follow,
-		partition:   cmp.Or(g.Partition, "modulo"),
-	}
-}
-
 // planCreation waits until the cluster has the nodes for a new group. It never starts with fewer copies.
-func (a *applier) planCreation(ctx context.Context, g *declaration.Group) ([]applyStep, error) {
-	flags := flagsOf(g)
-	group, problems := flags.group()
-	placement, more := firstPlacement(desc.GroupMode(group), g.Policy.Assignments())
+func (a *applier) planCreation(ctx context.Context, g *declaration.Group) ([]step, error) {
+	group, problems := NewGroup(g)
+	placement, more := FirstPlacement(desc.GroupMode(group), g.Policy.Assignments())
 	if group.Shards == 0 {
 		more = append(more, errors.New("a new group needs storage, shards or partition"))
 	}
@@ -164,32 +142,31 @@ func (a *applier) planCreation(ctx context.Context, g *declaration.Group) ([]app
 		a.problemf(g.Path(), "%v", err)
 		return nil, nil
 	}
-	if err := checkStorageIsUnderstood(ctx, a.cluster, g.Storage); err != nil {
-		return nil, err
-	}
 	req := &clusterpb.CreateKeyspaceRequest{Name: g.Name, ShardGroup: group, Placement: placement, Storage: g.Storage}
-	err := a.await(ctx, 0 /* limit */, func(ctx context.Context) (string, error) {
+	err := a.Await(ctx, func(ctx context.Context) (string, error) {
 		reason, err := a.whyNoRoom(ctx, req)
-		if a.dryRun && reason != "" {
+		if a.DryRun && reason != "" {
 			a.warnf("the command would wait: %s", reason)
 			return "", err
 		}
 		return reason, err
 	})
-	a.names = cli.FetchDirectory(ctx, a.cluster)
-	step := applyStep{what: "create " + g.Name}
-	created := fmt.Sprintf("%s, %s", cmp.Or(g.Storage, "a group"), cli.Plural(int(group.Shards), "shard", "shards"))
-	step.changes = []change{{Path: strings.Join(g.Path(), "."), New: created}}
-	for _, key := range slices.Sorted(maps.Keys(g.Policy)) {
-		step.changes = append(step.changes, change{Path: strings.Join(g.Path("policy", key), "."), New: g.Policy[key]})
+	s := step{what: "create " + g.Name}
+	created := fmt.Sprintf("%s, %d shard", cmp.Or(g.Storage, "a group"), group.Shards)
+	if group.Shards > 1 {
+		created += "s"
 	}
-	step.run = func(ctx context.Context) error {
+	s.changes = []Change{{Path: strings.Join(g.Path(), "."), New: created}}
+	for _, key := range slices.Sorted(maps.Keys(g.Policy)) {
+		s.changes = append(s.changes, Change{Path: strings.Join(g.Path("policy", key), "."), New: g.Policy[key]})
+	}
+	s.run = func(ctx context.Context) error {
 		if _, err := a.cluster.CreateKeyspace(ctx, req); err != nil {
 			return err
 		}
-		return newShardWait(a.env, a.cluster, a.silentPrinter()).awaitComplete(ctx, g.Name)
+		return a.AwaitComplete(ctx, g.Name)
 	}
-	return []applyStep{step}, a.refusal(g.Path(), err)
+	return []step{s}, a.refusal(g.Path(), err)
 }
 
 // whyNoRoom returns what a new group has to wait for, or "".
@@ -207,33 +184,13 @@ func (a *applier) whyNoRoom(ctx context.Context, req *clusterpb.CreateKeyspaceRe
 	return a.whyNotReplicated(ctx) // the group must not depend on the disk of the node that has founded the cluster
 }
 
-// whyNotReplicated returns "" if `sys` and the index have three voters.
-func (a *applier) whyNotReplicated(ctx context.Context) (string, error) {
-	for _, keyspace := range []base.KeyspaceID{base.KeyspaceSys, base.KeyspaceMeta} {
-		resp, err := a.cluster.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: keyspace.String()})
-		if err != nil {
-			return "", err
-		}
-		for _, r := range resp.Ranges {
-			voters := slices.DeleteFunc(slices.Clone(r.Descriptor_.Replicas), func(r *metapb.Replica) bool {
-				return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER
-			})
-			if len(voters) < 3 {
-				return "the cluster is copying its own metadata to three nodes", nil
-			}
-		}
-	}
-	return "", nil
-}
-
 // checkShape refuses a change of what was fixed when a group was created.
 func (a *applier) checkShape(ctx context.Context, g *declaration.Group, present *metapb.ShardGroup) error {
 	is, err := describeGroup(ctx, a.cluster, g.Name, present)
 	if err != nil {
 		return err
 	}
-	flags := flagsOf(g)
-	if _, problems := flags.group(); errors.Join(problems...) != nil {
+	if _, problems := NewGroup(g); errors.Join(problems...) != nil {
 		a.problemf(g.Path(), "%v", errors.Join(problems...))
 		return nil
 	}
@@ -251,27 +208,19 @@ func (a *applier) checkShape(ctx context.Context, g *declaration.Group, present 
 	return nil
 }
 
-// stableDocument returns the text of the document that all nodes have, or "".
-func stableDocument(ctx context.Context, cl clusterpb.ClusterClient, name string) (string, error) {
-	resp, err := getConfig(ctx, cl, name, latestVersion)
-	if err == nil && resp.Document.Stable != resp.Document.Latest && resp.Document.Stable != 0 {
-		resp, err = getConfig(ctx, cl, name, resp.Document.Stable)
-	}
-	if status.Code(err) == codes.NotFound || err == nil && resp.Document.Stable == 0 {
-		return "", nil
-	}
-	return resp.GetVersion().GetText(), err
-}
-
 // awaitRollout waits for the rollout of an interrupted apply, or of another command. It may fail.
 func (a *applier) awaitRollout(ctx context.Context, document string) error {
-	return a.await(ctx, 0 /* limit */, func(ctx context.Context) (string, error) {
-		op, err := activeRollout(ctx, a.cluster, func(r *metapb.Rollout) bool { return r.Document == document })
-		if op == nil {
+	return a.Await(ctx, func(ctx context.Context) (string, error) {
+		resp, err := a.cluster.ListOperations(ctx, &clusterpb.ListOperationsRequest{})
+		i := slices.IndexFunc(resp.GetOperations(), func(op *metapb.Operation) bool {
+			return op.Rollout.GetDocument() == document
+		})
+		if i < 0 {
 			return "", err
 		}
+		op := resp.Operations[i]
 		reason := fmt.Sprintf("operation %d is rolling out %s: see cairn op show %[1]d", op.OpId, document)
-		if a.dryRun {
+		if a.DryRun {
 			a.warnf("the command would wait: %s", reason)
 			return "", nil
 		}
@@ -279,7 +228,7 @@ func (a *applier) awaitRollout(ctx context.Context, document string) error {
 	})
 }
 
-func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists bool) (steps []applyStep, _ error) {
+func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists bool) (steps []step, _ error) {
 	if g.Settings != nil {
 		if err := a.awaitRollout(ctx, g.Name); err != nil {
 			return nil, err
@@ -315,7 +264,7 @@ func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists
 	if err != nil || len(differences) == 0 {
 		return nil, err
 	}
-	gates := a.gates
+	gates := a.cfg.Gates
 	if !exists { // no server could show a fault yet
 		gates = &metapb.RolloutPolicy{Stages: []string{"100%"}, SettleMillis: 1, BakeMillis: 3000, MaxSlowdown: -1}
 	}
@@ -324,7 +273,7 @@ func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists
 		from := latest
 		latest = text
 		run := func(ctx context.Context) error { return a.rollOut(ctx, g.Name, from, text, gates) }
-		steps = append(steps, applyStep{what: what, run: run})
+		steps = append(steps, step{what: what, run: run})
 	}
 	for _, patch := range review.Steps {
 		changes, err := declaration.ParseSettings(string(patch))
@@ -336,7 +285,7 @@ func (a *applier) planSettings(ctx context.Context, g *declaration.Group, exists
 	}
 	rollOut("roll out the settings of "+g.Name, text)
 	for _, d := range differences {
-		c := change{Path: strings.Join(g.Path("settings", d.Path), "."), Old: d.Old, New: d.New}
+		c := Change{Path: strings.Join(g.Path("settings", d.Path), "."), Old: d.Old, New: d.New}
 		if exists {
 			c.Cost = costOf(review, d.Path)
 		}
@@ -362,7 +311,7 @@ func (a *applier) review(
 ) (*metapb.Review, error) {
 	var resp *clusterpb.ReviewDeclarationResponse
 	began := time.Now()
-	err := a.await(ctx, 0 /* limit */, func(ctx context.Context) (_ string, err error) {
+	err := a.Await(ctx, func(ctx context.Context) (_ string, err error) {
 		resp, err = a.declarations.ReviewDeclaration(ctx, req)
 		nodes := slices.Sorted(maps.Keys(resp.GetUnchecked()))
 		if len(nodes) == 0 || req.Exists || time.Since(began) > startPatience {
@@ -388,32 +337,32 @@ func (a *applier) review(
 }
 
 // planObjects compares the objects of each shard. Without a leader, only the step can find out what is missing.
-func (a *applier) planObjects(ctx context.Context, g *declaration.Group, exists bool) ([]applyStep, error) {
+func (a *applier) planObjects(ctx context.Context, g *declaration.Group, exists bool) ([]step, error) {
 	if g.Objects == nil {
 		return nil, nil
 	}
-	step := applyStep{what: "declare the objects of " + g.Name}
-	step.run = func(ctx context.Context) error {
+	s := step{what: "declare the objects of " + g.Name}
+	s.run = func(ctx context.Context) error {
 		_, err := a.declareObjects(ctx, g, false /* dryRun */)
 		if err == nil && len(a.problems) > 0 {
-			return errors.Join(a.problems...)
+			return errors.Join(a.problems...) // the steps before this one are done, so it is no InvalidError
 		}
 		return err
 	}
 	var err error
 	if exists {
-		step.changes, err = a.declareObjects(ctx, g, true /* dryRun */)
+		s.changes, err = a.declareObjects(ctx, g, true /* dryRun */)
 	}
-	if _, stopped := errors.AsType[*cli.StoppedError](err); !exists || stopped && ctx.Err() == nil {
-		step.changes = []change{{Path: strings.Join(g.Path("objects"), "."), New: "as declared"}}
-	} else if err != nil || len(step.changes) == 0 {
+	if _, stopped := errors.AsType[*await.StoppedError](err); !exists || stopped && ctx.Err() == nil {
+		s.changes = []Change{{Path: strings.Join(g.Path("objects"), "."), New: "as declared"}}
+	} else if err != nil || len(s.changes) == 0 {
 		return nil, err
 	}
-	return []applyStep{step}, nil
+	return []step{s}, nil
 }
 
 // declareObjects declares the objects of all shards of a group, and returns the distinct changes.
-func (a *applier) declareObjects(ctx context.Context, g *declaration.Group, dryRun bool) (changes []change, _ error) {
+func (a *applier) declareObjects(ctx context.Context, g *declaration.Group, dryRun bool) (changes []Change, _ error) {
 	shards, err := listShardIDs(ctx, a.cluster, g.Name)
 	if err != nil {
 		return nil, err
@@ -424,9 +373,9 @@ func (a *applier) declareObjects(ctx context.Context, g *declaration.Group, dryR
 	}
 	for _, id := range shards {
 		var resp *clusterpb.DeclareObjectsResponse
-		err := a.await(ctx, patience, func(ctx context.Context) (_ string, err error) {
+		err := a.awaitWithin(ctx, patience, func(ctx context.Context) (_ string, err error) {
 			resp, err = a.declarations.DeclareObjects(ctx, &clusterpb.DeclareObjectsRequest{
-				Group: g.Name, Shard: id, Objects: g.Objects, DryRun: dryRun, DeleteAllOf: a.deleteAllOf,
+				Group: g.Name, Shard: id, Objects: g.Objects, DryRun: dryRun, DeleteAllOf: a.DeleteAllOf,
 			})
 			return "", err
 		})
@@ -443,7 +392,7 @@ func (a *applier) declareObjects(ctx context.Context, g *declaration.Group, dryR
 			return nil, nil
 		}
 		for _, found := range resp.Result.Changes {
-			c := change{Path: strings.Join(g.Path(found.Path...), "."), Old: found.Old, New: found.New}
+			c := Change{Path: strings.Join(g.Path(found.Path...), "."), Old: found.Old, New: found.New}
 			if !slices.Contains(changes, c) {
 				changes = append(changes, c)
 			}

@@ -1,0 +1,112 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/internal/dial"
+	"github.com/cairndb/cairn/internal/provision"
+	"github.com/cairndb/cairn/internal/provision/declaration"
+)
+
+// These tests call the package provision as cairn setup and the sidecar of the Helm chart do.
+
+// provisionOne provisions a group with one copy and the role shop. With a repository, it has a schedule of backups.
+func (c *cluster) provisionOne(db provision.Database) error {
+	c.Helper()
+	policy := "replicas: 1"
+	if db.HasRepository {
+		policy += ", full_backups: '@weekly'"
+	}
+	const text = "{version: 1, groups: {pg: {storage: postgres, policy: {%s}, objects: {roles: {shop: {}}}}}}"
+	file, err := declaration.Parse("cluster.yaml", fmt.Sprintf(text, policy))
+	c.Must(err)
+	conn, err := dial.Direct(c.machines[0].Address())
+	c.Must(err)
+	defer conn.Close()
+	db.Group, db.File = "pg", file
+	cfg := provision.Config{Conn: conn, Report: func(line string) { c.Log(line) }}
+	_, err = provision.New(cfg).Provision(c.Context(), db)
+	return err
+}
+
+// startOne starts a cluster of one machine. configure may add a repository to the agent's file.
+func startOne(t *testing.T, configure func(*machine)) (*cluster, *machine) {
+	c := newCluster(t, 1)
+	m := c.machines[0]
+	configure(m)
+	m.start()
+	c.AwaitOutput("node ls", "db1")
+	return c, m
+}
+
+//test:ci
+func TestRefusedRestoreIsRefusedAgain(t *testing.T) {
+	t.Parallel()
+	c, m := startOne(t, func(m *machine) { m.config["backup"] = m.cluster.backupSection() })
+	restore := provision.Database{HasRepository: true, Restore: &provision.Restore{TakeOver: true}}
+	for attempt := 1; attempt <= 2; attempt++ {
+		if err := c.provisionOne(restore); !strings.Contains(fmt.Sprint(err), "has no backup") {
+			t.Fatalf("attempt %d to restore from an empty path: got the error %v, want a refusal", attempt, err)
+		}
+		// A shard without a backup takes one as soon as it has a schedule.
+		if strings.Contains(c.Cairn("export", "--no-objects"), "full_backups") {
+			t.Error("the empty database has a schedule of backups")
+			c.AwaitOutput("shard backup ls pg/0", "full")
+		}
+	}
+	m.awaitValue("select count(*) from pg_roles where rolname = 'shop'", "0")
+
+	// The user gives up the restore. From then on the database is in use, and no request replaces it.
+	c.Must(c.provisionOne(provision.Database{HasRepository: true}))
+	m.exec("create table t (v text)", "insert into t values ('kept')")
+	c.Must(c.provisionOne(restore))
+	if events := c.Cairn("events"); strings.Contains(events, "restore") {
+		t.Errorf("a database in use was restored:\n%s", events)
+	}
+}
+
+//test:ci
+func TestCloneOnlyReadsUnlessItTakesOver(t *testing.T) {
+	t.Parallel()
+	production, p := startOne(t, func(m *machine) { m.config["backup"] = m.cluster.backupSection() })
+	production.Must(production.provisionOne(provision.Database{HasRepository: true}))
+	p.exec("create table t (v text)", "insert into t values ('a')")
+	beforeMistake := time.Now()
+	p.exec("insert into t values ('b')")
+	p.archiveAll()
+	production.MayLoseAll()
+	p.Kill()
+	production.Must(os.RemoveAll(p.Dir))
+	before := production.listRepository()
+
+	// These agents could write to the repository, but the user has not said that production is gone.
+	successor, s := startOne(t, func(m *machine) { m.config["backup"] = production.backupSection() })
+	successor.MayReportLoss()
+	for _, restore := range []*provision.Restore{{}, nil} {
+		err := successor.provisionOne(provision.Database{HasRepository: true, Restore: restore})
+		if _, ok := errors.AsType[*provision.InvalidError](err); !ok {
+			t.Errorf("the restore %v on the repository of another database: got the error %v, want a refusal",
+				restore, err)
+		}
+	}
+
+	staging, clone := startOne(t, func(m *machine) { m.config["restore_from"] = production.backupSection() })
+	staging.MayReportLoss()
+	staging.Must(staging.provisionOne(provision.Database{Restore: &provision.Restore{Time: beforeMistake}}))
+	clone.awaitValue(sqlAllRows, "a")
+	clone.exec("insert into t values ('staging')", "select pg_switch_wal()")
+	if after := production.listRepository(); after != before {
+		t.Fatalf("the repository has changed from\n%s\nto\n%s", before, after)
+	}
+
+	takeOver := provision.Database{HasRepository: true, Restore: &provision.Restore{TakeOver: true}}
+	successor.Must(successor.provisionOne(takeOver))
+	s.awaitValue(sqlAllRows, "a,b")
+}
