@@ -82,7 +82,7 @@ func TestApplyGuardsInSyncSet(t *testing.T) {
 		"promote a joining learner":      {promote(desc.Promote, 5), "has no leader"},
 		"promote by a swap":              {promote(swap, 4), "has no leader"},
 		"remove as a promotion":          {promote(desc.RemoveVoter, 2), "has no leader"},
-		"promote as in version 0.3":      {change(moving, desc.Promote, 4), "has no leader"},
+		"promote as a plain change":      {change(moving, desc.Promote, 4), "has no leader"},
 		"fork":                           {fork(leaderless), "next 1000006 "},
 		"fork again":                     {fork(forked), "next 1000006 "},
 		"fork under a leader":            {fork(led), "next 6 "},

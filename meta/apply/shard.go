@@ -141,8 +141,7 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 		next.Paused = *c.Paused
 	}
 	if c.PromotedAt != nil && next.Upstream != "" {
-		// A move may have removed the only copy at that position since the operator's check. No copy moves before
-		// base.VersionRepairs, so a replica that ignores the field reaches the same result.
+		// A move may have removed the only copy at that position since the operator's check.
 		if c.PromotedReplica != 0 && !desc.IsVotingCopy(p.desc, c.PromotedReplica) {
 			return refused(fmt.Errorf("%s: replica %d has been removed meanwhile: repeat the promotion",
 				p.id, c.PromotedReplica))

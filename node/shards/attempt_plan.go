@@ -27,10 +27,6 @@ func (a *attempt) plan(ctx context.Context) (err error) {
 		return err
 	}
 	r, home := &a.request, a.homeIndex()
-	isInvented := func(d *metapb.RangeDescriptor) bool { return d.Shard.Id >= desc.FirstInventedShard }
-	if slices.ContainsFunc(r.Sources, isInvented) && a.host.store.ClusterVersion().Less(base.VersionForks) {
-		return errors.New("cairn recover has created the shard, so it needs version 0.4: run cairn upgrade finalize")
-	}
 	assert.Debug(home >= 0, "the copy that runs a split or merge is not one of its sources")
 	if err := a.ranges.CheckPlacement(ctx, r.Sources[home], r.Sources[len(r.Sources)-1-home]); err != nil {
 		return err

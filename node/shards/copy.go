@@ -94,7 +94,6 @@ func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r r
 		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads, Successor: c.handOver.successor(),
 		Elected: leadership.Elected{Replica: base.ReplicaID(elected.Leader), Term: uint64(elected.Term)},
 
-		Version:    c.host.store.ClusterVersion(),
 		StopForCut: c.cutter.hasOrder(),
 		Impairment: c.status.Health.Impairment,
 		Policy:     c.host.policyOf(d),

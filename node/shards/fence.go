@@ -222,15 +222,14 @@ func (fe *fencer) answer(ctx context.Context, req *nodepb.FenceRequest) (*nodepb
 	return fe.describe(view.Descriptor, held)
 }
 
-// describe returns the answer of a copy that has been fenced. It fails if that answer must not count, because a leader
-// of version 0.3 would not check that. The claim is locked.
+// describe returns the answer of a copy that has been fenced. It fails if that answer must not count. The claim is
+// locked.
 func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.FenceResponse, error) {
 	rolledBack, err := fe.rollback.onFenced(held)
 	if err != nil {
 		return nil, err
 	}
-	crashed := held.Async.RolledBack && desc.ModeOf(d) == desc.ModeAsync &&
-		!fe.copy.host.store.ClusterVersion().Less(base.VersionCrashedCopies)
+	crashed := held.Async.RolledBack && desc.ModeOf(d) == desc.ModeAsync
 	rolledBack = rolledBack || held.Async.RolledBack && !crashed
 	answer := leadership.Held{Position: positionOf(held.Position), RolledBack: rolledBack}
 	if err := answer.CheckRolledBack(d); err != nil {

@@ -181,8 +181,5 @@ func failureOf(err error) string {
 	if _, timedOut := errors.AsType[*base.NotLeader](err); timedOut {
 		return "the node does not answer"
 	}
-	if status.Code(err) == codes.Unimplemented {
-		return "the node is older than version 0.4"
-	}
 	return reasonOf(err)
 }

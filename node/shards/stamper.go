@@ -93,7 +93,7 @@ func (s *stamper) onSynced(took time.Duration, active map[shard.ID]shard.Stamp) 
 	s.syncTimes.Observe(took, s.host.store.Now())
 	s.usualSync.Store(int64(s.syncTimes.Median()))
 	slow := s.syncTimes.Slow()
-	if slow == 0 || s.host.store.ClusterVersion().Less(base.VersionSlowDisks) {
+	if slow == 0 {
 		return
 	}
 	s.host.spawn(func() {

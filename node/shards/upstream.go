@@ -18,10 +18,7 @@ import (
 func (s *Shards) changeBlockersOfFollower(
 	ctx context.Context, d *metapb.RangeDescriptor,
 ) (lagging []base.ReplicaID, wait string) {
-	switch {
-	case s.host.store.ClusterVersion().Less(base.VersionRepairs):
-		return nil, "the copies of a foreign primary move only after cairn upgrade finalize"
-	case d.Shard.Paused:
+	if d.Shard.Paused {
 		return nil, desc.ShardPaused
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)

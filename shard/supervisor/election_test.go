@@ -378,7 +378,6 @@ func (n *node) step(ctx context.Context) {
 		Term:          c.term,
 		Leads:         c.leader == base.ReplicaID(n.Replica),
 		Successor:     c.successor,
-		Version:       base.VersionCrashedCopies,
 		Now:           base.Instant(time.Now().UnixNano()),
 		FailoverAfter: failoverAfter,
 	}

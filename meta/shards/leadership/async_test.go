@@ -39,7 +39,7 @@ func TestElectionAfterCrashes(t *testing.T) {
 		if c.afterCrashes { // the files may be older than the data that was taken over from a foreign primary
 			d.Shard.PromotedAt = Position{1, 7}.Proto()
 		}
-		f := Facts{Descriptor: d, Replica: 1, Term: 2, Leads: true, Down: c.down, Now: 1, Version: base.VersionRepairs}
+		f := Facts{Descriptor: d, Replica: 1, Term: 2, Leads: true, Down: c.down, Now: 1}
 		var core Copy
 		epoch := core.Next(f).Epoch
 		for i, h := range c.answers {
@@ -85,7 +85,7 @@ func asyncElection(last *metapb.ShardLeader, acceptLoss bool, answers ...Held) S
 	d.Replicas = append(d.Replicas[:3], learner)
 	d.Shard = &metapb.ShardSettings{Acks: metapb.ShardAcks_SHARD_ACKS_ASYNC, AcceptLoss: acceptLoss}
 	d.ShardLeader = last
-	f := Facts{Descriptor: d, Replica: 1, Term: 2, Leads: true, Now: 1, Version: base.VersionRepairs}
+	f := Facts{Descriptor: d, Replica: 1, Term: 2, Leads: true, Now: 1}
 	var core Copy
 	epoch := core.Next(f).Epoch
 	for i, h := range answers {

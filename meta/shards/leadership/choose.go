@@ -133,31 +133,24 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 			best, highest = id, h.Position
 		}
 	}
-	halves := []bool{false}
-	if f.Version.Less(base.VersionRepairs) {
-		halves = []bool{true, false}
+	voters, answers, covered := 0, 0, 0
+	for _, r := range f.Descriptor.Replicas {
+		if _, inOld := desc.Votes(r.Role); !inOld {
+			continue
+		}
+		voters++
+		if h, ok := c.answers[idOf(r)]; ok && !h.Crashed {
+			answers++
+			if h.Position.Compare(highest) <= 0 {
+				covered++
+			}
+		}
 	}
-	for _, inNew := range halves {
-		voters, answers, covered := 0, 0, 0
-		for _, r := range f.Descriptor.Replicas {
-			n, o := desc.Votes(r.Role)
-			if inNew && !n || !inNew && !o {
-				continue
-			}
-			voters++
-			if h, ok := c.answers[base.ReplicaID(r.ReplicaId)]; ok && !h.Crashed {
-				answers++
-				if h.Position.Compare(highest) <= 0 {
-					covered++
-				}
-			}
-		}
-		switch majority := voters/2 + 1; {
-		case answers < majority:
-			return 0, fmt.Sprintf("only %d of %d copies have reported what they hold", answers, voters)
-		case covered < majority:
-			best = 0
-		}
+	switch majority := voters/2 + 1; {
+	case answers < majority:
+		return 0, fmt.Sprintf("only %d of %d copies have reported what they hold", answers, voters)
+	case covered < majority:
+		best = 0
 	}
 	return best, "the most advanced copies are not complete"
 }

@@ -73,7 +73,7 @@ func (c *Copy) findWorkingCopy(f Facts, meanwhile Step) Step {
 // over. During a move, that learner may be the only running copy with every acknowledged write. It must first answer
 // Fence. That shows that it still has its data, and that its node is up, so the range keeps its quorum.
 func (c *Copy) passOnOrPromote(f Facts, meanwhile Step) Step {
-	if f.Version.Less(base.VersionRepairs) || pinnedLeader(f.Descriptor) != 0 {
+	if pinnedLeader(f.Descriptor) != 0 {
 		return c.passOn(f, meanwhile)
 	}
 	var ready *metapb.Replica

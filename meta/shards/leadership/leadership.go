@@ -63,7 +63,6 @@ type Facts struct {
 	Successor  base.ReplicaID          // the replica that should take over; 0: none
 	Down       []base.ReplicaID        // replicas whose node does not support this one
 	Elected    Elected                 // only if the database elects its leaders
-	Version    base.Version            // the finalized version of the cluster
 
 	StopForCut bool   // a split or merge waits for the leader to stop
 	Impairment string // why the local copy fails requests that another leader could serve, or ""

@@ -6,7 +6,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/desc/desctest"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
@@ -102,7 +101,6 @@ func TestChoice(t *testing.T) {
 			Replica:    1,
 			Term:       7,
 			Leads:      true,
-			Version:    base.VersionRepairs,
 		}
 		var core leadership.Copy
 		for i, a := range c.answers {
@@ -168,18 +166,4 @@ func TestAdoptionNeedsAllAnswersAndOneDatabase(t *testing.T) {
 			t.Errorf("%s: got %+v, want action %d", name, got, c.want)
 		}
 	}
-}
-
-// A node of version 0.3 would choose by both majorities, and might pass the leadership back.
-func TestChoiceNeedsNewVotersInMixedCluster(t *testing.T) {
-	d := desctest.InSyncShard("out incoming out outgoing", 6)
-	d.Shard = nil
-	f := leadership.Facts{Descriptor: d, Replica: 1, Term: 7, Leads: true, Version: base.VersionOldest}
-	c := new(leadership.Copy)
-	epoch := wantAction(t, c, f, leadership.Fence).Epoch
-	c.OnHeld(epoch, 1, wholeAt(5))
-	c.OnHeld(epoch, 4, wholeAt(5))
-	wantAction(t, c, f, leadership.Fence)
-	f.Version = base.VersionRepairs
-	wantAction(t, c, f, leadership.Propose)
 }

@@ -94,9 +94,6 @@ func (c *Copy) electAfterLoss(f Facts, last *metapb.ShardLeader) Step {
 // elected with every write that counts, and none was acknowledged since. So it may lead again without a majority. After
 // a recovery there may be none, because lost copies answer only when they have heard from a leader.
 func (c *Copy) interruptedLeader(f Facts, last *metapb.ShardLeader) base.ReplicaID {
-	if f.Version.Less(base.VersionForks) { // a node of version 0.3 does not record that its copy has served
-		return 0
-	}
 	id := base.ReplicaID(last.GetReplicaId())
 	h := c.answers[id]
 	if !c.voterHasAnswered(f, id) || !h.NotServed || !h.Whole || h.RolledBack || last.Closed {
@@ -142,8 +139,8 @@ func (c *Copy) promote(f Facts, r *metapb.Replica) Step {
 	switch {
 	case f.Descriptor.Shard.Paused:
 		return Step{Reason: desc.ShardPaused}
-	case !f.Descriptor.Shard.Forked: // a node of version 0.3 has accepted the loss
-		return Step{Reason: reason + ": run cairn upgrade finalize, and repeat cairn shard recover"}
+	case !f.Descriptor.Shard.Forked: // the replicas of a shard without a leader accept a promotion only after a fork
+		return Step{Reason: reason + ": repeat cairn shard recover"}
 	case err != nil:
 		return Step{Reason: fmt.Sprintf("%s, but cannot become one (%v): to do without it, stop its node", reason, err)}
 	}

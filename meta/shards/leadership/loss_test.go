@@ -108,7 +108,7 @@ func TestOnlyLeaderThatHasNotServedNeedsNoMajority(t *testing.T) {
 			d.ShardLeader.Position = held.Position.Proto()
 			test.change(&held, d.ShardLeader)
 			c := new(leadership.Copy)
-			f := leadership.Facts{Descriptor: d, Replica: 1, Term: 9, Leads: true, Version: base.VersionForks}
+			f := leadership.Facts{Descriptor: d, Replica: 1, Term: 9, Leads: true}
 			c.OnHeld(wantAction(t, c, f, leadership.Fence).Epoch, 1, held)
 			wantAction(t, c, f, test.want)
 		})

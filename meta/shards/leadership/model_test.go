@@ -295,7 +295,7 @@ func (n *modelNode) facts() Facts {
 	leads, campaigns := n.standing()
 	return Facts{
 		Descriptor: n.applied, Replica: base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()),
-		Term: n.term, Leads: leads, Campaigns: campaigns, Successor: n.successor, Version: base.VersionRepairs,
+		Term: n.term, Leads: leads, Campaigns: campaigns, Successor: n.successor,
 		Now: n.now,
 	}
 }

@@ -18,7 +18,7 @@ import (
 // TestStories takes one replica of a shard with an in-sync set through the dialogues in testdata. After each command,
 // the replica takes steps until it has to wait. Its proposals commit at once, and failover_after is 1.5 s.
 //
-//	start id=N [new] [follower] [paused] [accept-loss] [min=N] [restarted] [mixed-versions]
+//	start id=N [new] [follower] [paused] [accept-loss] [min=N] [restarted]
 //	                                               replica N is elected; the input lists all replicas
 //	elect [after=N]                                it is elected again, perhaps after an epoch of replica N
 //	held id=N [offset=N] [partial] [rolled-back] [error]
@@ -70,9 +70,6 @@ func (s *story) do(t *testing.T, cmd *datadriven.TestData) {
 			FailoverAfter: 1500 * time.Millisecond,
 			Peers:         map[base.ReplicaID]leadership.Peer{},
 		}}
-		if !cmd.HasArg("mixed-versions") {
-			f.Version = base.VersionRepairs
-		}
 		if !cmd.HasArg("restarted") { // the copy has joined the set since its storage started
 			before := desc.Clone(d)
 			desc.Replica(before, id).Sync = desc.Joining
