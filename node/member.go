@@ -194,13 +194,12 @@ func (n *Node) addServingParts(m *member) (err error) {
 func (n *Node) addManagementParts(m *member) (err error) {
 	self, log, micros := n.disk.Node(), n.cfg.Logger, n.clock.UnixMicros
 	m.ranges = ranges.New(ranges.Config{
-		Node:           self,
-		UnixMicros:     micros,
-		NamesFile:      filepath.Join(n.cfg.StoreDir, "keyspaces"),
-		ClusterVersion: func() base.Version { return base.ClusterVersion(n.disk.Identity().ClusterVersion) },
-		SplitBytes:     n.cfg.SplitBytes,
-		SplitQPS:       n.cfg.SplitQPS,
-		Logger:         log,
+		Node:       self,
+		UnixMicros: micros,
+		NamesFile:  filepath.Join(n.cfg.StoreDir, "keyspaces"),
+		SplitBytes: n.cfg.SplitBytes,
+		SplitQPS:   n.cfg.SplitQPS,
+		Logger:     log,
 	}, m.store, m.router, m.transport, n.registry, m.shards)
 	m.placement = placement.New(placement.Config{
 		Node:       self,

@@ -14,8 +14,9 @@ import (
 //
 //	checksumMark (2 bytes), CRC-32C of the commands (4 bytes), commands
 //
-// Commands without a checksum start with the upper bytes of a node ID, which are 0, or with batchMark. So either byte
-// of the mark identifies the format, and one changed byte cannot hide that there is a checksum.
+// The log of a store from version 0.4 can have commands without a checksum. They start with the upper bytes of a node
+// ID, which are 0, or with batchMark. So either byte of the mark identifies the format, and one changed byte cannot
+// hide that there is a checksum.
 const (
 	checksumMark  = 0xC5
 	checksumBytes = 6
@@ -25,9 +26,6 @@ const (
 var ErrChecksum = errors.New("the entry does not match its checksum")
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
-
-// EnableChecksums adds a checksum to all entries that the loop proposes from now on.
-func (l *Loop) EnableChecksums() { l.checksums = true }
 
 // HasChecksum reports whether the data of an entry, or the context of a conf change, has a checksum.
 func HasChecksum(data []byte) bool {
@@ -53,11 +51,8 @@ func VerifyEntry(e *raftpb.Entry) error {
 	return nil
 }
 
-// withChecksum puts a checksum before encoded commands, if checksums are enabled.
-func (l *Loop) withChecksum(commands []byte) []byte {
-	if !l.checksums {
-		return commands
-	}
+// withChecksum puts a checksum before encoded commands.
+func withChecksum(commands []byte) []byte {
 	data := append(make([]byte, 0, checksumBytes+len(commands)), checksumMark, checksumMark)
 	data = binary.BigEndian.AppendUint32(data, crc32.Checksum(commands, castagnoli))
 	return append(data, commands...)

@@ -9,12 +9,10 @@ import (
 )
 
 func TestEntryChecksumDetectsEveryChangedBit(t *testing.T) {
-	l := &Loop{}
-	l.EnableChecksums()
 	p := Proposal{ID: ProposalID{Node: 3, Seq: 7}, Data: []byte("command")}
 	for _, proposals := range [][]Proposal{{p}, {p, p}} {
 		plain, n := encodeCommands(proposals, maxBatchBytes)
-		data := l.withChecksum(plain)
+		data := withChecksum(plain)
 		for _, intact := range [][]byte{plain, data} {
 			err, commands := VerifyEntry(&raftpb.Entry{Data: intact}), DecodeCommands(nil, intact)
 			if err != nil || len(commands) != n || commands[0].ID != p.ID {

@@ -25,7 +25,6 @@ type Loop struct {
 	timers     timers
 	ready      []*group // groups whose Ready is due in this step, in the order of events
 	effects    Effects
-	checksums  bool // see EnableChecksums
 
 	lastSeq        uint64  // sequence number of the last batch
 	batch          batch   // the batch of this step

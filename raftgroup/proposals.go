@@ -220,7 +220,7 @@ func (l *Loop) stepCommands(g *group, ps []Proposal) {
 	var entries []*raftpb.Entry
 	for rest := ps; len(rest) > 0; {
 		data, n := encodeCommands(rest, int(l.cfg.MaxBatchBytes))
-		entries, rest = append(entries, &raftpb.Entry{Data: l.withChecksum(data)}), rest[n:]
+		entries, rest = append(entries, &raftpb.Entry{Data: withChecksum(data)}), rest[n:]
 	}
 	l.stepEntries(g, entries, ps)
 	if ps[0].Term != 0 && g.isShardRange() && !g.ownTermApplied() {
@@ -253,7 +253,7 @@ func (l *Loop) stepChange(g *group, p *Proposal) {
 		return
 	}
 	cc := proto.CloneOf(p.Change)
-	cc.Context = l.withChecksum(EncodeProposal(p.ID, p.Data))
+	cc.Context = withChecksum(EncodeProposal(p.ID, p.Data))
 	data, err := proto.Marshal(cc)
 	if err != nil {
 		l.failProposal(p.ID, err)

@@ -303,14 +303,10 @@ func TestStatusGolden(t *testing.T) {
 }
 
 func TestStatusClaimsNoHealthWithoutDiagnosis(t *testing.T) {
-	for want, status := range map[string]*clusterpb.StatusResponse{
-		"were not checked: the node at --host is older than version 0.4": {},
-		"PROBLEM: n2 answers, but its state is joining":                  sampleStatus(),
-	} {
-		stdout, _, code := cairn(t, nil, "status", "--host", serveFake(t, &fakeNode{status: status}, nil))
-		if code != cli.ExitOK || !strings.Contains(stdout, want) {
-			t.Errorf("got exit code %d and\n%swant 0 and %q", code, stdout, want)
-		}
+	const want = "has not looked for problems"
+	_, stderr, code := cairn(t, nil, "status", "--host", serveFake(t, &fakeNode{status: sampleStatus()}, nil))
+	if code != cli.ExitFailed || !strings.Contains(stderr, want) {
+		t.Errorf("got exit code %d and %q, want %d and %q", code, stderr, cli.ExitFailed, want)
 	}
 }
 

@@ -3,12 +3,11 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/diagnosis"
 )
 
@@ -23,31 +22,13 @@ type problemView struct {
 	Next     string                     `json:"next"`
 }
 
-// requestDiagnosis returns a status that has a diagnosis. It fails only if the status is unavailable.
-//
-// A node of version 0.3 returns no diagnosis, although an operator needs one during the upgrade. The command then
-// applies the node's rules to the data that it can get, and reports the rest as unchecked.
+// requestDiagnosis returns a status that has a diagnosis.
 func requestDiagnosis(ctx context.Context, cl clusterpb.ClusterClient, ranges bool) (*clusterpb.StatusResponse, error) {
-	start := time.Now()
 	resp, err := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: ranges, ShardGroups: true, Problems: true})
-	if err != nil || resp.Diagnosis != nil {
-		return resp, err
+	if err == nil && resp.Diagnosis == nil {
+		return nil, errors.New("the node has not looked for problems: use the cairn command of the node's version")
 	}
-	cluster := &diagnosis.Cluster{
-		Status:         resp,
-		StatusDuration: time.Since(start),
-		Ranges:         resp.Ranges,
-		Gaps:           []diagnosis.Gap{diagnosis.UnreadRecords("the node at --host is older than version 0.4")},
-	}
-	// If these requests fail, the diagnosis reports the missing health, or the nodes that are down.
-	ctx = cli.WithoutNotices(ctx)
-	cluster.Members, _ = cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
-	if !ranges && diagnosis.QuorumInDoubt(cluster.Members) {
-		withRanges, _ := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: true})
-		cluster.Ranges = withRanges.GetRanges()
-	}
-	resp.Diagnosis = &clusterpb.Diagnosis{Problems: diagnosis.Problems(cluster)}
-	return resp, nil
+	return resp, err
 }
 
 func toProblemViews(problems []*clusterpb.Problem) (views []problemView) {

@@ -15,42 +15,8 @@ const Release = "0.4.0"
 type Version struct{ Major, Minor uint32 }
 
 // VersionOldest is the oldest cluster version in which this release runs. Every node understands the formats of this
-// version, so they need no version gate (see below).
+// version, so they need no version gate.
 var VersionOldest = Version{0, 3}
-
-// Version gates. Code that writes something that older binaries would misread first checks that the cluster version has
-// reached its gate (docs/rfc/0012-rollouts.md).
-var (
-	// VersionForks lets cairn shard recover count as a recovery of the shard. An older replica would keep the previous
-	// count, and diverge.
-	// It would also refuse to split or merge a shard whose ID cairn recover has invented.
-	VersionForks = Version{0, 4}
-	// VersionLeaseCheckpoints lets a leader replicate the remaining time of client leases. An older replica would stop
-	// at the unknown command.
-	VersionLeaseCheckpoints = Version{0, 4}
-	// VersionRangeLimits lets the cluster and keyspaces have the policies split_size and split_load. An older node
-	// would ignore them, and refuse every later change of the same record.
-	VersionRangeLimits = Version{0, 4}
-	// VersionSavedNames lets a node resolve the name of a keyspace without `sys`. An older node would reuse the name of
-	// a dropped keyspace that can still serve.
-	VersionSavedNames = Version{0, 4}
-	// VersionEntryChecksums adds a checksum to new log entries. An older replica could not decode them.
-	VersionEntryChecksums = Version{0, 4}
-	// VersionRepairs enables three rules for shards without a leader. An election in a joint configuration needs only
-	// the old voters: an older node would choose differently, and pass the leadership back. A learner that is in sync
-	// is promoted, and the copies of a foreign primary move: an older replica would ignore the fields that make these
-	// steps safe.
-	VersionRepairs = Version{0, 4}
-	// VersionSlowDisks lets a follower report a slow disk. An older leader would remove the copy from the in-sync set,
-	// even if its own disk were as slow.
-	VersionSlowDisks = Version{0, 4}
-	// VersionCrashedCopies lets a copy that has lost its memory answer Fence. An older leader would count that answer
-	// like any other.
-	VersionCrashedCopies = Version{0, 4}
-	// VersionGroupIDs gives a new shard group an ID that no other cluster uses. An older node would tell its storage
-	// another ID, so that the copies would ignore each other.
-	VersionGroupIDs = Version{0, 4}
-)
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)
 

@@ -9,6 +9,3 @@ const (
 	// WarningUnchecked reports that the node could not read a part of the cluster's state.
 	WarningUnchecked = "unchecked"
 )
-
-// VersionWarnings is the first version whose nodes report warnings.
-var VersionWarnings = Version{0, 4}

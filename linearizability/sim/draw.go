@@ -92,31 +92,17 @@ func Draw(seed uint64, only Filter) *Plan {
 	drawTargeted(r, p, only)
 	drawStaleStores(r, p, only)
 	drawDamage(p, only)
-	drawSegmentsAndUpgrade(p)
+	drawSegments(p)
 	p.FailoverAfter = max(0, between(r, -2*time.Second, 2*time.Second))
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
 	return p
 }
 
-// drawSegmentsAndUpgrade draws the size of log segments, and lets some plans finalize an upgrade in the middle of the
-// run. It uses a separate random stream, so that it does not affect the rest of the plan.
-func drawSegmentsAndUpgrade(p *Plan) {
+// drawSegments draws the size of log segments. It uses a separate random stream, so that it does not affect the rest of
+// the plan.
+func drawSegments(p *Plan) {
 	r := base.NewRand(mix(p.Seed + 1<<40))
 	p.SegmentBytes = []int{128, 128, 128, 512, 512, 2048, 2048, 8192}[r.Int63n(8)]
-	if r.Int63n(4) == 0 {
-		p.FinalizeAt = between(r, 0, p.Length)
-	}
-}
-
-// clusterVersion returns the finalized cluster version as the node knows it. The nodes learn of the new version one by
-// one, starting at Plan.FinalizeAt. Plans without FailoverAfter, which are half of all, never pass a version gate.
-func (n *node) clusterVersion() base.Version {
-	if plan := n.world.plan; plan.FailoverAfter == 0 ||
-		n.world.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.index) {
-		return base.VersionOldest
-	}
-	current, _ := base.ParseRelease(base.Release) // it is valid
-	return current
 }
 
 func (o Filter) allows(class string) bool {

@@ -145,7 +145,6 @@ func (n *node) start() {
 		HibernateAfter: w.plan.HibernateAfter,
 		DeleteBytes:    deleteBytes,
 		SegmentBytes:   w.plan.segmentBytes(),
-		ClusterVersion: n.clusterVersion(),
 		OnFatal:        p.fatal,
 	})
 	if err == nil {
@@ -248,7 +247,6 @@ func (p *process) queuePass() {
 func (p *process) runPass() {
 	p.stepQueued, p.pausedSincePass = false, false
 	n := p.node
-	p.store.SetClusterVersion(n.clusterVersion())
 	wake, err := p.driver.Pass(p.inspectEffects)
 	if err != nil {
 		return // the store has called OnFatal

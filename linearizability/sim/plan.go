@@ -38,8 +38,6 @@ type Plan struct {
 
 	// SegmentBytes is the size of a log segment; small segments are recycled often. The default is 8192.
 	SegmentBytes int `json:",omitempty"`
-	// FinalizeAt is when an upgrade is finalized. The nodes learn of it one by one.
-	FinalizeAt time.Duration `json:",omitempty"`
 
 	Network NetworkPlan
 	Disk    DiskPlan

@@ -171,7 +171,6 @@ func (n *node) startStaleCopy(eng *engine.Mem) {
 			Clock:          func() base.Instant { return n.clock.read(w.now) },
 			LogKeepEntries: uint64(w.plan.LogKeep),
 			SegmentBytes:   w.plan.segmentBytes(),
-			ClusterVersion: n.clusterVersion(),
 		})
 	}
 	if err == nil {

@@ -83,12 +83,6 @@ func Problems(cluster *Cluster) []*clusterpb.Problem {
 	return c.problems
 }
 
-// PredatesWarnings reports whether a node is known to run a version that sends no clusterpb.Warning. n may be nil.
-func PredatesWarnings(n *metapb.NodeRecord) bool {
-	v, err := base.ParseRelease(n.GetVersion())
-	return err == nil && v.Less(base.VersionWarnings)
-}
-
 func reachableNodes(status *clusterpb.StatusResponse) map[uint64]bool {
 	reachable := map[uint64]bool{}
 	for _, n := range status.Nodes {
@@ -116,18 +110,6 @@ func (c *checker) checkGaps() {
 	}
 	for _, gap := range c.cluster.Gaps {
 		c.add(unchecked, onCluster(), gap.Unchecked+" were not checked: "+c.names.Expand(gap.Reason), askAgain)
-	}
-	var old []uint64
-	for _, n := range c.cluster.Status.Nodes {
-		if n.Reachable && PredatesWarnings(n.Node) {
-			old = append(old, n.Node.NodeId)
-		}
-	}
-	if len(old) > 0 {
-		c.add(unchecked, onNodes(old...),
-			fmt.Sprintf("the certificates, stores and copies on %s were not fully checked, which needs version %s",
-				c.names.List(old), base.VersionWarnings),
-			"finish the upgrade: cairn upgrade status. Until then, cairn shard show has the warnings of copies")
 	}
 }
 

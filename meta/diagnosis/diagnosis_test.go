@@ -142,10 +142,6 @@ var faults = []struct {
 	{"a suspect node answers", func(c *Cluster) { c.node(2).Node.State = metapb.NodeState_NODE_STATE_SUSPECT }},
 	{"the health is unknown", func(c *Cluster) { c.Members = nil }},
 	{"the health is out of date", func(c *Cluster) { c.Members.ToldBy = 0 }},
-	{"a node runs the previous version", func(c *Cluster) {
-		c.node(1).Node.Version = base.Release
-		c.node(2).Node.Version = "0.3.0"
-	}},
 	{"a node has warnings", func(c *Cluster) {
 		c.node(1).Warnings = []*clusterpb.Warning{
 			{Kind: base.WarningSymptom, Cause: "no leader", Next: "wait"},

@@ -47,15 +47,15 @@ func (l *Lessor) HasExpiry(id int64) bool {
 }
 
 // Checkpoint returns the checkpoint to propose after a Step, or nil. The caller proposes it for the lessor's term only,
-// and then calls CheckpointDone. Unless mayStore is set, a checkpoint only removes expiries.
-func (l *Lessor) Checkpoint(mayStore bool) *kvpb.LeaseCheckpoint {
+// and then calls CheckpointDone.
+func (l *Lessor) Checkpoint() *kvpb.LeaseCheckpoint {
 	c := &l.checkpoints
 	if !l.leaderLeaseHeld || c.pending > 0 {
 		return nil
 	}
 	var idle []*lease
 	clockIsDue := false
-	if mayStore && l.elapsed-c.scannedAt >= MinCheckpointInterval {
+	if l.elapsed-c.scannedAt >= MinCheckpointInterval {
 		c.scannedAt = l.elapsed
 		idle, clockIsDue = l.scan(l.isIdle)
 	}

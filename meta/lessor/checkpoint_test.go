@@ -41,7 +41,7 @@ func (s *succession) step(d time.Duration) {
 	s.now = s.now.Add(d)
 	revokes, _ := s.lessor.Step(s.now, base.Never)
 	s.expired = s.expired || len(revokes) > 0
-	s.propose(s.lessor.Checkpoint(true /* mayStore */))
+	s.propose(s.lessor.Checkpoint())
 }
 
 func (s *succession) propose(c *kvpb.LeaseCheckpoint) {

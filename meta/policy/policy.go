@@ -146,12 +146,6 @@ func Check(p *metapb.PolicyRecord) error {
 		checkRoles(p))
 }
 
-// VersionGate returns the cluster version that a placement needs, or false if any version will do. group is nil for the
-// placement of the cluster or of a keyspace with keys.
-func VersionGate(p *metapb.PlacementPolicy, group *metapb.ShardGroup) (base.Version, bool) {
-	return base.VersionRangeLimits, group == nil && firstSetKey(p, limitKeys()) != ""
-}
-
 func malformed(reason, instead string) error {
 	return &base.Refused{For: base.RefusedMalformed, Reason: reason, Instead: instead}
 }

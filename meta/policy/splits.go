@@ -118,8 +118,7 @@ func limitKeys() []Key {
 	}
 	for i := range keys {
 		keys[i].PerKeyspace, keys[i].PartitionedOnly = true, true
-		keys[i].Details += " A shard group does not inherit the cluster's value. For the cluster or a keyspace, this " +
-			"key needs cluster version 0.4."
+		keys[i].Details += " A shard group does not inherit the cluster's value."
 	}
 	return keys
 }

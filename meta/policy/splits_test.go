@@ -45,12 +45,3 @@ func TestRangeLimitsAreInherited(t *testing.T) {
 		}
 	}
 }
-
-func TestOnlyRangeLimitsNeedNewVersion(t *testing.T) {
-	p := record(t, "split_load=40").Placement
-	_, keyspace := VersionGate(p, nil /* group */)
-	_, group := VersionGate(p, &metapb.ShardGroup{})
-	if !keyspace || group {
-		t.Errorf("got a gate for a keyspace: %t, and for a group: %t; want only the first", keyspace, group)
-	}
-}

@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -59,12 +58,6 @@ func (s *Cluster) fitGroupToStorage(ctx context.Context, req *clusterpb.CreateKe
 	agents, err := s.awaitDeclaringAgents(ctx, req)
 	if err != nil {
 		return err
-	}
-	if req.Storage != "" && desc.ImpliedStorage(req.Storage) == nil { // its copies may live in memory
-		version, err := s.node.Parts().Operations.ClusterVersion(ctx)
-		if err := cmp.Or(err, version.Require(base.VersionCrashedCopies)); err != nil {
-			return err
-		}
 	}
 	if req.Storage != "" && len(agents) > 0 {
 		desc.SetDefaultMode(req.ShardGroup, agents[0].Storage)

@@ -132,8 +132,5 @@ func failureOf(err error) string {
 	if _, silent := errors.AsType[*base.NotLeader](err); silent {
 		return "the node does not answer"
 	}
-	if status.Code(err) == codes.Unimplemented {
-		return "the node is older than version 0.4"
-	}
 	return status.Convert(err).Message()
 }

@@ -1,9 +1,7 @@
 package inspect
 
 import (
-	"cmp"
 	"context"
-	"fmt"
 	"slices"
 	"sync"
 
@@ -11,7 +9,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -90,30 +87,4 @@ func (in *Inspector) countShards(ctx context.Context, g *clusterpb.ShardGroupSta
 // hasAgents reports whether any node has a storage agent.
 func (in *Inspector) hasAgents() bool {
 	return slices.ContainsFunc(in.cfg.Members.Nodes(), func(n *metapb.NodeRecord) bool { return len(n.Agents) > 0 })
-}
-
-// convertOldWarnings puts the warnings of a node of version 0.3, which only its copies have, where later versions
-// report them. So the diagnosis needs only one source.
-func convertOldWarnings(a Answer) {
-	if !diagnosis.PredatesWarnings(a.Status.GetNode()) {
-		return
-	}
-	byGroup := map[string][]*clusterpb.Warning{}
-	for _, shard := range a.Status.Shards {
-		group := shard.Descriptor_.GetShard().GetGroup()
-		name := fmt.Sprintf("%s/%d", group, shard.Shard)
-		for _, c := range shard.Copies {
-			for _, cause := range c.Warnings {
-				byGroup[group] = append(byGroup[group], &clusterpb.Warning{
-					Kind: base.WarningStorage, Subject: name, Cause: cause, Next: "cairn shard show " + name,
-				})
-			}
-		}
-	}
-	for _, agent := range a.Status.Agents {
-		agent.Warnings = byGroup[agent.Group]
-		slices.SortStableFunc(agent.Warnings, func(v, w *clusterpb.Warning) int {
-			return cmp.Compare(v.Subject, w.Subject)
-		})
-	}
 }

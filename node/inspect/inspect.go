@@ -156,9 +156,6 @@ func (in *Inspector) collectStatus(ctx context.Context, req Request, r *Result) 
 		names = in.keyspaceNames(ctx)
 	}
 	nameKeyspaces(status, names)
-	for _, a := range r.Databases {
-		convertOldWarnings(a)
-	}
 	for _, group := range groups {
 		status.ShardGroups = append(status.ShardGroups, in.GroupStatus(ctx, group, r.Databases))
 	}

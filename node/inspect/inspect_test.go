@@ -140,20 +140,3 @@ func TestRepeatedInspectionsExplainAllRanges(t *testing.T) {
 		t.Errorf("got %v, %v; want only the range that is still misplaced, and %v", x.stuck, err, failure)
 	}
 }
-
-func TestCopiesOnOldNodesKeepTheirWarnings(t *testing.T) {
-	for version, want := range map[string]int{"0.3.0": 1, base.Release: 0} {
-		agent := &clusterpb.AgentStatus{Group: "orders"}
-		convertOldWarnings(Answer{Status: &clusterpb.NodeStatusResponse{
-			Node:   &metapb.NodeRecord{Version: version},
-			Agents: []*clusterpb.AgentStatus{agent},
-			Shards: []*clusterpb.ShardStatus{{
-				Descriptor_: &metapb.RangeDescriptor{Shard: &metapb.ShardSettings{Group: "orders"}},
-				Copies:      []*clusterpb.CopyStatus{{Warnings: []string{"the disk is almost full"}}},
-			}},
-		}})
-		if len(agent.Warnings) != want {
-			t.Errorf("version %s: got %v, want %d converted warnings", version, agent.Warnings, want)
-		}
-	}
-}

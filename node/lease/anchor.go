@@ -210,7 +210,7 @@ func (l *Lessor) revokeExpired(h *leadership) base.Instant {
 	h.mu.Lock()
 	now := l.cfg.Store.Now()
 	revokes, next := h.core.Step(now, until)
-	checkpoint := h.core.Checkpoint(l.cfg.Store.AllowsLeaseCheckpoints())
+	checkpoint := h.core.Checkpoint()
 	assert.Debug(held || len(revokes) == 0 && checkpoint == nil,
 		"a node without the leader lease expires or shortens client leases")
 	if !held && now.Sub(h.loadedAt) < lessor.LessorInterval {

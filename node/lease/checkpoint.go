@@ -22,7 +22,7 @@ func (e *checkpointPending) Unwrap() error { return e.NotLeader }
 // BeforeTransfer implements store.TransferObserver. The transfer does not wait for the outcome of the checkpoint.
 func (l *Lessor) BeforeTransfer(id base.RangeID) {
 	h := l.leadership(id)
-	if h == nil || h.state.Load() != leading || !l.cfg.Store.AllowsLeaseCheckpoints() {
+	if h == nil || h.state.Load() != leading {
 		return
 	}
 	until, _ := l.renewableUntil(h)

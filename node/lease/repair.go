@@ -3,7 +3,6 @@ package lease
 import (
 	"bytes"
 	"context"
-	"errors"
 	"slices"
 	"time"
 
@@ -28,8 +27,6 @@ type recovery struct {
 	keyspace base.KeyspaceID
 	count    uint64
 }
-
-var errOldLeader = errors.New("the leader of the range runs a release before 0.3: upgrade it")
 
 // OnReplicaChanged implements store.ReplicaObserver.
 func (l *Leases) OnReplicaChanged(c raftgroup.StateChange) {
@@ -89,10 +86,7 @@ func (l *Leases) repairRange(ks base.KeyspaceID, start []byte) (end []byte, err 
 		if err != nil {
 			return nil, err
 		}
-		if page.Attachments == nil {
-			return nil, errOldLeader
-		}
-		for _, a := range page.Attachments.Leases {
+		for _, a := range page.Attachments.GetLeases() {
 			if err := step(func(c Coordinator) error { return c.repairAttachment(a) }); err != nil {
 				return nil, err
 			}

@@ -127,9 +127,6 @@ func (m *Manager) SetPolicy(
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing policy"}
 	}
 	s, err := m.scope(ctx, req.Keyspace, req.Shard)
-	if gate, ok := policy.VersionGate(req.Policy.Placement, s.group); ok && err == nil {
-		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, gate)
-	}
 	if err != nil {
 		return nil, nil, err
 	}

@@ -34,9 +34,8 @@ import (
 type Config struct {
 	Node       base.NodeID
 	UnixMicros func() int64 // wall clock
-	// NamesFile and ClusterVersion are those of KeyspacesConfig.
-	NamesFile      string
-	ClusterVersion func() base.Version
+	// NamesFile is that of KeyspacesConfig.
+	NamesFile string
 
 	// The next two limits apply to the keyspaces for which no policy sets split_size and split_load.
 
@@ -149,12 +148,11 @@ func New(cfg Config, s *store.Store, rt *router.Router, p Peers, n router.Nodes,
 	c.publisher = newPublisher(rt, s.Has, cfg.Logger)
 	c.reports = NewReports(s.Incarnation(), c.measure)
 	c.keyspaces = NewKeyspaces(KeyspacesConfig{
-		Cluster:        cluster{rt},
-		Nodes:          c.candidates,
-		UnixMicros:     cfg.UnixMicros,
-		NamesFile:      cfg.NamesFile,
-		ClusterVersion: cfg.ClusterVersion,
-		Logger:         cfg.Logger,
+		Cluster:    cluster{rt},
+		Nodes:      c.candidates,
+		UnixMicros: cfg.UnixMicros,
+		NamesFile:  cfg.NamesFile,
+		Logger:     cfg.Logger,
 	})
 	return c
 }

@@ -61,7 +61,7 @@ func (m *Keyspaces) Find(ctx context.Context, name string) (base.KeyspaceID, err
 	if err := sysrecords.CheckKeyspaceName(name); err != nil {
 		return 0, err
 	}
-	lookupCtx, hasFallback := ctx, id != 0 && !m.cfg.ClusterVersion().Less(base.VersionSavedNames)
+	lookupCtx, hasFallback := ctx, id != 0
 	if hasFallback {
 		var cancel context.CancelFunc
 		lookupCtx, cancel = context.WithTimeout(ctx, keyspaceNameWait)

@@ -52,8 +52,6 @@ func TestNamesResolveWithoutSys(t *testing.T) {
 		find("first request after a restart", m, "app", first, keyspaceNameWait)
 		find("unknown name", m, "other", 0, time.Minute)
 		find("later request", m, "app", first, 0)
-		cfg.ClusterVersion = func() base.Version { return base.VersionOldest }
-		find("before the upgrade is finalized", NewKeyspaces(cfg), "app", 0, time.Minute)
 
 		m.cfg.Cluster = f
 		must(t, m.readNames(ctx))

@@ -64,16 +64,11 @@ func (m *Keyspaces) strides(ctx context.Context, l layout) (uint32, error) {
 	return min(width/2-2, uint32(bits.Len(uint(nodes/3)))), nil
 }
 
-// newGroupID returns shard.Copy.GroupID for a new group, or 0 if the group has to use the ID of its keyspace. It is
-// higher than that of any earlier group. Its lower half is random, because all clusters number their keyspaces alike.
-func (m *Keyspaces) newGroupID(ctx context.Context, ks base.KeyspaceID) (uint64, error) {
-	// The ID is permanent, so the version that this node has stored is not enough: it lags in a new cluster.
-	version, err := sysrecords.ClusterVersion(ctx, m.cfg.Cluster)
-	if err != nil || version.Less(base.VersionGroupIDs) {
-		return 0, err
-	}
+// newGroupID returns shard.Copy.GroupID for a new group. It is higher than that of any earlier group. Its lower half is
+// random, because all clusters number their keyspaces alike.
+func newGroupID(ks base.KeyspaceID) uint64 {
 	const aboveKeyspaceIDs = 1 << 62
-	return aboveKeyspaceIDs | ks.Number()<<32 | uint64(rand.Uint32()), nil
+	return aboveKeyspaceIDs | ks.Number()<<32 | uint64(rand.Uint32())
 }
 
 // initialRanges returns up to createBatch initial descriptors of a keyspace, beginning at the shard whose number is

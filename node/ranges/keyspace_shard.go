@@ -33,12 +33,7 @@ func (m *Keyspaces) ChangeShard(
 		return nil, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls",
 			req.Group, req.Shard)
 	}
-	if req.GetAcceptLoss() { // without a fork, a copy that returns would be erased
-		if err := sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionForks); err != nil {
-			return nil, err
-		}
-		change.Fork = true
-	}
+	change.Fork = req.GetAcceptLoss() // without a fork, a copy that returns would be erased
 	resp, err := m.cfg.Cluster.Write(ctx, base.KeyspaceID(rec.KeyspaceId), key, &kvpb.Command{
 		Body: &kvpb.Command_ChangeShard{ChangeShard: change},
 	})

@@ -51,9 +51,7 @@ type KeyspacesConfig struct {
 	UnixMicros func() int64
 	// NamesFile keeps the IDs of all keyspace names, in case `sys` has no quorum when the node starts.
 	NamesFile string
-	// ClusterVersion returns the finalized version that this node has stored.
-	ClusterVersion func() base.Version
-	Logger         *slog.Logger
+	Logger    *slog.Logger
 }
 
 // Keyspaces creates, finds and drops keyspaces, and splits and merges their ranges on request.
@@ -95,11 +93,6 @@ const defaultReplicas = 3
 func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*metapb.KeyspaceRecord, error) {
 	if err := checkCreate(req); err != nil {
 		return nil, err
-	}
-	if gate, ok := policy.VersionGate(req.Placement, req.ShardGroup); ok {
-		if err := sysrecords.RequireVersion(ctx, m.cfg.Cluster, gate); err != nil {
-			return nil, err
-		}
 	}
 	rec, err := m.findOrCreate(ctx, req)
 	if err != nil || req.DryRun {
@@ -288,11 +281,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		NextReplicaId: uint64(l.copies + 1),
 	}
 	if req.ShardGroup != nil { // initialRanges adds the other settings of the group
-		groupID, err := m.newGroupID(ctx, id)
-		if err != nil {
-			return nil, err
-		}
-		rec.First.Shard = &metapb.ShardSettings{MinCopies: req.Placement.GetMinCopies(), GroupId: groupID}
+		rec.First.Shard = &metapb.ShardSettings{MinCopies: req.Placement.GetMinCopies(), GroupId: newGroupID(id)}
 	}
 	for i, n := range l.copyNodes[:l.copies] {
 		rec.First.Replicas = append(rec.First.Replicas, &metapb.Replica{

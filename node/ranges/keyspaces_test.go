@@ -56,10 +56,9 @@ func (f *fakeCluster) keyspacesWithDown(up, down int) *Keyspaces {
 		all = append(all, &metapb.NodeRecord{NodeId: uint64(n + 1)})
 	}
 	return NewKeyspaces(KeyspacesConfig{
-		Cluster:        f,
-		UnixMicros:     func() int64 { return 7 },
-		Nodes:          func(context.Context) (_, _ []*metapb.NodeRecord) { return all[:up], all[up:] },
-		ClusterVersion: func() base.Version { return base.VersionSavedNames },
+		Cluster:    f,
+		UnixMicros: func() int64 { return 7 },
+		Nodes:      func(context.Context) (_, _ []*metapb.NodeRecord) { return all[:up], all[up:] },
 	})
 }
 
@@ -394,23 +393,6 @@ func TestAwaitStableWaitsForReplicaChange(t *testing.T) {
 		base.KeyspaceDefault, nil); err != nil ||
 		d.GetGeneration() != 3 {
 		t.Errorf("got %v, error %v; want generation 3", d, err)
-	}
-}
-
-// TestGroupIDFollowsVersionOfCluster creates a group on a node that has not stored the cluster's version yet, as in
-// the first moments of a new cluster. The ID is permanent, so it must not depend on that delay.
-func TestGroupIDFollowsVersionOfCluster(t *testing.T) {
-	for version, wantID := range map[base.Version]bool{base.VersionOldest: false, base.VersionGroupIDs: true} {
-		f, key := newFakeCluster(), sysrecords.ClusterVersionKey()
-		f.kvs[base.KeyspaceSys][string(key)] = &mvccpb.KeyValue{Key: key, Value: []byte(version.String())}
-		m := f.keyspaces(3)
-		m.cfg.ClusterVersion = func() base.Version { return base.ClusterVersion("") }
-		req := &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 1}}
-		rec, err := m.Create(t.Context(), req)
-		must(t, err)
-		if id := rec.First.Shard.GroupId; (id != 0) != wantID {
-			t.Errorf("in a cluster of version %s, the group has the ID %d", version, id)
-		}
 	}
 }
 

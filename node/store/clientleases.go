@@ -40,8 +40,3 @@ func (s *Store) ClientLeaseKeys(id base.RangeID, lease int64, from []byte, limit
 func (s *Store) ClientLeaseClock(id base.RangeID) (*kvpb.LeaseClock, error) {
 	return eval.ReadLeaseClock(s.eng, id)
 }
-
-// AllowsLeaseCheckpoints reports whether the cluster version has reached base.VersionLeaseCheckpoints.
-func (s *Store) AllowsLeaseCheckpoints() bool {
-	return !s.ClusterVersion().Less(base.VersionLeaseCheckpoints)
-}

@@ -71,9 +71,6 @@ func (w *worker) run() {
 // returns the time of the next pass if no event arrives earlier.
 func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	ev, calls := w.mailbox.take()
-	if !w.store.ClusterVersion().Less(base.VersionEntryChecksums) {
-		w.loop.EnableChecksums()
-	}
 	eff, err := w.loop.Step(w.store.Now(), ev)
 	if err != nil {
 		return 0, err

@@ -123,7 +123,6 @@ func (c *Cluster) newNode(id base.NodeID) *Node {
 	began, origin := time.Now(), store.Now()
 	n.Store, err = store.New(store.Config{
 		Engine: n.Engine, Node: id, Incarnation: 1, Seed: uint64(id), OnFatal: func(err error) { c.t.Error(err) },
-		ClusterVersion: base.VersionOldest,
 		// Use Go's clock, which testing/synctest can replace.
 		Clock: func() base.Instant { return origin.Add(time.Since(began)) },
 	})
