@@ -74,10 +74,6 @@ type Config struct {
 	// leaders. The default, 240 ms, adapts to slow links and busy machines. To avoid failovers, set the policy
 	// failover_after instead.
 	SupportDuration time.Duration
-	// SupportInterval has no effect.
-	//
-	// Deprecated: The node asks for support three times per SupportDuration.
-	SupportInterval time.Duration
 	// QuotaBytes is the size of the node's store at which the cluster stops accepting keys. Default: unlimited.
 	QuotaBytes int64
 	// MemoryBytes is the memory for which the node sizes its caches and responses, at least 128 MiB. The node refuses a
@@ -87,15 +83,6 @@ type Config struct {
 	// CompactionMode and CompactionRetention limit the history of keys, like etcd's --auto-compaction-mode and
 	// --auto-compaction-retention: "periodic" with "30m", or "revision" with "1000". Default: all history is kept.
 	CompactionMode, CompactionRetention string
-	// SplitBytes is the size at which a range of a sharded keyspace splits, unless the policy split_size is set.
-	//
-	// Deprecated: Set that policy, which is the same on all nodes.
-	SplitBytes int64
-	// SplitQPS is the number of requests per second at which such a range splits, unless the policy split_load is set.
-	// By default, ranges split only by size.
-	//
-	// Deprecated: Set that policy, which is the same on all nodes.
-	SplitQPS float64
 	// WatchProgressInterval is how often idle watches get the progress notifications they asked for. Default: etcd's.
 	WatchProgressInterval time.Duration
 	// UnsafeTesting lets anyone who can reach the node inject disk and clock faults. Use it only in tests.
@@ -169,8 +156,6 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 		QuotaBytes:            cfg.QuotaBytes,
 		Memory:                memory.Limit(cfg.MemoryBytes),
 		Retention:             keep,
-		SplitBytes:            cfg.SplitBytes,
-		SplitQPS:              cfg.SplitQPS,
 		WatchProgressInterval: cfg.WatchProgressInterval,
 		Tracing:               tracing.Options{Endpoint: cfg.OTLPEndpoint},
 		Security: authn.Options{
@@ -269,9 +254,7 @@ var fieldOfSetting = map[string]string{
 	"replace-lost":                   "ReplaceLost",
 	"otlp-endpoint":                  "OTLPEndpoint",
 	"support-duration":               "SupportDuration",
-	"split-qps":                      "SplitQPS",
 	"quota-backend-bytes":            "QuotaBytes",
-	"split-bytes":                    "SplitBytes",
 	"watch-progress-notify-interval": "WatchProgressInterval",
 }
 

@@ -73,8 +73,6 @@ func (c *Config) publicSettings() map[string]any {
 		"max_request_bytes": c.MaxRequestBytes,
 		"max_txn_ops":       c.MaxTxnOps,
 		"loops":             c.Loops,
-		"split_bytes":       c.SplitBytes,
-		"split_qps":         fmt.Sprint(c.SplitQPS),
 		"listen_keyspace":   c.ListenKeyspace,
 		"quota_bytes":       c.QuotaBytes,
 		"retention":         c.Retention,

@@ -74,12 +74,6 @@ type Config struct {
 	MaxRequestBytes, MaxTxnOps int
 	// Loops is the number of loops that run the node's ranges. 0: one per core.
 	Loops int
-	// SplitBytes is the size at which a range of a sharded keyspace is split, unless the policy split_size is set.
-	// 0: base.SplitBytes.
-	SplitBytes int64
-	// SplitQPS is the number of requests per second at which a range of a sharded keyspace is split, unless the
-	// policy split_load is set. 0: never.
-	SplitQPS float64
 	// ListenKeyspace maps keyspaces to further listen addresses. A client that connects to such an address and names no
 	// keyspace gets that keyspace.
 	ListenKeyspace map[string]string
@@ -207,13 +201,6 @@ func (c *Config) checkLimits() (errs []error) {
 	}
 	if c.Memory != 0 && c.Memory < memory.MinLimit {
 		errs = append(errs, fmt.Errorf("memory of %d bytes: want at least %d", c.Memory, memory.MinLimit))
-	}
-	if c.SplitBytes < 0 {
-		errs = append(errs, base.Settings{"split-bytes"}.Errorf("{split-bytes} %d: must not be negative", c.SplitBytes))
-	}
-	if !(c.SplitQPS >= 0) {
-		errs = append(errs, base.Settings{"split-qps"}.Errorf(
-			"{split-qps} %v: want a number of requests per second, or 0 to disable splits by load", c.SplitQPS))
 	}
 	if c.WatchProgressInterval < 0 {
 		errs = append(errs, base.Settings{"watch-progress-notify-interval"}.Errorf(

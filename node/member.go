@@ -197,8 +197,6 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Node:       self,
 		UnixMicros: micros,
 		NamesFile:  filepath.Join(n.cfg.StoreDir, "keyspaces"),
-		SplitBytes: n.cfg.SplitBytes,
-		SplitQPS:   n.cfg.SplitQPS,
 		Logger:     log,
 	}, m.store, m.router, m.transport, n.registry, m.shards)
 	m.placement = placement.New(placement.Config{

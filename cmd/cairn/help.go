@@ -74,7 +74,7 @@ func printCommandUsage(c *cobra.Command) error {
 }
 
 func usageLines(c *cobra.Command) (lines []string) {
-	if runsItself(c) {
+	if c.Runnable() {
 		lines = append(lines, c.UseLine())
 	}
 	if c.HasAvailableSubCommands() {

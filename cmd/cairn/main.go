@@ -66,7 +66,6 @@ Clients of etcd v3 work with it unchanged.`,
 	addCommands(root, "Other", newVersion(e))
 	root.SetHelpCommandGroupID("Other")
 	root.SetCompletionCommandGroupID("Other")
-	refuseRemoved(root)
 	disableFileCompletion(root)
 	return root
 }

@@ -207,7 +207,7 @@ type policyKey struct {
 func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error {
 	v := policyView{Keyspace: ks, Generation: stored.GetGeneration(), Values: map[string]policyKey{}}
 	rows := [][]string{{"KEY", "VALUE", "SET", "DESCRIPTION"}}
-	for _, k := range policy.KeysOf(stored) {
+	for _, k := range policy.Keys() {
 		if ks != "" && !k.PerKeyspace || k.GroupOnly && stored.GetShardGroup() == "" ||
 			k.PartitionedOnly && stored.GetShardGroup() != "" && k.Get(effective) == "default" {
 			continue
@@ -248,7 +248,7 @@ func (p printer) policyChange(ks string, before, after *metapb.PolicyRecord, war
 		DryRun:     dry,
 	}
 	var b strings.Builder
-	for _, k := range policy.KeysOf(before) {
+	for _, k := range policy.Keys() {
 		if old, now := k.Get(before), k.Get(after); old != now {
 			v.Changed[k.Name] = []string{old, now}
 			fmt.Fprintf(&b, "%s: %s -> %s\n", k.Name, old, now)

@@ -114,7 +114,7 @@ func commandReference(root *cobra.Command) string {
 			m.paragraph(sentence(c.Short))
 		}
 		m.help(c.Long)
-		if runsItself(c) {
+		if c.Runnable() {
 			m.code("text", c.UseLine())
 		}
 		if len(c.Aliases) > 0 {

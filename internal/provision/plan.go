@@ -99,7 +99,7 @@ func (a *applier) planPolicy(
 		}
 	}
 	s := step{what: "set the policy of " + cmp.Or(group, "the cluster")}
-	for _, k := range policy.KeysOf(before) {
+	for _, k := range policy.Keys() {
 		if old, now := k.Get(before), k.Get(req.Policy); old != now {
 			s.changes = append(s.changes, Change{strings.Join(path, ".") + "." + k.Name, old, now, policyCost(k)})
 		}

@@ -70,9 +70,6 @@ func Set(p *metapb.PolicyRecord, assignment string) error {
 	if !ok {
 		return fmt.Errorf("%q is not KEY=VALUE, such as replace_after=5m", assignment)
 	}
-	if retired, err := setRetired(p, name, value); retired {
-		return err
-	}
 	var names []string
 	for _, k := range Keys() {
 		if k.Name == name {

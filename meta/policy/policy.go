@@ -32,8 +32,6 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 	p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(nil, stored, 0 /* least */)))
 	c.ScatterWidth = uint32(full.ScatterWidth)
 	c.FailedAfterMillis = millis(full.Default.FailedAfter)
-	// Cairn's own keyspaces (`root`, `meta` and `sys`) have a separate timeout.
-	c.FailedAfterOwnMillis = millis(full.Keyspaces[base.KeyspaceMeta].FailedAfter)
 	c.FailedSharePermille, c.FailedTier = uint32(math.Round(full.FailedShare*1000)), full.FailedTier
 	c.MovesPerNode, c.Moves = uint32(full.MovesPerNode), uint32(full.Moves)
 	c.ImbalancePermille = uint32(math.Round(full.Imbalance * 1000))
@@ -131,7 +129,7 @@ func Check(p *metapb.PolicyRecord) error {
 	if p.KeyspaceId != 0 && p.Cluster != nil && !proto.Equal(p.Cluster, &metapb.ClusterPolicy{}) {
 		return malformed("a keyspace can override only placement settings", "set the others without --keyspace")
 	}
-	for _, k := range KeysOf(p) {
+	for _, k := range Keys() {
 		if why := k.violation(p); why != "" {
 			return malformed(fmt.Sprintf("%s=%s: %s", k.Name, k.Get(p), why), "see cairn policy set --help")
 		}

@@ -69,9 +69,9 @@ func FillSplitDefaults(p *metapb.PlacementPolicy) {
 
 // RangeLimitsOf returns the limits for the ranges of a keyspace: those of its own record, else those of the cluster's
 // record, else the defaults.
-func RangeLimitsOf(all []*metapb.PolicyRecord, ks base.KeyspaceID, defaults RangeLimits) RangeLimits {
+func RangeLimitsOf(all []*metapb.PolicyRecord, ks base.KeyspaceID) RangeLimits {
 	own, cluster := Of(all, ks).GetPlacement(), Of(all, wholeCluster).GetPlacement()
-	limits := defaults
+	limits := RangeLimits{BySize: true, Bytes: base.SplitBytes, Load: base.SplitQPS}
 	switch bytes := cmp.Or(own.GetSplitBytes(), cluster.GetSplitBytes()); bytes {
 	case 0:
 	case noLimit:
@@ -109,8 +109,7 @@ func limitKeys() []Key {
 			About: fmt.Sprintf("the requests per second above which a range or shard splits (default: %d)",
 				base.SplitQPS),
 			Details: "Cairn balances whole shards, so choose at most half of the load that a node should serve. If " +
-				"no split spreads the load, Cairn reports the shard as hot. An embedded node splits ranges by load " +
-				"only if this key is set.",
+				"no split spreads the load, Cairn reports the shard as hot.",
 			Takes: "off, or a number",
 			low:   "1",
 			high:  "1000000000",

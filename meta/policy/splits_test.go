@@ -25,7 +25,7 @@ func TestSplitKeysNeedPartitionedGroup(t *testing.T) {
 }
 
 func TestRangeLimitsAreInherited(t *testing.T) {
-	defaults := RangeLimits{BySize: true, Bytes: 64 << 20, Load: 7}
+	defaults := RangeLimits{BySize: true, Bytes: 64 << 20, Load: 2500}
 	for _, c := range []struct {
 		cluster, keyspace string
 		want              RangeLimits
@@ -40,7 +40,7 @@ func TestRangeLimitsAreInherited(t *testing.T) {
 		if err := cmp.Or(Check(all[0]), Check(own), CheckGroup(own.Placement, nil /* group */)); err != nil {
 			t.Fatal(err)
 		}
-		if got := RangeLimitsOf(all, 100, defaults); got != c.want {
+		if got := RangeLimitsOf(all, 100); got != c.want {
 			t.Errorf("cluster %q, keyspace %q: got %+v, want %+v", c.cluster, c.keyspace, got, c.want)
 		}
 	}

@@ -41,7 +41,6 @@ func Policies(records []*metapb.PolicyRecord, ranges ...*metapb.RangeDescriptor)
 	overridePlacement(&p.Default, cluster.GetPlacement())
 	for id := base.KeyspaceRoot; id <= base.KeyspaceSys; id++ {
 		own := allocator.Placement{
-			FailedAfter: millis(c.GetFailedAfterOwnMillis()),
 			Constraints: p.Default.Constraints,
 			Leaders:     p.Default.Leaders,
 		}

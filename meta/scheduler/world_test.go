@@ -95,9 +95,8 @@ func newWorld(seed uint64, nodes int) *world {
 	w.policy = []*metapb.PolicyRecord{
 		{
 			Cluster: &metapb.ClusterPolicy{
-				FailedAfterMillis:    10_000,
-				FailedAfterOwnMillis: 10_000,
-				FailedSharePermille:  500,
+				FailedAfterMillis:   10_000,
+				FailedSharePermille: 500,
 			},
 		},
 	}

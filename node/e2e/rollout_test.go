@@ -253,7 +253,7 @@ func TestConfigFiles(t *testing.T) {
 		p := newProc(t, fmt.Sprint("db", i+1), addr, "--join", strings.Join(addrs, ","),
 			"--bootstrap-expect", "3", "--locality", fmt.Sprint("zone=z", i+1))
 		p.args = append(p.args, "--name", p.name,
-			"--config-file", fmt.Sprintf("document=app,path=%s,reload=! grep bad: %[1]s", path(p)))
+			"--document-file", fmt.Sprintf("document=app,path=%s,reload=! grep bad: %[1]s", path(p)))
 		for name, content := range map[string]string{
 			"secrets/key": "hunter2\n",
 			"checks/ok":   "#!/bin/sh\n! grep ill: " + path(p),

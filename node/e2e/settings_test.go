@@ -63,7 +63,7 @@ func TestBadSettingsLeaveStoreUntouched(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, c := range []struct{ file, variable, flag, want string }{
 		{file: "jion: a:1", want: `node.yaml:2: unknown key "jion": the nearest valid key is "join"`},
-		{file: "split-bytes: many", want: `node.yaml:2: key split-bytes: got the string "many", want an integer`},
+		{file: "bootstrap-expect: x", want: `node.yaml:2: key bootstrap-expect: got the string "x", want an integer`},
 		{file: "name: db2", want: "node.yaml:2: key name: already set in line 1"},
 		{file: "token: hunter2", want: "node.yaml:2: key token: all users can read this secret"},
 		{flag: "--token=hunter2", want: "other users can see the command line"},
@@ -71,7 +71,6 @@ func TestBadSettingsLeaveStoreUntouched(t *testing.T) {
 		{variable: "CAIRN_INSECURE=true", flag: "--secure", want: "variable CAIRN_INSECURE and flag --secure: "},
 		{variable: "CAIRN_INSECURE=true", file: "secure: true", want: "CAIRN_INSECURE and node.yaml:2: key secure: "},
 		{variable: "CAIRN_SETTINGS=missing.yaml", want: "variable CAIRN_SETTINGS: open missing.yaml"},
-		{flag: "--config-file=node.yaml", want: "use --settings"},
 	} {
 		mustDo(t, os.WriteFile("node.yaml", []byte("name: db1\n"+c.file), 0o644))
 		mustDo(t, os.Chmod("node.yaml", 0o644)) // whatever the umask is

@@ -216,7 +216,7 @@ func checkNeverLead(p *metapb.PolicyRecord, nodes []*metapb.NodeRecord) error {
 // describe formats the fields of a policy that are set.
 func describe(p *metapb.PolicyRecord) string {
 	var parts []string
-	for _, k := range policy.KeysOf(p) {
+	for _, k := range policy.Keys() {
 		if v := k.Get(p); v != k.Get(&metapb.PolicyRecord{}) {
 			parts = append(parts, k.Name+"="+v)
 		}

@@ -36,14 +36,7 @@ type Config struct {
 	UnixMicros func() int64 // wall clock
 	// NamesFile is that of KeyspacesConfig.
 	NamesFile string
-
-	// The next two limits apply to the keyspaces for which no policy sets split_size and split_load.
-
-	// SplitBytes is the size from which a range is split; 0 selects base.SplitBytes.
-	SplitBytes int64
-	// SplitQPS is the number of requests per second above which a range is split; 0 disables this.
-	SplitQPS float64
-	Logger   *slog.Logger
+	Logger    *slog.Logger
 }
 
 // Peers returns which nodes are reachable. transport.GRPC implements it.
@@ -121,9 +114,6 @@ type work struct {
 
 // New returns a Controller. Start runs it.
 func New(cfg Config, s *store.Store, rt *router.Router, p Peers, n router.Nodes, sh Shards) *Controller {
-	if cfg.SplitBytes == 0 {
-		cfg.SplitBytes = base.SplitBytes
-	}
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -170,8 +160,7 @@ func (c *Controller) splitLimits(d *metapb.RangeDescriptor) policy.RangeLimits {
 	if records == nil {
 		return policy.RangeLimits{}
 	}
-	defaults := policy.RangeLimits{BySize: true, Bytes: c.cfg.SplitBytes, Load: c.cfg.SplitQPS}
-	return policy.RangeLimitsOf(*records, base.KeyspaceID(d.KeyspaceId), defaults)
+	return policy.RangeLimitsOf(*records, base.KeyspaceID(d.KeyspaceId))
 }
 
 // measure returns the descriptor and the approximate size of a local range.

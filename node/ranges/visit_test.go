@@ -70,7 +70,8 @@ func TestSplitLargeRange(t *testing.T) {
 			if !sysIsUp {
 				withoutMajority(ranges[2])
 			}
-			w := newStoppedWorld(t, Config{SplitBytes: 1}, ranges...)
+			w := newStoppedWorld(t, Config{}, ranges...)
+			w.controller.SetPolicies([]*metapb.PolicyRecord{{Placement: &metapb.PlacementPolicy{SplitBytes: 1}}})
 			w.until("n1 leads the range", func() bool {
 				st, _ := w.store.State(id)
 				return st.Role == raftgroup.Leader

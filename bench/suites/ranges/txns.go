@@ -59,14 +59,15 @@ func compareTxns(ctx context.Context, env *suite.Env, peers []string, only strin
 	if err != nil {
 		return fmt.Errorf("--cases: %w", err)
 	}
-	// A peer may be an older release, in which only these flags keep the number of ranges constant.
-	flags := []string{"--split-qps=0", "--split-bytes=1099511627776"}
-	clusters, err := env.StartAll(ctx, append([]string{suite.Cairn}, peers...), flags...)
+	clusters, err := env.StartAll(ctx, append([]string{suite.Cairn}, peers...))
 	if err != nil {
 		return err
 	}
 	data := load.Dataset{Keys: txnRanges * txnKeysPerRange, ValueBytes: valueBytes}
 	for _, c := range clusters {
+		if err := c.CLI(ctx, nil, "policy", "set", "split_size=off", "split_load=off"); err != nil {
+			return err
+		}
 		if err := createKeyspace(ctx, c, "txns", data, txnRanges); err != nil {
 			return err
 		}

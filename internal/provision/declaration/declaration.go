@@ -109,7 +109,7 @@ func (p Policy) Assignments() (all []string) {
 // PolicyOf returns the keys that a record sets.
 func PolicyOf(stored *metapb.PolicyRecord) Policy {
 	p := Policy{}
-	for _, k := range policy.KeysOf(stored) {
+	for _, k := range policy.Keys() {
 		if value := k.Get(stored); value != k.Get(&metapb.PolicyRecord{}) {
 			p[k.Name] = value
 		}

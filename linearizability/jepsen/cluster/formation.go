@@ -32,7 +32,7 @@ func (c *Cluster) formCluster(ctx context.Context) error {
 	var all errgroup.Group
 	for _, n := range c.allNodes() {
 		if n.Args[0] == "start" {
-			n.Args = append(n.Args, "--config-file", "document="+FileDocument+",path="+n.ConfigFile())
+			n.Args = append(n.Args, "--document-file", "document="+FileDocument+",path="+n.ConfigFile())
 		}
 	}
 	c.FaultsOverlap.Store(true) // no nemesis may expect a healthy cluster

@@ -84,8 +84,6 @@ func (f *startFlags) config(e cli.Env) (node.Config, error) {
 		BootstrapExpect:       f.expect,
 		ReplaceLost:           f.replaceLost,
 		ListenKeyspace:        f.listenKeyspace,
-		SplitBytes:            f.splitBytes,
-		SplitQPS:              f.splitQPS,
 		QuotaBytes:            max(f.quota, 0),
 		WatchProgressInterval: f.watchProgress,
 		SupportDuration:       f.supportDuration,
@@ -226,8 +224,7 @@ func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 		}
 		if !known || f.Path == "" || rollout.CheckDocumentName(r.Document) != nil {
 			errs = append(errs, base.Settings{"document-file"}.Errorf(
-				"{document-file} %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND; "+
-					"for a file with the node's own settings, use --settings", s))
+				"{document-file} %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND", s))
 		}
 		out = append(out, r)
 	}

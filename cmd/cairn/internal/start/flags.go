@@ -1,14 +1,11 @@
 package start
 
 import (
-	"log/slog"
-	"slices"
 	"time"
 
 	"github.com/spf13/pflag"
 
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
@@ -32,8 +29,6 @@ type startFlags struct {
 	replaceLost              bool
 	unsafeTesting            bool
 	listenKeyspace           map[string]string
-	splitBytes               int64
-	splitQPS                 float64
 	quota                    int64
 	compactMode, compactKeep string
 	supportDuration          time.Duration
@@ -61,16 +56,9 @@ func (f *startFlags) register(fs *pflag.FlagSet) {
 	cli.AddFlags(fs, "Restart", f.restartFlags)
 	cli.AddFlags(fs, "Keyspace", f.keyspaceFlags)
 	cli.AddFlags(fs, "Diagnostic", f.diagnosticFlags)
-	cli.AddFlags(fs, deprecatedGroup, f.deprecatedFlags)
 	for _, name := range []string{tokenFlag, "pprof"} {
 		fs.Lookup(name).Hidden = true
 	}
-	fs.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-		if name == "config-file" { // the former name, which users of etcd mistook for --settings
-			return "document-file"
-		}
-		return pflag.NormalizedName(name)
-	})
 }
 
 func (f *startFlags) nodeFlags(fs *pflag.FlagSet) {
@@ -134,8 +122,7 @@ func (f *startFlags) databaseFlags(fs *pflag.FlagSet) {
 			"the flag can be repeated")
 	fs.StringArrayVar(&f.configFiles, "document-file", nil,
 		"write a document of cairn config to a file for another program, given as `document=NAME,path=FILE`; append "+
-			",reload=COMMAND to run a command after each change; the flag can be repeated, and its former name "+
-			"--config-file still works")
+			",reload=COMMAND to run a command after each change; the flag can be repeated")
 }
 
 func (f *startFlags) restartFlags(fs *pflag.FlagSet) {
@@ -172,31 +159,4 @@ func (f *startFlags) diagnosticFlags(fs *pflag.FlagSet) {
 	fs.StringVar(&f.pprof, "pprof", "", "serve Go profiles on `HOST:PORT`, without authentication")
 	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false,
 		"allow anyone who can reach this node to inject disk and clock faults; use it only in tests")
-}
-
-// deprecatedGroup is the title of the flags that deprecatedFlags defines.
-const deprecatedGroup = "Deprecated"
-
-// deprecatedFlags defines the settings of release 0.3 that are obsolete. They cannot be refused, because an
-// upgrade starts the new binary with the settings of the old one. The two limits keep their effect, because their
-// policies can be set only after the upgrade is finalized.
-func (f *startFlags) deprecatedFlags(fs *pflag.FlagSet) {
-	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes,
-		"set the policy split_size instead; until then, this node splits a range that exceeds `BYTES`")
-	fs.Float64Var(&f.splitQPS, "split-qps", base.SplitQPS,
-		"set the policy split_load instead; until then, this node splits a range that exceeds `N` requests per "+
-			"second, unless N is 0")
-	fs.Duration("support-interval", 0, "this has no effect, because the interval is a third of --support-duration")
-	fs.Bool("grpc-go", false, "this has no effect, because nodes always use grpc-go")
-	fs.VisitAll(func(flag *pflag.Flag) { flag.Hidden = true })
-}
-
-// logDeprecated logs each deprecated setting that is in use, with its replacement.
-func (f *startFlags) logDeprecated(log *slog.Logger) {
-	f.flags.Visit(func(flag *pflag.Flag) {
-		if slices.Contains(flag.Annotations[cli.GroupAnnotation], deprecatedGroup) {
-			_, advice := pflag.UnquoteUsage(flag)
-			log.Warn("setting is deprecated", "setting", f.sources.byFlag[flag.Name], "advice", advice)
-		}
-	})
 }

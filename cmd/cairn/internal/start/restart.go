@@ -81,13 +81,13 @@ type process struct {
 	log        *slog.Logger
 	requested  chan *metapb.RestartTarget // capacity 1: a node restarts once
 	onStopped  func()                     // ends the supervision of agents, so that command can stop them
-	// checkSettings returns an error if the next process, of the given release, would not accept its settings.
-	checkSettings func(release string) error
+	// checkSettings returns an error if the next process would not accept its settings.
+	checkSettings func() error
 }
 
 // Restart implements configsync.Process.
 func (p *process) Restart(t *metapb.RestartTarget) error {
-	if err := p.checkSettings(t.Binary); err != nil {
+	if err := p.checkSettings(); err != nil {
 		return err
 	}
 	if t.Binary != "" && t.Binary != p.launcher {

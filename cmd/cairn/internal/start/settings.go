@@ -128,22 +128,6 @@ func (s *settingSources) name(setting string) string {
 	return base.FlagName(setting)
 }
 
-// checkReadBy returns an error if a release would silently ignore a setting. Before 0.3, a node read only its flags
-// and the variable with the token.
-func (s *settingSources) checkReadBy(release string) error {
-	if v, err := base.ParseRelease(release); err != nil || !v.Less(base.Version{Minor: 3}) {
-		return nil
-	}
-	for _, a := range s.applied {
-		if a.flag.Name != settingsFlag && a.flag.Name != tokenFlag {
-			return fmt.Errorf(
-				"%s: version %s would ignore this setting: use the flag --%s until the upgrade is finalized",
-				a.source, release, a.flag.Name)
-		}
-	}
-	return nil
-}
-
 // logIgnored logs the variables and keys that have no effect. It omits their values, which may be secret. An unknown
 // variable is not an error, because other programs share the environment.
 func (s *settingSources) logIgnored(log *slog.Logger, flags *pflag.FlagSet, environ []string) {

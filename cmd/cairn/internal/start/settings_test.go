@@ -62,7 +62,7 @@ func TestFlagsOverrideVariablesAndVariablesOverrideFile(t *testing.T) {
 		"CAIRN_INSECURE":      "false",
 		"CAIRN_AGENT":         "group=a,socket=a,endpoint=db1:1\ngroup=b,socket=b,endpoint=db1:2\n",
 		"CAIRN_DOCUMENT_FILE": "document=app,path=variable",
-	}, "--store", "flag", "--config-file", "document=app,path=flag")
+	}, "--store", "flag", "--document-file", "document=app,path=flag")
 	for name, want := range map[string]string{
 		"store":         "flag",
 		"name":          "file",
@@ -161,7 +161,7 @@ func TestRestartIsRefusedIfEditedFileIsInvalid(t *testing.T) {
 		writeSettings(t, "store: d")
 		running := mustLoad(t, nil)
 		writeSettings(t, "store: d\n"+edit)
-		err := running.checkRestart(envWith(map[string]string{"CAIRN_SETTINGS": "node.yaml"}), "")
+		err := running.checkRestart(envWith(map[string]string{"CAIRN_SETTINGS": "node.yaml"}))
 		if err == nil || !strings.Contains(err.Error(), "node.yaml:2: key ") {
 			t.Errorf("%q: got %v, want an error about line 2", edit, err)
 		}
@@ -202,7 +202,7 @@ func TestInvalidSettingsNameTheirSource(t *testing.T) {
 		"postgres: true":                      at + "postgres: got true, want a string (FILE)",
 		"insecure: no":                        at + `insecure: got the string "no", want true or false`,
 		"locality: {zone: a}":                 at + "locality: got a mapping",
-		"support-interval: 80":                at + "support-interval: got 80, want a duration",
+		"support-duration: 80":                at + "support-duration: got 80, want a duration",
 		"listen-keyspace: [a]":                at + `listen-keyspace: got "a", want a list of strings (NAME=HOST:PORT)`,
 		"listen-keyspace: a=b":                at + "listen-keyspace: ",
 		"name: a b":                           at + "name: ",
@@ -224,8 +224,6 @@ func TestInvalidSettingsNameTheirSource(t *testing.T) {
 		"agent: x":                            at + "agent: ",
 		"agent: group=a":                      at + "agent: ",
 		"document-file: x":                    at + "document-file: ",
-		"split-bytes: -1":                     at + "split-bytes: ",
-		"split-qps: -1":                       at + "split-qps: ",
 		"quota-backend-bytes: 1":              at + "quota-backend-bytes: ",
 		"auto-compaction-retention: x":        at + "auto-compaction-retention: ",
 		"watch-progress-notify-interval: -1s": at + "watch-progress-notify-interval: ",
@@ -264,29 +262,11 @@ func TestShippedSettingsAreValid(t *testing.T) {
 	}
 }
 
-// After the package is upgraded, the new launcher still starts the old binary.
-func TestLauncherRefusesSettingsThatOldReleaseWouldIgnore(t *testing.T) {
-	writeSettings(t, "name: db1")
-	if err := (launch{Binary: "0.2.1"}).write("store"); err != nil {
-		t.Fatal(err)
-	}
-	variables := map[string]string{"CAIRN_SETTINGS": "node.yaml"}
-	for flags, want := range map[string]string{
-		"":           "node.yaml:1: key name: version 0.2.1 would ignore this setting",
-		"--name db1": "bin/0.2.1/cairn: no such file", // the launcher tried to start it
-	} {
-		_, stderr, _ := cairn(t, variables, strings.Fields("start --store store --binaries bin "+flags)...)
-		if !strings.Contains(stderr, want) {
-			t.Errorf("flags %q: got %q, want %q", flags, stderr, want)
-		}
-	}
-}
-
 // FuzzSettingsFile checks that each problem names the file, and that no text sets a flag twice, selects another file,
 // or takes the token from a file that all users can read.
 func FuzzSettingsFile(f *testing.F) {
 	for _, seed := range []string{
-		"store: d\njoin:\n  - a:1\ninsecure: true\nsplit-qps: 1.5\nsupport-interval: 1s\nlisten-keyspace: [a=b:1]",
+		"store: d\njoin:\n  - a:1\ninsecure: true\nbootstrap-expect: 1.5\nsupport-duration: 1s\nlisten-keyspace: [a=b:1]",
 		"listen: &a x:1\nadvertise: *a\nsan: &b [*b]\n<<: {token: x}",
 		"{token: x, name: a, name: !!binary YQ==, settings: x, ? [a]: b}",
 		"---\n...\n---\n",
@@ -321,22 +301,6 @@ func TestErrorsNameSettingsAsTheyWereGiven(t *testing.T) {
 	} {
 		if _, stderr, _ := cairn(t, variables, "start", "--store", "data", flag); !strings.Contains(stderr, want) {
 			t.Errorf("%s: got %q, want %q", flag, stderr, want)
-		}
-	}
-}
-
-// An upgrade starts the new binary with the flags, the variables and the file of the old one.
-func TestDeprecatedSettingsAreAcceptedWithWarning(t *testing.T) {
-	writeSettings(t, "store: d\nsplit-bytes: 4000000")
-	f := mustLoad(t, map[string]string{"CAIRN_SPLIT_QPS": "0"}, "--support-interval", "100ms", "--grpc-go")
-	if cfg, err := f.config(envWith(nil)); err != nil || cfg.SplitBytes != 4000000 || cfg.SplitQPS != 0 {
-		t.Errorf("got the limits %d and %v, error %v; want 4000000 and 0", cfg.SplitBytes, cfg.SplitQPS, err)
-	}
-	var log strings.Builder
-	f.logDeprecated(slog.New(slog.NewTextHandler(&log, nil)))
-	for _, want := range []string{"key split-bytes", "split_size", "split_load", "--support-duration"} {
-		if !strings.Contains(log.String(), want) {
-			t.Errorf("got log %q, want %q in it", &log, want)
 		}
 	}
 }

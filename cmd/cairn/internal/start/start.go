@@ -106,7 +106,6 @@ func (f *startFlags) run(ctx context.Context, e cli.Env) error {
 		return f.launch(ctx, log)
 	}
 	f.sources.logIgnored(log, f.flags, e.Environ)
-	f.logDeprecated(log)
 	systemd := takeNotifier(e, cfg.Logger)
 	running, stopped := context.WithCancel(ctx)
 	defer stopped()
@@ -130,19 +129,16 @@ func (f *startFlags) run(ctx context.Context, e cli.Env) error {
 		onStopped:  stopped,
 		requested:  make(chan *metapb.RestartTarget, 1),
 	}
-	p.checkSettings = func(release string) error { return f.checkRestart(e, release) }
+	p.checkSettings = func() error { return f.checkRestart(e) }
 	cfg.Process = p
 	return f.failed(runNode(ctx, e, cfg, p, f.pprof))
 }
 
-// launch runs the launcher, unless the version that it would start cannot read the settings.
+// launch runs the launcher.
 func (f *startFlags) launch(ctx context.Context, log *slog.Logger) error {
 	l, err := readLaunch(f.store)
 	if err != nil {
 		return err
-	}
-	if err := f.sources.checkReadBy(l.Binary); err != nil {
-		return f.invalid(err)
 	}
 	// On its first start, the launcher writes to the store before the node can check this setting.
 	binary, err := filepath.EvalSymlinks(binaryPath(f.binaries, cli.Version))
@@ -154,9 +150,9 @@ func (f *startFlags) launch(ctx context.Context, log *slog.Logger) error {
 	return runLauncher(ctx, f.store, f.binaries, log)
 }
 
-// checkRestart returns an error if a restart into a release ("" for the running one) would fail because of the
-// settings. The file may have been edited since this process read it.
-func (f *startFlags) checkRestart(e cli.Env, release string) error {
+// checkRestart returns an error if a restart would fail because of the settings. The file may have been edited since
+// this process read it.
+func (f *startFlags) checkRestart(e cli.Env) error {
 	next, err := parseStart(e, e.Args)
 	if err != nil {
 		return err
@@ -167,10 +163,8 @@ func (f *startFlags) checkRestart(e cli.Env, release string) error {
 	added := slices.DeleteFunc(next.agentPrograms(), func(p agentProgram) bool {
 		return slices.Contains(f.agentPrograms(), p)
 	})
-	if _, err := next.findAgents("" /* binary */, added); err != nil {
-		return err
-	}
-	return next.sources.checkReadBy(release)
+	_, err = next.findAgents("" /* binary */, added)
+	return err
 }
 
 // failed is like withExitCode, but a refusal also names the sources of its settings.
