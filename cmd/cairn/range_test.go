@@ -150,7 +150,7 @@ func TestShardGolden(t *testing.T) {
 		{"shard why r100", "want GROUP/NUMBER", cli.ExitUsage},
 		{"range why orders/x", "want GROUP/NUMBER", cli.ExitUsage},
 		{"shard-group create orders --shards 3 --replication some", "valid: majority, in-sync, async", cli.ExitUsage},
-		{"shard-group create kv --storage etcd --replication async", "does not support the mode async", cli.ExitUsage},
+		{"shard-group create kv --storage none --replication async", "does not support the mode async", cli.ExitUsage},
 		{"shard-group create orders --shards 3 moves=4", "applies to the whole cluster", cli.ExitUsage},
 		{"shard-group drop orders", "--yes-delete-all-of orders", cli.ExitUsage},
 	} {

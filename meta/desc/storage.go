@@ -8,22 +8,13 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// ImpliedStorage returns the description of a storage that may be unable to declare itself, or nil for any other name.
-// A group without data has no agents. The agents of release 0.3 declare nothing, and its nodes ignore declarations. A
-// new database never needs an entry here.
+// ImpliedStorage returns the description of the storage "none", which has no agents to declare it. It returns nil for
+// any other name.
 func ImpliedStorage(name string) *metapb.StorageDescription {
-	s := &metapb.StorageDescription{Name: name}
-	switch name {
-	case "none":
-		s.Modes, s.Splits = []string{ModeDataless.String()}, true
-	case "postgres":
-		s.Modes, s.Follows = []string{ModeMajority.String(), ModeInSync.String(), ModeAsync.String()}, true
-	case "etcd":
-		s.Modes = []string{ModeSelfElecting.String()}
-	default:
+	if name != "none" {
 		return nil
 	}
-	return s
+	return &metapb.StorageDescription{Name: name, Modes: []string{ModeDataless.String()}, Splits: true}
 }
 
 // SetDefaultMode gives a new group the default mode of its storage, unless the group has a mode. It leaves the mode

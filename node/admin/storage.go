@@ -33,7 +33,7 @@ func (s *Cluster) awaitDeclaringAgents(
 ) ([]*clusterpb.AgentStatus, error) {
 	for deadline := time.Now().Add(declarationWait); ctx.Err() == nil && time.Now().Before(deadline); {
 		agents := s.declaringAgents(ctx, req.Name)
-		if len(agents) > 0 || req.Storage == "" || desc.ImpliedStorage(req.Storage) != nil {
+		if len(agents) > 0 || req.Storage == "" {
 			return agents, nil
 		}
 		select {

@@ -48,16 +48,16 @@ func TestBadTopologiesAreRefused(t *testing.T) {
 	t.Parallel()
 	c := startTopology(t, "db1 zone=a", "db2 zone=b", "w1 zone=a")
 	for flags, want := range map[string]string{
-		"witnesses=1":                        "a witness on w1 would share zone=a with a copy on db1",
-		"witnesses=1 --dry-run":              "would share zone=a",
-		"replicas=1 witnesses=2":             "witnesses=2",
-		"witnesses=1 min_copies=3":           "min_copies=3",
-		"replicas=2 min_copies=2":            "min_copies applies only",
-		"witnesses=1 --replication majority": "needs --replication in-sync",
-		"witnesses=1 --replication async":    "cannot have witnesses",
-		"witnesses=1 --storage etcd":         "elects its own leaders",
-		"witnesses=1 --storage none":         "without data",
-		"replicas=2 --follow primary":        "want HOST:PORT",
+		"witnesses=1":                             "a witness on w1 would share zone=a with a copy on db1",
+		"witnesses=1 --dry-run":                   "would share zone=a",
+		"replicas=1 witnesses=2":                  "witnesses=2",
+		"witnesses=1 min_copies=3":                "min_copies=3",
+		"replicas=2 min_copies=2":                 "min_copies applies only",
+		"witnesses=1 --replication majority":      "needs --replication in-sync",
+		"witnesses=1 --replication async":         "cannot have witnesses",
+		"witnesses=1 --replication self-electing": "elects its own leaders",
+		"witnesses=1 --storage none":              "without data",
+		"replicas=2 --follow primary":             "want HOST:PORT",
 	} {
 		c.wantOutput(want+".*\nexit [12]", "shard-group create orders --shards 1 "+flags)
 	}
