@@ -142,7 +142,7 @@ e2e: build etcdctl ## test whole clusters (5 minutes); SUITE=rollouts tests upgr
 	$(suite)
 
 .PHONY: test-compat
-test-compat: ## test that the stores, nodes and clients of the last release still work (needs git's history)
+test-compat: ## test the upgrade from the last release (needs git's history, and PostgreSQL)
 	tools/compat.sh $(BUF)
 
 .PHONY: test-console

@@ -104,7 +104,7 @@ func (n *Node) Start(ctx context.Context) error {
 		n.closeListeners()
 		return err
 	}
-	if err := n.open(); err != nil {
+	if err := n.open(ctx); err != nil {
 		n.closeListeners()
 		n.log.Flush()
 		return err
@@ -135,12 +135,9 @@ func (n *Node) Start(ctx context.Context) error {
 }
 
 // open opens the store, and creates the parts that serve before the node has joined a cluster.
-func (n *Node) open() (err error) {
+func (n *Node) open(ctx context.Context) (err error) {
 	if err := os.MkdirAll(n.cfg.StoreDir, 0o755); err != nil {
 		return fmt.Errorf("cannot create the store directory: %w", err)
-	}
-	if err := maintenance.CheckStoreFormat(n.cfg.StoreDir); err != nil {
-		return fmt.Errorf("cannot open the store in %s: %w", n.cfg.StoreDir, err)
 	}
 	n.reserve = engine.NewReserve(n.cfg.StoreDir)
 	eng, err := engine.OpenPebble(engine.PebbleConfig{
@@ -192,6 +189,9 @@ func (n *Node) open() (err error) {
 		UnixMicros:    n.faults.unixMicros,
 	})
 	if err != nil {
+		return err
+	}
+	if err := n.joiner.CheckOlderNodesStopped(ctx, n.registry.Nodes()); err != nil {
 		return err
 	}
 	n.tracer, err = tracing.New(n.cfg.Tracing, n.cfg.Advertise, n.cfg.Version, n.cfg.Logger)

@@ -11,7 +11,19 @@ if ! git cat-file -e "$commit" 2>/dev/null; then
 fi
 old=$(mktemp -d)
 trap 'rm -rf "$old"' EXIT
+chmod 755 "$old" # the agent for PostgreSQL runs as another user
 git archive "$commit" | tar -x -C "$old"
+go build -C "$old" -ldflags=-w -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./examples/shardkv/cmd/shardkv
+
+# run_tests runs the tests that match a pattern. They find the release in $old.
+run_tests() { go test -count=1 -vet=off -v -tags servers ./node/e2e ./agents/postgres -run "$1" -released "$old"; }
+
+oldest=$(sed -nE 's/^\tVersionOldest = Version\{([0-9]+), ([0-9]+)\}$/\1.\2/p' internal/base/version.go)
+if ! printf '%s\n' "${oldest:?not found in version.go}" "$version" | sort --version-sort --check=quiet; then
+	echo "stores, data directories and backups of $version, which cannot run beside this version"
+	run_tests '^TestReleased.*AfterStop$'
+	exit
+fi
 
 echo "protocol messages of $version"
 "$@" breaking --against "$old"
@@ -24,6 +36,5 @@ for package in . ./cairntest ./client ./shard ./shard/agent ./shard/shardtest; d
 	[ -z "$changes" ] || { echo "programs that use $package would no longer compile:"$'\n'"$changes" >&2; exit 1; }
 done
 
-echo "stores, nodes, routes and commands of $version"
-go build -C "$old" -o bin/ ./cmd/cairn ./...cmd/shardkv # shardkv has moved since 0.3
-go test -count=1 -v ./node/e2e -run TestReleased -released "$old"
+echo "stores, data directories, backups, nodes, routes and commands of $version"
+run_tests '^TestReleased(.*Exist|ClusterKeepsWorking|DatabaseIsUpgradedAfterStop)$'

@@ -38,7 +38,7 @@ not_product=('*.md' '*_test.go' '*/testdata/*' .ci .github Makefile bench docs l
 # version, so that the checks of the commit before a release also count for the release.
 product() {
 	git ls-files -z --cached --others --exclude-standard -- . "${not_product[@]/#/:!}" ':(exclude,glob)tools/*' |
-		sort -z | xargs -0 grep -ahvE '^(const Release =|version:|appVersion:) ' | git hash-object --stdin
+		sort -z | xargs -0 grep -ahvE '^(var Release =|version:|appVersion:) ' | git hash-object --stdin
 }
 product >/dev/null || exit 2
 
@@ -63,7 +63,7 @@ rollouts e2e SUITE=rollouts
 setup test-packages PACKAGES_FLAGS=-systemd
 kubernetes test-packages SUITE=kubernetes
 publish test-packages PACKAGES_FLAGS=-publish
-previous-postgres test-servers RUN=TestPreviousVersion
+rolling-postgres test-servers RUN=TestRollingUpgrade
 servers-a-f test-servers RUN=^Test[A-F]
 servers-g-r test-servers RUN=^Test[G-R]
 servers-s-z test-servers RUN=^Test[^A-R]

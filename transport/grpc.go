@@ -89,7 +89,8 @@ func (t *GRPC) peer(id base.NodeID) (*peer, error) {
 }
 
 // Versions of the protocol between nodes that this build supports. Nodes without a common version reject each other.
-const minProtocol, protocol = 2, 2
+// Raise minProtocol in a release that cannot run beside its predecessor (base.VersionOldest).
+const minProtocol, protocol = 3, 3
 
 // hello returns the first message of a stream to a node.
 func (t *GRPC) hello(to base.NodeID, class uint32) *nodepb.Hello {

@@ -15,9 +15,6 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// version is empty, and thus that of Cairn, unless the linker sets it: -X main.version=0.2.1.
-var version string
-
 // formerFlag matches the first argument of a command line of version 0.3, which had no configuration file.
 var formerFlag = regexp.MustCompile(`^--?(dir|socket|etcd)(=|$)`)
 
@@ -28,7 +25,6 @@ func main() {
 	}
 	supervisor.Main(supervisor.Program[etcd.Config, *etcd.Storage]{
 		Profile: etcd.Profile(),
-		Version: version,
 		Example: "flags: [--quota-backend-bytes=8000000000]",
 		Help: map[string]string{
 			"run": `Each shard is one etcd cluster. Shard n serves clients on the port of listen

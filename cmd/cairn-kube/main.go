@@ -28,7 +28,7 @@ import (
 	"github.com/cairndb/cairn/internal/daemon"
 )
 
-// version is the version of this binary. The linker can replace it: -X main.version=0.2.1.
+// version is the version of this binary.
 var version = base.Release
 
 // The paths in a pod, which the chart mounts.

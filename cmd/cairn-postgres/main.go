@@ -16,13 +16,9 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// version is empty, and thus that of Cairn, unless the linker sets it: -X main.version=0.2.1.
-var version string
-
 func main() {
 	supervisor.Main(supervisor.Program[postgres.Config, *postgres.Agent]{
 		Profile: postgres.Profile(),
-		Version: version,
 		Example: `password_file: /etc/cairn/postgres.password
 parameters:
   shared_buffers: 1GB

@@ -12,13 +12,9 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// version is empty, and thus that of Cairn, unless the linker sets it: -X main.version=0.4.0.
-var version string
-
 func main() {
 	supervisor.Main(supervisor.Program[valkey.Config, *valkey.Agent]{
 		Profile: valkey.Profile(),
-		Version: version,
 		Example: `password_file: /etc/cairn/valkey.password
 parameters:
   maxmemory: 4gb

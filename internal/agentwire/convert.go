@@ -17,7 +17,7 @@ const WindowBytes = 4 << 20
 
 // Constants of the protocol.
 const (
-	Version            = 1
+	Version            = 2
 	FeatureThrottle    = "throttle"
 	FeatureSupervise   = "supervise"
 	FeatureReplace     = "replace"
@@ -148,16 +148,12 @@ func EncodeCopy(c shard.Copy) *agentpb.Copy {
 
 // DecodeCopy reverses EncodeCopy.
 func DecodeCopy(c *agentpb.Copy) shard.Copy {
-	partition, slot := shard.Partition(c.GetPartition()), c.GetSlot()
-	if partition == shard.Modulo { // a node before version 0.3 sends no slot
-		slot = c.GetShard()
-	}
 	return shard.Copy{
 		Group:      c.GetGroup(),
 		ID:         shard.ID(c.GetShard()),
 		Replica:    c.GetReplica(),
 		Epoch:      shard.Epoch(c.GetEpoch()),
-		Server:     shard.ServerInfo{History: c.GetHistory(), Slot: slot},
+		Server:     shard.ServerInfo{History: c.GetHistory(), Slot: c.GetSlot()},
 		Leader:     DecodeMember(c.GetLeader()),
 		Members:    ConvertAll(c.GetMembers(), DecodeMember),
 		Generation: c.GetGeneration(),
@@ -165,7 +161,7 @@ func DecodeCopy(c *agentpb.Copy) shard.Copy {
 		Stamp:      shard.Stamp(c.GetStamp()),
 		Mode:       shard.Mode{Async: c.GetAsync(), All: c.GetAll(), Upstream: c.GetUpstream()},
 		GroupID:    c.GetGroupId(),
-		Keys:       shard.Keys{Partition: partition, Span: DecodeSpan(c)},
+		Keys:       shard.Keys{Partition: shard.Partition(c.GetPartition()), Span: DecodeSpan(c)},
 	}
 }
 

@@ -7,16 +7,22 @@ import (
 	"strconv"
 )
 
-// Release is the version of this source tree.
-const Release = "0.4.0"
+// Release is the version of this source tree. It is a variable only so that the linker can replace it:
+// -X github.com/cairndb/cairn/internal/base.Release=1.2.3.
+var Release = "0.5.0-dev"
 
 // Version is the major and minor number of a release. It determines compatibility, because a patch release changes no
 // format, message or feature.
 type Version struct{ Major, Minor uint32 }
 
-// VersionOldest is the oldest cluster version in which this release runs. Every node understands the formats of this
-// version, so they need no version gate.
-var VersionOldest = Version{0, 3}
+var (
+	// VersionOldest is the oldest version that may run beside this release, and so the lowest cluster version. A format
+	// that this version cannot read needs a version gate, which is declared here (docs/reference/compatibility.md).
+	VersionOldest = Version{0, 5}
+	// VersionOldestStore is the oldest cluster version whose stores this release opens. If it is below VersionOldest,
+	// all nodes of such a cluster must stop before the first one is upgraded.
+	VersionOldestStore = Version{0, 4}
+)
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)
 
@@ -32,12 +38,10 @@ func ParseRelease(s string) (Version, error) {
 	return Version{uint32(major), uint32(minor)}, nil
 }
 
-// ClusterVersion decodes a stored cluster version. If none is stored, it returns 0.1, which did not store its version.
+// ClusterVersion decodes a stored cluster version. If none is stored, it returns the zero Version.
 func ClusterVersion(stored string) Version {
-	if v, err := ParseRelease(stored + ".0"); err == nil {
-		return v
-	}
-	return Version{0, 1}
+	v, _ := ParseRelease(stored + ".0")
+	return v
 }
 
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v.Major, v.Minor) }

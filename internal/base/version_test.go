@@ -11,7 +11,7 @@ func TestClusterAdmitsItsVersionAndTheNext(t *testing.T) {
 			t.Errorf("%q: got %v, want admitted %t", release, err, want)
 		}
 	}
-	if got, want := ClusterVersion(""), (Version{0, 1}); got != want {
+	if got, want := ClusterVersion(""), (Version{}); got != want {
 		t.Errorf("without a record: got %s, want %s", got, want)
 	}
 }

@@ -19,7 +19,7 @@ var layers = []struct {
 }{
 	{layer: 0, packages: []string{"api", "internal/kvpb", "internal/nodepb"}},
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/tidy"}},
-	{layer: 0, packages: []string{"internal/dial", "internal/previous"}},
+	{layer: 0, packages: []string{"internal/dial"}},
 	{layer: 0, packages: []string{"internal/assert", "internal/base"}},
 	{layer: 0, packages: []string{"internal/memory", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/loopdisk"}},
@@ -190,7 +190,6 @@ func ruleLayers(t *tree) (found []finding) {
 					found = append(found, t.at(spec.Pos(), "%s imports %s, which is only for tests", s.dir, dir))
 				}
 			case s.test && dir == "internal/freeport": // any test may reserve ports
-			case s.test && dir == "internal/previous": // or run the previous version
 			case s.test && dir == "internal/loopdisk": // or let a disk hang
 			case s.test && dir == "internal/testnet": // or cut a link
 			case s.test && dir == "shard/faulttest": // or inject faults

@@ -7,7 +7,6 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
@@ -28,15 +27,6 @@ type SegmentDir interface {
 }
 
 const segmentDirName = "raft"
-
-// LacksSegments reports whether dir holds a store that never had a log segment. It does not open the store.
-func LacksSegments(dir string) bool {
-	if _, err := vfs.Default.Stat(vfs.Default.PathJoin(dir, segmentDirName)); err == nil {
-		return false
-	}
-	store, err := pebble.Peek(dir, vfs.Default)
-	return err == nil && store.Exists && store.OptionsFilename != "" // Pebble creates the options file last
-}
 
 // Segments implements Engine.
 func (p *Pebble) Segments() SegmentDir {

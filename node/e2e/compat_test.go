@@ -86,33 +86,9 @@ func TestReleasedCommandsExist(t *testing.T) {
 		t.Fatalf("cannot parse the help of the release: got %v", old)
 	}
 	for _, command := range missing(old, now) {
-		if !isHiddenFlag(command) && !namesReplacement(command) {
-			t.Errorf("cairn%s is gone: keep it, and mark it as deprecated in its help", command)
-		}
+		t.Errorf("cairn%s is gone: keep it, and mark it as deprecated in its help", command)
 	}
 }
-
-// isHiddenFlag reports whether the last word of a command line is a flag that is accepted, although no help lists it.
-func isHiddenFlag(commandLine string) bool {
-	command, name, isFlag := strings.Cut(commandLine, " -")
-	if !isFlag {
-		return false
-	}
-	// 0 is a valid string, number and duration. After a boolean flag it is left over, and --help ignores it.
-	_, err := execute(binary, command+" --help -"+name+" 0")
-	return err == nil
-}
-
-// namesReplacement reports whether a command or flag is in the table of cmd/cairn/removed.go. These are the exceptions
-// with which version 0.4 has started the promise again.
-func namesReplacement(commandLine string) bool {
-	_, err := execute(binary, commandLine+" value")
-	return err != nil && strings.Contains(err.Error(), "removed in version 0.4: use ")
-}
-
-// renamedFields converts the output of release 0.3, in which replace_after was two policies.
-var renamedFields = strings.NewReplacer(
-	`"failed_after":`, `"replace_after":`, `"failed_after_own":`, `"replace_after":`)
 
 // fields returns the path and the type of each value in a sequence of JSON documents.
 func fields(t *testing.T, text string) map[string]bool {
@@ -196,7 +172,6 @@ func startReleased(t *testing.T, release programs) *releasedCluster {
 		c.agents = append(c.agents, c.background(c.shardKV, serve))
 		p := newProc(t, name, addr, "--name", name, "--secure",
 			"--join", strings.Join(addrs[:3], ","), "--bootstrap-expect", "3",
-			"--split-bytes", "100000000", "--split-qps", "0", "--support-interval", "80ms", // deprecated since 0.4
 			"--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
 		p.exe, p.env = c.cairn, []string{"CAIRN_TOKEN=" + strings.TrimSpace(token)}
 		p.start()
@@ -204,8 +179,6 @@ func startReleased(t *testing.T, release programs) *releasedCluster {
 	}
 	c.await(c.cairn, "status --ranges", `(?s)(active.*){3}((db\d:\d+\s){3}.*){4}`)
 	c.certs = filepath.Join(t.TempDir(), "app")
-	// Release 0.3 has another name for this policy.
-	replaceAfter := regexp.MustCompile(`(?m)^(failed|replace)_after`).FindString(c.await(c.cairn, "policy show", ""))
 	for _, command := range []string{
 		"keyspace create split --sharded",
 		"range split --keyspace split --key m",
@@ -213,7 +186,7 @@ func startReleased(t *testing.T, release programs) *releasedCluster {
 		"user add app --role viewer --out " + c.certs,
 		"user grant app --role readwrite --keyspace split",
 		"token create",
-		"policy set " + replaceAfter + "=7m",
+		"policy set replace_after=7m",
 		"config set orders --file " + c.file("commit_delay: 1ms"),
 		"config rollout orders --stages 1 --settle 1ms --bake 3s --wait",
 	} {
@@ -309,6 +282,23 @@ func (c *releasedCluster) checkDatabase() {
 	}
 }
 
+// checkRestore writes, and lets this version restore a backup that the release takes.
+func (c *releasedCluster) checkRestore() {
+	c.t.Helper()
+	c.write()
+	backup := filepath.Join(c.t.TempDir(), "backup")
+	c.await(c.cairn, "snapshot save "+backup, "")
+	c.checkKeys(restore(c.t, backup).client())
+}
+
+// settings returns what an operator has configured.
+func (c *releasedCluster) settings() (all string) {
+	for _, command := range []string{"policy show", "config get orders", "user ls"} {
+		all += c.await(c.cairn, command, "")
+	}
+	return all
+}
+
 // replace kills a process, starts it from another binary, and writes.
 func (c *releasedCluster) replace(p *proc, exe string) {
 	p.kill()
@@ -329,7 +319,7 @@ func (c *releasedCluster) checkOutput() {
 		"user ls", "token ls", "cert ls", "ca status", "debug check",
 	} {
 		c.eventually(time.Minute, func() error { // the state can change between the two commands
-			old := fields(c.t, renamedFields.Replace(c.await(c.cairn, command+" -o json", "")))
+			old := fields(c.t, c.await(c.cairn, command+" -o json", ""))
 			now := fields(c.t, c.await(binary, command+" -o json", ""))
 			if gone := missing(old, now); len(gone) > 0 || len(old) == 0 {
 				return fmt.Errorf("cairn %s -o json: of %d fields, these are gone: %q", command, len(old), gone)
@@ -344,18 +334,8 @@ func (c *releasedCluster) checkOutput() {
 func TestReleasedClusterKeepsWorking(t *testing.T) {
 	t.Parallel()
 	c := startReleased(t, programsIn(releasedFile(t, "bin")))
-	c.write()
-	backup := filepath.Join(t.TempDir(), "backup")
-	c.await(c.cairn, "snapshot save "+backup, "")
-	c.checkKeys(restore(t, backup).client())
-
-	settings := func() (all string) {
-		for _, command := range []string{"policy show", "config get orders", "user ls"} {
-			all += c.await(c.cairn, command, "")
-		}
-		return all
-	}
-	before := settings()
+	c.checkRestore()
+	before := c.settings()
 	for _, exe := range []string{binary, c.cairn} {
 		for _, p := range c.procs {
 			c.replace(p, exe)
@@ -364,47 +344,91 @@ func TestReleasedClusterKeepsWorking(t *testing.T) {
 		c.checkOutput()
 		c.checkKeys(c.etcd)
 		c.checkDatabase()
-		if after := settings(); after != before {
+		if after := c.settings(); after != before {
 			t.Errorf("settings have changed from\n%s\nto\n%s", before, after)
 		}
 	}
 }
 
-const needsVersion = "needs cluster version 0.4"
+// wantRefused starts a node from a binary, and checks that it exits for good with a reason.
+func wantRefused(p *proc, exe, reason string) {
+	p.t.Helper()
+	p.exe = exe
+	p.start()
+	if code := p.wait(time.Minute); code != 10 || !strings.Contains(p.log.String(), reason) {
+		p.t.Errorf("%s: got exit code %d and the log\n%s\nwant 10 and %q", p.name, code, p.log.String(), reason)
+	}
+}
 
-// wantAwaitsVersion checks that a command of this build is refused, if it is sent to the given node.
-func (c *releasedCluster) wantAwaitsVersion(via *proc, command string) {
+// newcomer returns a node with an empty store and a token from the given binary. It has not started.
+func (c *releasedCluster) newcomer(exe, name string) *proc {
+	p := newProc(c.t, name, freeAddrs(c.t, 1)[0], "--name", name, "--secure", "--join", c.procs[0].addr)
+	p.env = []string{"CAIRN_TOKEN=" + strings.TrimSpace(c.await(exe, "token create", ""))}
+	return p
+}
+
+// awaitLog waits until a node has logged a text.
+func (c *releasedCluster) awaitLog(p *proc, text string) {
 	c.t.Helper()
 	c.eventually(time.Minute, func() error {
-		_, err := execute(binary, command+" --host "+via.store)
-		if err == nil {
-			c.t.Fatalf("%s has accepted cairn %s before the upgrade was finalized", via.name, command)
-		} else if strings.Contains(err.Error(), needsVersion) {
-			return nil
+		if !strings.Contains(p.log.String(), text) {
+			return fmt.Errorf("%s has not logged %q", p.name, text)
 		}
-		return err
+		return nil
 	})
 }
 
-// The new formats wait for the cluster version. Afterwards, the agents and clients of the release still work.
-//
-// This tests the gates of version 0.4, so it starts from the previous minor version, whichever release is the last.
-func TestReleasedClusterIsFinalized(t *testing.T) {
-	needRelease(t)
+// This follows "From version 0.4" in docs/how-to/upgrade.md, and makes each mistake that the page describes.
+func TestReleasedClusterIsUpgradedAfterStop(t *testing.T) {
 	t.Parallel()
-	c := startReleased(t, previousPrograms(t))
+	const cannotMix, oldAgent = "cannot run beside version", "stop the agent, and start one that was built for"
+	c := startReleased(t, programsIn(releasedFile(t, "bin")))
+	first, second, third := c.procs[0], c.procs[1], c.procs[2]
+	c.checkRestore()
+
+	// While the others run, a node of this version is refused, and can go back.
+	wantRefused(c.newcomer(c.cairn, "db4"), binary, cannotMix)
+	third.kill()
+	wantRefused(third, binary, cannotMix)
+	c.replace(third, c.cairn)
+	c.await(c.cairn, "node ls", `^.*\n(db[123] .* active .*\n){3}$`)
+
+	// If it finds no other node, it upgrades its store. The others then continue without it.
 	for _, p := range c.procs {
-		c.replace(p, binary)
-		c.wantAwaitsVersion(p, recoverShard)
-		c.wantAwaitsVersion(p, "policy set split_load=5000")
+		p.kill()
 	}
-	c.await(binary, "upgrade finalize", "finalized")
-	c.await(binary, "policy set split_load=5000", "5000")
-	for _, p := range c.procs {
-		c.replace(p, binary)
+	second.exe = binary
+	second.start()
+	c.awaitLog(second, oldAgent) // it logs that after the upgrade
+	first.start()
+	third.start()
+	c.write()
+	c.awaitLog(second, cannotMix)
+	second.kill()
+	wantRefused(second, c.cairn, "written by a newer version")
+
+	// A majority is upgraded, and refuses the old agents and the old nodes.
+	first.kill()
+	third.kill()
+	for _, p := range []*proc{first, second} {
+		p.exe = binary
+		p.start()
 	}
+	c.await(binary, "upgrade status", "cluster version "+thisVersion.String())
+	c.awaitLog(first, oldAgent)
+	wantRefused(third, c.cairn, "older than the cluster")
+	wantRefused(c.newcomer(binary, "db5"), c.cairn, "older than the cluster")
+
+	c.shardKV = currentPrograms(t).shardKV
+	for _, agent := range c.agents {
+		agent.kill()
+		agent.exe = c.shardKV
+		agent.start()
+	}
+	c.replace(third, binary)
 	c.await(binary, "debug check", "no inconsistencies")
-	c.checkDatabase()
 	c.checkKeys(c.etcd)
-	c.checkOutput()
+	c.checkDatabase()
+	c.await(binary, "policy show", "replace_after +7m")
+	c.await(binary, "config get orders", "commit_delay: 1ms")
 }

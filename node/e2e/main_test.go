@@ -43,14 +43,13 @@ var needReal = map[string]string{
 	"TestOwnerExamples":                             "Python",
 	"TestReleasedClusterKeepsWorking":               "the last release",
 	"TestReleasedCommandsExist":                     "the last release",
-	"TestReleasedClusterIsFinalized":                "the last release",
+	"TestReleasedClusterIsUpgradedAfterStop":        "the last release",
 	"TestReleasedRoutesExist":                       "the last release",
 	"TestRestartReadsSettingsAgain":                 "exec",
 	"TestSecureCluster":                             "a shell, and etcdctl",
-	"TestStoreOfPreviousVersionOpens":               "the previous version",
-	"TestUpgradeByRolloutUnderLoad":                 "the previous version",
-	"TestUpgradeFromPreviousVersionUnderLoad":       "the previous version",
-	"TestUpgradeOfEmbeddedNodesUnderLoad":           "the previous version",
+	"TestUpgradeByRolloutUnderLoad":                 "a second binary",
+	"TestUpgradeWithAgentsUnderLoad":                "a second binary",
+	"TestUpgradeOfEmbeddedNodesUnderLoad":           "a second binary",
 }
 
 var (

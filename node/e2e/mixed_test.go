@@ -18,13 +18,25 @@ import (
 
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/previous"
 )
 
-func previousPrograms(t *testing.T) programs {
+// nextVersion is the minor version after that of this tree, and nextRelease is a release of it.
+var (
+	thisVersion, _ = base.ParseRelease(base.Release)
+	nextVersion    = base.Version{Major: thisVersion.Major, Minor: thisVersion.Minor + 1}
+	nextRelease    = nextVersion.String() + ".1"
+)
+
+// buildNext builds the programs of this tree into dir, and lets the linker make them nextRelease.
+func buildNext(t *testing.T, dir string) programs {
 	t.Helper()
-	dir := t.TempDir()
-	previous.Build(t, dir, "cairn", "shardkv")
+	const module = "github.com/cairndb/cairn"
+	build := exec.Command("go", "build", "-ldflags", "-X "+module+"/internal/base.Release="+nextRelease,
+		"-o", dir+"/", module+"/cmd/cairn", module+"/examples/shardkv/cmd/shardkv")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0")
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("build %s: %v\n%s", nextRelease, err, out)
+	}
 	return programsIn(dir)
 }
 
@@ -132,36 +144,36 @@ func (c *cluster) useWholeAPI(name string) {
 	}
 }
 
-// upgradeUnderLoad takes a cluster from the previous version to this one, back, and forward again, and finalizes the
+// upgradeUnderLoad takes a cluster from this version to the next one, back, and forward again, and finalizes the
 // upgrade. No request of etcd's client, of Cairn's client or of the database's client may fail.
-func (c *cluster) upgradeUnderLoad(old, current programs) {
+func (c *cluster) upgradeUnderLoad(old, next programs) {
 	awaitAllRun := func(release string) {
 		c.awaitOutput(fmt.Sprintf(`(?s)(active +%s .*){%d}`, regexp.QuoteMeta(release), len(c.procs)), "status")
 	}
-	awaitAllRun(previous.Release)
+	awaitAllRun(base.Release)
 	c.wantOutput("exit 0", "shard-group create orders --shards 10 --wait")
 	loads := []*traffic{c.etcdTraffic(), c.clientTraffic(), c.databaseTraffic("orders", 4)}
 
 	for i, p := range c.procs {
-		c.replacePrograms(p, p, current)
+		c.replacePrograms(p, p, next)
 		if i == 1 {
 			c.useWholeAPI("up")
 			c.wantOutput("exit 0", "debug bundle "+filepath.Join(c.t.TempDir(), "bundle.zip"))
-			c.wantOutput(`db\d last ran 0\.3\.0.*\nexit 1`, "upgrade finalize")
+			c.wantOutput(`db\d last ran `+base.Release+".*\nexit 1", "upgrade finalize")
 		}
 	}
-	c.awaitOutput(`cluster version 0\.3; all nodes run .*going back is possible`, "upgrade status")
+	c.awaitOutput("cluster version "+thisVersion.String()+"; all nodes run .*going back is possible", "upgrade status")
 	for i, p := range c.procs {
 		c.replacePrograms(p, c.procs[0], old)
 		if i == 1 {
 			c.useWholeAPI("down")
 		}
 	}
-	awaitAllRun(previous.Release)
+	awaitAllRun(base.Release)
 	for _, p := range c.procs {
-		c.replacePrograms(p, p, current)
+		c.replacePrograms(p, p, next)
 	}
-	c.awaitOutput(`cluster version 0\.4 finalized`, "upgrade finalize")
+	c.awaitOutput("cluster version "+nextVersion.String()+" finalized", "upgrade finalize")
 	c.setConfig("orders", "commit_delay: 1ms")
 	// After this rollout, each node has also learned the version.
 	c.roll(fmt.Sprintf("%d of %[1]d nodes changed", len(c.procs)), "config rollout orders --stages 1"+quick)
@@ -173,16 +185,16 @@ func (c *cluster) upgradeUnderLoad(old, current programs) {
 
 func TestUpgradeOfEmbeddedNodesUnderLoad(t *testing.T) {
 	needQuietMachine(t)
-	old, current := previousPrograms(t), currentPrograms(t)
-	old.startDatabase(t, "orders", "orders", "orders").upgradeUnderLoad(old, current)
+	old, next := currentPrograms(t), buildNext(t, t.TempDir())
+	old.startDatabase(t, "orders", "orders", "orders").upgradeUnderLoad(old, next)
 }
 
 // Five nodes are upgraded together with their agents. After finalizing there is no way back.
-func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
+func TestUpgradeWithAgentsUnderLoad(t *testing.T) {
 	needQuietMachine(t)
-	old, current := previousPrograms(t), currentPrograms(t)
+	old, next := currentPrograms(t), buildNext(t, t.TempDir())
 	c := old.startAgents(t, 5)
-	c.upgradeUnderLoad(old, current)
+	c.upgradeUnderLoad(old, next)
 
 	newcomer := newProc(t, "db6", freeAddrs(t, 1)[0], "--join", c.procs[1].addr)
 	c.procs[0].kill()
@@ -209,16 +221,8 @@ func shortDir(t *testing.T) string {
 // The launcher takes back a binary that does not start. An upgrade can be cancelled halfway, and a policy finalizes it.
 func TestUpgradeByRolloutUnderLoad(t *testing.T) {
 	needQuietMachine(t)
-	this, _ := base.ParseRelease(base.Release)
-	next := base.Version{Major: this.Major, Minor: this.Minor + 1}
-	good, broken, binaries := next.String()+".1", next.String()+".0", t.TempDir()
-	build := exec.Command("go", "build", "-ldflags",
-		"-X github.com/cairndb/cairn/cmd/cairn/internal/cli.Version="+good,
-		"-o", filepath.Join(binaries, good, "cairn"), "github.com/cairndb/cairn/cmd/cairn")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build %s: %v\n%s", good, err, out)
-	}
+	good, broken, binaries := nextRelease, nextVersion.String()+".0", t.TempDir()
+	buildNext(t, filepath.Join(binaries, good))
 	mustDo(t, os.Mkdir(filepath.Join(binaries, broken), 0o755))
 	mustDo(t, os.WriteFile(filepath.Join(binaries, broken, "cairn"),
 		[]byte("#!/bin/sh\n[ $1 = version ] && echo cairn "+broken), 0o755))
@@ -229,7 +233,7 @@ func TestUpgradeByRolloutUnderLoad(t *testing.T) {
 	}
 
 	c.wantOutput("too new for a cluster of version.*\nexit 1", "upgrade start 9.9.9")
-	c.roll("has no binary", "upgrade start "+next.String()+".7")
+	c.roll("has no binary", "upgrade start "+nextVersion.String()+".7")
 	c.roll(`could not start .* and runs .* again; rolled back`, "upgrade start "+broken+quick)
 
 	id := fmt.Sprint(c.startOperation(c.procs[0], strings.Fields("upgrade start "+good+quick)...))
@@ -241,7 +245,7 @@ func TestUpgradeByRolloutUnderLoad(t *testing.T) {
 	c.roll("3 of 3 nodes changed", "upgrade start "+good+quick)
 	c.awaitOutput(allRun(good)+".*going back is possible", "upgrade status")
 	c.wantOutput("exit 0", "policy set finalize_after=1s")
-	c.awaitOutput("cluster version "+next.String()+"; all nodes run it", "upgrade status")
+	c.awaitOutput("cluster version "+nextVersion.String()+"; all nodes run it", "upgrade status")
 	c.wantOutput("older than the cluster.*\nexit 1", "upgrade start "+base.Release)
 	load.end()
 }

@@ -3,7 +3,6 @@ package maintenance
 import (
 	"cmp"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -34,9 +33,6 @@ type RecoveryApplied struct {
 // the store rejects the lost nodes. Each step is atomic and durable, so ApplyRecovery can be repeated after a crash. A
 // dry run checks the steps and writes nothing.
 func ApplyRecovery(dir string, plan *clusterpb.Plan, dryRun bool, log *slog.Logger) (*RecoveryApplied, error) {
-	if err := CheckStoreFormat(dir); errors.Is(err, ErrStoreTooOld) { // OpenStopped reports all other errors
-		return nil, err
-	}
 	eng, id, err := OpenStopped(dir, dryRun, log)
 	if err != nil {
 		return nil, err

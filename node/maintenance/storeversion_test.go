@@ -1,7 +1,6 @@
 package maintenance
 
 import (
-	"cmp"
 	"errors"
 	"testing"
 
@@ -16,40 +15,36 @@ import (
 
 func TestCheckStoreVersion(t *testing.T) {
 	const sys = base.KeyspaceSys
-	node, version := string(sysrecords.NodeKey(1)), string(sysrecords.ClusterVersionKey())
+	version := string(sysrecords.ClusterVersionKey())
+	oldest := base.VersionOldestStore
+	tooOld := base.Version{Major: oldest.Major, Minor: oldest.Minor - 1}.String()
 	for name, test := range map[string]struct {
 		storedVersion string
-		peerRelease   string
 		replicaOf     base.KeyspaceID
 		records       map[string]string
 		want          error
 	}{
-		"finalized":                  {storedVersion: "0.3", replicaOf: sharded},
-		"just founded or restored":   {replicaOf: sys},
-		"just joined":                {peerRelease: "0.3.0"},
-		"version only in sys":        {replicaOf: sys, records: map[string]string{node: "", version: "0.3"}},
-		"not finalized":              {replicaOf: sys, records: map[string]string{node: ""}, want: ErrStoreTooOld},
-		"not finalized, without sys": {replicaOf: sharded, want: ErrStoreTooOld},
-		"empty, among nodes of 0.1":  {peerRelease: "0.1.0", want: ErrStoreTooOld},
-
-		"at 0.2, without sys":      {storedVersion: "0.2", replicaOf: sharded, want: ErrStoreTooOld},
-		"at 0.2, without replicas": {storedVersion: "0.2", peerRelease: "0.3.0", want: ErrStoreTooOld},
-		"at 0.2": {
-			storedVersion: "0.2",
+		"finalized":                       {storedVersion: oldest.String(), replicaOf: sharded},
+		"just founded or restored":        {replicaOf: sys},
+		"just joined":                     {},
+		"not finalized, without sys":      {storedVersion: tooOld, replicaOf: sharded, want: ErrStoreTooOld},
+		"not finalized, without replicas": {storedVersion: tooOld, want: ErrStoreTooOld},
+		"not finalized": {
+			storedVersion: tooOld,
 			replicaOf:     sys,
-			records:       map[string]string{node: "", version: "0.2"},
+			records:       map[string]string{version: tooOld},
 			want:          ErrStoreTooOld,
 		},
-		"at 0.2, but sys is finalized": {
-			storedVersion: "0.2",
+		"finalized only in sys": {
+			storedVersion: tooOld,
 			replicaOf:     sys,
-			records:       map[string]string{node: "", version: "0.3"},
+			records:       map[string]string{version: oldest.String()},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir := t.TempDir()
-			eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: dir})
+			eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: t.TempDir()})
 			must(t, err)
+			defer eng.Close()
 			b := eng.NewBatch()
 			for key, value := range test.records {
 				record := eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1, Value: []byte(value)})
@@ -64,11 +59,8 @@ func TestCheckStoreVersion(t *testing.T) {
 				})
 			}
 			id := &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, ClusterVersion: test.storedVersion}
-			peer := &metapb.NodeRecord{NodeId: 2, Version: test.peerRelease, State: metapb.NodeState_NODE_STATE_ACTIVE}
-			must(t, store.BootstrapRanges(eng, id, []*metapb.NodeRecord{peer}, ranges))
-			versionErr := CheckStoreVersion(eng)
-			must(t, eng.Close())
-			if err := cmp.Or(CheckStoreFormat(dir), versionErr); !errors.Is(err, test.want) {
+			must(t, store.BootstrapRanges(eng, id, nil /* nodes */, ranges))
+			if err := CheckStoreVersion(eng); !errors.Is(err, test.want) {
 				t.Errorf("got %v, want %v", err, test.want)
 			}
 		})

@@ -54,7 +54,7 @@ func TestAnnounceKeepsFlagsAndEpoch(t *testing.T) {
 	ms[1].stop()
 	ms[1].cfg.Self = &metapb.NodeRecord{
 		Address:    ms[1].address,
-		Version:    "0.1.0",
+		Version:    base.Release,
 		Attributes: []string{"ssd"},
 		DiskBytes:  7,
 		Cpus:       3,

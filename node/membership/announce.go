@@ -175,6 +175,9 @@ func (j *Joiner) announceAt(address string) LocalAnnounce {
 		if id.ClusterId != req.ClusterId {
 			return nil, fmt.Errorf("the node is not part of cluster %x", req.ClusterId)
 		}
+		if err := j.checkVersionOf(id); err != nil {
+			return nil, errors.New(err.Error()) // not final, because that node may be the only one of its version
+		}
 		j.cfg.OnMemberFound(id)
 		resp, err := clusterpb.NewClusterClient(conn).Announce(ctx, req)
 		if err != nil {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // clone returns a copy of the store of a stopped machine.
@@ -145,7 +146,7 @@ func TestCheckAlone(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.stop()
-	m.cfg.Self = &metapb.NodeRecord{Address: "localhost:" + port, Version: "0.1.0"}
+	m.cfg.Self = &metapb.NodeRecord{Address: "localhost:" + port, Version: base.Release}
 	m.start()
 	if err := m.joiner.CheckAlone(t.Context(), former); err != nil {
 		t.Errorf("only the node itself at its former address: got error %v", err)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 func TestParseSource(t *testing.T) {
@@ -319,7 +320,7 @@ func TestReasonToWaitIsStable(t *testing.T) {
 
 func (m *machine) config(t *testing.T) JoinConfig {
 	cfg := m.cfg
-	cfg.Store, cfg.Self = m.store, &metapb.NodeRecord{Address: m.address, Version: "0.1.0", Incarnation: 1}
+	cfg.Store, cfg.Self = m.store, &metapb.NodeRecord{Address: m.address, Version: base.Release, Incarnation: 1}
 	return cfg
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 func TestExpectedNodesFoundOneCluster(t *testing.T) {
@@ -49,7 +50,7 @@ func TestCallOfMemberStopsSoleFounderButNotInit(t *testing.T) {
 	j, err := NewJoiner(JoinConfig{
 		Store:  newMemStore(),
 		Expect: 1,
-		Self:   &metapb.NodeRecord{Address: "db1:7400", Version: "0.1.0"},
+		Self:   &metapb.NodeRecord{Address: "db1:7400", Version: base.Release},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -120,7 +121,7 @@ func TestInitIsRefusedIfAClusterExists(t *testing.T) {
 	}
 	// The second node is not started, since it would join by itself.
 	e, err := NewJoiner(JoinConfig{Store: ms[1].store, Addresses: addresses(ms[:1]),
-		Self: &metapb.NodeRecord{Address: ms[1].address, Version: "0.1.0"}})
+		Self: &metapb.NodeRecord{Address: ms[1].address, Version: base.Release}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -220,7 +220,7 @@ func (m *machine) start() {
 	cfg.RetryMin, cfg.RetryMax = 2*time.Millisecond, 20*time.Millisecond
 	cfg.ProbeTimeout = cmp.Or(cfg.ProbeTimeout, 3*time.Second)
 	if cfg.Self == nil {
-		cfg.Self = &metapb.NodeRecord{Address: m.address, Version: "0.1.0"}
+		cfg.Self = &metapb.NodeRecord{Address: m.address, Version: base.Release}
 	}
 	cfg.Self = proto.CloneOf(cfg.Self)
 	cfg.Self.Incarnation, cfg.Self.Start = m.lineage.Count, liveness.NewestStart(m.lineage)

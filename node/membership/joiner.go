@@ -178,8 +178,13 @@ func (j *Joiner) round(ctx context.Context) (waiting *Joining, err error) {
 		base.SettingErrorf("no node in {join} is part of a cluster yet (run cairn init on one of them)")), nil
 }
 
-// joinVia asks the members in random order until one admits this node.
+// joinVia asks the members in random order until one admits this node. It skips those that are too old.
 func (j *Joiner) joinVia(ctx context.Context, members []*peer) (waiting *Joining, err error) {
+	refusal := j.checkVersionOf(members[0].id)
+	members = slices.DeleteFunc(members, func(m *peer) bool { return j.checkVersionOf(m.id) != nil })
+	if len(members) == 0 {
+		return nil, refusal
+	}
 	mrand.Shuffle(len(members), func(i, j int) { members[i], members[j] = members[j], members[i] })
 	for _, m := range members {
 		resp, err := j.callJoin(ctx, m)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -211,7 +212,7 @@ func TestAddressOfAMemberIsRefused(t *testing.T) {
 	w := newWorld(t)
 	ms := w.cluster(2)
 	m := w.newcomer(ms[0])
-	m.cfg.Self = &metapb.NodeRecord{Address: ms[1].address, Version: "0.1.0"}
+	m.cfg.Self = &metapb.NodeRecord{Address: ms[1].address, Version: base.Release}
 	m.start()
 	wantRefused(t, m.wait().err, "is in use by n2")
 }
@@ -222,7 +223,7 @@ func TestAddressOfAnotherNodeIsRefused(t *testing.T) {
 	idle := w.newcomer()
 	idle.start()
 	m := w.newcomer(first)
-	m.cfg.Self = &metapb.NodeRecord{Address: idle.address, Version: "0.1.0"}
+	m.cfg.Self = &metapb.NodeRecord{Address: idle.address, Version: base.Release}
 	m.start()
 	wantRefused(t, m.wait().err, "another node responds at address")
 }
@@ -232,7 +233,7 @@ func TestUnreachableAddressIsRefused(t *testing.T) {
 	first := w.cluster(1)[0]
 	address := freeport.Address(t)
 	m := w.newcomer(first)
-	m.cfg.Self = &metapb.NodeRecord{Address: address, Version: "0.1.0"}
+	m.cfg.Self = &metapb.NodeRecord{Address: address, Version: base.Release}
 	m.start()
 	wantRefused(t, m.wait().err, "n1 cannot reach the advertised address "+address)
 }
@@ -241,7 +242,7 @@ func TestSilentAddressIsProbedAgain(t *testing.T) {
 	w := newWorld(t)
 	first := w.cluster(1)[0]
 	paused := w.newcomer(first) // its kernel accepts connections, but it does not serve yet
-	self := &metapb.NodeRecord{Address: paused.address, Version: "0.1.0", StoreUuid: paused.store.id.StoreUuid}
+	self := &metapb.NodeRecord{Address: paused.address, Version: base.Release, StoreUuid: paused.store.id.StoreUuid}
 	if _, err := first.registrar.Join(t.Context(), &clusterpb.JoinRequest{Node: self}); err == nil || isRefused(err) {
 		t.Fatalf("while the node is paused: got %v, want an error after which it tries again", err)
 	}
@@ -298,9 +299,9 @@ func TestReplaceLostStore(t *testing.T) {
 func TestVersionCompatibility(t *testing.T) {
 	w := newWorld(t)
 	m := w.newcomer(w.cluster(1)...)
-	m.cfg.Self = &metapb.NodeRecord{Address: m.address, Version: "0.3.0"}
+	m.cfg.Self = &metapb.NodeRecord{Address: m.address, Version: "9.9.9"}
 	m.start()
-	wantRefused(t, m.wait().err, "too new for a cluster of version 0.1")
+	wantRefused(t, m.wait().err, "too new for a cluster of version")
 }
 
 func TestAnnounceUpdatesRecord(t *testing.T) {
@@ -397,7 +398,7 @@ func TestReplaceLostRefusesAddressOfRunningNode(t *testing.T) {
 			m := &machine{world: w, address: address, store: newMemStore()}
 			e, err := NewJoiner(JoinConfig{
 				Store: m.store,
-				Self:  &metapb.NodeRecord{Address: address, Version: "0.1.0"},
+				Self:  &metapb.NodeRecord{Address: address, Version: base.Release},
 			})
 			if err != nil {
 				t.Error(err)

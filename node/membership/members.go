@@ -500,7 +500,7 @@ func (m *Members) AnnounceSelf(ctx context.Context) (*metapb.NodeRecord, error) 
 			return r, nil
 		}
 	}
-	return nil, nil // members of an earlier version omit the record: the epoch is unchanged
+	return nil, errors.New("the response to the announcement lacks the record of this node")
 }
 
 // OnServing implements FenceHost.

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 func TestDefaultName(t *testing.T) {
@@ -30,7 +31,7 @@ func TestNamesAreUnique(t *testing.T) {
 	announce := func(m *machine, name string, chosen bool) (*metapb.NodeRecord, error) {
 		t.Helper()
 		m.stop()
-		m.cfg.Self = &metapb.NodeRecord{Address: m.address, Version: "0.1.0", Name: name, NameChosen: chosen}
+		m.cfg.Self = &metapb.NodeRecord{Address: m.address, Version: base.Release, Name: name, NameChosen: chosen}
 		m.start()
 		id := m.mustEnter().NodeId
 		if _, err := m.announce(); err != nil {

@@ -25,6 +25,8 @@ type nodeTable struct {
 	nodes      []versionedRecord
 	version    base.Version // of the cluster
 	versionRev int64
+
+	versionRaised bool // version differs from the stored one
 }
 
 func readNodeTable(ctx context.Context, r sysrecords.Reader) (*nodeTable, error) {
@@ -57,8 +59,19 @@ func readNodeTable(ctx context.Context, r sysrecords.Reader) (*nodeTable, error)
 	return t, nil
 }
 
-// isNew reports whether the cluster has just been created. Its first change sets its version.
-func (t *nodeTable) isNew() bool { return len(t.nodes) == 0 && t.versionRev == 0 }
+// raiseVersion sets the cluster version that the next commit stores, if the stored one is too low for a member that
+// runs the given release. A new cluster gets the version of that release. A cluster that was upgraded after all its
+// nodes had stopped gets base.VersionOldest: the table could be read, so a majority of `sys` can no longer go back.
+func (t *nodeTable) raiseVersion(release string) {
+	switch {
+	case len(t.nodes) == 0 && t.versionRev == 0:
+		version, err := base.ParseRelease(release)
+		assert.Debug(err == nil, "Validate has accepted an invalid version")
+		t.version, t.versionRaised = version, true
+	case t.version.Less(base.VersionOldest):
+		t.version, t.versionRaised = base.VersionOldest, true
+	}
+}
 
 // nextID returns an id that was never allocated.
 func (t *nodeTable) nextID() uint64 { return t.last + 1 }
@@ -148,7 +161,7 @@ func (t *nodeTable) commit(ctx context.Context, cl sysrecords.KV, c *change) (do
 	}
 	// An older binary must not slip in while the upgrade is finalized.
 	txn.IfModRevision(sysrecords.ClusterVersionKey(), t.versionRev)
-	if t.isNew() {
+	if t.versionRaised {
 		txn.Put(sysrecords.ClusterVersionKey(), []byte(t.version.String()))
 	}
 	return txn.Commit(ctx, cl)

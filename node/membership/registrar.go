@@ -185,10 +185,7 @@ func (r *Registrar) update(
 		if err != nil {
 			return nil, err
 		}
-		if t.isNew() {
-			t.version, err = base.ParseRelease(r.cfg.Version)
-			assert.Debug(err == nil, "Validate has accepted an invalid version")
-		}
+		t.raiseVersion(r.cfg.Version)
 		if err := t.version.CheckRelease(requester.Version); err != nil {
 			return nil, Refusef("%v", err)
 		}

@@ -15,6 +15,9 @@ import (
 	"github.com/cairndb/cairn/internal/platform"
 )
 
+// leaseFileVersion is the first word of a lease file. It does not change with the version of the protocol.
+const leaseFileVersion = 1
+
 // leaseWords is the size of the lease file in words: version, node and deadline, one epoch per slot, and the wait.
 const leaseWords = 3 + maxShards + 1
 
@@ -52,7 +55,7 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 	if err != nil {
 		return nil, err
 	}
-	f.version.Store(agentwire.Version)
+	f.version.Store(leaseFileVersion)
 	return f, nil
 }
 

@@ -8,7 +8,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -38,8 +37,8 @@ func OpenLeases(path string) (*Leases, error) {
 		return nil, fmt.Errorf("lease file %s: %w", path, err)
 	}
 	defer runtime.KeepAlive(mapped)
-	if version := mapped.version.Load(); version != agentwire.Version {
-		return nil, fmt.Errorf("lease file %s: it has version %d, want %d", path, version, agentwire.Version)
+	if version := mapped.version.Load(); version != leaseFileVersion {
+		return nil, fmt.Errorf("lease file %s: it has version %d, want %d", path, version, leaseFileVersion)
 	}
 	return &Leases{mapped}, nil
 }

@@ -163,13 +163,6 @@ func hasFeature(s shard.Storage, feature string) (ok bool) {
 	return ok
 }
 
-// needsDescription reports whether a storage would lose writes with a node that ignores its description. Such a node
-// would also ignore shard.AsyncHeld.RolledBack.
-func needsDescription(s shard.Storage) bool {
-	d, ok := s.(shard.Describer)
-	return ok && slices.Equal(d.Describe().Acks, []shard.Acks{shard.AcksAsync})
-}
-
 // Lend implements agentpb.AgentServer. The node calls it to grant, extend and revoke the rights of copies to serve (see
 // agentwire.Rights). The response reports the load since the previous call.
 func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.LendResponse, error) {
@@ -278,9 +271,6 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 	case !slices.Contains(req.Versions, agentwire.Version):
 		return status.Errorf(codes.Unimplemented, "the agent supports protocol version %d, the node %v",
 			agentwire.Version, req.Versions)
-	case needsDescription(a.storage) && !slices.Contains(req.Features, agentwire.FeatureDescribe):
-		return status.Error(codes.Unimplemented,
-			"the storage supports only asynchronous groups, which needs a node of version 0.4 or later")
 	case owner != 0 && owner != req.NodeId:
 		return status.Errorf(codes.PermissionDenied,
 			"the storage belongs to node %d, not %d: use another socket, or stop the database, move its data away, "+

@@ -103,7 +103,8 @@ func leading(t *testing.T) (*node, agentpb.Agent_WatchClient) {
 }
 
 func (n *node) attach(session uint64) agentpb.Agent_WatchClient {
-	_, err := n.Attach(n.t.Context(), &agentpb.AttachRequest{NodeId: 1, Session: session, Versions: []uint32{1, 2}})
+	versions := []uint32{agentwire.Version, 99}
+	_, err := n.Attach(n.t.Context(), &agentpb.AttachRequest{NodeId: 1, Session: session, Versions: versions})
 	n.want(codes.OK, err)
 	n.session, n.number = metadata.AppendToOutgoingContext(n.t.Context(),
 		agentwire.SessionHeader, fmt.Sprint(session)), 0
@@ -203,10 +204,10 @@ func TestAttachEndsPreviousSession(t *testing.T) {
 func TestInvalidAttachChangesNothing(t *testing.T) {
 	n, _ := leading(t)
 	for req, code := range map[*agentpb.AttachRequest]codes.Code{
-		{NodeId: 2, Session: 101, Versions: []uint32{1}}:                 codes.PermissionDenied,
-		{NodeId: 1, Session: 101, Versions: []uint32{1}, Group: "other"}: codes.PermissionDenied,
-		{NodeId: 1, Session: 100, Versions: []uint32{1}}:                 codes.FailedPrecondition,
-		{NodeId: 1, Session: 101, Versions: []uint32{2}}:                 codes.Unimplemented,
+		{NodeId: 2, Session: 101, Versions: []uint32{agentwire.Version}}:                 codes.PermissionDenied,
+		{NodeId: 1, Session: 101, Versions: []uint32{agentwire.Version}, Group: "other"}: codes.PermissionDenied,
+		{NodeId: 1, Session: 100, Versions: []uint32{agentwire.Version}}:                 codes.FailedPrecondition,
+		{NodeId: 1, Session: 101, Versions: []uint32{1}}:                                 codes.Unimplemented,
 	} {
 		_, err := n.Attach(t.Context(), req)
 		n.want(code, err)
@@ -227,7 +228,8 @@ func TestRestartKeepsOwnerAndEndsRights(t *testing.T) {
 	n := serve(t, killed.socket+"2")
 	n.db.led.Store(&shard.Copy{Leads: func() bool { return false }}) // only the file is left
 	n.leads(false)
-	_, err = n.Attach(t.Context(), &agentpb.AttachRequest{NodeId: 2, Session: 101, Versions: []uint32{1}})
+	_, err = n.Attach(t.Context(),
+		&agentpb.AttachRequest{NodeId: 2, Session: 101, Versions: []uint32{agentwire.Version}})
 	n.want(codes.PermissionDenied, err)
 }
 
@@ -289,17 +291,13 @@ func (cache) Describe() shard.Description {
 	return shard.Description{Name: "cache", Acks: []shard.Acks{shard.AcksAsync}}
 }
 
-func TestCacheRefusesNodeThatIgnoresItsDescription(t *testing.T) {
+func TestAttachReturnsDescription(t *testing.T) {
 	file, err := openLeaseFile(filepath.Join(t.TempDir(), "lease"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer file.close()
-	a, req := &server{storage: cache{}, file: file}, &agentpb.AttachRequest{NodeId: 1, Versions: []uint32{1}}
-	if _, err := a.Attach(t.Context(), req); status.Code(err) != codes.Unimplemented {
-		t.Errorf("node of version 0.3: got %v, want a refusal", err)
-	}
-	req.Features = []string{agentwire.FeatureDescribe}
+	a, req := &server{storage: cache{}, file: file}, &agentpb.AttachRequest{Versions: []uint32{agentwire.Version}}
 	if resp, err := a.Attach(t.Context(), req); resp.GetDescription().GetName() != "cache" {
 		t.Errorf("got %v and error %v, want the description", resp, err)
 	}

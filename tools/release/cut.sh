@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 fail() { echo "tag: $1" >&2; exit 1; }
 
 version=${1:-}
-[[ $version =~ ^[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?$ ]] || fail "give the version: tools/release/cut.sh 0.3.0"
+[[ $version =~ ^[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?$ ]] || fail "give the version: tools/release/cut.sh 1.2.3"
 [ -z "$(git status --porcelain)" ] || fail "commit your changes first"
 ! grep -q "^## $version " CHANGELOG.md || fail "$version is released already"
 notes=$(awk '/^## /{on = $2 == "Unreleased"; next} on && (NF || seen++)' CHANGELOG.md)
@@ -18,7 +18,7 @@ tools/install-postgres.sh 15 16 17 18
 
 # The sample output in the documentation shows the version too. Spaces keep the columns of its tables aligned.
 git ls-files -z 'docs/*.md' | xargs -0 sed -i -e "s/$version-dev  /$version      /g" -e "s/$version-dev/$version/g"
-sed -i "s/^const Release = .*/const Release = \"$version\"/" internal/base/version.go
+sed -i "s/^var Release = .*/var Release = \"$version\"/" internal/base/version.go
 sed -i -E "s/^(version|appVersion): .*/\1: $version/" deploy/chart/Chart.yaml
 sed -i "s/^## Unreleased$/&\n\n## $version - $(date -u +%F)/" CHANGELOG.md
 git commit --quiet --all --message "release: $version"

@@ -42,8 +42,7 @@ func newTarget(platform, workDir string) *target {
 func (t *target) compile(version string) error {
 	ldflags := "-s -w" // stack traces and profiles do not need the symbol table
 	if version != "" {
-		ldflags += " -X main.version=" + version
-		ldflags += " -X github.com/cairndb/cairn/cmd/cairn/internal/cli.Version=" + version
+		ldflags += " -X github.com/cairndb/cairn/internal/base.Release=" + version
 	}
 	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=auto", "-ldflags", ldflags, "-o", t.dir+"/")
 	for _, program := range t.programs {
@@ -95,7 +94,7 @@ func (t *target) executable(program string) string {
 	return program
 }
 
-// path returns the path of an output file, such as cairn_0.3.0_amd64.deb or cairn_0.3.0_windows_amd64.zip.
+// path returns the path of an output file, such as cairn_1.2.3_amd64.deb or cairn_1.2.3_windows_amd64.zip.
 func (t *target) path(extension string) string {
 	platform := strings.TrimPrefix(t.os+"_"+t.arch, "linux_")
 	return filepath.Join(t.outDir, fmt.Sprintf("cairn_%s_%s.%s", t.version, platform, extension))

@@ -29,6 +29,7 @@ import (
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
+	"google.golang.org/grpc/codes"
 )
 
 // Config configures a Client.
@@ -172,6 +173,9 @@ func (a *Client) attach(ctx context.Context) (*session, error) {
 		},
 	})
 	switch {
+	case status.Code(err) == codes.Unimplemented:
+		return nil, fmt.Errorf("%s: stop the agent, and start one that was built for Cairn %s",
+			status.Convert(err).Message(), base.Release)
 	case err != nil:
 		return nil, err
 	case resp.Version != agentwire.Version:

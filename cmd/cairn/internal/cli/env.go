@@ -16,8 +16,7 @@ type Env struct {
 	Args     []string // the command line, without the name of the program
 }
 
-// Version is the version of this binary. The linker can replace it:
-// -X github.com/cairndb/cairn/cmd/cairn/internal/cli.Version=0.4.1.
+// Version is the version of this binary.
 var Version = base.Release
 
 // TokenEnv holds the join token of cairn start. A flag would show it to every user of the machine.

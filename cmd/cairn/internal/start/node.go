@@ -35,6 +35,7 @@ func runNode(ctx context.Context, e cli.Env, cfg node.Config, p *process, pprofA
 	if err := n.Start(ctx); err != nil {
 		return err
 	}
+	p.onStarted()
 	cfg.Logger.Info("node started", "address", cfg.Advertise, "store", cfg.StoreDir, "version", cli.Version)
 	ready, waiting := n.Ready(), time.After(startWait)
 	var trialPassed <-chan time.Time

@@ -81,6 +81,8 @@ type process struct {
 	log        *slog.Logger
 	requested  chan *metapb.RestartTarget // capacity 1: a node restarts once
 	onStopped  func()                     // ends the supervision of agents, so that command can stop them
+	// onStarted starts the agents. They outlive the node, so a node that cannot open its store must not start them.
+	onStarted func()
 	// checkSettings returns an error if the next process would not accept its settings.
 	checkSettings func() error
 }

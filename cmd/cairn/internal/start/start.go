@@ -115,7 +115,6 @@ func (f *startFlags) run(ctx context.Context, e cli.Env) error {
 	}
 	for _, agent := range agents {
 		cfg.Shards = append(cfg.Shards, agent.group)
-		go agent.supervise(running, cfg.Logger)
 	}
 	cfg.Memory = limitMemory(e, len(agents) > 0)
 	p := &process{
@@ -128,6 +127,11 @@ func (f *startFlags) run(ctx context.Context, e cli.Env) error {
 		log:        cfg.Logger,
 		onStopped:  stopped,
 		requested:  make(chan *metapb.RestartTarget, 1),
+	}
+	p.onStarted = func() {
+		for _, agent := range agents {
+			go agent.supervise(running, cfg.Logger)
+		}
 	}
 	p.checkSettings = func() error { return f.checkRestart(e) }
 	cfg.Process = p

@@ -17,62 +17,42 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/cairndb/cairn/internal/previous"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/rig"
 )
 
-// These tests follow docs/how-to/upgrade.md, with the real nodes, agents and module of the previous version.
+// These tests follow docs/how-to/upgrade.md with two builds of this tree. The linker gives one the next minor version.
 
-// The restart command replaces each agent with its node. The new agents first run with the old module, and after the
-// way back, the old agents run with the new module.
-func TestPreviousVersionUpgradesAndGoesBack(t *testing.T) {
-	c := startPreviousVersion(t, true /* restartAgents */, false /* secure */)
-	c.upgradeTo(c.release)
-	c.wantAgents(c.release)
-	c.installModule(c.release)
-	c.upgradeTo(previous.Release)
-	c.wantAgents(previous.Release)
-	c.upgradeTo(c.release)
-	c.wantAgents(c.release)
+// The restart command replaces each agent with its node.
+func TestRollingUpgradeGoesBackAndForward(t *testing.T) {
+	c := startUpgradingCluster(t, true /* restartAgents */)
+	for _, release := range []string{c.next, base.Release, c.next} {
+		c.upgradeTo(release)
+		c.wantAgents(release)
+	}
 	c.finalize()
 	c.verify()
 }
 
 // Without a restart command, the old agents serve a finalized cluster until the operator replaces them.
-func TestPreviousVersionOfAgentOutlastsUpgrade(t *testing.T) {
-	c := startPreviousVersion(t, false /* restartAgents */, false /* secure */)
-	c.upgradeTo(c.release)
+func TestRollingUpgradeLeavesAgentsRunning(t *testing.T) {
+	c := startUpgradingCluster(t, false /* restartAgents */)
+	c.upgradeTo(c.next)
 	c.finalize()
-	c.wantAgents(previous.Release)
+	c.wantAgents(base.Release)
 	for _, m := range c.machines {
 		m.stopNodeAndAgent()
 		m.start()
 		c.awaitCommits()
 	}
-	c.wantAgents(c.release)
-	c.verify()
-}
-
-func TestPreviousVersionTurnsTLSOnAfterUpgrade(t *testing.T) {
-	c := startPreviousVersion(t, true /* restartAgents */, true /* secure */)
-	c.upgradeTo(c.release)
-	c.wantAgents(c.release)
-	c.finalize()
-	c.Cairn("policy", "set", "balance=off")
-	c.underLoad(func() {
-		c.wantApply(0, "applied", "version: 1\ngroups: {pg: {settings: {tls: on}}}")
-		c.awaitIssuer(1)
-		c.awaitLoginsByCertificate()
-	})
-	c.transfer(c.others(c.primary())[0])
-	c.awaitLoginsByCertificate()
+	c.wantAgents(c.next)
 	c.verify()
 }
 
 // upgradingCluster has both versions installed, and clients that insert distinct rows into the table t.
 type upgradingCluster struct {
 	*cluster
-	release       string // of this source tree
+	next          string // the release to upgrade to
 	binaries      string // the directory for --binaries
 	firstTimeline int    // when the clients started
 	firstCounts   map[string]int
@@ -91,34 +71,34 @@ type failedSession struct {
 	err              error
 }
 
-// Messages that the agents of both versions log.
+// Messages that the agents log.
 const logSwitchover, logClone, logRewind = "handing over", "cloning the leader", "rewinding"
 
 const sqlTimelineNumber = "select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 
-func startPreviousVersion(t *testing.T, restartAgents, secure bool) *upgradingCluster {
+func startUpgradingCluster(t *testing.T, restartAgents bool) *upgradingCluster {
 	t.Parallel()
 	c := &upgradingCluster{cluster: newCluster(t, 3)}
-	c.Secure, c.tls = c.Secure || secure, "" // the previous version lacks that setting
-	banner, err := rig.Output(exec.Command(filepath.Join(tools, "cairn"), "version"))
+	version, err := base.ParseRelease(base.Release)
 	c.Must(err)
-	c.release = strings.TrimSuffix(strings.Fields(banner)[1], ",")
-	c.binaries = filepath.Join(c.Dir, "binaries")
-	previous.Build(t, filepath.Join(c.binaries, previous.Release), "cairn", "cairn-postgres")
-	c.Must(os.Symlink(tools, filepath.Join(c.binaries, c.release)))
-	module := c.installModule(previous.Release)
+	c.next, c.binaries = fmt.Sprintf("%d.%d.0", version.Major, version.Minor+1), filepath.Join(c.Dir, "binaries")
+	build := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-o", filepath.Join(c.binaries, c.next)+"/",
+		"-ldflags", "-w -X github.com/cairndb/cairn/internal/base.Release="+c.next,
+		rig.Commands+"cairn", rig.Commands+"cairn-postgres")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0")
+	_, err = rig.Output(build)
+	c.Must(err)
+	c.Must(os.Symlink(tools, filepath.Join(c.binaries, base.Release)))
 	for _, m := range c.machines {
-		m.Program = filepath.Join(c.binaries, previous.Release, "cairn")
-		m.config["module"] = module
 		m.Flags = []string{"--binaries", c.binaries}
-		if restartAgents { // the package has already replaced the program in PATH
+		if restartAgents {
 			m.Flags = append(m.Flags, "--restart-command", tools+"/cairn-postgres stop "+m.Path("postgres.yaml"))
 		}
 		m.start()
 	}
 	c.create()
 	c.healthy().exec("create table t (v text)")
-	c.wantAgents(previous.Release)
+	c.wantAgents(base.Release)
 	c.firstTimeline, c.firstCounts = c.timeline(), c.countMessages()
 
 	ctx, cancel := context.WithCancel(context.Background())
@@ -142,15 +122,6 @@ func (m *machine) stopNodeAndAgent() {
 	m.StopNode(syscall.SIGTERM)
 	_, err := m.agent("stop")
 	m.cluster.Must(err)
-}
-
-// installModule builds the module of a release, and returns its path. Each server loads it at its next start.
-func (c *upgradingCluster) installModule(release string) string {
-	path := filepath.Join(c.Dir, "cairn.so")
-	_, err := rig.Output(exec.Command(filepath.Join(c.binaries, release, "cairn-postgres"),
-		"install-module", "--bin-dir", *binDir, "--output", path))
-	c.Must(err)
-	return path
 }
 
 // runSession connects to the primary, if there is one, and inserts rows until a statement fails or ctx ends.
