@@ -145,8 +145,7 @@ func TestLostCallIsRepeatedOnlyIfIdempotent(t *testing.T) {
 	}
 }
 
-// The servers know nothing of probes, like those that were built with release 0.3. The standby accepts calls, and
-// answers none.
+// The servers know nothing of probes. The standby accepts calls, and answers none.
 func TestGeneratedClientAvoidsSilentStandby(t *testing.T) {
 	serve := func(handler grpc.StreamHandler) string {
 		l, err := net.Listen("tcp", "127.0.0.1:0")

@@ -15,7 +15,7 @@ import (
 //
 // So each answer to a pre-vote names the last entry that its sender knows to be committed, as in TiKV's raft-rs. The
 // node of a removed replica keeps that entry beside the tombstone, and refuses pre-votes with it. A candidate whose
-// election fails commits the entry before it campaigns again. A node of version 0.3 sees an ordinary answer.
+// election fails commits the entry before it campaigns again.
 //
 // A replica may also be destroyed by a notice of its removal, before it has heard that the entry is committed. So the
 // notice names a committed entry too. Otherwise that knowledge would be lost together with the notice's sender.

@@ -26,7 +26,6 @@ import (
 	"net"
 	"os"
 	"os/user"
-	"path/filepath"
 	"runtime"
 	"slices"
 	"strconv"
@@ -40,7 +39,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/primary"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
@@ -99,8 +97,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	}
 	ctx, a.stopDraining = context.WithCancel(context.WithoutCancel(ctx))
 	go a.drainSpools(ctx)
-	// Agents before 0.3 kept the password in this file.
-	return a, disk.RemoveFile(filepath.Join(cfg.Directory, "pgpass"))
+	return a, nil
 }
 
 // Check returns the error that Open would return for the programs, files and settings in cfg. It changes nothing.

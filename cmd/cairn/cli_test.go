@@ -207,7 +207,7 @@ func sampleStatus() *clusterpb.StatusResponse {
 		return &metapb.NodeRecord{
 			NodeId:  id,
 			Address: "10.0.0." + string(rune('0'+id)) + ":7400",
-			Version: "0.1.0",
+			Version: "1.1.0",
 			State:   state,
 		}
 	}

@@ -27,7 +27,7 @@ func TestNodeLs(t *testing.T) {
 				NodeId:     1,
 				Name:       "db1",
 				Address:    "10.0.0.1:7400",
-				Version:    "0.1.0",
+				Version:    "1.1.0",
 				State:      metapb.NodeState_NODE_STATE_ACTIVE,
 				Generation: 4,
 				Locality:   []*metapb.LocalityTier{{Key: "zone", Value: "a"}},
@@ -56,7 +56,7 @@ func TestNodeLs(t *testing.T) {
 			Record: &metapb.NodeRecord{
 				NodeId:  2,
 				Address: "10.0.0.2:7400",
-				Version: "0.1.0",
+				Version: "1.1.0",
 				State:   metapb.NodeState_NODE_STATE_FAILED,
 				Epoch:   1,
 			},

@@ -120,8 +120,8 @@ DIR, and have the binary as DIR/VERSION/cairn. If the binary does not come up, t
 again. To go back before the upgrade is finalized, give the former version.
 
 ` + rolloutHelp,
-		Example: `  cairn upgrade start 0.3.0 --dry-run
-  cairn upgrade start 0.3.0 --wait && cairn upgrade finalize`,
+		Example: `  cairn upgrade start 1.3.0 --dry-run
+  cairn upgrade start 1.3.0 --wait && cairn upgrade finalize`,
 		Args: cobra.ExactArgs(1),
 	}
 	cli.CompleteArgs(c, e, func(ctx context.Context, cl clusterpb.ClusterClient) (versions []string, err error) {

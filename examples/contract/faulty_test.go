@@ -28,7 +28,7 @@ type faults struct {
 	report    func(*shard.Status)
 	hungDisk  bool // only for stamps
 	latency   time.Duration
-	incapable bool // like a storage that was written for version 0.2
+	incapable bool // it declares no capabilities
 	declared  shard.Description
 
 	// The following fields record Cairn's calls.

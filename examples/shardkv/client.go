@@ -87,8 +87,6 @@ func (c *Client) Scan(ctx context.Context, from, to string) iter.Seq2[*kvpb.Item
 		result, err := c.send(ctx, to, req)
 		if err != nil {
 			return nil, "", err
-		} else if result.Epoch == 0 { // the server has ignored Page
-			return nil, "", fmt.Errorf("%s cannot scan: upgrade it to release 0.3 or later", to.Endpoint)
 		}
 		if hashed {
 			removeHashes(result.Items)

@@ -130,7 +130,7 @@ func (d *DB) listKept() (all []shard.Kept, _ error) {
 	}
 	for _, name := range slices.DeleteFunc(names, func(name string) bool { return !isKept(name) }) {
 		k := shard.Kept{Name: name, Location: filepath.Join(d.dir, name)}
-		_, _ = fmt.Sscanf(name, keptName, &k.Shard, new(int64)) // version 0.3 used other names, after the shard
+		_, _ = fmt.Sscanf(name, keptName, &k.Shard, new(int64)) // a file that was renamed counts for shard 0
 		info, err := d.disk.Stat(k.Location)
 		if err != nil {
 			return nil, err

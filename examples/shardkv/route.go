@@ -17,7 +17,7 @@ import (
 // by the shard that the client expects. So a request that arrives during a cut waits, and the new shard serves it.
 
 var errNoRoutingKey = status.Error(codes.InvalidArgument,
-	"the shard group is partitioned, but the request has no routing key: use a client of release 0.3 or later")
+	"the shard group is partitioned, but the request has no routing key")
 
 // lockServing locks the copy for a request, and reports whether the copy may serve it. It waits for that, so that
 // clients need not poll during a change of leader or a cut.

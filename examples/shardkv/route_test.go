@@ -41,12 +41,12 @@ func TestCopyServesOnlyKeysOfItsSpan(t *testing.T) {
 		t.Errorf("key of another shard: got %v, %v; want a refusal without a shard", resp, err)
 	}
 	for name, req := range map[string]*kvpb.DoRequest{
-		"client of 0.2": {Shard: 3, Txn: &kvpb.Txn{Puts: []*kvpb.Item{{Key: own}}}},
-		"put":           {RoutingKey: own, Txn: &kvpb.Txn{Puts: []*kvpb.Item{{Key: own}, {Key: end}}}},
-		"condition":     {RoutingKey: own, Txn: &kvpb.Txn{Conditions: []*kvpb.Item{{Key: below}}}},
-		"delete":        {RoutingKey: own, Txn: &kvpb.Txn{Deletes: [][]byte{below}}},
-		"read":          {RoutingKey: own, Txn: &kvpb.Txn{ReadFrom: own, ReadTo: []byte("m\x00")}},
-		"page":          {RoutingKey: own, Page: true, Txn: &kvpb.Txn{ReadFrom: below}},
+		"no routing key": {Shard: 3, Txn: &kvpb.Txn{Puts: []*kvpb.Item{{Key: own}}}},
+		"put":            {RoutingKey: own, Txn: &kvpb.Txn{Puts: []*kvpb.Item{{Key: own}, {Key: end}}}},
+		"condition":      {RoutingKey: own, Txn: &kvpb.Txn{Conditions: []*kvpb.Item{{Key: below}}}},
+		"delete":         {RoutingKey: own, Txn: &kvpb.Txn{Deletes: [][]byte{below}}},
+		"read":           {RoutingKey: own, Txn: &kvpb.Txn{ReadFrom: own, ReadTo: []byte("m\x00")}},
+		"page":           {RoutingKey: own, Page: true, Txn: &kvpb.Txn{ReadFrom: below}},
 	} {
 		if resp, err := db.Do(t.Context(), req); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got %v, %v; want InvalidArgument", name, resp, err)

@@ -298,7 +298,7 @@ func TestPausedLeaderHoldsRequests(t *testing.T) {
 	}
 }
 
-// These keys have the layout of release 0.2, for a shard 0 whose items came from a snapshot.
+// These keys are the stored form of a shard 0 whose items came from a snapshot.
 func TestLayoutOfModuloShardIsUnchanged(t *testing.T) {
 	s := newSolo(t, shard.Modulo)
 	for k, v := range map[string]string{

@@ -23,8 +23,7 @@ import (
 // tables that it no longer knows. To tell such damage from a crash, the file SYNCED records what has been synced.
 //
 // SYNCED itself is never synced. It is written after the syncs that it describes, so stale contents only make the check
-// weaker. The file is ignored if it is torn, missing, or describes another manifest. Release 0.2 neither reads nor
-// writes it.
+// weaker. The file is ignored if it is torn, missing, or describes another manifest.
 
 const (
 	syncedName     = "SYNCED"

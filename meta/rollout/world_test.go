@@ -49,7 +49,7 @@ type world struct {
 
 const (
 	binary      = "binary" // key in node.has
-	firstBinary = "0.2.0"
+	firstBinary = "1.2.0"
 	active      = metapb.NodeState_NODE_STATE_ACTIVE
 )
 
@@ -61,7 +61,7 @@ func versionName(document string, version uint64) string { return fmt.Sprint(doc
 func newWorld(seed uint64, nodes int) *world {
 	w := &world{
 		rand:     rand.New(rand.NewPCG(seed, 1)),
-		sys:      &rollout.State{Version: base.Version{Minor: 2}},
+		sys:      &rollout.State{Version: base.Version{Major: 1, Minor: 2}},
 		flaws:    map[string]string{},
 		binaries: []string{firstBinary},
 		load:     1,

@@ -45,7 +45,6 @@ type Log struct {
 }
 
 // A track is a separate list and file for some kinds of events, so that a flood of other kinds does not displace them.
-// Older releases know only the first track.
 const (
 	auditTrack = iota // also the events of shards and rollouts
 	healthTrack

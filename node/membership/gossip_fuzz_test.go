@@ -30,11 +30,6 @@ func FuzzGossip(f *testing.F) {
 		},
 		{Entries: []*kvpb.GossipEntry{{Version: version(3), Address: "c:1", Record: &metapb.NodeRecord{NodeId: 4}}}},
 		{Entries: []*kvpb.GossipEntry{{Version: version(3), Address: ":1"}}},
-		{
-			Entries: []*kvpb.GossipEntry{
-				{Version: version(3), Address: "c:1", Load: &metapb.NodeLoad{RequestsPerSecond: math.NaN()}},
-			},
-		},
 		{Entries: []*kvpb.GossipEntry{{}, nil}},
 		{DigestTo: math.MaxUint64, Digest: []*kvpb.GossipVersion{version(1), version(2), version(9)}},
 		{DigestFrom: 5, DigestTo: 3, Digest: []*kvpb.GossipVersion{version(4)}},

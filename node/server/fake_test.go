@@ -97,7 +97,7 @@ func newFakeNode() *fakeNode {
 		NodeID:      1,
 		StoreUUID:   bytes.Repeat([]byte{1}, 16),
 		Address:     "127.0.0.1:1",
-		Version:     "0.1.0",
+		Version:     "1.1.0",
 		Incarnation: 3,
 	}}
 }

@@ -28,7 +28,7 @@ func testReading() *MetricsSnapshot {
 		syncs.Record(d)
 	}
 	return &MetricsSnapshot{
-		Version: "0.1.0", EtcdVersion: "3.6.0", Serving: true, Healthy: 5, Unhealthy: 1,
+		Version: "1.1.0", EtcdVersion: "3.6.0", Serving: true, Healthy: 5, Unhealthy: 1,
 		Calls: []CallCount{
 			{
 				Service: "etcdserverpb.KV",
@@ -111,7 +111,7 @@ func scrape(t *testing.T, read func() *MetricsSnapshot) string {
 func TestMetrics(t *testing.T) {
 	page := scrape(t, testReading)
 	for _, line := range []string{
-		`cairn_build_info{version="0.1.0"} 1`,
+		`cairn_build_info{version="1.1.0"} 1`,
 		`cairn_node_serving 1`,
 		`cairn_keyspace_requests_failed_total{keyspace="default"} 1`,
 		`cairn_shard_group_leaders{group="orders"} 2`,
@@ -176,7 +176,7 @@ func TestMetrics(t *testing.T) {
 
 // TestMetricsBeforeJoining: a node that is no member has no metrics of the cluster, instead of zeros.
 func TestMetricsBeforeJoining(t *testing.T) {
-	page := scrape(t, func() *MetricsSnapshot { return &MetricsSnapshot{Version: "0.1.0"} })
+	page := scrape(t, func() *MetricsSnapshot { return &MetricsSnapshot{Version: "1.1.0"} })
 	if !strings.Contains(page, "\ncairn_node_member 0\n") || strings.Contains(page, "cairn_ranges_led") ||
 		strings.Contains(page, "etcd_server_has_leader") {
 		t.Errorf("got\n%s\nwant cairn_node_member 0, and neither cairn_ranges_led nor etcd_server_has_leader", page)

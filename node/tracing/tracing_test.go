@@ -146,7 +146,7 @@ func TestStopClosesConnectionToCollector(t *testing.T) {
 	}
 	server.Start()
 	defer server.Close()
-	tracer, err := New(Options{Endpoint: server.URL}, "db1:7400", "0.3.0", slog.New(slog.DiscardHandler))
+	tracer, err := New(Options{Endpoint: server.URL}, "db1:7400", "1.3.0", slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -53,8 +53,8 @@ cairn_lease_open(cairn_lease *lease, const char *path)
 	fd = open(path, O_RDONLY | O_CLOEXEC);
 	if (fd < 0)
 		return false;
-	/* Reading beyond the last page would raise SIGBUS. Version 0.2 wrote no patience, which then reads as 0. */
-	if (lseek(fd, 0, SEEK_END) >= (off_t) (CAIRN_LEASE_PATIENCE * sizeof(uint64_t)))
+	/* Reading beyond the last page would raise SIGBUS. */
+	if (lseek(fd, 0, SEEK_END) >= (off_t) ((CAIRN_LEASE_PATIENCE + 1) * sizeof(uint64_t)))
 		mem = mmap(NULL, (CAIRN_LEASE_PATIENCE + 1) * sizeof(uint64_t), PROT_READ, MAP_SHARED, fd, 0);
 	close(fd);
 	if (mem != MAP_FAILED)

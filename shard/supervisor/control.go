@@ -119,8 +119,10 @@ func (p program[C, P, A]) newStatus() *cobra.Command {
 		if *format == "json" {
 			return json.NewEncoder(c.OutOrStdout()).Encode(reports)
 		}
-		running := "an earlier version" // old agents do not serve /version
-		_ = cfg.control(ctx, "/version", nil /* request */, &running)
+		var running string
+		if err := cfg.control(ctx, "/version", nil /* request */, &running); err != nil {
+			return err
+		}
 		if running != p.Version {
 			c.PrintErrf("warning: the agent runs %s, and this program is %s: see %s stop --help\n",
 				running, p.Version, p.Profile.Program())

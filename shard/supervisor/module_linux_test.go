@@ -43,7 +43,7 @@ func TestHeaderHoldsOnlyOwnEpochBeforeDeadline(t *testing.T) {
 		"held":          {lease(7, time.Hour), "open=1 7=1 8=0 any=1 0=0 patience=9"},
 		"expired":       {lease(7, 0), "open=1 7=0 8=0 any=0 0=0 patience=9"},
 		"revoked":       {lease(0, time.Hour), "open=1 7=0 8=0 any=0 0=0 patience=9"},
-		"version 0.2":   {lease(7, time.Hour)[:8*(3+slots)], "open=1 7=1 8=0 any=1 0=0 patience=0"},
+		"too short":     {lease(7, time.Hour)[:8*(3+slots)], "open=0 7=0 8=0 any=0 0=0 patience=0"},
 	} {
 		if err := os.WriteFile(file, c.content, 0o600); err != nil {
 			t.Fatal(err)

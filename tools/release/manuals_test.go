@@ -7,7 +7,7 @@ import (
 )
 
 func TestManPage(t *testing.T) {
-	r := &release{version: "0.2.0", date: time.Unix(0, 0).UTC()}
+	r := &release{version: "1.2.0", date: time.Unix(0, 0).UTC()}
 	page, subcommands := r.manPage([]string{"cairn", "node"}, "List nodes", `List the cluster's nodes.
 
 Exit codes:
@@ -33,7 +33,7 @@ Output Flags:
 
 Use "cairn node [command] --help" for more information about a command.
 `)
-	const want = `.TH CAIRN-NODE 1 1970-01-01 "Cairn 0.2.0" "Cairn Manual"
+	const want = `.TH CAIRN-NODE 1 1970-01-01 "Cairn 1.2.0" "Cairn Manual"
 .nh
 .ad l
 .SH NAME

@@ -72,7 +72,7 @@ static int shard;
 static bool unverified;
 static char *managed;
 static char *epoch; /* only read by agents */
-static bool guards_workers; /* only read by agents, which warn of subscriptions if an older module lacks it */
+static bool guards_workers; /* only read by agents, which warn of subscriptions if the module is missing */
 
 static cairn_lease lease;
 static bool is_client;  /* this process serves a session other than an agent's or a standby's */

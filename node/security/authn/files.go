@@ -131,7 +131,7 @@ func (c *Credentials) reloadFiles() {
 
 // warnIfCertificateInvalid warns of a certificate that clients will reject. The node still uses the certificate,
 // because clients may reach it under another name, and the other nodes never see that certificate.
-// It also warns of a key that all users can read, which is not an error because release 0.2 accepted it.
+// It also warns of a key that all users can read.
 func (c *Credentials) warnIfCertificateInvalid(f files) {
 	if f.certificate == nil {
 		return

@@ -20,9 +20,9 @@ import (
 // Only a server that has had the lease gets an archive_command. A standby that is promoted by hand thus cannot add its
 // timeline to the archive, where the backup tool would take that timeline for the present one.
 //
-// The archive may have a foreign timeline all the same: from an agent of version 0.3, or from a server that Cairn does
-// not manage. Each copy therefore reports the archive's highest timeline in an election, and the next primary gets a
-// higher one. If the election comes first, and repeats the number, the primary skips the names that are taken.
+// The archive may have a foreign timeline all the same, from a server that Cairn does not manage. Each copy therefore
+// reports the archive's highest timeline in an election, and the next primary gets a higher one. If the election comes
+// first, and repeats the number, the primary skips the names that are taken.
 
 // permitArchiving lets the server archive if it has the lease, and reports whether it may archive. term may be nil.
 func (k *Keeper) permitArchiving(term *local.Leadership) (bool, error) {

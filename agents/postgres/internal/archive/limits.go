@@ -27,7 +27,7 @@ const (
 	// ArchiveRetryInterval is the pause after a failure of the archive. The server logs three errors for each attempt.
 	ArchiveRetryInterval = 5 * time.Second
 	// acceptBackupTimeout is how long the primary waits for a standby to start a backup. The standby looks once a
-	// second, unless it has another tool or is of version 0.3.
+	// second, unless it has another tool.
 	acceptBackupTimeout = 10 * time.Second
 	// maxSuspectFiles limits the files of a damaged backup that the agent checks in its copy. Each may have 1 GiB.
 	maxSuspectFiles = 20

@@ -161,7 +161,7 @@ func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 }
 
 // checkSubscriptions warns if a primary confirms rows to a publisher before its standbys have them. The module prevents
-// that since it has the parameter cairn.guards_workers.
+// that, and shows it with the parameter cairn.guards_workers.
 func (i *inspector) checkSubscriptions(ctx context.Context, conn *pgx.Conn) error {
 	var names []string
 	if err := conn.QueryRow(ctx, `

@@ -25,9 +25,9 @@ import (
 // The two files with the parameters of the agent.
 const (
 	AutoFile = "postgresql.auto.conf"
-	// PrivateFile has the same base name, by which agents of all versions recognize the source of a setting.
+	// PrivateFile has the same base name, by which the agent recognizes the source of a setting.
 	PrivateFile = "pg_replslot/" + AutoFile
-	// IncludePrivate has no equals sign, so an agent of version 0.2 drops it when it rewrites the file.
+	// IncludePrivate is the line of AutoFile that reads PrivateFile.
 	IncludePrivate = "include_if_exists '" + PrivateFile + "'\n"
 )
 

@@ -99,8 +99,8 @@ func (p *Task) replicateCheckpoint(ctx context.Context, conn *pgx.Conn, to shard
 }
 
 // checkSuccessor repeats those checks for a takeover that need no access to the successor's machine. The successor's
-// own agent takes a second to report an obstacle, and a node before version 0.3 does not pass the report on. The checks
-// run before the expensive checkpoint, because Cairn retries a failed hand-over.
+// own agent takes a second to report an obstacle. The checks run before the expensive checkpoint, because Cairn
+// retries a failed hand-over.
 func checkSuccessor(ctx context.Context, successor *pgx.Conn, to shard.Member, e shard.Epoch) error {
 	var streams, paused bool
 	err := successor.QueryRow(ctx, `

@@ -4,8 +4,7 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// copyRateWait is how long a clone waits for its limit. A node sends it within a second, but one of version 0.2 may
-	// not repeat it for an agent that has restarted.
+	// copyRateWait is how long a clone waits for its limit. A node sends it within a second.
 	copyRateWait = 3 * time.Second
 	// cloneStallTimeout is how long the backup tool may write nothing before the copy is cloned from the primary
 	// instead. It leaves time for the tool's own retries, and for the final sync of the files.

@@ -30,7 +30,7 @@ import (
 
 const (
 	restoreComment   = "# restored by cairn-postgres at "
-	abandonedComment = "# abandoned timeline " // missing if the restore was not in place, or made by version 0.3
+	abandonedComment = "# abandoned timeline " // missing if the restore was not in place
 )
 
 // timelineOption names the timeline to follow, for a restore that has no present data to ask.

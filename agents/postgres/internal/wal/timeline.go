@@ -32,7 +32,7 @@ type Source struct {
 	Flushed  uint64
 	History  string
 	Managed  bool   // false while a running primary is being adopted
-	Group    string // shard.Copy.GroupID; empty if Managed is false, or if the leader's agent is version 0.2.0
+	Group    string // shard.Copy.GroupID; empty if Managed is false
 
 	ListsGroupNames bool // see conf.GroupNamesParameter
 }

@@ -49,11 +49,11 @@ func TestPermanentFailureDoesNotSelectFailedBinary(t *testing.T) {
 }
 
 func TestTrialTimeoutSparesChildThatRollsBack(t *testing.T) {
-	started := launch{Binary: "0.3.0", Former: "0.2.0"}
+	started := launch{Binary: "1.3.0", Former: "1.2.0"}
 	for now, want := range map[launch]bool{
 		started:                            true,
-		{Binary: "0.3.0"}:                  false,
-		{Binary: "0.2.0", Former: "0.3.0"}: false,
+		{Binary: "1.3.0"}:                  false,
+		{Binary: "1.2.0", Former: "1.3.0"}: false,
 	} {
 		if got := stillOnTrial(started, now); got != want {
 			t.Errorf("%+v: got on trial %t, want %t", now, got, want)

@@ -64,7 +64,7 @@ export function largeCluster() {
     const zone = 'abc'[id % 3]
     const rack = zone + (1 + Math.floor((id - 1) / 100))
     zones[id % 3].push(id)
-    set[`node/${id}`] = { name: `db${id}`, address: `db${id}:7400`, locality: [`zone=${zone}`, `rack=${rack}`], groups: ['orders'], version: id === 7 ? '0.1.0' : '0.2.0', state: 'active' }
+    set[`node/${id}`] = { name: `db${id}`, address: `db${id}:7400`, locality: [`zone=${zone}`, `rack=${rack}`], groups: ['orders'], version: id === 7 ? '1.1.0' : '1.2.0', state: 'active' }
     set[`load/${id}`] = { rate: 900 + (id % 70) * 10, sync: 4 + (id % 9) / 10, late: 1, trip: 0.5, disk: 40 }
   }
   for (let shard = 0; shard < 100_000; shard++) {

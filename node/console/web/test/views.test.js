@@ -28,7 +28,7 @@ describe('generated views', () => {
       await page.locator('a[href*="at=b7"]', { hasText: 'Show the rack' }).waitFor()
       assert.equal(await page.locator('canvas').count(), 30)
       await page.keyboard.press('2')
-      await shows(page, '0.1.0 on db7')
+      await shows(page, '1.1.0 on db7')
       await page.keyboard.press('6')
       await shows(page, '99,800 events came too fast')
     })

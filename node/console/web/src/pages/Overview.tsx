@@ -33,7 +33,7 @@ export function Overview() {
   const active = operations.filter(op => op.active)
   const databases = useMemo(() => shards.filter(databaseOf), [shards])
   const needs = `${total === 0 ? 'Nothing' : `${capital(word(total))} thing${total > 1 ? 's' : ''}`} ${verb(total > 1 ? 'need' : 'needs')} you.`
-  const known = total > 0 || (info?.surveyed && info.problems === 0) // the history of version 0.3 has no problems
+  const known = total > 0 || (info?.surveyed && info.problems === 0)
   return (
     <Page title="Overview" headline={`${servedText(mainKind())}. ${known ? needs : ''}`.trim()} command="cairn status">
       {total + active.length > 0 && (
