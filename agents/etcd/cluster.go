@@ -60,7 +60,7 @@ func survey(ctx context.Context, p placement) (*view, error) {
 		switch group := groupOf(v.members); {
 		case err != nil:
 			return nil, err
-		case group == p.GroupID || group == 0 || p.GroupID == 0:
+		case group == p.GroupID:
 			return v, nil
 		case group > p.GroupID: // a newer group has a higher id
 			err = errGroupDropped

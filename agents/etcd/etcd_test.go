@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"os/user"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -318,9 +317,7 @@ func (h harness) checkKeys(endpoint string, want []string) {
 func TestNodeStartsAgentWhoseChecksAndHookFollowLeader(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
-	self, err := user.Current()
-	c.Must(err)
-	c.config = "user: " + self.Username + "\non_role_change: echo $CAIRN_SHARD $CAIRN_ROLE > role\n"
+	c.config = "on_role_change: echo $CAIRN_SHARD $CAIRN_ROLE > role\n"
 	for range 3 {
 		c.add()
 	}

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"os/user"
 	"slices"
 	"sync"
 	"testing"
@@ -76,7 +77,7 @@ type cluster struct {
 	harness
 	nodes     []*node // the running nodes
 	unstarted []*rig.Machine
-	// config is optional. With it, each node starts its agent with a file that has these lines.
+	// config is optional. With it, each node starts its agent, and the agent's file also has these lines.
 	config string
 
 	mu    sync.Mutex
@@ -108,10 +109,10 @@ func (c *cluster) add() *node {
 	m := c.unstarted[0]
 	c.unstarted = c.unstarted[1:]
 	n := &node{Machine: m, endpoint: endpointOf(m)}
-	agent := "group=kv,socket=" + n.Path("socket") + ",endpoint=" + n.endpoint
+	n.Write("etcd.yaml", "group: kv\ndirectory: etcd\nlisten: "+n.endpoint+"\nuser: "+c.user()+"\n"+c.config)
+	agent := "group=kv,socket=" + n.Path("etcd/agent.sock") + ",endpoint=" + n.endpoint
 	if c.config != "" {
 		agent = "program=cairn-etcd,file=" + n.Path("etcd.yaml")
-		n.Write("etcd.yaml", "group: kv\ndirectory: etcd\nlisten: "+n.endpoint+"\n"+c.config)
 	}
 	n.StartNode("--agent", agent)
 	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -122,8 +123,15 @@ func (c *cluster) add() *node {
 	return n
 }
 
+// user returns the name of the test's own user.
+func (c *cluster) user() string {
+	self, err := user.Current()
+	c.Must(err)
+	return self.Username
+}
+
 func (c *cluster) startAgent(n *node) {
-	n.Spawn(exec.Command(c.Tool("cairn-etcd"), "--dir", n.Path("etcd"), "--socket", n.Path("socket")), "agent.log")
+	n.Spawn(exec.Command(c.Tool("cairn-etcd"), "run", n.Path("etcd.yaml")), "agent.log")
 }
 
 // forget stops sending requests to a node.

@@ -15,7 +15,7 @@ import (
 
 // placement is where Cairn wants the members of a cluster.
 type placement struct {
-	GroupID    uint64 // 0 if version 0.2.0 has stored the placement
+	GroupID    uint64
 	Generation uint64
 	Epoch      shard.Epoch
 	Self       replica
@@ -84,15 +84,9 @@ func (p placement) peerURLs() (urls []string) {
 const nameFormat = "replica-%d-group-%d"
 
 // name returns the name of the local member. It tells other agents to which group the cluster belongs.
-func (p placement) name() string {
-	if p.GroupID == 0 {
-		return fmt.Sprint("replica-", p.Self.ID)
-	}
-	return fmt.Sprintf(nameFormat, p.Self.ID, p.GroupID)
-}
+func (p placement) name() string { return fmt.Sprintf(nameFormat, p.Self.ID, p.GroupID) }
 
-// groupOf parses the ID of the shard group from the members' names. It returns 0 if no name has the ID, because agents
-// of version 0.2.0 started all members.
+// groupOf parses the ID of the shard group from the members' names. It returns 0 if no name has the ID.
 func groupOf(members []*pb.Member) uint64 {
 	for _, m := range members {
 		var id, group uint64

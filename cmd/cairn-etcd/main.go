@@ -3,26 +3,14 @@ package main
 
 import (
 	"context"
-	"errors"
-	"flag"
 	"log/slog"
-	"os"
-	"regexp"
 
 	"github.com/cairndb/cairn/agents/etcd"
-	"github.com/cairndb/cairn/shard/agent"
 	"github.com/cairndb/cairn/shard/profile"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
-// formerFlag matches the first argument of a command line of version 0.3, which had no configuration file.
-var formerFlag = regexp.MustCompile(`^--?(dir|socket|etcd)(=|$)`)
-
 func main() {
-	if len(os.Args) > 1 && formerFlag.MatchString(os.Args[1]) {
-		runWithFlags()
-		return
-	}
 	supervisor.Main(supervisor.Program[etcd.Config, *etcd.Storage]{
 		Profile: etcd.Profile(),
 		Example: "flags: [--quota-backend-bytes=8000000000]",
@@ -38,26 +26,5 @@ plus 2n, and its peers on the next port.`,
 			r.Refuse("etcd", cfg.CheckProgram())
 			return r
 		},
-	})
-}
-
-// runWithFlags serves only the node, without health checks, metrics or a control socket.
-func runWithFlags() {
-	var cfg etcd.Config
-	flag.StringVar(&cfg.Directory, "dir", "", "keep the data of the servers in `DIR` (required)")
-	flag.StringVar(&cfg.Program, "etcd", "etcd", "the etcd `PROGRAM`")
-	socket := flag.String("socket", "", "serve the Cairn node on the Unix socket `PATH` (required)")
-	flag.Parse()
-	if cfg.Directory == "" || *socket == "" {
-		flag.Usage()
-		os.Exit(2)
-	}
-	cfg.Flags = flag.Args()
-	supervisor.RunDaemon("cairn-etcd", func(ctx context.Context, log *slog.Logger) error {
-		s, err := etcd.Open(cfg, log)
-		if err != nil {
-			return err
-		}
-		return errors.Join(agent.Serve(ctx, *socket, s), s.Close(context.WithoutCancel(ctx)))
 	})
 }

@@ -82,19 +82,6 @@ func Main[C any, P Configuration[C], A Agent](p Program[C, A]) {
 	}
 }
 
-// RunDaemon is for a program that serves an agent without a configuration file, and so without Main. It calls run with
-// a logger that never blocks, and a context that ends at SIGINT or SIGTERM. After an error, it ends the process.
-func RunDaemon(name string, run func(context.Context, *slog.Logger) error) {
-	ctx := startProcess()
-	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
-	err := run(ctx, log)
-	stopLog()
-	if err != nil {
-		daemon.PrintError(os.Stderr, name, err)
-		os.Exit(1)
-	}
-}
-
 // WithConfig completes a command whose only argument is the configuration file, and returns that command.
 func WithConfig[C any, P Configuration[C]](c *cobra.Command, run func(context.Context, C) error) *cobra.Command {
 	c.Args = cobra.ExactArgs(1)
