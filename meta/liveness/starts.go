@@ -7,21 +7,11 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// AddStart returns the lineage of a store after a new start with the given id. count is the number of the store's
-// earlier starts. It may exceed the lineage's count, because older versions of Cairn generated no IDs; such starts get
-// the ID 0.
-func AddStart(l *metapb.Lineage, count, id uint64) *metapb.Lineage {
-	ids := l.GetIds()
-	if missing := count - min(count, l.GetCount()); len(ids) > 0 && missing > 0 {
-		ids = append(ids[:len(ids):len(ids)], make([]uint64, min(missing, maxStarts))...)
-	}
-	ids = append(ids[:len(ids):len(ids)], id)
-	stamps := []uint64{1}
-	if count == l.GetCount() { // otherwise a version without stamps has run since
-		stamps = slices.Concat(l.GetStamps(), stamps)
-	}
+// AddStart returns the lineage of a store after a new start with the given id. l is nil for a new store.
+func AddStart(l *metapb.Lineage, id uint64) *metapb.Lineage {
+	ids, stamps := append(slices.Clone(l.GetIds()), id), append(slices.Clone(l.GetStamps()), 1)
 	return &metapb.Lineage{
-		Count:  count + 1,
+		Count:  l.GetCount() + 1,
 		Ids:    ids[max(0, len(ids)-maxStarts):],
 		Stamps: stamps[max(0, len(stamps)-maxStarts):],
 	}
@@ -41,8 +31,8 @@ func NewestStart(l *metapb.Lineage) *metapb.Start {
 	return s
 }
 
-// RecordedStart returns the latest start according to a node's record, or start 0 if r is nil. Older versions of Cairn
-// update only the record's incarnation. If that has happened, the result has the incarnation as its count, and no ID.
+// RecordedStart returns the latest start according to a node's record, or start 0 if r is nil. If the record lacks that
+// start, the result has the incarnation as its count, and no ID.
 func RecordedStart(r *metapb.NodeRecord) *metapb.Start {
 	if s := r.GetStart(); s != nil && s.Count == r.Incarnation {
 		return s

@@ -35,36 +35,22 @@ func TestCheckDetectsMissingStarts(t *testing.T) {
 }
 
 func TestCheckDetectsCopyOfRunningStore(t *testing.T) {
-	l := AddStart(AddStart(nil, 0, 10), 1, 20)
+	l := AddStart(AddStart(nil, 10), 20)
 	l.Stamps[1] = 5
-	l = AddStart(l, 2, 30)
-	downgraded := AddStart(l, 4, 50) // a version without stamps has run in between
+	l = AddStart(l, 30)
 	for name, c := range map[string]struct {
 		lineage  *metapb.Lineage
 		recorded *metapb.Start
 		ok       bool
 	}{
-		"the last stamp":               {l, &metapb.Start{Count: 2, Id: 20, Stamp: 5}, true},
-		"a stamp after the copy":       {l, &metapb.Start{Count: 2, Id: 20, Stamp: 6}, false},
-		"a copy before the first one":  {l, &metapb.Start{Count: 1, Id: 10, Stamp: 2}, false},
-		"the start that is running":    {l, &metapb.Start{Count: 3, Id: 30, Stamp: 9}, true},
-		"a start whose stamp was lost": {downgraded, &metapb.Start{Count: 3, Id: 30, Stamp: 9}, true},
+		"the last stamp":              {l, &metapb.Start{Count: 2, Id: 20, Stamp: 5}, true},
+		"a stamp after the copy":      {l, &metapb.Start{Count: 2, Id: 20, Stamp: 6}, false},
+		"a copy before the first one": {l, &metapb.Start{Count: 1, Id: 10, Stamp: 2}, false},
+		"the start that is running":   {l, &metapb.Start{Count: 3, Id: 30, Stamp: 9}, true},
 	} {
 		if err := CheckStarts(c.lineage, c.recorded); (err == nil) != c.ok {
 			t.Errorf("%s: got error %v, want ok=%t", name, err, c.ok)
 		}
-	}
-}
-
-func TestExtendFillsStartsWithoutIDs(t *testing.T) {
-	old := AddStart(nil, 4, 50) // the store was started four times by versions without ids
-	if old.Count != 5 || len(old.Ids) != 1 {
-		t.Errorf("got %v, want only start 5", old)
-	}
-	l := AddStart(old, 7, 80) // and twice by an older version in between
-	if want := []uint64{50, 0, 0, 80}; l.Count != 8 || len(l.Ids) != len(want) ||
-		CheckStarts(l, start(5, 50)) != nil || CheckStarts(l, start(5, 51)) == nil {
-		t.Errorf("got %v, want start 8 with ids %v", l, want)
 	}
 }
 
@@ -77,7 +63,7 @@ func TestStoreCopiesAreDistinguished(t *testing.T) {
 		extend := func(l *metapb.Lineage, times int) *metapb.Lineage {
 			for range times {
 				id++
-				l = AddStart(l, l.GetCount(), id)
+				l = AddStart(l, id)
 			}
 			return l
 		}

@@ -214,7 +214,7 @@ func addresses(ms []*machine) []string {
 // start starts the node. It advertises its own address, unless cfg.Self has another one.
 func (m *machine) start() {
 	m.t.Helper()
-	m.lineage = liveness.AddStart(m.lineage, m.lineage.GetCount(), mrand.Uint64())
+	m.lineage = liveness.AddStart(m.lineage, mrand.Uint64())
 	cfg := m.cfg
 	cfg.Store, cfg.Lineage = m.store, m.lineage
 	cfg.RetryMin, cfg.RetryMax = 2*time.Millisecond, 20*time.Millisecond

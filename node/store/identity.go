@@ -72,15 +72,11 @@ func RandomID() uint64 {
 // RecordStart increments the incarnation, and adds this process start to the store's lineage. id must be random and not
 // 0.
 func RecordStart(r engine.Reader, w engine.Writer, id uint64) (*metapb.Lineage, error) {
-	count, err := readUint(r, keys.StoreIncarnation())
-	if err != nil {
-		return nil, err
-	}
 	l := &metapb.Lineage{}
 	if _, err := getProto(r, keys.StoreLineage(), l); err != nil {
 		return nil, err
 	}
-	l = liveness.AddStart(l, count, id)
+	l = liveness.AddStart(l, id)
 	if err := w.Set(keys.StoreIncarnation(), appendUint64(nil, l.Count)); err != nil {
 		return nil, err
 	}
