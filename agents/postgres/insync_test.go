@@ -68,7 +68,7 @@ func TestRemovedStandbyDoesNotAcknowledge(t *testing.T) {
 
 		s.setStandbys(quick, slow)
 		confirmation := s.start(s.confirm)
-		s.leader.awaitValue(showRule, "ANY 2 (cairn_r2_e1, cairn_r2_e1_g0, cairn_r3_e1, cairn_r3_e1_g0)")
+		s.leader.awaitValue(showRule, "ANY 2 (cairn_r2_e1_g0, cairn_r3_e1_g0)")
 		confirmation.interrupt()
 		for range 2 { // the sender has acted on the first answer when it shows the second
 			s.leader.writeWAL()

@@ -12,23 +12,25 @@ import (
 // SelfName is the application_name with which the agent acknowledges the commits of a primary that is alone.
 const SelfName = "cairn_self"
 
-// VoterName is the application_name with which a whole copy streams. It contains the epoch, so only a copy that has
-// accepted the epoch can acknowledge.
+// VoterName is the application_name of a whole copy that follows a foreign primary, and the start of GroupVoterName.
+// No rule lists it, so such a copy cannot acknowledge the commits of another Cairn cluster.
 func VoterName(replica uint64, e shard.Epoch) string {
 	return fmt.Sprintf("%s_e%d", SlotName(replica), e)
 }
 
-// GroupVoterName extends VoterName with the group. A standby that has missed the drop of its group may connect to the
-// primary of another group, with the replica and the epoch of a real member. Under this name, it cannot acknowledge.
-// A copy uses the name only if its leader sets GroupNamesParameter, because agents before version 0.4 do not list it.
+// GroupVoterName is the application_name with which a whole copy streams from its leader. It contains the epoch, so
+// only a copy that has accepted the epoch can acknowledge. It contains the group, because a standby that has missed the
+// drop of its group may connect to the primary of another group, with the replica and the epoch of a real member.
 func GroupVoterName(replica uint64, e shard.Epoch, group uint64) string {
 	return fmt.Sprintf("%s_g%d", VoterName(replica, e), group)
 }
 
-// VoterNames returns the names under which a member of c may acknowledge commits. They never count a copy twice,
-// because it uses both with the same slot.
-func VoterNames(c shard.Copy, replica uint64) []string {
-	return []string{VoterName(replica, c.Epoch), GroupVoterName(replica, c.Epoch, c.GroupID)}
+// WholeName returns the application_name with which a whole member of c streams.
+func WholeName(c shard.Copy, replica uint64) string {
+	if c.Mode.Upstream != "" {
+		return VoterName(replica, c.Epoch)
+	}
+	return GroupVoterName(replica, c.Epoch, c.GroupID)
 }
 
 var groupInName = regexp.MustCompile(`^cairn_r\d+_e\d+_g(\d+)$`)
@@ -50,9 +52,9 @@ const NonVoterSuffix = "_copy"
 // members, the rule asks for so many standbys that any choice of them includes a majority of the old voters and a
 // majority of the new voters. With an in-sync set, the rule asks for all voters, and is never empty.
 func QuorumRule(c shard.Copy) string {
-	var names []string // one entry for each standby
+	var names []string
 	for _, m := range OtherVoters(c) {
-		names = append(names, strings.Join(VoterNames(c, m.Replica), ", "))
+		names = append(names, GroupVoterName(m.Replica, c.Epoch, c.GroupID))
 	}
 	if c.Mode.All && len(names) == 0 {
 		return SelfName

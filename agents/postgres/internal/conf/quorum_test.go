@@ -88,15 +88,14 @@ func TestQuorumRule(t *testing.T) {
 		want    string
 	}{
 		{"v", shard.Copy{}, ""},
-		{"vvvo", shard.Copy{}, "ANY 1 (cairn_r1_e0, cairn_r1_e0_g0, cairn_r2_e0, cairn_r2_e0_g0)"},
+		{"vvvo", shard.Copy{}, "ANY 1 (cairn_r1_e0_g0, cairn_r2_e0_g0)"},
 		{
 			"vvlj", shard.Copy{},
-			"ANY 2 (cairn_r1_e0, cairn_r1_e0_g0, cairn_r2_e0, cairn_r2_e0_g0, cairn_r3_e0, cairn_r3_e0_g0)",
+			"ANY 2 (cairn_r1_e0_g0, cairn_r2_e0_g0, cairn_r3_e0_g0)",
 		},
-		{"vl", shard.Copy{Epoch: 7, GroupID: 9}, "ANY 1 (cairn_r1_e7, cairn_r1_e7_g9)"},
+		{"vl", shard.Copy{Epoch: 7, GroupID: 9}, "ANY 1 (cairn_r1_e7_g9)"},
 		{"vvv", shard.Copy{Mode: shard.Mode{Async: true}}, ""},
-		{"vvv", shard.Copy{Mode: shard.Mode{All: true}},
-			"ANY 2 (cairn_r1_e0, cairn_r1_e0_g0, cairn_r2_e0, cairn_r2_e0_g0)"},
+		{"vvv", shard.Copy{Mode: shard.Mode{All: true}}, "ANY 2 (cairn_r1_e0_g0, cairn_r2_e0_g0)"},
 		{"vo", shard.Copy{Mode: shard.Mode{All: true}}, SelfName},
 	} {
 		for i, kind := range tc.members {

@@ -29,9 +29,6 @@ const NoStandby = "cairn_fenced"
 // and a running server may have an older module.
 const GroupParameter = "cairn_agent.group_id"
 
-// GroupNamesParameter is "on" on a primary whose rule lists each GroupVoterName.
-const GroupNamesParameter = "cairn_agent.group_names"
-
 // ObserversParameter shows local.Role.Observers to standbys.
 const ObserversParameter = "cairn_agent.observer_slots"
 
@@ -50,7 +47,7 @@ var FixedParameters = map[string]string{
 // roleParameters are the other parameters that Settings cannot contain.
 var roleParameters = []string{
 	GroupParameter, TablespaceParameter, "config_file", "data_directory", "hba_file", "port", "primary_conninfo",
-	"primary_slot_name", "synchronous_standby_names", ObserversParameter, GroupNamesParameter,
+	"primary_slot_name", "synchronous_standby_names", ObserversParameter,
 }
 
 // ArchiveParameters belong to the agent if Config.Backup is set.

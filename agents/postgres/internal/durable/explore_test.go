@@ -30,7 +30,7 @@ var (
 var events = []Event{
 	EpochAccepted{epoch - 1}, EpochAccepted{epoch}, EpochAccepted{epoch + 1}, EpochAccepted{epoch + recovery},
 	FollowBegan{}, FollowBegan{Lost: true, Stamp: nodeStamp}, FollowBegan{Upstream: "old:5432"},
-	Attached{Epoch: epoch - 1}, Attached{Epoch: epoch, ListsGroupName: true}, Detached{},
+	Attached{Epoch: epoch - 1}, Attached{Epoch: epoch}, Detached{},
 	Streamed{}, Streamed{Upstream: "old:5432"}, DelaySet{true}, DelaySet{false},
 	Promoted{Epoch: epoch - 1}, Promoted{Epoch: epoch}, Promoted{Epoch: epoch, Async: true},
 	PrimaryStopped{}, HandedOver{},
@@ -41,7 +41,7 @@ var events = []Event{
 	Initialized{}, DataVanished{}, DataReturned{}, DataSuperseded{}, SetAside{Moved: true}, SetAside{Moved: false},
 	FloorLearned{position}, CatchUpBegan{position}, RewindBegan{position}, RewindEnded{},
 	CloneWritten{position, FromLeader}, CloneWritten{position, FromBackup}, CloneWritten{position, FromStandby},
-	CloneInstalled{}, RepairFailed{}, CaughtUp{ListsGroupName: true}, DropBegan{},
+	CloneInstalled{}, RepairFailed{}, CaughtUp{}, DropBegan{},
 
 	StagingBegan{1}, TestRestoreBegan{}, StagingCompleted{}, StagingDiscarded{}, StagingRemoved{},
 	SwitchBegan{epoch, ".kept"}, SwitchBegan{epoch + 1, ".kept"}, SwitchVacated{".kept"},
@@ -121,7 +121,6 @@ func canonical(s State) State {
 	if isAttached {
 		s.Attached = s.Epoch
 	}
-	s.GroupNameAt = 0
 	s.Adopted = 0
 	s.Rewinds = min(s.Rewinds, 1)
 	s.Staged.Discarded = false

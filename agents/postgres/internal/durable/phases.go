@@ -126,16 +126,12 @@ func (RepairFailed) apply(s *State) bool {
 	return wasRecovering
 }
 
-// CaughtUp records that a copy streams the leader's timeline, and has reached its floor. ListsGroupName is as in
-// Attached.
-type CaughtUp struct{ ListsGroupName bool }
+// CaughtUp records that a copy streams the leader's timeline, and has reached its floor.
+type CaughtUp struct{}
 
-func (e CaughtUp) apply(s *State) bool {
+func (CaughtUp) apply(s *State) bool {
 	allowed := s.Phase == Recovering && !s.Superseded
 	s.Phase = Whole
-	if e.ListsGroupName {
-		s.GroupNameAt = s.Epoch
-	}
 	return allowed
 }
 

@@ -38,18 +38,11 @@ func (e FollowBegan) apply(s *State) bool {
 	return !s.IsPrimary()
 }
 
-// Attached lets a standby stream from the leader of an epoch. ListsGroupName is set if that leader lists the copy's
-// conf.GroupVoterName. It is stored because a restarted copy streams before it has asked the leader.
-type Attached struct {
-	Epoch          shard.Epoch
-	ListsGroupName bool
-}
+// Attached lets a standby stream from the leader of an epoch.
+type Attached struct{ Epoch shard.Epoch }
 
 func (e Attached) apply(s *State) bool {
 	s.Attached = e.Epoch
-	if e.ListsGroupName {
-		s.GroupNameAt = e.Epoch
-	}
 	return s.HasData() && e.Epoch == s.Epoch && !s.IsPrimary() && !s.Superseded
 }
 

@@ -72,10 +72,6 @@ type State struct {
 	//
 	// Invariant: Attached <= Epoch.
 	Attached shard.Epoch
-	// GroupNameAt is the latest epoch whose leader is known to list this copy's conf.GroupVoterName.
-	//
-	// Invariant: GroupNameAt <= Epoch.
-	GroupNameAt shard.Epoch `json:",omitempty"`
 
 	// Floor is an upper bound of what the copy has acknowledged, which Fence reports. After a rewind, it may be on the
 	// discarded timeline.
@@ -167,7 +163,7 @@ func (s State) Check() error {
 		return errors.New("a primary is delayed, or is not whole")
 	case s.Async && s.Role == Standby:
 		return errors.New("a standby has acknowledged commits alone")
-	case max(s.Attached, s.GroupNameAt, s.Adopted) > s.Epoch:
+	case max(s.Attached, s.Adopted) > s.Epoch:
 		return errors.New("the copy has used an epoch that it has not accepted")
 	case !s.hasFloor() && (s.Floor != shard.Position{} || s.FloorSuperseded):
 		return errors.New("the copy has a floor that it does not report")

@@ -147,7 +147,7 @@ func (in *Instance) Parameters(r Role, st durable.State) map[string]string {
 	if version := in.server.Programs(); version.Module != "" {
 		p["shared_preload_libraries"] = version.WithModule(p["shared_preload_libraries"])
 	}
-	p[conf.ObserversParameter], p[conf.GroupNamesParameter] = r.Observers, "on"
+	p[conf.ObserversParameter] = r.Observers
 	p["cairn.lease_file"] = in.machine.Cfg.LeaseFile()
 	p["cairn.shard"], p["cairn.unverified"] = fmt.Sprint(in.id), fmt.Sprint(st.IsUnverified())
 	p[conf.TablespaceParameter] = in.ModuleSocket()

@@ -21,7 +21,7 @@ func TestOnlyVoterThatHoldsUpCommitIsStalled(t *testing.T) {
 		sample := stallSample{flushed: 100, waiting: i >= idleSamples}
 		for replica, flushed := range map[uint64]uint64{current: 100, slow: i, silent: 50, reconnecting: (i + 1) % 2} {
 			sample.senders = append(sample.senders,
-				session.Sender{Name: conf.VoterName(replica, c.Epoch), Flushed: flushed})
+				session.Sender{Name: conf.GroupVoterName(replica, c.Epoch, c.GroupID), Flushed: flushed})
 		}
 		var want []uint64
 		if i >= idleSamples+timeoutSamples {

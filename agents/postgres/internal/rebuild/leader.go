@@ -185,8 +185,7 @@ func (l *Leader) Inspect(ctx context.Context) error {
 		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history',
 		                             0, 1 << 24, true), ''),
 		       epoch <> '' or $3,
-		       coalesce(current_setting('`+conf.GroupParameter+`', true), ''),
-		       coalesce(current_setting('`+conf.GroupNamesParameter+`', true) = 'on', false) and epoch <> '' and not $3
+		       coalesce(current_setting('`+conf.GroupParameter+`', true), '')
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+session.SQLTimeline+` timeline, `+session.SQLFlushed+` flushed
 		      where not pg_is_in_recovery() offset 0) position

@@ -47,12 +47,7 @@ func FindSender(senders []Sender, name string) Sender {
 
 // FindVoter returns the sender of a member of c that streams as a whole copy, or the zero sender.
 func FindVoter(senders []Sender, c shard.Copy, replica uint64) Sender {
-	for _, name := range conf.VoterNames(c, replica) {
-		if s := FindSender(senders, name); s.Name == name {
-			return s
-		}
-	}
-	return Sender{}
+	return FindSender(senders, conf.WholeName(c, replica))
 }
 
 // FindNonVoter returns the sender of a member that is not whole, or the zero sender.

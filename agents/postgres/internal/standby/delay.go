@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
+	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/rebuild"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -129,7 +130,7 @@ func (s *task) streamDelayed(ctx context.Context, at shard.Position) error {
 }
 
 func (s *task) runReceiver(ctx context.Context, args ...string) error {
-	conninfo := s.local.Dialer().ToolConninfo(s.copy.Leader.Endpoint, s.voterName(s.leader.Source.ListsGroupNames))
+	conninfo := s.local.Dialer().ToolConninfo(s.copy.Leader.Endpoint, conf.WholeName(s.copy, s.copy.Replica))
 	args = append(args, "--directory", s.local.Server().Path("pg_wal", wal.IncomingDir), "--slot", s.leader.Slot(),
 		"--dbname", conninfo+rebuild.ToolTimeouts, "--no-password", "--synchronous", "--no-loop")
 	return s.leader.RunTool(ctx, s.local.Server(), "pg_receivewal", args...)

@@ -74,7 +74,7 @@ func (s *task) act(ctx context.Context, d decision, f *facts) error {
 		f.isSetAside = true
 		f.mustKeep = s.local.Data().Check(s.local.ProveReplaceable)
 	case stream:
-		err := s.local.Record(durable.Attached{Epoch: s.copy.Epoch, ListsGroupName: s.leader.Source.ListsGroupNames})
+		err := s.local.Record(durable.Attached{Epoch: s.copy.Epoch})
 		return errors.Join(rebuild.InProgress("connecting"), err)
 	case wait:
 		return d.err

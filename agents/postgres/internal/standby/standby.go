@@ -122,7 +122,7 @@ func (s *task) runServer(ctx context.Context, st durable.State) error {
 	if st.Attached == s.copy.Epoch {
 		r = local.Role{Primary: s.copy.Leader.Endpoint, Name: conf.NonVoterName(s.copy.Replica), Slot: s.leader.Slot()}
 		if st.Phase == durable.Whole {
-			r.Name = s.voterName(st.GroupNameAt == s.copy.Epoch)
+			r.Name = conf.WholeName(s.copy, s.copy.Replica)
 		}
 	}
 	if !s.local.HasRole(r) {
@@ -138,14 +138,6 @@ func (s *task) runServer(ctx context.Context, st durable.State) error {
 		return errors.Join(rebuild.InProgress("cloning"), err)
 	}
 	return s.local.EnsureRunning(ctx)
-}
-
-// voterName returns the application_name of the whole copy.
-func (s *task) voterName(withGroup bool) string {
-	if withGroup {
-		return conf.GroupVoterName(s.copy.Replica, s.copy.Epoch, s.copy.GroupID)
-	}
-	return conf.VoterName(s.copy.Replica, s.copy.Epoch)
 }
 
 // observeStreaming records the state of the server, and reports whether it streams the leader's timeline.
@@ -235,7 +227,7 @@ func (s *task) onStreaming(ctx context.Context) error {
 			return rebuild.InProgress("catching up")
 		}
 		s.rebuilder.FollowArchive(ctx)
-		if err := s.local.Record(durable.CaughtUp{ListsGroupName: s.leader.Source.ListsGroupNames}); err != nil {
+		if err := s.local.Record(durable.CaughtUp{}); err != nil {
 			return err
 		}
 		s.local.Log().Info("the copy is complete")

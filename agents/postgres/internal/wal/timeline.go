@@ -33,8 +33,6 @@ type Source struct {
 	History  string
 	Managed  bool   // false while a running primary is being adopted
 	Group    string // shard.Copy.GroupID; empty if Managed is false
-
-	ListsGroupNames bool // see conf.GroupNamesParameter
 }
 
 // ForkLSN returns the LSN at which the history of the timeline `current` branches off from `timeline`. history is the
