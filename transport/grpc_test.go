@@ -194,8 +194,8 @@ func TestInvalidHelloIsRejected(t *testing.T) {
 			FromIncarnation: 5,
 			ToNode:          2,
 			Class:           uint32(transport.Raft),
-			MinProtocol:     protocol,
-			Protocol:        protocol + 1,
+			MinProtocol:     3,
+			Protocol:        4,
 		}
 	}
 	newest, err := nodepb.NewTransportClient(conn).Frames(ctx)
@@ -215,7 +215,7 @@ func TestInvalidHelloIsRejected(t *testing.T) {
 		{"another cluster", func(h *nodepb.Hello) { h.ClusterId = 8 }, codes.FailedPrecondition, "cluster"},
 		{"another node", func(h *nodepb.Hello) { h.ToNode = 3 }, codes.FailedPrecondition, "n2"},
 		{"missing node id", func(h *nodepb.Hello) { h.FromNode = 0 }, codes.InvalidArgument, "hello"},
-		{"older version", func(h *nodepb.Hello) { h.MinProtocol, h.Protocol = 0, minProtocol-1 },
+		{"older version", func(h *nodepb.Hello) { h.MinProtocol, h.Protocol = 2, 2 },
 			codes.FailedPrecondition, "stop all nodes"},
 		{"newer version", func(h *nodepb.Hello) { h.MinProtocol++ }, codes.FailedPrecondition, "stop all nodes"},
 		{"unknown class", func(h *nodepb.Hello) { h.Class = 77 }, codes.InvalidArgument, "class"},

@@ -187,7 +187,7 @@ func (CheckPart) EnumDescriptor() ([]byte, []int) {
 type Security int32
 
 const (
-	Security_SECURITY_UNSPECIFIED Security = 0 // the node did not respond, or has a version without TLS
+	Security_SECURITY_UNSPECIFIED Security = 0 // the node did not respond
 	Security_SECURITY_TLS         Security = 1 // only TLS
 	Security_SECURITY_LOOPBACK    Security = 2 // plain connections, from its own machine only
 	Security_SECURITY_INSECURE    Security = 3 // plain connections, from anyone who can reach it
@@ -3058,8 +3058,8 @@ type IdentityResponse struct {
 	StoreUuid     []byte                 `protobuf:"bytes,3,opt,name=store_uuid,json=storeUuid,proto3" json:"store_uuid,omitempty"`
 	Version       string                 `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`
 	Address       string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`
-	Incarnation   uint64                 `protobuf:"varint,6,opt,name=incarnation,proto3" json:"incarnation,omitempty"`         // 0: from a version that does not report it
-	StartId       uint64                 `protobuf:"fixed64,7,opt,name=start_id,json=startId,proto3" json:"start_id,omitempty"` // id of the current start; 0: from a version without ids
+	Incarnation   uint64                 `protobuf:"varint,6,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	StartId       uint64                 `protobuf:"fixed64,7,opt,name=start_id,json=startId,proto3" json:"start_id,omitempty"` // id of the current start
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3668,7 +3668,7 @@ type StatusResponse struct {
 	Ranges        []*RangeEntry          `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	ShardGroups   []*ShardGroupStatus    `protobuf:"bytes,4,rep,name=shard_groups,json=shardGroups,proto3" json:"shard_groups,omitempty"`
 	Ahead         []*KeyspaceAhead       `protobuf:"bytes,30,rep,name=ahead,proto3" json:"ahead,omitempty"`
-	Diagnosis     *Diagnosis             `protobuf:"bytes,5,opt,name=diagnosis,proto3" json:"diagnosis,omitempty"` // unset: the node has not looked for problems, because it was not asked to, or is older than version 0.4
+	Diagnosis     *Diagnosis             `protobuf:"bytes,5,opt,name=diagnosis,proto3" json:"diagnosis,omitempty"` // unset: the node has not looked for problems, because it was not asked to
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3833,7 +3833,7 @@ type NodeEntry struct {
 	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
 	UnixMicros    int64                  `protobuf:"varint,21,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // the node's wall clock when it responded; 0: unknown
 	Alarms        []string               `protobuf:"bytes,22,rep,name=alarms,proto3" json:"alarms,omitempty"`                            // the cluster's alarms, as known to the node: NOSPACE, CORRUPT
-	Warnings      []*Warning             `protobuf:"bytes,23,rep,name=warnings,proto3" json:"warnings,omitempty"`                        // nodes before version 0.4 report none
+	Warnings      []*Warning             `protobuf:"bytes,23,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -264,7 +264,7 @@ type ShardGroupStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Record        *metapb.KeyspaceRecord `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
 	Agents        []*AgentStatus         `protobuf:"bytes,2,rep,name=agents,proto3" json:"agents,omitempty"`
-	Shards        uint32                 `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"` // present number of shards; nodes before version 0.3 leave it unset
+	Shards        uint32                 `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"` // present number of shards
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

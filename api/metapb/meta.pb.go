@@ -978,7 +978,7 @@ type ShardSettings struct {
 	// Only for a dataless shard:
 	GroupShards uint32           `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
 	EpochBase   uint64           `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
-	GroupId     uint64           `protobuf:"varint,28,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`             // shard.Copy.GroupID; 0 in a group from before version 0.4, which uses the id of its keyspace
+	GroupId     uint64           `protobuf:"varint,28,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`             // shard.Copy.GroupID; if it is 0, the group uses the id of its keyspace
 	Converted   bool             `protobuf:"varint,9,opt,name=converted,proto3" json:"converted,omitempty"`                         // the shard began with SHARD_ACKS_MAJORITY, and returns to it when it has no witnesses any more
 	Replacement *ReplacementMark `protobuf:"bytes,20,opt,name=replacement,proto3" json:"replacement,omitempty"`                     // latest restore or upgrade
 	Lineage     *ShardLineage    `protobuf:"bytes,21,opt,name=lineage,proto3" json:"lineage,omitempty"`                             // unset: the data was never replaced
@@ -1856,7 +1856,7 @@ type NodeRecord struct {
 	SealKey         []byte                 `protobuf:"bytes,41,opt,name=seal_key,json=sealKey,proto3" json:"seal_key,omitempty"`                            // public X25519 key, for which the CA's key is encrypted
 	Decommissioned  bool                   `protobuf:"varint,42,opt,name=decommissioned,proto3" json:"decommissioned,omitempty"`                            // it has left in order, and was not removed; it may finish its clients' requests
 	Start           *Start                 `protobuf:"bytes,17,opt,name=start,proto3" json:"start,omitempty"`                                               // latest announced start; valid only if its count equals the incarnation
-	Name            string                 `protobuf:"bytes,18,opt,name=name,proto3" json:"name,omitempty"`                                                 // unique among the nodes that may return; empty: written by a version without names
+	Name            string                 `protobuf:"bytes,18,opt,name=name,proto3" json:"name,omitempty"`                                                 // unique among the nodes that may return
 	Agents          []*StorageAgent        `protobuf:"bytes,20,rep,name=agents,proto3" json:"agents,omitempty"`                                             // storage agents that run on the node
 	NameChosen      bool                   `protobuf:"varint,19,opt,name=name_chosen,json=nameChosen,proto3" json:"name_chosen,omitempty"`                  // set with --name; otherwise the name is a default, which the cluster may have changed to make it unique
 	unknownFields   protoimpl.UnknownFields
@@ -2112,7 +2112,7 @@ func (x *StorageAgent) GetEndpoint() string {
 type Start struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Count uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"` // the node's incarnation
-	Id    uint64                 `protobuf:"fixed64,2,opt,name=id,proto3" json:"id,omitempty"`      // random; 0: recorded by a version without ids
+	Id    uint64                 `protobuf:"fixed64,2,opt,name=id,proto3" json:"id,omitempty"`      // random; 0: unknown
 	// The node was declared lost when ranges were recovered without it. No store with its id is admitted any more.
 	DeclaredLost  bool   `protobuf:"varint,3,opt,name=declared_lost,json=declaredLost,proto3" json:"declared_lost,omitempty"`
 	Stamp         uint64 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"` // latest stamp that the process has sent (see Lineage.stamps); 0: none
@@ -2182,9 +2182,8 @@ func (x *Start) GetStamp() uint64 {
 type Lineage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Count uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`     // of the latest start
-	Ids   []uint64               `protobuf:"fixed64,2,rep,packed,name=ids,proto3" json:"ids,omitempty"` // of consecutive starts, the latest last; 0: recorded by a version without ids
-	// The last stamp of each of the latest starts, the latest last. A stamp starts at 1, and advances about once a second while the store changes. The
-	// list omits the starts of a version without stamps, and all before those.
+	Ids   []uint64               `protobuf:"fixed64,2,rep,packed,name=ids,proto3" json:"ids,omitempty"` // of consecutive starts, the latest last; 0: unknown
+	// The last stamp of each of the latest starts, the latest last. A stamp starts at 1, and advances about once a second while the store changes.
 	Stamps        []uint64 `protobuf:"varint,3,rep,packed,name=stamps,proto3" json:"stamps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3127,7 +3126,6 @@ func (x *PlacementPolicy) GetMaxShards() uint32 {
 type ClusterPolicy struct {
 	state                  protoimpl.MessageState `protogen:"open.v1"`
 	FailedAfterMillis      uint64                 `protobuf:"varint,1,opt,name=failed_after_millis,json=failedAfterMillis,proto3" json:"failed_after_millis,omitempty"`                  // time after which the replicas of a suspect node are replaced
-	FailedAfterOwnMillis   uint64                 `protobuf:"varint,2,opt,name=failed_after_own_millis,json=failedAfterOwnMillis,proto3" json:"failed_after_own_millis,omitempty"`       // the same for the ranges of `root`, `meta` and `sys`; the commands can only reset it
 	FailedSharePermille    uint32                 `protobuf:"varint,3,opt,name=failed_share_permille,json=failedSharePermille,proto3" json:"failed_share_permille,omitempty"`            // if more than this share of the nodes fails at once, nothing is replaced; above half of it, slowly
 	FailedTier             string                 `protobuf:"bytes,4,opt,name=failed_tier,json=failedTier,proto3" json:"failed_tier,omitempty"`                                          // locality tier for which failed_share_permille also applies to each value; empty: zone
 	MovesPerNode           uint32                 `protobuf:"varint,5,opt,name=moves_per_node,json=movesPerNode,proto3" json:"moves_per_node,omitempty"`                                 // replicas that one node gains or loses at once
@@ -3175,13 +3173,6 @@ func (*ClusterPolicy) Descriptor() ([]byte, []int) {
 func (x *ClusterPolicy) GetFailedAfterMillis() uint64 {
 	if x != nil {
 		return x.FailedAfterMillis
-	}
-	return 0
-}
-
-func (x *ClusterPolicy) GetFailedAfterOwnMillis() uint64 {
-	if x != nil {
-		return x.FailedAfterOwnMillis
 	}
 	return 0
 }
@@ -4991,10 +4982,9 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"max_shards\x18\x11 \x01(\rR\tmaxShardsB\x18\n" +
 	"\x16_failover_after_millisB\b\n" +
-	"\x06_merge\"\x9f\x04\n" +
+	"\x06_merge\"\xee\x03\n" +
 	"\rClusterPolicy\x12.\n" +
-	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x125\n" +
-	"\x17failed_after_own_millis\x18\x02 \x01(\x04R\x14failedAfterOwnMillis\x122\n" +
+	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x122\n" +
 	"\x15failed_share_permille\x18\x03 \x01(\rR\x13failedSharePermille\x12\x1f\n" +
 	"\vfailed_tier\x18\x04 \x01(\tR\n" +
 	"failedTier\x12$\n" +
@@ -5007,7 +4997,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"no_balance\x18\n" +
 	" \x01(\bR\tnoBalance\x122\n" +
 	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\x12#\n" +
-	"\rscatter_width\x18\f \x01(\rR\fscatterWidth\"\xb6\x02\n" +
+	"\rscatter_width\x18\f \x01(\rR\fscatterWidthJ\x04\b\x02\x10\x03\"\xb6\x02\n" +
 	"\fPolicyRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1e\n" +

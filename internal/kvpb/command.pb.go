@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// PrepareMode selects what a TxnPrepare acquires (RFC 33). All modes but the first need cluster version 0.3.
+// PrepareMode selects what a TxnPrepare acquires (RFC 33).
 type PrepareMode int32
 
 const (
@@ -2454,7 +2454,7 @@ func (x *LeaseClock) GetCheckpoint() uint64 {
 }
 
 // LeaseCheckpoint advances the LeaseClock of a range, and stores or removes the expiries of leases. Only the leader proposes it, for its own term. It
-// is rejected if a checkpoint with a higher number was applied, or if the range's generation is not `expected_generation`. It needs cluster version 0.4.
+// is rejected if a checkpoint with a higher number was applied, or if the range's generation is not `expected_generation`.
 type LeaseCheckpoint struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	ExpectedGeneration uint64                 `protobuf:"varint,1,opt,name=expected_generation,json=expectedGeneration,proto3" json:"expected_generation,omitempty"`
@@ -3926,7 +3926,7 @@ type TxnIntent struct {
 	// The TxnResolve proposal to answer when the outcome is executed.
 	ProposalNode uint64 `protobuf:"varint,6,opt,name=proposal_node,json=proposalNode,proto3" json:"proposal_node,omitempty"`
 	ProposalSeq  uint64 `protobuf:"varint,7,opt,name=proposal_seq,json=proposalSeq,proto3" json:"proposal_seq,omitempty"`
-	// Only on disk, where a range's first intent contains the others. A single intent thus has the format of version 0.2.
+	// Only on disk, where a range's first intent contains the others.
 	Others        []*TxnIntent `protobuf:"bytes,8,rep,name=others,proto3" json:"others,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

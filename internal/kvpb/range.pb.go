@@ -275,7 +275,7 @@ type RaftMessage struct {
 	// the number as a tombstone.
 	TooOldNextReplicaId uint64         `protobuf:"varint,5,opt,name=too_old_next_replica_id,json=tooOldNextReplicaId,proto3" json:"too_old_next_replica_id,omitempty"`
 	Fortification       *Fortification `protobuf:"bytes,6,opt,name=fortification,proto3" json:"fortification,omitempty"`
-	Commit              *KnownCommit   `protobuf:"bytes,7,opt,name=commit,proto3" json:"commit,omitempty"` // with too_old_next_replica_id: an entry at or after the removal; unset before version 0.4
+	Commit              *KnownCommit   `protobuf:"bytes,7,opt,name=commit,proto3" json:"commit,omitempty"` // with too_old_next_replica_id: an entry at or after the removal
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -712,7 +712,6 @@ type GossipEntry struct {
 	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"` // address of the node in this incarnation
 	Binary        string                 `protobuf:"bytes,3,opt,name=binary,proto3" json:"binary,omitempty"`   // version of the cairn binary
 	Record        *metapb.NodeRecord     `protobuf:"bytes,4,opt,name=record,proto3" json:"record,omitempty"`   // the node's record, as known to the node
-	Load          *metapb.NodeLoad       `protobuf:"bytes,5,opt,name=load,proto3" json:"load,omitempty"`       // unused; nodes of version 0.2 set it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -775,20 +774,13 @@ func (x *GossipEntry) GetRecord() *metapb.NodeRecord {
 	return nil
 }
 
-func (x *GossipEntry) GetLoad() *metapb.NodeLoad {
-	if x != nil {
-		return x.Load
-	}
-	return nil
-}
-
 // SupportRequest asks a node to support the sender for a duration (raftgroup/support).
 type SupportRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Incarnation   uint64                 `protobuf:"varint,1,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // of the sender
 	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
 	DurationNanos uint64                 `protobuf:"varint,3,opt,name=duration_nanos,json=durationNanos,proto3" json:"duration_nanos,omitempty"`
-	Stamp         uint64                 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"` // of the sender's store, durably (see cairn.meta.v1.Lineage); 0 before version 0.4
+	Stamp         uint64                 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"` // of the sender's store, durably (see cairn.meta.v1.Lineage)
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2395,8 +2387,7 @@ type Assignment struct {
 	Reason             string                 `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
 	TimeoutMicros      uint64                 `protobuf:"varint,7,opt,name=timeout_micros,json=timeoutMicros,proto3" json:"timeout_micros,omitempty"` // time until expiration
 	OpId               uint64                 `protobuf:"varint,8,opt,name=op_id,json=opId,proto3" json:"op_id,omitempty"`                            // operation that it belongs to; 0: none
-	// Withdraws this assignment and all older ones of the scheduler, including those that arrive later. timeout_micros is then 0, so that a node that
-	// does not know this field also stops following the assignment.
+	// Withdraws this assignment and all older ones of the scheduler, including those that arrive later. timeout_micros is then 0.
 	Withdraw bool `protobuf:"varint,9,opt,name=withdraw,proto3" json:"withdraw,omitempty"`
 	// The next two fields count only if `voters` is set. Both are ascending.
 	Witnesses     []uint64 `protobuf:"varint,10,rep,packed,name=witnesses,proto3" json:"witnesses,omitempty"` // those of `voters` that get a witness
@@ -3406,7 +3397,7 @@ type QueryLeasesResponse struct {
 	// a lease is gone before it has ended.
 	Ending        []uint32          `protobuf:"varint,9,rep,packed,name=ending,proto3" json:"ending,omitempty"`
 	LeftMicros    []int64           `protobuf:"varint,10,rep,packed,name=left_micros,json=leftMicros,proto3" json:"left_micros,omitempty"` // for each lease in `leases`, the time until it expires
-	Attachments   *LeaseAttachments `protobuf:"bytes,11,opt,name=attachments,proto3" json:"attachments,omitempty"`                         // for attachments; nodes before 0.3 do not set it
+	Attachments   *LeaseAttachments `protobuf:"bytes,11,opt,name=attachments,proto3" json:"attachments,omitempty"`                         // for attachments
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3659,13 +3650,12 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\rGossipVersion\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x10\n" +
-	"\x03seq\x18\x03 \x01(\x04R\x03seq\"\xd8\x01\n" +
+	"\x03seq\x18\x03 \x01(\x04R\x03seq\"\xab\x01\n" +
 	"\vGossipEntry\x127\n" +
 	"\aversion\x18\x01 \x01(\v2\x1d.cairn.range.v1.GossipVersionR\aversion\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x16\n" +
 	"\x06binary\x18\x03 \x01(\tR\x06binary\x121\n" +
-	"\x06record\x18\x04 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\x12+\n" +
-	"\x04load\x18\x05 \x01(\v2\x17.cairn.meta.v1.NodeLoadR\x04load\"\x81\x01\n" +
+	"\x06record\x18\x04 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\"\x81\x01\n" +
 	"\x0eSupportRequest\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\x04R\vincarnation\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12%\n" +
@@ -4014,11 +4004,10 @@ var file_internal_kvpb_range_proto_goTypes = []any{
 	(*LeaseAttachments)(nil),       // 44: cairn.range.v1.LeaseAttachments
 	(*KeptCopy)(nil),               // 45: cairn.range.v1.KeptCopy
 	(*metapb.NodeRecord)(nil),      // 46: cairn.meta.v1.NodeRecord
-	(*metapb.NodeLoad)(nil),        // 47: cairn.meta.v1.NodeLoad
-	(*metapb.RangeDescriptor)(nil), // 48: cairn.meta.v1.RangeDescriptor
-	(*LeaseRecord)(nil),            // 49: cairn.kv.v1.LeaseRecord
-	(*metapb.ShardCopy)(nil),       // 50: cairn.meta.v1.ShardCopy
-	(*metapb.ShardPosition)(nil),   // 51: cairn.meta.v1.ShardPosition
+	(*metapb.RangeDescriptor)(nil), // 47: cairn.meta.v1.RangeDescriptor
+	(*LeaseRecord)(nil),            // 48: cairn.kv.v1.LeaseRecord
+	(*metapb.ShardCopy)(nil),       // 49: cairn.meta.v1.ShardCopy
+	(*metapb.ShardPosition)(nil),   // 50: cairn.meta.v1.ShardPosition
 }
 var file_internal_kvpb_range_proto_depIdxs = []int32{
 	4,  // 0: cairn.range.v1.RaftFrame.messages:type_name -> cairn.range.v1.RaftMessage
@@ -4032,40 +4021,39 @@ var file_internal_kvpb_range_proto_depIdxs = []int32{
 	9,  // 8: cairn.range.v1.Gossip.digest:type_name -> cairn.range.v1.GossipVersion
 	9,  // 9: cairn.range.v1.GossipEntry.version:type_name -> cairn.range.v1.GossipVersion
 	46, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
-	47, // 11: cairn.range.v1.GossipEntry.load:type_name -> cairn.meta.v1.NodeLoad
-	14, // 12: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
-	1,  // 13: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
-	15, // 14: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	48, // 15: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	15, // 16: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	21, // 17: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
-	25, // 18: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
-	24, // 19: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
-	24, // 20: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
-	48, // 21: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	24, // 22: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
-	2,  // 23: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
-	48, // 24: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	27, // 25: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
-	29, // 26: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
-	30, // 27: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
-	31, // 28: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
-	32, // 29: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
-	28, // 30: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
-	48, // 31: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
-	48, // 32: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	39, // 33: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
-	48, // 34: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	49, // 35: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	44, // 36: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
-	49, // 37: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
-	50, // 38: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
-	51, // 39: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
-	40, // [40:40] is the sub-list for method output_type
-	40, // [40:40] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	14, // 11: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
+	1,  // 12: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
+	15, // 13: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
+	47, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	15, // 15: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
+	21, // 16: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
+	25, // 17: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
+	24, // 18: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
+	24, // 19: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
+	47, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	24, // 21: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
+	2,  // 22: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
+	47, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	27, // 24: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
+	29, // 25: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
+	30, // 26: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
+	31, // 27: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
+	32, // 28: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
+	28, // 29: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
+	47, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	39, // 32: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
+	47, // 33: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // 34: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	44, // 35: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
+	48, // 36: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
+	49, // 37: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
+	50, // 38: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
+	39, // [39:39] is the sub-list for method output_type
+	39, // [39:39] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_range_proto_init() }

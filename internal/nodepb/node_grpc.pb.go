@@ -786,8 +786,7 @@ const (
 type ReplicasClient interface {
 	Checksum(ctx context.Context, in *kvpb.ChecksumRequest, opts ...grpc.CallOption) (*kvpb.ChecksumResponse, error)
 	Export(ctx context.Context, in *kvpb.ExportRequest, opts ...grpc.CallOption) (*kvpb.ExportResponse, error)
-	// ReportDivergence tells a node that its replica differs from others. The node stores the finding. Nodes before
-	// version 0.4 do not implement it.
+	// ReportDivergence tells a node that its replica differs from others. The node stores the finding.
 	ReportDivergence(ctx context.Context, in *ReportDivergenceRequest, opts ...grpc.CallOption) (*ReportDivergenceResponse, error)
 }
 
@@ -837,8 +836,7 @@ func (c *replicasClient) ReportDivergence(ctx context.Context, in *ReportDiverge
 type ReplicasServer interface {
 	Checksum(context.Context, *kvpb.ChecksumRequest) (*kvpb.ChecksumResponse, error)
 	Export(context.Context, *kvpb.ExportRequest) (*kvpb.ExportResponse, error)
-	// ReportDivergence tells a node that its replica differs from others. The node stores the finding. Nodes before
-	// version 0.4 do not implement it.
+	// ReportDivergence tells a node that its replica differs from others. The node stores the finding.
 	ReportDivergence(context.Context, *ReportDivergenceRequest) (*ReportDivergenceResponse, error)
 	mustEmbedUnimplementedReplicasServer()
 }
@@ -987,12 +985,12 @@ type ShardsClient interface {
 	// range calls it before it opens an epoch.
 	Fence(ctx context.Context, in *FenceRequest, opts ...grpc.CallOption) (*FenceResponse, error)
 	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
-	// lasts. Nodes before version 0.3 do not implement it.
+	// lasts.
 	ReportObstacles(ctx context.Context, in *ReportObstaclesRequest, opts ...grpc.CallOption) (*ReportObstaclesResponse, error)
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error)
 	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
-	// Rebuild, ListKept and DeleteKept pass an operator's request to the node with the data. Nodes before version 0.4 do not implement them.
+	// Rebuild, ListKept and DeleteKept pass an operator's request to the node with the data.
 	Rebuild(ctx context.Context, in *RebuildRequest, opts ...grpc.CallOption) (*RebuildResponse, error)
 	ListKept(ctx context.Context, in *ListKeptRequest, opts ...grpc.CallOption) (*ListKeptResponse, error)
 	DeleteKept(ctx context.Context, in *DeleteKeptRequest, opts ...grpc.CallOption) (*DeleteKeptResponse, error)
@@ -1015,7 +1013,7 @@ type ShardsClient interface {
 	// before it deletes an outdated copy of the same keys, and before it moves a copy of a foreign primary.
 	ReadPosition(ctx context.Context, in *ReadPositionRequest, opts ...grpc.CallOption) (*ReadPositionResponse, error)
 	// ProbeCopies makes the node connect to the databases of a shard's copies. A leader calls it when its followers do
-	// not acknowledge writes. Nodes before version 0.4 do not implement it.
+	// not acknowledge writes.
 	ProbeCopies(ctx context.Context, in *ProbeCopiesRequest, opts ...grpc.CallOption) (*ProbeCopiesResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error)
@@ -1199,12 +1197,12 @@ type ShardsServer interface {
 	// range calls it before it opens an epoch.
 	Fence(context.Context, *FenceRequest) (*FenceResponse, error)
 	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
-	// lasts. Nodes before version 0.3 do not implement it.
+	// lasts.
 	ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error)
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error)
 	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
-	// Rebuild, ListKept and DeleteKept pass an operator's request to the node with the data. Nodes before version 0.4 do not implement them.
+	// Rebuild, ListKept and DeleteKept pass an operator's request to the node with the data.
 	Rebuild(context.Context, *RebuildRequest) (*RebuildResponse, error)
 	ListKept(context.Context, *ListKeptRequest) (*ListKeptResponse, error)
 	DeleteKept(context.Context, *DeleteKeptRequest) (*DeleteKeptResponse, error)
@@ -1227,7 +1225,7 @@ type ShardsServer interface {
 	// before it deletes an outdated copy of the same keys, and before it moves a copy of a foreign primary.
 	ReadPosition(context.Context, *ReadPositionRequest) (*ReadPositionResponse, error)
 	// ProbeCopies makes the node connect to the databases of a shard's copies. A leader calls it when its followers do
-	// not acknowledge writes. Nodes before version 0.4 do not implement it.
+	// not acknowledge writes.
 	ProbeCopies(context.Context, *ProbeCopiesRequest) (*ProbeCopiesResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error)

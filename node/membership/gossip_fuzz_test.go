@@ -24,7 +24,6 @@ func FuzzGossip(f *testing.F) {
 					Version: version(3),
 					Address: "c:1",
 					Record:  &metapb.NodeRecord{NodeId: 3},
-					Load:    &metapb.NodeLoad{CpuPermille: 1},
 				},
 			},
 		},
