@@ -94,7 +94,7 @@ func leading(t *testing.T) (*node, agentpb.Agent_WatchClient) {
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	n := serve(t, filepath.Join(dir, "s"))
 	watch := n.attach(100)
-	_, err = n.Lead(n.session, &agentpb.LeadRequest{Copy: &agentpb.Copy{Shard: 3, Epoch: 5}})
+	_, err = n.Lead(n.session, &agentpb.LeadRequest{Copy: &agentpb.Copy{Shard: 3, Slot: 3, Epoch: 5}})
 	n.want(codes.OK, err)
 	n.leads(false)
 	n.lend(future, 5)
@@ -180,7 +180,7 @@ func TestCopyServesOnlyWithItsRight(t *testing.T) {
 
 func TestCopyOfConfirmHasLeads(t *testing.T) {
 	n, _ := leading(t)
-	_, err := n.Confirm(n.session, &agentpb.ConfirmRequest{Copy: &agentpb.Copy{Shard: 3, Epoch: 5}})
+	_, err := n.Confirm(n.session, &agentpb.ConfirmRequest{Copy: &agentpb.Copy{Shard: 3, Slot: 3, Epoch: 5}})
 	n.want(codes.OK, err)
 	n.leads(true)
 	n.lend(future, 0)

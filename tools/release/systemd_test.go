@@ -84,10 +84,10 @@ func TestUnderSystemd(t *testing.T) {
 	m.awaitProperty("SubState=failed")
 	m.run("chmod -R u+w /var/lib/cairn")
 
-	// Up to version 0.2, a drop-in ran the node as postgres, and the node started the agent. That still works.
+	// At first, a drop-in runs the node as postgres, and the node starts the agent.
 	m.configurePostgres()
 	m.run(`mkdir /etc/systemd/system/cairn.service.d
-		chmod 644 /etc/cairn/postgres.yaml # as the page of that version said
+		chmod 644 /etc/cairn/postgres.yaml
 		printf '[Service]\nUser=postgres\nStateDirectory=cairn-postgres\nMemoryDenyWriteExecute=no\n' \
 			>/etc/systemd/system/cairn.service.d/postgres.conf
 		echo CAIRN_TOKEN=$(cairn token create --bootstrap) >>/etc/default/cairn
@@ -102,7 +102,11 @@ func TestUnderSystemd(t *testing.T) {
 	m.restartNodeAlone()
 	m.run("cairn-postgres reload /etc/cairn/postgres.yaml") // the agent needs its /tmp for that
 
-	m.run(guideBlock(t, packagePage, "Separate the users of an older installation"))
+	m.run(`systemctl stop cairn
+		cairn-postgres stop /etc/cairn/postgres.yaml
+		rm /etc/systemd/system/cairn.service.d/postgres.conf
+		systemctl daemon-reload
+		systemctl enable --now cairn-postgres cairn`)
 	m.checkModule("/usr/lib/cairn/" + current + "/")
 	m.checkAttacks(current, false)
 	m.restartNodeAlone()
