@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node/store"
 )
@@ -24,7 +25,7 @@ type badAgent struct {
 }
 
 func (a *badAgent) Attach(ctx context.Context, _ *agentpb.AttachRequest) (*agentpb.AttachResponse, error) {
-	resp := &agentpb.AttachResponse{Version: 1, Now: uint64(store.Now())}
+	resp := &agentpb.AttachResponse{Version: agentwire.Version, Now: uint64(store.Now())}
 	select {
 	case change := <-a.answers:
 		change(resp)
@@ -77,7 +78,7 @@ func TestBadAgent(t *testing.T) {
 		want   string
 	}{
 		{nil, "no answer within 1s"},
-		{func(r *agentpb.AttachResponse) { r.Version = 2 }, "protocol version 2"},
+		{func(r *agentpb.AttachResponse) { r.Version = 1 }, "protocol version 1"},
 		{func(r *agentpb.AttachResponse) { r.Now = 1 }, "time namespace"},
 		{func(*agentpb.AttachResponse) {}, "no answer within"},
 	} {
