@@ -15,7 +15,7 @@ if [ $# != 3 ]; then
 fi
 declare -A suites=([postgres]=trixie [valkey]=forky)
 database=$1 release=$2 archive=$3 suite=${DEBIAN_SUITE:-${suites[$1]}}
-containerfile=$(dirname "$0")/../../deploy/$database-image/Containerfile
+containerfile=$(dirname "$0")/../../agents/$database/Containerfile
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -90,7 +90,7 @@ step_postgres() {
 		if is_pushed "cairn-postgres:$version-$major"; then continue; fi
 		for deb in "$files"/cairn_*.deb; do
 			arch=$(dpkg-deb --field "$deb" Architecture)
-			buildah build --file deploy/postgres-image/Containerfile --manifest "list-$major" --platform "linux/$arch" \
+			buildah build --file agents/postgres/Containerfile --manifest "list-$major" --platform "linux/$arch" \
 				--build-arg "POSTGRES=$major" ${POSTGRES_BASE:+--build-arg "BASE=$POSTGRES_BASE"} "$files"
 		done
 		push "list-$major" cairn-postgres "$version-$major"
@@ -103,7 +103,7 @@ step_valkey() {
 	if is_pushed "cairn-valkey:$version"; then return; fi
 	for deb in "$files"/cairn_*.deb; do
 		arch=$(dpkg-deb --field "$deb" Architecture)
-		buildah build --file deploy/valkey-image/Containerfile --manifest list-valkey --platform "linux/$arch" \
+		buildah build --file agents/valkey/Containerfile --manifest list-valkey --platform "linux/$arch" \
 			${VALKEY_BASE:+--build-arg "BASE=$VALKEY_BASE"} "$files"
 	done
 	push list-valkey cairn-valkey "$version"
