@@ -13,10 +13,12 @@ import (
 
 	"go.yaml.in/yaml/v3"
 	apps "k8s.io/api/apps/v1"
-	core "k8s.io/api/core/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 
+	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/agents/valkey"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 // These tests read the golden files of the chart. .ci/chart checks that Helm produces those files.
@@ -42,6 +44,15 @@ func readFile(t *testing.T, path string) []byte {
 	return data
 }
 
+func shippedDatabases() map[string]database {
+	all := map[string]database{}
+	for _, p := range []profile.Profile{postgres.Profile(), valkey.Profile()} {
+		p.EnsureDefaults()
+		all[p.Name] = database{p}
+	}
+	return all
+}
+
 // A chart can read only its own files, so it has copies.
 func TestGeneratedFilesOfChartAreCurrent(t *testing.T) {
 	var schema, declaration fields
@@ -51,10 +62,16 @@ func TestGeneratedFilesOfChartAreCurrent(t *testing.T) {
 	schema["properties"].(fields)["cluster"] = declaration
 	encoded, err := json.MarshalIndent(schema, "", "  ")
 	must(t, err)
-	for path, want := range map[string][]byte{
+	files := map[string][]byte{
 		chartDir + "values.schema.json": append(encoded, '\n'),
 		chartDir + "files/alerts.yaml":  readFile(t, deployDir+"monitoring/alerts.yaml"),
-	} {
+	}
+	for name, db := range shippedDatabases() {
+		text, err := yaml.Marshal(db.Profile)
+		must(t, err)
+		files[chartDir+"files/profiles/"+name+".yaml"] = text
+	}
+	for path, want := range files {
 		if *rewrite {
 			must(t, os.WriteFile(path, want, 0o644))
 		}
@@ -72,9 +89,10 @@ func TestChartHasVersionOfRelease(t *testing.T) {
 	}
 }
 
-// goldenObjects returns the objects of a kind in all golden files. It decodes them as strictly as Kubernetes does.
-func goldenObjects[T any](t *testing.T, kind string) (all []T) {
-	paths, _ := filepath.Glob("testdata/*.golden") // the pattern is valid
+// goldenObjects returns the objects of a kind in the golden files that match a pattern. It decodes them as strictly as
+// Kubernetes does.
+func goldenObjects[T any](t *testing.T, pattern, kind string) (all []T) {
+	paths, _ := filepath.Glob("testdata/" + pattern + ".golden") // the pattern is valid
 	for _, path := range paths {
 		for document := range strings.SplitSeq(string(readFile(t, path)), "\n---\n") {
 			var object fields
@@ -93,47 +111,29 @@ func goldenObjects[T any](t *testing.T, kind string) (all []T) {
 	return all
 }
 
-func TestValuesOfChartAreUnderstood(t *testing.T) {
-	for _, c := range goldenObjects[core.ConfigMap](t, "ConfigMap") {
-		decoder := yaml.NewDecoder(strings.NewReader(c.Data[valuesKey]))
-		decoder.KnownFields(true)
-		var v values
-		must(t, decoder.Decode(&v))
-		if v.Database != "" && !slices.Contains(v.Passwords, v.Database) {
-			t.Errorf("got the passwords %v, want one for the owner of %s", v.Passwords, v.Database)
-		}
-		empty, err := withoutObjects(c.Data[declarationKey])
-		must(t, err)
-		if strings.Contains(empty, "roles") || !strings.Contains(empty, "version: 1") {
-			t.Errorf("got the declaration\n%s\nwant one without roles", empty)
-		}
-	}
-}
-
-// The chart and the table in database.go must name the same paths and ports.
-func TestChartAgreesWithDatabases(t *testing.T) {
+// The chart and database.go must name the same paths and ports.
+func TestChartAgreesWithProfiles(t *testing.T) {
 	seen := map[string]bool{}
-	for _, set := range goldenObjects[apps.StatefulSet](t, "StatefulSet") {
+	for _, set := range goldenObjects[apps.StatefulSet](t, "*", "StatefulSet") {
 		spec, name := set.Spec.Template.Spec, ""
 		for _, variable := range spec.InitContainers[0].Env {
 			if variable.Name == "DATABASE" {
 				name = variable.Value
 			}
 		}
-		db, err := databaseNamed(name)
-		must(t, err)
+		db := shippedDatabases()[name]
 		seen[name] = true
 		if !db.exists() {
 			continue
 		}
-		agent := fmt.Sprintf("--agent=group=%s,socket=%s/agent.sock,endpoint=%s:%s",
-			db.group, db.agentDir(), "$(POD).shop-nodes.db.svc.cluster.local", db.port)
+		agent := fmt.Sprintf("--agent=group=%s,socket=%s/agent.sock,endpoint=%s:%d",
+			db.Group, db.agentDir(), "$(POD).shop-nodes.db.svc.cluster.local", db.Port)
 		if got := spec.Containers[0].Command; !slices.Contains(got, agent) {
 			t.Errorf("got the command %v, want %s in it", got, agent)
 		}
 		c := spec.Containers[1]
 		got := fmt.Sprint(c.Name, " ", c.Ports[0].ContainerPort, c.Ports[1].ContainerPort)
-		if want := db.name + " " + db.port + " " + db.httpPort; got != want {
+		if want := fmt.Sprint(db.Name, " ", db.Port, db.HTTPPort); got != want {
 			t.Errorf("got the container and ports %s, want %s", got, want)
 		}
 	}
@@ -149,7 +149,7 @@ func TestOnlySidecarAndInitHaveTokenAndDatabaseHasNoStore(t *testing.T) {
 		"valkey":   {"account", "store", "run"},
 		"sidecar":  {"data"},
 	}
-	for _, set := range goldenObjects[apps.StatefulSet](t, "StatefulSet") {
+	for _, set := range goldenObjects[apps.StatefulSet](t, "*", "StatefulSet") {
 		spec := set.Spec.Template.Spec
 		if *spec.AutomountServiceAccountToken || spec.ShareProcessNamespace != nil {
 			t.Error("the containers are not separated")

@@ -1,123 +1,154 @@
 package main
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"net"
-	"net/url"
+	"os"
+	"os/exec"
+	"slices"
 	"strconv"
+	"time"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
+	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
+	"github.com/cairndb/cairn/internal/provision"
+	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
-// database has all that differs between the databases of the chart. Its zero value stands for a cluster without one.
-type database struct {
-	name           string // of the storage, and of the agent's container, file and directory
-	group          string
-	port, httpPort string
+// database is the profile of the agent in this image. Its zero value stands for a cluster without a database.
+type database struct{ profile.Profile }
 
-	// agentKeys returns the keys of the agent's file that only this database has.
-	agentKeys func(*podInit) (fields, error)
-	// connection returns the keys of the application's Secret. host returns the name of the Service with a suffix.
-	connection func(user, password string, host func(suffix string) string) map[string]string
+// restoreValues say where the first data comes from. See restore in the chart's values.yaml.
+type restoreValues struct {
+	URL      string `yaml:"url"`  // empty: the database starts empty
+	Time     string `yaml:"time"` // in RFC 3339; empty: the end of the archive
+	TakeOver bool   `yaml:"takeOver"`
 }
 
-const (
-	postgresPort = "5432"
-	valkeyPort   = "6379"
-	valkeyGroup  = "valkey"
-	sentinelPort = "26379"
-)
-
-// databaseNamed returns the database for the value of $DATABASE.
-func databaseNamed(name string) (database, error) {
-	db, ok := map[string]database{
-		"":         {},
-		"postgres": {name, "pg", postgresPort, "8008", postgresAgentKeys, postgresConnection},
-		"valkey":   {name, valkeyGroup, valkeyPort, "8009", valkeyAgentKeys, valkeyConnection},
-	}[name]
-	if !ok {
-		return db, fmt.Errorf("$DATABASE: this version of cairn-kube does not know %s", name)
+// loadDatabase asks the agent that $DATABASE names for its profile.
+func loadDatabase(ctx context.Context, name string) (db database, err error) {
+	if name == "" {
+		return db, nil
+	}
+	agent := exec.CommandContext(ctx, "cairn-"+name, "profile")
+	agent.Stderr = os.Stderr
+	text, err := agent.Output()
+	if err == nil {
+		db.Profile, err = profile.Parse(text)
+	}
+	if err != nil {
+		return db, fmt.Errorf("%s: %w: choose an image that has this agent", agent, err)
 	}
 	return db, nil
 }
 
-func (d database) exists() bool { return d.name != "" }
+func (d database) exists() bool { return d.Name != "" }
 
-func (d database) agentFile() string { return "/etc/cairn/" + d.name + ".yaml" }
+func (d database) agentFile() string { return "/etc/cairn/" + d.Name + ".yaml" }
 
 // agentDir is empty, and thus does not exist, in a cluster without a database.
 func (d database) agentDir() string {
 	if !d.exists() {
 		return ""
 	}
-	return dataVolume + "/" + d.name
+	return dataVolume + "/" + d.Name
 }
 
-func postgresAgentKeys(p *podInit) (fields, error) {
-	file := fields{"parameters": fields{"listen_addresses": "*"}} // kubectl port-forward connects to localhost
-	if p.hasWAL {
-		file["wal_directory"] = walVolume
+// declarationOf returns the user's declaration, with the profile's first one as its defaults. The group is a part of
+// that file, and is nil without a database.
+func (d database) declarationOf(v *values) (*declaration.File, *declaration.Group, error) {
+	file, err := declaration.Parse("cluster", v.Declaration)
+	if err != nil || !d.exists() {
+		return file, nil, err
 	}
-	if p.backup == "" {
-		return file, nil
+	i := slices.IndexFunc(file.Groups, func(g declaration.Group) bool { return g.Name == d.Group })
+	if i < 0 {
+		i = len(file.Groups)
+		file.Groups = append(file.Groups, declaration.Group{Name: d.Group})
 	}
-	repository, err := pgurl.ParseRepository(p.backup)
+	group := &file.Groups[i]
+	defaults, err := d.firstGroup(v)
 	if err != nil {
-		return nil, fmt.Errorf("backup.url: %w", err)
+		return nil, nil, err
 	}
-	options := repository.Options(func(name string) string { return "${secret:" + name + "}" })
-	if p.backupCA != "" {
-		options["repo1-storage-ca-file"] = p.backupCA
+	ours, hasOurs := defaults.Settings["names"].([]any)
+	if theirs, ok := group.Settings["names"].([]any); ok && hasOurs { // the Services must stay in the certificates
+		group.Settings["names"] = slices.Concat(theirs, ours)
 	}
-	file["backup"] = fields{"pgbackrest": options}
-	return file, nil
+	group.SetDefaults(defaults)
+	declared := group.Passwords()
+	for path, secret := range defaults.Passwords() {
+		if secret == v.App && declared[path] != secret {
+			return nil, nil, fmt.Errorf("the password of %s is the key %[1]s of existingSecret: do not declare another",
+				v.App)
+		}
+	}
+	return file, group, nil
 }
 
-// postgresConnection returns libpq's variables, and two URLs.
-func postgresConnection(user, password string, host func(string) string) map[string]string {
-	url := func(suffix string) string {
-		return pgurl.Primary{
-			User:           user,
-			Database:       user,
-			Password:       password,
-			VirtualAddress: net.JoinHostPort(host(suffix), postgresPort),
-			RootsFile:      clientRootsFile,
-		}.URL()
+func (d database) firstGroup(v *values) (*declaration.Group, error) {
+	layout := declaration.Layout{Replicas: decide.Founders, Backups: v.Backup != ""}
+	text, err := declaration.First(d.Profile, profile.Values{App: v.App, Clients: "all", Names: v.Names}, layout)
+	if err != nil {
+		return nil, err
 	}
-	return map[string]string{
-		"PGHOST":        host(primarySuffix),
-		"PGDATABASE":    user,
-		"PGUSER":        user,
-		"PGPASSWORD":    password,
-		"PGSSLMODE":     "verify-full",
-		"PGSSLROOTCERT": clientRootsFile,
-		"DATABASE_URL":  url(primarySuffix),
-		"STANDBY_URL":   url(standbySuffix),
+	file, err := declaration.Parse("the profile of "+d.Name, text)
+	if err != nil {
+		return nil, err
 	}
+	group := &file.Groups[0]
+	if d.Backups && !layout.Backups { // backup.url may have been removed
+		group.Policy["full_backups"], group.Policy["incremental_backups"] = "default", "default"
+	}
+	return group, nil
 }
 
-func valkeyAgentKeys(p *podInit) (fields, error) {
-	return fields{
-		"sentinel": ":" + sentinelPort,
-		"parameters": fields{
-			"bind": "* -::*", // kubectl port-forward connects to localhost
-			// A snapshot may need a second copy of each page, and the kernel kills a container that exceeds its limit.
-			"maxmemory": strconv.FormatInt(p.memory/2, 10),
-		},
-	}, nil
+// variables returns the keys of the application's Secret. host returns the name of the Service with a suffix.
+func (d database) variables(app, password string, host func(suffix string) string) (map[string]string, error) {
+	address := func(suffix string, port int) string { return net.JoinHostPort(host(suffix), strconv.Itoa(port)) }
+	v := profile.Values{
+		App:       app,
+		Password:  password,
+		RootsFile: clientRootsFile,
+		Primary:   address(primarySuffix, d.Port),
+		Standbys:  address(standbySuffix, d.Port),
+		Addresses: map[string][]string{},
+	}
+	for name, port := range d.Ports {
+		v.Addresses[name] = []string{address("-"+name, port)}
+	}
+	variables := map[string]string{}
+	for name, template := range d.Pod.Variables {
+		value, err := v.Expand(template)
+		if err != nil {
+			return nil, err
+		}
+		variables[name] = value
+	}
+	return variables, nil
 }
 
-func valkeyConnection(user, password string, host func(string) string) map[string]string {
-	url := func(suffix string) string {
-		return fmt.Sprintf("rediss://%s@%s:%s", url.UserPassword(user, password), host(suffix), valkeyPort)
+// request returns the restore that the values ask for, or nil. The chart has checked that they agree with each other.
+func (r restoreValues) request() (_ *provision.Restore, err error) {
+	if r.URL == "" {
+		return nil, nil
 	}
-	return map[string]string{
-		"VALKEY_HOST":          host(primarySuffix),
-		"VALKEY_USER":          user,
-		"VALKEY_PASSWORD":      password,
-		"VALKEY_URL":           url(primarySuffix),
-		"VALKEY_REPLICA_URL":   url(standbySuffix),
-		"VALKEY_SENTINEL":      net.JoinHostPort(host(sentinelSuffix), sentinelPort),
-		"VALKEY_SENTINEL_NAME": valkeyGroup,
+	restore := &provision.Restore{TakeOver: r.TakeOver}
+	if r.Time != "" {
+		restore.Time, err = time.Parse(time.RFC3339, r.Time)
 	}
+	if err != nil {
+		return nil, errors.New("restore.time: want a time with its zone, such as 2026-03-01T14:05:00Z")
+	}
+	return restore, nil
+}
+
+// original returns the repository that a clone only reads, or "" if the values ask for no clone.
+func (r restoreValues) original() string {
+	if r.TakeOver {
+		return ""
+	}
+	return r.URL
 }

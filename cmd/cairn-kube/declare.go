@@ -3,21 +3,14 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
-	"maps"
-	"os"
-	"slices"
+	"log/slog"
 	"strings"
 	"sync"
 	"sync/atomic"
 
-	"go.yaml.in/yaml/v3"
-	"google.golang.org/grpc/status"
-
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
-	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/internal/provision"
 )
 
 // declare applies the declaration once for each change of it, in the background. Like cairn apply, it does not undo
@@ -32,11 +25,13 @@ func (m *manager) declare(ctx context.Context, s *snapshot, w *wanted) error {
 	case len(s.pods.Outdated()) > 0 || s.state.Restart != nil: // the declaration may need what the new image has
 		s.state.Declaration = decide.Outcome{About: w.digest, Phase: decide.Waiting, Reason: "some pods are outdated"}
 	case m.declaring == nil:
-		m.declaring = startDeclaration(m.lifetime, m.node, m.db.group, w, s.state.Provisioned)
+		m.declaring = m.startProvisioning(s, w)
 	default:
 		s.state.Declaration = *m.declaring.outcome.Load()
-		s.state.Provisioned = s.state.Provisioned || m.declaring.provisioned.Load()
-		if m.declaring.applied.Load() {
+		if m.declaring.isCreated.Load() && !s.state.Provisioned {
+			s.state.Provisioned, s.state.Original = true, w.Restore.original()
+		}
+		if m.declaring.isApplied.Load() {
 			s.state.Applied = w.digest
 		}
 	}
@@ -55,72 +50,81 @@ func (m *manager) stopDeclaring() {
 	}
 }
 
-// declaration applies one version of the release. Each of its steps can be repeated, also by another manager.
-type declaration struct {
+// provisioning applies one version of the release. It can be repeated, also by another manager.
+type provisioning struct {
 	*wanted
-	node  *localNode
-	group string
+	cancel  context.CancelFunc
+	running sync.WaitGroup
+	outcome atomic.Pointer[decide.Outcome]
 
-	cancel      context.CancelFunc
-	running     sync.WaitGroup
-	outcome     atomic.Pointer[decide.Outcome]
-	provisioned atomic.Bool // see decide.State
-	applied     atomic.Bool // only the first backup may be left
+	isCreated atomic.Bool // see decide.State.Provisioned
+	isApplied atomic.Bool // only the first backup may be left
 }
 
-func startDeclaration(ctx context.Context, node *localNode, group string, w *wanted, provisioned bool) *declaration {
-	d := &declaration{wanted: w, node: node, group: group}
-	d.provisioned.Store(provisioned)
-	d.progress("applying the declaration")
-	ctx, d.cancel = context.WithCancel(ctx)
-	d.running.Go(func() {
+func (m *manager) startProvisioning(s *snapshot, w *wanted) *provisioning {
+	p := &provisioning{wanted: w}
+	p.report("applying the declaration")
+	provisioner := provision.New(provision.Config{
+		Conn:   m.node.conn,
+		Author: m.pod,
+		Gates:  w.gates(),
+		Names:  s.withNames,
+		Report: p.report,
+	})
+	ctx, cancel := context.WithCancel(m.lifetime)
+	p.cancel = cancel
+	p.running.Go(func() {
 		attempts := 0
 		err := poll(ctx, declarePause, func(ctx context.Context) error {
 			attempts++
-			err := d.attempt(ctx)
-			if err != nil && attempts == declareAttempts {
+			err := p.attempt(ctx, provisioner, m.db)
+			_, isInvalid := errors.AsType[*provision.InvalidError](err)
+			_, hasFailed := errors.AsType[*provision.FailedError](err)
+			if isInvalid || hasFailed || err != nil && attempts == declareAttempts {
 				return refusal{err}
 			}
 			return err
 		})
 		if err != nil {
-			d.outcome.Store(&decide.Outcome{About: d.digest, Phase: decide.Failed, Reason: err.Error()})
+			p.outcome.Store(&decide.Outcome{About: p.digest, Phase: decide.Failed, Reason: err.Error()})
 		} else {
-			d.outcome.Store(&decide.Outcome{About: d.digest, Phase: decide.Done})
+			p.outcome.Store(&decide.Outcome{About: p.digest, Phase: decide.Done})
 		}
 	})
-	return d
+	return p
 }
 
-func (d *declaration) progress(reason string) {
-	d.outcome.Store(&decide.Outcome{About: d.digest, Phase: decide.Waiting, Reason: reason})
+func (p *provisioning) report(line string) {
+	slog.Info("provisioning", "progress", line)
+	p.outcome.Store(&decide.Outcome{About: p.digest, Phase: decide.Waiting, Reason: line})
 }
 
-func (d *declaration) attempt(ctx context.Context) error {
-	for _, name := range slices.Sorted(maps.Keys(d.secrets)) {
-		req := &clusterpb.SetSecretRequest{Group: d.group, Name: name, Value: d.secret(name)}
-		if _, err := d.node.vault.SetSecret(ctx, req); err != nil {
-			return fmt.Errorf("the secret %s: %s", name, status.Convert(err).Message())
-		}
+func (p *provisioning) attempt(ctx context.Context, provisioner *provision.Provisioner, db database) error {
+	file, _, declarationErr := db.declarationOf(&p.values)
+	restore, restoreErr := p.Restore.request()
+	if err := errors.Join(declarationErr, restoreErr); err != nil {
+		return refusal{err}
 	}
-	if d.Backup != "" && !d.provisioned.Load() {
-		if err := d.provision(ctx); err != nil {
-			return err
-		}
-	}
-	d.provisioned.Store(true)
-	if err := d.apply(ctx, d.declaration); err != nil {
+	if !db.exists() {
+		_, err := provisioner.Apply(ctx, file, provision.ApplyOptions{})
 		return err
 	}
-	d.applied.Store(true)
-	if d.Backup == "" {
-		return nil
+	secrets := map[string]string{}
+	for name := range p.secrets {
+		secrets[name] = p.secret(name)
 	}
-	own, _, err := d.listBackups(ctx)
-	if err != nil || own > 0 {
-		return err
-	}
-	_, err = runCairn(ctx, d.progress, "shard", "backup", "create", d.group, "--wait")
+	_, err := provisioner.Provision(ctx, provision.Database{
+		Group:         db.Group,
+		File:          file,
+		Secrets:       secrets,
+		HasRepository: p.Backup != "",
+		Restore:       restore,
+		Reached: func(stage provision.Stage) error {
+			p.isCreated.Store(true)
+			p.isApplied.Store(stage == provision.Applied)
+			return nil
+		},
+	})
 	return err
 }
 
@@ -129,106 +133,10 @@ func (w *wanted) secret(name string) string {
 	return strings.TrimRight(string(w.secrets[name]), "\r\n")
 }
 
-// provision creates the group without its roles, so that no client can use the empty database. It then replaces that
-// database by the one in the repository, or makes sure that there is none.
-func (d *declaration) provision(ctx context.Context) error {
-	empty, err := withoutObjects(d.declaration)
-	if err != nil {
-		return refusal{err}
+// gates returns the policy for the rollouts of new pods and of new settings.
+func (w *wanted) gates() *metapb.RolloutPolicy {
+	return &metapb.RolloutPolicy{
+		BakeMillis:     uint64(w.Bake.Milliseconds()),
+		DeadlineMillis: uint64(w.Deadline.Milliseconds()),
 	}
-	if err := d.apply(ctx, empty); err != nil {
-		return err
-	}
-	if err := d.awaitRestore(ctx); err != nil {
-		return err
-	}
-	if err := poll(ctx, refreshInterval, d.checkCopies); err != nil {
-		return err
-	}
-	own, foreign, err := d.listBackups(ctx)
-	switch {
-	case err != nil || own > 0:
-		return err
-	case !d.Restore && foreign > 0:
-		return refusef("backup.url has the backups of another database: " +
-			"choose another path, or restore that database with backup.restore=true")
-	case !d.Restore:
-		return nil
-	case foreign == 0:
-		return refusef("backup.restore is set, but backup.url has no backups")
-	}
-	_, err = runCairn(ctx, d.progress,
-		"shard", "restore", d.group, "--latest", "--option", "take-over-repository=true", "--wait")
-	return err
-}
-
-// awaitRestore waits for a restore that an earlier attempt has started.
-func (d *declaration) awaitRestore(ctx context.Context) error {
-	active, err := d.node.ListOperations(ctx, &clusterpb.ListOperationsRequest{})
-	for _, op := range active.GetOperations() {
-		if op.Kind == metapb.OperationKind_OPERATION_KIND_REPLACE {
-			_, err = runCairn(ctx, d.progress, "op", "show", fmt.Sprint(op.OpId), "--wait")
-		}
-	}
-	return err
-}
-
-// checkCopies fails until every copy has its data. A copy without data takes any backup for its own.
-func (d *declaration) checkCopies(ctx context.Context) error {
-	d.progress("the copies are being created")
-	resp, err := d.node.ListShards(ctx, &clusterpb.ListShardsRequest{Group: d.group, Limit: 1})
-	if err != nil {
-		return err
-	}
-	for _, st := range resp.Shards {
-		for _, r := range st.Descriptor_.GetReplicas() {
-			isWhole := func(c *clusterpb.CopyStatus) bool { return c.NodeId == r.NodeId && c.Whole }
-			if r.Kind != desc.Witness && !slices.ContainsFunc(st.Copies, isWhole) {
-				return errors.New("a copy has no data yet")
-			}
-		}
-		if slices.ContainsFunc(st.Copies, (*clusterpb.CopyStatus).GetServes) {
-			return nil
-		}
-	}
-	return errors.New("the database has no primary yet")
-}
-
-// listBackups counts the backups of the shard's present database, and the others in the repository.
-func (d *declaration) listBackups(ctx context.Context) (own, foreign int, _ error) {
-	resp, err := d.node.ListBackups(ctx, &clusterpb.ListBackupsRequest{Group: d.group})
-	if err != nil {
-		return 0, 0, fmt.Errorf("cannot read backup.url: %s", status.Convert(err).Message())
-	}
-	for _, b := range resp.Backups {
-		if b.Outdated {
-			foreign++
-		}
-	}
-	return len(resp.Backups) - foreign, foreign, nil
-}
-
-func (d *declaration) apply(ctx context.Context, text string) error {
-	const path = runDir + "/" + declarationKey
-	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-		return err
-	}
-	_, err := runCairn(ctx, d.progress,
-		"apply", "-f", path, "--bake", d.Bake.String(), "--deadline", d.Deadline.String())
-	return err
-}
-
-func withoutObjects(declaration string) (string, error) {
-	var file struct {
-		Groups map[string]fields `yaml:"groups"`
-		Rest   fields            `yaml:",inline"`
-	}
-	if err := yaml.Unmarshal([]byte(declaration), &file); err != nil {
-		return "", err
-	}
-	for _, g := range file.Groups {
-		delete(g, "objects")
-	}
-	text, err := yaml.Marshal(file)
-	return string(text), err
 }

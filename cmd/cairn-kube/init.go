@@ -7,8 +7,10 @@ import (
 	"io/fs"
 	"log/slog"
 	"net"
+	"net/url"
 	"os"
 	"path/filepath"
+	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -17,6 +19,7 @@ import (
 
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 const (
@@ -40,7 +43,8 @@ type podInit struct {
 	machine  string // of which the zone is read; empty: the node has no locality
 	host     string // the DNS name of this pod
 	memory   int64  // the limit of the database's container, in bytes
-	backup   string
+	backup   string // the URL of the repository that the agent writes
+	original string // that of the repository that it only reads
 	backupCA string
 	hasWAL   bool
 
@@ -54,8 +58,9 @@ func newInit() *cobra.Command {
 	p := &podInit{began: time.Now()}
 	c.Flags().StringVar(&p.machine, "zone-of", "", "give the node the zone of the Kubernetes node `NAME`")
 	c.Flags().StringVar(&p.host, "host", "", "the DNS `NAME` of this pod")
-	c.Flags().Int64Var(&p.memory, "memory", 0, "size Valkey for a container with this many `BYTES`")
+	c.Flags().Int64Var(&p.memory, "memory", 0, "size the database for a container with this many `BYTES`")
 	c.Flags().StringVar(&p.backup, "backup", "", "keep the backups at `URL`")
+	c.Flags().StringVar(&p.original, "restore-from", "", "only read the backups at `URL`, for a clone")
 	c.Flags().StringVar(&p.backupCA, "backup-ca", "", "verify the object store with the CAs in `FILE`")
 	c.Flags().BoolVar(&p.hasWAL, "wal", false, "keep the WAL on its own volume")
 	return withRelease(c, func(ctx context.Context, r *release) error {
@@ -177,14 +182,45 @@ func (p *podInit) checkWALVolume() error {
 }
 
 func (p *podInit) writeAgentFile() error {
-	file, err := p.db.agentKeys(p)
+	file, err := p.agentKeys()
 	if err != nil {
 		return err
 	}
-	file["directory"] = p.db.agentDir()
-	file["listen"] = net.JoinHostPort(p.host, p.db.port)
-	file["http"] = ":" + p.db.httpPort
 	return writeYAML(p.db.agentFile(), file)
+}
+
+// agentKeys returns the content of the agent's file.
+func (p *podInit) agentKeys() (fields, error) {
+	text, err := profile.Values{Memory: p.memory}.Expand(p.db.Pod.File)
+	file := fields{}
+	if err := errors.Join(err, yaml.Unmarshal([]byte(text), &file)); err != nil {
+		return nil, fmt.Errorf("the profile of %s: %w", p.db.Name, err)
+	}
+	file["directory"] = p.db.agentDir()
+	file["listen"] = net.JoinHostPort(p.host, strconv.Itoa(p.db.Port))
+	file["http"] = fmt.Sprint(":", p.db.HTTPPort)
+	for key, port := range p.db.Ports {
+		file[key] = fmt.Sprint(":", port)
+	}
+	if p.hasWAL {
+		file[p.db.Pod.WALKey] = walVolume
+	}
+	for key, repository := range map[string]string{"backup": p.backup, "restore_from": p.original} {
+		if repository == "" {
+			continue
+		}
+		u, err := url.Parse(repository)
+		if err != nil {
+			return nil, err
+		}
+		if p.backupCA != "" {
+			query := u.Query()
+			query.Set("ca", p.backupCA)
+			u.RawQuery = query.Encode()
+		}
+		file[key] = fields{"url": u.String()}
+	}
+	return file, nil
 }
 
 // setAside renames a directory, if it exists. Only an operator deletes the result.

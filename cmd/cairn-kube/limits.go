@@ -24,6 +24,9 @@ const (
 	// restartWait is how long a stopped node waits for the deletion of its pod. After that it serves again, because the
 	// API server may stay down.
 	restartWait = time.Minute
+	// clientLifetime is that of a client's certificate. The manager renews it after half of that, which leaves the
+	// client months to load the new one.
+	clientLifetime = 365 * 24 * time.Hour
 	// The declaration has failed after declareAttempts attempts. With the pause between them, they outlast a failover.
 	declareAttempts = 5
 	declarePause    = 5 * time.Second

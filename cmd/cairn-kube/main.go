@@ -1,12 +1,12 @@
 // Command cairn-kube connects Cairn with Kubernetes. The Helm chart in deploy/chart runs it, and
 // docs/rfc/0049-kubernetes.md describes its design. The package internal/decide makes the decisions.
 //
-//	database.go  what differs between PostgreSQL and Valkey
+//	database.go  the declaration and the application's variables, from the agent's profile
 //	init.go      the init container, which prepares the volumes and the settings of a pod
 //	sidecar.go   the sidecar: readiness, and the replacement of its pod
 //	routing.go   the sidecar: the Service of the primary, and the label of the pod
 //	manager.go   the sidecar beside the leader of sys: joins, scaling and rollouts
-//	declare.go   that sidecar: the declaration, the restore and the first backup
+//	declare.go   that sidecar: runs internal/provision in the background
 //	publish.go   that sidecar: the Secrets of clients
 //	prepare.go   the Job before a Helm command
 //	wait.go      the Job after a Helm command
@@ -65,7 +65,7 @@ the kind of database, if there is one, from $DATABASE.`,
 func withRelease(c *cobra.Command, run func(context.Context, *release) error) *cobra.Command {
 	c.Args = cobra.NoArgs
 	c.RunE = func(c *cobra.Command, _ []string) error {
-		r, err := openRelease()
+		r, err := openRelease(c.Context())
 		if err != nil {
 			return err
 		}

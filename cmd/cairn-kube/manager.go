@@ -30,7 +30,7 @@ type manager struct {
 
 	admitted   decide.Pod // the last pod that got a token
 	admittedAt time.Time
-	declaring  *declaration // nil: none has started
+	declaring  *provisioning // nil: none has started
 }
 
 // snapshot is what one step of the manager has read. The step changes state, and stores it at its end.
@@ -57,8 +57,9 @@ func (m *manager) step(ctx context.Context) error {
 	switch {
 	case err != nil:
 		return err
-	case s.state.Cluster == "":
-		return m.recordCluster(ctx, s.state, self.Cluster)
+	case s.state.Cluster == "": // the ID is stored before the cluster gets any data
+		s.state.Cluster = self.Cluster
+		return m.writeState(ctx, s.state)
 	case s.state.Cluster != self.Cluster:
 		return fmt.Errorf("this node belongs to cluster %s, but the ConfigMap %s names cluster %s",
 			self.Cluster, s.state.object.Name, s.state.Cluster)
@@ -74,19 +75,6 @@ func (m *manager) step(ctx context.Context) error {
 		errs = append(errs, m.rollOut(ctx, s, w), m.declare(ctx, s, w))
 	}
 	return errors.Join(append(errs, err, m.writeState(ctx, s.state))...)
-}
-
-// recordCluster stores the ID of the cluster, before the cluster gets any data.
-func (m *manager) recordCluster(ctx context.Context, s storedState, cluster string) error {
-	keyspaces, err := m.node.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
-	if err != nil {
-		return err
-	}
-	s.Cluster = cluster
-	// The state of a running database was lost. Nothing may restore over that database.
-	isDatabase := func(k *metapb.KeyspaceRecord) bool { return k.Name == m.db.group }
-	s.Provisioned = slices.ContainsFunc(keyspaces.Keyspaces, isDatabase)
-	return m.writeState(ctx, s)
 }
 
 // admit gives a join token to one pod at a time.
@@ -186,12 +174,9 @@ func (m *manager) rollOut(ctx context.Context, s *snapshot, w *wanted) error {
 	}
 	s.state.Restart = planned
 	restart := &metapb.Rollout{
-		Kind:  metapb.RolloutKind_ROLLOUT_KIND_RESTART,
-		Scope: []uint64{step.Restart},
-		Policy: &metapb.RolloutPolicy{
-			BakeMillis:     uint64(w.Bake.Milliseconds()),
-			DeadlineMillis: uint64(w.Deadline.Milliseconds()),
-		},
+		Kind:   metapb.RolloutKind_ROLLOUT_KIND_RESTART,
+		Scope:  []uint64{step.Restart},
+		Policy: w.gates(),
 	}
 	_, err = m.node.StartOperation(ctx, &clusterpb.StartOperationRequest{
 		Operation: &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: restart},

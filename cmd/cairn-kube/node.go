@@ -8,11 +8,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
-	"os/exec"
-	"strings"
-	"syscall"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
@@ -29,6 +24,7 @@ const adminSocket = storeDir + "/admin.sock"
 // localNode is the Cairn node of this pod. It is safe for concurrent use.
 type localNode struct {
 	clusterpb.ClusterClient
+	conn  *grpc.ClientConn
 	trust clusterpb.TrustClient
 	vault clusterpb.VaultClient
 	http  *http.Client
@@ -48,6 +44,7 @@ func dialNode() (*localNode, error) {
 	}
 	return &localNode{
 		ClusterClient: clusterpb.NewClusterClient(conn),
+		conn:          conn,
 		trust:         clusterpb.NewTrustClient(conn),
 		vault:         clusterpb.NewVaultClient(conn),
 		http:          &http.Client{Transport: &http.Transport{DialContext: dialSocket}},
@@ -92,44 +89,4 @@ func httpGet(ctx context.Context, c *http.Client, url string) ([]byte, error) {
 		err = fmt.Errorf("%s: %s", url, bytes.TrimSpace(body))
 	}
 	return body, err
-}
-
-// The exit codes of cairn that a repetition would not change.
-const (
-	exitInvalid      = 2
-	exitUnsuccessful = 4
-)
-
-// runCairn runs a command of cairn as an admin, and returns its output. progress receives each line of its standard
-// error. An error has the command's own words, and is a refusal if a repetition would not help.
-func runCairn(ctx context.Context, progress func(string), args ...string) ([]byte, error) {
-	cmd := exec.CommandContext(ctx, "cairn", append(args, "--host", storeDir)...)
-	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // so that cairn apply releases its lock
-	cmd.WaitDelay = 10 * time.Second
-	stderr := &progressWriter{report: progress}
-	cmd.Stderr = io.MultiWriter(stderr, os.Stderr)
-	out, err := cmd.Output()
-	if err == nil {
-		return out, nil
-	}
-	if _, message, ok := strings.Cut(stderr.text.String(), "cairn: "); ok {
-		err = errors.New(strings.TrimSpace(message))
-	}
-	if code := cmd.ProcessState.ExitCode(); code == exitInvalid || code == exitUnsuccessful {
-		return nil, refusal{err}
-	}
-	return nil, err
-}
-
-// progressWriter collects a text, and reports its last line whenever it grows.
-type progressWriter struct {
-	text   strings.Builder
-	report func(string)
-}
-
-func (w *progressWriter) Write(p []byte) (int, error) {
-	w.text.Write(p)
-	text := strings.TrimSpace(w.text.String())
-	w.report(strings.TrimPrefix(text[strings.LastIndex(text, "\n")+1:], "waiting: "))
-	return len(p), nil
 }

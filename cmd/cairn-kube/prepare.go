@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -20,9 +21,9 @@ import (
 	quantity "k8s.io/apimachinery/pkg/api/resource"
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/node/security/pki"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 // preparation is one run of the Job that precedes an installation, an upgrade or a rollback. The objects that it
@@ -30,8 +31,9 @@ import (
 type preparation struct {
 	*release
 	values
-	set   *apps.StatefulSet // nil: there is none
-	state decide.State      // before this Helm command
+	passwords []string          // the names of the secrets that the declaration needs
+	set       *apps.StatefulSet // nil: there is none
+	state     decide.State      // before this Helm command
 }
 
 func newPrepare() *cobra.Command {
@@ -42,8 +44,8 @@ func newPrepare() *cobra.Command {
 			return fmt.Errorf("$VALUES: %w", err)
 		}
 		for _, step := range []func(context.Context) error{
-			p.check, p.generateSecrets, p.createJoinSecret, p.growClaims,
-			p.recordReplicas, p.awaitScaleIn, p.releaseStatefulSet,
+			p.checkDeclaration, p.check, p.generateSecrets, p.createJoinSecret,
+			p.growClaims, p.recordReplicas, p.awaitScaleIn, p.releaseStatefulSet,
 		} {
 			if err := poll(ctx, refreshInterval, step); err != nil {
 				return err
@@ -51,6 +53,22 @@ func newPrepare() *cobra.Command {
 		}
 		return nil
 	})
+}
+
+// checkDeclaration refuses the mistakes that need no cluster to be found.
+func (p *preparation) checkDeclaration(context.Context) error {
+	_, group, declarationErr := p.db.declarationOf(&p.values)
+	_, restoreErr := p.Restore.request()
+	if err := errors.Join(declarationErr, restoreErr); err != nil {
+		return refusal{err}
+	} else if group == nil {
+		return nil
+	}
+	if err := p.db.CheckApp(p.App); err != nil && p.db.Creates != "" {
+		return refusef("database.app: %w", err)
+	}
+	p.passwords = slices.AppendSeq(slices.Clone(p.db.Secrets), maps.Values(group.Passwords()))
+	return nil
 }
 
 // check refuses the values that could never work, before anything has changed.
@@ -70,12 +88,12 @@ func (p *preparation) check(ctx context.Context) (err error) {
 	case p.set == nil && isKept && p.Replicas < p.state.Replicas:
 		return refusef("replicas: the cluster has %d pods: install it with all of them, and then scale it in",
 			p.state.Replicas)
-	case (isKept || p.set != nil) && p.state.Database != "" && p.state.Database != p.db.name:
+	case (isKept || p.set != nil) && p.state.Database != "" && p.state.Database != p.db.Name:
 		return refusef("the volumes of this release belong to %s: install another release", p.state.Database)
 	case stored.object != nil && (isKept || p.set != nil) && !slices.Equal(p.volumeNames(), p.state.Volumes):
 		return refusef("storage: the pods have the volumes %v, and can neither gain nor lose one", p.state.Volumes)
-	case p.Restore && p.Backup == "":
-		return refusef("backup.restore is set, but backup.url is empty")
+	case p.state.IsOriginal(p.Backup):
+		return refusef("backup.url: this database is a clone of the one that writes there: choose another path")
 	}
 	return nil
 }
@@ -84,7 +102,7 @@ func (p *preparation) volumeNames() []string { return slices.Sorted(maps.Keys(p.
 
 // generateSecrets generates the passwords that neither Secret has.
 func (p *preparation) generateSecrets(ctx context.Context) error {
-	if p.Database == "" {
+	if !p.db.exists() {
 		return nil
 	}
 	users := &core.Secret{}
@@ -98,23 +116,25 @@ func (p *preparation) generateSecrets(ctx context.Context) error {
 		}
 	}
 	return p.changeSecret(ctx, p.name+secretsSuffix, func(own map[string][]byte, isNew bool) error {
-		for _, name := range p.Passwords {
+		for _, name := range p.passwords {
 			if users.Data[name] == nil && own[name] == nil {
 				own[name] = []byte(rand.Text())
 			}
 		}
-		if p.Backup == "" {
+		url := cmp.Or(p.Backup, p.Restore.URL)
+		if url == "" {
 			return nil
 		}
-		repository, err := pgurl.ParseRepository(p.Backup)
+		repository, err := profile.ParseRepository(url)
 		if err != nil {
-			return refusef("backup.url: %w", err)
+			return refusef("backup.url or restore.url: %w", err)
 		}
-		if repository.NeedsKeys() && (users.Data[pgurl.SecretS3Key] == nil || users.Data[pgurl.SecretS3Secret] == nil) {
-			return refusef("backup.url: existingSecret must have the keys %s and %s",
-				pgurl.SecretS3Key, pgurl.SecretS3Secret)
+		lacksKeys := users.Data[profile.SecretS3Key] == nil || users.Data[profile.SecretS3Secret] == nil
+		if repository.NeedsKeys() && lacksKeys {
+			return refusef("existingSecret must have the keys %s and %s of the bucket",
+				profile.SecretS3Key, profile.SecretS3Secret)
 		}
-		return p.choosePassphrase(own, bytes.TrimRight(users.Data[pgurl.SecretPassphrase], "\r\n"), isNew)
+		return p.choosePassphrase(own, bytes.TrimRight(users.Data[profile.SecretPassphrase], "\r\n"), isNew)
 	})
 }
 
@@ -122,7 +142,7 @@ func (p *preparation) generateSecrets(ctx context.Context) error {
 // manager reads it from. given is the user's. Another passphrase would make all backups unreadable, so it cannot change
 // once the database exists.
 func (p *preparation) choosePassphrase(own map[string][]byte, given []byte, isNew bool) error {
-	const key = pgurl.SecretPassphrase
+	const key = profile.SecretPassphrase
 	switch present := own[key]; {
 	case present != nil && (len(given) == 0 || bytes.Equal(given, present)):
 	case present != nil && p.state.Provisioned:
@@ -133,7 +153,7 @@ func (p *preparation) choosePassphrase(own map[string][]byte, given []byte, isNe
 		if present != nil {
 			own["former-"+key] = present
 		}
-	case p.Restore || isNew && p.state.Provisioned:
+	case p.Restore.URL != "" || isNew && p.state.Provisioned:
 		return refusef("existingSecret must have the key %s of the earlier backups", key)
 	default:
 		own[key] = []byte(rand.Text() + rand.Text())
@@ -183,7 +203,7 @@ func (p *preparation) recordReplicas(ctx context.Context) error {
 func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	s, err := p.readState(ctx)
 	if apierrors.IsNotFound(err) {
-		first := decide.State{Replicas: replicas, Volumes: p.volumeNames(), Database: p.db.name}
+		first := decide.State{Replicas: replicas, Volumes: p.volumeNames(), Database: p.db.Name}
 		text, _ := yaml.Marshal(first) // this type cannot fail
 		return p.configMaps.create(ctx, &core.ConfigMap{
 			TypeMeta:   meta.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},
@@ -195,7 +215,7 @@ func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	}
 	s.Replicas = replicas
 	s.Volumes = p.volumeNames()
-	s.Database = p.db.name
+	s.Database = p.db.Name
 	s.ScaleIn = decide.Outcome{}
 	return p.writeState(ctx, s)
 }

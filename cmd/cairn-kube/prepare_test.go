@@ -3,7 +3,7 @@ package main
 import (
 	"testing"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 func TestPassphraseOfExistingBackupsNeverChanges(t *testing.T) {
@@ -22,14 +22,17 @@ func TestPassphraseOfExistingBackupsNeverChanges(t *testing.T) {
 		"a restore without one":            {restore: true, isNew: true, want: refused},
 		"the Secret was deleted":           {provisioned: true, isNew: true, want: refused},
 	} {
-		p := &preparation{release: &release{name: "shop"}, values: values{Restore: c.restore}}
+		p := &preparation{release: &release{name: "shop"}}
+		if c.restore {
+			p.Restore.URL = "s3://bucket/shop"
+		}
 		p.state.Provisioned = c.provisioned
 		own := map[string][]byte{}
 		if c.present != "" {
-			own[pgurl.SecretPassphrase] = []byte(c.present)
+			own[profile.SecretPassphrase] = []byte(c.present)
 		}
 		err := p.choosePassphrase(own, []byte(c.given), c.isNew)
-		got := string(own[pgurl.SecretPassphrase])
+		got := string(own[profile.SecretPassphrase])
 		if err != nil {
 			got = refused
 		} else if len(got) > 50 {

@@ -1,16 +1,13 @@
 package main
 
 import (
-	"archive/tar"
 	"bytes"
 	"context"
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
-	"maps"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -40,7 +37,7 @@ type client struct {
 // publish keeps the Secrets of the clients up to date.
 func (m *manager) publish(ctx context.Context, s *snapshot, w *wanted) error {
 	var errs []error
-	if w.Database != "" && s.state.Provisioned {
+	if m.db.exists() && s.state.Provisioned {
 		errs = append(errs, m.publishConnection(ctx, w, s.state.Applied == w.digest))
 	}
 	for _, c := range w.Clients {
@@ -52,16 +49,23 @@ func (m *manager) publish(ctx context.Context, s *snapshot, w *wanted) error {
 // publishConnection writes the Secret of the database's application. A password is published only when it is applied,
 // but new roots are published in any case.
 func (m *manager) publishConnection(ctx context.Context, w *wanted, isApplied bool) error {
-	resp, err := m.node.vault.GetGroupAuthority(ctx, &clusterpb.GetGroupAuthorityRequest{Group: m.db.group})
-	if !isApplied && status.Code(err) == codes.NotFound {
-		return nil
-	} else if err != nil {
-		return err
-	}
-	data := map[string]string{rootsKey: string(encodeRoots(resp.Authorities))}
+	data := map[string]string{}
 	if isApplied {
 		host := func(suffix string) string { return fmt.Sprintf("%s%s.%s.svc", m.name, suffix, m.namespace) }
-		maps.Copy(data, m.db.connection(w.Database, w.secret(w.Database), host))
+		variables, err := m.db.variables(w.App, w.secret(w.App), host)
+		if err != nil {
+			return err
+		}
+		data = variables
+	}
+	if m.db.TLS {
+		resp, err := m.node.vault.GetGroupAuthority(ctx, &clusterpb.GetGroupAuthorityRequest{Group: m.db.Group})
+		if !isApplied && status.Code(err) == codes.NotFound {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		data[rootsKey] = string(encodeRoots(resp.Authorities))
 	}
 	secret, err := m.secrets.get(ctx, m.name+appSuffix)
 	if err != nil {
@@ -91,15 +95,29 @@ func (m *manager) publishCertificate(ctx context.Context, c client) error {
 		return nil
 	}
 	slog.Info("issuing a certificate", "secret", c.Secret, "user", c.User)
-	archive, err := runCairn(ctx, func(string) {}, "user", "add", c.User, "--role", c.Role, "--out", "-")
+	grant := &clusterpb.GrantRoleRequest{User: c.User, Role: c.Role}
+	if _, err := clusterpb.NewUsersClient(m.node.conn).GrantRole(ctx, grant); err != nil {
+		return err
+	}
+	key, err := pki.NewKey()
 	if err != nil {
 		return err
 	}
-	files, err := readTar(archive)
+	public, publicErr := x509.MarshalPKIXPublicKey(key.Public())
+	private, privateErr := pki.EncodeKey(key)
+	if err := errors.Join(publicErr, privateErr); err != nil {
+		return err
+	}
+	req := &clusterpb.IssueCertificateRequest{User: c.User, PublicKey: public, TtlMicros: clientLifetime.Microseconds()}
+	issued, err := m.node.trust.IssueCertificate(ctx, req)
 	if err != nil {
 		return err
 	}
-	data := fields{rootsKey: files[rootsKey], certificateKey: files[certificateKey], privateKey: files[privateKey]}
+	data := fields{
+		rootsKey:       pki.EncodeCertificates(issued.Authorities...),
+		certificateKey: pki.EncodeCertificates(issued.Chain...),
+		privateKey:     private,
+	}
 	return m.secrets.patchIfUnchanged(ctx, secret, "data", data)
 }
 
@@ -118,20 +136,4 @@ func isFresh(file []byte) bool {
 	}
 	c, err := x509.ParseCertificate(block.Bytes)
 	return err == nil && time.Since(c.NotBefore) < time.Until(c.NotAfter)
-}
-
-func readTar(archive []byte) (map[string][]byte, error) {
-	files := map[string][]byte{}
-	for r := tar.NewReader(bytes.NewReader(archive)); ; {
-		header, err := r.Next()
-		if err == io.EOF {
-			return files, nil
-		} else if err != nil {
-			return nil, err
-		}
-		files[header.Name], err = io.ReadAll(r)
-		if err != nil {
-			return nil, err
-		}
-	}
 }

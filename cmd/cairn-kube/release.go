@@ -19,8 +19,8 @@ import (
 	"k8s.io/client-go/dynamic"
 	"k8s.io/client-go/rest"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 // The label and the annotation that a pod sets on itself.
@@ -31,20 +31,18 @@ const (
 
 // The suffixes of the release's objects. The StatefulSet and the ConfigMap with the values have none.
 const (
-	stateSuffix    = "-state"    // the ConfigMap with decide.State
-	joinSuffix     = "-join"     // the Secret with the join tokens
-	secretsSuffix  = "-secrets"  // the Secret with the generated passwords
-	appSuffix      = "-app"      // the Secret for the application
-	primarySuffix  = "-rw"       // the Service of the primary
-	standbySuffix  = "-ro"       // the Service of the standbys
-	sentinelSuffix = "-sentinel" // the Service at which Valkey's agents answer the commands of Sentinel
+	stateSuffix   = "-state"   // the ConfigMap with decide.State
+	joinSuffix    = "-join"    // the Secret with the join tokens
+	secretsSuffix = "-secrets" // the Secret with the generated passwords
+	appSuffix     = "-app"     // the Secret for the application
+	primarySuffix = "-rw"      // the Service of the primary
+	standbySuffix = "-ro"      // the Service of the standbys
 )
 
 // The keys of the ConfigMaps, and of the Secret with the join tokens.
 const (
-	valuesKey      = "values.yaml"
-	declarationKey = "cluster.yaml"
-	stateKey       = "state.yaml"
+	valuesKey = "values.yaml"
+	stateKey  = "state.yaml"
 
 	bootstrapKey = "bootstrap" // the token of the founders
 	tokenKey     = "token"     // the token of the pod whose turn it is
@@ -56,11 +54,13 @@ type values struct {
 	Replicas int               `yaml:"replicas"`
 	Volumes  map[string]string `yaml:"volumes"` // the size of each claim template
 
-	Database       string   `yaml:"database"` // the application's user and database; empty: there is no database
-	Backup         string   `yaml:"backup"`   // the URL of the repository; empty: none
-	Restore        bool     `yaml:"restore"`
-	ExistingSecret string   `yaml:"existingSecret"`
-	Passwords      []string `yaml:"passwords"` // the names of the secrets that the users refer to
+	Declaration string `yaml:"declaration"` // the value cluster
+
+	App            string        `yaml:"app"`    // the application's user; see profile.Values
+	Names          []string      `yaml:"names"`  // of the database's Services
+	Backup         string        `yaml:"backup"` // the URL of the release's own repository; empty: none
+	Restore        restoreValues `yaml:"restore"`
+	ExistingSecret string        `yaml:"existingSecret"`
 
 	Clients []client `yaml:"clients"`
 
@@ -83,13 +83,13 @@ type release struct {
 	statefulSets resource[apps.StatefulSet]
 }
 
-func openRelease() (*release, error) {
+func openRelease(ctx context.Context) (*release, error) {
 	r := &release{name: os.Getenv("RELEASE"), namespace: os.Getenv("NAMESPACE"), pod: os.Getenv("POD")}
 	if r.name == "" || r.namespace == "" || r.pod == "" {
 		return nil, errors.New("$RELEASE, $NAMESPACE or $POD is missing: run this program through the Helm chart")
 	}
 	var err error
-	r.db, err = databaseNamed(os.Getenv("DATABASE"))
+	r.db, err = loadDatabase(ctx, os.Getenv("DATABASE"))
 	if err != nil {
 		return nil, err
 	}
@@ -220,9 +220,8 @@ func (r *release) deletePod(ctx context.Context, name, uid string) error {
 // wanted is all that the manager applies.
 type wanted struct {
 	values
-	declaration string
-	secrets     map[string][]byte
-	digest      string // changes with any of the above, and with the revision of the pods
+	secrets map[string][]byte
+	digest  string // changes with any of the above, and with the revision of the pods
 }
 
 // readWanted reads what Helm and the user have stored. revision is that of the pods.
@@ -231,13 +230,13 @@ func (r *release) readWanted(ctx context.Context, revision string) (*wanted, err
 	if err != nil {
 		return nil, err
 	}
-	w := &wanted{declaration: stored.Data[declarationKey], secrets: map[string][]byte{}}
+	w := &wanted{secrets: map[string][]byte{}}
 	if err := yaml.Unmarshal([]byte(stored.Data[valuesKey]), &w.values); err != nil {
 		return nil, fmt.Errorf("the ConfigMap %s: %w", r.name, err)
 	}
-	inputs := []string{stored.Data[valuesKey], w.declaration, revision}
+	inputs := []string{stored.Data[valuesKey], revision}
 	for _, name := range []string{r.name + secretsSuffix, w.ExistingSecret} {
-		if name == "" || w.Database == "" {
+		if name == "" || !r.db.exists() {
 			continue
 		}
 		secret, err := r.secrets.get(ctx, name)
@@ -245,7 +244,7 @@ func (r *release) readWanted(ctx context.Context, revision string) (*wanted, err
 			return nil, err
 		}
 		if name == w.ExistingSecret { // only the first Job may take the passphrase from there: see choosePassphrase
-			delete(secret.Data, pgurl.SecretPassphrase)
+			delete(secret.Data, profile.SecretPassphrase)
 		}
 		maps.Copy(w.secrets, secret.Data)
 		inputs = append(inputs, secret.ResourceVersion) // a digest of the values would let a reader test guesses

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"log/slog"
 	"net/http"
 	"time"
@@ -65,7 +66,7 @@ func (r *routing) claimService(ctx context.Context) error {
 func (d database) readRole(ctx context.Context) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	body, err := httpGet(ctx, http.DefaultClient, "http://127.0.0.1:"+d.httpPort+"/status")
+	body, err := httpGet(ctx, http.DefaultClient, fmt.Sprintf("http://127.0.0.1:%d/status", d.HTTPPort))
 	if err != nil {
 		return "", err
 	}

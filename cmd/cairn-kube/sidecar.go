@@ -107,7 +107,7 @@ func (r *readiness) checkDatabase(ctx context.Context) error {
 	if err != nil || decide.Serves(role) {
 		return err
 	}
-	shards, err := r.node.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: r.db.group})
+	shards, err := r.node.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: r.db.Group})
 	if status.Code(err) == codes.NotFound {
 		return nil
 	} else if err != nil {
@@ -117,7 +117,7 @@ func (r *readiness) checkDatabase(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	policy, err := r.node.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: r.db.group})
+	policy, err := r.node.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: r.db.Group})
 	if err != nil {
 		return err
 	}

@@ -71,9 +71,9 @@ func (c *completion) step(ctx context.Context) error {
 
 // startOver lets the pods create a new cluster after the loss of all volumes, if the values ask for a restore.
 func (c *completion) startOver(ctx context.Context, s storedState, w *wanted) error {
-	if !w.Restore {
-		return refusef("all volumes of cluster %s are empty: bring them back, or for PostgreSQL set "+
-			"backup.restore=true; to start without any data, delete the ConfigMap %s, and repeat this command",
+	if w.Restore.URL == "" {
+		return refusef("all volumes of cluster %s are empty: bring them back, or restore the backups with "+
+			"restore.url; to start without any data, delete the ConfigMap %s, and repeat this command",
 			s.Cluster, s.object.Name)
 	}
 	slog.Warn("all volumes are empty, so a new cluster restores the database", "lost_cluster", s.Cluster)

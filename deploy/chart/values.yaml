@@ -3,28 +3,23 @@ replicas: 3
 
 image:
   registry: ghcr.io/cairndb
-  # The defaults are cairn-postgres:VERSION-MAJOR, cairn-valkey:VERSION, and cairn:VERSION without a database.
+  # The default is cairn-NAME:VERSION for the database NAME, and cairn:VERSION without one.
   repository: ""
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-postgres:
-  # Without PostgreSQL and Valkey, the pods are a plain cluster that serves etcd's API.
-  enabled: true
-  version: 17
-  # The application's database, and its owner. The Secret NAME-app has the connection.
-  database: app
+database:
+  # postgres, valkey, or none for a plain cluster that serves etcd's API. A release cannot change its database.
+  name: postgres
+  # For any other database, also the output of cairn-NAME profile: --set-file database.profile=FILE.
+  profile: ""
+  # The major version, for a database with an image for each. It ends the default tag, as in cairn-postgres:VERSION-17.
+  versions:
+    postgres: 17
+  # The application's user, and in PostgreSQL also its database. The Secret NAME-app has the connection.
+  app: app
   # What the server requests. The memory is also its limit, for which it is sized.
-  cpu: 1
-  memory: 2Gi
-
-valkey:
-  # The pods run Valkey instead of PostgreSQL. A release cannot change from one to the other.
-  enabled: false
-  # The application's user. The Secret NAME-app has the connection.
-  user: app
-  # What the server requests. The memory is also its limit, and half of it is the default of maxmemory.
   cpu: 1
   memory: 2Gi
 
@@ -49,39 +44,28 @@ backup:
   url: ""
   # The certificates that verify the object store, in PEM. Empty: those of the image.
   ca: ""
-  # If all volumes are empty, restore the database from the backups.
-  restore: false
+
+# Where the database comes from if all volumes are empty. This never replaces a database that exists.
+restore:
+  # The backup.url of the original. The result is a clone, which only reads there, and has no backup.url.
+  url: ""
+  # Keep the commits up to this time, such as 2026-03-01T14:05:00Z. Empty: keep all.
+  time: ""
+  # Continue to write to that repository, which must also be backup.url. The original must never run again.
+  takeOver: false
 
 # A Secret of yours, whose keys become the secrets of the group: s3-key, s3-key-secret, backup-passphrase, and the
 # passwords of the users. The chart generates the passphrase and the passwords that it lacks.
 existingSecret: ""
 
-# The declaration of cairn apply. The chart adds the application's user and database, the names of the Services, and
-# with backup.url a weekly full and a daily incremental backup. It omits the group of a database that does not run.
+# The declaration of cairn apply. Its defaults are three copies, the first declaration in the database's profile (see
+# files/profiles), and with backup.url a weekly full and a daily incremental backup. The chart omits the group of a
+# database that does not run.
 cluster:
   version: 1
   groups:
-    pg:
-      storage: postgres
-      policy:
-        replicas: 3
-      settings:
-        tls: "on"
-        sizing: auto
-        parameters:
-          max_connections: 200
-          max_worker_processes: 12
-        pg_hba:
-          - hostssl all all all scram-sha-256
-    valkey:
-      storage: valkey
-      policy:
-        replicas: 3
-      settings:
-        tls: "on"
-        agent_password: ${secret:cairn-agents}
-        parameters:
-          appendonly: "yes"
+    pg: {storage: postgres}
+    valkey: {storage: valkey}
 
 # The gates of new pods and new settings.
 rollout:

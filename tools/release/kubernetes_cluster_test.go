@@ -34,8 +34,7 @@ const (
 // testValues adapt the chart to small machines, and shorten the gates. They change nothing about a failover.
 const testValues = `
 image: {registry: ` + testRegistry + `, tag: %q}
-postgres: {cpu: 100m, memory: 512Mi}
-valkey: {cpu: 100m, memory: 512Mi}
+database: {cpu: 100m, memory: 512Mi}
 node: {cpu: 100m}
 storage: {wal: 10Gi}
 backup: {ca: %q}
@@ -118,8 +117,12 @@ func (n *namespace) block(page unusedBlocks, text string) string {
 	install, image := regexp.MustCompile(`helm install \S+ \S+`), regexp.MustCompile(`ghcr.io/cairndb/(\S+):\S+`)
 	script := install.ReplaceAllString(found[0], "$0 -f test.yaml")
 	script = image.ReplaceAllString(script, testRegistry+"/$1:"+n.tag)
-	bucket := "'s3://backups/" + n.name + "?endpoint=s3.test:8333&style=path'"
-	return strings.NewReplacer(publishedChart, "$CHART", "s3://bucket/shop", bucket).Replace(script)
+	return strings.NewReplacer(publishedChart, "$CHART", "s3://bucket/shop", n.bucket()).Replace(script)
+}
+
+// bucket returns the URL of the namespace's repository, quoted for the shell.
+func (n *namespace) bucket() string {
+	return "'s3://backups/" + n.name + "?endpoint=s3.test:8333&style=path'"
 }
 
 // upgrade returns the command that changes some values of a release.

@@ -89,7 +89,7 @@ func testPostgresRelease(t *testing.T, page unusedBlocks) {
 		}
 	}
 	t.Logf("\n| fault | writes | lost | on a former primary | longest pause |\n%s", strings.Join(s.table, "\n"))
-	if !t.Failed() {
+	if !t.Failed() && t.Run("clone", s.clone) {
 		t.Run("lost namespace", s.loseNamespace)
 	}
 }
@@ -295,7 +295,7 @@ func (s *shop) scale() {
 func (s *shop) changeValues() {
 	const parameters = "cluster.groups.pg.settings.parameters."
 	s.wantRefusal(upgrade("shop", "replica=4"), "replica")
-	s.wantRefusal(upgrade("shop", "backup.url=,backup.restore=true"), "backup.url is empty")
+	s.wantRefusal(upgrade("shop", "restore.takeOver=true"), "need restore.url")
 	s.wantRefusal(upgrade("shop", "existingSecret=other"), "there is no Secret other")
 	s.wantRefusal(upgrade("shop", parameters+"work_mem=plenty"), "cairn-kube: .*work_mem")
 	s.run(s.block(s.page, "work_mem=16MB"))
@@ -380,8 +380,26 @@ func (s *shop) loseAllVolumes(archived *time.Time) {
 		kubectl delete pods --all --force
 		for n in 1 2 3; do kubernetes.sh machine $n start; done`)
 	s.wantRefusal(upgrade("shop", "zones=true"), "all volumes of cluster .* are empty")
-	s.run(s.block(s.page, "backup.restore=true"))
+	s.run(s.block(s.page, "restore.takeOver=true"))
 	s.reloadSecret()
+}
+
+// clone restores the bucket into a second release, up to a time. The next case shows that the bucket is unharmed.
+func (s *shop) clone(t *testing.T) {
+	s.t = t
+	must(t, s.exec("DATABASE_URL", "create table dropped ()"))
+	beforeDrop := time.Now().UTC().Format(time.RFC3339Nano)
+	must(t, s.exec("DATABASE_URL", "drop table dropped"))
+	s.archive()
+	s.run("TIME=" + beforeDrop + "\n" + s.block(s.page, "helm install staging"))
+	cfg, err := connectionOf(s.secret("staging-app"), "DATABASE_URL")
+	must(t, err)
+	conn, err := pgx.ConnectConfig(t.Context(), cfg)
+	must(t, err)
+	_, err = conn.Exec(t.Context(), "drop table dropped; delete from rows")
+	must(t, errors.Join(err, conn.Close(t.Context())))
+	s.wantRefusal(upgrade("staging", "restore.url=,restore.time=,backup.url="+s.bucket()), "is a clone")
+	s.run("helm uninstall staging --wait")
 }
 
 // loseNamespace keeps only the bucket and the passphrase.
@@ -395,7 +413,7 @@ func (s *shop) loseNamespace(t *testing.T) {
 	if got := s.secret("shop-app"); len(got) > 0 {
 		t.Error("the application has received a connection to an empty database")
 	}
-	s.run(upgrade("shop", "backup.restore=true"))
+	s.run(s.block(s.page, "restore.takeOver=true"))
 	s.reloadSecret()
 	lost, err := missing(t.Context(), s.connection.Load(), s.kept)
 	if err != nil || len(lost) > 0 {

@@ -48,7 +48,7 @@ func testValkeyRelease(t *testing.T, page unusedBlocks) {
 		must(t, checkOutput(c.shell(cacheCLI("VALKEY_URL")+"mget "+strings.Join(c.written, " ")+" | xargs"), want))
 	}
 	c.awaitWell("cache")
-	c.wantRefusal(upgrade("cache", "valkey.enabled=false,image.repository=cairn-valkey"), "belong to valkey")
+	c.wantRefusal(upgrade("cache", "database.name=postgres,image.repository=cairn-valkey"), "belong to valkey")
 }
 
 // cacheCLI returns the start of a command that connects to the URL in a key of the Secret.

@@ -1,5 +1,5 @@
-# A cluster without PostgreSQL, and without anything optional.
+# A cluster without a database, and without anything optional.
 image: {tag: golden}
-postgres: {enabled: false}
+database: {name: none}
 zones: false
 separateMachines: false

@@ -1,6 +1,6 @@
 # Valkey, with a second user.
 image: {tag: golden}
-valkey: {enabled: true, user: shop}
+database: {name: valkey, app: shop}
 cluster:
   groups:
     valkey:

@@ -1,11 +1,30 @@
-{{/*
-What differs between the databases, as YAML. It is empty without a database. See the type database in cmd/cairn-kube.
-*/}}
+{{/* The profile of the database's agent, as YAML. It is empty without a database. See the package shard/profile. */}}
 {{- define "cairn.database" -}}
-{{- if .Values.valkey.enabled -}}
-{name: valkey, group: valkey, port: 6379, httpPort: 8009, user: {{ quote .Values.valkey.user }}}
-{{- else if .Values.postgres.enabled -}}
-{name: postgres, group: pg, port: 5432, httpPort: 8008, user: {{ quote .Values.postgres.database }}}
+{{- $name := .Values.database.name -}}
+{{- $profile := .Values.database.profile | default (.Files.Get (printf "files/profiles/%s.yaml" $name)) -}}
+{{- if ne ((fromYaml $profile).name | default "none") $name -}}
+  {{- fail (printf "database.profile must be the output of cairn-%s profile, or database.name must change" $name) -}}
+{{- end -}}
+{{ $profile }}
+{{- end }}
+
+{{/* Refuses the values that contradict each other, or the profile. */}}
+{{- define "cairn.check" -}}
+{{- $db := include "cairn.database" . | fromYaml -}}
+{{- $backup := .Values.backup.url -}}
+{{- $restore := .Values.restore -}}
+{{- if gt (len .Release.Name) 40 -}}
+  {{- fail "the name of the release may have at most 40 characters" -}}
+{{- else if and (or $backup $restore.url) (not $db.backups) -}}
+  {{- fail (printf "backup and restore: the database %s has no backups" .Values.database.name) -}}
+{{- else if and $db .Values.storage.wal (not (dig "pod" "wal_key" "" $db)) -}}
+  {{- fail (printf "storage.wal: the database %s has no separate log" $db.name) -}}
+{{- else if and (or $restore.time $restore.takeOver) (not $restore.url) -}}
+  {{- fail "restore.time and restore.takeOver need restore.url" -}}
+{{- else if and $restore.takeOver (ne $restore.url $backup) -}}
+  {{- fail "restore.takeOver continues the backups of the original, so backup.url must equal restore.url" -}}
+{{- else if and $restore.url $backup (not $restore.takeOver) -}}
+  {{- fail "a clone has no backup.url: remove it, or set restore.takeOver if the original will never run again" -}}
 {{- end -}}
 {{- end }}
 
@@ -47,11 +66,9 @@ labels:
 {{- define "cairn.image" -}}
 {{- $repository := "cairn" -}}
 {{- $tag := .Chart.AppVersion | replace "+" "_" -}}
-{{- if .Values.valkey.enabled -}}
-  {{- $repository = "cairn-valkey" -}}
-{{- else if .Values.postgres.enabled -}}
-  {{- $repository = "cairn-postgres" -}}
-  {{- $tag = print $tag "-" .Values.postgres.version -}}
+{{- with include "cairn.database" . | fromYaml -}}
+  {{- $repository = print "cairn-" .name -}}
+  {{- with get $.Values.database.versions .name }}{{ $tag = print $tag "-" . }}{{ end -}}
 {{- end -}}
 image: {{ .Values.image.registry }}/{{ .Values.image.repository | default $repository }}:{{ .Values.image.tag | default $tag }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -119,45 +136,12 @@ wal: {{ . }}
 {{- end }}
 {{- end }}
 
-{{/* The declaration: the value cluster, with what follows from the other values. */}}
+{{/* The value cluster, without the groups of the databases that do not run. */}}
 {{- define "cairn.declaration" -}}
 {{- $file := deepCopy .Values.cluster -}}
-{{- $db := include "cairn.database" . | fromYaml -}}
-{{- range without (list "pg" "valkey") $db.group -}}
-  {{- $_ := unset $file.groups . -}}
-{{- end -}}
-{{- if $db -}}
-  {{- $group := get $file.groups $db.group -}}
-  {{- $_ := set $group "settings" ($group.settings | default dict) -}}
-  {{- $_ = set $group "policy" ($group.policy | default dict) -}}
-  {{- $name := $db.user -}}
-  {{- $password := printf "${secret:%s}" $name -}}
-  {{- $users := dict $name (dict "password" $password) -}}
-  {{- $services := list "-rw" "-ro" -}}
-  {{- if eq $db.name "valkey" -}}
-    {{- if or .Values.backup.url .Values.backup.restore .Values.storage.wal -}}
-      {{- fail "backup and storage.wal are only for PostgreSQL" -}}
-    {{- end -}}
-    {{- $users = mergeOverwrite $users ($group.settings.users | default dict) -}}
-    {{- $_ = set $group.settings "users" $users -}}
-    {{- $services = append $services "-sentinel" -}}
-  {{- else -}}
-    {{- $objects := dict "roles" $users "databases" (dict $name (dict "owner" $name)) -}}
-    {{- $_ = set $group "objects" (mergeOverwrite $objects ($group.objects | default dict)) -}}
-    {{- $users = $group.objects.roles -}}
-    {{- range $key, $schedule := dict "full_backups" "0 2 * * SUN" "incremental_backups" "0 2 * * *" -}}
-      {{- if not (hasKey $group.policy $key) -}}
-        {{- $_ = set $group.policy $key (ternary nil $schedule (empty $.Values.backup.url)) -}}
-      {{- end -}}
-    {{- end -}}
-  {{- end -}}
-  {{- if ne (dig $name "password" "" $users | toString) $password -}}
-    {{- fail (printf "the password of %s is the key %s of existingSecret: do not declare another" $name $name) -}}
-  {{- end -}}
-  {{- range $services -}}
-    {{- $hosts := include "cairn.hosts" (list $ .) | splitList "," -}}
-    {{- $_ = set $group.settings "names" (concat ($group.settings.names | default list) $hosts) -}}
-  {{- end -}}
+{{- range .Files.Glob "files/profiles/*" -}}
+  {{- $other := toString . | fromYaml -}}
+  {{- if ne $other.name $.Values.database.name }}{{ $_ := unset $file.groups $other.group }}{{ end -}}
 {{- end -}}
 {{ toYaml $file }}
 {{- end }}
@@ -167,22 +151,18 @@ wal: {{ . }}
 replicas: {{ .Values.replicas }}
 volumes:
   {{- include "cairn.volumes" . | nindent 2 }}
+declaration: |
+  {{- include "cairn.declaration" . | nindent 2 }}
 {{- $db := include "cairn.database" . | fromYaml }}
 {{- if $db }}
-{{- $group := get (include "cairn.declaration" . | fromYaml).groups $db.group }}
-database: {{ $db.user | quote }}
+app: {{ .Values.database.app | quote }}
+names:
+  {{- range concat (list "rw" "ro") (keys ($db.ports | default dict) | sortAlpha) }}
+  {{- include "cairn.hosts" (list $ (print "-" .)) | splitList "," | toYaml | nindent 2 }}
+  {{- end }}
 backup: {{ .Values.backup.url | quote }}
-restore: {{ .Values.backup.restore }}
+restore: {{ toJson .Values.restore }}
 existingSecret: {{ .Values.existingSecret | quote }}
-passwords:
-  {{- range $group.settings.users | default (dig "objects" "roles" dict $group) }}
-  {{- if and . .password }}
-  - {{ .password | trimPrefix "${secret:" | trimSuffix "}" | quote }}
-  {{- end }}
-  {{- end }}
-  {{- with $group.settings.agent_password }}
-  - {{ trimPrefix "${secret:" . | trimSuffix "}" | quote }}
-  {{- end }}
 {{- end }}
 clients:
   {{- if not $db }}

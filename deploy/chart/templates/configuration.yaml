@@ -4,8 +4,6 @@ kind: ConfigMap
 metadata:
   {{- include "cairn.metadata" (list . "") | nindent 2 }}
 data:
-  cluster.yaml: |
-    {{- include "cairn.declaration" . | nindent 4 }}
   values.yaml: |
     {{- include "cairn.values" . | nindent 4 }}
   {{- with .Values.backup.ca }}

@@ -22,7 +22,7 @@ spec:
   # A new primary need not wait for its next probe.
   publishNotReadyAddresses: true
   ports:
-    - {name: {{ $db.name }}, port: {{ $db.port }}, targetPort: {{ $db.name }}}
+    - {name: {{ $db.name }}, port: {{ $db.port }}, targetPort: {{ $db.port }}}
 ---
 # The standbys that stream from the primary.
 apiVersion: v1
@@ -34,19 +34,19 @@ spec:
     {{- include "cairn.selector" . | nindent 4 }}
     cairndb.github.io/role: standby
   ports:
-    - {name: {{ $db.name }}, port: {{ $db.port }}, targetPort: {{ $db.name }}}
-{{- if eq $db.name "valkey" }}
+    - {name: {{ $db.name }}, port: {{ $db.port }}, targetPort: {{ $db.port }}}
+{{- range $name, $port := $db.ports }}
 ---
-# The agents, which answer the commands of Sentinel with the name of the primary's pod.
+# A port on which all agents serve clients.
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "cairn.metadata" (list . "-sentinel") | nindent 2 }}
+  {{- include "cairn.metadata" (list $ (print "-" $name)) | nindent 2 }}
 spec:
   selector:
-    {{- include "cairn.selector" . | nindent 4 }}
+    {{- include "cairn.selector" $ | nindent 4 }}
   ports:
-    - {name: sentinel, port: 26379, targetPort: sentinel}
+    - {name: {{ $name }}, port: {{ $port }}, targetPort: {{ $name }}}
 {{- end }}
 {{- else }}
 # The address for the clients of etcd's API.

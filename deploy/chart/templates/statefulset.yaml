@@ -1,9 +1,9 @@
 {{- $domain := include "cairn.domain" . -}}
 {{- $db := include "cairn.database" . | fromYaml -}}
-{{- $valkey := .Values.valkey.enabled -}}
+{{- $pod := $db.pod | default dict -}}
 {{- $annotations := .Values.podAnnotations | default dict -}}
 {{- $wal := and $db .Values.storage.wal -}}
-{{- if gt (len .Release.Name) 40 }}{{ fail "the name of the release may have at most 40 characters" }}{{ end -}}
+{{- include "cairn.check" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -29,11 +29,8 @@ spec:
       {{- include "cairn.pod" . | nindent 6 }}
       serviceAccountName: {{ quote .Release.Name }}
       automountServiceAccountToken: false
-      # A node hands over its leaders and stops within 60 seconds.
-      {{- if $valkey }}
-      # The agent then waits up to ten minutes for Valkey to save its data.
-      {{- end }}
-      terminationGracePeriodSeconds: {{ $valkey | ternary 670 70 }}
+      # A node hands over its leaders and stops within 60 seconds. The database may then have to save its data.
+      terminationGracePeriodSeconds: {{ add 70 ($pod.stop_seconds | default 0) }}
       {{- if .Values.separateMachines }}
       affinity:
         podAntiAffinity:
@@ -56,8 +53,8 @@ spec:
         - name: init
           {{- include "cairn.kube" . | nindent 10 }}
             - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            {{- if $valkey }}
-            - {name: MEMORY, valueFrom: {resourceFieldRef: {containerName: valkey, resource: limits.memory}}}
+            {{- if $db }}
+            - {name: MEMORY, valueFrom: {resourceFieldRef: {containerName: {{ $db.name }}, resource: limits.memory}}}
             {{- end }}
           command:
             - cairn-kube
@@ -66,15 +63,17 @@ spec:
             {{- if .Values.zones }}
             - --zone-of=$(MACHINE)
             {{- end }}
-            {{- if $valkey }}
+            {{- if $db }}
             - --memory=$(MEMORY)
-            {{- else if $db }}
+            {{- end }}
             {{- with .Values.backup.url }}
             - {{ print "--backup=" . | quote }}
             {{- end }}
+            {{- if and .Values.restore.url (not .Values.restore.takeOver) }}
+            - {{ print "--restore-from=" .Values.restore.url | quote }}
+            {{- end }}
             {{- if .Values.backup.ca }}
             - --backup-ca=/etc/cairn-backup/ca.crt
-            {{- end }}
             {{- end }}
             {{- if $wal }}
             - --wal
@@ -139,17 +138,18 @@ spec:
             - {name: data, mountPath: /var/lib/cairn-data, readOnly: true}
             {{- end }}
         {{- if $db }}
-        {{- $size := get .Values $db.name }}
+        {{- $size := .Values.database }}
         # An administrator of the database may be able to run any program in this container. It must therefore see
         # neither the node's store, nor a join token, nor the token for Kubernetes. It has no liveness probe, because
         # the agent knows better than the kubelet when a server must restart.
         - name: {{ $db.name }}
           {{- include "cairn.image" . | nindent 10 }}
+          args: [cairn-{{ $db.name }}, run, --socket-group, "999", /etc/cairn/{{ $db.name }}.yaml]
           ports:
-            - {name: {{ $db.name }}, containerPort: {{ $db.port }}}
-            - {name: agent, containerPort: {{ $db.httpPort }}}
-            {{- if $valkey }}
-            - {name: sentinel, containerPort: 26379}
+            - {name: database, containerPort: {{ $db.port }}}
+            - {name: agent, containerPort: {{ $db.http_port }}}
+            {{- range $name, $port := $db.ports }}
+            - {name: {{ $name }}, containerPort: {{ $port }}}
             {{- end }}
           resources:
             requests: {cpu: {{ $size.cpu | quote }}, memory: {{ $size.memory }}}
@@ -168,7 +168,7 @@ spec:
             - {name: backup-ca, mountPath: /etc/cairn-backup}
             {{- end }}
             - {name: tmp, mountPath: /tmp}
-            {{- if not $valkey }}
+            {{- if $pod.shared_memory }}
             - {name: shared-memory, mountPath: /dev/shm}
             {{- end }}
         {{- end }}
@@ -195,8 +195,8 @@ spec:
         {{- if $db }}
         - {name: agent-file, emptyDir: {}}
         - {name: tmp, emptyDir: {}}
-        {{- if not $valkey }}
-        # Parallel queries need more than the default of 64 MiB.
+        {{- if $pod.shared_memory }}
+        # The servers need more than the default of 64 MiB.
         - {name: shared-memory, emptyDir: {medium: Memory}}
         {{- end }}
         {{- if .Values.backup.ca }}

@@ -8,7 +8,9 @@
 package decide
 
 import (
+	"path"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -22,10 +24,12 @@ type State struct {
 	Replicas int `yaml:"replicas"`
 	// Volumes has the sorted names of each pod's volumes. They are fixed, because running pods cannot gain one.
 	Volumes []string `yaml:"volumes,flow"`
-	// Database is the kind of database on those volumes, such as postgres. It is empty if there is none.
+	// Database is the kind of database on those volumes, as its profile names it. It is empty if there is none.
 	Database string `yaml:"database,omitempty"`
 	// Provisioned is set once the database is known to be the right one: a new one, or the one in the repository.
 	Provisioned bool `yaml:"provisioned,omitempty"`
+	// Original is the repository from which the database was cloned. It is empty if the database is no clone.
+	Original string `yaml:"original,omitempty"`
 
 	// Admission is why no pod may join now. It is empty if none waits.
 	Admission string `yaml:"admission,omitempty"`
@@ -39,6 +43,16 @@ type State struct {
 	Declaration Outcome `yaml:"declaration,omitempty"`
 	// Applied is the last such digest whose passwords the database has received.
 	Applied string `yaml:"applied,omitempty"`
+}
+
+// IsOriginal reports whether a URL names the repository from which the database was cloned. The clone must never write
+// there. Its agent would not notice the mistake, because a clone has the identity of its original.
+func (s State) IsOriginal(url string) bool {
+	location := func(url string) string {
+		withoutParameters, _, _ := strings.Cut(url, "?")
+		return path.Clean(withoutParameters)
+	}
+	return s.Original != "" && location(url) == location(s.Original)
 }
 
 // Phase is the progress of a task.

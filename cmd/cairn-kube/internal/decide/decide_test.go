@@ -263,3 +263,12 @@ func TestSuccessNeedsEveryResult(t *testing.T) {
 		}
 	})
 }
+
+func TestCloneRecognizesRepositoryOfOriginal(t *testing.T) {
+	clone := State{Original: "s3://bucket/shop?region=eu-west-1"}
+	for url, want := range map[string]bool{"s3://bucket/shop/": true, "s3://bucket/shop-staging": false, "": false} {
+		if got := clone.IsOriginal(url); got != want || (State{}).IsOriginal(url) {
+			t.Errorf("%q: got %t, want %t, and false without an original", url, got, want)
+		}
+	}
+}

@@ -1,0 +1,88 @@
+package main
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v3"
+	core "k8s.io/api/core/v1"
+
+	"github.com/cairndb/cairn/shard/profile"
+)
+
+// goldenValues returns the values that the chart passes to this program, according to a golden file.
+func goldenValues(t *testing.T, name string) *values {
+	decoder := yaml.NewDecoder(strings.NewReader(goldenObjects[core.ConfigMap](t, name, "ConfigMap")[0].Data[valuesKey]))
+	decoder.KnownFields(true)
+	v := &values{}
+	must(t, decoder.Decode(v))
+	return v
+}
+
+func TestProfileGivesDefaultsOfDeclaration(t *testing.T) {
+	for name, c := range map[string]struct {
+		database  string
+		passwords []string
+		want      []string
+	}{
+		"plain":   {},
+		"default": {"postgres", []string{"app"}, []string{"full_backups: default", "owner: app", "- shop-rw.db.svc"}},
+		"full": {"postgres", []string{"reader", "shop"}, []string{
+			"full_backups: '@daily'", "incremental_backups: 0 2", "- shop.example.com", "- shop-ro.db.svc",
+			"work_mem: null", "max_connections: 200", "connection_limit: 100", "owner: shop",
+		}},
+		"valkey": {"valkey", []string{"cairn-agents", "reader", "shop"}, []string{"- shop-sentinel", "~shop:*"}},
+	} {
+		file, group, err := shippedDatabases()[c.database].declarationOf(goldenValues(t, name))
+		must(t, err)
+		text, err := file.Format()
+		must(t, err)
+		for _, want := range c.want {
+			if !strings.Contains(string(text), want) {
+				t.Errorf("%s: got the declaration\n%s\nwant %q in it", name, text, want)
+			}
+		}
+		if group != nil && !slices.Equal(slices.Sorted(maps.Values(group.Passwords())), c.passwords) {
+			t.Errorf("%s: got the passwords %v, want %v", name, group.Passwords(), c.passwords)
+		}
+	}
+}
+
+func TestPasswordOfApplicationCannotBeReplaced(t *testing.T) {
+	const text = `{version: 1, groups: {pg: {objects: {roles: {app: {password: "${secret:other}"}}}}}}`
+	if _, _, err := shippedDatabases()["postgres"].declarationOf(&values{App: "app", Declaration: text}); err == nil {
+		t.Error("got no error, although the application's Secret would have another password than its role")
+	}
+}
+
+func TestCloneCannotWriteToRepository(t *testing.T) {
+	p := &podInit{release: &release{db: shippedDatabases()["postgres"]}, original: "s3://bucket/shop"}
+	file, err := p.agentKeys()
+	must(t, err)
+	restore, err := restoreValues{URL: p.original, Time: "2026-03-01T14:05:00Z"}.request()
+	must(t, err)
+	if file["backup"] != nil || file["restore_from"] == nil || restore.TakeOver || restore.Time.IsZero() {
+		t.Errorf("got the agent's file %v and the restore %+v, want one that only reads, up to a time", file, restore)
+	}
+}
+
+func TestSmallestProfileIsEnough(t *testing.T) {
+	small, err := profile.Parse([]byte("{name: redis, port: 6379, http_port: 8010}"))
+	must(t, err)
+	db := database{small}
+	_, group, err := db.declarationOf(&values{Declaration: "version: 1"})
+	must(t, err)
+	file, err := (&podInit{release: &release{db: db}, host: "pod"}).agentKeys()
+	must(t, err)
+	variables, err := db.variables("", "", func(suffix string) string { return "cache" + suffix })
+	must(t, err)
+	got := fmt.Sprint(group.Storage, group.Policy, file, variables)
+	want := "redismap[replicas:3] map[directory:/var/lib/cairn-data/redis http::8010 listen:pod:6379] " +
+		"map[DATABASE_URL:redis://cache-rw:6379]"
+	if got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
