@@ -13,6 +13,8 @@ VCS         := $(shell git rev-parse --verify -q HEAD >/dev/null 2>&1 && echo au
 BUF         := go tool -modfile=tools/buf/go.mod buf
 STATICCHECK := go tool -modfile=tools/gen/go.mod staticcheck
 WEB         := node/console/web
+# A separate module, so that the root does not require Kubernetes.
+KUBE        := cmd/cairn-kube
 
 # The harnesses that inject faults use or simulate the Linux kernel. All other packages also compile for macOS.
 LINUX_ONLY := node/e2e|linearizability/(cmd/jepsen|cmd/mutants|jepsen(/.*)?|virtual)
@@ -56,7 +58,7 @@ generate: ## regenerate all generated files that are committed (the last step, t
 	$(BUF) generate
 	go test ./cmd/cairn -run TestReferenceIsCurrent -rewrite
 	go test ./internal/provision/declaration -run TestSchemaIsCurrent -rewrite
-	go test ./cmd/cairn-kube -run TestGeneratedFilesOfChartAreCurrent -rewrite
+	go test -C $(KUBE) . -run TestGeneratedFilesOfChartAreCurrent -rewrite
 	go test . ./node/rest -run 'TestLinkedPackagesAreListed|TestDocsPageIsUpToDate' -rewrite
 	go test ./linearizability/mutants -rewrite
 	$(MAKE) $(WEB)/node_modules
@@ -91,6 +93,8 @@ lint: ## run gofmt, vet, staticcheck and buf, and check that the generated code 
 	go vet -tags servers ./...
 	go vet -tags invariants ./internal/assert
 	$(STATICCHECK) -tags servers ./...
+	go vet -C $(KUBE) ./...
+	staticcheck=$$(go tool -n -modfile=tools/gen/go.mod staticcheck) && cd $(KUBE) && $$staticcheck ./...
 	$(BUF) lint
 	tools/proto-check.sh $(BUF)
 
@@ -110,6 +114,7 @@ test.long = $(GO_TEST) -timeout 1h $$(grep -rl --include='*_test.go' 'testing.Sh
 test.properties = tools/properties.sh 3
 # The abstract models check designs, and share no code with the product.
 test.designs = $(GO_TEST) ./linearizability/designs/...
+test.kube = go test -C $(KUBE) -vet=off ./...
 test.bench = go vet -C bench ./... && go test -C bench ./...
 # The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make test SUITE=race.
 test.invariants = go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router \

@@ -8,4 +8,6 @@ if ! reason=$(curl -fsS --max-time 20 -o /dev/null "$database/index/db.json" 2>&
 	echo "govulncheck: cannot reach the database at $database, so nothing was checked: $reason" >&2
 	exit 1
 fi
-go tool -modfile=tools/vuln/go.mod govulncheck -db "$database" ./...
+for module in . cmd/cairn-kube; do
+	go tool -modfile=tools/vuln/go.mod govulncheck -C $module -db "$database" ./...
+done

@@ -15,7 +15,8 @@ import (
 
 // goldenValues returns the values that the chart passes to this program, according to a golden file.
 func goldenValues(t *testing.T, name string) *values {
-	decoder := yaml.NewDecoder(strings.NewReader(goldenObjects[core.ConfigMap](t, name, "ConfigMap")[0].Data[valuesKey]))
+	stored := goldenObjects[core.ConfigMap](t, name, "ConfigMap")[0]
+	decoder := yaml.NewDecoder(strings.NewReader(stored.Data[valuesKey]))
 	decoder.KnownFields(true)
 	v := &values{}
 	must(t, decoder.Decode(v))

@@ -30,23 +30,26 @@ func ruleDependencies(t *tree) (found []finding) {
 		}
 	}
 	needed := map[string]bool{}
-	for i, line := range strings.Split(t.text["go.mod"], "\n") {
-		m := require.FindStringSubmatch(line)
-		if m == nil {
-			continue
-		}
-		needed[m[1]] = true
-		if _, ok := documented[m[1]]; !ok {
-			found = append(found, finding{
-				where("go.mod", i),
-				m[1] + " has no row in " + dependencies + ": add its purpose, maintenance and licence",
-			})
-		}
-		if !t.uses(m[1]) {
-			found = append(found, finding{
-				where("go.mod", i),
-				m[1] + " is not imported: run go mod tidy, and delete its row in " + dependencies,
-			})
+	for _, module := range productModules {
+		file := path.Join(module, "go.mod")
+		for i, line := range strings.Split(t.text[file], "\n") {
+			m := require.FindStringSubmatch(line)
+			if m == nil || m[1] == modulePath {
+				continue
+			}
+			needed[m[1]] = true
+			if _, ok := documented[m[1]]; !ok {
+				found = append(found, finding{
+					where(file, i),
+					m[1] + " has no row in " + dependencies + ": add its purpose, maintenance and licence",
+				})
+			}
+			if !t.uses(m[1]) {
+				found = append(found, finding{
+					where(file, i),
+					m[1] + " is not imported: run go mod tidy, and delete its row in " + dependencies,
+				})
+			}
 		}
 	}
 	for p, text := range t.text {

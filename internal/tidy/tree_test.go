@@ -8,12 +8,16 @@ import (
 	"io/fs"
 	"path"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 )
 
 // modulePath is the path of the product's module.
 const modulePath = "github.com/cairndb/cairn"
+
+// productModules are the directories of the modules that ship. The rules skip the Go files of all others.
+var productModules = []string{".", "cmd/cairn-kube"}
 
 // finding is a violation of a rule: its position, and the fix.
 type finding struct{ where, what string }
@@ -23,7 +27,7 @@ func (f finding) String() string { return f.where + ": " + f.what }
 // tree is the repository, as loaded for the rules. Paths are relative to its root and have forward slashes.
 type tree struct {
 	fset   *token.FileSet
-	source []*source         // Go files of the product's module, ordered by path
+	source []*source         // Go files of the product's modules, ordered by path
 	text   map[string]string // all text files, including those of nested modules
 }
 
@@ -53,7 +57,8 @@ func load(files fs.FS) (*tree, error) {
 			if p == ".git" || isOutput || d.Name() == "testdata" || d.Name() == "node_modules" {
 				return fs.SkipDir
 			}
-			if _, err := fs.Stat(files, path.Join(p, "go.mod")); err == nil && p != "." && !t.inside(nested, p) {
+			_, err := fs.Stat(files, path.Join(p, "go.mod"))
+			if err == nil && !slices.Contains(productModules, p) && !t.inside(nested, p) {
 				nested = p + "/"
 			}
 			return nil

@@ -125,7 +125,8 @@ func newPublisher(t *testing.T) *publisher {
 		t.Skipf("SKIPPED: %v", err)
 	}
 	p.run(`mkdir bin github source
-		(cd "$repository" && cp -r --parents CHANGELOG.md deploy tools/release/publish.sh "$DIR/source")
+		(cd "$repository" && cp -r --parents CHANGELOG.md deploy agents/*/Containerfile \
+			tools/release/publish.sh "$DIR/source")
 		gpg --batch --passphrase '' --quick-generate-key Cairn ed25519 sign never
 		cosign generate-key-pair
 		cosign generate-key-pair --output-key-prefix other`)

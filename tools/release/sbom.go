@@ -23,6 +23,8 @@ import (
 // standardLibrary is the name of Go's own code in databases of vulnerabilities.
 const standardLibrary = "stdlib"
 
+const ownModule = "github.com/cairndb/cairn"
+
 // licenceFile matches the files of a module that we may have to distribute along with its code.
 var licenceFile = regexp.MustCompile(`(?i)^(licen[cs]e|copying|notice)(\.md|\.txt|-.*)?$`)
 
@@ -37,7 +39,9 @@ func linkedModules(binary []byte) (map[string]string, error) {
 	}
 	versions := map[string]string{standardLibrary: strings.TrimPrefix(info.GoVersion, "go")}
 	for _, m := range info.Deps {
-		versions[m.Path] = m.Version
+		if m.Path != ownModule { // cairn-kube requires it
+			versions[m.Path] = m.Version
+		}
 	}
 	return versions, nil
 }
@@ -120,20 +124,24 @@ func libraryComponents(ecosystem string, versions map[string]string) map[string]
 
 // collectLicences returns Cairn's licence, followed by those of all libraries. A library without one is an error.
 func (t *target) collectLicences() ([]byte, error) {
-	versions := map[string]string{}
-	for _, binary := range t.binaries {
+	dirs := map[string]string{} // by the path and the version of a module
+	for program, binary := range t.binaries {
 		linked, err := linkedModules(binary)
 		if err != nil {
 			return nil, err
 		}
-		maps.Copy(versions, linked)
-	}
-	// Some distributions remove the licence from GOROOT. The linked modules of golang.org/x have the same text.
-	delete(versions, standardLibrary)
-	paths := slices.Sorted(maps.Keys(versions))
-	dirs, err := output(exec.Command("go", append([]string{"list", "-m", "-f", "{{.Dir}}"}, paths...)...))
-	if err != nil {
-		return nil, err
+		// Some distributions remove the licence from GOROOT. The linked modules of golang.org/x have the same text.
+		delete(linked, standardLibrary)
+		list := exec.Command("go", "list", "-m", "-f", "{{.Path}} {{.Version}}\t{{.Dir}}")
+		list.Args, list.Dir = slices.AppendSeq(list.Args, maps.Keys(linked)), sourceDir(program)
+		listed, err := output(list)
+		if err != nil {
+			return nil, err
+		}
+		for line := range strings.Lines(listed) {
+			module, dir, _ := strings.Cut(strings.TrimSpace(line), "\t")
+			dirs[module] = dir
+		}
 	}
 	all, err := os.ReadFile("LICENSE")
 	if err != nil {
@@ -141,21 +149,22 @@ func (t *target) collectLicences() ([]byte, error) {
 	}
 	all = append(all, "\nCairn's programs contain the following libraries, and Go's standard library, "+
 		"which has the licence of golang.org/x/sys.\n"...)
-	for i, dir := range strings.Split(strings.TrimSpace(dirs), "\n") {
+	for _, module := range slices.Sorted(maps.Keys(dirs)) {
+		dir := dirs[module]
 		entries, err := os.ReadDir(dir)
 		if err != nil {
 			return nil, err
 		}
 		entries = slices.DeleteFunc(entries, func(e os.DirEntry) bool { return !licenceFile.MatchString(e.Name()) })
 		if len(entries) == 0 {
-			return nil, fmt.Errorf("module %s has no licence file in %s", paths[i], dir)
+			return nil, fmt.Errorf("module %s has no licence file in %s", module, dir)
 		}
 		for _, e := range entries {
 			text, err := os.ReadFile(filepath.Join(dir, e.Name()))
 			if err != nil {
 				return nil, err
 			}
-			all = fmt.Appendf(all, "\n==== %s %s: %s\n\n%s", paths[i], versions[paths[i]], e.Name(), text)
+			all = fmt.Appendf(all, "\n==== %s: %s\n\n%s", module, e.Name(), text)
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(t.npmPackages)) {

@@ -44,15 +44,20 @@ func (t *target) compile(version string) error {
 	if version != "" {
 		ldflags += " -X github.com/cairndb/cairn/internal/base.Release=" + version
 	}
-	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=auto", "-ldflags", ldflags, "-o", t.dir+"/")
 	for _, program := range t.programs {
-		cmd.Args = append(cmd.Args, "./cmd/"+program)
+		cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=auto", "-ldflags", ldflags, "-o", t.dir+"/")
+		cmd.Dir = sourceDir(program)
+		cmd.Env = append(os.Environ(),
+			"GOOS="+t.os, "GOARCH="+t.arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0", "GOFLAGS=-mod=readonly")
+		if _, err := output(cmd); err != nil {
+			return err
+		}
 	}
-	cmd.Env = append(os.Environ(),
-		"GOOS="+t.os, "GOARCH="+t.arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0", "GOFLAGS=-mod=readonly")
-	_, err := output(cmd)
-	return err
+	return nil
 }
+
+// sourceDir returns the directory of a program. Go's commands must run there, because cairn-kube has its own module.
+func sourceDir(program string) string { return "cmd/" + program }
 
 // pack writes the target's files of the release, from the compiled programs.
 func (t *target) pack(r *release) (err error) {
