@@ -243,13 +243,16 @@ var perNode = []string{
 	"disk: store/seen", "memory: store.Witness.seen", "memory: support.Supporter.", "memory: raftgroup.Loop.promises",
 }
 
-// quantityOf returns an empty quantity for the named size. A size that is known to grow gets a limit, which depends on
-// the number of ranges or nodes that have ever existed.
+// quantityOf returns an empty quantity for the named size. A size that is known to grow gets a limit, which may depend
+// on the number of ranges or nodes that have ever existed.
 func (w *world) quantityOf(name string) growth.Quantity {
 	switch {
 	case name == "disk: raft/tombstone", name == "disk: raft/discarded":
 		// One of each for a range that a store has ever had.
 		return growth.Quantity{Name: name, Limit: float64(survivors * (len(w.ranges) + len(w.merged)))}
+	case name == "memory: store.failoverLog.entries":
+		// A store keeps its last 16 failovers, which may take the whole run to accumulate.
+		return growth.Quantity{Name: name, Limit: survivors * 16}
 	case slices.ContainsFunc(perNode, func(prefix string) bool { return strings.HasPrefix(name, prefix) }):
 		return growth.Quantity{Name: name, Limit: float64(500 + 10*len(w.nodes))}
 	}
