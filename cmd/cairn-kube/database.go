@@ -20,13 +20,6 @@ import (
 // database is the profile of the agent in this image. Its zero value stands for a cluster without a database.
 type database struct{ profile.Profile }
 
-// restoreValues say where the first data comes from. See restore in the chart's values.yaml.
-type restoreValues struct {
-	URL      string `yaml:"url"`  // empty: the database starts empty
-	Time     string `yaml:"time"` // in RFC 3339; empty: the end of the archive
-	TakeOver bool   `yaml:"takeOver"`
-}
-
 // loadDatabase asks the agent that $DATABASE names for its profile.
 func loadDatabase(ctx context.Context, name string) (db database, err error) {
 	if name == "" {
@@ -130,8 +123,8 @@ func (d database) variables(app, password string, host func(suffix string) strin
 	return variables, nil
 }
 
-// request returns the restore that the values ask for, or nil. The chart has checked that they agree with each other.
-func (r restoreValues) request() (_ *provision.Restore, err error) {
+// restoreOf returns the restore that the values ask for, or nil. The chart has checked that they fit together.
+func restoreOf(r decide.Restore) (_ *provision.Restore, err error) {
 	if r.URL == "" {
 		return nil, nil
 	}
@@ -145,10 +138,3 @@ func (r restoreValues) request() (_ *provision.Restore, err error) {
 	return restore, nil
 }
 
-// original returns the repository that a clone only reads, or "" if the values ask for no clone.
-func (r restoreValues) original() string {
-	if r.TakeOver {
-		return ""
-	}
-	return r.URL
-}

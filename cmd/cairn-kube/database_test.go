@@ -10,6 +10,7 @@ import (
 	"go.yaml.in/yaml/v3"
 	core "k8s.io/api/core/v1"
 
+	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
@@ -63,7 +64,7 @@ func TestCloneCannotWriteToRepository(t *testing.T) {
 	p := &podInit{release: &release{db: shippedDatabases()["postgres"]}, original: "s3://bucket/shop"}
 	file, err := p.agentKeys()
 	must(t, err)
-	restore, err := restoreValues{URL: p.original, Time: "2026-03-01T14:05:00Z"}.request()
+	restore, err := restoreOf(decide.Restore{URL: p.original, Time: "2026-03-01T14:05:00Z"})
 	must(t, err)
 	if file["backup"] != nil || file["restore_from"] == nil || restore.TakeOver || restore.Time.IsZero() {
 		t.Errorf("got the agent's file %v and the restore %+v, want one that only reads, up to a time", file, restore)

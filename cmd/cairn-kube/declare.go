@@ -29,7 +29,7 @@ func (m *manager) declare(ctx context.Context, s *snapshot, w *wanted) error {
 	default:
 		s.state.Declaration = *m.declaring.outcome.Load()
 		if m.declaring.isCreated.Load() && !s.state.Provisioned {
-			s.state.Provisioned, s.state.Original = true, w.Restore.original()
+			s.state.Provisioned, s.state.Restored = true, w.Restore
 		}
 		if m.declaring.isApplied.Load() {
 			s.state.Applied = w.digest
@@ -101,7 +101,7 @@ func (p *provisioning) report(line string) {
 
 func (p *provisioning) attempt(ctx context.Context, provisioner *provision.Provisioner, db database) error {
 	file, _, declarationErr := db.declarationOf(&p.values)
-	restore, restoreErr := p.Restore.request()
+	restore, restoreErr := restoreOf(p.Restore)
 	if err := errors.Join(declarationErr, restoreErr); err != nil {
 		return refusal{err}
 	}

@@ -58,7 +58,7 @@ func newPrepare() *cobra.Command {
 // checkDeclaration refuses the mistakes that need no cluster to be found.
 func (p *preparation) checkDeclaration(context.Context) error {
 	_, group, declarationErr := p.db.declarationOf(&p.values)
-	_, restoreErr := p.Restore.request()
+	_, restoreErr := restoreOf(p.Restore)
 	if err := errors.Join(declarationErr, restoreErr); err != nil {
 		return refusal{err}
 	} else if group == nil {

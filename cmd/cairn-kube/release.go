@@ -56,11 +56,11 @@ type values struct {
 
 	Declaration string `yaml:"declaration"` // the value cluster
 
-	App            string        `yaml:"app"`    // the application's user; see profile.Values
-	Names          []string      `yaml:"names"`  // of the database's Services
-	Backup         string        `yaml:"backup"` // the URL of the release's own repository; empty: none
-	Restore        restoreValues `yaml:"restore"`
-	ExistingSecret string        `yaml:"existingSecret"`
+	App            string         `yaml:"app"`    // the application's user; see profile.Values
+	Names          []string       `yaml:"names"`  // of the database's Services
+	Backup         string         `yaml:"backup"` // the URL of the release's own repository; empty: none
+	Restore        decide.Restore `yaml:"restore"`
+	ExistingSecret string         `yaml:"existingSecret"`
 
 	Clients []client `yaml:"clients"`
 

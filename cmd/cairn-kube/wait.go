@@ -62,6 +62,10 @@ func (c *completion) step(ctx context.Context) error {
 	case decide.Waiting:
 		return errors.New(reason)
 	}
+	if s.Ignores(w.Restore) {
+		return refusef("nothing was restored, because the release has a database already: remove the values restore, " +
+			"or install another release")
+	}
 	secret, err := c.secrets.get(ctx, c.name+appSuffix)
 	if err == nil && len(secret.Data) == 0 { // the state outlives helm uninstall, but this Secret does not
 		return errors.New("the manager has not filled in the Secret " + secret.Name + " yet")

@@ -398,6 +398,7 @@ func (s *shop) clone(t *testing.T) {
 	must(t, err)
 	_, err = conn.Exec(t.Context(), "drop table dropped; delete from rows")
 	must(t, errors.Join(err, conn.Close(t.Context())))
+	s.wantRefusal(upgrade("staging", "restore.time="), "nothing was restored")
 	s.wantRefusal(upgrade("staging", "restore.url=,restore.time=,backup.url="+s.bucket()), "is a clone")
 	s.run("helm uninstall staging --wait")
 }

@@ -4,13 +4,12 @@
 //	start.go    how a pod starts its node, and which pod may join
 //	ready.go    whether a pod is ready
 //	replace.go  which pods and nodes are replaced or removed
+//	restore.go  whether the values restore and backup fit the database that exists
 //	verdict.go  when a Helm command has succeeded or failed
 package decide
 
 import (
-	"path"
 	"slices"
-	"strings"
 	"time"
 )
 
@@ -28,8 +27,8 @@ type State struct {
 	Database string `yaml:"database,omitempty"`
 	// Provisioned is set once the database is known to be the right one: a new one, or the one in the repository.
 	Provisioned bool `yaml:"provisioned,omitempty"`
-	// Original is the repository from which the database was cloned. It is empty if the database is no clone.
-	Original string `yaml:"original,omitempty"`
+	// Restored is the request from which that database came. It is zero if the database started empty.
+	Restored Restore `yaml:"restored,omitempty"`
 
 	// Admission is why no pod may join now. It is empty if none waits.
 	Admission string `yaml:"admission,omitempty"`
@@ -43,16 +42,6 @@ type State struct {
 	Declaration Outcome `yaml:"declaration,omitempty"`
 	// Applied is the last such digest whose passwords the database has received.
 	Applied string `yaml:"applied,omitempty"`
-}
-
-// IsOriginal reports whether a URL names the repository from which the database was cloned. The clone must never write
-// there. Its agent would not notice the mistake, because a clone has the identity of its original.
-func (s State) IsOriginal(url string) bool {
-	location := func(url string) string {
-		withoutParameters, _, _ := strings.Cut(url, "?")
-		return path.Clean(withoutParameters)
-	}
-	return s.Original != "" && location(url) == location(s.Original)
 }
 
 // Phase is the progress of a task.

@@ -265,10 +265,27 @@ func TestSuccessNeedsEveryResult(t *testing.T) {
 }
 
 func TestCloneRecognizesRepositoryOfOriginal(t *testing.T) {
-	clone := State{Original: "s3://bucket/shop?region=eu-west-1"}
+	clone := State{Restored: Restore{URL: "s3://bucket/shop?region=eu-west-1"}}
 	for url, want := range map[string]bool{"s3://bucket/shop/": true, "s3://bucket/shop-staging": false, "": false} {
 		if got := clone.IsOriginal(url); got != want || (State{}).IsOriginal(url) {
 			t.Errorf("%q: got %t, want %t, and false without an original", url, got, want)
 		}
+	}
+}
+
+func TestRestoreThatHadNoEffectIsNoticed(t *testing.T) {
+	done := Restore{URL: "s3://bucket/shop", Time: "2026-03-01T14:05:00Z"}
+	for request, want := range map[Restore]bool{
+		{}:              false,
+		done:            false,
+		{URL: done.URL}: true,
+		{URL: "s3://bucket/blog", Time: done.Time}: true,
+	} {
+		if got := (State{Restored: done}).Ignores(request); got != want {
+			t.Errorf("%+v: got %t, want %t", request, got, want)
+		}
+	}
+	if !(State{}).Ignores(done) {
+		t.Error("a database that started empty passes for a restored one")
 	}
 }
