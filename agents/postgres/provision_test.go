@@ -27,13 +27,23 @@ func (c *cluster) provisionOne(db provision.Database) error {
 	const text = "{version: 1, groups: {pg: {storage: postgres, policy: {%s}, objects: {roles: {shop: {}}}}}}"
 	file, err := declaration.Parse("cluster.yaml", fmt.Sprintf(text, policy))
 	c.Must(err)
+	db.Group, db.File = "pg", file
+	_, err = c.provisioner().Provision(c.Context(), db)
+	return err
+}
+
+func (c *cluster) provisioner() *provision.Provisioner {
 	conn, err := dial.Direct(c.machines[0].Address())
 	c.Must(err)
-	defer conn.Close()
-	db.Group, db.File = "pg", file
-	cfg := provision.Config{Conn: conn, Report: func(line string) { c.Log(line) }}
-	_, err = provision.New(cfg).Provision(c.Context(), db)
-	return err
+	c.Cleanup(func() { _ = conn.Close() })
+	return provision.New(provision.Config{Conn: conn, Report: func(line string) { c.Log(line) }})
+}
+
+func (c *cluster) wantExists(want bool) {
+	c.Helper()
+	if got, err := c.provisioner().Exists(c.Context(), "pg"); got != want || err != nil {
+		c.Errorf("got that the database exists: %t, and the error %v; want %t", got, err, want)
+	}
 }
 
 // startOne starts a cluster of one machine. configure may add a repository to the agent's file.
@@ -61,10 +71,19 @@ func TestRefusedRestoreIsRefusedAgain(t *testing.T) {
 			c.AwaitOutput("shard backup ls pg/0", "full")
 		}
 	}
+	c.wantExists(false)
 	m.awaitValue("select count(*) from pg_roles where rolname = 'shop'", "0")
+
+	// An operator puts the database to use by hand, and a backup makes the restore possible.
+	m.exec("create role reports")
+	c.Cairn("shard", "backup", "create", "pg/0", "--wait")
+	if err := c.provisionOne(restore); !strings.Contains(fmt.Sprint(err), "cairn config rm pg.placeholder") {
+		t.Fatalf("a restore over a database with a role: got the error %v, want a refusal", err)
+	}
 
 	// The user gives up the restore. From then on the database is in use, and no request replaces it.
 	c.Must(c.provisionOne(provision.Database{HasRepository: true}))
+	c.wantExists(true)
 	m.exec("create table t (v text)", "insert into t values ('kept')")
 	c.Must(c.provisionOne(restore))
 	if events := c.Cairn("events"); strings.Contains(events, "restore") {

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn-kube/internal/decide"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/operation"
 )
@@ -57,9 +58,8 @@ func (m *manager) step(ctx context.Context) error {
 	switch {
 	case err != nil:
 		return err
-	case s.state.Cluster == "": // the ID is stored before the cluster gets any data
-		s.state.Cluster = self.Cluster
-		return m.writeState(ctx, s.state)
+	case s.state.Cluster == "":
+		return m.recordCluster(ctx, s.state, self.Cluster)
 	case s.state.Cluster != self.Cluster:
 		return fmt.Errorf("this node belongs to cluster %s, but the ConfigMap %s names cluster %s",
 			self.Cluster, s.state.object.Name, s.state.Cluster)
@@ -75,6 +75,17 @@ func (m *manager) step(ctx context.Context) error {
 		errs = append(errs, m.rollOut(ctx, s, w), m.declare(ctx, s, w))
 	}
 	return errors.Join(append(errs, err, m.writeState(ctx, s.state))...)
+}
+
+// recordCluster stores the ID of the cluster, before the cluster gets any data. If it has a database already, the state
+// was lost, and that database must not pass for the result of the restore that the values ask for now.
+func (m *manager) recordCluster(ctx context.Context, s storedState, cluster string) (err error) {
+	s.Cluster = cluster
+	s.Provisioned, err = provision.New(provision.Config{Conn: m.node.conn}).Exists(ctx, m.db.Group)
+	if err != nil {
+		return err
+	}
+	return m.writeState(ctx, s)
 }
 
 // admit gives a join token to one pod at a time.

@@ -92,8 +92,9 @@ func (p *preparation) check(ctx context.Context) (err error) {
 		return refusef("the volumes of this release belong to %s: install another release", p.state.Database)
 	case stored.object != nil && (isKept || p.set != nil) && !slices.Equal(p.volumeNames(), p.state.Volumes):
 		return refusef("storage: the pods have the volumes %v, and can neither gain nor lose one", p.state.Volumes)
-	case p.state.IsOriginal(p.Backup):
-		return refusef("backup.url: this database is a clone of the one that writes there: choose another path")
+	}
+	if why := p.state.WhyNotUpgrade(p.Backup, p.Restore, p.set != nil); why != "" {
+		return refusef("%s", why)
 	}
 	return nil
 }
@@ -203,7 +204,7 @@ func (p *preparation) recordReplicas(ctx context.Context) error {
 func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	s, err := p.readState(ctx)
 	if apierrors.IsNotFound(err) {
-		first := decide.State{Replicas: replicas, Volumes: p.volumeNames(), Database: p.db.Name}
+		first := decide.State{Version: version, Replicas: replicas, Volumes: p.volumeNames(), Database: p.db.Name}
 		text, _ := yaml.Marshal(first) // this type cannot fail
 		return p.configMaps.create(ctx, &core.ConfigMap{
 			TypeMeta:   meta.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},
@@ -213,6 +214,7 @@ func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	} else if err != nil {
 		return err
 	}
+	s.Version = version
 	s.Replicas = replicas
 	s.Volumes = p.volumeNames()
 	s.Database = p.db.Name

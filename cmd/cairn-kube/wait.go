@@ -81,7 +81,7 @@ func (c *completion) startOver(ctx context.Context, s storedState, w *wanted) er
 			s.Cluster, s.object.Name)
 	}
 	slog.Warn("all volumes are empty, so a new cluster restores the database", "lost_cluster", s.Cluster)
-	s.State = decide.State{Replicas: s.Replicas, Volumes: s.Volumes, Database: s.Database}
+	s.State = decide.State{Version: s.Version, Replicas: s.Replicas, Volumes: s.Volumes, Database: s.Database}
 	if err := c.writeState(ctx, s); err != nil {
 		return err
 	}

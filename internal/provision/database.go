@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -20,11 +21,14 @@ import (
 // the group is a placeholder. It has no objects, so that no client can log in, and no schedule, so that nothing backs
 // it up. A document in the cluster marks it, from before its creation until the restore has succeeded. Only a group
 // with that mark is ever restored. Only the removal of the mark counts as success: neither the group nor a backup does.
+// An operator can put a marked group to use by hand, so a restore also needs a group that has no objects, and whose
+// data was never replaced.
 
 // placeholderSuffix follows the name of a group in the name of the document that marks it.
 const placeholderSuffix = ".placeholder"
 
-const placeholderText = "note: the group waits for its data; repeat the setup or the Helm command to finish it\n"
+// placeholderText is the text of the mark. It names the latest restore that Provision has started, or 0.
+const placeholderText = "restore_operation: %d\nnote: the group waits for its data; repeat the command that made it\n"
 
 // Database is a group with one shard, and says where its first data comes from.
 type Database struct {
@@ -91,6 +95,19 @@ func (p *Provisioner) Provision(ctx context.Context, db Database) (changed bool,
 	return created || len(changes) > 0 || backedUp, err
 }
 
+// Exists reports whether a group has its data: it was created, and is no placeholder.
+func (p *Provisioner) Exists(ctx context.Context, group string) (bool, error) {
+	groups, err := fetchGroups(ctx, p.cluster)
+	if err != nil || groups[group] == nil {
+		return false, err
+	}
+	_, err = p.cluster.GetConfig(ctx, &clusterpb.GetConfigRequest{Name: group + placeholderSuffix})
+	if status.Code(err) == codes.NotFound {
+		return true, nil
+	}
+	return false, err
+}
+
 func invalidf(format string, args ...any) error {
 	return &InvalidError{[]error{fmt.Errorf(format, args...)}}
 }
@@ -107,39 +124,46 @@ func (p *Provisioner) storeSecrets(ctx context.Context, db Database) error {
 
 // create gives the group its first data. It reports false if the group had it already.
 func (p *Provisioner) create(ctx context.Context, db Database) (created bool, _ error) {
-	if isPlaceholder, err := p.markIfNew(ctx, db.Group); err != nil || !isPlaceholder {
+	isPlaceholder, lastRestore, err := p.markIfNew(ctx, db.Group)
+	if err != nil || !isPlaceholder {
 		return false, err
 	}
 	if _, err := p.Apply(ctx, placeholderOf(db), ApplyOptions{}); err != nil {
 		return false, err
 	}
-	if err := p.fill(ctx, db); err != nil {
+	if err := p.fill(ctx, db, lastRestore); err != nil {
 		return false, err
 	}
 	if err := p.AwaitComplete(ctx, db.Group); err != nil {
 		return false, err
 	}
-	_, err := p.cluster.DeleteConfig(ctx, &clusterpb.DeleteConfigRequest{Name: db.Group + placeholderSuffix})
+	_, err = p.cluster.DeleteConfig(ctx, &clusterpb.DeleteConfigRequest{Name: db.Group + placeholderSuffix})
 	return true, err
 }
 
-// markIfNew marks a group that does not exist yet, and reports whether the group has the mark.
-func (p *Provisioner) markIfNew(ctx context.Context, group string) (isPlaceholder bool, _ error) {
+// markIfNew marks a group that does not exist yet. It reports whether the group has the mark, and what that names.
+func (p *Provisioner) markIfNew(ctx context.Context, group string) (isPlaceholder bool, lastRestore uint64, _ error) {
 	groups, err := fetchGroups(ctx, p.cluster)
 	if err != nil {
-		return false, err
+		return false, 0, err
+	} else if groups[group] == nil {
+		return true, 0, p.mark(ctx, group, 0 /* restore */)
 	}
-	name := group + placeholderSuffix
-	if groups[group] == nil {
-		req := &clusterpb.SetConfigRequest{Name: name, Text: placeholderText, Author: p.cfg.Author}
-		_, err := p.cluster.SetConfig(ctx, req)
-		return true, err
-	}
-	_, err = p.cluster.GetConfig(ctx, &clusterpb.GetConfigRequest{Name: name})
+	resp, err := p.cluster.GetConfig(ctx, &clusterpb.GetConfigRequest{Name: group + placeholderSuffix})
 	if status.Code(err) == codes.NotFound {
-		return false, nil
+		return false, 0, nil
 	}
-	return true, err
+	_, _ = fmt.Sscanf(resp.GetVersion().GetText(), placeholderText, &lastRestore) // another text names no restore
+	return true, lastRestore, err
+}
+
+func (p *Provisioner) mark(ctx context.Context, group string, restore uint64) error {
+	_, err := p.cluster.SetConfig(ctx, &clusterpb.SetConfigRequest{
+		Name:   group + placeholderSuffix,
+		Text:   fmt.Sprintf(placeholderText, restore),
+		Author: p.cfg.Author,
+	})
+	return err
 }
 
 // placeholderOf returns the declaration without the objects of the database, and without its schedules of backups.
@@ -162,8 +186,8 @@ func placeholderOf(db Database) *declaration.File {
 }
 
 // fill restores the placeholder, or makes sure that it may stay empty.
-func (p *Provisioner) fill(ctx context.Context, db Database) error {
-	if isRestored, err := p.resumeRestore(ctx, db); err != nil || isRestored {
+func (p *Provisioner) fill(ctx context.Context, db Database, lastRestore uint64) error {
+	if isRestored, err := p.resumeRestore(ctx, db, lastRestore); err != nil || isRestored {
 		return err
 	}
 	if err := p.AwaitComplete(ctx, db.Group); err != nil { // a copy without data takes any backup for its own
@@ -182,24 +206,31 @@ func (p *Provisioner) fill(ctx context.Context, db Database) error {
 	return err
 }
 
-// resumeRestore waits for a restore that an earlier call has started, and reports whether it was the one that db asks
-// for. A restore that has ended before this call does not count: repeating it only costs time.
-func (p *Provisioner) resumeRestore(ctx context.Context, db Database) (isRestored bool, _ error) {
-	active, err := p.cluster.ListOperations(ctx, &clusterpb.ListOperationsRequest{})
-	for _, op := range active.GetOperations() {
+// resumeRestore reports whether the restore that db asks for has succeeded in an earlier call. It waits for one that is
+// still running.
+func (p *Provisioner) resumeRestore(ctx context.Context, db Database, lastRestore uint64) (isRestored bool, _ error) {
+	all, err := p.cluster.ListOperations(ctx, &clusterpb.ListOperationsRequest{Ended: true})
+	for _, op := range all.GetOperations() {
 		if op.Replacement.GetGroup() != db.Group {
 			continue
 		}
-		if db.Restore == nil || !maps.Equal(op.Replacement.Options, db.Restore.options()) {
+		switch isWanted := db.Restore != nil && maps.Equal(op.Replacement.Options, db.Restore.options()); {
+		case operation.Active(op) && isWanted:
+			return true, p.awaitRestore(ctx, db.Group, op.OpId)
+		case operation.Active(op):
 			return false, invalidf("operation %d restores %s in another way: repeat the earlier request, "+
 				"or first run cairn op cancel %[1]d", op.OpId, db.Group)
+		case isWanted && op.OpId == lastRestore:
+			isRestored = op.State == metapb.OperationState_OPERATION_STATE_DONE
 		}
-		return true, p.awaitOperation(ctx, op.OpId)
 	}
-	return false, err
+	return isRestored, err
 }
 
 func (p *Provisioner) restore(ctx context.Context, db Database) error {
+	if err := p.checkUnused(ctx, db.Group); err != nil {
+		return err
+	}
 	p.reportf("restoring %s from the backups", db.Group)
 	checking, cancel := context.WithTimeout(ctx, restoreCheckTimeout)
 	defer cancel()
@@ -208,7 +239,33 @@ func (p *Provisioner) restore(ctx context.Context, db Database) error {
 	if err != nil {
 		return fmt.Errorf("restore %s: %s", db.Group, p.cfg.Names(status.Convert(err).Message()))
 	}
-	return p.awaitOperation(ctx, resp.Operation.OpId)
+	return p.awaitRestore(ctx, db.Group, resp.Operation.OpId)
+}
+
+// checkUnused refuses a placeholder that an operator has restored, or has given objects.
+func (p *Provisioner) checkUnused(ctx context.Context, group string) error {
+	listed, err := p.cluster.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, Limit: 1})
+	if err != nil {
+		return err
+	}
+	resp, err := p.declarations.DeclareObjects(ctx, &clusterpb.DeclareObjectsRequest{Group: group, DryRun: true})
+	if err != nil {
+		return err
+	}
+	present := declaration.Group{Objects: resp.Result.GetPresent()}
+	if present.HasObjects() || listed.Shards[0].Descriptor_.GetShard().GetLineage() != nil {
+		return invalidf("%s may be in use, because it has objects or was restored since its creation: make sure that "+
+			"it has the right data, if necessary with cairn shard restore, then run cairn config rm %[1]s%s, and "+
+			"repeat this command", group, placeholderSuffix)
+	}
+	return nil
+}
+
+func (p *Provisioner) awaitRestore(ctx context.Context, group string, id uint64) error {
+	if err := p.mark(ctx, group, id); err != nil {
+		return err
+	}
+	return p.awaitOperation(ctx, id)
 }
 
 // options returns the value of shard.Replacement.Options.

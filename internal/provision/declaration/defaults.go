@@ -48,6 +48,16 @@ func (g *Group) Passwords() map[string]string {
 	return secrets
 }
 
+// HasObjects reports whether the group has any object. An empty mapping for a kind of object does not count.
+func (g *Group) HasObjects() bool {
+	for _, kind := range g.objects() {
+		if named, isMapping := kind.(map[string]any); len(named) > 0 || !isMapping && kind != nil {
+			return true
+		}
+	}
+	return false
+}
+
 func (g *Group) objects() (objects map[string]any) {
 	decoder := json.NewDecoder(bytes.NewReader(g.Objects))
 	decoder.UseNumber()

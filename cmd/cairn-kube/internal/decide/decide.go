@@ -4,7 +4,7 @@
 //	start.go    how a pod starts its node, and which pod may join
 //	ready.go    whether a pod is ready
 //	replace.go  which pods and nodes are replaced or removed
-//	restore.go  whether the values restore and backup fit the database that exists
+//	restore.go  whether a Helm command fits the database that exists
 //	verdict.go  when a Helm command has succeeded or failed
 package decide
 
@@ -15,6 +15,8 @@ import (
 
 // State is what a release remembers outside its volumes, in a ConfigMap that outlives helm uninstall.
 type State struct {
+	// Version is that of the latest Helm command. Version 0.4 has not stored one.
+	Version string `yaml:"version,omitempty"`
 	// Cluster is the ID of the Cairn cluster, in hexadecimal. Once it is set, empty volumes create no cluster.
 	Cluster string `yaml:"cluster,omitempty"`
 	// Removed lists the nodes that have left that cluster, or were replaced. Their stores can never return.

@@ -264,15 +264,6 @@ func TestSuccessNeedsEveryResult(t *testing.T) {
 	})
 }
 
-func TestCloneRecognizesRepositoryOfOriginal(t *testing.T) {
-	clone := State{Restored: Restore{URL: "s3://bucket/shop?region=eu-west-1"}}
-	for url, want := range map[string]bool{"s3://bucket/shop/": true, "s3://bucket/shop-staging": false, "": false} {
-		if got := clone.IsOriginal(url); got != want || (State{}).IsOriginal(url) {
-			t.Errorf("%q: got %t, want %t, and false without an original", url, got, want)
-		}
-	}
-}
-
 func TestRestoreThatHadNoEffectIsNoticed(t *testing.T) {
 	done := Restore{URL: "s3://bucket/shop", Time: "2026-03-01T14:05:00Z"}
 	for request, want := range map[Restore]bool{
@@ -287,5 +278,32 @@ func TestRestoreThatHadNoEffectIsNoticed(t *testing.T) {
 	}
 	if !(State{}).Ignores(done) {
 		t.Error("a database that started empty passes for a restored one")
+	}
+}
+
+func TestHarmfulHelmCommandsAreRefused(t *testing.T) {
+	from := Restore{URL: "s3://bucket/shop?region=eu-west-1"}
+	clone := State{Version: "0.5.0", Cluster: "c", Restored: from}
+	successor := State{Version: "0.5.0", Cluster: "c", Restored: Restore{URL: from.URL, TakeOver: true}}
+	for name, c := range map[string]struct {
+		state       State
+		backup      string
+		restore     Restore
+		uninstalled bool
+		want        string
+	}{
+		"a clone stays one":              {state: clone, restore: from},
+		"a clone gets its own backups":   {state: clone, backup: "s3://bucket/shop-staging"},
+		"a clone writes to its original": {state: clone, backup: "s3://bucket/shop/", want: "choose another path"},
+		"the values forget the clone":    {state: clone, want: "keep restore.url"},
+		"a successor keeps the backups":  {state: successor, backup: from.URL},
+		"the pods of 0.4 run":            {state: State{Cluster: "c"}, want: "helm uninstall"},
+		"0.4 was uninstalled":            {state: State{Cluster: "c"}, uninstalled: true},
+		"the state was deleted":          {},
+	} {
+		got := c.state.WhyNotUpgrade(c.backup, c.restore, !c.uninstalled)
+		if (got == "") != (c.want == "") || !strings.Contains(got, c.want) {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
 	}
 }

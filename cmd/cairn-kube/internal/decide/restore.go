@@ -12,10 +12,22 @@ type Restore struct {
 	TakeOver bool   `yaml:"takeOver"`
 }
 
-// IsOriginal reports whether a URL names the repository from which the database was cloned. The clone must never write
-// there. Its agent would not notice the mistake, because a clone has the identity of its original.
-func (s State) IsOriginal(url string) bool {
-	return s.Restored.URL != "" && !s.Restored.TakeOver && locationOf(url) == locationOf(s.Restored.URL)
+// WhyNotUpgrade returns why a Helm command must not change the release, or "". backup is the value backup.url, and
+// hasPods is set if the StatefulSet exists.
+func (s State) WhyNotUpgrade(backup string, r Restore, hasPods bool) string {
+	switch isClone := s.Restored.URL != "" && !s.Restored.TakeOver; {
+	case hasPods && s.Cluster != "" && s.Version == "": // each new pod would refuse to join the others
+		return "the pods of version 0.4 cannot be replaced one at a time: run helm uninstall --wait, which keeps " +
+			"the volumes, and then helm install"
+	case isClone && locationOf(backup) == locationOf(s.Restored.URL):
+		// The agent would not notice this mistake, because a clone has the identity of its original.
+		return "backup.url: this database is a clone of the one that writes there: choose another path"
+	case isClone && backup == "" && r.URL == "":
+		// Only with restore.url does the agent keep a clone from subscribing and archiving as its original does.
+		return "this database is a clone: keep restore.url, or detach it from the sources of the original, and " +
+			"set backup.url to a new path"
+	}
+	return ""
 }
 
 // Ignores reports whether the values ask for a restore, but the release has kept a database that came from elsewhere.
