@@ -341,3 +341,26 @@ func TestDatabaseOutlastsFullAndHangingRepository(t *testing.T) {
 	}
 	p.wantRestorable(2)
 }
+
+// A server sends the end of a timeline from the segment of the next one. If a second promotion falls into that segment,
+// a server that archives renames the file, and can no longer send it.
+func TestStandbyThatMissedTwoPromotionsInOneSegmentCatchesUp(t *testing.T) {
+	c := startCluster(t, withRepository)
+	first := c.primary()
+	second, absent := c.others(first)[0], c.others(first)[1]
+	first.exec("insert into t values ('a')")
+	first.archiveAll()
+	absent.Kill()
+	c.Await("the hand-over", func() error {
+		_, err := c.Try("shard", "transfer", "pg/0", "--to", second.Name)
+		return errors.Join(err, second.check("/primary"), first.check("/replica"))
+	})
+	second.killPostmaster()
+	c.AwaitOutput("events --kind leader-changed", "failover from "+second.Name)
+	p := c.primary()
+	p.exec("insert into t values ('b')")
+	c.Must(rig.Contains(p.exec("select string_agg(name, ' ') from pg_ls_waldir() where name like '00000002%'"),
+		".partial"))
+	absent.start()
+	c.awaitRows("a,b")
+}

@@ -207,18 +207,21 @@ func (l *Leader) Inspect(ctx context.Context) error {
 	return err
 }
 
-// LacksWAL reports whether the leader has removed the WAL that follows an LSN.
+// LacksWAL reports whether the leader lacks the file from which it would send the WAL that follows an LSN. For the last
+// segment of a timeline, that is the file of the next timeline. If the next timeline has ended in the same segment, its
+// file may be missing although other timelines have one: a promotion renames it to *.partial.
 func (l *Leader) LacksWAL(ctx context.Context, lsn uint64) (gone bool) {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
 	// At the start of a segment, pg_walfile_name names the previous segment before PostgreSQL 17. An odd LSN has the
 	// same meaning in all versions.
-	inSegment := lsn | 1
+	timeline, end, next := l.Source.TimelineOf(lsn)
 	err := l.Session.Conn.QueryRow(ctx, `
-		select $1::pg_lsn < pg_current_wal_flush_lsn() and
-		       not exists (select from pg_ls_waldir()
-		                   where substr(name, 9) = substr(pg_walfile_name($2), 9))`,
-		wal.FormatLSN(lsn), wal.FormatLSN(inSegment)).Scan(&gone)
+		select $1::pg_lsn < pg_current_wal_flush_lsn() and not exists (
+			select from pg_ls_waldir(), substr(pg_walfile_name($2), 9) segment
+			where name = case substr(pg_walfile_name($3), 9) when segment then $5::text else $4::text end || segment)`,
+		wal.FormatLSN(lsn), wal.FormatLSN(lsn|1), wal.FormatLSN(end|1),
+		fmt.Sprintf("%08X", uint64(timeline)), fmt.Sprintf("%08X", uint64(next))).Scan(&gone)
 	return err == nil && gone
 }
 

@@ -50,6 +50,20 @@ func ForkLSN(history string, current, timeline shard.Epoch) uint64 {
 	return 0
 }
 
+// TimelineOf returns the timeline that has an LSN in the history of the source, the LSN at which that timeline ends,
+// and the next timeline. For the source's own timeline, the end is 0, and the next timeline is the same.
+func (s Source) TimelineOf(lsn uint64) (timeline shard.Epoch, end uint64, next shard.Epoch) {
+	timeline, next = s.Timeline, s.Timeline
+	for _, line := range slices.Backward(strings.Split(s.History, "\n")) {
+		var parent shard.Epoch
+		var fork string
+		if _, err := fmt.Sscan(line, &parent, &fork); err == nil && lsn < ParseLSN(fork) {
+			timeline, end, next = parent, ParseLSN(fork), timeline
+		}
+	}
+	return timeline, end, next
+}
+
 // ParseLSN returns 0 for an invalid LSN.
 func ParseLSN(s string) uint64 {
 	var high, low uint32

@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -14,6 +15,15 @@ func TestFork(t *testing.T) {
 	for timeline, want := range map[shard.Epoch]uint64{1: 0x3000060, 2: 0, 4: 1<<32 | 0xA0, 6: ^uint64(0), 7: 0} {
 		if got := ForkLSN(history, 6, timeline); got != want {
 			t.Errorf("timeline %d: got %X, want %X", timeline, got, want)
+		}
+	}
+}
+
+func TestTimelineOf(t *testing.T) {
+	s := Source{Timeline: 6, History: "1\t0/10\treason\n\n# comment\n4\t0/20\treason\n"}
+	for lsn, want := range map[uint64]string{0xF: "1 16 4", 0x10: "4 32 6", 0x1F: "4 32 6", 0x20: "6 0 6"} {
+		if got := fmt.Sprint(s.TimelineOf(lsn)); got != want {
+			t.Errorf("LSN %X: got %s, want %s", lsn, got, want)
 		}
 	}
 }
