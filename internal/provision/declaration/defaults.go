@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// secretReference matches a value that is the secret of a group.
-var secretReference = regexp.MustCompile(`^\$\{secret:([\w.-]+)\}$`)
+// referenceToSecret matches a value that is the secret of a group.
+var referenceToSecret = regexp.MustCompile(`^\$\{secret:([\w.-]+)\}$`)
 
 // SetDefaults gives a group the keys that only the same group of defaults has. Mappings are merged, and a null stays,
 // so that it still resets its key.
@@ -38,7 +38,7 @@ func (g *Group) Passwords() map[string]string {
 				visit(path+"."+key, nested)
 			}
 		case string:
-			if m := secretReference.FindStringSubmatch(value); m != nil && strings.HasSuffix(path, "password") {
+			if m := referenceToSecret.FindStringSubmatch(value); m != nil && strings.HasSuffix(path, "password") {
 				secrets[path] = m[1]
 			}
 		}
