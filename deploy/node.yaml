@@ -42,11 +42,10 @@
 
 # --- Your database ---
 
-# Manage PostgreSQL as this file describes. Enable the unit cairn-postgres too, which runs the agent.
-#postgres: /etc/cairn/postgres.yaml
-
-# Manage another database through its agent.
+# Manage a database through its agent. Enable the agent's unit too, such as cairn-postgres. The second form is for an
+# agent that was not built with the kit.
 #agent:
+#  - program=cairn-postgres,file=/etc/cairn/postgres.yaml
 #  - group=orders,socket=/run/orders/cairn.sock,endpoint=db1.example.com:7500
 
 # --- Stored keys ---

@@ -165,7 +165,7 @@ func (c *Config) Validate() error {
 		}
 	}
 	for _, err := range shards.CheckGroups(c.Shards) {
-		errs = append(errs, base.Settings{"agent", "postgres", "owner"}.Wrap(err))
+		errs = append(errs, base.Settings{"agent", "owner"}.Wrap(err))
 	}
 	errs = append(errs, c.checkLimits()...)
 	supportConfig := support.Config{Self: 1, Incarnation: 1, Interval: c.supportInterval(), Duration: c.SupportDuration}

@@ -272,7 +272,7 @@ func (m *machine) start() {
 	if m.withoutAgent {
 		m.StartNode()
 	} else {
-		m.StartNode("--postgres", m.Path("postgres.yaml"))
+		m.StartNode("--agent", "program=cairn-postgres,file="+m.Path("postgres.yaml"))
 	}
 }
 

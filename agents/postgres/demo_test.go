@@ -15,13 +15,13 @@ import (
 	"github.com/cairndb/cairn/internal/rig"
 )
 
-// TestDemoRunsWhatItPrints runs each command that cairn demo --postgres suggests, and writes after each of them.
+// TestDemoRunsWhatItPrints runs each command that cairn demo postgres suggests, and writes after each of them.
 func TestDemoRunsWhatItPrints(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 0)
 	c.Must(os.Chmod(c.Dir, os.ModeSticky|0o777))
 	env := append(os.Environ(), "TMPDIR="+c.Dir, "PATH="+tools+":"+*binDir+":"+os.Getenv("PATH"))
-	demo := exec.Command(filepath.Join(tools, "cairn"), "demo", "--postgres")
+	demo := exec.Command(filepath.Join(tools, "cairn"), "demo", "postgres")
 	demo.Env, demo.Stderr = env, t.Output()
 	out, err := demo.StdoutPipe()
 	c.Must(err)

@@ -239,7 +239,7 @@ func (c *cluster) do(command string, args ...any) (reply any) {
 
 func (m *machine) start() {
 	m.writeConfig()
-	m.StartNode("--valkey", m.Path("valkey.yaml"))
+	m.StartNode("--agent", "program=cairn-valkey,file="+m.Path("valkey.yaml"))
 }
 
 // shutDown stops the machine as systemd does.

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/netip"
-	"path/filepath"
+	"maps"
+	"slices"
 	"strings"
 	"time"
 
@@ -14,13 +14,14 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
 	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/security/pki"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 // This file has cairn join, and what cairn setup shares with it.
@@ -30,22 +31,20 @@ const nodeStartTimeout = time.Minute
 
 func newJoin(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "join HOST:PORT",
+		Use:   "join HOST:PORT [NAME]",
 		Short: "Add this machine to a cluster",
 		Long: `Check this machine, write its settings, start its node, and wait until it is a member of the cluster at
 HOST:PORT. cairn setup prints the whole command, and so does cairn setup --print-join on any member. The flags are all
 that is written: the machine takes no settings from the cluster. It is safe to repeat the command.
 
-Without --postgres or --valkey, the machine runs no database, and can be a witness.`,
+With NAME, the machine runs the agent cairn-NAME, which must be installed on it. Otherwise it runs no database, and can
+be a witness.`,
 		Example: `  CAIRN_TOKEN=… cairn join 10.0.0.1:7400
-  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 --postgres 17 --backup s3://bucket/shop --virtual-ip 10.0.0.100
-  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 --valkey /opt/valkey/bin`,
-		Args: cobra.ExactArgs(1),
+  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --backup s3://bucket/shop --virtual-ip 10.0.0.100
+  CAIRN_TOKEN=… cairn join 10.0.0.1:7400 valkey --set bin_dir=/opt/valkey/bin`,
+		Args: cobra.RangeArgs(1, 2),
 	}
 	flags := addMachineFlags(c)
-	flags.addPostgresFlags(c, "run PostgreSQL of this major `VERSION`")
-	flags.addDatabaseFlags(c)
-	c.Flags().StringVar(&flags.valkey, "valkey", "", "run the valkey-server that is in `DIR`")
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if err := membership.CheckAddress(args[0]); err != nil {
 			return cli.UsageErrorf("%w: give the HOST:PORT of a member", err)
@@ -54,7 +53,11 @@ Without --postgres or --valkey, the machine runs no database, and can be a witne
 		if _, err := pki.ParseToken(token); err != nil && (token != "" || !setup.HasStore()) {
 			return cli.UsageErrorf("$%s: %w: get the whole command with cairn setup --print-join", cli.TokenEnv, err)
 		}
-		in, err := flags.installer(c, e, args[0])
+		agent, err := findAgent(c, args[1:])
+		if err != nil {
+			return err
+		}
+		in, err := flags.installer(c, e, agent, args[0])
 		if err != nil {
 			return err
 		}
@@ -82,38 +85,29 @@ func (in *installer) join(ctx context.Context) error {
 		return fmt.Errorf("this machine is a member of another cluster than %s: if that cluster is gone, stop the "+
 			"units, move %s and the data of its database away, and repeat the command", in.machine.Join, cli.UsualStore)
 	}
-	if in.machine.Agent() != nil {
-		if err := in.writeRoots(ctx); err != nil {
+	if in.machine.Agent != nil {
+		if err := in.awaitAgent(ctx); err != nil {
 			return err
 		}
 	}
-	if err := in.testRepository(ctx); err != nil {
-		return fmt.Errorf("this machine has joined, but cannot use %s: %w: remove the cause, and repeat the command",
-			in.machine.Backup, err)
+	if repository := in.machine.Repository(); repository != nil { // only a member gets the keys
+		in.sayf("testing the repository")
+		if _, err := in.machine.Ask(ctx, profile.StepJoined, nil /* secrets */); err != nil {
+			return fmt.Errorf("this machine has joined, but cannot use %s: %w: remove the cause, and repeat the "+
+				"command", repository, err)
+		}
 	}
 	view := map[string]any{"changed": in.changed, "address": in.machine.Endpoint()}
 	return in.out.Value(view, "this machine is a member of the cluster, at %s\n", in.machine.Endpoint())
 }
 
-// testRepository runs after the join, because only a member gets the keys.
-func (in *installer) testRepository(ctx context.Context) error {
-	if in.machine.Backup == nil {
-		return nil
-	}
-	in.sayf("testing the repository")
-	if err := in.awaitNode(ctx, setup.AgentHasRepository); err != nil {
-		return fmt.Errorf("the agent has not received its secrets (see cairn secret ls): %w", err)
-	}
-	return setup.ProbeAgentRepository(ctx)
-}
-
 // machineFlags are the local settings of a machine.
 type machineFlags struct {
-	address, backup, virtualIP, walDirectory string
-	valkey                                   string
-	postgres                                 int
-	check, yes                               bool
-	output                                   *outputFlag
+	address, virtualIP  string
+	backup, restoreFrom string
+	set                 []string
+	check, yes          bool
+	output              *outputFlag
 }
 
 func addMachineFlags(c *cobra.Command) *machineFlags {
@@ -122,25 +116,55 @@ func addMachineFlags(c *cobra.Command) *machineFlags {
 	c.Flags().StringVar(&f.address, "address", "",
 		"the `IP` at which the other machines reach this one (default: that of its route to them)")
 	c.Flags().BoolVar(&f.check, "check", false, "only check the machine, and write nothing")
-	return f
-}
-
-func (f *machineFlags) addDatabaseFlags(c *cobra.Command) {
 	c.Flags().StringVar(&f.virtualIP, "virtual-ip", "", "give this `IP` to the machine with the primary")
-}
-
-func (f *machineFlags) addPostgresFlags(c *cobra.Command, versionUsage string) {
-	c.Flags().IntVar(&f.postgres, "postgres", 0, versionUsage)
 	c.Flags().StringVar(&f.backup, "backup", "",
 		"keep encrypted backups in `REPOSITORY`: a directory that all machines mount, "+
 			"or s3://BUCKET/PATH with the optional parameters endpoint, region, style=path, ca and keys=auto")
-	c.Flags().StringVar(&f.walDirectory, "wal-directory", "", "keep the WAL in `DIR`, on a separate disk")
-	c.Flags().BoolVarP(&f.yes, "yes", "y", false, "stop Debian's own PostgreSQL cluster without asking, if it is empty")
+	c.Flags().StringVar(&f.restoreFrom, "restore-from", "",
+		"for a clone, read the backups in `REPOSITORY`, and never write to it")
+	c.Flags().StringArrayVar(&f.set, "set", nil,
+		"add `KEY=VALUE` to the agent's file, such as bin_dir=DIR; the flag can be repeated")
+	c.Flags().BoolVarP(&f.yes, "yes", "y", false, "stop an empty server that has the database's port without asking")
+	return f
 }
 
-// installer parses the flags. join is empty on the first machine.
-func (f *machineFlags) installer(c *cobra.Command, e cli.Env, join string) (*installer, error) {
-	m := &setup.Machine{Join: join, Postgres: f.postgres, Valkey: f.valkey, WALDirectory: f.walDirectory}
+// findAgent returns the agent that the optional argument names, or nil. It refuses the flags that would have no effect
+// with that agent.
+func findAgent(c *cobra.Command, name []string) (agent *installed.Agent, err error) {
+	var p profile.Profile
+	lacks := "needs the name of a database"
+	if len(name) > 0 {
+		if agent, err = installed.Find(c.Context(), name[0]); err != nil {
+			return nil, cli.JoinUsageErrors(err)
+		}
+		p, lacks = agent.Profile, "is not supported by "+agent.Program()
+	}
+	supported := map[string]bool{
+		"set":          agent != nil,
+		"virtual-ip":   agent != nil,
+		"replicas":     agent != nil,
+		"witnesses":    p.Witnesses,
+		"database":     p.Creates == profile.CreatesDatabase,
+		"user":         p.Creates == profile.CreatesUser,
+		"clients":      p.AdmitsClients(),
+		"backup":       p.Backups,
+		"restore-from": p.Backups,
+		"recover":      p.Backups,
+		"take-over":    p.Backups,
+		"to-time":      p.Backups,
+	}
+	var problems []error
+	for _, flag := range slices.Sorted(maps.Keys(supported)) {
+		if !supported[flag] && c.Flags().Changed(flag) {
+			problems = append(problems, fmt.Errorf("--%s %s", flag, lacks))
+		}
+	}
+	return agent, cli.JoinUsageErrors(problems...)
+}
+
+// installer parses the flags. agent may be nil, and join is empty on the first machine.
+func (f *machineFlags) installer(c *cobra.Command, e cli.Env, agent *installed.Agent, join string) (*installer, error) {
+	m := &setup.Machine{Join: join, Agent: agent}
 	out, err := f.output.printer(e)
 	problems := []error{err}
 	parse := func(flag, value string, parse func() error) {
@@ -154,20 +178,16 @@ func (f *machineFlags) installer(c *cobra.Command, e cli.Env, join string) (*ins
 	parse("address", f.address, func() error { return m.Address.UnmarshalText([]byte(f.address)) })
 	parse("virtual-ip", f.virtualIP, func() error { return m.VirtualIP.UnmarshalText([]byte(f.virtualIP)) })
 	parse("backup", f.backup, func() (err error) {
-		m.Backup, err = pgurl.ParseRepository(f.backup)
+		m.Backup, err = profile.ParseRepository(f.backup)
 		return err
 	})
-	if f.walDirectory != "" && !filepath.IsAbs(f.walDirectory) {
-		problems = append(problems, errors.New("--wal-directory: want an absolute path"))
-	}
-	if f.valkey != "" && (f.postgres != 0 || !filepath.IsAbs(f.valkey)) {
-		problems = append(problems, errors.New("--valkey: want an absolute path, and no --postgres"))
-	}
-	if f.postgres == 0 && f.backup+f.walDirectory != "" {
-		problems = append(problems, errors.New("--backup and --wal-directory need --postgres"))
-	}
-	if m.Agent() == nil && f.virtualIP != "" {
-		problems = append(problems, errors.New("--virtual-ip needs --postgres or --valkey"))
+	parse("restore-from", f.restoreFrom, func() (err error) {
+		m.RestoreFrom, err = profile.ParseRepository(f.restoreFrom)
+		return err
+	})
+	m.Keys, err = setup.ParseKeys(f.set)
+	if err != nil {
+		problems = append(problems, fmt.Errorf("--set: %w", err))
 	}
 	if f.address == "" {
 		m.Address, err = setup.FindAddress(join)
@@ -192,7 +212,7 @@ type installer struct {
 
 func (in *installer) sayf(format string, args ...any) { fmt.Fprintf(in.env.Err, format+"\n", args...) }
 
-// check checks the machine. If that succeeds, it runs more, which may be nil, and then frees PostgreSQL's port.
+// check checks the machine. If that succeeds, it runs more, which may be nil, and then frees the database's port.
 func (in *installer) check(ctx context.Context, more func(context.Context) error) error {
 	in.sayf("checking this machine, which has the address %s", in.machine.Address)
 	report := in.machine.Check(ctx)
@@ -207,27 +227,27 @@ func (in *installer) check(ctx context.Context, more func(context.Context) error
 		return err
 	}
 	if in.checkOnly {
-		if report.Idle != nil {
-			in.sayf("the command would offer to stop and disable the PostgreSQL cluster %s", report.Idle)
+		if report.Obstacle != "" {
+			in.sayf("%s: the command would offer to stop and disable it", report.Obstacle)
 		}
 		view := map[string]any{"changed": false, "warnings": append([]string{}, report.Warnings...)}
 		return in.out.Value(view, "all checks have passed\n")
 	}
-	if report.Idle == nil {
+	if report.Obstacle == "" {
 		return nil
 	}
-	question := fmt.Sprintf("Debian's PostgreSQL cluster %s is empty, but has the port 5432", report.Idle)
-	if !in.yes && !confirm(in.stdin, in.env.Err, question+". Stop and disable it? Its files stay.") {
-		return cli.UsageErrorf("ports: %s: add --yes to stop and disable it", question)
+	if !in.yes && !confirm(in.stdin, in.env.Err, report.Obstacle+". Stop and disable it? Its files stay.") {
+		return cli.UsageErrorf("ports: %s: add --yes to stop and disable it", report.Obstacle)
 	}
 	in.changed = true
-	return report.Idle.Disable(ctx)
+	_, err := in.machine.Ask(ctx, profile.StepClear, nil /* secrets */)
+	return err
 }
 
 // start writes the files, starts the units, and waits until the node answers. The caller closes in.conn.
 func (in *installer) start(ctx context.Context) error {
 	wasMember := in.isMember(ctx)
-	written, err := in.machine.WriteFiles()
+	written, err := in.machine.WriteFiles(ctx)
 	if err != nil {
 		return err
 	}
@@ -291,39 +311,21 @@ func (in *installer) awaitNode(ctx context.Context, condition func() bool) error
 	return err
 }
 
-// writeRoots waits for the agent, and writes the file with which clients on this machine verify the database. The CA
-// exists as soon as one agent has attached to its node.
-func (in *installer) writeRoots(ctx context.Context) error {
-	agent := in.machine.Agent()
-	var resp *clusterpb.GetAuthorityResponse
+// awaitAgent waits for the agent, and writes the file with which clients on this machine verify the database.
+func (in *installer) awaitAgent(ctx context.Context) error {
+	m := in.machine
+	if err := in.awaitNode(ctx, m.AgentAnswers); err != nil || m.RootsFile() == "" {
+		return err
+	}
+	var roots string
 	err := in.awaitNode(ctx, func() bool {
-		resp, _ = getAuthority(ctx, in.conn, agent.Group) // the units say more than the error
-		return len(resp.Authorities) > 0 && agent.Answers()
+		roots, _ = m.Agent.Roots(ctx, in.conn) // the units say more than the error
+		return roots != ""
 	})
 	if err != nil {
 		return err
 	}
-	var roots []byte
-	for _, a := range resp.Authorities {
-		roots = append(roots, pki.EncodeCertificates(a.Certificate)...)
-	}
-	changed, err := setup.WriteFile(agent.RootsFile, string(roots), 0o644)
+	changed, err := setup.WriteFile(m.RootsFile(), roots, 0o644)
 	in.changed = in.changed || changed
 	return err
-}
-
-// parseClients returns the network of --clients, or else that of the machine.
-func (in *installer) parseClients(text string) (netip.Prefix, error) {
-	if text == "" {
-		subnet, _ := in.machine.Subnet() // the check of the machine reports the error
-		if subnet.IsSingleIP() {
-			return subnet, fmt.Errorf("--clients: the network %s has no other machine: name a larger one", subnet)
-		}
-		return subnet, nil
-	}
-	network, err := netip.ParsePrefix(text)
-	if err != nil {
-		return network, fmt.Errorf("--clients: want a network such as 10.0.0.0/16")
-	}
-	return network.Masked(), nil
 }

@@ -14,40 +14,63 @@ import (
 	"github.com/cairndb/cairn/internal/provision"
 )
 
+const setupHelp = `Check this machine, write its settings, create a secure cluster, and print the command for the other
+machines. Then wait until they have joined. It needs root, systemd and Cairn's package. It is safe to repeat the command.
+
+With NAME, the machines also run a database, such as postgres or valkey. Any agent whose program cairn-NAME is installed
+will do: "cairn-NAME profile" prints what the command learns from it. When the machines have joined, the command applies
+/etc/cairn/cluster.yaml, takes the first backup, and prints how to connect. Later changes go into that file, and then
+through cairn apply. A flag that the database does not support is refused.
+
+The keys of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from a prompt. The command generates the
+application's password and the passphrase of the backups, and writes both to /etc/cairn/recovery.txt.
+
+With --recover, the database comes from the backups of another cluster. It is a clone, which only reads that repository,
+and has no backups. After a disaster, add --take-over, so that it continues the backups of the lost cluster.`
+
 func newSetup(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "setup",
+		Use:   "setup [NAME]",
 		Short: "Create a cluster on this machine and others",
-		Long: `Check this machine, write its settings, create a secure cluster, and print the command for two more
-machines. Then wait until they have joined. It is safe to repeat the command.
-
-It needs root, systemd and Cairn's package. For a cluster with a database, use cairn setup postgres or
-cairn setup valkey.`,
+		Long:  setupHelp,
 		Example: `  cairn setup
-  cairn setup --check
-  cairn setup --print-join`,
-		Args: cobra.NoArgs,
+  cairn setup --print-join
+  cairn setup postgres --database shop --backup s3://bucket/shop --virtual-ip 10.0.0.100
+  cairn setup postgres --backup 's3://bucket/shop?endpoint=minio.example.com:9000&style=path'
+  cairn setup postgres --replicas 2 --witnesses 1 --backup /mnt/backups --set wal_directory=/mnt/wal
+  cairn setup postgres --recover recovery.txt --to-time 2026-03-01T14:05:00Z
+  cairn setup postgres --recover recovery.txt --take-over
+  cairn setup valkey --user shop --set bin_dir=/usr/local/bin`,
+		Args: cobra.MaximumNArgs(1),
 	}
-	flags := addMachineFlags(c)
-	noWait := addNoWaitFlag(c)
+	flags, database := addMachineFlags(c), addDatabaseFlags(c)
+	noWait := c.Flags().Bool("no-wait", false,
+		"return after printing the command for the other machines; repeat this one when they have joined")
 	printJoin := c.Flags().Bool("print-join", false, "only print the command with which one more machine can join")
-	c.RunE = func(c *cobra.Command, _ []string) error {
-		if *printJoin {
+	c.RunE = func(c *cobra.Command, args []string) error {
+		agent, err := findAgent(c, args)
+		switch {
+		case err != nil:
+			return err
+		case *printJoin && agent != nil:
+			return cli.UsageErrorf("--print-join takes no NAME: it prints the settings of this machine")
+		case *printJoin:
 			return explainLocal(c, printJoinCommand(c.Context(), e, flags.output))
 		}
-		in, err := flags.installer(c, e, "" /* join */)
+		in, err := flags.installer(c, e, agent, "" /* join */)
 		if err != nil {
 			return err
 		}
-		return explainLocal(c, in.setUpCluster(c.Context(), *noWait))
+		if agent == nil {
+			return explainLocal(c, in.setUpCluster(c.Context(), *noWait))
+		}
+		s, err := database.parse(in)
+		if err != nil {
+			return err
+		}
+		return explainLocal(c, s.run(c.Context(), *noWait))
 	}
-	c.AddCommand(newSetupPostgres(e), newSetupValkey(e))
 	return c
-}
-
-func addNoWaitFlag(c *cobra.Command) *bool {
-	return c.Flags().Bool("no-wait", false,
-		"return after printing the command for the other machines; repeat this one when they have joined")
 }
 
 func printJoinCommand(ctx context.Context, e cli.Env, output *outputFlag) error {

@@ -30,10 +30,10 @@ contents:
   - src: deploy/systemd/cairn.service
     dst: /usr/lib/systemd/system/cairn.service
     file_info: {mode: 0644}
-  - src: deploy/systemd/cairn-postgres.service
+  - src: agents/postgres/cairn-postgres.service
     dst: /usr/lib/systemd/system/cairn-postgres.service
     file_info: {mode: 0644}
-  - src: deploy/systemd/cairn-valkey.service
+  - src: agents/valkey/cairn-valkey.service
     dst: /usr/lib/systemd/system/cairn-valkey.service
     file_info: {mode: 0644}
   - src: deploy/systemd/link-version

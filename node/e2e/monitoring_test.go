@@ -123,7 +123,8 @@ func TestMonitoring(t *testing.T) {
 	c := startDatabase(t, "orders", "orders", "orders")
 	agentFile := preparePostgres(t)
 	victim := newProc(t, "victim", freeAddrs(t, 1)[0], "--join", c.procs[0].addr,
-		"--quota-backend-bytes", "10000000000", "--otlp-endpoint", collector.URL, "--postgres", agentFile)
+		"--quota-backend-bytes", "10000000000", "--otlp-endpoint", collector.URL,
+		"--agent", "program=cairn-postgres,file="+agentFile)
 	victim.start()
 	p := startPrometheus(c, append(c.endpoints(), victim.addr))
 	c.awaitOutput("exit 0|exists", "shard-group create orders --shards 6")

@@ -17,6 +17,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"go.yaml.in/yaml/v3"
@@ -174,6 +175,9 @@ func (p Profile) Description() shard.Description {
 	p.EnsureDefaults()
 	return shard.Description{Name: p.Name, Title: p.Title, Terms: p.Terms, FailoverAfter: p.FailoverAfter}
 }
+
+// AdmitsClients reports whether Declaration uses Values.Clients.
+func (p Profile) AdmitsClients() bool { return strings.Contains(p.Declaration, ".Clients") }
 
 // CheckApp returns an error unless name can be Values.App. The profile must be valid.
 func (p Profile) CheckApp(name string) error {

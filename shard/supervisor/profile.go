@@ -95,7 +95,7 @@ func (p program[C, P, A]) check(ctx context.Context, req profile.CheckRequest) (
 	}
 	name := P(&own).shared().User
 	if _, err := user.Lookup(name); err != nil && os.Geteuid() == 0 {
-		r.Refuse("user", fmt.Errorf("%w: install %s, or run useradd --system %s", err, p.Profile.Title, name))
+		r.Refuse("user", fmt.Errorf("cannot find %s: install %s, or run useradd --system %[1]s", name, p.Profile.Title))
 		return r
 	}
 	switch {

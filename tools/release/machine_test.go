@@ -58,7 +58,7 @@ func newMachineWithoutSystemd(t *testing.T) *machine {
 
 func (m *machine) shell(script string) *exec.Cmd {
 	cmd := exec.Command(m.enter[0], m.enter[1:]...)
-	cmd.Args, cmd.Env = append(cmd.Args, "sh", "-ec", script), []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin"}
+	cmd.Args, cmd.Env = append(cmd.Args, "sh", "-ec", script), []string{"PATH=/usr/sbin:/usr/bin:/usr/local/bin"}
 	return cmd
 }
 

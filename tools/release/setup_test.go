@@ -21,6 +21,8 @@ const (
 	s3Key   = "test-key"
 	s3Pass  = "test-secret-of-the-bucket"
 	withKey = "AWS_ACCESS_KEY_ID=" + s3Key + " AWS_SECRET_ACCESS_KEY=" + s3Pass + " "
+	// withReadOnlyKey has the key of an account that cannot write.
+	withReadOnlyKey = "AWS_ACCESS_KEY_ID=reader AWS_SECRET_ACCESS_KEY=" + s3Pass + " "
 )
 
 // lan is a bridge with the network 10.0.0.0/24, and machines that run systemd.
@@ -47,7 +49,9 @@ func (l *lan) startS3() {
 			-addext subjectAltName=DNS:s3.test
 		mkdir s3
 		echo '{"identities": [{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
-			"credentials": [{"accessKey": "` + s3Key + `", "secretKey": "` + s3Pass + `"}]}]}' >s3.json`)
+			"credentials": [{"accessKey": "` + s3Key + `", "secretKey": "` + s3Pass + `"}]},
+			{"name": "reader", "actions": ["Read", "List"],
+			"credentials": [{"accessKey": "reader", "secretKey": "` + s3Pass + `"}]}]}' >s3.json`)
 	start(l.t, l.shell("exec "+weed+" server -ip 10.0.0.254 -dir s3 -master.volumeSizeLimitMB 256 -volume.max 16 "+
 		"-volume.minFreeSpace 0 -s3 -s3.config s3.json -s3.key.file s3.key -s3.cert.file s3.crt"))
 }
@@ -176,7 +180,7 @@ func (m *machine) runKilledAtEachStep(command string) string {
 func (m *machine) wantRefusal(command, reason string) {
 	m.t.Helper()
 	must(m.t, checkOutput(m.shell(command+" 2>&1 || [ $? = 2 ]"), reason))
-	m.run("test ! -e /etc/cairn/postgres.yaml -a ! -e /etc/cairn/valkey.yaml")
+	m.run("ls /etc/cairn | xargs | grep -x node.yaml")
 }
 
 func TestSetup(t *testing.T) {
@@ -231,6 +235,7 @@ func (l *lan) followGuide(t *testing.T) {
 	l.checkNoSecrets(all)
 	drivers := l.startDrivers(first, setup, "psql", "pgx", "JDBC", "node-postgres")
 
+	beforeFailover := time.Now()
 	primary := primaryOf(all)
 	primary.run("ip link set eth0 down")
 	l.query(first, "insert into t values ('after the failover') returning 'ok'")
@@ -244,11 +249,13 @@ func (l *lan) followGuide(t *testing.T) {
 		m.powerOff()
 	}
 
+	l.checkClone(recovery, beforeFailover)
+
 	all = l.add()
 	first = all[0]
 	first.wantRefusal(withKey+setup+" --yes", "has the backups of another database")
 	must(t, os.WriteFile(first.root+"/root/recovery.txt", []byte(recovery), 0o600))
-	setup = withKey + "cairn setup postgres --recover /root/recovery.txt --yes"
+	setup = withKey + "cairn setup postgres --recover /root/recovery.txt --take-over --yes"
 	join = joinLine.FindString(first.runKilled(setup + " --no-wait"))
 	must(t, checkOutput(first.shell("cairn setup postgres --database shop 2>&1 || true"), "with --recover"))
 	for _, m := range all[1:] {
@@ -258,6 +265,27 @@ func (l *lan) followGuide(t *testing.T) {
 	l.query(first, "select 'ok' from t having count(*) = 2")
 	l.startDrivers(first, setup, "psql", "pgx", "JDBC") // node-postgres takes no list of hosts
 	first.retry("cairn shard backup create pg/0 --wait && cairn status | grep 'No problems found'")
+}
+
+// checkClone restores the state at an earlier time, with a key that would make any write to the repository fail.
+func (l *lan) checkClone(recovery string, at time.Time) {
+	all := l.add()
+	first := all[0]
+	must(l.t, os.WriteFile(first.root+"/root/recovery.txt", []byte(recovery), 0o600))
+	setup := withReadOnlyKey + "cairn setup postgres --recover /root/recovery.txt --yes --to-time " +
+		at.UTC().Format(time.RFC3339Nano)
+	first.wantRefusal(setup+" --take-over", "backup: cannot use")
+	join := joinLine.FindString(first.run(setup + " --no-wait"))
+	for _, m := range all[1:] {
+		m.run(join + " --yes")
+	}
+	first.run(setup)
+	l.query(first, "select 'ok' from t having count(*) = 1")
+	l.query(first, "insert into t values ('in the clone') returning 'ok'")
+	first.retry("cairn status | grep 'No problems found'")
+	for _, m := range all {
+		m.powerOff()
+	}
 }
 
 // killAtEachStep must reach the same end as followGuide. The steps of the setup include those of an apply.

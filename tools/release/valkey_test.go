@@ -101,8 +101,8 @@ func TestSetupValkey(t *testing.T) {
 	first, setup := all[0], strings.TrimSpace(guideBlock(t, installPage, "Valkey on three machines"))
 	first.run(`mkdir /opt/old; printf '#!/bin/sh\necho Valkey server v=8.1.1\n' >/opt/old/valkey-server
 		chmod -R 755 /opt/old`)
-	first.wantRefusal(setup+" --valkey /opt/old", "this machine has 8.1.1")
-	first.wantRefusal(setup+" --valkey /opt/none", "conda-forge")
+	first.wantRefusal(setup+" --set bin_dir=/opt/old", "this machine has 8.1.1")
+	first.wantRefusal(setup+" --set bin_dir=/opt/none", "conda-forge")
 
 	join := joinLine.FindString(first.runKilledAtEachStep(setup + " --no-wait"))
 	for _, m := range all[1:] {

@@ -85,7 +85,7 @@ func (m *cairnManager) setUp(ctx context.Context, node *cluster.Node, installDir
 		return nil
 	}
 	configFile, passwordFile := filepath.Join(node.Dir, "postgres.yaml"), filepath.Join(node.Dir, "password")
-	node.Flags = []string{"--postgres", configFile}
+	node.Flags = []string{"--agent", "program=cairn-postgres,file=" + configFile}
 	config := fmt.Appendf(nil, agentConfig, node.Dir, node.Machine.IP, installDir, m.settings)
 	return errors.Join(
 		os.WriteFile(configFile, config, 0o644),

@@ -98,7 +98,7 @@ func startCairn(ctx context.Context, env *suite.Env) (*suite.Cluster, error) {
 	}
 	c, err := env.Start(ctx, suite.Cairn, cluster.Config{Machines: machines, SetUp: func(node *cluster.Node) error {
 		file := filepath.Join(node.Dir, "valkey.yaml")
-		node.Flags = []string{"--valkey", file}
+		node.Flags = []string{"--agent", "program=cairn-valkey,file=" + file}
 		config := fmt.Appendf(nil, agentConfig, node.Machine.IP, filepath.Dir(program("valkey-server")), module)
 		return errors.Join(
 			os.WriteFile(file, config, 0o644),

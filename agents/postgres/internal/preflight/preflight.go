@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/exec"
 	"os/user"
 	"regexp"
@@ -27,9 +28,9 @@ func Check(ctx context.Context, cfg *conf.Config, req profile.CheckRequest) (r p
 		r.Refuse("ports", disableDebianCluster(ctx, cfg))
 	case profile.StepRepository:
 		r.HasBackups, err = probeRepository(ctx, cfg, req.Secrets)
-		r.Refuse("backup", err)
+		r.Refuse("repository", err)
 	case profile.StepJoined:
-		r.Refuse("backup", probeAsAgent(ctx, cfg))
+		r.Refuse("repository", probeAsAgent(ctx, cfg))
 	default:
 		r.Refuse(string(req.Step), errors.New("this version of cairn-postgres has no such check"))
 	}
@@ -43,7 +44,9 @@ func checkMachine(ctx context.Context, cfg *conf.Config) (r profile.CheckReport)
 	if _, err := programs.Inspect(ctx, cfg.BinDir); err != nil {
 		r.Refuse("postgres", fmt.Errorf("%w: install it, or name another directory with --set bin_dir=DIR", err))
 	}
-	r.Refuse("RemoveIPC", checkRemoveIPC(ctx, cfg.User))
+	if os.Geteuid() == 0 { // otherwise the servers run as this user, who is trying the demo
+		r.Refuse("RemoveIPC", checkRemoveIPC(ctx, cfg.User))
+	}
 	idle, err := findDebianCluster(ctx, cfg)
 	r.Refuse("ports", err)
 	if idle != nil {

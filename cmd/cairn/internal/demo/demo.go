@@ -1,5 +1,5 @@
 // Package demo is the command cairn demo. It runs a temporary cluster: as nodes in this process, as the processes of a
-// database that embeds Cairn, or as nodes that manage PostgreSQL.
+// database that embeds Cairn, or as nodes that run an agent.
 package demo
 
 import (
@@ -27,37 +27,38 @@ const maxNodes = 9
 // command lines to run.
 func Command(e cli.Env, run Runner) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "demo",
+		Use:   "demo [NAME]",
 		Short: "Run a temporary cluster in one process",
 		Long: `Run a cluster of several nodes in one process, on the loopback interface, until Ctrl-C. Its stores
-are deleted when it ends.`,
+are deleted when it ends.
+
+With NAME, it runs three copies of a database under the agent cairn-NAME, with the declaration of cairn setup NAME.
+That needs Linux, and the database's own programs.`,
 		Example: `  cairn demo
   cairn demo --nodes 5
-  cairn demo --postgres
+  cairn demo postgres
   cairn demo --database bin/shardkv     # then run: cairn demo kill --busiest
   cairn demo --database bin/shardkv --hot-spot
   cairn demo --listen-keyspace shards   # then run: cairn keyspace create shards --sharded`,
-		Args: cobra.NoArgs,
+		Args: cobra.MaximumNArgs(1),
 	}
 	nodes := c.Flags().Int("nodes", 3, fmt.Sprintf("run `N` nodes, 1 to %d", maxNodes))
 	keyspace := c.Flags().String("listen-keyspace", "",
 		"open an additional port on each node for clients of the keyspace `NAME`")
 	program := c.Flags().String("database", "",
 		"run `PROGRAM` for each node; it must be a database that embeds Cairn, such as bin/shardkv")
-	withPostgres := c.Flags().Bool("postgres", false,
-		"run three copies of the installed PostgreSQL, with TLS, a database, and backups if pgBackRest is installed")
 	hotSpot := c.Flags().Bool("hot-spot", false,
 		"with --database, start with one shard, and run a load whose hot spot makes shards split and merge")
 	logs := c.Flags().Bool("log", false, "print the nodes' logs to stderr")
-	c.RunE = func(c *cobra.Command, _ []string) error {
+	c.RunE = func(c *cobra.Command, args []string) error {
 		if *nodes < 1 || *nodes > maxNodes {
 			return cli.UsageErrorf("--nodes: invalid number %d (valid: 1 to %d)", *nodes, maxNodes)
 		}
 		if *hotSpot && *program == "" {
 			return cli.UsageErrorf("--hot-spot needs a database: add --database bin/shardkv")
 		}
-		if *withPostgres && (*program != "" || *keyspace != "" || *nodes != 3) {
-			return cli.UsageErrorf("--postgres excludes --nodes, --database and --listen-keyspace")
+		if len(args) > 0 && (*program != "" || *keyspace != "" || *nodes != agentNodes || *logs) {
+			return cli.UsageErrorf("NAME excludes --nodes, --database, --listen-keyspace and --log")
 		}
 		if err := platform.CheckNode(); err != nil {
 			return err
@@ -66,8 +67,8 @@ are deleted when it ends.`,
 		signal.Ignore(syscall.SIGPIPE)
 		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // clean up when the terminal is closed
 		defer stop()
-		if *withPostgres {
-			return runPostgres(ctx, e.Out, *nodes, run)
+		if len(args) > 0 {
+			return runAgent(ctx, e.Out, args[0])
 		}
 		if *program != "" {
 			return runDatabase(ctx, e.Out, *program, *nodes, *hotSpot, run)

@@ -22,7 +22,7 @@ func newKill(e cli.Env) *cobra.Command {
 		Short: "Kill a process of the demo's database",
 		Long: `Kill a process of the database that cairn demo --database runs, as kill -9 does, and wait until all
 shards have a leader again. The demo restarts the process after ` + restartDelay.String() +
-			". With --postgres, the process is a node.",
+			". With cairn demo NAME, the process is a node.",
 		Example: `  cairn demo kill --busiest
   cairn demo kill demo2`,
 		Args: cobra.MaximumNArgs(1),

@@ -2,6 +2,7 @@ package setup
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -18,7 +19,9 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
 	"github.com/cairndb/cairn/internal/platform"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 // entry is a top-level key of a YAML file, with its value.
@@ -30,37 +33,75 @@ type entry struct {
 // joinComment starts the line of NodeFile from which ReadJoinCommand returns the command.
 const joinComment = "# Another machine joins with: "
 
+// writtenKeys has the keys of the agent's file that setup writes, each with its flag if it has one.
+var writtenKeys = map[string]string{
+	"directory":    "",
+	"listen":       "",
+	"virtual_ips":  "--virtual-ip",
+	"backup":       "--backup",
+	"restore_from": "--restore-from",
+}
+
 var tokenLine = regexp.MustCompile(`(?m)^CAIRN_TOKEN=.*\n?`)
+
+// ParseKeys parses assignments of the form KEY=VALUE for Machine.Keys. The agent checks them later.
+func ParseKeys(assignments []string) (map[string]string, error) {
+	keys := map[string]string{}
+	for _, a := range assignments {
+		key, value, _ := strings.Cut(a, "=")
+		if _, isWritten := writtenKeys[key]; isWritten || key == "group" || key == "user" {
+			return keys, fmt.Errorf("the command chooses the value of %s", key)
+		} else if value == "" || keys[key] != "" || strings.Contains(a, "\n") {
+			return keys, errors.New("want KEY=VALUE in one line, and each key only once")
+		}
+		keys[key] = value
+	}
+	return keys, nil
+}
 
 func (m *Machine) nodeEntries() []entry {
 	entries := []entry{{"advertise", m.Endpoint()}}
 	if m.Join != "" {
 		entries = append(entries, entry{"join", []string{m.Join}})
 	}
-	if agent := m.Agent(); agent != nil {
-		entries = append(entries, entry{agent.name, agent.file()})
-		entries = append(entries, entry{"restart-command", agent.program() + " stop " + agent.file()})
+	if a := m.Agent; a != nil {
+		entries = append(entries, entry{"agent", []string{"program=" + a.Program() + ",file=" + a.File()}})
+		entries = append(entries, entry{"restart-command", a.Program() + " stop " + a.File()})
 	}
 	return entries
 }
 
-func (m *Machine) agentEntries() []entry {
+// agentFile returns the text of the agent's file, with what the operator has added to it.
+func (m *Machine) agentFile() (string, error) {
 	entries := []entry{
-		{"directory", m.Agent().directory()},
-		{"listen", net.JoinHostPort(m.Address.String(), m.Agent().port)},
-		{"bin_dir", cmp.Or(m.Valkey, binDir(m.Postgres))},
+		{"directory", m.agentDirectory()},
+		{"listen", net.JoinHostPort(m.Address.String(), strconv.Itoa(m.Agent.Port))},
 	}
-	if m.WALDirectory != "" {
-		entries = append(entries, entry{"wal_directory", m.WALDirectory})
+	for _, key := range slices.Sorted(maps.Keys(m.Keys)) { // without a tag, the value may be a number or a boolean
+		entries = append(entries, entry{key, &yaml.Node{Kind: yaml.ScalarNode, Value: m.Keys[key]}})
 	}
 	if m.VirtualIP.IsValid() {
 		entries = append(entries, entry{"virtual_ips", map[int][]string{0: {m.VirtualIP.String()}}})
 	}
 	if m.Backup != nil {
-		options := m.Backup.Options(func(name string) string { return "${secret:" + name + "}" })
-		entries = append(entries, entry{"backup", map[string]any{"pgbackrest": options}})
+		entries = append(entries, entry{"backup", map[string]string{"url": m.Backup.String()}})
 	}
-	return entries
+	if m.RestoreFrom != nil {
+		entries = append(entries, entry{"restore_from", map[string]string{"url": m.RestoreFrom.String()}})
+	}
+	return completeFile(m.Agent.File(), entries)
+}
+
+// completeFile returns the text of a YAML file, which need not exist, with the entries that it lacks.
+func completeFile(path string, entries []entry) (string, error) {
+	text, err := readIfExists(path)
+	if err == nil {
+		text, err = withEntries(text, entries)
+	}
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", path, err)
+	}
+	return text, nil
 }
 
 // withEntries appends the missing entries to the text of a YAML file. It refuses a key that has another value.
@@ -100,32 +141,26 @@ type file struct {
 
 // files returns the files of this machine, with what the operator has added to them.
 func (m *Machine) files() (all []file, _ error) {
-	text, err := readIfExists(NodeFile)
-	if err == nil {
-		text, err = withEntries(text, m.nodeEntries())
-	}
+	text, err := completeFile(NodeFile, m.nodeEntries())
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", NodeFile, err)
+		return nil, err
 	}
 	if !strings.Contains(text, joinComment) {
 		text += joinComment + m.JoinCommand() + "\n"
 	}
 	all = append(all, file{NodeFile, text, 0o644})
-	if agent := m.Agent(); agent != nil {
-		if text, err = readIfExists(agent.file()); err == nil {
-			text, err = withEntries(text, m.agentEntries())
+	if m.Agent != nil {
+		if text, err = m.agentFile(); err != nil {
+			return nil, err
 		}
-		if err != nil {
-			return nil, fmt.Errorf("%s: %w", agent.file(), err)
-		}
-		all = append(all, file{agent.file(), text, 0o640})
+		all = append(all, file{m.Agent.File(), text, 0o640})
 	}
 	if m.VirtualIP.IsValid() {
 		dropIn, err := os.ReadFile(dropInSource)
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, file{m.Agent().dropInFile(), string(dropIn), 0o644})
+		all = append(all, file{m.unitFile() + ".d/virtual-ip.conf", string(dropIn), 0o644})
 	}
 	if m.Token != "" {
 		if text, err = readIfExists(environmentFile); err != nil {
@@ -138,7 +173,7 @@ func (m *Machine) files() (all []file, _ error) {
 }
 
 // WriteFiles writes the configuration of the node and the agent, and returns the files that it has changed.
-func (m *Machine) WriteFiles() (changed []string, _ error) {
+func (m *Machine) WriteFiles(ctx context.Context) (changed []string, _ error) {
 	all, err := m.files()
 	if err != nil {
 		return nil, err
@@ -152,7 +187,7 @@ func (m *Machine) WriteFiles() (changed []string, _ error) {
 			changed = append(changed, f.path)
 		}
 	}
-	if m.Agent() == nil {
+	if m.Agent == nil {
 		return changed, nil
 	}
 	group, err := user.LookupGroup("cairn-agent")
@@ -160,8 +195,20 @@ func (m *Machine) WriteFiles() (changed []string, _ error) {
 		return changed, err
 	}
 	gid, _ := strconv.Atoi(group.Gid) // it is decimal on Linux
-	return changed, os.Chown(m.Agent().file(), -1, gid)
+	if err := os.Chown(m.Agent.File(), -1, gid); err != nil {
+		return changed, err
+	}
+	if _, err := run(ctx, "systemctl", "cat", m.Agent.Program()); err == nil {
+		return changed, nil
+	}
+	unit, err := installed.Run(ctx, m.Agent.Path, nil /* input */, "unit", m.Agent.File()) // no package has brought one
+	if err == nil {
+		_, err = WriteFile(m.unitFile(), string(unit), 0o644)
+	}
+	return append(changed, m.unitFile()), err
 }
+
+func (m *Machine) unitFile() string { return "/etc/systemd/system/" + m.Agent.Program() + ".service" }
 
 // WriteFile writes a file durably, unless it has that text already.
 func WriteFile(path, text string, mode os.FileMode) (changed bool, _ error) {
@@ -184,36 +231,30 @@ func ReadJoinCommand() (string, error) {
 	return "", errors.Join(err, fmt.Errorf("%s was not written by cairn setup or cairn join", NodeFile))
 }
 
-// KeysBeyond returns the agent's file, and those of its keys that a join command would not write, or would write for
-// other programs. An operator has added or changed them since the setup.
+// KeysBeyond returns the agent's file, and those of its keys that a join command would not write, or would set to
+// another value. An operator has added or changed them since the setup.
 func KeysBeyond(command string) (path string, keys []string, _ error) {
-	agent := postgresAgent()
-	if strings.Contains(command, " --valkey ") {
-		agent = valkeyAgent()
+	words := strings.Fields(command)
+	if len(words) < 4 || profile.CheckName(words[3]) != nil { // the machine has no database
+		return "", nil, nil
 	}
-	text, err := readIfExists(agent.file())
+	path = profile.Profile{Name: words[3]}.File()
+	text, err := readIfExists(path)
 	var present map[string]any
 	if err := cmp.Or(err, yaml.Unmarshal([]byte(text), &present)); err != nil {
-		return "", nil, fmt.Errorf("%s: %w", agent.file(), err)
+		return "", nil, fmt.Errorf("%s: %w", path, err)
 	}
-	programs := fmt.Sprint(present["bin_dir"])
-	if agent.Group == postgresGroup {
-		programs = strings.TrimFunc(programs, isNoDigit)
-	}
-	flags := map[string]string{
-		"directory":     "--" + agent.name,
-		"listen":        "--" + agent.name,
-		"bin_dir":       "--" + agent.name + " " + programs,
-		"wal_directory": "--wal-directory",
-		"virtual_ips":   "--virtual-ip",
-		"backup":        "--backup",
-	}
-	return agent.file(), slices.DeleteFunc(slices.Sorted(maps.Keys(present)), func(key string) bool {
-		return flags[key] != "" && strings.Contains(command, flags[key])
+	return path, slices.DeleteFunc(slices.Sorted(maps.Keys(present)), func(key string) bool {
+		if section, ok := present[key].(map[string]any); ok && len(section) > 1 { // it overrides a part of a URL
+			return false
+		}
+		flag, isWritten := writtenKeys[key]
+		if !isWritten {
+			flag = fmt.Sprint(key, "=", present[key])
+		}
+		return strings.Contains(command, flag)
 	}), nil
 }
-
-func isNoDigit(r rune) bool { return r < '0' || r > '9' }
 
 // readNodeFile returns the keys of NodeFile that show an earlier run. The check of the files reports any error.
 func readNodeFile() (node struct{ Advertise, Join any }) {

@@ -73,7 +73,7 @@ func (m *Machine) checkVirtualIP(ctx context.Context) error {
 		return nil
 	}
 	dialer := net.Dialer{Timeout: neighborTimeout}
-	conn, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(m.VirtualIP.String(), m.Agent().port))
+	conn, err := dialer.DialContext(ctx, "tcp", m.VirtualAddress())
 	if err == nil {
 		_ = conn.Close() // only the answer matters
 	}

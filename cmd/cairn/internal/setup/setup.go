@@ -1,23 +1,27 @@
 // Package setup prepares this machine for "cairn setup" and "cairn join". It checks the machine (checks.go), writes the
-// files that an operator would write (files.go), and starts the units of the package. It knows nothing of the cluster.
+// files that an operator would write (files.go), and starts the units of the package. It knows nothing of the cluster,
+// and learns all about a database from the profile of its agent.
 //
 // Every step compares before it writes, so an interrupted command is simply repeated. No step deletes data, or replaces
 // a value that an operator has set.
 package setup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"os/exec"
 	"path/filepath"
-	"strconv"
+	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
+	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/shard/profile"
 )
 
 // The paths of the package.
@@ -25,9 +29,10 @@ const (
 	NodeFile        = "/etc/cairn/node.yaml"
 	DeclarationFile = "/etc/cairn/cluster.yaml"
 	RecoveryFile    = "/etc/cairn/recovery.txt"
+	// SummaryFile has what setup has printed at its end, and so records that it has finished.
+	SummaryFile = "/etc/cairn/connect.txt"
 
 	environmentFile = "/etc/default/cairn"
-	agentBackupFile = "/var/lib/cairn-postgres/backup/pgbackrest.conf"
 	dropInSource    = "/usr/share/cairn/virtual-ip.conf"
 )
 
@@ -37,14 +42,40 @@ type Machine struct {
 	Join    string     // the HOST:PORT of a member; empty on the first machine
 	Token   string     // for Join
 
-	// A machine runs at most one database.
-	Postgres int    // the major version, or 0
-	Valkey   string // the directory of its programs, or ""
-
-	VirtualIP    netip.Addr        // optional
-	Backup       *pgurl.Repository // optional, for PostgreSQL
-	WALDirectory string            // optional, for PostgreSQL
+	// Agent is nil if the machine runs no database. The other fields are optional, and go into the agent's file.
+	Agent       *installed.Agent
+	Keys        map[string]string
+	VirtualIP   netip.Addr
+	Backup      *profile.Repository // which the group owns
+	RestoreFrom *profile.Repository // which the group only reads
 }
+
+// RootsFile returns the file with which clients verify the servers, or "" if those use no TLS.
+func (m *Machine) RootsFile() string {
+	if !m.Agent.TLS {
+		return ""
+	}
+	return "/etc/cairn/" + m.Agent.Group + "-ca.crt"
+}
+
+// Repository returns Backup, RestoreFrom or nil.
+func (m *Machine) Repository() *profile.Repository { return cmp.Or(m.Backup, m.RestoreFrom) }
+
+// AgentAnswers reports whether the agent has started.
+func (m *Machine) AgentAnswers() bool {
+	conn, err := net.Dial("unix", filepath.Join(m.agentDirectory(), "agent.sock"))
+	return err == nil && conn.Close() == nil
+}
+
+// VirtualAddress returns the HOST:PORT that moves with the primary, or "".
+func (m *Machine) VirtualAddress() string {
+	if !m.VirtualIP.IsValid() {
+		return ""
+	}
+	return netip.AddrPortFrom(m.VirtualIP, uint16(m.Agent.Port)).String()
+}
+
+func (m *Machine) agentDirectory() string { return "/var/lib/" + m.Agent.Program() }
 
 // Endpoint returns the address of this machine's node.
 func (m *Machine) Endpoint() string {
@@ -59,11 +90,15 @@ func (m *Machine) JoinCommand() string {
 			words = append(words, flag, fmt.Sprint(value))
 		}
 	}
-	add(m.Postgres != 0, "--postgres", m.Postgres)
-	add(m.Valkey != "", "--valkey", m.Valkey)
+	if m.Agent != nil {
+		words = append(words, m.Agent.Name)
+	}
+	for _, key := range slices.Sorted(maps.Keys(m.Keys)) {
+		words = append(words, "--set", key+"="+m.Keys[key])
+	}
 	add(m.Backup != nil, "--backup", m.Backup)
+	add(m.RestoreFrom != nil, "--restore-from", m.RestoreFrom)
 	add(m.VirtualIP.IsValid(), "--virtual-ip", m.VirtualIP)
-	add(m.WALDirectory != "", "--wal-directory", m.WALDirectory)
 	for i, word := range words {
 		if strings.ContainsAny(word, " \t\"#$&'()*;<>?[\\]`{|}~!") {
 			words[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
@@ -75,8 +110,8 @@ func (m *Machine) JoinCommand() string {
 // Start starts the units, and makes them start at boot. With restart, a running node starts again.
 func (m *Machine) Start(ctx context.Context, restart bool) error {
 	commands := [][]string{{"daemon-reload"}, {"enable", "cairn"}}
-	if agent := m.Agent(); agent != nil {
-		commands = append(commands, []string{"enable", "--now", agent.program()})
+	if m.Agent != nil {
+		commands = append(commands, []string{"enable", "--now", m.Agent.Program()})
 	}
 	_, _ = run(ctx, "systemctl", "reset-failed", "cairn") // UnitFailure must not see that of an earlier run
 	verb := "start"
@@ -95,8 +130,8 @@ func (m *Machine) Start(ctx context.Context, restart bool) error {
 // UnitFailure returns why the node has stopped for good, or why the agent keeps exiting. Otherwise it returns nil.
 func (m *Machine) UnitFailure(ctx context.Context) error {
 	units := [][2]string{{"cairn", "failed"}}
-	if agent := m.Agent(); agent != nil {
-		units = append(units, [2]string{agent.program(), "auto-restart"})
+	if m.Agent != nil {
+		units = append(units, [2]string{m.Agent.Program(), "auto-restart"})
 	}
 	for _, unit := range units {
 		state, _ := run(ctx, "systemctl", "show", "--property=SubState", "--value", unit[0]) // an error is no failure
@@ -114,26 +149,6 @@ func LastLogLine(ctx context.Context, unit string) string {
 		return "see journalctl -u " + unit
 	}
 	return line
-}
-
-// NewestPostgres returns the highest major version of PostgreSQL that is installed, or 0.
-func NewestPostgres() int {
-	for major := 99; major >= 15; major-- {
-		if binDir(major) != "" {
-			return major
-		}
-	}
-	return 0
-}
-
-// binDir returns the directory in which the packages for Debian or RHEL have a version's programs, or "".
-func binDir(major int) string {
-	for _, prefix := range []string{"/usr/lib/postgresql/", "/usr/pgsql-"} {
-		if dir := prefix + strconv.Itoa(major) + "/bin"; exists(filepath.Join(dir, "postgres")) {
-			return dir
-		}
-	}
-	return ""
 }
 
 // FindAddress returns the address that an earlier run has chosen, or else the one with which this machine reaches
@@ -187,10 +202,7 @@ func localNetworks() (all []netip.Prefix, _ error) {
 
 // run returns the trimmed output of a program, also if it fails.
 func run(ctx context.Context, program string, args ...string) (string, error) {
-	return output(exec.CommandContext(ctx, program, args...))
-}
-
-func output(cmd *exec.Cmd) (string, error) {
+	cmd := exec.CommandContext(ctx, program, args...)
 	var stderr strings.Builder
 	cmd.Dir, cmd.Stderr = "/", &stderr
 	out, err := cmd.Output()

@@ -2,6 +2,7 @@ package setup
 
 import (
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"net/netip"
 	"os"
@@ -9,16 +10,18 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cairndb/cairn/agents/postgres/pgurl"
-	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
+	"github.com/cairndb/cairn/shard/profile"
 )
+
+var kv = &installed.Agent{Profile: profile.Profile{Name: "kv", Port: 7000}}
 
 func TestEntriesKeepWhatTheOperatorHasWritten(t *testing.T) {
 	shipped, err := os.ReadFile("../../../../deploy/node.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := &Machine{Address: netip.MustParseAddr("fd00::2"), Join: "db1:7400", Postgres: 17}
+	m := &Machine{Address: netip.MustParseAddr("fd00::2"), Join: "db1:7400", Agent: kv}
 	for _, before := range []string{"", string(shipped), "name: db2 # mine", "join:\n  - db1:7400\n"} {
 		after, err := withEntries(before, m.nodeEntries())
 		if err != nil || !strings.HasPrefix(after, before) || strings.Count(after, "[fd00::2]:7400") != 1 {
@@ -34,72 +37,28 @@ func TestEntriesKeepWhatTheOperatorHasWritten(t *testing.T) {
 	}
 }
 
-func TestParseRepository(t *testing.T) {
-	for text, want := range map[string]string{
-		"/mnt/a b/":   "--backup '/mnt/a b'",
-		"s3://bucket": "--backup s3://bucket/",
-		"s3://b/p?endpoint=s3.test:8333&keys=auto": "--backup 's3://b/p?endpoint=s3.test:8333&keys=auto'",
-		"s3://key:hunter2@b/p":                     "AWS_SECRET_ACCESS_KEY",
-		"s3://b/p?secret=hunter2":                  "unknown parameter",
-		"backups":                                  "want s3://",
-	} {
-		r, err := pgurl.ParseRepository(text)
-		got := fmt.Sprint(err)
-		if err == nil {
-			got = (&Machine{Backup: r}).JoinCommand()
-		}
-		if !strings.Contains(got, want) || strings.Contains(got, "hunter2") {
-			t.Errorf("%s: got %q, want %q and no key", text, got, want)
-		}
+func TestFlagsReachFileAndJoinCommand(t *testing.T) {
+	keys, err := ParseKeys([]string{"bin_dir=/opt/a b", "require_tls=true"})
+	repository, repositoryErr := profile.ParseRepository("s3://b/p?region=eu&keys=auto")
+	m := &Machine{Address: netip.MustParseAddr("10.0.0.1"), Agent: kv, Keys: keys, RestoreFrom: repository}
+	file, fileErr := m.agentFile()
+	if err := errors.Join(err, repositoryErr, fileErr); err != nil {
+		t.Fatal(err)
 	}
-}
-
-func TestDeclarationAndConnectionStringWithoutVirtualIP(t *testing.T) {
-	m := &Machine{Postgres: 17}
-	d := Database{Name: "on", Clients: netip.MustParsePrefix("10.0.0.0/8"), Replicas: 2, Witnesses: 1}
-	file, err := declaration.Parse("cluster.yaml", m.Declaration(d))
-	const objects = `{"databases":{"on":{"owner":"on"}},"roles":{"on":{"password":"${secret:on}"}}}`
-	if err != nil || string(file.Groups[0].Objects) != objects || file.Groups[0].Policy["witnesses"] != "1" {
-		t.Errorf("got the error %v from\n%s", err, m.Declaration(d))
+	const want = `directory: /var/lib/cairn-kv
+listen: 10.0.0.1:7000
+bin_dir: /opt/a b
+require_tls: true
+restore_from:
+  url: s3://b/p?region=eu&keys=auto
+cairn join 10.0.0.1:7400 kv --set 'bin_dir=/opt/a b' --set require_tls=true ` +
+		`--restore-from 's3://b/p?region=eu&keys=auto'`
+	if got := file + m.JoinCommand(); got != want {
+		t.Errorf("got\n%s\nwant\n%s", got, want)
 	}
-	const want = "postgresql://on:PW@10.0.0.1:5432,[fd00::2]:5432/on?sslmode=verify-full" +
-		"&sslrootcert=/etc/cairn/pg-ca.crt&target_session_attrs=read-write&connect_timeout=5"
-	if got := m.ConnectionString("on", "PW", []string{"10.0.0.1:5432", "[fd00::2]:5432"}); got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
-	}
-}
-
-func TestValkeyMachine(t *testing.T) {
-	m := &Machine{Address: netip.MustParseAddr("10.0.0.1"), Valkey: "/opt/valkey/bin"}
-	text := m.Declaration(Database{Name: "on", Replicas: 3})
-	file, err := declaration.Parse("cluster.yaml", text)
-	const settings = "map[agent_password:${secret:cairn-agents} parameters:map[appendonly:yes] tls:on " +
-		"users:map[on:map[password:${secret:on}]]]"
-	if err != nil || file.Groups[0].Storage != "valkey" || fmt.Sprint(file.Groups[0].Settings) != settings {
-		t.Errorf("got the error %v from\n%s", err, text)
-	}
-	describe := func() string {
-		return m.JoinCommand() + "; " + m.ConnectionString("on", "PW", []string{"10.0.0.1:6379", "[fd00::2]:6379"})
-	}
-	const join = "cairn join 10.0.0.1:7400 --valkey /opt/valkey/bin"
-	if got, want := describe(), join+"; rediss-sentinel://on:PW@10.0.0.1:26379,[fd00::2]:26379#valkey"; got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
-	}
-	m.VirtualIP = netip.MustParseAddr("10.0.0.9")
-	if got, want := describe(), join+" --virtual-ip 10.0.0.9; rediss://on:PW@10.0.0.9:6379"; got != want {
-		t.Errorf("got  %s\nwant %s", got, want)
-	}
-}
-
-func TestValkeyVersion(t *testing.T) {
-	for banner, want := range map[string]string{
-		"Valkey server v=9.1.0 sha=00000000:1 malloc=libc": "<nil>",
-		"Valkey server v=10.0.0-rc1 sha=00000000:1":        "<nil>",
-		"Valkey server v=8.1.1 sha=00000000:1":             "this machine has 8.1.1",
-		"Redis server v=9.0.0 sha=00000000:1":              "valkey-server reports no version of Valkey",
-	} {
-		if got := fmt.Sprint(checkValkeyVersion(banner)); got != want {
-			t.Errorf("%s: got %s, want %s", banner, got, want)
+	for _, invalid := range [][]string{{"listen=a:1"}, {"group=g"}, {"peers"}, {"a=1", "a=2"}, {"a=1\nb: 2"}} {
+		if _, err := ParseKeys(invalid); err == nil {
+			t.Errorf("--set %q was accepted", invalid)
 		}
 	}
 }

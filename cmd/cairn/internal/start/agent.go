@@ -1,11 +1,8 @@
 package start
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
-	"fmt"
 	"log/slog"
 	"net"
 	"os"
@@ -15,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/shards"
@@ -26,9 +24,8 @@ const agentRestartInterval = time.Second
 
 // agentProgram names an agent that the node starts. It has the commands of supervisor.Main.
 type agentProgram struct {
-	setting string // the flag that has named it
-	name    string // a path, or a name that FindAgent searches for
-	file    string // the agent's configuration
+	name string // a path, or a name that installed.FindProgram searches for
+	file string // the agent's configuration
 }
 
 // agentProcess is the process of an agentProgram.
@@ -38,32 +35,10 @@ type agentProcess struct {
 	separate      bool // a service manager runs the agent, as another user
 }
 
-// FindAgent returns the path of an agent's program, such as cairn-postgres, for a node that runs the given binary.
-func FindAgent(binary, name string) (string, error) {
-	if strings.ContainsRune(name, filepath.Separator) {
-		return exec.LookPath(name)
-	}
-	dir := filepath.Dir(binary)
-	for _, candidate := range []string{filepath.Join(dir, name), name} {
-		if program, err := exec.LookPath(candidate); err == nil {
-			return program, nil
-		}
-	}
-	return "", fmt.Errorf("%s is neither in %s nor in PATH: install it, or build it with make build", name, dir)
-}
-
 // agentPrograms returns the agents that the node starts.
-func (f *startFlags) agentPrograms() (all []agentProgram) {
-	for _, p := range []agentProgram{
-		{setting: "postgres", name: "cairn-postgres", file: f.postgres},
-		{setting: "valkey", name: "cairn-valkey", file: f.valkey},
-	} {
-		if p.file != "" {
-			all = append(all, p)
-		}
-	}
-	_, named, _ := parseAgents(f.agents) // config reports the error
-	return append(all, named...)
+func (f *startFlags) agentPrograms() []agentProgram {
+	_, programs, _ := parseAgents(f.agents) // config reports the error
+	return programs
 }
 
 // findAgents finds the programs of agents for a node that runs the given binary, or this one if binary is empty. It
@@ -86,11 +61,11 @@ func (f *startFlags) findAgents(binary string, programs []agentProgram) (all []*
 func (p agentProgram) describe(binary string) (a *agentProcess, err error) {
 	defer func() {
 		if err != nil {
-			err = base.Settings{p.setting}.Errorf("{"+p.setting+"}: %w", err)
+			err = base.Settings{"agent"}.Errorf("{agent}: %w", err)
 		}
 	}()
 	a = &agentProcess{}
-	a.program, err = FindAgent(binary, p.name)
+	a.program, err = installed.FindProgram(binary, p.name)
 	if err != nil {
 		return nil, err
 	}
@@ -98,16 +73,9 @@ func (p agentProgram) describe(binary string) (a *agentProcess, err error) {
 	if err != nil {
 		return nil, err
 	}
-	var stderr bytes.Buffer
-	cmd := exec.Command(a.program, "describe", a.file)
-	cmd.Stderr = &stderr
-	out, err := cmd.Output()
+	out, err := installed.Run(context.Background(), a.program, nil /* input */, "describe", a.file)
 	if err != nil {
-		message := strings.TrimSpace(strings.TrimPrefix(stderr.String(), filepath.Base(p.name)+": "))
-		if message != "" {
-			return nil, errors.New(message)
-		}
-		return nil, fmt.Errorf("%s: %w", cmd, err)
+		return nil, err
 	}
 	var description struct {
 		shards.Group

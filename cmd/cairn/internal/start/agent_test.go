@@ -10,14 +10,14 @@ import (
 func TestDescribeReportsCause(t *testing.T) {
 	for script, want := range map[string]string{
 		"exit 7": "cairn-postgres describe /pg.yaml: exit status 7",
-		"echo 'cairn-postgres: unknown key' >&2; exit 1": "--postgres: unknown key",
+		"echo 'cairn-postgres: unknown key' >&2; exit 1": "--agent: unknown key",
 	} {
 		dir := t.TempDir()
 		t.Setenv("PATH", dir)
 		if err := os.WriteFile(filepath.Join(dir, "cairn-postgres"), []byte("#!/bin/sh\n"+script), 0o700); err != nil {
 			t.Fatal(err)
 		}
-		p := agentProgram{setting: "postgres", name: "cairn-postgres", file: "/pg.yaml"}
+		p := agentProgram{name: "cairn-postgres", file: "/pg.yaml"}
 		if _, err := p.describe(filepath.Join(dir, "cairn")); err == nil || !strings.HasSuffix(err.Error(), want) {
 			t.Errorf("%s: got error %v, want %q", script, err, want)
 		}
@@ -26,7 +26,7 @@ func TestDescribeReportsCause(t *testing.T) {
 
 func TestAgentFlagNamesSocketOrProgram(t *testing.T) {
 	groups, programs, err := parseAgents([]string{"group=a,socket=/a,endpoint=h:1", "program=cairn-b,file=b.yaml"})
-	want := agentProgram{setting: "agent", name: "cairn-b", file: "b.yaml"}
+	want := agentProgram{name: "cairn-b", file: "b.yaml"}
 	if err != nil || len(groups) != 1 || groups[0].Name != "a" || len(programs) != 1 || programs[0] != want {
 		t.Errorf("got %+v, %+v and error %v, want the group a and %+v", groups, programs, err, want)
 	}

@@ -145,7 +145,7 @@ func newLogger(e cli.Env, level, format string) (*slog.Logger, error) {
 func parseAgents(all []string) (out []shards.Group, programs []agentProgram, err error) {
 	var errs []error
 	for _, s := range all {
-		g, p := shards.Group{}, agentProgram{setting: "agent"}
+		g, p := shards.Group{}, agentProgram{}
 		for part := range strings.SplitSeq(s, ",") {
 			key, value, _ := strings.Cut(part, "=")
 			to, ok := map[string]*string{

@@ -35,7 +35,6 @@ type startFlags struct {
 	watchProgress            time.Duration
 	logLevel, logFormat      string
 	pprof, otlpEndpoint      string
-	postgres, valkey         string
 	security                 authn.Options
 	configFiles              []string
 	binaries, restartCommand string
@@ -107,15 +106,11 @@ func (f *startFlags) securityFlags(fs *pflag.FlagSet) {
 }
 
 func (f *startFlags) databaseFlags(fs *pflag.FlagSet) {
-	fs.StringVar(&f.postgres, "postgres", "",
-		"manage PostgreSQL as configured in `FILE`, which the help of cairn-postgres describes")
-	fs.StringVar(&f.valkey, "valkey", "",
-		"manage Valkey as configured in `FILE`, which the help of cairn-valkey describes")
 	fs.StringArrayVar(&f.agents, "agent", nil,
-		"manage a database through its agent, given as `group=NAME,socket=PATH,endpoint=HOST:PORT`; Cairn connects to "+
-			"the Unix socket, and clients to the endpoint; append ,document=NAME if the database's configuration "+
-			"document is not named after the shard group; or give program=NAME,file=FILE to let the node start "+
-			"an agent that was built with the kit; the flag can be repeated")
+		"manage a database through its agent, given as `program=cairn-NAME,file=FILE`; the help of that program "+
+			"describes FILE; for an agent that was not built with the kit, give group=NAME,socket=PATH,"+
+			"endpoint=HOST:PORT, where Cairn connects to the Unix socket and clients to the endpoint, and append "+
+			",document=NAME if its configuration document is not named after the shard group; the flag can be repeated")
 	fs.StringArrayVar(&f.owners, "owner", nil,
 		"let a local service without data own shards, given as `group=NAME,shards=N`; the node creates the group; "+
 			"append ,endpoint=HOST:PORT if the service has clients, and ,partition=hash to let its shards split; "+

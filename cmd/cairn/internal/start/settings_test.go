@@ -122,7 +122,7 @@ func TestRefusedFirstStartCreatesNothing(t *testing.T) {
 	}{
 		{"join: db2:7400\nadvertise: db1:7400", "key join: needs a join token", exitPermanent},
 		{"join: db1:7400\nadvertise: db1:7400", "key join: all addresses in join lead to this node", exitPermanent},
-		{"postgres: missing.yaml", "key postgres: ", cli.ExitUsage},
+		{"agent: program=cairn-none,file=missing.yaml", "key agent: ", cli.ExitUsage},
 	} {
 		writeSettings(t, c.text)
 		if err := errors.Join(os.Mkdir("empty", 0o700), os.MkdirAll("bin/"+cli.Version, 0o700),
@@ -153,7 +153,7 @@ func TestNamedPipeIsRefused(t *testing.T) {
 
 func TestRestartIsRefusedIfEditedFileIsInvalid(t *testing.T) {
 	for _, edit := range []string{
-		"postgres: missing.yaml",
+		"agent: program=cairn-none,file=missing.yaml",
 		"listen: ':74000'\nadvertise: db1:7400",
 		"listen-keyspace: app=:74000",
 		"pprof: ':74000'",
@@ -199,7 +199,7 @@ func TestInvalidSettingsNameTheirSource(t *testing.T) {
 		"name: a\n  b: c":                     "node.yaml: yaml: line 2",
 		"name:":                               at + "name: got no value",
 		"store: [a]":                          at + "store: got a list", // although a flag overrides it
-		"postgres: true":                      at + "postgres: got true, want a string (FILE)",
+		"cert: true":                          at + "cert: got true, want a string (FILE)",
 		"insecure: no":                        at + `insecure: got the string "no", want true or false`,
 		"locality: {zone: a}":                 at + "locality: got a mapping",
 		"support-duration: 80":                at + "support-duration: got 80, want a duration",
@@ -220,7 +220,7 @@ func TestInvalidSettingsNameTheirSource(t *testing.T) {
 		"key: missing":                        at + "key: ",
 		"cert: node.yaml\nkey: node.yaml":     at + "cert and node.yaml:2: key key: ",
 		"client-ca: missing":                  at + "client-ca: ",
-		"postgres: missing":                   at + "postgres: ",
+		"agent: program=none,file=x":          at + "agent: ",
 		"agent: x":                            at + "agent: ",
 		"agent: group=a":                      at + "agent: ",
 		"document-file: x":                    at + "document-file: ",

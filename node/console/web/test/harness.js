@@ -26,6 +26,13 @@ export async function eventually(attempt) {
   }
 }
 
+/** printed returns the output of a process as soon as it matches a pattern. */
+export const printed = (child, pattern) => new Promise((resolve, reject) => {
+  let text = ''
+  child.stdout.on('data', data => pattern.test((text += data)) && resolve(text))
+  child.on('exit', () => reject(new Error(`${child.spawnargs.join(' ')} has ended: ${text}`)))
+})
+
 /** Cluster runs processes on loopback addresses of its own, so that it competes for no port. */
 export class Cluster {
   dir = fs.mkdtempSync(path.join(os.tmpdir(), 'cairn-console-'))

@@ -1,4 +1,4 @@
-// The console of cairn demo --postgres, with real servers and backups.
+// The console of cairn demo postgres, with real servers and backups.
 import assert from 'node:assert/strict'
 import { exec } from 'node:child_process'
 import { once } from 'node:events'
@@ -6,14 +6,7 @@ import fs from 'node:fs'
 import path from 'node:path'
 import { after, before, describe, it } from 'node:test'
 import { promisify } from 'node:util'
-import { accessible, bin, Cluster, eventually, go, launch, shows, visit } from './harness.js'
-
-/** printed returns the output of a process as soon as it matches a pattern. */
-const printed = (child, pattern) => new Promise((resolve, reject) => {
-  let text = ''
-  child.stdout.on('data', data => pattern.test((text += data)) && resolve(text))
-  child.on('exit', () => reject(new Error(`${child.spawnargs.join(' ')} has ended: ${text}`)))
-})
+import { accessible, bin, Cluster, eventually, go, launch, printed, shows, visit } from './harness.js'
 
 const installed = ['/usr/lib/postgresql', '/usr/bin/pgbackrest'].every(file => fs.existsSync(file))
 
@@ -25,7 +18,7 @@ describe('PostgreSQL', { skip: !installed && 'needs PostgreSQL and pgBackRest' }
     return (await promisify(exec)(command, { cwd: cluster.dir, env, ...options })).stdout
   }
   before(async () => {
-    demo = cluster.start('demo', 'cairn', 'demo', '--postgres')
+    demo = cluster.start('demo', 'cairn', 'demo', 'postgres')
     const usage = await printed(demo, /apply -f/)
     psql = usage.match(/psql .*/)[0]
     password = psql.match(/shop:(\w+)@/)[1]

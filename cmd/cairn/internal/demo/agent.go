@@ -1,0 +1,302 @@
+package demo
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+	"google.golang.org/grpc"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
+	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/provision"
+	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/node/security/pki"
+	"github.com/cairndb/cairn/shard/profile"
+)
+
+const (
+	agentNodes     = 3
+	agentSetupTime = 5 * time.Minute // limits the creation of the cluster, its database and its first backup
+	appName        = "shop"
+)
+
+const agentUsage = `
+Three copies of %[1]s are running.
+Press Ctrl-C to stop them and delete their data.
+
+In a second terminal, connect to the %[2]s:
+  %[3]s
+
+Look at the cluster, here or in a browser:
+  export CAIRN_HOST=%[4]s
+  %[5]s shard show %[6]s/0
+  %[5]s console
+
+Switch the %[2]s over. Then kill the node of the %[2]s, which restarts after %[7]s:
+  %[5]s shard transfer %[6]s/0 --to %[8]s
+  %[5]s demo kill --busiest
+
+Change the declaration in this file, and apply it:
+  %[5]s apply -f %[9]s --settle 1s --bake 3s
+`
+
+// managed is a secure cluster whose nodes are processes of this program, and run an agent. Each agent has its own
+// loopback address, so that all can use the same ports, as they would on separate machines.
+type managed struct {
+	*database
+	agent      *installed.Agent // with the ports of this demo
+	hasBackups bool
+}
+
+func runAgent(ctx context.Context, out io.Writer, name string) error {
+	m, err := newManaged(ctx, name)
+	if err != nil {
+		return fmt.Errorf("demo: %w", err)
+	}
+	if err := m.writeAgentFiles(ctx, out); err != nil {
+		return errors.Join(fmt.Errorf("demo: %w", err), os.RemoveAll(m.dir))
+	}
+	err = m.runProcesses(ctx, func(ctx context.Context) error { return m.setUp(ctx, out) })
+	if stopErr := m.stopAgents(context.WithoutCancel(ctx)); stopErr != nil {
+		return errors.Join(err, fmt.Errorf("demo: %s stays, because servers may still use it: %w", m.dir, stopErr))
+	}
+	return errors.Join(err, m.remove(out))
+}
+
+func newManaged(ctx context.Context, name string) (*managed, error) {
+	agent, err := installed.Find(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	self, err := os.Executable()
+	if err != nil {
+		return nil, err
+	}
+	d, err := newDatabase(self, agentNodes, nil /* cairn */)
+	if err != nil {
+		return nil, err
+	}
+	free, err := freeport.Reserve(len(agent.Ports) + 1)
+	if err != nil {
+		return nil, errors.Join(err, os.RemoveAll(d.dir))
+	}
+	agent.Port, agent.HTTPPort = portOf(d.processes[0].Endpoint), portOf(free[0])
+	for i, key := range slices.Collect(maps.Keys(agent.Ports)) {
+		agent.Ports[key] = portOf(free[i+1])
+	}
+	m := &managed{database: d, agent: agent}
+	m.args, m.token = m.startArgs, pki.NewToken().Text()
+	for i := range m.processes {
+		node := &m.processes[i]
+		node.Group, node.Endpoint = agent.Group, agentAddress(i, agent.Port)
+		node.Host = node.Dir // the store has the admin's socket
+	}
+	return m, nil
+}
+
+func portOf(address string) int { return int(netip.MustParseAddrPort(address).Port()) }
+
+func agentAddress(node, port int) string {
+	return net.JoinHostPort(fmt.Sprint("127.0.0.", node+1), strconv.Itoa(port))
+}
+
+func agentFile(node *process) string { return node.Dir + ".yaml" }
+
+func (m *managed) agentDir(node *process) string { return node.Dir + "-" + m.agent.Name }
+
+func (m *managed) startArgs(node *process) []string {
+	return []string{
+		"start", "--name", node.Name, "--store", node.Dir, "--listen", node.Address,
+		"--agent", "program=" + m.agent.Path + ",file=" + agentFile(node),
+		"--join", strings.Join(m.addresses, ","), "--bootstrap-expect", strconv.Itoa(len(m.addresses)),
+	}
+}
+
+// writeAgentFiles lets the agent check the machine, and writes its files. Under root, the agents run as another user.
+func (m *managed) writeAgentFiles(ctx context.Context, out io.Writer) error {
+	if err := os.Chmod(m.dir, 0o755); err != nil {
+		return err
+	}
+	keys := map[string]any{}
+	if _, err := user.Lookup(m.agent.User); err != nil { // the database was installed without a package
+		keys["user"] = "daemon"
+	}
+	report, err := m.check(ctx, profile.StepMachine, keys)
+	if err != nil {
+		return err
+	}
+	for key, value := range report.Keys {
+		keys[key] = value
+	}
+	if m.agent.Backups {
+		repository := filepath.Join(m.dir, "backups")
+		if err := errors.Join(os.Mkdir(repository, 0o700), os.Chmod(repository, os.ModeSticky|0o777)); err != nil {
+			return err
+		}
+		keys["backup"] = map[string]string{"url": repository}
+		_, err := m.check(ctx, profile.StepRepository, keys)
+		m.hasBackups = err == nil
+		if err != nil {
+			delete(keys, "backup")
+			fmt.Fprintf(out, "the demo takes no backups: %v\n", err)
+		}
+	}
+	for i := range m.processes {
+		text, err := m.agentText(i, keys)
+		if err := cmp.Or(err, os.WriteFile(agentFile(&m.processes[i]), text, 0o644)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (m *managed) check(ctx context.Context, step profile.Step, keys map[string]any) (profile.CheckReport, error) {
+	text, err := m.agentText(0, keys)
+	if err != nil {
+		return profile.CheckReport{}, err
+	}
+	return m.agent.Check(ctx, profile.CheckRequest{Step: step, File: string(text)})
+}
+
+// agentText returns the file of the agent on a node, with further keys.
+func (m *managed) agentText(node int, keys map[string]any) ([]byte, error) {
+	file := maps.Clone(keys)
+	file["directory"] = m.agentDir(&m.processes[node])
+	file["listen"], file["http"] = agentAddress(node, m.agent.Port), agentAddress(node, m.agent.HTTPPort)
+	for key, port := range m.agent.Ports {
+		file[key] = agentAddress(node, port)
+	}
+	return yaml.Marshal(file)
+}
+
+// setUp creates the database, and prints how to use it.
+func (m *managed) setUp(ctx context.Context, out io.Writer) error {
+	ctx, cancel := context.WithTimeout(ctx, agentSetupTime)
+	defer cancel()
+	fmt.Fprintf(out, "starting %d nodes in %s\n", len(m.addresses), m.dir)
+	for i := range m.processes {
+		if err := m.awaitAgent(ctx, &m.processes[i]); err != nil {
+			return err
+		}
+	}
+	conn, err := (&cli.Host{Address: m.processes[0].Host}).Dial()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	fmt.Fprintln(out, "creating the database")
+	v := profile.Values{Clients: "127.0.0.0/8"}
+	if m.agent.Creates != "" {
+		v.App, v.Password = appName, rand.Text()
+	}
+	if err := m.provision(ctx, conn, v); err != nil {
+		return err
+	}
+	if m.agent.TLS {
+		v.RootsFile = filepath.Join(m.dir, m.agent.Group+"-ca.crt")
+		roots, err := m.agent.Roots(ctx, conn)
+		if err := cmp.Or(err, os.WriteFile(v.RootsFile, []byte(roots), 0o644)); err != nil {
+			return err
+		}
+	}
+	err = retry(ctx, func() (err error) {
+		if v, err = m.agent.Locate(ctx, conn, v); err == nil && v.Leader == "" {
+			return errors.New("the database has no " + m.agent.Terms.Leader)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return m.printInstructions(out, v)
+}
+
+// awaitAgent waits until a node is a member of the cluster, and its agent has attached.
+func (m *managed) awaitAgent(ctx context.Context, node *process) error {
+	check := func(cl clusterpb.ClusterClient) error {
+		req := &clusterpb.NodeStatusRequest{Shards: &clusterpb.ListShardsRequest{Group: node.Group}}
+		own, err := cl.NodeStatus(ctx, req)
+		if err != nil || len(own.Agents) == 0 || own.Agents[0].Problem != "" {
+			return cmp.Or(err, fmt.Errorf("the agent of %s has not attached: see %s", node.Name, m.agentDir(node)))
+		}
+		all, err := cl.Status(ctx, &clusterpb.StatusRequest{})
+		if err == nil && len(all.Nodes) < agentNodes {
+			return errors.New("some nodes have not joined")
+		}
+		return err
+	}
+	return retry(ctx, func() error { return retryCall(ctx, node.Host, check) }) // at first the store has no socket
+}
+
+func (m *managed) declarationFile() string { return filepath.Join(m.dir, "cluster.yaml") }
+
+func (m *managed) provision(ctx context.Context, conn *grpc.ClientConn, v profile.Values) error {
+	text, err := declaration.First(m.agent.Profile, v, declaration.Layout{Replicas: agentNodes})
+	if err := cmp.Or(err, os.WriteFile(m.declarationFile(), []byte(text), 0o644)); err != nil {
+		return err
+	}
+	file, err := declaration.Parse(m.declarationFile(), text)
+	if err != nil {
+		return err
+	}
+	db := provision.Database{Group: m.agent.Group, File: file, HasRepository: m.hasBackups}
+	db.Secrets = map[string]string{}
+	for _, name := range m.agent.Secrets {
+		db.Secrets[name] = rand.Text()
+	}
+	if v.App != "" {
+		db.Secrets[v.App] = v.Password
+	}
+	if m.hasBackups {
+		db.Secrets[profile.SecretPassphrase] = rand.Text()
+	}
+	gates := &metapb.RolloutPolicy{SettleMillis: 1, BakeMillis: 1000} // no client can be harmed yet
+	_, err = provision.New(provision.Config{Conn: conn, Author: "cairn demo", Gates: gates}).Provision(ctx, db)
+	return err
+}
+
+func (m *managed) printInstructions(out io.Writer, v profile.Values) error {
+	client, err := v.Expand(cmp.Or(m.agent.Client, m.agent.Connection))
+	if err != nil {
+		return err
+	}
+	successor := m.processes[1] // never the first node, to which the commands connect
+	if successor.Endpoint == v.Leader {
+		successor = m.processes[2]
+	}
+	cairn, _ := commandPaths(os.Args[0])
+	_, err = fmt.Fprintf(out, agentUsage, m.agent.Title, m.agent.Terms.Leader, client, m.processes[0].Host,
+		cairn, m.agent.Group, restartDelay, successor.Name, m.declarationFile())
+	return err
+}
+
+// stopAgents stops the agents and their servers, which outlive their nodes.
+func (m *managed) stopAgents(ctx context.Context) error {
+	var errs []error
+	for _, node := range m.processes {
+		_, err := installed.Run(ctx, m.agent.Path, nil /* input */, "stop", agentFile(&node))
+		// The command also fails if the agent has never started. It then has no directory for the shard.
+		if _, statErr := os.Stat(filepath.Join(m.agentDir(&node), "0")); err != nil && !os.IsNotExist(statErr) {
+			errs = append(errs, fmt.Errorf("%s stop %s: %w", m.agent.Program(), agentFile(&node), err))
+		}
+	}
+	return errors.Join(errs...)
+}

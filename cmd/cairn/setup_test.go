@@ -1,0 +1,47 @@
+package main
+
+import (
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
+	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
+	"github.com/cairndb/cairn/internal/provision/declaration"
+	"github.com/cairndb/cairn/shard/profile"
+)
+
+func TestRecoveryTakesOverOnlyIfAsked(t *testing.T) {
+	const secrets = "database: shop\npassword: a\npassphrase: b\n"
+	for _, c := range []struct {
+		file  string
+		flags databaseFlags
+		want  string
+	}{
+		{"backup: /b", databaseFlags{}, "kv --restore-from /b: take-over false, schedules false"},
+		{"backup: /b", databaseFlags{toTime: "2026-03-01 15:05+01"}, "schedules false, at 2026-03-01 14:05"},
+		{"backup: /b", databaseFlags{takeOver: true}, "kv --backup /b: take-over true, schedules true"},
+		{"restore_from: /b", databaseFlags{}, "kv --restore-from /b: take-over false"},
+		{"restore_from: /b", databaseFlags{takeOver: true}, "needs the recovery.txt of the original"},
+	} {
+		f := c.flags
+		f.recoveryFile, f.layout = filepath.Join(t.TempDir(), "recovery.txt"), declaration.Layout{Replicas: 3}
+		if err := os.WriteFile(f.recoveryFile, []byte(secrets+c.file), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		agent := &installed.Agent{Profile: profile.Profile{Name: "kv", Creates: profile.CreatesDatabase}}
+		m := &setup.Machine{Address: netip.MustParseAddr("10.0.0.1"), Agent: agent}
+		s, err := f.parse(&installer{machine: m})
+		got := fmt.Sprint(err)
+		if err == nil {
+			got = fmt.Sprintf("%s: take-over %t, schedules %t, at %s",
+				m.JoinCommand(), s.restore.TakeOver, s.layout.Backups, s.restore.Time)
+		}
+		if !strings.Contains(got, c.want) {
+			t.Errorf("%s, %+v: got %q, want %q", c.file, c.flags, got, c.want)
+		}
+	}
+}
