@@ -15,6 +15,7 @@ var rules = []struct {
 	{"layers", textOnly(ruleLayers)},
 	{"layer table", textOnly(ruleLayerTable)},
 	{"agents", textOnly(ruleAgents)},
+	{"databases", ruleDatabases},
 	{"postgres layers", textOnly(rulePostgresLayers)},
 	{"foreign imports", textOnly(ruleForeign)},
 	{"packages", textOnly(rulePackages)},
