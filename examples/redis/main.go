@@ -54,7 +54,7 @@ type driver struct{ supervisor.Server }
 
 func (d driver) Command(bool) (*exec.Cmd, error) {
 	return exec.Command("redis-server",
-		"--bind", d.Host, "--port", strconv.Itoa(d.Port), "--dir", d.DataDir, "--protected-mode", "no",
+		"--bind", d.Bind, "--port", strconv.Itoa(d.Port), "--dir", d.DataDir, "--protected-mode", "no",
 		"--replicaof", "127.0.0.1", "0", // a replica of port 0 accepts no writes, and receives none
 		"--replica-announce-ip", d.Host,
 		"--repl-backlog-ttl", "0", "--repl-diskless-sync-delay", "0", "--shutdown-on-sigterm", "save"), nil

@@ -181,6 +181,18 @@ func Address(endpoint string, id shard.ID) (host string, port int, err error) {
 	return host, port, nil
 }
 
+// bindHost returns Server.Bind.
+func (c *Config) bindHost(id shard.ID) string {
+	host, _, _ := net.SplitHostPort(c.Listen) // the configuration is valid
+	switch ips := c.VirtualIPs[id]; {
+	case slices.ContainsFunc(ips, netip.Addr.Is6):
+		return "::"
+	case len(ips) > 0:
+		return "0.0.0.0"
+	}
+	return host
+}
+
 func (c *Config) shared() *Config { return c }
 
 // socket returns the Unix socket on which the agent serves its Cairn node.

@@ -118,6 +118,7 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		Shard:    id,
 		Host:     host,
 		Port:     port,
+		Bind:     cfg.bindHost(id),
 		Dir:      dir,
 		DataDir:  filepath.Join(dir, "data"),
 		Log:      m.log,

@@ -86,9 +86,12 @@ type Observation struct {
 // Server tells a driver where its server runs.
 type Server struct {
 	Shard shard.ID
-	// Host and Port are the address at which the server must listen.
+	// Host and Port are the address at which other machines reach the server.
 	Host string
 	Port int
+	// Bind is the host on which the server must listen. It is Host, unless the shard has virtual IP addresses. Those
+	// appear only while the server leads, so Bind is then the wildcard of their family: 0.0.0.0 or ::.
+	Bind string
 	// Dir exists, and is for files that the driver can write again, such as the server's configuration.
 	Dir string
 	// DataDir exists, and is for the data and for all that describes it. The kit deletes it, or sets it aside, as a
