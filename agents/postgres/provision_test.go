@@ -120,6 +120,14 @@ func TestCloneOnlyReadsUnlessItTakesOver(t *testing.T) {
 	staging.MayReportLoss()
 	staging.Must(staging.provisionOne(provision.Database{Restore: &provision.Restore{Time: beforeMistake}}))
 	clone.awaitValue(sqlAllRows, "a")
+	conn, err := dial.Direct(clone.Address())
+	staging.Must(err)
+	defer conn.Close()
+	provisioner := provision.New(provision.Config{Conn: conn})
+	staging.Must(provisioner.CheckRestored(t.Context(), "pg", provision.Restore{Time: beforeMistake}))
+	if err := provisioner.CheckRestored(t.Context(), "pg", provision.Restore{}); err == nil {
+		t.Error("the clone passes for a restore to the latest time")
+	}
 	clone.exec("insert into t values ('staging')", "select pg_switch_wal()")
 	if after := production.listRepository(); after != before {
 		t.Fatalf("the repository has changed from\n%s\nto\n%s", before, after)

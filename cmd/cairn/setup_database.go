@@ -135,12 +135,26 @@ func (s *databaseSetup) createDatabase(ctx context.Context, file *declaration.Fi
 	if err != nil {
 		return err
 	}
+	checkRestored := func(stage provision.Stage) error {
+		if s.restore == nil || stage != provision.Created {
+			return nil
+		}
+		return p.CheckRestored(ctx, group, *s.restore)
+	}
 	if _, err := os.Stat(setup.SummaryFile); err == nil {
+		if err := checkRestored(provision.Created); err != nil {
+			return err
+		}
 		s.sayf("the database exists: to change it, use cairn apply -f %s", setup.DeclarationFile)
 		return p.AwaitComplete(ctx, group)
 	}
-	changed, err := p.Provision(ctx,
-		provision.Database{Group: group, File: file, HasRepository: s.layout.Backups, Restore: s.restore})
+	changed, err := p.Provision(ctx, provision.Database{
+		Group:         group,
+		File:          file,
+		HasRepository: s.layout.Backups,
+		Restore:       s.restore,
+		Reached:       checkRestored,
+	})
 	s.changed = s.changed || changed
 	return err
 }

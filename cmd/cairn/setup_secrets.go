@@ -92,6 +92,7 @@ func (s *databaseSetup) loadRecovery(isMissing func(secret string) bool) error {
 	present, err := setup.ReadRecovery(setup.RecoveryFile)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && !needed:
+		s.recovery = nil // the file of --recover describes another cluster
 		return nil
 	case errors.Is(err, fs.ErrNotExist) && !restores:
 		s.recovery = newRecovery(m.Agent.Creates, app)

@@ -24,6 +24,7 @@ func TestRecoveryTakesOverOnlyIfAsked(t *testing.T) {
 		{"backup: /b", databaseFlags{}, "kv --restore-from /b: take-over false, schedules false"},
 		{"backup: /b", databaseFlags{toTime: "2026-03-01 15:05+01"}, "schedules false, at 2026-03-01 14:05"},
 		{"backup: /b", databaseFlags{takeOver: true}, "kv --backup /b: take-over true, schedules true"},
+		{"backup: /b\npostgres: 17", databaseFlags{}, "has the unknown keys [postgres]"},
 		{"restore_from: /b", databaseFlags{}, "kv --restore-from /b: take-over false"},
 		{"restore_from: /b", databaseFlags{takeOver: true}, "needs the recovery.txt of the original"},
 	} {

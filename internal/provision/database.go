@@ -108,6 +108,28 @@ func (p *Provisioner) Exists(ctx context.Context, group string) (bool, error) {
 	return false, err
 }
 
+// CheckRestored returns an *InvalidError unless the group's present data comes from the given restore. Provision
+// accepts any database that exists, so a command that promises a restore must also call this. It fails too once the
+// cluster has forgotten the operation.
+func (p *Provisioner) CheckRestored(ctx context.Context, group string, r Restore) error {
+	all, err := p.cluster.ListOperations(ctx, &clusterpb.ListOperationsRequest{Ended: true})
+	if err != nil {
+		return err
+	}
+	var latest *metapb.Operation
+	for _, op := range all.Operations {
+		isDone := op.State == metapb.OperationState_OPERATION_STATE_DONE
+		if op.Replacement.GetGroup() == group && isDone && op.OpId > latest.GetOpId() {
+			latest = op
+		}
+	}
+	if !maps.Equal(latest.GetReplacement().GetOptions(), r.options()) {
+		return invalidf("%s exists, and is not known to come from the restore that you ask for: to replace its data, "+
+			"use cairn shard restore %[1]s/0", group)
+	}
+	return nil
+}
+
 func invalidf(format string, args ...any) error {
 	return &InvalidError{[]error{fmt.Errorf(format, args...)}}
 }

@@ -281,6 +281,8 @@ func (l *lan) checkClone(recovery string, at time.Time) {
 	}
 	first.run(setup)
 	l.query(first, "select 'ok' from t having count(*) = 1")
+	latest, _, _ := strings.Cut(setup, " --to-time")
+	must(l.t, checkOutput(first.shell("! "+latest+" 2>&1"), "not known to come from the restore"))
 	l.query(first, "insert into t values ('in the clone') returning 'ok'")
 	first.retry("cairn status | grep 'No problems found'")
 	for _, m := range all {

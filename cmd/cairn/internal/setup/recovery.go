@@ -3,7 +3,9 @@ package setup
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"os"
+	"slices"
 
 	"go.yaml.in/yaml/v3"
 )
@@ -23,6 +25,8 @@ type Recovery struct {
 	Connection string            `yaml:"connection,omitempty"`
 	// Restoring is set while the database has not come back from the backups. It must not start empty then.
 	Restoring bool `yaml:"restoring,omitempty"`
+
+	Unknown map[string]any `yaml:",inline"` // refused by ReadRecovery
 }
 
 // App returns Database or User.
@@ -38,6 +42,10 @@ func ReadRecovery(path string) (*Recovery, error) {
 	err = yaml.Unmarshal(text, r)
 	if err != nil || r.Password+r.Passphrase == "" || (r.App() == "") != (r.Password == "") {
 		return nil, fmt.Errorf("%s is not a file that cairn setup has written", path)
+	}
+	if len(r.Unknown) > 0 {
+		return nil, fmt.Errorf("%s has the unknown keys %v: if another version has written it, see "+
+			"docs/how-to/upgrade.md", path, slices.Sorted(maps.Keys(r.Unknown)))
 	}
 	return r, nil
 }

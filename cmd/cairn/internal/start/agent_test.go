@@ -1,6 +1,7 @@
 package start
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -20,6 +21,23 @@ func TestDescribeReportsCause(t *testing.T) {
 		p := agentProgram{name: "cairn-postgres", file: "/pg.yaml"}
 		if _, err := p.describe(filepath.Join(dir, "cairn")); err == nil || !strings.HasSuffix(err.Error(), want) {
 			t.Errorf("%s: got error %v, want %q", script, err, want)
+		}
+	}
+}
+
+func TestVariableNamedAfterAgentIsRefused(t *testing.T) {
+	dir := t.TempDir()
+	t.Setenv("PATH", dir)
+	const script = "#!/bin/sh\necho '{name: kv, port: 7000, http_port: 8010}'"
+	if err := os.WriteFile(filepath.Join(dir, "cairn-kv"), []byte(script), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	writeSettings(t, "store: d")
+	flags := mustLoad(t, nil).flags
+	for variable, want := range map[string]string{"CAIRN_KV=/a": "CAIRN_AGENT=program=cairn-kv,", "CAIRN_X=": "<nil>"} {
+		err := checkAgentVariables(t.Context(), flags, []string{variable})
+		if !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got the error %v, want %q", variable, err, want)
 		}
 	}
 }

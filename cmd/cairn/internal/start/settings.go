@@ -2,6 +2,7 @@ package start
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/cmd/cairn/internal/installed"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -134,7 +136,27 @@ func (s *settingSources) logIgnored(log *slog.Logger, flags *pflag.FlagSet, envi
 	for _, a := range s.overridden {
 		log.Warn("setting is overridden", "ignored", a.source, "by", s.byFlag[a.flag.Name])
 	}
-	var known []string
+	unknown, known := unknownVariables(flags, environ)
+	for _, name := range unknown {
+		log.Warn("ignoring unknown variable", "variable", name, "nearest", nearest(name, known))
+	}
+}
+
+// checkAgentVariables refuses an unknown variable that is named after an installed agent. The operator expects that
+// agent to run, and a line in the log would not prevent the outage.
+func checkAgentVariables(ctx context.Context, flags *pflag.FlagSet, environ []string) error {
+	unknown, _ := unknownVariables(flags, environ)
+	for _, name := range unknown {
+		if agent, err := installed.Find(ctx, strings.ToLower(strings.TrimPrefix(name, variablePrefix))); err == nil {
+			return fmt.Errorf("$%s is not a setting: to run that agent, replace it by %sAGENT=program=%s,file=FILE",
+				name, variablePrefix, agent.Program())
+		}
+	}
+	return nil
+}
+
+// unknownVariables returns the names in environ that look like settings but are none, and the names of all settings.
+func unknownVariables(flags *pflag.FlagSet, environ []string) (unknown, known []string) {
 	flags.VisitAll(func(f *pflag.Flag) {
 		if isSetting(f) {
 			known = append(known, VariableName(f))
@@ -144,7 +166,8 @@ func (s *settingSources) logIgnored(log *slog.Logger, flags *pflag.FlagSet, envi
 		name, _, _ := strings.Cut(entry, "=")
 		if strings.HasPrefix(name, variablePrefix) && !slices.Contains(known, name) &&
 			!otherVariables.MatchString(name) {
-			log.Warn("ignoring unknown variable", "variable", name, "nearest", nearest(name, known))
+			unknown = append(unknown, name)
 		}
 	}
+	return unknown, known
 }

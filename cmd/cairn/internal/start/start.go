@@ -95,6 +95,9 @@ func (f *startFlags) run(ctx context.Context, e cli.Env) error {
 	if err != nil {
 		return err
 	}
+	if err := checkAgentVariables(ctx, f.flags, e.Environ); err != nil {
+		return f.invalid(err)
+	}
 	if err := cfg.CheckFirstStart(); err != nil {
 		return f.failed(err)
 	}
