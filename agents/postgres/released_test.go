@@ -59,6 +59,6 @@ func TestReleasedDatabaseIsUpgradedAfterStop(t *testing.T) {
 	p.start()
 	c.awaitRows("a,b,c,d")
 
-	c.restore("--to", beforeUpgrade) // from the backup and the archive of the release
+	c.restore("--to-time", beforeUpgrade) // from the backup and the archive of the release
 	c.awaitRows("a,b")
 }
