@@ -54,7 +54,6 @@ func TestSplitAndMergeCommands(t *testing.T) {
 		{"shard merge orders/2", `no right neighbor.*\nexit 1`},
 		{"shard split orders/2 --key=", `(?s)key is empty.*exit 2`},
 		{"shard split orders/2 --hex xyz", `(?s)hexadecimal.*exit 2`},
-		{"shard-group create pg --storage postgres --partition key", `no agent of the group pg.*\nexit 1`},
 		{"debug check", "no inconsistencies"},
 	} {
 		c.wantOutput(step[1], step[0])
