@@ -11,6 +11,6 @@ trap 'rm -r "$module"' EXIT
 
 cd "$module"
 cp "$cairn/examples/redis/main.go" "$cairn/go.sum" .
-go mod init example.com/cairn-redis
+go mod init example.com/cairn-redis 2>/dev/null # it only suggests go mod tidy
 go mod edit -require github.com/cairndb/cairn@v0.0.0 -replace "github.com/cairndb/cairn=$cairn"
 go build -mod=mod -trimpath -o "$out/cairn-redis" .
