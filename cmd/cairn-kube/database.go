@@ -137,4 +137,3 @@ func restoreOf(r decide.Restore) (_ *provision.Restore, err error) {
 	}
 	return restore, nil
 }
-
