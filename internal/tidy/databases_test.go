@@ -19,7 +19,7 @@ const databaseAdvice = "declare the difference in the agent's profile (shard/pro
 // agentCode is where the product may know a database, and laboratory is not part of the product.
 var (
 	agentCode  = []string{"agents", "cmd/cairn-postgres", "cmd/cairn-valkey", "cmd/cairn-etcd"}
-	laboratory = []string{"bench", "examples", "linearizability", "internal/rig", "internal/previous"}
+	laboratory = []string{"bench", "examples", "linearizability", "internal/rig"}
 )
 
 // kernelText lists the directories with product code in other languages than Go.
