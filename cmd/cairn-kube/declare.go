@@ -29,7 +29,9 @@ func (m *manager) declare(ctx context.Context, s *snapshot, w *wanted) error {
 	default:
 		s.state.Declaration = *m.declaring.outcome.Load()
 		if m.declaring.isCreated.Load() && !s.state.Provisioned {
-			s.state.Provisioned, s.state.Restored = true, w.Restore
+			s.state.Provisioned = true
+			s.state.Restored = w.Restore
+			s.state.CloneOf = ""
 		}
 		if m.declaring.isApplied.Load() {
 			s.state.Applied = w.digest

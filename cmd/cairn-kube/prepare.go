@@ -12,6 +12,7 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
@@ -82,6 +83,9 @@ func (p *preparation) check(ctx context.Context) (err error) {
 		return err
 	}
 	p.state = stored.State
+	if stored.object == nil && p.set != nil {
+		p.state.CloneOf = originalOf(p.set)
+	}
 	switch isKept := p.state.Cluster != ""; {
 	case p.set == nil && p.Replicas < decide.Founders:
 		return refusef("replicas: a cluster needs at least %d pods", decide.Founders)
@@ -97,6 +101,18 @@ func (p *preparation) check(ctx context.Context) (err error) {
 		return refusef("%s", why)
 	}
 	return nil
+}
+
+// originalOf returns the repository that the pods of a clone read, or "" for any other release.
+func originalOf(set *apps.StatefulSet) string {
+	for _, container := range set.Spec.Template.Spec.InitContainers {
+		for _, argument := range container.Command {
+			if url, ok := strings.CutPrefix(argument, "--restore-from="); ok {
+				return url
+			}
+		}
+	}
+	return ""
 }
 
 func (p *preparation) volumeNames() []string { return slices.Sorted(maps.Keys(p.Volumes)) }
@@ -204,7 +220,13 @@ func (p *preparation) recordReplicas(ctx context.Context) error {
 func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	s, err := p.readState(ctx)
 	if apierrors.IsNotFound(err) {
-		first := decide.State{Version: version, Replicas: replicas, Volumes: p.volumeNames(), Database: p.db.Name}
+		first := decide.State{
+			Version:  version,
+			Replicas: replicas,
+			Volumes:  p.volumeNames(),
+			Database: p.db.Name,
+			CloneOf:  p.state.CloneOf,
+		}
 		text, _ := yaml.Marshal(first) // this type cannot fail
 		return p.configMaps.create(ctx, &core.ConfigMap{
 			TypeMeta:   meta.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},

@@ -1,7 +1,16 @@
 package main
 
 import (
+	"context"
+	"fmt"
+	"strings"
 	"testing"
+
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/client-go/dynamic"
 
 	"github.com/cairndb/cairn/shard/profile"
 )
@@ -40,6 +49,39 @@ func TestPassphraseOfExistingBackupsNeverChanges(t *testing.T) {
 		}
 		if got != c.want {
 			t.Errorf("%s: got %s, want %s", name, got, c.want)
+		}
+	}
+}
+
+// oneObject is a resource that has one object, or none if its JSON is empty.
+type oneObject struct {
+	dynamic.ResourceInterface
+	json string
+}
+
+func (o oneObject) Get(
+	_ context.Context, name string, _ meta.GetOptions, _ ...string,
+) (*unstructured.Unstructured, error) {
+	if o.json == "" {
+		return nil, apierrors.NewNotFound(schema.GroupResource{}, name)
+	}
+	object := &unstructured.Unstructured{}
+	return object, object.UnmarshalJSON([]byte(o.json))
+}
+
+func TestCloneIsRecognizedAfterLossOfState(t *testing.T) {
+	p := &preparation{release: &release{name: "staging"}}
+	p.configMaps.ResourceInterface = oneObject{}
+	p.statefulSets.ResourceInterface = oneObject{json: `{"kind": "StatefulSet", "spec": {"template": {"spec":
+		{"initContainers": [{"command": ["cairn-kube", "init", "--restore-from=s3://bucket/shop"]}]}}}}`}
+	for backup, want := range map[string]string{
+		"s3://bucket/shop":    "choose another path",
+		"":                    "keep restore.url",
+		"s3://bucket/staging": "<nil>",
+	} {
+		p.Backup = backup
+		if got := fmt.Sprint(p.check(t.Context())); !strings.Contains(got, want) {
+			t.Errorf("backup.url %q: got %s, want %q in it", backup, got, want)
 		}
 	}
 }

@@ -31,6 +31,9 @@ type State struct {
 	Provisioned bool `yaml:"provisioned,omitempty"`
 	// Restored is the request from which that database came. It is zero if the database started empty.
 	Restored Restore `yaml:"restored,omitempty"`
+	// CloneOf is the repository that the pods were reading as a clone when the state was found to be lost. Unlike
+	// Restored, it does not prove that the data came from there.
+	CloneOf string `yaml:"cloneOf,omitempty"`
 
 	// Admission is why no pod may join now. It is empty if none waits.
 	Admission string `yaml:"admission,omitempty"`

@@ -15,11 +15,15 @@ type Restore struct {
 // WhyNotUpgrade returns why a Helm command must not change the release, or "". backup is the value backup.url, and
 // hasPods is set if the StatefulSet exists.
 func (s State) WhyNotUpgrade(backup string, r Restore, hasPods bool) string {
-	switch isClone := s.Restored.URL != "" && !s.Restored.TakeOver; {
+	original := s.CloneOf
+	if s.Restored.URL != "" && !s.Restored.TakeOver {
+		original = s.Restored.URL
+	}
+	switch isClone := original != ""; {
 	case hasPods && s.Cluster != "" && s.Version == "": // each new pod would refuse to join the others
 		return "the pods of version 0.4 cannot be replaced one at a time: run helm uninstall --wait, which keeps " +
 			"the volumes, and then helm install"
-	case isClone && locationOf(backup) == locationOf(s.Restored.URL):
+	case isClone && locationOf(backup) == locationOf(original):
 		// The agent would not notice this mistake, because a clone has the identity of its original.
 		return "backup.url: this database is a clone of the one that writes there: choose another path"
 	case isClone && backup == "" && r.URL == "":
