@@ -59,7 +59,7 @@ func checkBinary(t *testing.T, path, goos string, bom cdx.BOM, licences string) 
 		}
 	}
 	for line := range strings.Lines(info) {
-		if fields := strings.Fields(line); fields[0] == "dep" {
+		if fields := strings.Fields(line); len(fields) > 2 && fields[0] == "dep" && fields[1] != ownModule {
 			module, version := fields[1], fields[2]
 			if components[module].Version != version {
 				t.Errorf("the SBOM lacks %s %s of %s", module, version, program)
