@@ -155,7 +155,7 @@ func (w *world) request(number int) {
 		r.Kind, r.Binary = metapb.RolloutKind_ROLLOUT_KIND_UPGRADE,
 			w.binaries[w.rand.IntN(len(w.binaries))]
 		if !w.trusted[r.Binary] || w.chance(2) {
-			r.Binary = fmt.Sprintf("0.%d.%d", w.sys.Version.Minor+1, fresh)
+			r.Binary = fmt.Sprintf("%d.%d.%d", w.sys.Version.Major, w.sys.Version.Minor+1, fresh)
 			w.binaries = append(w.binaries, r.Binary)
 		}
 	case number < 8:
