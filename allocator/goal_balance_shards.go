@@ -22,10 +22,21 @@ func (p *pass) worthCopying(a, b *node, bytes int64) bool {
 }
 
 // worthHandOver reports whether moving the leader of a shard from a to b evens out either the number of shards that the
-// nodes lead, or their load. The load must improve by twice as much as balanceShardLeaders may worsen it. Without that
-// margin, the two would pass a shard back and forth as the load fluctuates.
+// nodes lead, or their load. The load must improve by twice as much as balanceShardLeaders may worsen it, and the two
+// nodes must differ clearly. Without these margins, the two rules would pass a shard back and forth as the load
+// fluctuates.
 func (p *pass) worthHandOver(a, b *node, load int64) bool {
-	return evensShardCounts(a, b) || a.shardsLed > 1 && p.loadGain(a, b, load) > 2*p.minLoadGain(load)
+	if evensShardCounts(a, b) {
+		return true
+	}
+	return a.shardsLed > 1 && p.loadGain(a, b, load) > 2*p.minLoadGain(load) && p.loadsDifferClearly(a, b, load)
+}
+
+// loadsDifferClearly reports whether a has far more load than b, even without the leader that would move.
+func (p *pass) loadsDifferClearly(a, b *node, load int64) bool {
+	moved := float64(load) / (p.targetLoad.mean(a, dimLoad) * a.weight(dimLoad))
+	gap := p.targetLoad.relative(a, dimLoad) - moved - p.targetLoad.relative(b, dimLoad)
+	return gap > loadMoveFactor*p.snap.policy.Imbalance
 }
 
 // evensShardCounts reports whether a hand-over from a to b evens out the numbers of shards that the two nodes lead. It

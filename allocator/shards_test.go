@@ -95,6 +95,11 @@ func TestBalanceHandsShardsOverOnlyForOtherShards(t *testing.T) {
 			{Leader: 2, Load: 955}, {Leader: 2, Load: 10},
 			{Leader: 3, Load: 955}, {Leader: 3, Load: 10},
 		}, 1, 0},
+		"loads differ by a usual fluctuation": {[]allocator.Range{
+			{Leader: 1, Load: 1000}, {Leader: 1, Load: 10},
+			{Leader: 2, Load: 920}, {Leader: 2, Load: 10},
+			{Leader: 3, Load: 920}, {Leader: 3, Load: 10},
+		}, 1, 0},
 		"two hot shards meet": {[]allocator.Range{
 			{Leader: 1, Load: 500},
 			{Leader: 1, Load: 500},
