@@ -23,10 +23,10 @@ func (pool *clientPool) setup(limit context.Context) error {
 		for _, req := range w.workload.Setup() {
 			op, err := c.doWithRetries(limit, req, false /* final */)
 			if err != nil {
-				return fmt.Errorf("setup of %s: %w", w.name, err)
+				return fmt.Errorf("prepare the workload %s: %w", w.name, err)
 			}
 			if op.Outcome != linearizability.OK {
-				return fmt.Errorf("setup of %s: request with an unknown outcome: %s", w.name, op.Err)
+				return fmt.Errorf("prepare the workload %s: request with an unknown outcome: %s", w.name, op.Err)
 			}
 		}
 	}
