@@ -139,7 +139,21 @@ func (v volume) read() (volumeStamps, error) {
 		}
 	}
 	// A drop fails only if the tablespace has other entries.
-	return volumeStamps{recorded: recorded, removedByDrop: len(entries) > 0 && disk.Exists(v.dropMarker())}, err
+	hasFailedDrop := len(entries) > 0 && disk.Exists(v.dropMarker())
+	return volumeStamps{recorded: recorded, removedByDrop: hasFailedDrop || v.hasOnlyTemporaryFiles(entries)}, err
+}
+
+// hasOnlyTemporaryFiles recognizes an unfinished replay of DROP TABLESPACE, which leaves no marker. The tables are gone
+// by then, so only the directory with the temporary files of queries can have stopped it.
+func (v volume) hasOnlyTemporaryFiles(entries []os.DirEntry) (found bool) {
+	for _, e := range entries {
+		if e.Name() == "pgsql_tmp" {
+			found = true
+		} else if !disk.IsEmpty(filepath.Join(v.dir, e.Name())) {
+			return false
+		}
+	}
+	return found
 }
 
 // check returns a refusal unless the stamp of the volume includes its record. Either side may be the outdated one: a

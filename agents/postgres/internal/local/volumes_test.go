@@ -116,4 +116,11 @@ func TestServerStartsAfterFailedDropOfTablespace(t *testing.T) {
 	must(t, in.checkVolumes())
 	removeStamp()
 	wantRefusal("an image without a stamp, after a start with the new stamp,")
+
+	// A standby replays a drop without a marker, and stops at the temporary files of a query.
+	must(t, os.Mkdir(filepath.Join(dir, "pgsql_tmp"), 0o700))
+	must(t, os.WriteFile(filepath.Join(dir, "pgsql_tmp", "pgsql_tmp7.0"), []byte("rows"), 0o600))
+	must(t, in.checkVolumes())
+	must(t, os.WriteFile(filepath.Join(database, "16385"), []byte("page"), 0o600))
+	wantRefusal("an image with tables and temporary files, but without a stamp,")
 }
