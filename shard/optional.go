@@ -33,7 +33,7 @@ type Keys struct {
 	Span      Span
 }
 
-// ServerInfo is the part of a Copy for a server that runs in another process, or whose log has a format of its own.
+// ServerInfo is the part of a Copy for a server that runs in another process, or that defines the format of its log.
 type ServerInfo struct {
 	// Slot is the index of the copy's lease in the lease file of an agent. In a Modulo group it equals Copy.ID.
 	Slot uint32

@@ -4294,7 +4294,7 @@ type StorageDescription struct {
 	Splits        bool                   `protobuf:"varint,3,opt,name=splits,proto3" json:"splits,omitempty"`   // it can run a partitioned group
 	Follows       bool                   `protobuf:"varint,4,opt,name=follows,proto3" json:"follows,omitempty"` // it can follow a foreign primary
 	Title         string                 `protobuf:"bytes,5,opt,name=title,proto3" json:"title,omitempty"`      // the name of the product
-	Terms         *StorageTerms          `protobuf:"bytes,6,opt,name=terms,proto3" json:"terms,omitempty"`      // unset: the storage has no words of its own
+	Terms         *StorageTerms          `protobuf:"bytes,6,opt,name=terms,proto3" json:"terms,omitempty"`      // unset: the storage uses the default terms
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
