@@ -39,6 +39,8 @@ type Node struct {
 	Draining   bool // leads nothing and receives nothing new, but keeps its replicas
 	// Suspected is how long the node has been suspect. 0 if it is not.
 	Suspected time.Duration
+	// StateSince is when a Suspect or Failed node entered that state, as the time since an epoch that all nodes share.
+	StateSince time.Duration `json:",omitzero"`
 	// Slow is the reason why the node is far slower than the other nodes (meta/liveness), or empty. Its leaders move
 	// away, and later its replicas.
 	Slow string

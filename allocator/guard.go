@@ -5,6 +5,7 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"time"
 )
 
 // The guard against mass failures
@@ -13,7 +14,8 @@ import (
 // supply or the failure detector. Replacing their replicas would then do harm: the copying loads the remaining nodes,
 // and is wasted when the failed nodes return. So if the fraction of failing nodes exceeds Policy.FailedShare/2,
 // replacements may use only a quarter of the concurrent moves. Above Policy.FailedShare they stop, until nodes return
-// or are removed. The guard never applies to a single failed node, or to a node that has left the cluster.
+// or are removed. The guard never applies to a single failed node, or to a node that has left the cluster. A failed
+// node that holds no replica any more does not count.
 //
 // The same limits apply to the nodes of each zone (or whichever tier Policy.FailedTier names), but there they only slow
 // replacements and never stop them. If a zone fails, its replicas are still replaced, slowly, if other zones can take
@@ -44,6 +46,11 @@ type failures struct {
 type zone struct {
 	name           string
 	failing, total int
+	since          time.Duration // when the first of its failing nodes with replicas became suspect
+}
+
+func (n *node) isMember() bool {
+	return n.hasRecord && n.State != Left || !n.hasRecord && len(n.held) > 0
 }
 
 func (n *node) failing() bool {
@@ -55,8 +62,7 @@ func (s *Snapshot) newGuard() (g guard) {
 	slow := 0
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		isMember := n.hasRecord && n.State != Left || !n.hasRecord && len(n.held) > 0
-		if !isMember {
+		if !n.isMember() || n.failing() && len(n.held) == 0 {
 			continue
 		}
 		g.forObservers.count(n)
@@ -67,28 +73,54 @@ func (s *Snapshot) newGuard() (g guard) {
 		if n.hasRecord && n.Slow != "" {
 			slow++
 		}
-		if tier, prefix, ok := s.failureZone(n); ok {
-			z := g.zones[prefix]
-			if z == nil {
-				z = &zone{name: s.names[prefix]}
-				g.zones[prefix] = z
-			}
-			g.tier = tier
-			z.total++
-			if n.failing() {
-				z.failing++
-			}
-		}
 	}
 	g.evaluate(&s.policy)
 	g.forObservers.evaluate(&s.policy)
+	if g.failing > 0 {
+		s.findFailingZones(&g)
+	}
+	g.tooManySlow = slow > max(1, int(math.Floor(s.policy.SlowShare*float64(g.total))))
+	return g
+}
+
+// findFailingZones sets g.zones and g.tier. Nodes without replicas count too, because they show whether a zone has
+// failed. But a node that had failed before the present outage of its zone began does not count.
+func (s *Snapshot) findFailingZones(g *guard) {
+	for i := range s.nodes {
+		n := &s.nodes[i]
+		if tier, prefix, ok := s.failureZone(n); ok && n.failing() && len(n.held) > 0 && !s.onlyObserves(n) {
+			if g.zones[prefix] == nil {
+				g.zones[prefix] = &zone{name: s.names[prefix], since: math.MaxInt64}
+			}
+			g.tier, g.zones[prefix].since = tier, min(g.zones[prefix].since, s.downSince(n))
+		}
+	}
+	for i := range s.nodes {
+		n := &s.nodes[i]
+		_, prefix, ok := s.failureZone(n)
+		z := g.zones[prefix]
+		if !ok || z == nil || !n.isMember() || s.onlyObserves(n) ||
+			n.State == Failed && len(n.held) == 0 && n.StateSince < z.since {
+			continue
+		}
+		z.total++
+		if n.failing() {
+			z.failing++
+		}
+	}
 	for prefix, z := range g.zones {
 		if stop, slow := tooMany(z.failing, z.total, s.policy.FailedShare); !stop && !slow {
 			delete(g.zones, prefix)
 		}
 	}
-	g.tooManySlow = slow > max(1, int(math.Floor(s.policy.SlowShare*float64(g.total))))
-	return g
+}
+
+// downSince returns when a failing node became suspect, in the unit of Node.StateSince.
+func (s *Snapshot) downSince(n *node) time.Duration {
+	if n.State == Failed {
+		return n.StateSince - s.policy.Default.FailedAfter
+	}
+	return n.StateSince
 }
 
 // onlyObserves reports whether a node is meant for observers, and holds no voter.

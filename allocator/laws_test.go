@@ -323,10 +323,14 @@ func (w *world) checkGuard(d allocator.Decision) {
 	}
 	failing, in := 0, 0
 	for _, n := range w.nodes {
+		fails := n.State == allocator.Suspect || n.State == allocator.Failed
+		if fails && !w.holdsReplica(n.ID) {
+			continue
+		}
 		if n.State != allocator.Left {
 			in++
 		}
-		if n.State == allocator.Suspect || n.State == allocator.Failed {
+		if fails {
 			failing++
 		}
 	}
@@ -339,6 +343,15 @@ func (w *world) checkGuard(d allocator.Decision) {
 			w.t.Fatalf("%+v: replaces a replica while %d of %d nodes fail at once", d, failing, in)
 		}
 	}
+}
+
+func (w *world) holdsReplica(id base.NodeID) bool {
+	for _, r := range w.ranges {
+		if slices.ContainsFunc(r.Replicas, func(x allocator.Replica) bool { return x.Node == id }) {
+			return true
+		}
+	}
+	return false
 }
 
 // checkSteps simulates the decision as a sequence of single replica swaps in random order. It checks the quorum of each

@@ -21,7 +21,7 @@ import (
 //	               default factor=3 +zone=a:1 leaders=~zone=b
 //	put        adds or updates nodes and ranges, one on each input line (the first example is wrapped):
 //	               n1 zone=a,rack=1 ssd state=suspect for=40s cordoned draining slow=disk slow-for=20m
-//	                  overloaded=io weight=2 lead-weight=1 disk=90/100
+//	                  since=1h overloaded=io weight=2 lead-weight=1 disk=90/100
 //	               r1 ks=100 n1* n2 n3 n4l bytes=10 load=5 behind=n2,n3 busy=merge wanted=n1,n2 lead=n2
 //	           The suffix * marks the leader, and l, i and o mark learners, incoming and outgoing voters.
 //	           witnesses=n3, observers=n4 and out=n2 add or mark replicas; min=1 gives the range an in-sync set.
@@ -212,16 +212,12 @@ func node(t *testing.T, id base.NodeID, words []string) allocator.Node {
 		case "state":
 			n.State = allocator.NodeState(
 				slices.Index([]string{"joining", "active", "suspect", "failed", "leaving", "left"}, v))
-		case "for", "slow-for":
+		case "for", "slow-for", "since":
 			d, err := time.ParseDuration(v)
 			if err != nil {
 				t.Fatal(err)
 			}
-			if k == "for" {
-				n.Suspected = d
-			} else {
-				n.SlowFor = d
-			}
+			*map[string]*time.Duration{"for": &n.Suspected, "slow-for": &n.SlowFor, "since": &n.StateSince}[k] = d
 		case "cordoned":
 			n.Cordoned = true
 		case "draining":

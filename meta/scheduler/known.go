@@ -264,6 +264,9 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	default:
 		v.PersistentlyOverloaded = s.now.Sub(n.overloadedSince) >= maxOverloadWait
 	}
+	if v.State == allocator.Suspect || v.State == allocator.Failed {
+		v.StateSince = time.Duration(n.record.SinceUnixMicros) * time.Microsecond
+	}
 	if op := s.stopping[id]; op != 0 {
 		v.Cordoned = true // for urgent repairs, which accept an overloaded node
 		v.Overloaded = fmt.Sprintf("operation %d may stop it", op)
@@ -296,7 +299,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 func sameForPlanner(a, b allocator.Node) bool {
 	near := func(x, y, of int64) bool { return x-y <= of/100 && y-x <= of/100 }
 	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) &&
-		a.State == b.State && a.Cordoned == b.Cordoned &&
+		a.State == b.State && a.StateSince == b.StateSince && a.Cordoned == b.Cordoned &&
 		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor &&
 		a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
 		a.PersistentlyOverloaded == b.PersistentlyOverloaded && a.DiskBytes == b.DiskBytes &&
