@@ -524,6 +524,7 @@ func (x *ChangeNodeRequest) GetForce() bool {
 type ChangeNodeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Record        *metapb.NodeRecord     `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
+	Weakened      []*Weakening           `protobuf:"bytes,2,rep,name=weakened,proto3" json:"weakened,omitempty"` // only in a dry run
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -561,6 +562,13 @@ func (*ChangeNodeResponse) Descriptor() ([]byte, []int) {
 func (x *ChangeNodeResponse) GetRecord() *metapb.NodeRecord {
 	if x != nil {
 		return x.Record
+	}
+	return nil
+}
+
+func (x *ChangeNodeResponse) GetWeakened() []*Weakening {
+	if x != nil {
+		return x.Weakened
 	}
 	return nil
 }
@@ -620,7 +628,8 @@ func (x *StartOperationRequest) GetDryRun() bool {
 type StartOperationResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Operation     *metapb.Operation      `protobuf:"bytes,1,opt,name=operation,proto3" json:"operation,omitempty"`
-	Steps         []string               `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"` // description of the planned steps, for display
+	Steps         []string               `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`       // description of the planned steps, for display
+	Weakened      []*Weakening           `protobuf:"bytes,3,rep,name=weakened,proto3" json:"weakened,omitempty"` // only in a dry run
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -665,6 +674,13 @@ func (x *StartOperationResponse) GetOperation() *metapb.Operation {
 func (x *StartOperationResponse) GetSteps() []string {
 	if x != nil {
 		return x.Steps
+	}
+	return nil
+}
+
+func (x *StartOperationResponse) GetWeakened() []*Weakening {
+	if x != nil {
+		return x.Weakened
 	}
 	return nil
 }
@@ -1133,6 +1149,7 @@ type SetPolicyResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        *metapb.PolicyRecord   `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Warnings      []string               `protobuf:"bytes,2,rep,name=warnings,proto3" json:"warnings,omitempty"` // constraints that too few nodes satisfy now
+	Weakened      []*Weakening           `protobuf:"bytes,3,rep,name=weakened,proto3" json:"weakened,omitempty"` // only in a dry run
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1177,6 +1194,13 @@ func (x *SetPolicyResponse) GetPolicy() *metapb.PolicyRecord {
 func (x *SetPolicyResponse) GetWarnings() []string {
 	if x != nil {
 		return x.Warnings
+	}
+	return nil
+}
+
+func (x *SetPolicyResponse) GetWeakened() []*Weakening {
+	if x != nil {
+		return x.Weakened
 	}
 	return nil
 }
@@ -3605,7 +3629,7 @@ type StatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        bool                   `protobuf:"varint,1,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	ShardGroups   bool                   `protobuf:"varint,2,opt,name=shard_groups,json=shardGroups,proto3" json:"shard_groups,omitempty"`
-	Problems      bool                   `protobuf:"varint,3,opt,name=problems,proto3" json:"problems,omitempty"` // also return the diagnosis, and the shard groups. This reads the whole range index
+	Problems      bool                   `protobuf:"varint,3,opt,name=problems,proto3" json:"problems,omitempty"` // also return the diagnosis, with the promises, and the shard groups
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5142,7 +5166,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x1bapi/clusterpb/problem.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x1bapi/clusterpb/problem.proto\x1a\x1bapi/clusterpb/promise.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -5158,15 +5182,17 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x124\n" +
 	"\x06change\x18\x02 \x01(\x0e2\x1c.cairn.cluster.v1.NodeChangeR\x06change\x12\x17\n" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x14\n" +
-	"\x05force\x18\x04 \x01(\bR\x05force\"G\n" +
+	"\x05force\x18\x04 \x01(\bR\x05force\"\x80\x01\n" +
 	"\x12ChangeNodeResponse\x121\n" +
-	"\x06record\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\"h\n" +
+	"\x06record\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\x127\n" +
+	"\bweakened\x18\x02 \x03(\v2\x1b.cairn.cluster.v1.WeakeningR\bweakened\"h\n" +
 	"\x15StartOperationRequest\x126\n" +
 	"\toperation\x18\x01 \x01(\v2\x18.cairn.meta.v1.OperationR\toperation\x12\x17\n" +
-	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"f\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"\x9f\x01\n" +
 	"\x16StartOperationResponse\x126\n" +
 	"\toperation\x18\x01 \x01(\v2\x18.cairn.meta.v1.OperationR\toperation\x12\x14\n" +
-	"\x05steps\x18\x02 \x03(\tR\x05steps\"B\n" +
+	"\x05steps\x18\x02 \x03(\tR\x05steps\x127\n" +
+	"\bweakened\x18\x03 \x03(\v2\x1b.cairn.cluster.v1.WeakeningR\bweakened\"B\n" +
 	"\x15ListOperationsRequest\x12\x13\n" +
 	"\x05op_id\x18\x01 \x01(\x04R\x04opId\x12\x14\n" +
 	"\x05ended\x18\x02 \x01(\bR\x05ended\"R\n" +
@@ -5196,10 +5222,11 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.cairn.meta.v1.PolicyRecordR\x06policy\x12\x17\n" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x19\n" +
 	"\x05shard\x18\x04 \x01(\rH\x00R\x05shard\x88\x01\x01B\b\n" +
-	"\x06_shard\"d\n" +
+	"\x06_shard\"\x9d\x01\n" +
 	"\x11SetPolicyResponse\x123\n" +
 	"\x06policy\x18\x01 \x01(\v2\x1b.cairn.meta.v1.PolicyRecordR\x06policy\x12\x1a\n" +
-	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"O\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings\x127\n" +
+	"\bweakened\x18\x03 \x03(\v2\x1b.cairn.cluster.v1.WeakeningR\bweakened\"O\n" +
 	"\x11SafeToStopRequest\x12\x19\n" +
 	"\bnode_ids\x18\x01 \x03(\x04R\anodeIds\x12\x1f\n" +
 	"\vhold_micros\x18\x02 \x01(\x04R\n" +
@@ -5729,70 +5756,71 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	nil,                               // 78: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry
 	(*metapb.NodeRecord)(nil),         // 79: cairn.meta.v1.NodeRecord
 	(*metapb.NodeHealth)(nil),         // 80: cairn.meta.v1.NodeHealth
-	(*metapb.Operation)(nil),          // 81: cairn.meta.v1.Operation
-	(*metapb.PolicyRecord)(nil),       // 82: cairn.meta.v1.PolicyRecord
-	(*metapb.Explanation)(nil),        // 83: cairn.meta.v1.Explanation
-	(*metapb.ShardGroup)(nil),         // 84: cairn.meta.v1.ShardGroup
-	(*metapb.PlacementPolicy)(nil),    // 85: cairn.meta.v1.PlacementPolicy
-	(*metapb.RangeDescriptor)(nil),    // 86: cairn.meta.v1.RangeDescriptor
-	(*CopyStatus)(nil),                // 87: cairn.cluster.v1.CopyStatus
-	(*metapb.KeyspaceRecord)(nil),     // 88: cairn.meta.v1.KeyspaceRecord
-	(metapb.Conversion)(0),            // 89: cairn.meta.v1.Conversion
-	(*metapb.Lineage)(nil),            // 90: cairn.meta.v1.Lineage
-	(*ShardGroupStatus)(nil),          // 91: cairn.cluster.v1.ShardGroupStatus
-	(*Diagnosis)(nil),                 // 92: cairn.cluster.v1.Diagnosis
-	(*metapb.NodeReport)(nil),         // 93: cairn.meta.v1.NodeReport
-	(*Warning)(nil),                   // 94: cairn.cluster.v1.Warning
-	(metapb.ReplicaRole)(0),           // 95: cairn.meta.v1.ReplicaRole
-	(*ListShardsRequest)(nil),         // 96: cairn.cluster.v1.ListShardsRequest
-	(*ListEventsRequest)(nil),         // 97: cairn.cluster.v1.ListEventsRequest
-	(*LoadQuery)(nil),                 // 98: cairn.cluster.v1.LoadQuery
-	(*AgentStatus)(nil),               // 99: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),               // 100: cairn.cluster.v1.ShardStatus
-	(*ShardCopying)(nil),              // 101: cairn.cluster.v1.ShardCopying
-	(*ListEventsResponse)(nil),        // 102: cairn.cluster.v1.ListEventsResponse
-	(*LoadBand)(nil),                  // 103: cairn.cluster.v1.LoadBand
-	(*ReplaceShardDataRequest)(nil),   // 104: cairn.cluster.v1.ReplaceShardDataRequest
-	(*SplitShardRequest)(nil),         // 105: cairn.cluster.v1.SplitShardRequest
-	(*MergeShardsRequest)(nil),        // 106: cairn.cluster.v1.MergeShardsRequest
-	(*AwaitReshardRequest)(nil),       // 107: cairn.cluster.v1.AwaitReshardRequest
-	(*BackUpShardRequest)(nil),        // 108: cairn.cluster.v1.BackUpShardRequest
-	(*ListShardLoadRequest)(nil),      // 109: cairn.cluster.v1.ListShardLoadRequest
-	(*ListBackupsRequest)(nil),        // 110: cairn.cluster.v1.ListBackupsRequest
-	(*RebuildCopyRequest)(nil),        // 111: cairn.cluster.v1.RebuildCopyRequest
-	(*ListKeptRequest)(nil),           // 112: cairn.cluster.v1.ListKeptRequest
-	(*DeleteKeptRequest)(nil),         // 113: cairn.cluster.v1.DeleteKeptRequest
-	(*OwnRequest)(nil),                // 114: cairn.cluster.v1.OwnRequest
-	(*SetConfigRequest)(nil),          // 115: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 116: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 117: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 118: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 119: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 120: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 121: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 122: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 123: cairn.cluster.v1.BundleRequest
-	(*ReplaceShardDataResponse)(nil),  // 124: cairn.cluster.v1.ReplaceShardDataResponse
-	(*ListShardsResponse)(nil),        // 125: cairn.cluster.v1.ListShardsResponse
-	(*SplitShardResponse)(nil),        // 126: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsResponse)(nil),       // 127: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardResponse)(nil),      // 128: cairn.cluster.v1.AwaitReshardResponse
-	(*BackUpShardResponse)(nil),       // 129: cairn.cluster.v1.BackUpShardResponse
-	(*ListShardLoadResponse)(nil),     // 130: cairn.cluster.v1.ListShardLoadResponse
-	(*ListBackupsResponse)(nil),       // 131: cairn.cluster.v1.ListBackupsResponse
-	(*RebuildCopyResponse)(nil),       // 132: cairn.cluster.v1.RebuildCopyResponse
-	(*ListKeptResponse)(nil),          // 133: cairn.cluster.v1.ListKeptResponse
-	(*DeleteKeptResponse)(nil),        // 134: cairn.cluster.v1.DeleteKeptResponse
-	(*OwnResponse)(nil),               // 135: cairn.cluster.v1.OwnResponse
-	(*SetConfigResponse)(nil),         // 136: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 137: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 138: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 139: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 140: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 141: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 142: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 143: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 144: cairn.cluster.v1.BundleResponse
+	(*Weakening)(nil),                 // 81: cairn.cluster.v1.Weakening
+	(*metapb.Operation)(nil),          // 82: cairn.meta.v1.Operation
+	(*metapb.PolicyRecord)(nil),       // 83: cairn.meta.v1.PolicyRecord
+	(*metapb.Explanation)(nil),        // 84: cairn.meta.v1.Explanation
+	(*metapb.ShardGroup)(nil),         // 85: cairn.meta.v1.ShardGroup
+	(*metapb.PlacementPolicy)(nil),    // 86: cairn.meta.v1.PlacementPolicy
+	(*metapb.RangeDescriptor)(nil),    // 87: cairn.meta.v1.RangeDescriptor
+	(*CopyStatus)(nil),                // 88: cairn.cluster.v1.CopyStatus
+	(*metapb.KeyspaceRecord)(nil),     // 89: cairn.meta.v1.KeyspaceRecord
+	(metapb.Conversion)(0),            // 90: cairn.meta.v1.Conversion
+	(*metapb.Lineage)(nil),            // 91: cairn.meta.v1.Lineage
+	(*ShardGroupStatus)(nil),          // 92: cairn.cluster.v1.ShardGroupStatus
+	(*Diagnosis)(nil),                 // 93: cairn.cluster.v1.Diagnosis
+	(*metapb.NodeReport)(nil),         // 94: cairn.meta.v1.NodeReport
+	(*Warning)(nil),                   // 95: cairn.cluster.v1.Warning
+	(metapb.ReplicaRole)(0),           // 96: cairn.meta.v1.ReplicaRole
+	(*ListShardsRequest)(nil),         // 97: cairn.cluster.v1.ListShardsRequest
+	(*ListEventsRequest)(nil),         // 98: cairn.cluster.v1.ListEventsRequest
+	(*LoadQuery)(nil),                 // 99: cairn.cluster.v1.LoadQuery
+	(*AgentStatus)(nil),               // 100: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),               // 101: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),              // 102: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),        // 103: cairn.cluster.v1.ListEventsResponse
+	(*LoadBand)(nil),                  // 104: cairn.cluster.v1.LoadBand
+	(*ReplaceShardDataRequest)(nil),   // 105: cairn.cluster.v1.ReplaceShardDataRequest
+	(*SplitShardRequest)(nil),         // 106: cairn.cluster.v1.SplitShardRequest
+	(*MergeShardsRequest)(nil),        // 107: cairn.cluster.v1.MergeShardsRequest
+	(*AwaitReshardRequest)(nil),       // 108: cairn.cluster.v1.AwaitReshardRequest
+	(*BackUpShardRequest)(nil),        // 109: cairn.cluster.v1.BackUpShardRequest
+	(*ListShardLoadRequest)(nil),      // 110: cairn.cluster.v1.ListShardLoadRequest
+	(*ListBackupsRequest)(nil),        // 111: cairn.cluster.v1.ListBackupsRequest
+	(*RebuildCopyRequest)(nil),        // 112: cairn.cluster.v1.RebuildCopyRequest
+	(*ListKeptRequest)(nil),           // 113: cairn.cluster.v1.ListKeptRequest
+	(*DeleteKeptRequest)(nil),         // 114: cairn.cluster.v1.DeleteKeptRequest
+	(*OwnRequest)(nil),                // 115: cairn.cluster.v1.OwnRequest
+	(*SetConfigRequest)(nil),          // 116: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 117: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 118: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 119: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 120: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 121: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 122: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 123: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 124: cairn.cluster.v1.BundleRequest
+	(*ReplaceShardDataResponse)(nil),  // 125: cairn.cluster.v1.ReplaceShardDataResponse
+	(*ListShardsResponse)(nil),        // 126: cairn.cluster.v1.ListShardsResponse
+	(*SplitShardResponse)(nil),        // 127: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsResponse)(nil),       // 128: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardResponse)(nil),      // 129: cairn.cluster.v1.AwaitReshardResponse
+	(*BackUpShardResponse)(nil),       // 130: cairn.cluster.v1.BackUpShardResponse
+	(*ListShardLoadResponse)(nil),     // 131: cairn.cluster.v1.ListShardLoadResponse
+	(*ListBackupsResponse)(nil),       // 132: cairn.cluster.v1.ListBackupsResponse
+	(*RebuildCopyResponse)(nil),       // 133: cairn.cluster.v1.RebuildCopyResponse
+	(*ListKeptResponse)(nil),          // 134: cairn.cluster.v1.ListKeptResponse
+	(*DeleteKeptResponse)(nil),        // 135: cairn.cluster.v1.DeleteKeptResponse
+	(*OwnResponse)(nil),               // 136: cairn.cluster.v1.OwnResponse
+	(*SetConfigResponse)(nil),         // 137: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 138: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 139: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 140: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 141: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 142: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 143: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 144: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 145: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5800,185 +5828,188 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	80,  // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
 	0,   // 3: cairn.cluster.v1.ChangeNodeRequest.change:type_name -> cairn.cluster.v1.NodeChange
 	79,  // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
-	81,  // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
-	81,  // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	81,  // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
-	1,   // 8: cairn.cluster.v1.ChangeOperationRequest.change:type_name -> cairn.cluster.v1.OperationChange
-	81,  // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	81,  // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	82,  // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
-	82,  // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
-	82,  // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
-	82,  // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
-	24,  // 15: cairn.cluster.v1.SafeToStopResponse.findings:type_name -> cairn.cluster.v1.StopFinding
-	83,  // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	31,  // 17: cairn.cluster.v1.CheckResponse.progress:type_name -> cairn.cluster.v1.CheckProgress
-	32,  // 18: cairn.cluster.v1.CheckResponse.finding:type_name -> cairn.cluster.v1.CheckFinding
-	33,  // 19: cairn.cluster.v1.CheckResponse.unseen:type_name -> cairn.cluster.v1.CheckUnseen
-	34,  // 20: cairn.cluster.v1.CheckResponse.summary:type_name -> cairn.cluster.v1.CheckSummary
-	2,   // 21: cairn.cluster.v1.CheckFinding.part:type_name -> cairn.cluster.v1.CheckPart
-	84,  // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	85,  // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	86,  // 24: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	87,  // 25: cairn.cluster.v1.ChangeShardResponse.promoted:type_name -> cairn.cluster.v1.CopyStatus
-	88,  // 26: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	89,  // 27: cairn.cluster.v1.ConvertKeyspaceRequest.to:type_name -> cairn.meta.v1.Conversion
-	88,  // 28: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
-	78,  // 29: cairn.cluster.v1.ListKeyspacesResponse.conversions:type_name -> cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry
-	47,  // 30: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
-	86,  // 31: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	86,  // 32: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
-	86,  // 33: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	86,  // 34: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	79,  // 35: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	90,  // 36: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	79,  // 37: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	86,  // 38: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	79,  // 39: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	90,  // 40: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	79,  // 41: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	86,  // 42: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	65,  // 43: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
-	67,  // 44: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
-	91,  // 45: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
-	64,  // 46: cairn.cluster.v1.StatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
-	92,  // 47: cairn.cluster.v1.StatusResponse.diagnosis:type_name -> cairn.cluster.v1.Diagnosis
-	79,  // 48: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
-	3,   // 49: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
-	66,  // 50: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
-	93,  // 51: cairn.cluster.v1.NodeEntry.report:type_name -> cairn.meta.v1.NodeReport
-	94,  // 52: cairn.cluster.v1.NodeEntry.warnings:type_name -> cairn.cluster.v1.Warning
-	86,  // 53: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	69,  // 54: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
-	68,  // 55: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
-	95,  // 56: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	96,  // 57: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
-	97,  // 58: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
-	98,  // 59: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
-	79,  // 60: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	73,  // 61: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	72,  // 62: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	66,  // 63: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	99,  // 64: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
-	100, // 65: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	3,   // 66: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
-	101, // 67: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
-	102, // 68: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
-	103, // 69: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
-	93,  // 70: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
-	94,  // 71: cairn.cluster.v1.NodeStatusResponse.warnings:type_name -> cairn.cluster.v1.Warning
-	64,  // 72: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
-	86,  // 73: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	74,  // 74: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	68,  // 75: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	86,  // 76: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	76,  // 77: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	4,   // 78: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	86,  // 79: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	89,  // 80: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
-	52,  // 81: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	54,  // 82: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	56,  // 83: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	58,  // 84: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	60,  // 85: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	62,  // 86: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	70,  // 87: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	35,  // 88: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	39,  // 89: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	41,  // 90: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
-	43,  // 91: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	45,  // 92: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	48,  // 93: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	29,  // 94: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	49,  // 95: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	36,  // 96: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	5,   // 97: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	8,   // 98: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	10,  // 99: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	104, // 100: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
-	12,  // 101: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	14,  // 102: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	16,  // 103: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	18,  // 104: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	20,  // 105: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	22,  // 106: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	25,  // 107: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	27,  // 108: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	96,  // 109: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	105, // 110: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
-	106, // 111: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
-	107, // 112: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
-	108, // 113: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
-	109, // 114: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
-	110, // 115: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
-	111, // 116: cairn.cluster.v1.Cluster.RebuildCopy:input_type -> cairn.cluster.v1.RebuildCopyRequest
-	112, // 117: cairn.cluster.v1.Cluster.ListKept:input_type -> cairn.cluster.v1.ListKeptRequest
-	113, // 118: cairn.cluster.v1.Cluster.DeleteKept:input_type -> cairn.cluster.v1.DeleteKeptRequest
-	114, // 119: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
-	97,  // 120: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	115, // 121: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	116, // 122: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	117, // 123: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	118, // 124: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	119, // 125: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	120, // 126: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	121, // 127: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	122, // 128: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	123, // 129: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 130: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 131: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 132: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 133: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 134: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 135: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	71,  // 136: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 137: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 138: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 139: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 140: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 141: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 142: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 143: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 144: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 145: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 146: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 147: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 148: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	124, // 149: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
-	13,  // 150: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 151: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 152: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 153: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 154: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 155: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 156: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 157: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	125, // 158: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	126, // 159: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
-	127, // 160: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
-	128, // 161: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
-	129, // 162: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
-	130, // 163: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
-	131, // 164: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
-	132, // 165: cairn.cluster.v1.Cluster.RebuildCopy:output_type -> cairn.cluster.v1.RebuildCopyResponse
-	133, // 166: cairn.cluster.v1.Cluster.ListKept:output_type -> cairn.cluster.v1.ListKeptResponse
-	134, // 167: cairn.cluster.v1.Cluster.DeleteKept:output_type -> cairn.cluster.v1.DeleteKeptResponse
-	135, // 168: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
-	102, // 169: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	136, // 170: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	137, // 171: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	138, // 172: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	139, // 173: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	140, // 174: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	141, // 175: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	142, // 176: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	143, // 177: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	144, // 178: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	130, // [130:179] is the sub-list for method output_type
-	81,  // [81:130] is the sub-list for method input_type
-	81,  // [81:81] is the sub-list for extension type_name
-	81,  // [81:81] is the sub-list for extension extendee
-	0,   // [0:81] is the sub-list for field type_name
+	81,  // 5: cairn.cluster.v1.ChangeNodeResponse.weakened:type_name -> cairn.cluster.v1.Weakening
+	82,  // 6: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
+	82,  // 7: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	81,  // 8: cairn.cluster.v1.StartOperationResponse.weakened:type_name -> cairn.cluster.v1.Weakening
+	82,  // 9: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
+	1,   // 10: cairn.cluster.v1.ChangeOperationRequest.change:type_name -> cairn.cluster.v1.OperationChange
+	82,  // 11: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	82,  // 12: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	83,  // 13: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
+	83,  // 14: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
+	83,  // 15: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
+	83,  // 16: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
+	81,  // 17: cairn.cluster.v1.SetPolicyResponse.weakened:type_name -> cairn.cluster.v1.Weakening
+	24,  // 18: cairn.cluster.v1.SafeToStopResponse.findings:type_name -> cairn.cluster.v1.StopFinding
+	84,  // 19: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	31,  // 20: cairn.cluster.v1.CheckResponse.progress:type_name -> cairn.cluster.v1.CheckProgress
+	32,  // 21: cairn.cluster.v1.CheckResponse.finding:type_name -> cairn.cluster.v1.CheckFinding
+	33,  // 22: cairn.cluster.v1.CheckResponse.unseen:type_name -> cairn.cluster.v1.CheckUnseen
+	34,  // 23: cairn.cluster.v1.CheckResponse.summary:type_name -> cairn.cluster.v1.CheckSummary
+	2,   // 24: cairn.cluster.v1.CheckFinding.part:type_name -> cairn.cluster.v1.CheckPart
+	85,  // 25: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	86,  // 26: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	87,  // 27: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	88,  // 28: cairn.cluster.v1.ChangeShardResponse.promoted:type_name -> cairn.cluster.v1.CopyStatus
+	89,  // 29: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	90,  // 30: cairn.cluster.v1.ConvertKeyspaceRequest.to:type_name -> cairn.meta.v1.Conversion
+	89,  // 31: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
+	78,  // 32: cairn.cluster.v1.ListKeyspacesResponse.conversions:type_name -> cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry
+	47,  // 33: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
+	87,  // 34: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	87,  // 35: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
+	87,  // 36: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	87,  // 37: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	79,  // 38: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	91,  // 39: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	79,  // 40: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	87,  // 41: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	79,  // 42: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	91,  // 43: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	79,  // 44: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	87,  // 45: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	65,  // 46: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
+	67,  // 47: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
+	92,  // 48: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
+	64,  // 49: cairn.cluster.v1.StatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
+	93,  // 50: cairn.cluster.v1.StatusResponse.diagnosis:type_name -> cairn.cluster.v1.Diagnosis
+	79,  // 51: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
+	3,   // 52: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
+	66,  // 53: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
+	94,  // 54: cairn.cluster.v1.NodeEntry.report:type_name -> cairn.meta.v1.NodeReport
+	95,  // 55: cairn.cluster.v1.NodeEntry.warnings:type_name -> cairn.cluster.v1.Warning
+	87,  // 56: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	69,  // 57: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
+	68,  // 58: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
+	96,  // 59: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
+	97,  // 60: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
+	98,  // 61: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
+	99,  // 62: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
+	79,  // 63: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	73,  // 64: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	72,  // 65: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	66,  // 66: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	100, // 67: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	101, // 68: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	3,   // 69: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
+	102, // 70: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	103, // 71: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	104, // 72: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
+	94,  // 73: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
+	95,  // 74: cairn.cluster.v1.NodeStatusResponse.warnings:type_name -> cairn.cluster.v1.Warning
+	64,  // 75: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
+	87,  // 76: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	74,  // 77: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	68,  // 78: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	87,  // 79: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	76,  // 80: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	4,   // 81: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	87,  // 82: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	90,  // 83: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
+	52,  // 84: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	54,  // 85: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	56,  // 86: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	58,  // 87: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	60,  // 88: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	62,  // 89: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	70,  // 90: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	35,  // 91: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	39,  // 92: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	41,  // 93: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
+	43,  // 94: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	45,  // 95: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	48,  // 96: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	29,  // 97: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	49,  // 98: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	36,  // 99: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	5,   // 100: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	8,   // 101: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	10,  // 102: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	105, // 103: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
+	12,  // 104: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	14,  // 105: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	16,  // 106: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	18,  // 107: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	20,  // 108: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	22,  // 109: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	25,  // 110: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	27,  // 111: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	97,  // 112: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	106, // 113: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
+	107, // 114: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
+	108, // 115: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
+	109, // 116: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
+	110, // 117: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
+	111, // 118: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
+	112, // 119: cairn.cluster.v1.Cluster.RebuildCopy:input_type -> cairn.cluster.v1.RebuildCopyRequest
+	113, // 120: cairn.cluster.v1.Cluster.ListKept:input_type -> cairn.cluster.v1.ListKeptRequest
+	114, // 121: cairn.cluster.v1.Cluster.DeleteKept:input_type -> cairn.cluster.v1.DeleteKeptRequest
+	115, // 122: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
+	98,  // 123: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	116, // 124: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	117, // 125: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	118, // 126: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	119, // 127: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	120, // 128: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	121, // 129: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	122, // 130: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	123, // 131: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	124, // 132: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 133: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 134: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 135: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 136: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 137: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 138: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 139: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 140: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 141: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 142: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 143: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 144: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 145: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 146: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 147: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 148: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 149: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 150: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 151: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	125, // 152: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
+	13,  // 153: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 154: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 155: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 156: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 157: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 158: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 159: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 160: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	126, // 161: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	127, // 162: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
+	128, // 163: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
+	129, // 164: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
+	130, // 165: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
+	131, // 166: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
+	132, // 167: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
+	133, // 168: cairn.cluster.v1.Cluster.RebuildCopy:output_type -> cairn.cluster.v1.RebuildCopyResponse
+	134, // 169: cairn.cluster.v1.Cluster.ListKept:output_type -> cairn.cluster.v1.ListKeptResponse
+	135, // 170: cairn.cluster.v1.Cluster.DeleteKept:output_type -> cairn.cluster.v1.DeleteKeptResponse
+	136, // 171: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
+	103, // 172: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	137, // 173: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	138, // 174: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	139, // 175: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	140, // 176: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	141, // 177: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	142, // 178: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	143, // 179: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	144, // 180: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	145, // 181: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	133, // [133:182] is the sub-list for method output_type
+	84,  // [84:133] is the sub-list for method input_type
+	84,  // [84:84] is the sub-list for extension type_name
+	84,  // [84:84] is the sub-list for extension extendee
+	0,   // [0:84] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }
@@ -5990,6 +6021,7 @@ func file_api_clusterpb_cluster_proto_init() {
 	file_api_clusterpb_config_proto_init()
 	file_api_clusterpb_diagnose_proto_init()
 	file_api_clusterpb_problem_proto_init()
+	file_api_clusterpb_promise_proto_init()
 	file_api_clusterpb_shard_proto_init()
 	file_api_clusterpb_cluster_proto_msgTypes[13].OneofWrappers = []any{}
 	file_api_clusterpb_cluster_proto_msgTypes[15].OneofWrappers = []any{}

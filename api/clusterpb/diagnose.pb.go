@@ -139,6 +139,8 @@ type WhatIfResponse struct {
 	Explanation   *metapb.Explanation    `protobuf:"bytes,8,opt,name=explanation,proto3" json:"explanation,omitempty"`
 	RiskBefore    float64                `protobuf:"fixed64,9,opt,name=risk_before,json=riskBefore,proto3" json:"risk_before,omitempty"` // probability that the failure of two random nodes takes the quorum of some range
 	RiskAfter     float64                `protobuf:"fixed64,10,opt,name=risk_after,json=riskAfter,proto3" json:"risk_after,omitempty"`
+	Promises      []*Promise             `protobuf:"bytes,11,rep,name=promises,proto3" json:"promises,omitempty"` // afterwards, as in Diagnosis
+	Weakened      []*Weakening           `protobuf:"bytes,12,rep,name=weakened,proto3" json:"weakened,omitempty"` // compared with the outcome without the assumptions
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -241,6 +243,20 @@ func (x *WhatIfResponse) GetRiskAfter() float64 {
 		return x.RiskAfter
 	}
 	return 0
+}
+
+func (x *WhatIfResponse) GetPromises() []*Promise {
+	if x != nil {
+		return x.Promises
+	}
+	return nil
+}
+
+func (x *WhatIfResponse) GetWeakened() []*Weakening {
+	if x != nil {
+		return x.Weakened
+	}
+	return nil
 }
 
 type RangeForecast struct {
@@ -528,7 +544,7 @@ var File_api_clusterpb_diagnose_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_diagnose_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/clusterpb/diagnose.proto\x12\x10cairn.cluster.v1\x1a\x15api/metapb/meta.proto\"\xa2\x02\n" +
+	"\x1capi/clusterpb/diagnose.proto\x12\x10cairn.cluster.v1\x1a\x1bapi/clusterpb/promise.proto\x1a\x15api/metapb/meta.proto\"\xa2\x02\n" +
 	"\rWhatIfRequest\x12\x18\n" +
 	"\astopped\x18\x01 \x03(\x04R\astopped\x12\x18\n" +
 	"\adrained\x18\x02 \x03(\x04R\adrained\x12&\n" +
@@ -538,7 +554,7 @@ const file_api_clusterpb_diagnose_proto_rawDesc = "" +
 	"\x05shard\x18\x06 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x19\n" +
 	"\brange_id\x18\a \x01(\x04R\arangeId\x12\x1b\n" +
 	"\tfrom_node\x18\b \x01(\x04R\bfromNodeB\b\n" +
-	"\x06_shard\"\x85\x03\n" +
+	"\x06_shard\"\xf5\x03\n" +
 	"\x0eWhatIfResponse\x127\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x1f.cairn.cluster.v1.RangeForecastR\x06ranges\x124\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1e.cairn.cluster.v1.NodeForecastR\x05nodes\x12 \n" +
@@ -554,7 +570,9 @@ const file_api_clusterpb_diagnose_proto_rawDesc = "" +
 	"riskBefore\x12\x1d\n" +
 	"\n" +
 	"risk_after\x18\n" +
-	" \x01(\x01R\triskAfter\"\xed\x01\n" +
+	" \x01(\x01R\triskAfter\x125\n" +
+	"\bpromises\x18\v \x03(\v2\x19.cairn.cluster.v1.PromiseR\bpromises\x127\n" +
+	"\bweakened\x18\f \x03(\v2\x1b.cairn.cluster.v1.WeakeningR\bweakened\"\xed\x01\n" +
 	"\rRangeForecast\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x19\n" +
@@ -600,17 +618,21 @@ var file_api_clusterpb_diagnose_proto_goTypes = []any{
 	(*BundleResponse)(nil),         // 5: cairn.cluster.v1.BundleResponse
 	(*metapb.PlacementPolicy)(nil), // 6: cairn.meta.v1.PlacementPolicy
 	(*metapb.Explanation)(nil),     // 7: cairn.meta.v1.Explanation
+	(*Promise)(nil),                // 8: cairn.cluster.v1.Promise
+	(*Weakening)(nil),              // 9: cairn.cluster.v1.Weakening
 }
 var file_api_clusterpb_diagnose_proto_depIdxs = []int32{
 	6, // 0: cairn.cluster.v1.WhatIfRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
 	2, // 1: cairn.cluster.v1.WhatIfResponse.ranges:type_name -> cairn.cluster.v1.RangeForecast
 	3, // 2: cairn.cluster.v1.WhatIfResponse.nodes:type_name -> cairn.cluster.v1.NodeForecast
 	7, // 3: cairn.cluster.v1.WhatIfResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	8, // 4: cairn.cluster.v1.WhatIfResponse.promises:type_name -> cairn.cluster.v1.Promise
+	9, // 5: cairn.cluster.v1.WhatIfResponse.weakened:type_name -> cairn.cluster.v1.Weakening
+	6, // [6:6] is the sub-list for method output_type
+	6, // [6:6] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_diagnose_proto_init() }
@@ -618,6 +640,7 @@ func file_api_clusterpb_diagnose_proto_init() {
 	if File_api_clusterpb_diagnose_proto != nil {
 		return
 	}
+	file_api_clusterpb_promise_proto_init()
 	file_api_clusterpb_diagnose_proto_msgTypes[0].OneofWrappers = []any{}
 	file_api_clusterpb_diagnose_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}

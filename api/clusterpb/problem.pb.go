@@ -161,6 +161,7 @@ func (ProblemKind) EnumDescriptor() ([]byte, []int) {
 type Diagnosis struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Problems      []*Problem             `protobuf:"bytes,1,rep,name=problems,proto3" json:"problems,omitempty"` // the worst first; empty: the cluster is well
+	Promises      []*Promise             `protobuf:"bytes,2,rep,name=promises,proto3" json:"promises,omitempty"` // one for each shard group and keyspace, ordered by id. A promise that is not kept is also a problem
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -198,6 +199,13 @@ func (*Diagnosis) Descriptor() ([]byte, []int) {
 func (x *Diagnosis) GetProblems() []*Problem {
 	if x != nil {
 		return x.Problems
+	}
+	return nil
+}
+
+func (x *Diagnosis) GetPromises() []*Promise {
+	if x != nil {
+		return x.Promises
 	}
 	return nil
 }
@@ -360,9 +368,10 @@ var File_api_clusterpb_problem_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_problem_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/problem.proto\x12\x10cairn.cluster.v1\"B\n" +
+	"\x1bapi/clusterpb/problem.proto\x12\x10cairn.cluster.v1\x1a\x1bapi/clusterpb/promise.proto\"y\n" +
 	"\tDiagnosis\x125\n" +
-	"\bproblems\x18\x01 \x03(\v2\x19.cairn.cluster.v1.ProblemR\bproblems\"\xa5\x01\n" +
+	"\bproblems\x18\x01 \x03(\v2\x19.cairn.cluster.v1.ProblemR\bproblems\x125\n" +
+	"\bpromises\x18\x02 \x03(\v2\x19.cairn.cluster.v1.PromiseR\bpromises\"\xa5\x01\n" +
 	"\aProblem\x121\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1d.cairn.cluster.v1.ProblemKindR\x04kind\x12=\n" +
 	"\bsubjects\x18\x02 \x01(\v2!.cairn.cluster.v1.ProblemSubjectsR\bsubjects\x12\x14\n" +
@@ -428,16 +437,18 @@ var file_api_clusterpb_problem_proto_goTypes = []any{
 	(*Diagnosis)(nil),       // 1: cairn.cluster.v1.Diagnosis
 	(*Problem)(nil),         // 2: cairn.cluster.v1.Problem
 	(*ProblemSubjects)(nil), // 3: cairn.cluster.v1.ProblemSubjects
+	(*Promise)(nil),         // 4: cairn.cluster.v1.Promise
 }
 var file_api_clusterpb_problem_proto_depIdxs = []int32{
 	2, // 0: cairn.cluster.v1.Diagnosis.problems:type_name -> cairn.cluster.v1.Problem
-	0, // 1: cairn.cluster.v1.Problem.kind:type_name -> cairn.cluster.v1.ProblemKind
-	3, // 2: cairn.cluster.v1.Problem.subjects:type_name -> cairn.cluster.v1.ProblemSubjects
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	4, // 1: cairn.cluster.v1.Diagnosis.promises:type_name -> cairn.cluster.v1.Promise
+	0, // 2: cairn.cluster.v1.Problem.kind:type_name -> cairn.cluster.v1.ProblemKind
+	3, // 3: cairn.cluster.v1.Problem.subjects:type_name -> cairn.cluster.v1.ProblemSubjects
+	4, // [4:4] is the sub-list for method output_type
+	4, // [4:4] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_problem_proto_init() }
@@ -445,6 +456,7 @@ func file_api_clusterpb_problem_proto_init() {
 	if File_api_clusterpb_problem_proto != nil {
 		return
 	}
+	file_api_clusterpb_promise_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -2954,6 +2954,7 @@ type PlacementPolicy struct {
 	Constraints         []*Constraint          `protobuf:"bytes,2,rep,name=constraints,proto3" json:"constraints,omitempty"`
 	Leaders             []*Constraint          `protobuf:"bytes,3,rep,name=leaders,proto3" json:"leaders,omitempty"`                                                             // preferences for leaders; the first one that any voter satisfies applies
 	FailoverAfterMillis *uint64                `protobuf:"varint,4,opt,name=failover_after_millis,json=failoverAfterMillis,proto3,oneof" json:"failover_after_millis,omitempty"` // how long the followers wait for a silent leader; 0 is a value here
+	Survive             string                 `protobuf:"bytes,18,opt,name=survive,proto3" json:"survive,omitempty"`                                                            // the loss that each range must survive: "none", "node", or a locality tier; empty: see PolicyRecord.default_promises
 	// The next eight fields apply only to shard groups, and have no default in the cluster's record.
 	Witnesses           uint32        `protobuf:"varint,5,opt,name=witnesses,proto3" json:"witnesses,omitempty"` // voters without data, in addition to `replicas`
 	WitnessConstraints  []*Constraint `protobuf:"bytes,6,rep,name=witness_constraints,json=witnessConstraints,proto3" json:"witness_constraints,omitempty"`
@@ -3029,6 +3030,13 @@ func (x *PlacementPolicy) GetFailoverAfterMillis() uint64 {
 		return *x.FailoverAfterMillis
 	}
 	return 0
+}
+
+func (x *PlacementPolicy) GetSurvive() string {
+	if x != nil {
+		return x.Survive
+	}
+	return ""
 }
 
 func (x *PlacementPolicy) GetWitnesses() uint32 {
@@ -3249,16 +3257,19 @@ func (x *ClusterPolicy) GetScatterWidth() uint32 {
 
 // PolicyRecord is stored in `sys` under policy/<keyspace id>. Keyspace 0 stands for the cluster: its record also has the defaults for all keyspaces.
 type PolicyRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	KeyspaceId    uint64                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
-	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Placement     *PlacementPolicy       `protobuf:"bytes,3,opt,name=placement,proto3" json:"placement,omitempty"`
-	Cluster       *ClusterPolicy         `protobuf:"bytes,4,opt,name=cluster,proto3" json:"cluster,omitempty"`                         // for keyspace 0 only
-	ShardGroup    string                 `protobuf:"bytes,5,opt,name=shard_group,json=shardGroup,proto3" json:"shard_group,omitempty"` // name of a managed keyspace: only nodes with a storage agent for it get copies
-	Shards        []*ShardPolicy         `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`                           // of a shard group, ordered by shard. Only SetPolicy with a shard changes them
-	Dataless      bool                   `protobuf:"varint,10,opt,name=dataless,proto3" json:"dataless,omitempty"`                     // the shard group has no data, which changes the default of replicas
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceId uint64                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Generation uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Placement  *PlacementPolicy       `protobuf:"bytes,3,opt,name=placement,proto3" json:"placement,omitempty"`
+	Cluster    *ClusterPolicy         `protobuf:"bytes,4,opt,name=cluster,proto3" json:"cluster,omitempty"`                         // for keyspace 0 only
+	ShardGroup string                 `protobuf:"bytes,5,opt,name=shard_group,json=shardGroup,proto3" json:"shard_group,omitempty"` // name of a managed keyspace: only nodes with a storage agent for it get copies
+	Shards     []*ShardPolicy         `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`                           // of a shard group, ordered by shard. Only SetPolicy with a shard changes them
+	Dataless   bool                   `protobuf:"varint,10,opt,name=dataless,proto3" json:"dataless,omitempty"`                     // the shard group has no data, which changes the default of replicas
+	// For keyspace 0 only: by keyspace, the strongest value of `survive` that the nodes have allowed. The leader of `sys` raises it, without changing the
+	// generation. It applies where `survive` is not set.
+	DefaultPromises map[uint64]string `protobuf:"bytes,11,rep,name=default_promises,json=defaultPromises,proto3" json:"default_promises,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PolicyRecord) Reset() {
@@ -3338,6 +3349,13 @@ func (x *PolicyRecord) GetDataless() bool {
 		return x.Dataless
 	}
 	return false
+}
+
+func (x *PolicyRecord) GetDefaultPromises() map[uint64]string {
+	if x != nil {
+		return x.DefaultPromises
+	}
+	return nil
 }
 
 // ShardPolicy is the placement of one shard. Its constraints and its leader preferences, if it has any, replace those of the group.
@@ -4956,12 +4974,13 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1d.cairn.meta.v1.ConstraintKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\tR\x05value\x12\x1a\n" +
-	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xa7\x06\n" +
+	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xc1\x06\n" +
 	"\x0fPlacementPolicy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12;\n" +
 	"\vconstraints\x18\x02 \x03(\v2\x19.cairn.meta.v1.ConstraintR\vconstraints\x123\n" +
 	"\aleaders\x18\x03 \x03(\v2\x19.cairn.meta.v1.ConstraintR\aleaders\x127\n" +
-	"\x15failover_after_millis\x18\x04 \x01(\x04H\x00R\x13failoverAfterMillis\x88\x01\x01\x12\x1c\n" +
+	"\x15failover_after_millis\x18\x04 \x01(\x04H\x00R\x13failoverAfterMillis\x88\x01\x01\x12\x18\n" +
+	"\asurvive\x18\x12 \x01(\tR\asurvive\x12\x1c\n" +
 	"\twitnesses\x18\x05 \x01(\rR\twitnesses\x12J\n" +
 	"\x13witness_constraints\x18\x06 \x03(\v2\x19.cairn.meta.v1.ConstraintR\x12witnessConstraints\x12\x1d\n" +
 	"\n" +
@@ -4997,7 +5016,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"no_balance\x18\n" +
 	" \x01(\bR\tnoBalance\x122\n" +
 	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\x12#\n" +
-	"\rscatter_width\x18\f \x01(\rR\fscatterWidthJ\x04\b\x02\x10\x03\"\xb6\x02\n" +
+	"\rscatter_width\x18\f \x01(\rR\fscatterWidthJ\x04\b\x02\x10\x03\"\xd7\x03\n" +
 	"\fPolicyRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1e\n" +
@@ -5010,7 +5029,11 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"shardGroup\x122\n" +
 	"\x06shards\x18\x06 \x03(\v2\x1a.cairn.meta.v1.ShardPolicyR\x06shards\x12\x1a\n" +
 	"\bdataless\x18\n" +
-	" \x01(\bR\bdataless\"\xaa\x01\n" +
+	" \x01(\bR\bdataless\x12[\n" +
+	"\x10default_promises\x18\v \x03(\v20.cairn.meta.v1.PolicyRecord.DefaultPromisesEntryR\x0fdefaultPromises\x1aB\n" +
+	"\x14DefaultPromisesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xaa\x01\n" +
 	"\vShardPolicy\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12<\n" +
@@ -5231,7 +5254,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),           // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),           // 1: cairn.meta.v1.ReplicaKind
@@ -5286,12 +5309,13 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*StoreIdentity)(nil),      // 50: cairn.meta.v1.StoreIdentity
 	(*AddressBook)(nil),        // 51: cairn.meta.v1.AddressBook
 	(*NodeAddress)(nil),        // 52: cairn.meta.v1.NodeAddress
-	(*ReplacementMark)(nil),    // 53: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),       // 54: cairn.meta.v1.ShardLineage
-	(*NodeReport)(nil),         // 55: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 56: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 57: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 58: cairn.meta.v1.Replacement
+	nil,                        // 53: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	(*ReplacementMark)(nil),    // 54: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),       // 55: cairn.meta.v1.ShardLineage
+	(*NodeReport)(nil),         // 56: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 57: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 58: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 59: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -5305,14 +5329,14 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
 	21, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	53, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	54, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	54, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	55, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
 	4,  // 13: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
 	16, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
 	17, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
 	17, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
 	21, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	53, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	54, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
 	21, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
 	21, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
 	23, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
@@ -5321,11 +5345,11 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
 	28, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
 	30, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	55, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	56, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
 	31, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
 	24, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
 	33, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	56, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	57, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
 	28, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
 	30, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
 	31, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
@@ -5338,30 +5362,31 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	35, // 41: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
 	36, // 42: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
 	38, // 43: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	35, // 44: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	17, // 45: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
-	7,  // 46: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 47: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	57, // 48: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	58, // 49: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	14, // 50: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 51: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	41, // 52: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 53: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 54: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 55: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	11, // 56: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 57: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 58: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	48, // 59: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 60: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	24, // 61: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	52, // 62: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	63, // [63:63] is the sub-list for method output_type
-	63, // [63:63] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	53, // 44: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	35, // 45: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	17, // 46: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 47: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 48: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	58, // 49: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	59, // 50: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	14, // 51: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 52: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	41, // 53: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 54: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 55: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 56: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	11, // 57: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 58: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 59: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	48, // 60: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 61: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	24, // 62: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	52, // 63: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	64, // [64:64] is the sub-list for method output_type
+	64, // [64:64] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5378,7 +5403,7 @@ func file_api_metapb_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

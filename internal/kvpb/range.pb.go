@@ -2916,11 +2916,12 @@ type RangeReport struct {
 	Descriptor_       *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"`
 	Bytes             uint64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	RequestsPerSecond float64                 `protobuf:"fixed64,3,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
-	Behind            []uint64                `protobuf:"varint,4,rep,packed,name=behind,proto3" json:"behind,omitempty"`                    // nodes whose replica is down or has not caught up
-	Busy              string                  `protobuf:"bytes,5,opt,name=busy,proto3" json:"busy,omitempty"`                                // reason why schedulers must leave the range alone, such as a merge in progress; empty: none
-	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"` // time to build another copy of a shard; 0: unknown
-	Unfit             []uint64                `protobuf:"varint,7,rep,packed,name=unfit,proto3" json:"unfit,omitempty"`                      // nodes whose copy of a shard could not take over now
-	BackingUp         bool                    `protobuf:"varint,8,opt,name=backing_up,json=backingUp,proto3" json:"backing_up,omitempty"`    // the leader is taking a backup of the shard, which a hand-over would end
+	Behind            []uint64                `protobuf:"varint,4,rep,packed,name=behind,proto3" json:"behind,omitempty"`                     // nodes whose replica is down or has not caught up
+	Busy              string                  `protobuf:"bytes,5,opt,name=busy,proto3" json:"busy,omitempty"`                                 // reason why schedulers must leave the range alone, such as a merge in progress; empty: none
+	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`  // time to build another copy of a shard; 0: unknown
+	Unfit             []uint64                `protobuf:"varint,7,rep,packed,name=unfit,proto3" json:"unfit,omitempty"`                       // nodes whose copy of a shard could not take over now
+	BackingUp         bool                    `protobuf:"varint,8,opt,name=backing_up,json=backingUp,proto3" json:"backing_up,omitempty"`     // the leader is taking a backup of the shard, which a hand-over would end
+	NotServing        bool                    `protobuf:"varint,20,opt,name=not_serving,json=notServing,proto3" json:"not_serving,omitempty"` // the range has a leader, but its shard has no copy that leads and is ready
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -3011,6 +3012,396 @@ func (x *RangeReport) GetBackingUp() bool {
 	return false
 }
 
+func (x *RangeReport) GetNotServing() bool {
+	if x != nil {
+		return x.NotServing
+	}
+	return false
+}
+
+// Verdicts is what one scheduler knows about the promises of its ranges.
+type Verdicts struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Totals        []*VerdictTotal        `protobuf:"bytes,1,rep,name=totals,proto3" json:"totals,omitempty"`
+	Repairs       []*RepairProgress      `protobuf:"bytes,2,rep,name=repairs,proto3" json:"repairs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Verdicts) Reset() {
+	*x = Verdicts{}
+	mi := &file_internal_kvpb_range_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Verdicts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Verdicts) ProtoMessage() {}
+
+func (x *Verdicts) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_range_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Verdicts.ProtoReflect.Descriptor instead.
+func (*Verdicts) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *Verdicts) GetTotals() []*VerdictTotal {
+	if x != nil {
+		return x.Totals
+	}
+	return nil
+}
+
+func (x *Verdicts) GetRepairs() []*RepairProgress {
+	if x != nil {
+		return x.Repairs
+	}
+	return nil
+}
+
+// VerdictTotal counts the ranges of a keyspace that have the same verdict. allocator.Verdict documents the fields 10 to 29.
+type VerdictTotal struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceId        uint64                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Count             uint32                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	Ranges            []uint64               `protobuf:"varint,3,rep,packed,name=ranges,proto3" json:"ranges,omitempty"`                          // examples; of stuck ranges, more than of others
+	Shards            []uint32               `protobuf:"varint,4,rep,packed,name=shards,proto3" json:"shards,omitempty"`                          // their numbers, if they are shards
+	DownNodes         []uint64               `protobuf:"varint,5,rep,packed,name=down_nodes,json=downNodes,proto3" json:"down_nodes,omitempty"`   // nodes of the examples' voters that are down
+	Leader            uint64                 `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`                                 // of the first example
+	MissingBytes      uint64                 `protobuf:"varint,7,opt,name=missing_bytes,json=missingBytes,proto3" json:"missing_bytes,omitempty"` // size of the copies that do not work
+	Waiting           string                 `protobuf:"bytes,8,opt,name=waiting,proto3" json:"waiting,omitempty"`                                // why the planner does not change these ranges now
+	Stuck             string                 `protobuf:"bytes,9,opt,name=stuck,proto3" json:"stuck,omitempty"`                                    // set if waiting will not help: the explanation of one of the ranges
+	Unknown           bool                   `protobuf:"varint,10,opt,name=unknown,proto3" json:"unknown,omitempty"`
+	Outage            uint32                 `protobuf:"varint,11,opt,name=outage,proto3" json:"outage,omitempty"`
+	Working           uint32                 `protobuf:"varint,12,opt,name=working,proto3" json:"working,omitempty"`
+	Wanted            uint32                 `protobuf:"varint,13,opt,name=wanted,proto3" json:"wanted,omitempty"`
+	WorkingWitnesses  uint32                 `protobuf:"varint,14,opt,name=working_witnesses,json=workingWitnesses,proto3" json:"working_witnesses,omitempty"`
+	WantedWitnesses   uint32                 `protobuf:"varint,15,opt,name=wanted_witnesses,json=wantedWitnesses,proto3" json:"wanted_witnesses,omitempty"`
+	Promised          string                 `protobuf:"bytes,16,opt,name=promised,proto3" json:"promised,omitempty"`
+	PromisedRank      uint32                 `protobuf:"varint,17,opt,name=promised_rank,json=promisedRank,proto3" json:"promised_rank,omitempty"`
+	Survives          string                 `protobuf:"bytes,18,opt,name=survives,proto3" json:"survives,omitempty"`
+	SurvivesRank      uint32                 `protobuf:"varint,19,opt,name=survives_rank,json=survivesRank,proto3" json:"survives_rank,omitempty"`
+	DependsOn         string                 `protobuf:"bytes,20,opt,name=depends_on,json=dependsOn,proto3" json:"depends_on,omitempty"`
+	Violated          string                 `protobuf:"bytes,21,opt,name=violated,proto3" json:"violated,omitempty"`
+	Need              uint32                 `protobuf:"varint,22,opt,name=need,proto3" json:"need,omitempty"`
+	OutOfSync         bool                   `protobuf:"varint,23,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`
+	Alone             bool                   `protobuf:"varint,24,opt,name=alone,proto3" json:"alone,omitempty"`
+	WitnessSharesZone bool                   `protobuf:"varint,25,opt,name=witness_shares_zone,json=witnessSharesZone,proto3" json:"witness_shares_zone,omitempty"`
+	Paused            bool                   `protobuf:"varint,26,opt,name=paused,proto3" json:"paused,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *VerdictTotal) Reset() {
+	*x = VerdictTotal{}
+	mi := &file_internal_kvpb_range_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerdictTotal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerdictTotal) ProtoMessage() {}
+
+func (x *VerdictTotal) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_range_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerdictTotal.ProtoReflect.Descriptor instead.
+func (*VerdictTotal) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *VerdictTotal) GetKeyspaceId() uint64 {
+	if x != nil {
+		return x.KeyspaceId
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetRanges() []uint64 {
+	if x != nil {
+		return x.Ranges
+	}
+	return nil
+}
+
+func (x *VerdictTotal) GetShards() []uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+func (x *VerdictTotal) GetDownNodes() []uint64 {
+	if x != nil {
+		return x.DownNodes
+	}
+	return nil
+}
+
+func (x *VerdictTotal) GetLeader() uint64 {
+	if x != nil {
+		return x.Leader
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetMissingBytes() uint64 {
+	if x != nil {
+		return x.MissingBytes
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetWaiting() string {
+	if x != nil {
+		return x.Waiting
+	}
+	return ""
+}
+
+func (x *VerdictTotal) GetStuck() string {
+	if x != nil {
+		return x.Stuck
+	}
+	return ""
+}
+
+func (x *VerdictTotal) GetUnknown() bool {
+	if x != nil {
+		return x.Unknown
+	}
+	return false
+}
+
+func (x *VerdictTotal) GetOutage() uint32 {
+	if x != nil {
+		return x.Outage
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetWorking() uint32 {
+	if x != nil {
+		return x.Working
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetWanted() uint32 {
+	if x != nil {
+		return x.Wanted
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetWorkingWitnesses() uint32 {
+	if x != nil {
+		return x.WorkingWitnesses
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetWantedWitnesses() uint32 {
+	if x != nil {
+		return x.WantedWitnesses
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetPromised() string {
+	if x != nil {
+		return x.Promised
+	}
+	return ""
+}
+
+func (x *VerdictTotal) GetPromisedRank() uint32 {
+	if x != nil {
+		return x.PromisedRank
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetSurvives() string {
+	if x != nil {
+		return x.Survives
+	}
+	return ""
+}
+
+func (x *VerdictTotal) GetSurvivesRank() uint32 {
+	if x != nil {
+		return x.SurvivesRank
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetDependsOn() string {
+	if x != nil {
+		return x.DependsOn
+	}
+	return ""
+}
+
+func (x *VerdictTotal) GetViolated() string {
+	if x != nil {
+		return x.Violated
+	}
+	return ""
+}
+
+func (x *VerdictTotal) GetNeed() uint32 {
+	if x != nil {
+		return x.Need
+	}
+	return 0
+}
+
+func (x *VerdictTotal) GetOutOfSync() bool {
+	if x != nil {
+		return x.OutOfSync
+	}
+	return false
+}
+
+func (x *VerdictTotal) GetAlone() bool {
+	if x != nil {
+		return x.Alone
+	}
+	return false
+}
+
+func (x *VerdictTotal) GetWitnessSharesZone() bool {
+	if x != nil {
+		return x.WitnessSharesZone
+	}
+	return false
+}
+
+func (x *VerdictTotal) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+// RepairProgress is the work of one scheduler on the missing copies of a keyspace.
+type RepairProgress struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceId     uint64                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	CopiesInFlight uint32                 `protobuf:"varint,2,opt,name=copies_in_flight,json=copiesInFlight,proto3" json:"copies_in_flight,omitempty"`
+	CopiesDone     uint32                 `protobuf:"varint,3,opt,name=copies_done,json=copiesDone,proto3" json:"copies_done,omitempty"`
+	BytesInFlight  uint64                 `protobuf:"varint,4,opt,name=bytes_in_flight,json=bytesInFlight,proto3" json:"bytes_in_flight,omitempty"` // the part of the copies in flight that has arrived
+	BytesDone      uint64                 `protobuf:"varint,5,opt,name=bytes_done,json=bytesDone,proto3" json:"bytes_done,omitempty"`               // of the finished copies
+	ElapsedMicros  int64                  `protobuf:"varint,6,opt,name=elapsed_micros,json=elapsedMicros,proto3" json:"elapsed_micros,omitempty"`   // since the first of these copies was begun
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *RepairProgress) Reset() {
+	*x = RepairProgress{}
+	mi := &file_internal_kvpb_range_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RepairProgress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RepairProgress) ProtoMessage() {}
+
+func (x *RepairProgress) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_range_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RepairProgress.ProtoReflect.Descriptor instead.
+func (*RepairProgress) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *RepairProgress) GetKeyspaceId() uint64 {
+	if x != nil {
+		return x.KeyspaceId
+	}
+	return 0
+}
+
+func (x *RepairProgress) GetCopiesInFlight() uint32 {
+	if x != nil {
+		return x.CopiesInFlight
+	}
+	return 0
+}
+
+func (x *RepairProgress) GetCopiesDone() uint32 {
+	if x != nil {
+		return x.CopiesDone
+	}
+	return 0
+}
+
+func (x *RepairProgress) GetBytesInFlight() uint64 {
+	if x != nil {
+		return x.BytesInFlight
+	}
+	return 0
+}
+
+func (x *RepairProgress) GetBytesDone() uint64 {
+	if x != nil {
+		return x.BytesDone
+	}
+	return 0
+}
+
+func (x *RepairProgress) GetElapsedMicros() int64 {
+	if x != nil {
+		return x.ElapsedMicros
+	}
+	return 0
+}
+
 // ChangesRequest asks a replica for the changes in a span from a revision on. The replica may lag behind.
 type ChangesRequest struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -3034,7 +3425,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[37]
+	mi := &file_internal_kvpb_range_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3046,7 +3437,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[37]
+	mi := &file_internal_kvpb_range_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3059,7 +3450,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{37}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ChangesRequest) GetKeyspaceId() uint64 {
@@ -3166,7 +3557,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[38]
+	mi := &file_internal_kvpb_range_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3178,7 +3569,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[38]
+	mi := &file_internal_kvpb_range_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3191,7 +3582,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{38}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ChangesResponse) GetStart() []byte {
@@ -3285,7 +3676,7 @@ type QueryLeasesRequest struct {
 
 func (x *QueryLeasesRequest) Reset() {
 	*x = QueryLeasesRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[39]
+	mi := &file_internal_kvpb_range_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3297,7 +3688,7 @@ func (x *QueryLeasesRequest) String() string {
 func (*QueryLeasesRequest) ProtoMessage() {}
 
 func (x *QueryLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[39]
+	mi := &file_internal_kvpb_range_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3310,7 +3701,7 @@ func (x *QueryLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryLeasesRequest.ProtoReflect.Descriptor instead.
 func (*QueryLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{39}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *QueryLeasesRequest) GetKeyspaceId() uint64 {
@@ -3404,7 +3795,7 @@ type QueryLeasesResponse struct {
 
 func (x *QueryLeasesResponse) Reset() {
 	*x = QueryLeasesResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[40]
+	mi := &file_internal_kvpb_range_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3416,7 +3807,7 @@ func (x *QueryLeasesResponse) String() string {
 func (*QueryLeasesResponse) ProtoMessage() {}
 
 func (x *QueryLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[40]
+	mi := &file_internal_kvpb_range_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3429,7 +3820,7 @@ func (x *QueryLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryLeasesResponse.ProtoReflect.Descriptor instead.
 func (*QueryLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{40}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *QueryLeasesResponse) GetKeptTtl() []int64 {
@@ -3520,7 +3911,7 @@ type LeaseAttachments struct {
 
 func (x *LeaseAttachments) Reset() {
 	*x = LeaseAttachments{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[41]
+	mi := &file_internal_kvpb_range_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3532,7 +3923,7 @@ func (x *LeaseAttachments) String() string {
 func (*LeaseAttachments) ProtoMessage() {}
 
 func (x *LeaseAttachments) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[41]
+	mi := &file_internal_kvpb_range_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3545,7 +3936,7 @@ func (x *LeaseAttachments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachments.ProtoReflect.Descriptor instead.
 func (*LeaseAttachments) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{41}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseAttachments) GetLeases() []*LeaseRecord {
@@ -3566,7 +3957,7 @@ type KeptCopy struct {
 
 func (x *KeptCopy) Reset() {
 	*x = KeptCopy{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[42]
+	mi := &file_internal_kvpb_range_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3578,7 +3969,7 @@ func (x *KeptCopy) String() string {
 func (*KeptCopy) ProtoMessage() {}
 
 func (x *KeptCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[42]
+	mi := &file_internal_kvpb_range_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3591,7 +3982,7 @@ func (x *KeptCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptCopy.ProtoReflect.Descriptor instead.
 func (*KeptCopy) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{42}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *KeptCopy) GetClaim() *metapb.ShardCopy {
@@ -3834,7 +4225,7 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x06ranges\x18\x03 \x03(\v2\x1b.cairn.range.v1.RangeReportR\x06ranges\x12\x10\n" +
 	"\x03all\x18\x04 \x01(\bR\x03all\x12\x14\n" +
 	"\x05ended\x18\x05 \x03(\x04R\x05ended\x12\x12\n" +
-	"\x04more\x18\x06 \x01(\bR\x04more\"\x95\x02\n" +
+	"\x04more\x18\x06 \x01(\bR\x04more\"\xb6\x02\n" +
 	"\vRangeReport\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -3847,7 +4238,53 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"copyMicros\x12\x14\n" +
 	"\x05unfit\x18\a \x03(\x04R\x05unfit\x12\x1d\n" +
 	"\n" +
-	"backing_up\x18\b \x01(\bR\tbackingUp\"\xb8\x02\n" +
+	"backing_up\x18\b \x01(\bR\tbackingUp\x12\x1f\n" +
+	"\vnot_serving\x18\x14 \x01(\bR\n" +
+	"notServing\"z\n" +
+	"\bVerdicts\x124\n" +
+	"\x06totals\x18\x01 \x03(\v2\x1c.cairn.range.v1.VerdictTotalR\x06totals\x128\n" +
+	"\arepairs\x18\x02 \x03(\v2\x1e.cairn.range.v1.RepairProgressR\arepairs\"\x8c\x06\n" +
+	"\fVerdictTotal\x12\x1f\n" +
+	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
+	"keyspaceId\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\x12\x16\n" +
+	"\x06ranges\x18\x03 \x03(\x04R\x06ranges\x12\x16\n" +
+	"\x06shards\x18\x04 \x03(\rR\x06shards\x12\x1d\n" +
+	"\n" +
+	"down_nodes\x18\x05 \x03(\x04R\tdownNodes\x12\x16\n" +
+	"\x06leader\x18\x06 \x01(\x04R\x06leader\x12#\n" +
+	"\rmissing_bytes\x18\a \x01(\x04R\fmissingBytes\x12\x18\n" +
+	"\awaiting\x18\b \x01(\tR\awaiting\x12\x14\n" +
+	"\x05stuck\x18\t \x01(\tR\x05stuck\x12\x18\n" +
+	"\aunknown\x18\n" +
+	" \x01(\bR\aunknown\x12\x16\n" +
+	"\x06outage\x18\v \x01(\rR\x06outage\x12\x18\n" +
+	"\aworking\x18\f \x01(\rR\aworking\x12\x16\n" +
+	"\x06wanted\x18\r \x01(\rR\x06wanted\x12+\n" +
+	"\x11working_witnesses\x18\x0e \x01(\rR\x10workingWitnesses\x12)\n" +
+	"\x10wanted_witnesses\x18\x0f \x01(\rR\x0fwantedWitnesses\x12\x1a\n" +
+	"\bpromised\x18\x10 \x01(\tR\bpromised\x12#\n" +
+	"\rpromised_rank\x18\x11 \x01(\rR\fpromisedRank\x12\x1a\n" +
+	"\bsurvives\x18\x12 \x01(\tR\bsurvives\x12#\n" +
+	"\rsurvives_rank\x18\x13 \x01(\rR\fsurvivesRank\x12\x1d\n" +
+	"\n" +
+	"depends_on\x18\x14 \x01(\tR\tdependsOn\x12\x1a\n" +
+	"\bviolated\x18\x15 \x01(\tR\bviolated\x12\x12\n" +
+	"\x04need\x18\x16 \x01(\rR\x04need\x12\x1e\n" +
+	"\vout_of_sync\x18\x17 \x01(\bR\toutOfSync\x12\x14\n" +
+	"\x05alone\x18\x18 \x01(\bR\x05alone\x12.\n" +
+	"\x13witness_shares_zone\x18\x19 \x01(\bR\x11witnessSharesZone\x12\x16\n" +
+	"\x06paused\x18\x1a \x01(\bR\x06paused\"\xea\x01\n" +
+	"\x0eRepairProgress\x12\x1f\n" +
+	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
+	"keyspaceId\x12(\n" +
+	"\x10copies_in_flight\x18\x02 \x01(\rR\x0ecopiesInFlight\x12\x1f\n" +
+	"\vcopies_done\x18\x03 \x01(\rR\n" +
+	"copiesDone\x12&\n" +
+	"\x0fbytes_in_flight\x18\x04 \x01(\x04R\rbytesInFlight\x12\x1d\n" +
+	"\n" +
+	"bytes_done\x18\x05 \x01(\x04R\tbytesDone\x12%\n" +
+	"\x0eelapsed_micros\x18\x06 \x01(\x03R\relapsedMicros\"\xb8\x02\n" +
 	"\x0eChangesRequest\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +
@@ -3955,7 +4392,7 @@ func file_internal_kvpb_range_proto_rawDescGZIP() []byte {
 }
 
 var file_internal_kvpb_range_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_internal_kvpb_range_proto_goTypes = []any{
 	(FortificationKind)(0),         // 0: cairn.range.v1.FortificationKind
 	(RequestKind)(0),               // 1: cairn.range.v1.RequestKind
@@ -3997,17 +4434,20 @@ var file_internal_kvpb_range_proto_goTypes = []any{
 	(*ReportRequest)(nil),          // 37: cairn.range.v1.ReportRequest
 	(*ReportResponse)(nil),         // 38: cairn.range.v1.ReportResponse
 	(*RangeReport)(nil),            // 39: cairn.range.v1.RangeReport
-	(*ChangesRequest)(nil),         // 40: cairn.range.v1.ChangesRequest
-	(*ChangesResponse)(nil),        // 41: cairn.range.v1.ChangesResponse
-	(*QueryLeasesRequest)(nil),     // 42: cairn.range.v1.QueryLeasesRequest
-	(*QueryLeasesResponse)(nil),    // 43: cairn.range.v1.QueryLeasesResponse
-	(*LeaseAttachments)(nil),       // 44: cairn.range.v1.LeaseAttachments
-	(*KeptCopy)(nil),               // 45: cairn.range.v1.KeptCopy
-	(*metapb.NodeRecord)(nil),      // 46: cairn.meta.v1.NodeRecord
-	(*metapb.RangeDescriptor)(nil), // 47: cairn.meta.v1.RangeDescriptor
-	(*LeaseRecord)(nil),            // 48: cairn.kv.v1.LeaseRecord
-	(*metapb.ShardCopy)(nil),       // 49: cairn.meta.v1.ShardCopy
-	(*metapb.ShardPosition)(nil),   // 50: cairn.meta.v1.ShardPosition
+	(*Verdicts)(nil),               // 40: cairn.range.v1.Verdicts
+	(*VerdictTotal)(nil),           // 41: cairn.range.v1.VerdictTotal
+	(*RepairProgress)(nil),         // 42: cairn.range.v1.RepairProgress
+	(*ChangesRequest)(nil),         // 43: cairn.range.v1.ChangesRequest
+	(*ChangesResponse)(nil),        // 44: cairn.range.v1.ChangesResponse
+	(*QueryLeasesRequest)(nil),     // 45: cairn.range.v1.QueryLeasesRequest
+	(*QueryLeasesResponse)(nil),    // 46: cairn.range.v1.QueryLeasesResponse
+	(*LeaseAttachments)(nil),       // 47: cairn.range.v1.LeaseAttachments
+	(*KeptCopy)(nil),               // 48: cairn.range.v1.KeptCopy
+	(*metapb.NodeRecord)(nil),      // 49: cairn.meta.v1.NodeRecord
+	(*metapb.RangeDescriptor)(nil), // 50: cairn.meta.v1.RangeDescriptor
+	(*LeaseRecord)(nil),            // 51: cairn.kv.v1.LeaseRecord
+	(*metapb.ShardCopy)(nil),       // 52: cairn.meta.v1.ShardCopy
+	(*metapb.ShardPosition)(nil),   // 53: cairn.meta.v1.ShardPosition
 }
 var file_internal_kvpb_range_proto_depIdxs = []int32{
 	4,  // 0: cairn.range.v1.RaftFrame.messages:type_name -> cairn.range.v1.RaftMessage
@@ -4020,40 +4460,42 @@ var file_internal_kvpb_range_proto_depIdxs = []int32{
 	10, // 7: cairn.range.v1.Gossip.entries:type_name -> cairn.range.v1.GossipEntry
 	9,  // 8: cairn.range.v1.Gossip.digest:type_name -> cairn.range.v1.GossipVersion
 	9,  // 9: cairn.range.v1.GossipEntry.version:type_name -> cairn.range.v1.GossipVersion
-	46, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
+	49, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
 	14, // 11: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
 	1,  // 12: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
 	15, // 13: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	47, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	15, // 15: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
 	21, // 16: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
 	25, // 17: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
 	24, // 18: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
 	24, // 19: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
-	47, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	24, // 21: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
 	2,  // 22: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
-	47, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
 	27, // 24: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
 	29, // 25: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
 	30, // 26: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
 	31, // 27: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
 	32, // 28: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
 	28, // 29: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
-	47, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	39, // 32: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
-	47, // 33: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	48, // 34: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	44, // 35: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
-	48, // 36: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
-	49, // 37: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
-	50, // 38: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
-	39, // [39:39] is the sub-list for method output_type
-	39, // [39:39] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	50, // 33: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	41, // 34: cairn.range.v1.Verdicts.totals:type_name -> cairn.range.v1.VerdictTotal
+	42, // 35: cairn.range.v1.Verdicts.repairs:type_name -> cairn.range.v1.RepairProgress
+	51, // 36: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	47, // 37: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
+	51, // 38: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
+	52, // 39: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
+	53, // 40: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
+	41, // [41:41] is the sub-list for method output_type
+	41, // [41:41] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_range_proto_init() }
@@ -4075,7 +4517,7 @@ func file_internal_kvpb_range_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_kvpb_range_proto_rawDesc), len(file_internal_kvpb_range_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   43,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

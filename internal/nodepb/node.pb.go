@@ -614,6 +614,94 @@ func (x *AssignRequest) GetAssignment() *kvpb.Assignment {
 	return nil
 }
 
+type JudgeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	IndexRangeId  uint64                 `protobuf:"varint,1,opt,name=index_range_id,json=indexRangeId,proto3" json:"index_range_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JudgeRequest) Reset() {
+	*x = JudgeRequest{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JudgeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JudgeRequest) ProtoMessage() {}
+
+func (x *JudgeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JudgeRequest.ProtoReflect.Descriptor instead.
+func (*JudgeRequest) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *JudgeRequest) GetIndexRangeId() uint64 {
+	if x != nil {
+		return x.IndexRangeId
+	}
+	return 0
+}
+
+type JudgeResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Verdicts      *kvpb.Verdicts         `protobuf:"bytes,1,opt,name=verdicts,proto3" json:"verdicts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JudgeResponse) Reset() {
+	*x = JudgeResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JudgeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JudgeResponse) ProtoMessage() {}
+
+func (x *JudgeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JudgeResponse.ProtoReflect.Descriptor instead.
+func (*JudgeResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *JudgeResponse) GetVerdicts() *kvpb.Verdicts {
+	if x != nil {
+		return x.Verdicts
+	}
+	return nil
+}
+
 type ExplainRequest struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	IndexRangeId  uint64                  `protobuf:"varint,1,opt,name=index_range_id,json=indexRangeId,proto3" json:"index_range_id,omitempty"`
@@ -625,7 +713,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[13]
+	mi := &file_internal_nodepb_node_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -637,7 +725,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[13]
+	mi := &file_internal_nodepb_node_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -650,7 +738,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{13}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ExplainRequest) GetIndexRangeId() uint64 {
@@ -683,7 +771,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[14]
+	mi := &file_internal_nodepb_node_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -695,7 +783,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[14]
+	mi := &file_internal_nodepb_node_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -708,7 +796,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{14}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ExplainResponse) GetExplanation() *metapb.Explanation {
@@ -727,7 +815,7 @@ type ReportDivergenceRequest struct {
 
 func (x *ReportDivergenceRequest) Reset() {
 	*x = ReportDivergenceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[15]
+	mi := &file_internal_nodepb_node_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -739,7 +827,7 @@ func (x *ReportDivergenceRequest) String() string {
 func (*ReportDivergenceRequest) ProtoMessage() {}
 
 func (x *ReportDivergenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[15]
+	mi := &file_internal_nodepb_node_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -752,7 +840,7 @@ func (x *ReportDivergenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDivergenceRequest.ProtoReflect.Descriptor instead.
 func (*ReportDivergenceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{15}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReportDivergenceRequest) GetDivergence() *Divergence {
@@ -770,7 +858,7 @@ type ReportDivergenceResponse struct {
 
 func (x *ReportDivergenceResponse) Reset() {
 	*x = ReportDivergenceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[16]
+	mi := &file_internal_nodepb_node_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -782,7 +870,7 @@ func (x *ReportDivergenceResponse) String() string {
 func (*ReportDivergenceResponse) ProtoMessage() {}
 
 func (x *ReportDivergenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[16]
+	mi := &file_internal_nodepb_node_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -795,7 +883,7 @@ func (x *ReportDivergenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDivergenceResponse.ProtoReflect.Descriptor instead.
 func (*ReportDivergenceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{16}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{18}
 }
 
 // Divergence is the finding that a node's replica differs from others. It concerns the keys of the range, and so
@@ -810,7 +898,7 @@ type Divergence struct {
 
 func (x *Divergence) Reset() {
 	*x = Divergence{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[17]
+	mi := &file_internal_nodepb_node_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -822,7 +910,7 @@ func (x *Divergence) String() string {
 func (*Divergence) ProtoMessage() {}
 
 func (x *Divergence) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[17]
+	mi := &file_internal_nodepb_node_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -835,7 +923,7 @@ func (x *Divergence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Divergence.ProtoReflect.Descriptor instead.
 func (*Divergence) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{17}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Divergence) GetRange() *metapb.RangeDescriptor {
@@ -862,7 +950,7 @@ type Divergences struct {
 
 func (x *Divergences) Reset() {
 	*x = Divergences{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[18]
+	mi := &file_internal_nodepb_node_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -874,7 +962,7 @@ func (x *Divergences) String() string {
 func (*Divergences) ProtoMessage() {}
 
 func (x *Divergences) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[18]
+	mi := &file_internal_nodepb_node_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -887,7 +975,7 @@ func (x *Divergences) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Divergences.ProtoReflect.Descriptor instead.
 func (*Divergences) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{18}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Divergences) GetDivergences() []*Divergence {
@@ -906,7 +994,7 @@ type ReportObstaclesRequest struct {
 
 func (x *ReportObstaclesRequest) Reset() {
 	*x = ReportObstaclesRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[19]
+	mi := &file_internal_nodepb_node_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -918,7 +1006,7 @@ func (x *ReportObstaclesRequest) String() string {
 func (*ReportObstaclesRequest) ProtoMessage() {}
 
 func (x *ReportObstaclesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[19]
+	mi := &file_internal_nodepb_node_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -931,7 +1019,7 @@ func (x *ReportObstaclesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportObstaclesRequest.ProtoReflect.Descriptor instead.
 func (*ReportObstaclesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{19}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReportObstaclesRequest) GetObstacles() []*Obstacle {
@@ -949,7 +1037,7 @@ type ReportObstaclesResponse struct {
 
 func (x *ReportObstaclesResponse) Reset() {
 	*x = ReportObstaclesResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[20]
+	mi := &file_internal_nodepb_node_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -961,7 +1049,7 @@ func (x *ReportObstaclesResponse) String() string {
 func (*ReportObstaclesResponse) ProtoMessage() {}
 
 func (x *ReportObstaclesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[20]
+	mi := &file_internal_nodepb_node_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -974,7 +1062,7 @@ func (x *ReportObstaclesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportObstaclesResponse.ProtoReflect.Descriptor instead.
 func (*ReportObstaclesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{20}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{22}
 }
 
 type BackUpRequest struct {
@@ -987,7 +1075,7 @@ type BackUpRequest struct {
 
 func (x *BackUpRequest) Reset() {
 	*x = BackUpRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[21]
+	mi := &file_internal_nodepb_node_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1087,7 @@ func (x *BackUpRequest) String() string {
 func (*BackUpRequest) ProtoMessage() {}
 
 func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[21]
+	mi := &file_internal_nodepb_node_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1100,7 @@ func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpRequest.ProtoReflect.Descriptor instead.
 func (*BackUpRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{21}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BackUpRequest) GetRangeId() uint64 {
@@ -1038,7 +1126,7 @@ type BackUpResponse struct {
 
 func (x *BackUpResponse) Reset() {
 	*x = BackUpResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[22]
+	mi := &file_internal_nodepb_node_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1050,7 +1138,7 @@ func (x *BackUpResponse) String() string {
 func (*BackUpResponse) ProtoMessage() {}
 
 func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[22]
+	mi := &file_internal_nodepb_node_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1063,7 +1151,7 @@ func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpResponse.ProtoReflect.Descriptor instead.
 func (*BackUpResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{22}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *BackUpResponse) GetResponse() *clusterpb.BackUpShardResponse {
@@ -1082,7 +1170,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[23]
+	mi := &file_internal_nodepb_node_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1094,7 +1182,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[23]
+	mi := &file_internal_nodepb_node_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1107,7 +1195,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{23}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListBackupsRequest) GetRangeId() uint64 {
@@ -1126,7 +1214,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[24]
+	mi := &file_internal_nodepb_node_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1138,7 +1226,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[24]
+	mi := &file_internal_nodepb_node_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1151,7 +1239,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{24}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -1174,7 +1262,7 @@ type RebuildRequest struct {
 
 func (x *RebuildRequest) Reset() {
 	*x = RebuildRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[25]
+	mi := &file_internal_nodepb_node_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1186,7 +1274,7 @@ func (x *RebuildRequest) String() string {
 func (*RebuildRequest) ProtoMessage() {}
 
 func (x *RebuildRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[25]
+	mi := &file_internal_nodepb_node_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1199,7 +1287,7 @@ func (x *RebuildRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebuildRequest.ProtoReflect.Descriptor instead.
 func (*RebuildRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{25}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RebuildRequest) GetId() uint64 {
@@ -1246,7 +1334,7 @@ type RebuildResponse struct {
 
 func (x *RebuildResponse) Reset() {
 	*x = RebuildResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[26]
+	mi := &file_internal_nodepb_node_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1346,7 @@ func (x *RebuildResponse) String() string {
 func (*RebuildResponse) ProtoMessage() {}
 
 func (x *RebuildResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[26]
+	mi := &file_internal_nodepb_node_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1359,7 @@ func (x *RebuildResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebuildResponse.ProtoReflect.Descriptor instead.
 func (*RebuildResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{26}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RebuildResponse) GetDone() bool {
@@ -1290,7 +1378,7 @@ type ListKeptRequest struct {
 
 func (x *ListKeptRequest) Reset() {
 	*x = ListKeptRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[27]
+	mi := &file_internal_nodepb_node_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1302,7 +1390,7 @@ func (x *ListKeptRequest) String() string {
 func (*ListKeptRequest) ProtoMessage() {}
 
 func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[27]
+	mi := &file_internal_nodepb_node_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1315,7 +1403,7 @@ func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
 func (*ListKeptRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{27}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListKeptRequest) GetGroup() string {
@@ -1335,7 +1423,7 @@ type ListKeptResponse struct {
 
 func (x *ListKeptResponse) Reset() {
 	*x = ListKeptResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[28]
+	mi := &file_internal_nodepb_node_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1347,7 +1435,7 @@ func (x *ListKeptResponse) String() string {
 func (*ListKeptResponse) ProtoMessage() {}
 
 func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[28]
+	mi := &file_internal_nodepb_node_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1360,7 +1448,7 @@ func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
 func (*ListKeptResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{28}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListKeptResponse) GetKept() []*clusterpb.Kept {
@@ -1386,7 +1474,7 @@ type DeleteKeptRequest struct {
 
 func (x *DeleteKeptRequest) Reset() {
 	*x = DeleteKeptRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[29]
+	mi := &file_internal_nodepb_node_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1398,7 +1486,7 @@ func (x *DeleteKeptRequest) String() string {
 func (*DeleteKeptRequest) ProtoMessage() {}
 
 func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[29]
+	mi := &file_internal_nodepb_node_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1411,7 +1499,7 @@ func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
 func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{29}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeleteKeptRequest) GetKept() *clusterpb.Kept {
@@ -1429,7 +1517,7 @@ type DeleteKeptResponse struct {
 
 func (x *DeleteKeptResponse) Reset() {
 	*x = DeleteKeptResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[30]
+	mi := &file_internal_nodepb_node_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1441,7 +1529,7 @@ func (x *DeleteKeptResponse) String() string {
 func (*DeleteKeptResponse) ProtoMessage() {}
 
 func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[30]
+	mi := &file_internal_nodepb_node_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1454,7 +1542,7 @@ func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
 func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{30}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{32}
 }
 
 type StartReshardRequest struct {
@@ -1470,7 +1558,7 @@ type StartReshardRequest struct {
 
 func (x *StartReshardRequest) Reset() {
 	*x = StartReshardRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[31]
+	mi := &file_internal_nodepb_node_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1482,7 +1570,7 @@ func (x *StartReshardRequest) String() string {
 func (*StartReshardRequest) ProtoMessage() {}
 
 func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[31]
+	mi := &file_internal_nodepb_node_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1495,7 +1583,7 @@ func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartReshardRequest.ProtoReflect.Descriptor instead.
 func (*StartReshardRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{31}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StartReshardRequest) GetId() uint64 {
@@ -1542,7 +1630,7 @@ type StartReshardResponse struct {
 
 func (x *StartReshardResponse) Reset() {
 	*x = StartReshardResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[32]
+	mi := &file_internal_nodepb_node_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1554,7 +1642,7 @@ func (x *StartReshardResponse) String() string {
 func (*StartReshardResponse) ProtoMessage() {}
 
 func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[32]
+	mi := &file_internal_nodepb_node_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1567,7 +1655,7 @@ func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartReshardResponse.ProtoReflect.Descriptor instead.
 func (*StartReshardResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{32}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *StartReshardResponse) GetReshard() *clusterpb.Reshard {
@@ -1586,7 +1674,7 @@ type PollReshardRequest struct {
 
 func (x *PollReshardRequest) Reset() {
 	*x = PollReshardRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	mi := &file_internal_nodepb_node_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1598,7 +1686,7 @@ func (x *PollReshardRequest) String() string {
 func (*PollReshardRequest) ProtoMessage() {}
 
 func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	mi := &file_internal_nodepb_node_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1611,7 +1699,7 @@ func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollReshardRequest.ProtoReflect.Descriptor instead.
 func (*PollReshardRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{33}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PollReshardRequest) GetId() uint64 {
@@ -1630,7 +1718,7 @@ type PollReshardResponse struct {
 
 func (x *PollReshardResponse) Reset() {
 	*x = PollReshardResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	mi := &file_internal_nodepb_node_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1642,7 +1730,7 @@ func (x *PollReshardResponse) String() string {
 func (*PollReshardResponse) ProtoMessage() {}
 
 func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	mi := &file_internal_nodepb_node_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1655,7 +1743,7 @@ func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollReshardResponse.ProtoReflect.Descriptor instead.
 func (*PollReshardResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{34}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PollReshardResponse) GetReshard() *clusterpb.Reshard {
@@ -1676,7 +1764,7 @@ type PrepareCutRequest struct {
 
 func (x *PrepareCutRequest) Reset() {
 	*x = PrepareCutRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[35]
+	mi := &file_internal_nodepb_node_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1776,7 @@ func (x *PrepareCutRequest) String() string {
 func (*PrepareCutRequest) ProtoMessage() {}
 
 func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[35]
+	mi := &file_internal_nodepb_node_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1789,7 @@ func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
 func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{35}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PrepareCutRequest) GetId() uint64 {
@@ -1735,7 +1823,7 @@ type PrepareCutResponse struct {
 
 func (x *PrepareCutResponse) Reset() {
 	*x = PrepareCutResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[36]
+	mi := &file_internal_nodepb_node_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1747,7 +1835,7 @@ func (x *PrepareCutResponse) String() string {
 func (*PrepareCutResponse) ProtoMessage() {}
 
 func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[36]
+	mi := &file_internal_nodepb_node_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1760,7 +1848,7 @@ func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
 func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{36}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PrepareCutResponse) GetDone() bool {
@@ -1789,7 +1877,7 @@ type LeaveSetRequest struct {
 
 func (x *LeaveSetRequest) Reset() {
 	*x = LeaveSetRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[37]
+	mi := &file_internal_nodepb_node_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1801,7 +1889,7 @@ func (x *LeaveSetRequest) String() string {
 func (*LeaveSetRequest) ProtoMessage() {}
 
 func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[37]
+	mi := &file_internal_nodepb_node_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1814,7 +1902,7 @@ func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetRequest.ProtoReflect.Descriptor instead.
 func (*LeaveSetRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{37}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaveSetRequest) GetRangeId() uint64 {
@@ -1853,7 +1941,7 @@ type LeaveSetResponse struct {
 
 func (x *LeaveSetResponse) Reset() {
 	*x = LeaveSetResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[38]
+	mi := &file_internal_nodepb_node_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1865,7 +1953,7 @@ func (x *LeaveSetResponse) String() string {
 func (*LeaveSetResponse) ProtoMessage() {}
 
 func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[38]
+	mi := &file_internal_nodepb_node_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1878,7 +1966,7 @@ func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetResponse.ProtoReflect.Descriptor instead.
 func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{38}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{40}
 }
 
 type ProbeCopiesRequest struct {
@@ -1892,7 +1980,7 @@ type ProbeCopiesRequest struct {
 
 func (x *ProbeCopiesRequest) Reset() {
 	*x = ProbeCopiesRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[39]
+	mi := &file_internal_nodepb_node_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1904,7 +1992,7 @@ func (x *ProbeCopiesRequest) String() string {
 func (*ProbeCopiesRequest) ProtoMessage() {}
 
 func (x *ProbeCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[39]
+	mi := &file_internal_nodepb_node_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1917,7 +2005,7 @@ func (x *ProbeCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ProbeCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{39}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ProbeCopiesRequest) GetRangeId() uint64 {
@@ -1950,7 +2038,7 @@ type ProbeCopiesResponse struct {
 
 func (x *ProbeCopiesResponse) Reset() {
 	*x = ProbeCopiesResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[40]
+	mi := &file_internal_nodepb_node_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1962,7 +2050,7 @@ func (x *ProbeCopiesResponse) String() string {
 func (*ProbeCopiesResponse) ProtoMessage() {}
 
 func (x *ProbeCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[40]
+	mi := &file_internal_nodepb_node_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1975,7 +2063,7 @@ func (x *ProbeCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ProbeCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{40}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ProbeCopiesResponse) GetReached() []uint64 {
@@ -1997,7 +2085,7 @@ type OfferMergeRequest struct {
 
 func (x *OfferMergeRequest) Reset() {
 	*x = OfferMergeRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[41]
+	mi := &file_internal_nodepb_node_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2009,7 +2097,7 @@ func (x *OfferMergeRequest) String() string {
 func (*OfferMergeRequest) ProtoMessage() {}
 
 func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[41]
+	mi := &file_internal_nodepb_node_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2022,7 +2110,7 @@ func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeRequest.ProtoReflect.Descriptor instead.
 func (*OfferMergeRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{41}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *OfferMergeRequest) GetGroup() string {
@@ -2062,7 +2150,7 @@ type OfferMergeResponse struct {
 
 func (x *OfferMergeResponse) Reset() {
 	*x = OfferMergeResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[42]
+	mi := &file_internal_nodepb_node_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2074,7 +2162,7 @@ func (x *OfferMergeResponse) String() string {
 func (*OfferMergeResponse) ProtoMessage() {}
 
 func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[42]
+	mi := &file_internal_nodepb_node_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2087,7 +2175,7 @@ func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeResponse.ProtoReflect.Descriptor instead.
 func (*OfferMergeResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{42}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *OfferMergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2107,7 +2195,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[43]
+	mi := &file_internal_nodepb_node_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2119,7 +2207,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[43]
+	mi := &file_internal_nodepb_node_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2132,7 +2220,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{43}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -2157,7 +2245,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[44]
+	mi := &file_internal_nodepb_node_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2169,7 +2257,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[44]
+	mi := &file_internal_nodepb_node_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2182,7 +2270,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{44}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{46}
 }
 
 type ReadPositionRequest struct {
@@ -2195,7 +2283,7 @@ type ReadPositionRequest struct {
 
 func (x *ReadPositionRequest) Reset() {
 	*x = ReadPositionRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[45]
+	mi := &file_internal_nodepb_node_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2207,7 +2295,7 @@ func (x *ReadPositionRequest) String() string {
 func (*ReadPositionRequest) ProtoMessage() {}
 
 func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[45]
+	mi := &file_internal_nodepb_node_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2220,7 +2308,7 @@ func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionRequest.ProtoReflect.Descriptor instead.
 func (*ReadPositionRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{45}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReadPositionRequest) GetRangeId() uint64 {
@@ -2248,7 +2336,7 @@ type ReadPositionResponse struct {
 
 func (x *ReadPositionResponse) Reset() {
 	*x = ReadPositionResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[46]
+	mi := &file_internal_nodepb_node_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2260,7 +2348,7 @@ func (x *ReadPositionResponse) String() string {
 func (*ReadPositionResponse) ProtoMessage() {}
 
 func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[46]
+	mi := &file_internal_nodepb_node_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2273,7 +2361,7 @@ func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionResponse.ProtoReflect.Descriptor instead.
 func (*ReadPositionResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{46}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadPositionResponse) GetPosition() *metapb.ShardPosition {
@@ -2308,7 +2396,7 @@ type Obstacle struct {
 
 func (x *Obstacle) Reset() {
 	*x = Obstacle{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[47]
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2320,7 +2408,7 @@ func (x *Obstacle) String() string {
 func (*Obstacle) ProtoMessage() {}
 
 func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[47]
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2333,7 +2421,7 @@ func (x *Obstacle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
 func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{47}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Obstacle) GetRangeId() uint64 {
@@ -2370,7 +2458,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[48]
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2382,7 +2470,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[48]
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2395,7 +2483,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{48}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -2450,7 +2538,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[49]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2462,7 +2550,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[49]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2475,7 +2563,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -2552,7 +2640,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	mi := &file_internal_nodepb_node_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2564,7 +2652,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	mi := &file_internal_nodepb_node_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2577,7 +2665,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -2610,7 +2698,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[51]
+	mi := &file_internal_nodepb_node_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2622,7 +2710,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[51]
+	mi := &file_internal_nodepb_node_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2635,7 +2723,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2685,7 +2773,11 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12:\n" +
 	"\n" +
 	"assignment\x18\x02 \x01(\v2\x1a.cairn.range.v1.AssignmentR\n" +
-	"assignment\"\x93\x01\n" +
+	"assignment\"4\n" +
+	"\fJudgeRequest\x12$\n" +
+	"\x0eindex_range_id\x18\x01 \x01(\x04R\findexRangeId\"E\n" +
+	"\rJudgeResponse\x124\n" +
+	"\bverdicts\x18\x01 \x01(\v2\x18.cairn.range.v1.VerdictsR\bverdicts\"\x93\x01\n" +
 	"\x0eExplainRequest\x12$\n" +
 	"\x0eindex_range_id\x18\x01 \x01(\x04R\findexRangeId\x12>\n" +
 	"\n" +
@@ -2830,10 +2922,11 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x0fAwaitGeneration\x12%.cairn.node.v1.AwaitGenerationRequest\x1a&.cairn.node.v1.AwaitGenerationResponse\"\x05\u0083\x1c\x01\b\x12I\n" +
 	"\x05Align\x12\x1b.cairn.node.v1.AlignRequest\x1a\x1c.cairn.node.v1.AlignResponse\"\x05\u0083\x1c\x01\b\x12M\n" +
 	"\x06Assign\x12\x1c.cairn.node.v1.AssignRequest\x1a\x1e.cairn.range.v1.AssignResponse\"\x05\u0083\x1c\x01\b\x12N\n" +
-	"\x06Report\x12\x1d.cairn.range.v1.ReportRequest\x1a\x1e.cairn.range.v1.ReportResponse\"\x05\u0083\x1c\x01\b2\xaf\x01\n" +
+	"\x06Report\x12\x1d.cairn.range.v1.ReportRequest\x1a\x1e.cairn.range.v1.ReportResponse\"\x05\u0083\x1c\x01\b2\xfa\x01\n" +
 	"\tScheduler\x12Q\n" +
 	"\aReserve\x12\x1e.cairn.range.v1.ReserveRequest\x1a\x1f.cairn.range.v1.ReserveResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
-	"\aExplain\x12\x1d.cairn.node.v1.ExplainRequest\x1a\x1e.cairn.node.v1.ExplainResponse\"\x05\u0083\x1c\x01\b2g\n" +
+	"\aExplain\x12\x1d.cairn.node.v1.ExplainRequest\x1a\x1e.cairn.node.v1.ExplainResponse\"\x05\u0083\x1c\x01\b\x12I\n" +
+	"\x05Judge\x12\x1b.cairn.node.v1.JudgeRequest\x1a\x1c.cairn.node.v1.JudgeResponse\"\x05\u0083\x1c\x01\b2g\n" +
 	"\x06Leases\x12]\n" +
 	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xa0\x02\n" +
 	"\bReplicas\x12T\n" +
@@ -2873,7 +2966,7 @@ func file_internal_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_internal_nodepb_node_proto_rawDescData
 }
 
-var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -2888,165 +2981,171 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*AlignRequest)(nil),                  // 10: cairn.node.v1.AlignRequest
 	(*AlignResponse)(nil),                 // 11: cairn.node.v1.AlignResponse
 	(*AssignRequest)(nil),                 // 12: cairn.node.v1.AssignRequest
-	(*ExplainRequest)(nil),                // 13: cairn.node.v1.ExplainRequest
-	(*ExplainResponse)(nil),               // 14: cairn.node.v1.ExplainResponse
-	(*ReportDivergenceRequest)(nil),       // 15: cairn.node.v1.ReportDivergenceRequest
-	(*ReportDivergenceResponse)(nil),      // 16: cairn.node.v1.ReportDivergenceResponse
-	(*Divergence)(nil),                    // 17: cairn.node.v1.Divergence
-	(*Divergences)(nil),                   // 18: cairn.node.v1.Divergences
-	(*ReportObstaclesRequest)(nil),        // 19: cairn.node.v1.ReportObstaclesRequest
-	(*ReportObstaclesResponse)(nil),       // 20: cairn.node.v1.ReportObstaclesResponse
-	(*BackUpRequest)(nil),                 // 21: cairn.node.v1.BackUpRequest
-	(*BackUpResponse)(nil),                // 22: cairn.node.v1.BackUpResponse
-	(*ListBackupsRequest)(nil),            // 23: cairn.node.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),           // 24: cairn.node.v1.ListBackupsResponse
-	(*RebuildRequest)(nil),                // 25: cairn.node.v1.RebuildRequest
-	(*RebuildResponse)(nil),               // 26: cairn.node.v1.RebuildResponse
-	(*ListKeptRequest)(nil),               // 27: cairn.node.v1.ListKeptRequest
-	(*ListKeptResponse)(nil),              // 28: cairn.node.v1.ListKeptResponse
-	(*DeleteKeptRequest)(nil),             // 29: cairn.node.v1.DeleteKeptRequest
-	(*DeleteKeptResponse)(nil),            // 30: cairn.node.v1.DeleteKeptResponse
-	(*StartReshardRequest)(nil),           // 31: cairn.node.v1.StartReshardRequest
-	(*StartReshardResponse)(nil),          // 32: cairn.node.v1.StartReshardResponse
-	(*PollReshardRequest)(nil),            // 33: cairn.node.v1.PollReshardRequest
-	(*PollReshardResponse)(nil),           // 34: cairn.node.v1.PollReshardResponse
-	(*PrepareCutRequest)(nil),             // 35: cairn.node.v1.PrepareCutRequest
-	(*PrepareCutResponse)(nil),            // 36: cairn.node.v1.PrepareCutResponse
-	(*LeaveSetRequest)(nil),               // 37: cairn.node.v1.LeaveSetRequest
-	(*LeaveSetResponse)(nil),              // 38: cairn.node.v1.LeaveSetResponse
-	(*ProbeCopiesRequest)(nil),            // 39: cairn.node.v1.ProbeCopiesRequest
-	(*ProbeCopiesResponse)(nil),           // 40: cairn.node.v1.ProbeCopiesResponse
-	(*OfferMergeRequest)(nil),             // 41: cairn.node.v1.OfferMergeRequest
-	(*OfferMergeResponse)(nil),            // 42: cairn.node.v1.OfferMergeResponse
-	(*RequireCapabilityRequest)(nil),      // 43: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),     // 44: cairn.node.v1.RequireCapabilityResponse
-	(*ReadPositionRequest)(nil),           // 45: cairn.node.v1.ReadPositionRequest
-	(*ReadPositionResponse)(nil),          // 46: cairn.node.v1.ReadPositionResponse
-	(*Obstacle)(nil),                      // 47: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                  // 48: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 49: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 50: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 51: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 52: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 53: cairn.meta.v1.RangeDescriptor
-	(*kvpb.Assignment)(nil),               // 54: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),            // 55: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 56: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 57: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 58: cairn.meta.v1.ShardBackup
-	(*clusterpb.Kept)(nil),                // 59: cairn.cluster.v1.Kept
-	(*clusterpb.Reshard)(nil),             // 60: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 61: cairn.meta.v1.ShardCut
-	(*metapb.ShardPosition)(nil),          // 62: cairn.meta.v1.ShardPosition
-	(*metapb.Replacement)(nil),            // 63: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 64: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 65: cairn.meta.v1.HeartbeatRequest
-	(*kvpb.ReportRequest)(nil),            // 66: cairn.range.v1.ReportRequest
-	(*kvpb.ReserveRequest)(nil),           // 67: cairn.range.v1.ReserveRequest
-	(*kvpb.QueryLeasesRequest)(nil),       // 68: cairn.range.v1.QueryLeasesRequest
-	(*kvpb.ChecksumRequest)(nil),          // 69: cairn.range.v1.ChecksumRequest
-	(*kvpb.ExportRequest)(nil),            // 70: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 71: cairn.meta.v1.HeartbeatResponse
-	(*kvpb.AssignResponse)(nil),           // 72: cairn.range.v1.AssignResponse
-	(*kvpb.ReportResponse)(nil),           // 73: cairn.range.v1.ReportResponse
-	(*kvpb.ReserveResponse)(nil),          // 74: cairn.range.v1.ReserveResponse
-	(*kvpb.QueryLeasesResponse)(nil),      // 75: cairn.range.v1.QueryLeasesResponse
-	(*kvpb.ChecksumResponse)(nil),         // 76: cairn.range.v1.ChecksumResponse
-	(*kvpb.ExportResponse)(nil),           // 77: cairn.archive.v1.ExportResponse
+	(*JudgeRequest)(nil),                  // 13: cairn.node.v1.JudgeRequest
+	(*JudgeResponse)(nil),                 // 14: cairn.node.v1.JudgeResponse
+	(*ExplainRequest)(nil),                // 15: cairn.node.v1.ExplainRequest
+	(*ExplainResponse)(nil),               // 16: cairn.node.v1.ExplainResponse
+	(*ReportDivergenceRequest)(nil),       // 17: cairn.node.v1.ReportDivergenceRequest
+	(*ReportDivergenceResponse)(nil),      // 18: cairn.node.v1.ReportDivergenceResponse
+	(*Divergence)(nil),                    // 19: cairn.node.v1.Divergence
+	(*Divergences)(nil),                   // 20: cairn.node.v1.Divergences
+	(*ReportObstaclesRequest)(nil),        // 21: cairn.node.v1.ReportObstaclesRequest
+	(*ReportObstaclesResponse)(nil),       // 22: cairn.node.v1.ReportObstaclesResponse
+	(*BackUpRequest)(nil),                 // 23: cairn.node.v1.BackUpRequest
+	(*BackUpResponse)(nil),                // 24: cairn.node.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),            // 25: cairn.node.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),           // 26: cairn.node.v1.ListBackupsResponse
+	(*RebuildRequest)(nil),                // 27: cairn.node.v1.RebuildRequest
+	(*RebuildResponse)(nil),               // 28: cairn.node.v1.RebuildResponse
+	(*ListKeptRequest)(nil),               // 29: cairn.node.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),              // 30: cairn.node.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),             // 31: cairn.node.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),            // 32: cairn.node.v1.DeleteKeptResponse
+	(*StartReshardRequest)(nil),           // 33: cairn.node.v1.StartReshardRequest
+	(*StartReshardResponse)(nil),          // 34: cairn.node.v1.StartReshardResponse
+	(*PollReshardRequest)(nil),            // 35: cairn.node.v1.PollReshardRequest
+	(*PollReshardResponse)(nil),           // 36: cairn.node.v1.PollReshardResponse
+	(*PrepareCutRequest)(nil),             // 37: cairn.node.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),            // 38: cairn.node.v1.PrepareCutResponse
+	(*LeaveSetRequest)(nil),               // 39: cairn.node.v1.LeaveSetRequest
+	(*LeaveSetResponse)(nil),              // 40: cairn.node.v1.LeaveSetResponse
+	(*ProbeCopiesRequest)(nil),            // 41: cairn.node.v1.ProbeCopiesRequest
+	(*ProbeCopiesResponse)(nil),           // 42: cairn.node.v1.ProbeCopiesResponse
+	(*OfferMergeRequest)(nil),             // 43: cairn.node.v1.OfferMergeRequest
+	(*OfferMergeResponse)(nil),            // 44: cairn.node.v1.OfferMergeResponse
+	(*RequireCapabilityRequest)(nil),      // 45: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),     // 46: cairn.node.v1.RequireCapabilityResponse
+	(*ReadPositionRequest)(nil),           // 47: cairn.node.v1.ReadPositionRequest
+	(*ReadPositionResponse)(nil),          // 48: cairn.node.v1.ReadPositionResponse
+	(*Obstacle)(nil),                      // 49: cairn.node.v1.Obstacle
+	(*FenceRequest)(nil),                  // 50: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 51: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 52: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 53: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 54: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 55: cairn.meta.v1.RangeDescriptor
+	(*kvpb.Assignment)(nil),               // 56: cairn.range.v1.Assignment
+	(*kvpb.Verdicts)(nil),                 // 57: cairn.range.v1.Verdicts
+	(*metapb.Explanation)(nil),            // 58: cairn.meta.v1.Explanation
+	(*clusterpb.BackUpShardRequest)(nil),  // 59: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 60: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 61: cairn.meta.v1.ShardBackup
+	(*clusterpb.Kept)(nil),                // 62: cairn.cluster.v1.Kept
+	(*clusterpb.Reshard)(nil),             // 63: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 64: cairn.meta.v1.ShardCut
+	(*metapb.ShardPosition)(nil),          // 65: cairn.meta.v1.ShardPosition
+	(*metapb.Replacement)(nil),            // 66: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 67: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 68: cairn.meta.v1.HeartbeatRequest
+	(*kvpb.ReportRequest)(nil),            // 69: cairn.range.v1.ReportRequest
+	(*kvpb.ReserveRequest)(nil),           // 70: cairn.range.v1.ReserveRequest
+	(*kvpb.QueryLeasesRequest)(nil),       // 71: cairn.range.v1.QueryLeasesRequest
+	(*kvpb.ChecksumRequest)(nil),          // 72: cairn.range.v1.ChecksumRequest
+	(*kvpb.ExportRequest)(nil),            // 73: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 74: cairn.meta.v1.HeartbeatResponse
+	(*kvpb.AssignResponse)(nil),           // 75: cairn.range.v1.AssignResponse
+	(*kvpb.ReportResponse)(nil),           // 76: cairn.range.v1.ReportResponse
+	(*kvpb.ReserveResponse)(nil),          // 77: cairn.range.v1.ReserveResponse
+	(*kvpb.QueryLeasesResponse)(nil),      // 78: cairn.range.v1.QueryLeasesResponse
+	(*kvpb.ChecksumResponse)(nil),         // 79: cairn.range.v1.ChecksumResponse
+	(*kvpb.ExportResponse)(nil),           // 80: cairn.archive.v1.ExportResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
-	52, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	53, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	53, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	54, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	53, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	55, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	17, // 6: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
-	53, // 7: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
-	17, // 8: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
-	47, // 9: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	56, // 10: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	57, // 11: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	58, // 12: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	59, // 13: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
-	59, // 14: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
-	53, // 15: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	60, // 16: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	60, // 17: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	61, // 18: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	53, // 19: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 20: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	62, // 21: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	62, // 22: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	63, // 23: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	64, // 24: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 25: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	65, // 26: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 27: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 28: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 29: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 30: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 31: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 32: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	66, // 33: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	67, // 34: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	13, // 35: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	68, // 36: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	69, // 37: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	70, // 38: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	15, // 39: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	48, // 40: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	19, // 41: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	21, // 42: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	23, // 43: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	25, // 44: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
-	27, // 45: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
-	29, // 46: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
-	37, // 47: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	41, // 48: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	31, // 49: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	33, // 50: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	35, // 51: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	43, // 52: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	45, // 53: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	39, // 54: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
-	50, // 55: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 56: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	71, // 57: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 58: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 59: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 60: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 61: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 62: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	72, // 63: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	73, // 64: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	74, // 65: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	14, // 66: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	75, // 67: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	76, // 68: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	77, // 69: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	16, // 70: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	49, // 71: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	20, // 72: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	22, // 73: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	24, // 74: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	26, // 75: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
-	28, // 76: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
-	30, // 77: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
-	38, // 78: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	42, // 79: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	32, // 80: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	34, // 81: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	36, // 82: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	44, // 83: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	46, // 84: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	40, // 85: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
-	51, // 86: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	56, // [56:87] is the sub-list for method output_type
-	25, // [25:56] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	54, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	55, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	55, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	56, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	57, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
+	55, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	58, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	19, // 7: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
+	55, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	19, // 9: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
+	49, // 10: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
+	59, // 11: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	60, // 12: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	61, // 13: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	62, // 14: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	62, // 15: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
+	55, // 16: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	63, // 17: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	63, // 18: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	64, // 19: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	55, // 20: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	65, // 21: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	65, // 22: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	65, // 23: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	66, // 24: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	67, // 25: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 26: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	68, // 27: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 28: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 29: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 30: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 31: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 32: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 33: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	69, // 34: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	70, // 35: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	15, // 36: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	13, // 37: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
+	71, // 38: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	72, // 39: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	73, // 40: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	17, // 41: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
+	50, // 42: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	21, // 43: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
+	23, // 44: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	25, // 45: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	27, // 46: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
+	29, // 47: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
+	31, // 48: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
+	39, // 49: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	43, // 50: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	33, // 51: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	35, // 52: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	37, // 53: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	45, // 54: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	47, // 55: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	41, // 56: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	52, // 57: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 58: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	74, // 59: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 60: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 61: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 62: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 63: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 64: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	75, // 65: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	76, // 66: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	77, // 67: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	16, // 68: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	14, // 69: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
+	78, // 70: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	79, // 71: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	80, // 72: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	18, // 73: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	51, // 74: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	22, // 75: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
+	24, // 76: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	26, // 77: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	28, // 78: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
+	30, // 79: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
+	32, // 80: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
+	40, // 81: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	44, // 82: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	34, // 83: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	36, // 84: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	38, // 85: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	46, // 86: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	48, // 87: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	42, // 88: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	53, // 89: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	58, // [58:90] is the sub-list for method output_type
+	26, // [26:58] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_internal_nodepb_node_proto_init() }
@@ -3060,7 +3159,7 @@ func file_internal_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_nodepb_node_proto_rawDesc), len(file_internal_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   52,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -521,6 +521,7 @@ var Ranges_ServiceDesc = grpc.ServiceDesc{
 const (
 	Scheduler_Reserve_FullMethodName = "/cairn.node.v1.Scheduler/Reserve"
 	Scheduler_Explain_FullMethodName = "/cairn.node.v1.Scheduler/Explain"
+	Scheduler_Judge_FullMethodName   = "/cairn.node.v1.Scheduler/Judge"
 )
 
 // SchedulerClient is the client API for Scheduler service.
@@ -533,6 +534,8 @@ type SchedulerClient interface {
 	Reserve(ctx context.Context, in *kvpb.ReserveRequest, opts ...grpc.CallOption) (*kvpb.ReserveResponse, error)
 	// Explain returns what the leader of an index range would decide for a range in it, and why.
 	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
+	// Judge returns the totals of the verdicts on the ranges that an index range lists.
+	Judge(ctx context.Context, in *JudgeRequest, opts ...grpc.CallOption) (*JudgeResponse, error)
 }
 
 type schedulerClient struct {
@@ -563,6 +566,16 @@ func (c *schedulerClient) Explain(ctx context.Context, in *ExplainRequest, opts 
 	return out, nil
 }
 
+func (c *schedulerClient) Judge(ctx context.Context, in *JudgeRequest, opts ...grpc.CallOption) (*JudgeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(JudgeResponse)
+	err := c.cc.Invoke(ctx, Scheduler_Judge_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // SchedulerServer is the server API for Scheduler service.
 // All implementations must embed UnimplementedSchedulerServer
 // for forward compatibility.
@@ -573,6 +586,8 @@ type SchedulerServer interface {
 	Reserve(context.Context, *kvpb.ReserveRequest) (*kvpb.ReserveResponse, error)
 	// Explain returns what the leader of an index range would decide for a range in it, and why.
 	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
+	// Judge returns the totals of the verdicts on the ranges that an index range lists.
+	Judge(context.Context, *JudgeRequest) (*JudgeResponse, error)
 	mustEmbedUnimplementedSchedulerServer()
 }
 
@@ -588,6 +603,9 @@ func (UnimplementedSchedulerServer) Reserve(context.Context, *kvpb.ReserveReques
 }
 func (UnimplementedSchedulerServer) Explain(context.Context, *ExplainRequest) (*ExplainResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Explain not implemented")
+}
+func (UnimplementedSchedulerServer) Judge(context.Context, *JudgeRequest) (*JudgeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Judge not implemented")
 }
 func (UnimplementedSchedulerServer) mustEmbedUnimplementedSchedulerServer() {}
 func (UnimplementedSchedulerServer) testEmbeddedByValue()                   {}
@@ -646,6 +664,24 @@ func _Scheduler_Explain_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Scheduler_Judge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(JudgeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(SchedulerServer).Judge(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Scheduler_Judge_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(SchedulerServer).Judge(ctx, req.(*JudgeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Scheduler_ServiceDesc is the grpc.ServiceDesc for Scheduler service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -660,6 +696,10 @@ var Scheduler_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Explain",
 			Handler:    _Scheduler_Explain_Handler,
+		},
+		{
+			MethodName: "Judge",
+			Handler:    _Scheduler_Judge_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},
