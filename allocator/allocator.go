@@ -67,6 +67,9 @@ type Node struct {
 	Weight, LeadWeight float64
 	// DiskBytes is the size of the disk, DiskUsed the part in use. 0 if unknown.
 	DiskBytes, DiskUsed int64
+	// Faults has the faults of the node's storages, by shard group. Each applies to all of that group's copies on the
+	// node. The Snapshot does not copy the map, so the caller must not change it.
+	Faults map[string]Fault `json:",omitzero"`
 }
 
 // Role is the role of a replica.
@@ -130,9 +133,8 @@ type Range struct {
 	Refused map[base.NodeID]string
 	// Behind lists the nodes whose replica is down or has not caught up, as reported by the leader.
 	Behind []base.NodeID
-	// Unfit lists the nodes whose copy of a shard could not become its leader now. Such copies still count for quorums
-	// under the present leader. Balancing does not move a shard that has an unfit copy.
-	Unfit []base.NodeID
+	// Faults has the faults of single copies of a shard, by node. Those of whole storages are in Node.Faults.
+	Faults map[base.NodeID]Fault `json:",omitzero"`
 	// BackingUp reports that the leader is taking a backup, which a hand-over would end. Balancing and the preferences
 	// for leaders wait for the backup. Repairs, drains and requested moves do not.
 	BackingUp bool `json:",omitzero"`
@@ -179,6 +181,8 @@ type Placement struct {
 	// Leaders lists the preferred places of the leader, best first. If it is empty, the planner prefers a voter with
 	// short round trips to a majority.
 	Leaders []Constraint
+	// Group is the name of the shard group, and is empty for Cairn's own ranges and the keyspaces of users.
+	Group string `json:",omitzero"`
 	// Dataless is set if the replicas have no data to copy.
 	Dataless bool
 	// FailedAfter is how long a node is suspect before its replicas of this keyspace are replaced.

@@ -129,8 +129,8 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 
 // remainingUnfitVoters returns how many of the remaining up-to-date voters could not become the shard's leader.
 func (a *impact) remainingUnfitVoters(v *view) (n int) {
-	for _, m := range v.extra.unfit {
-		if v.caughtUp.has(m) && !a.nodes[m] {
+	for _, m := range v.caughtUp.slice() {
+		if a.snap.hasFault(v, m, Degraded) && !a.nodes[m] {
 			n++
 		}
 	}

@@ -79,7 +79,7 @@ func (s *Snapshot) newRow() row {
 
 func (s *Snapshot) putExtra(at row, r *Range) {
 	e := &s.entries[at]
-	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 && len(r.Refused) == 0 && len(r.Unfit) == 0 &&
+	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 && len(r.Refused) == 0 && len(r.Faults) == 0 &&
 		!r.BackingUp && !r.Unmeasured {
 		if e.flags&hasExtra != 0 {
 			delete(s.extra, at)
@@ -92,9 +92,7 @@ func (s *Snapshot) putExtra(at row, r *Range) {
 	for _, id := range r.Wanted {
 		x.requested = append(x.requested, s.slotOf(id))
 	}
-	for _, id := range r.Unfit {
-		x.unfit = append(x.unfit, s.slotOf(id))
-	}
+	x.faults = maps.Clone(r.Faults)
 	slices.Sort(x.requested)
 	x.requested = slices.Compact(x.requested)
 	if r.WantedLeader != 0 {
@@ -207,9 +205,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		if x.hasRequestedVoters {
 			r.Wanted = s.ids(x.requested)
 		}
-		if len(x.unfit) > 0 {
-			r.Unfit = s.ids(x.unfit)
-		}
+		r.Faults = maps.Clone(x.faults)
 	}
 	return r, true
 }

@@ -148,7 +148,7 @@ type extra struct {
 	busy               string
 	refused            map[base.NodeID]string
 	requested          []slot
-	unfit              []slot
+	faults             map[base.NodeID]Fault
 	unmeasured         bool
 	backingUp          bool
 	hasRequestedVoters bool // an operation has chosen the voters
@@ -283,7 +283,7 @@ func (n *Node) differs(updated *Node) bool {
 // ranksDiffer reports whether the change may make the node a better or a worse place for leaders.
 func (n *Node) ranksDiffer(updated *Node) bool {
 	return n.Unsteady != updated.Unsteady || n.DistancesChanging != updated.DistancesChanging ||
-		!maps.Equal(n.Distances, updated.Distances)
+		!maps.Equal(n.Distances, updated.Distances) || faultsDiffer(n.Faults, updated.Faults)
 }
 
 // class returns the class of nodes with this locality and these attributes. If the class is new, it is added to the

@@ -110,6 +110,9 @@ type Usage struct {
 	// CopyTime estimates how long it takes to build another copy. To balance the cluster, Cairn prefers to
 	// move shards that are quick to copy. It also allows more time for moving a shard that is slow to copy.
 	CopyTime time.Duration
+	// Needs is the space, in bytes, that another copy of the shard would take from each pool (see Vitals.Pools). Cairn
+	// reads it from the leader. If it is nil, a copy needs Status.Bytes for UseData.
+	Needs map[Use]int64
 }
 
 // Divergence is the part of a Status that describes what a copy has held, and a later leader may lack. That happens in

@@ -182,6 +182,9 @@ type Status struct {
 	// Fence, Follow or Lead clears it. Cairn ends the epoch of a failed leader, and calls Follow again on a failed
 	// follower.
 	Failure string
+	// Conditions describe what is wrong with this copy, and what an operator should know about it. Call Copy.Notify
+	// whenever the kind or the effect of one changes: Cairn reads the status of an idle copy only rarely.
+	Conditions Conditions
 	// Guarantees are those that the copy keeps now, or would keep as the leader. cairn shard show prints them.
 	Guarantees Guarantees
 

@@ -1520,6 +1520,8 @@ type CopyStatus struct {
 	Loss              string                  `protobuf:"bytes,27,opt,name=loss,proto3" json:"loss,omitempty"`
 	Reconciled        uint64                  `protobuf:"varint,28,opt,name=reconciled,proto3" json:"reconciled,omitempty"`
 	FollowersOutdated bool                    `protobuf:"varint,29,opt,name=followers_outdated,json=followersOutdated,proto3" json:"followers_outdated,omitempty"`
+	Conditions        []*metapb.Condition     `protobuf:"bytes,30,rep,name=conditions,proto3" json:"conditions,omitempty"`
+	Needs             map[string]int64        `protobuf:"bytes,31,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // bytes by use
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1736,6 +1738,20 @@ func (x *CopyStatus) GetFollowersOutdated() bool {
 	return false
 }
 
+func (x *CopyStatus) GetConditions() []*metapb.Condition {
+	if x != nil {
+		return x.Conditions
+	}
+	return nil
+}
+
+func (x *CopyStatus) GetNeeds() map[string]int64 {
+	if x != nil {
+		return x.Needs
+	}
+	return nil
+}
+
 type Follower struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Replica        uint64                 `protobuf:"varint,1,opt,name=replica,proto3" json:"replica,omitempty"`
@@ -1812,6 +1828,174 @@ func (x *Follower) GetStalled() bool {
 	return false
 }
 
+type VitalsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VitalsRequest) Reset() {
+	*x = VitalsRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VitalsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VitalsRequest) ProtoMessage() {}
+
+func (x *VitalsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VitalsRequest.ProtoReflect.Descriptor instead.
+func (*VitalsRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{26}
+}
+
+type VitalsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Vitals        *metapb.StorageVitals  `protobuf:"bytes,1,opt,name=vitals,proto3" json:"vitals,omitempty"` // the node fills in group and measured
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VitalsResponse) Reset() {
+	*x = VitalsResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VitalsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VitalsResponse) ProtoMessage() {}
+
+func (x *VitalsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VitalsResponse.ProtoReflect.Descriptor instead.
+func (*VitalsResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *VitalsResponse) GetVitals() *metapb.StorageVitals {
+	if x != nil {
+		return x.Vitals
+	}
+	return nil
+}
+
+type CheckRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckRequest) Reset() {
+	*x = CheckRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckRequest) ProtoMessage() {}
+
+func (x *CheckRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckRequest.ProtoReflect.Descriptor instead.
+func (*CheckRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *CheckRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+type CheckResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Conditions    []*metapb.Condition    `protobuf:"bytes,1,rep,name=conditions,proto3" json:"conditions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckResponse) Reset() {
+	*x = CheckResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckResponse) ProtoMessage() {}
+
+func (x *CheckResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckResponse.ProtoReflect.Descriptor instead.
+func (*CheckResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *CheckResponse) GetConditions() []*metapb.Condition {
+	if x != nil {
+		return x.Conditions
+	}
+	return nil
+}
+
 type WatchRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1820,7 +2004,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1832,7 +2016,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1845,7 +2029,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{26}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
 }
 
 type WatchResponse struct {
@@ -1857,7 +2041,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1869,7 +2053,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +2066,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *WatchResponse) GetShards() []uint32 {
@@ -1900,7 +2084,7 @@ type LatencyRequest struct {
 
 func (x *LatencyRequest) Reset() {
 	*x = LatencyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1912,7 +2096,7 @@ func (x *LatencyRequest) String() string {
 func (*LatencyRequest) ProtoMessage() {}
 
 func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1925,7 +2109,7 @@ func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyRequest.ProtoReflect.Descriptor instead.
 func (*LatencyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
 }
 
 type LatencyResponse struct {
@@ -1937,7 +2121,7 @@ type LatencyResponse struct {
 
 func (x *LatencyResponse) Reset() {
 	*x = LatencyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1949,7 +2133,7 @@ func (x *LatencyResponse) String() string {
 func (*LatencyResponse) ProtoMessage() {}
 
 func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1962,7 +2146,7 @@ func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyResponse.ProtoReflect.Descriptor instead.
 func (*LatencyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LatencyResponse) GetMicros() int64 {
@@ -1981,7 +2165,7 @@ type LimitCopyingRequest struct {
 
 func (x *LimitCopyingRequest) Reset() {
 	*x = LimitCopyingRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2177,7 @@ func (x *LimitCopyingRequest) String() string {
 func (*LimitCopyingRequest) ProtoMessage() {}
 
 func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2190,7 @@ func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingRequest.ProtoReflect.Descriptor instead.
 func (*LimitCopyingRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *LimitCopyingRequest) GetBytesPerSecond() int64 {
@@ -2024,7 +2208,7 @@ type LimitCopyingResponse struct {
 
 func (x *LimitCopyingResponse) Reset() {
 	*x = LimitCopyingResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2036,7 +2220,7 @@ func (x *LimitCopyingResponse) String() string {
 func (*LimitCopyingResponse) ProtoMessage() {}
 
 func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2049,7 +2233,7 @@ func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingResponse.ProtoReflect.Descriptor instead.
 func (*LimitCopyingResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
 }
 
 type PrepareYieldRequest struct {
@@ -2063,7 +2247,7 @@ type PrepareYieldRequest struct {
 
 func (x *PrepareYieldRequest) Reset() {
 	*x = PrepareYieldRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2075,7 +2259,7 @@ func (x *PrepareYieldRequest) String() string {
 func (*PrepareYieldRequest) ProtoMessage() {}
 
 func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2088,7 +2272,7 @@ func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareYieldRequest.ProtoReflect.Descriptor instead.
 func (*PrepareYieldRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PrepareYieldRequest) GetShard() uint32 {
@@ -2120,7 +2304,7 @@ type PrepareYieldResponse struct {
 
 func (x *PrepareYieldResponse) Reset() {
 	*x = PrepareYieldResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2132,7 +2316,7 @@ func (x *PrepareYieldResponse) String() string {
 func (*PrepareYieldResponse) ProtoMessage() {}
 
 func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2145,7 +2329,7 @@ func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareYieldResponse.ProtoReflect.Descriptor instead.
 func (*PrepareYieldResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
 }
 
 type SetPausedRequest struct {
@@ -2158,7 +2342,7 @@ type SetPausedRequest struct {
 
 func (x *SetPausedRequest) Reset() {
 	*x = SetPausedRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2170,7 +2354,7 @@ func (x *SetPausedRequest) String() string {
 func (*SetPausedRequest) ProtoMessage() {}
 
 func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2183,7 +2367,7 @@ func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPausedRequest.ProtoReflect.Descriptor instead.
 func (*SetPausedRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SetPausedRequest) GetShard() uint32 {
@@ -2208,7 +2392,7 @@ type SetPausedResponse struct {
 
 func (x *SetPausedResponse) Reset() {
 	*x = SetPausedResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2220,7 +2404,7 @@ func (x *SetPausedResponse) String() string {
 func (*SetPausedResponse) ProtoMessage() {}
 
 func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2233,7 +2417,7 @@ func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPausedResponse.ProtoReflect.Descriptor instead.
 func (*SetPausedResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
 }
 
 type BackUpRequest struct {
@@ -2247,7 +2431,7 @@ type BackUpRequest struct {
 
 func (x *BackUpRequest) Reset() {
 	*x = BackUpRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2259,7 +2443,7 @@ func (x *BackUpRequest) String() string {
 func (*BackUpRequest) ProtoMessage() {}
 
 func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2272,7 +2456,7 @@ func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpRequest.ProtoReflect.Descriptor instead.
 func (*BackUpRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *BackUpRequest) GetShard() uint32 {
@@ -2304,7 +2488,7 @@ type BackUpResponse struct {
 
 func (x *BackUpResponse) Reset() {
 	*x = BackUpResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2316,7 +2500,7 @@ func (x *BackUpResponse) String() string {
 func (*BackUpResponse) ProtoMessage() {}
 
 func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2329,7 +2513,7 @@ func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpResponse.ProtoReflect.Descriptor instead.
 func (*BackUpResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
 }
 
 type ListBackupsRequest struct {
@@ -2341,7 +2525,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2353,7 +2537,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2366,7 +2550,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListBackupsRequest) GetShard() uint32 {
@@ -2385,7 +2569,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2397,7 +2581,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2410,7 +2594,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -2439,7 +2623,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2451,7 +2635,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2464,7 +2648,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ReplaceRequest) GetId() uint64 {
@@ -2553,7 +2737,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2565,7 +2749,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2578,7 +2762,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2598,7 +2782,7 @@ type DiscardRequest struct {
 
 func (x *DiscardRequest) Reset() {
 	*x = DiscardRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2610,7 +2794,7 @@ func (x *DiscardRequest) String() string {
 func (*DiscardRequest) ProtoMessage() {}
 
 func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2623,7 +2807,7 @@ func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardRequest.ProtoReflect.Descriptor instead.
 func (*DiscardRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DiscardRequest) GetShard() uint32 {
@@ -2648,7 +2832,7 @@ type DiscardResponse struct {
 
 func (x *DiscardResponse) Reset() {
 	*x = DiscardResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2660,7 +2844,7 @@ func (x *DiscardResponse) String() string {
 func (*DiscardResponse) ProtoMessage() {}
 
 func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2673,7 +2857,7 @@ func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardResponse.ProtoReflect.Descriptor instead.
 func (*DiscardResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
 }
 
 type SwitchRequest struct {
@@ -2688,7 +2872,7 @@ type SwitchRequest struct {
 
 func (x *SwitchRequest) Reset() {
 	*x = SwitchRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2700,7 +2884,7 @@ func (x *SwitchRequest) String() string {
 func (*SwitchRequest) ProtoMessage() {}
 
 func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2713,7 +2897,7 @@ func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchRequest.ProtoReflect.Descriptor instead.
 func (*SwitchRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SwitchRequest) GetShard() uint32 {
@@ -2752,7 +2936,7 @@ type SwitchResponse struct {
 
 func (x *SwitchResponse) Reset() {
 	*x = SwitchResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2764,7 +2948,7 @@ func (x *SwitchResponse) String() string {
 func (*SwitchResponse) ProtoMessage() {}
 
 func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2777,7 +2961,7 @@ func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchResponse.ProtoReflect.Descriptor instead.
 func (*SwitchResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
 }
 
 type SplitKeyRequest struct {
@@ -2790,7 +2974,7 @@ type SplitKeyRequest struct {
 
 func (x *SplitKeyRequest) Reset() {
 	*x = SplitKeyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2802,7 +2986,7 @@ func (x *SplitKeyRequest) String() string {
 func (*SplitKeyRequest) ProtoMessage() {}
 
 func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2815,7 +2999,7 @@ func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitKeyRequest.ProtoReflect.Descriptor instead.
 func (*SplitKeyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SplitKeyRequest) GetShard() uint32 {
@@ -2841,7 +3025,7 @@ type SplitKeyResponse struct {
 
 func (x *SplitKeyResponse) Reset() {
 	*x = SplitKeyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2853,7 +3037,7 @@ func (x *SplitKeyResponse) String() string {
 func (*SplitKeyResponse) ProtoMessage() {}
 
 func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2866,7 +3050,7 @@ func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitKeyResponse.ProtoReflect.Descriptor instead.
 func (*SplitKeyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SplitKeyResponse) GetKey() []byte {
@@ -2885,7 +3069,7 @@ type PrepareCutRequest struct {
 
 func (x *PrepareCutRequest) Reset() {
 	*x = PrepareCutRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2897,7 +3081,7 @@ func (x *PrepareCutRequest) String() string {
 func (*PrepareCutRequest) ProtoMessage() {}
 
 func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2910,7 +3094,7 @@ func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
 func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PrepareCutRequest) GetCut() *metapb.ShardCut {
@@ -2928,7 +3112,7 @@ type PrepareCutResponse struct {
 
 func (x *PrepareCutResponse) Reset() {
 	*x = PrepareCutResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2940,7 +3124,7 @@ func (x *PrepareCutResponse) String() string {
 func (*PrepareCutResponse) ProtoMessage() {}
 
 func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2953,7 +3137,7 @@ func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
 func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
 }
 
 type CutRequest struct {
@@ -2965,7 +3149,7 @@ type CutRequest struct {
 
 func (x *CutRequest) Reset() {
 	*x = CutRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2977,7 +3161,7 @@ func (x *CutRequest) String() string {
 func (*CutRequest) ProtoMessage() {}
 
 func (x *CutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2990,7 +3174,7 @@ func (x *CutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutRequest.ProtoReflect.Descriptor instead.
 func (*CutRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *CutRequest) GetCut() *metapb.ShardCut {
@@ -3008,7 +3192,7 @@ type CutResponse struct {
 
 func (x *CutResponse) Reset() {
 	*x = CutResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[51]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3020,7 +3204,7 @@ func (x *CutResponse) String() string {
 func (*CutResponse) ProtoMessage() {}
 
 func (x *CutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[51]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3033,7 +3217,7 @@ func (x *CutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutResponse.ProtoReflect.Descriptor instead.
 func (*CutResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
 }
 
 type AdvanceStampsRequest struct {
@@ -3044,7 +3228,7 @@ type AdvanceStampsRequest struct {
 
 func (x *AdvanceStampsRequest) Reset() {
 	*x = AdvanceStampsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[52]
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3056,7 +3240,7 @@ func (x *AdvanceStampsRequest) String() string {
 func (*AdvanceStampsRequest) ProtoMessage() {}
 
 func (x *AdvanceStampsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[52]
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3069,7 +3253,7 @@ func (x *AdvanceStampsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStampsRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceStampsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
 }
 
 type AdvanceStampsResponse struct {
@@ -3081,7 +3265,7 @@ type AdvanceStampsResponse struct {
 
 func (x *AdvanceStampsResponse) Reset() {
 	*x = AdvanceStampsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3093,7 +3277,7 @@ func (x *AdvanceStampsResponse) String() string {
 func (*AdvanceStampsResponse) ProtoMessage() {}
 
 func (x *AdvanceStampsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3106,7 +3290,7 @@ func (x *AdvanceStampsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStampsResponse.ProtoReflect.Descriptor instead.
 func (*AdvanceStampsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *AdvanceStampsResponse) GetStamps() map[uint32]uint64 {
@@ -3126,7 +3310,7 @@ type SetAsideRequest struct {
 
 func (x *SetAsideRequest) Reset() {
 	*x = SetAsideRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3138,7 +3322,7 @@ func (x *SetAsideRequest) String() string {
 func (*SetAsideRequest) ProtoMessage() {}
 
 func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3151,7 +3335,7 @@ func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideRequest.ProtoReflect.Descriptor instead.
 func (*SetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SetAsideRequest) GetShard() uint32 {
@@ -3176,7 +3360,7 @@ type SetAsideResponse struct {
 
 func (x *SetAsideResponse) Reset() {
 	*x = SetAsideResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3188,7 +3372,7 @@ func (x *SetAsideResponse) String() string {
 func (*SetAsideResponse) ProtoMessage() {}
 
 func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3201,7 +3385,7 @@ func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideResponse.ProtoReflect.Descriptor instead.
 func (*SetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
 }
 
 type ListKeptRequest struct {
@@ -3212,7 +3396,7 @@ type ListKeptRequest struct {
 
 func (x *ListKeptRequest) Reset() {
 	*x = ListKeptRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3224,7 +3408,7 @@ func (x *ListKeptRequest) String() string {
 func (*ListKeptRequest) ProtoMessage() {}
 
 func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3237,7 +3421,7 @@ func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
 func (*ListKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
 }
 
 type ListKeptResponse struct {
@@ -3249,7 +3433,7 @@ type ListKeptResponse struct {
 
 func (x *ListKeptResponse) Reset() {
 	*x = ListKeptResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3261,7 +3445,7 @@ func (x *ListKeptResponse) String() string {
 func (*ListKeptResponse) ProtoMessage() {}
 
 func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3274,7 +3458,7 @@ func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
 func (*ListKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListKeptResponse) GetKept() []*metapb.KeptData {
@@ -3293,7 +3477,7 @@ type DeleteKeptRequest struct {
 
 func (x *DeleteKeptRequest) Reset() {
 	*x = DeleteKeptRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3305,7 +3489,7 @@ func (x *DeleteKeptRequest) String() string {
 func (*DeleteKeptRequest) ProtoMessage() {}
 
 func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3318,7 +3502,7 @@ func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
 func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *DeleteKeptRequest) GetName() string {
@@ -3336,7 +3520,7 @@ type DeleteKeptResponse struct {
 
 func (x *DeleteKeptResponse) Reset() {
 	*x = DeleteKeptResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3348,7 +3532,7 @@ func (x *DeleteKeptResponse) String() string {
 func (*DeleteKeptResponse) ProtoMessage() {}
 
 func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3361,7 +3545,7 @@ func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
 func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
 }
 
 type SalvageRequest struct {
@@ -3374,7 +3558,7 @@ type SalvageRequest struct {
 
 func (x *SalvageRequest) Reset() {
 	*x = SalvageRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3386,7 +3570,7 @@ func (x *SalvageRequest) String() string {
 func (*SalvageRequest) ProtoMessage() {}
 
 func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3399,7 +3583,7 @@ func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SalvageRequest.ProtoReflect.Descriptor instead.
 func (*SalvageRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *SalvageRequest) GetTo() *metapb.ShardPart {
@@ -3427,7 +3611,7 @@ type KeptSpan struct {
 
 func (x *KeptSpan) Reset() {
 	*x = KeptSpan{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3623,7 @@ func (x *KeptSpan) String() string {
 func (*KeptSpan) ProtoMessage() {}
 
 func (x *KeptSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3636,7 @@ func (x *KeptSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptSpan.ProtoReflect.Descriptor instead.
 func (*KeptSpan) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *KeptSpan) GetName() string {
@@ -3484,7 +3668,7 @@ type SalvageResponse struct {
 
 func (x *SalvageResponse) Reset() {
 	*x = SalvageResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[62]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3496,7 +3680,7 @@ func (x *SalvageResponse) String() string {
 func (*SalvageResponse) ProtoMessage() {}
 
 func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[62]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3509,7 +3693,7 @@ func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SalvageResponse.ProtoReflect.Descriptor instead.
 func (*SalvageResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
 }
 
 type Config struct {
@@ -3523,7 +3707,7 @@ type Config struct {
 
 func (x *Config) Reset() {
 	*x = Config{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[63]
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3535,7 +3719,7 @@ func (x *Config) String() string {
 func (*Config) ProtoMessage() {}
 
 func (x *Config) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[63]
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3548,7 +3732,7 @@ func (x *Config) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Config.ProtoReflect.Descriptor instead.
 func (*Config) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Config) GetVersion() uint64 {
@@ -3581,7 +3765,7 @@ type ConfigureRequest struct {
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[64]
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3593,7 +3777,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[64]
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3606,7 +3790,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ConfigureRequest) GetConfig() *Config {
@@ -3624,7 +3808,7 @@ type ConfigureResponse struct {
 
 func (x *ConfigureResponse) Reset() {
 	*x = ConfigureResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[65]
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3636,7 +3820,7 @@ func (x *ConfigureResponse) String() string {
 func (*ConfigureResponse) ProtoMessage() {}
 
 func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[65]
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3649,7 +3833,7 @@ func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureResponse.ProtoReflect.Descriptor instead.
 func (*ConfigureResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
 }
 
 type VerifyRequest struct {
@@ -3661,7 +3845,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[66]
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3673,7 +3857,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[66]
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3686,7 +3870,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *VerifyRequest) GetConfig() *Config {
@@ -3712,7 +3896,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3724,7 +3908,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3737,7 +3921,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *VerifyResponse) GetDifferences() map[string]string {
@@ -3808,7 +3992,7 @@ type SetCredentialsRequest struct {
 
 func (x *SetCredentialsRequest) Reset() {
 	*x = SetCredentialsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3820,7 +4004,7 @@ func (x *SetCredentialsRequest) String() string {
 func (*SetCredentialsRequest) ProtoMessage() {}
 
 func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3833,7 +4017,7 @@ func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetCredentialsRequest.ProtoReflect.Descriptor instead.
 func (*SetCredentialsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *SetCredentialsRequest) GetChain() []byte {
@@ -3872,7 +4056,7 @@ type SetCredentialsResponse struct {
 
 func (x *SetCredentialsResponse) Reset() {
 	*x = SetCredentialsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3884,7 +4068,7 @@ func (x *SetCredentialsResponse) String() string {
 func (*SetCredentialsResponse) ProtoMessage() {}
 
 func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3897,7 +4081,7 @@ func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetCredentialsResponse.ProtoReflect.Descriptor instead.
 func (*SetCredentialsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
 }
 
 type Objects struct {
@@ -3912,7 +4096,7 @@ type Objects struct {
 
 func (x *Objects) Reset() {
 	*x = Objects{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3924,7 +4108,7 @@ func (x *Objects) String() string {
 func (*Objects) ProtoMessage() {}
 
 func (x *Objects) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3937,7 +4121,7 @@ func (x *Objects) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Objects.ProtoReflect.Descriptor instead.
 func (*Objects) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *Objects) GetSpec() []byte {
@@ -3980,7 +4164,7 @@ type ReviewRequest struct {
 
 func (x *ReviewRequest) Reset() {
 	*x = ReviewRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3992,7 +4176,7 @@ func (x *ReviewRequest) String() string {
 func (*ReviewRequest) ProtoMessage() {}
 
 func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4005,7 +4189,7 @@ func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewRequest.ProtoReflect.Descriptor instead.
 func (*ReviewRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ReviewRequest) GetSettings() []byte {
@@ -4045,7 +4229,7 @@ type ReviewResponse struct {
 
 func (x *ReviewResponse) Reset() {
 	*x = ReviewResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	mi := &file_api_agentpb_agent_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4057,7 +4241,7 @@ func (x *ReviewResponse) String() string {
 func (*ReviewResponse) ProtoMessage() {}
 
 func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	mi := &file_api_agentpb_agent_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4070,7 +4254,7 @@ func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewResponse.ProtoReflect.Descriptor instead.
 func (*ReviewResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ReviewResponse) GetReview() *metapb.Review {
@@ -4090,7 +4274,7 @@ type DeclareRequest struct {
 
 func (x *DeclareRequest) Reset() {
 	*x = DeclareRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	mi := &file_api_agentpb_agent_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4102,7 +4286,7 @@ func (x *DeclareRequest) String() string {
 func (*DeclareRequest) ProtoMessage() {}
 
 func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	mi := &file_api_agentpb_agent_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4115,7 +4299,7 @@ func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareRequest.ProtoReflect.Descriptor instead.
 func (*DeclareRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *DeclareRequest) GetShard() uint32 {
@@ -4141,7 +4325,7 @@ type DeclareResponse struct {
 
 func (x *DeclareResponse) Reset() {
 	*x = DeclareResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	mi := &file_api_agentpb_agent_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4153,7 +4337,7 @@ func (x *DeclareResponse) String() string {
 func (*DeclareResponse) ProtoMessage() {}
 
 func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	mi := &file_api_agentpb_agent_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4166,7 +4350,7 @@ func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareResponse.ProtoReflect.Descriptor instead.
 func (*DeclareResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *DeclareResponse) GetResult() *metapb.Declared {
@@ -4185,7 +4369,7 @@ type DrillRequest struct {
 
 func (x *DrillRequest) Reset() {
 	*x = DrillRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	mi := &file_api_agentpb_agent_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4197,7 +4381,7 @@ func (x *DrillRequest) String() string {
 func (*DrillRequest) ProtoMessage() {}
 
 func (x *DrillRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	mi := &file_api_agentpb_agent_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4210,7 +4394,7 @@ func (x *DrillRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrillRequest.ProtoReflect.Descriptor instead.
 func (*DrillRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *DrillRequest) GetCall() *metapb.DrillCall {
@@ -4229,7 +4413,7 @@ type DrillResponse struct {
 
 func (x *DrillResponse) Reset() {
 	*x = DrillResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[76]
+	mi := &file_api_agentpb_agent_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4241,7 +4425,7 @@ func (x *DrillResponse) String() string {
 func (*DrillResponse) ProtoMessage() {}
 
 func (x *DrillResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[76]
+	mi := &file_api_agentpb_agent_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4254,7 +4438,7 @@ func (x *DrillResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrillResponse.ProtoReflect.Descriptor instead.
 func (*DrillResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{76}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *DrillResponse) GetAnswer() *metapb.DrillAnswer {
@@ -4268,7 +4452,7 @@ var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x1capi/metapb/declaration.proto\x1a\x16api/metapb/drill.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\"\x90\x01\n" +
+	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x1capi/metapb/declaration.proto\x1a\x16api/metapb/drill.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\x1a\x17api/metapb/vitals.proto\"\x90\x01\n" +
 	"\rAttachRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -4372,7 +4556,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xda\x06\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x8b\b\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4410,14 +4594,31 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
 	"reconciled\x18\x1c \x01(\x04R\n" +
 	"reconciled\x12-\n" +
-	"\x12followers_outdated\x18\x1d \x01(\bR\x11followersOutdated\"\xa3\x01\n" +
+	"\x12followers_outdated\x18\x1d \x01(\bR\x11followersOutdated\x128\n" +
+	"\n" +
+	"conditions\x18\x1e \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
+	"conditions\x12;\n" +
+	"\x05needs\x18\x1f \x03(\v2%.cairn.agent.v1.CopyStatus.NeedsEntryR\x05needs\x1a8\n" +
+	"\n" +
+	"NeedsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
 	"\n" +
 	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft\x12'\n" +
 	"\x0fbytes_unapplied\x18\x04 \x01(\x03R\x0ebytesUnapplied\x12\x18\n" +
-	"\astalled\x18\x05 \x01(\bR\astalled\"\x0e\n" +
+	"\astalled\x18\x05 \x01(\bR\astalled\"\x0f\n" +
+	"\rVitalsRequest\"F\n" +
+	"\x0eVitalsResponse\x124\n" +
+	"\x06vitals\x18\x01 \x01(\v2\x1c.cairn.meta.v1.StorageVitalsR\x06vitals\"$\n" +
+	"\fCheckRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\"I\n" +
+	"\rCheckResponse\x128\n" +
+	"\n" +
+	"conditions\x18\x01 \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
+	"conditions\"\x0e\n" +
 	"\fWatchRequest\"'\n" +
 	"\rWatchResponse\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"\x10\n" +
@@ -4565,7 +4766,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\fDrillRequest\x12,\n" +
 	"\x04call\x18\x01 \x01(\v2\x18.cairn.meta.v1.DrillCallR\x04call\"C\n" +
 	"\rDrillResponse\x122\n" +
-	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer2\xf9\x13\n" +
+	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer2\x88\x15\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -4576,7 +4777,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x05Yield\x12\x1c.cairn.agent.v1.YieldRequest\x1a\x1d.cairn.agent.v1.YieldResponse\x12A\n" +
 	"\x04Drop\x12\x1b.cairn.agent.v1.DropRequest\x1a\x1c.cairn.agent.v1.DropResponse\x12G\n" +
 	"\x06Status\x12\x1d.cairn.agent.v1.StatusRequest\x1a\x1e.cairn.agent.v1.StatusResponse\x12F\n" +
-	"\x05Watch\x12\x1c.cairn.agent.v1.WatchRequest\x1a\x1d.cairn.agent.v1.WatchResponse0\x01\x12J\n" +
+	"\x05Watch\x12\x1c.cairn.agent.v1.WatchRequest\x1a\x1d.cairn.agent.v1.WatchResponse0\x01\x12G\n" +
+	"\x06Vitals\x12\x1d.cairn.agent.v1.VitalsRequest\x1a\x1e.cairn.agent.v1.VitalsResponse\x12D\n" +
+	"\x05Check\x12\x1c.cairn.agent.v1.CheckRequest\x1a\x1d.cairn.agent.v1.CheckResponse\x12J\n" +
 	"\aLatency\x12\x1e.cairn.agent.v1.LatencyRequest\x1a\x1f.cairn.agent.v1.LatencyResponse\x12Y\n" +
 	"\fLimitCopying\x12#.cairn.agent.v1.LimitCopyingRequest\x1a$.cairn.agent.v1.LimitCopyingResponse\x12Y\n" +
 	"\fPrepareYield\x12#.cairn.agent.v1.PrepareYieldRequest\x1a$.cairn.agent.v1.PrepareYieldResponse\x12P\n" +
@@ -4615,7 +4818,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 83)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 88)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
@@ -4643,198 +4846,213 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*StatusResponse)(nil),             // 23: cairn.agent.v1.StatusResponse
 	(*CopyStatus)(nil),                 // 24: cairn.agent.v1.CopyStatus
 	(*Follower)(nil),                   // 25: cairn.agent.v1.Follower
-	(*WatchRequest)(nil),               // 26: cairn.agent.v1.WatchRequest
-	(*WatchResponse)(nil),              // 27: cairn.agent.v1.WatchResponse
-	(*LatencyRequest)(nil),             // 28: cairn.agent.v1.LatencyRequest
-	(*LatencyResponse)(nil),            // 29: cairn.agent.v1.LatencyResponse
-	(*LimitCopyingRequest)(nil),        // 30: cairn.agent.v1.LimitCopyingRequest
-	(*LimitCopyingResponse)(nil),       // 31: cairn.agent.v1.LimitCopyingResponse
-	(*PrepareYieldRequest)(nil),        // 32: cairn.agent.v1.PrepareYieldRequest
-	(*PrepareYieldResponse)(nil),       // 33: cairn.agent.v1.PrepareYieldResponse
-	(*SetPausedRequest)(nil),           // 34: cairn.agent.v1.SetPausedRequest
-	(*SetPausedResponse)(nil),          // 35: cairn.agent.v1.SetPausedResponse
-	(*BackUpRequest)(nil),              // 36: cairn.agent.v1.BackUpRequest
-	(*BackUpResponse)(nil),             // 37: cairn.agent.v1.BackUpResponse
-	(*ListBackupsRequest)(nil),         // 38: cairn.agent.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),        // 39: cairn.agent.v1.ListBackupsResponse
-	(*ReplaceRequest)(nil),             // 40: cairn.agent.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),            // 41: cairn.agent.v1.ReplaceResponse
-	(*DiscardRequest)(nil),             // 42: cairn.agent.v1.DiscardRequest
-	(*DiscardResponse)(nil),            // 43: cairn.agent.v1.DiscardResponse
-	(*SwitchRequest)(nil),              // 44: cairn.agent.v1.SwitchRequest
-	(*SwitchResponse)(nil),             // 45: cairn.agent.v1.SwitchResponse
-	(*SplitKeyRequest)(nil),            // 46: cairn.agent.v1.SplitKeyRequest
-	(*SplitKeyResponse)(nil),           // 47: cairn.agent.v1.SplitKeyResponse
-	(*PrepareCutRequest)(nil),          // 48: cairn.agent.v1.PrepareCutRequest
-	(*PrepareCutResponse)(nil),         // 49: cairn.agent.v1.PrepareCutResponse
-	(*CutRequest)(nil),                 // 50: cairn.agent.v1.CutRequest
-	(*CutResponse)(nil),                // 51: cairn.agent.v1.CutResponse
-	(*AdvanceStampsRequest)(nil),       // 52: cairn.agent.v1.AdvanceStampsRequest
-	(*AdvanceStampsResponse)(nil),      // 53: cairn.agent.v1.AdvanceStampsResponse
-	(*SetAsideRequest)(nil),            // 54: cairn.agent.v1.SetAsideRequest
-	(*SetAsideResponse)(nil),           // 55: cairn.agent.v1.SetAsideResponse
-	(*ListKeptRequest)(nil),            // 56: cairn.agent.v1.ListKeptRequest
-	(*ListKeptResponse)(nil),           // 57: cairn.agent.v1.ListKeptResponse
-	(*DeleteKeptRequest)(nil),          // 58: cairn.agent.v1.DeleteKeptRequest
-	(*DeleteKeptResponse)(nil),         // 59: cairn.agent.v1.DeleteKeptResponse
-	(*SalvageRequest)(nil),             // 60: cairn.agent.v1.SalvageRequest
-	(*KeptSpan)(nil),                   // 61: cairn.agent.v1.KeptSpan
-	(*SalvageResponse)(nil),            // 62: cairn.agent.v1.SalvageResponse
-	(*Config)(nil),                     // 63: cairn.agent.v1.Config
-	(*ConfigureRequest)(nil),           // 64: cairn.agent.v1.ConfigureRequest
-	(*ConfigureResponse)(nil),          // 65: cairn.agent.v1.ConfigureResponse
-	(*VerifyRequest)(nil),              // 66: cairn.agent.v1.VerifyRequest
-	(*VerifyResponse)(nil),             // 67: cairn.agent.v1.VerifyResponse
-	(*SetCredentialsRequest)(nil),      // 68: cairn.agent.v1.SetCredentialsRequest
-	(*SetCredentialsResponse)(nil),     // 69: cairn.agent.v1.SetCredentialsResponse
-	(*Objects)(nil),                    // 70: cairn.agent.v1.Objects
-	(*ReviewRequest)(nil),              // 71: cairn.agent.v1.ReviewRequest
-	(*ReviewResponse)(nil),             // 72: cairn.agent.v1.ReviewResponse
-	(*DeclareRequest)(nil),             // 73: cairn.agent.v1.DeclareRequest
-	(*DeclareResponse)(nil),            // 74: cairn.agent.v1.DeclareResponse
-	(*DrillRequest)(nil),               // 75: cairn.agent.v1.DrillRequest
-	(*DrillResponse)(nil),              // 76: cairn.agent.v1.DrillResponse
-	nil,                                // 77: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 78: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	nil,                                // 79: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	nil,                                // 80: cairn.agent.v1.VerifyResponse.ComputedEntry
-	nil,                                // 81: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	nil,                                // 82: cairn.agent.v1.Objects.SecretsEntry
-	(metapb.ShardAcks)(0),              // 83: cairn.meta.v1.ShardAcks
-	(*metapb.StorageTerms)(nil),        // 84: cairn.meta.v1.StorageTerms
-	(metapb.ShardPartition)(0),         // 85: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 86: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 87: cairn.meta.v1.ShardArchive
-	(*metapb.ShardGuarantees)(nil),     // 88: cairn.meta.v1.ShardGuarantees
-	(*metapb.ShardBackup)(nil),         // 89: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 90: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 91: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 92: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 93: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 94: cairn.meta.v1.ShardPart
-	(*metapb.Review)(nil),              // 95: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),            // 96: cairn.meta.v1.Declared
-	(*metapb.DrillCall)(nil),           // 97: cairn.meta.v1.DrillCall
-	(*metapb.DrillAnswer)(nil),         // 98: cairn.meta.v1.DrillAnswer
+	(*VitalsRequest)(nil),              // 26: cairn.agent.v1.VitalsRequest
+	(*VitalsResponse)(nil),             // 27: cairn.agent.v1.VitalsResponse
+	(*CheckRequest)(nil),               // 28: cairn.agent.v1.CheckRequest
+	(*CheckResponse)(nil),              // 29: cairn.agent.v1.CheckResponse
+	(*WatchRequest)(nil),               // 30: cairn.agent.v1.WatchRequest
+	(*WatchResponse)(nil),              // 31: cairn.agent.v1.WatchResponse
+	(*LatencyRequest)(nil),             // 32: cairn.agent.v1.LatencyRequest
+	(*LatencyResponse)(nil),            // 33: cairn.agent.v1.LatencyResponse
+	(*LimitCopyingRequest)(nil),        // 34: cairn.agent.v1.LimitCopyingRequest
+	(*LimitCopyingResponse)(nil),       // 35: cairn.agent.v1.LimitCopyingResponse
+	(*PrepareYieldRequest)(nil),        // 36: cairn.agent.v1.PrepareYieldRequest
+	(*PrepareYieldResponse)(nil),       // 37: cairn.agent.v1.PrepareYieldResponse
+	(*SetPausedRequest)(nil),           // 38: cairn.agent.v1.SetPausedRequest
+	(*SetPausedResponse)(nil),          // 39: cairn.agent.v1.SetPausedResponse
+	(*BackUpRequest)(nil),              // 40: cairn.agent.v1.BackUpRequest
+	(*BackUpResponse)(nil),             // 41: cairn.agent.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),         // 42: cairn.agent.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),        // 43: cairn.agent.v1.ListBackupsResponse
+	(*ReplaceRequest)(nil),             // 44: cairn.agent.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),            // 45: cairn.agent.v1.ReplaceResponse
+	(*DiscardRequest)(nil),             // 46: cairn.agent.v1.DiscardRequest
+	(*DiscardResponse)(nil),            // 47: cairn.agent.v1.DiscardResponse
+	(*SwitchRequest)(nil),              // 48: cairn.agent.v1.SwitchRequest
+	(*SwitchResponse)(nil),             // 49: cairn.agent.v1.SwitchResponse
+	(*SplitKeyRequest)(nil),            // 50: cairn.agent.v1.SplitKeyRequest
+	(*SplitKeyResponse)(nil),           // 51: cairn.agent.v1.SplitKeyResponse
+	(*PrepareCutRequest)(nil),          // 52: cairn.agent.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),         // 53: cairn.agent.v1.PrepareCutResponse
+	(*CutRequest)(nil),                 // 54: cairn.agent.v1.CutRequest
+	(*CutResponse)(nil),                // 55: cairn.agent.v1.CutResponse
+	(*AdvanceStampsRequest)(nil),       // 56: cairn.agent.v1.AdvanceStampsRequest
+	(*AdvanceStampsResponse)(nil),      // 57: cairn.agent.v1.AdvanceStampsResponse
+	(*SetAsideRequest)(nil),            // 58: cairn.agent.v1.SetAsideRequest
+	(*SetAsideResponse)(nil),           // 59: cairn.agent.v1.SetAsideResponse
+	(*ListKeptRequest)(nil),            // 60: cairn.agent.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),           // 61: cairn.agent.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),          // 62: cairn.agent.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),         // 63: cairn.agent.v1.DeleteKeptResponse
+	(*SalvageRequest)(nil),             // 64: cairn.agent.v1.SalvageRequest
+	(*KeptSpan)(nil),                   // 65: cairn.agent.v1.KeptSpan
+	(*SalvageResponse)(nil),            // 66: cairn.agent.v1.SalvageResponse
+	(*Config)(nil),                     // 67: cairn.agent.v1.Config
+	(*ConfigureRequest)(nil),           // 68: cairn.agent.v1.ConfigureRequest
+	(*ConfigureResponse)(nil),          // 69: cairn.agent.v1.ConfigureResponse
+	(*VerifyRequest)(nil),              // 70: cairn.agent.v1.VerifyRequest
+	(*VerifyResponse)(nil),             // 71: cairn.agent.v1.VerifyResponse
+	(*SetCredentialsRequest)(nil),      // 72: cairn.agent.v1.SetCredentialsRequest
+	(*SetCredentialsResponse)(nil),     // 73: cairn.agent.v1.SetCredentialsResponse
+	(*Objects)(nil),                    // 74: cairn.agent.v1.Objects
+	(*ReviewRequest)(nil),              // 75: cairn.agent.v1.ReviewRequest
+	(*ReviewResponse)(nil),             // 76: cairn.agent.v1.ReviewResponse
+	(*DeclareRequest)(nil),             // 77: cairn.agent.v1.DeclareRequest
+	(*DeclareResponse)(nil),            // 78: cairn.agent.v1.DeclareResponse
+	(*DrillRequest)(nil),               // 79: cairn.agent.v1.DrillRequest
+	(*DrillResponse)(nil),              // 80: cairn.agent.v1.DrillResponse
+	nil,                                // 81: cairn.agent.v1.CopyStatus.NeedsEntry
+	nil,                                // 82: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 83: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	nil,                                // 84: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	nil,                                // 85: cairn.agent.v1.VerifyResponse.ComputedEntry
+	nil,                                // 86: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	nil,                                // 87: cairn.agent.v1.Objects.SecretsEntry
+	(metapb.ShardAcks)(0),              // 88: cairn.meta.v1.ShardAcks
+	(*metapb.StorageTerms)(nil),        // 89: cairn.meta.v1.StorageTerms
+	(metapb.ShardPartition)(0),         // 90: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 91: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 92: cairn.meta.v1.ShardArchive
+	(*metapb.ShardGuarantees)(nil),     // 93: cairn.meta.v1.ShardGuarantees
+	(*metapb.Condition)(nil),           // 94: cairn.meta.v1.Condition
+	(*metapb.StorageVitals)(nil),       // 95: cairn.meta.v1.StorageVitals
+	(*metapb.ShardBackup)(nil),         // 96: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 97: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 98: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 99: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 100: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 101: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 102: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 103: cairn.meta.v1.Declared
+	(*metapb.DrillCall)(nil),           // 104: cairn.meta.v1.DrillCall
+	(*metapb.DrillAnswer)(nil),         // 105: cairn.meta.v1.DrillAnswer
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
-	2,  // 0: cairn.agent.v1.AttachResponse.description:type_name -> cairn.agent.v1.Description
-	83, // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
-	84, // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
-	4,  // 3: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
-	6,  // 4: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
-	7,  // 5: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
-	7,  // 6: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	85, // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	86, // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	86, // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
-	9,  // 10: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
-	8,  // 11: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
-	8,  // 12: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
-	8,  // 13: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
-	7,  // 14: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	86, // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	24, // 16: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
-	9,  // 17: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
-	25, // 18: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	87, // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	88, // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
-	7,  // 21: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	89, // 22: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	77, // 23: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	90, // 24: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
-	7,  // 25: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
-	7,  // 26: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	91, // 27: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	92, // 28: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	92, // 29: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	78, // 30: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	93, // 31: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	94, // 32: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
-	61, // 33: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
-	63, // 34: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	63, // 35: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	79, // 36: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	80, // 37: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
-	81, // 38: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	82, // 39: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
-	70, // 40: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	95, // 41: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
-	70, // 42: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	96, // 43: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	97, // 44: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
-	98, // 45: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
-	0,  // 46: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	3,  // 47: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	10, // 48: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	12, // 49: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	14, // 50: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	16, // 51: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	18, // 52: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	20, // 53: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	22, // 54: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	26, // 55: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	28, // 56: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	30, // 57: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	32, // 58: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	34, // 59: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	36, // 60: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	38, // 61: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	40, // 62: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	42, // 63: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	44, // 64: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	46, // 65: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	48, // 66: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	50, // 67: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	52, // 68: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	54, // 69: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	56, // 70: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	58, // 71: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	60, // 72: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	64, // 73: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	66, // 74: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	68, // 75: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	71, // 76: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	73, // 77: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	75, // 78: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
-	1,  // 79: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	5,  // 80: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	11, // 81: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	13, // 82: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	15, // 83: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	17, // 84: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	19, // 85: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	21, // 86: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	23, // 87: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	27, // 88: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	29, // 89: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	31, // 90: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	33, // 91: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	35, // 92: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	37, // 93: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	39, // 94: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	41, // 95: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	43, // 96: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	45, // 97: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	47, // 98: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	49, // 99: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	51, // 100: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	53, // 101: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	55, // 102: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	57, // 103: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	59, // 104: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	62, // 105: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	65, // 106: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	67, // 107: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	69, // 108: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	72, // 109: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	74, // 110: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	76, // 111: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
-	79, // [79:112] is the sub-list for method output_type
-	46, // [46:79] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	2,   // 0: cairn.agent.v1.AttachResponse.description:type_name -> cairn.agent.v1.Description
+	88,  // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
+	89,  // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
+	4,   // 3: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
+	6,   // 4: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
+	7,   // 5: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
+	7,   // 6: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
+	90,  // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	91,  // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	91,  // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	9,   // 10: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
+	8,   // 11: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
+	8,   // 12: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
+	8,   // 13: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
+	7,   // 14: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
+	91,  // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	24,  // 16: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
+	9,   // 17: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
+	25,  // 18: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
+	92,  // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	93,  // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
+	94,  // 21: cairn.agent.v1.CopyStatus.conditions:type_name -> cairn.meta.v1.Condition
+	81,  // 22: cairn.agent.v1.CopyStatus.needs:type_name -> cairn.agent.v1.CopyStatus.NeedsEntry
+	95,  // 23: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
+	94,  // 24: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
+	7,   // 25: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
+	96,  // 26: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	82,  // 27: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	97,  // 28: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	7,   // 29: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
+	7,   // 30: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
+	98,  // 31: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	99,  // 32: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	99,  // 33: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	83,  // 34: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	100, // 35: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	101, // 36: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	65,  // 37: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
+	67,  // 38: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	67,  // 39: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	84,  // 40: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	85,  // 41: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
+	86,  // 42: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	87,  // 43: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	74,  // 44: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
+	102, // 45: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	74,  // 46: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
+	103, // 47: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	104, // 48: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	105, // 49: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	0,   // 50: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	3,   // 51: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	10,  // 52: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	12,  // 53: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	14,  // 54: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	16,  // 55: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	18,  // 56: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	20,  // 57: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	22,  // 58: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	30,  // 59: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	26,  // 60: cairn.agent.v1.Agent.Vitals:input_type -> cairn.agent.v1.VitalsRequest
+	28,  // 61: cairn.agent.v1.Agent.Check:input_type -> cairn.agent.v1.CheckRequest
+	32,  // 62: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	34,  // 63: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	36,  // 64: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	38,  // 65: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	40,  // 66: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	42,  // 67: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	44,  // 68: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	46,  // 69: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	48,  // 70: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	50,  // 71: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	52,  // 72: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	54,  // 73: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	56,  // 74: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	58,  // 75: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	60,  // 76: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	62,  // 77: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	64,  // 78: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	68,  // 79: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	70,  // 80: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	72,  // 81: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	75,  // 82: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	77,  // 83: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	79,  // 84: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	1,   // 85: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	5,   // 86: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	11,  // 87: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	13,  // 88: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	15,  // 89: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	17,  // 90: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	19,  // 91: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	21,  // 92: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	23,  // 93: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	31,  // 94: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	27,  // 95: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
+	29,  // 96: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
+	33,  // 97: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	35,  // 98: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	37,  // 99: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	39,  // 100: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	41,  // 101: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	43,  // 102: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	45,  // 103: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	47,  // 104: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	49,  // 105: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	51,  // 106: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	53,  // 107: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	55,  // 108: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	57,  // 109: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	59,  // 110: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	61,  // 111: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	63,  // 112: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	66,  // 113: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	69,  // 114: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	71,  // 115: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	73,  // 116: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	76,  // 117: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	78,  // 118: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	80,  // 119: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	85,  // [85:120] is the sub-list for method output_type
+	50,  // [50:85] is the sub-list for method input_type
+	50,  // [50:50] is the sub-list for extension type_name
+	50,  // [50:50] is the sub-list for extension extendee
+	0,   // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -4848,7 +5066,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   83,
+			NumMessages:   88,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

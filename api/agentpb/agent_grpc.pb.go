@@ -31,6 +31,8 @@ const (
 	Agent_Drop_FullMethodName           = "/cairn.agent.v1.Agent/Drop"
 	Agent_Status_FullMethodName         = "/cairn.agent.v1.Agent/Status"
 	Agent_Watch_FullMethodName          = "/cairn.agent.v1.Agent/Watch"
+	Agent_Vitals_FullMethodName         = "/cairn.agent.v1.Agent/Vitals"
+	Agent_Check_FullMethodName          = "/cairn.agent.v1.Agent/Check"
 	Agent_Latency_FullMethodName        = "/cairn.agent.v1.Agent/Latency"
 	Agent_LimitCopying_FullMethodName   = "/cairn.agent.v1.Agent/LimitCopying"
 	Agent_PrepareYield_FullMethodName   = "/cairn.agent.v1.Agent/PrepareYield"
@@ -76,6 +78,10 @@ type AgentClient interface {
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
 	// Watch reports the copies whose status the node should read (shard.Copy.Notify).
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
+	// Vitals is the feature "vitals" (shard.Monitored).
+	Vitals(ctx context.Context, in *VitalsRequest, opts ...grpc.CallOption) (*VitalsResponse, error)
+	// Check is the feature "check" (shard.Checker).
+	Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error)
 	// Latency and LimitCopying are the feature "throttle" (shard.Throttler).
 	Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error)
 	LimitCopying(ctx context.Context, in *LimitCopyingRequest, opts ...grpc.CallOption) (*LimitCopyingResponse, error)
@@ -229,6 +235,26 @@ func (c *agentClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Agent_WatchClient = grpc.ServerStreamingClient[WatchResponse]
+
+func (c *agentClient) Vitals(ctx context.Context, in *VitalsRequest, opts ...grpc.CallOption) (*VitalsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(VitalsResponse)
+	err := c.cc.Invoke(ctx, Agent_Vitals_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckResponse)
+	err := c.cc.Invoke(ctx, Agent_Check_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
 
 func (c *agentClient) Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -480,6 +506,10 @@ type AgentServer interface {
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
 	// Watch reports the copies whose status the node should read (shard.Copy.Notify).
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
+	// Vitals is the feature "vitals" (shard.Monitored).
+	Vitals(context.Context, *VitalsRequest) (*VitalsResponse, error)
+	// Check is the feature "check" (shard.Checker).
+	Check(context.Context, *CheckRequest) (*CheckResponse, error)
 	// Latency and LimitCopying are the feature "throttle" (shard.Throttler).
 	Latency(context.Context, *LatencyRequest) (*LatencyResponse, error)
 	LimitCopying(context.Context, *LimitCopyingRequest) (*LimitCopyingResponse, error)
@@ -554,6 +584,12 @@ func (UnimplementedAgentServer) Status(context.Context, *StatusRequest) (*Status
 }
 func (UnimplementedAgentServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedAgentServer) Vitals(context.Context, *VitalsRequest) (*VitalsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Vitals not implemented")
+}
+func (UnimplementedAgentServer) Check(context.Context, *CheckRequest) (*CheckResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Check not implemented")
 }
 func (UnimplementedAgentServer) Latency(context.Context, *LatencyRequest) (*LatencyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Latency not implemented")
@@ -817,6 +853,42 @@ func _Agent_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Agent_WatchServer = grpc.ServerStreamingServer[WatchResponse]
+
+func _Agent_Vitals_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(VitalsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Vitals(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Vitals_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Vitals(ctx, req.(*VitalsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_Check_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Check(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Check_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Check(ctx, req.(*CheckRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
 
 func _Agent_Latency_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(LatencyRequest)
@@ -1274,6 +1346,14 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Status",
 			Handler:    _Agent_Status_Handler,
+		},
+		{
+			MethodName: "Vitals",
+			Handler:    _Agent_Vitals_Handler,
+		},
+		{
+			MethodName: "Check",
+			Handler:    _Agent_Check_Handler,
 		},
 		{
 			MethodName: "Latency",

@@ -2260,6 +2260,7 @@ type NodeLoad struct {
 	CopyingPaused          string                 `protobuf:"bytes,15,opt,name=copying_paused,json=copyingPaused,proto3" json:"copying_paused,omitempty"`                                 // reason why the node has paused the copying of shards; empty: it has not
 	DatabaseMicros         int64                  `protobuf:"varint,16,opt,name=database_micros,json=databaseMicros,proto3" json:"database_micros,omitempty"`                             // high percentile of the duration of the database's requests in the last second; 0: none
 	HasDatabase            bool                   `protobuf:"varint,17,opt,name=has_database,json=hasDatabase,proto3" json:"has_database,omitempty"`                                      // the node holds shards, so their latency matters, not that of Cairn
+	Storages               []*StorageVitals       `protobuf:"bytes,18,rep,name=storages,proto3" json:"storages,omitempty"`                                                                // one for each shard group for which the node has a storage
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -2411,6 +2412,13 @@ func (x *NodeLoad) GetHasDatabase() bool {
 		return x.HasDatabase
 	}
 	return false
+}
+
+func (x *NodeLoad) GetStorages() []*StorageVitals {
+	if x != nil {
+		return x.Storages
+	}
+	return nil
 }
 
 // HeartbeatRequest is sent by every node to the leader of `sys`, about once a second.
@@ -4730,7 +4738,7 @@ var File_api_metapb_meta_proto protoreflect.FileDescriptor
 
 const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x1capi/metapb/replacement.proto\x1a\x18api/metapb/rollout.proto\"\xf0\x01\n" +
+	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x1capi/metapb/replacement.proto\x1a\x18api/metapb/rollout.proto\x1a\x17api/metapb/vitals.proto\"\xf0\x01\n" +
 	"\aReplica\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
@@ -4898,7 +4906,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\aLineage\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\x06R\x03ids\x12\x16\n" +
-	"\x06stamps\x18\x03 \x03(\x04R\x06stamps\"\xfe\x04\n" +
+	"\x06stamps\x18\x03 \x03(\x04R\x06stamps\"\xb8\x05\n" +
 	"\bNodeLoad\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\x04R\breplicas\x12\x18\n" +
 	"\aleaders\x18\x02 \x01(\x04R\aleaders\x12\x14\n" +
@@ -4921,7 +4929,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x19snapshot_bytes_per_second\x18\x0e \x01(\x04R\x16snapshotBytesPerSecond\x12%\n" +
 	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\x12'\n" +
 	"\x0fdatabase_micros\x18\x10 \x01(\x03R\x0edatabaseMicros\x12!\n" +
-	"\fhas_database\x18\x11 \x01(\bR\vhasDatabase\"\x87\x03\n" +
+	"\fhas_database\x18\x11 \x01(\bR\vhasDatabase\x128\n" +
+	"\bstorages\x18\x12 \x03(\v2\x1c.cairn.meta.v1.StorageVitalsR\bstorages\"\x87\x03\n" +
 	"\x10HeartbeatRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +
@@ -5312,10 +5321,11 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	nil,                        // 53: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
 	(*ReplacementMark)(nil),    // 54: cairn.meta.v1.ReplacementMark
 	(*ShardLineage)(nil),       // 55: cairn.meta.v1.ShardLineage
-	(*NodeReport)(nil),         // 56: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 57: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 58: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 59: cairn.meta.v1.Replacement
+	(*StorageVitals)(nil),      // 56: cairn.meta.v1.StorageVitals
+	(*NodeReport)(nil),         // 57: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 58: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 59: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 60: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -5343,50 +5353,51 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	5,  // 22: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
 	26, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
 	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	28, // 25: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	30, // 26: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	56, // 27: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	31, // 28: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	24, // 29: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	33, // 30: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	57, // 31: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	28, // 32: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	30, // 33: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	31, // 34: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	6,  // 35: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	34, // 36: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 37: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	34, // 38: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 39: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 40: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	35, // 41: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	36, // 42: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	38, // 43: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	53, // 44: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	35, // 45: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	17, // 46: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
-	7,  // 47: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 48: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	58, // 49: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	59, // 50: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	14, // 51: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 52: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	41, // 53: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 54: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 55: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 56: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	11, // 57: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 58: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 59: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	48, // 60: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 61: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	24, // 62: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	52, // 63: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	64, // [64:64] is the sub-list for method output_type
-	64, // [64:64] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	56, // 25: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
+	28, // 26: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	30, // 27: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	57, // 28: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	31, // 29: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	24, // 30: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	33, // 31: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	58, // 32: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	28, // 33: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	30, // 34: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	31, // 35: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	6,  // 36: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	34, // 37: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 38: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	34, // 39: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 40: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 41: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	35, // 42: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	36, // 43: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	38, // 44: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	53, // 45: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	35, // 46: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	17, // 47: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 48: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 49: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	59, // 50: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	60, // 51: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	14, // 52: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 53: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	41, // 54: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 55: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 56: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 57: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	11, // 58: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 59: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 60: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	48, // 61: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 62: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	24, // 63: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	52, // 64: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	65, // [65:65] is the sub-list for method output_type
+	65, // [65:65] is the sub-list for method input_type
+	65, // [65:65] is the sub-list for extension type_name
+	65, // [65:65] is the sub-list for extension extendee
+	0,  // [0:65] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5396,6 +5407,7 @@ func file_api_metapb_meta_proto_init() {
 	}
 	file_api_metapb_replacement_proto_init()
 	file_api_metapb_rollout_proto_init()
+	file_api_metapb_vitals_proto_init()
 	file_api_metapb_meta_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

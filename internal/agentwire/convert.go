@@ -30,6 +30,8 @@ const (
 	FeatureCredentials = "credentials"
 	FeatureDeclare     = "declare"
 	FeatureDrill       = "drill"
+	FeatureVitals      = "vitals"
+	FeatureCheck       = "check"
 	FeatureDescribe    = "describe"
 	FeatureInSync      = string(shard.InSync)
 	FeatureUpstream    = string(shard.Upstream)
@@ -176,6 +178,8 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		Requests:          s.Usage.Requests,
 		CopyMicros:        s.Usage.CopyTime.Microseconds(),
 		Failure:           s.Failure,
+		Conditions:        EncodeConditions(s.Conditions),
+		Needs:             convertUses[string](s.Usage.Needs),
 		Guarantees:        EncodeGuarantees(s.Guarantees),
 		SetAside:          s.Divergence.SetAside,
 		Warnings:          s.Health.Warnings,
@@ -213,6 +217,7 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 		Bytes:      s.GetBytes(),
 		Span:       DecodeSpan(s),
 		Failure:    s.GetFailure(),
+		Conditions: DecodeConditions(s.GetConditions()),
 		Guarantees: decodeGuarantees(s.GetGuarantees()),
 		Archive:    decodeArchive(s.GetArchive()),
 		Connection: s.GetConnection(),
@@ -225,7 +230,11 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 			AtRisk:            s.GetAtRisk(),
 			FollowersOutdated: s.GetFollowersOutdated(),
 		},
-		Usage: shard.Usage{Requests: s.GetRequests(), CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond},
+		Usage: shard.Usage{
+			Requests: s.GetRequests(),
+			CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond,
+			Needs:    convertUses[shard.Use](s.GetNeeds()),
+		},
 		Divergence: shard.Divergence{
 			SetAside:   s.GetSetAside(),
 			Loss:       s.GetLoss(),

@@ -24,14 +24,14 @@ import (
 type rangeInfo struct {
 	desc *metapb.RangeDescriptor
 	// The last report of its leader. leader is 0 if unknown.
-	leader     base.NodeID
-	bytes      int64
-	load       float64
-	behind     []base.NodeID
-	cannotLead []base.NodeID
-	busy       string
-	backingUp  bool
-	copyTime   time.Duration
+	leader    base.NodeID
+	bytes     int64
+	load      float64
+	behind    []base.NodeID
+	faults    map[base.NodeID]allocator.Fault
+	busy      string
+	backingUp bool
+	copyTime  time.Duration
 
 	reportedLoad     float64      // requests per second in the last report
 	reporter         base.NodeID  // the node that reported it
@@ -146,7 +146,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	}
 	out := PlannerRange(r.desc)
 	out.Leader, out.Bytes, out.Load, out.CopyTime = r.leader, r.bytes, r.load, r.copyTime
-	out.Behind, out.Unfit, out.Busy, out.Refused = r.behind, r.cannotLead, s.whyBusy(id, r), s.refusals[id].reasons
+	out.Behind, out.Faults, out.Busy, out.Refused = r.behind, r.faults, s.whyBusy(id, r), s.refusals[id].reasons
 	out.BackingUp, out.Unmeasured = r.backingUp, r.unmeasured || r.desc.Shard.GetUnsettled()
 	if op := s.relocations[id]; op != nil {
 		out.Wanted, out.WantedLeader = sortedNodeIDs(op.Voters), base.NodeID(op.Leader)
@@ -248,6 +248,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		DiskBytes:  int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)),
 		DiskUsed:   int64(load.GetDiskUsed()),
 		Unsteady:   liveness.IsUnsteady(n.health),
+		Faults:     StorageFaults(load),
 		Distances:  distances(n.view.Distances, n.health),
 	}
 	v.LeadWeight = min(v.LeadWeight, 2*v.Weight) // a node can lead only what it holds
@@ -303,7 +304,7 @@ func sameForPlanner(a, b allocator.Node) bool {
 		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor &&
 		a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
 		a.PersistentlyOverloaded == b.PersistentlyOverloaded && a.DiskBytes == b.DiskBytes &&
-		near(a.DiskUsed, b.DiskUsed, a.DiskBytes) &&
+		near(a.DiskUsed, b.DiskUsed, a.DiskBytes) && maps.Equal(a.Faults, b.Faults) &&
 		a.Unsteady == b.Unsteady && a.DistancesChanging == b.DistancesChanging && maps.Equal(a.Distances, b.Distances)
 }
 
@@ -446,7 +447,13 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *kvpb.RangeReport) {
 		r.bytes = int64(m.Bytes)
 	}
 	r.reportedLoad, r.behind, r.busy = m.RequestsPerSecond, sortedNodeIDs(m.Behind), m.Busy
-	r.copyTime, r.cannotLead = time.Duration(m.CopyMicros)*time.Microsecond, sortedNodeIDs(m.Unfit)
+	r.copyTime, r.faults = time.Duration(m.CopyMicros)*time.Microsecond, nil
+	for _, n := range m.Unfit {
+		if r.faults == nil {
+			r.faults = map[base.NodeID]allocator.Fault{}
+		}
+		r.faults[base.NodeID(n)] = allocator.Fault{Effect: allocator.Degraded, Reason: "it could not take over"}
+	}
 	r.backingUp = m.BackingUp
 	// The descriptor in a report usually has only a generation, and no replicas.
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 {

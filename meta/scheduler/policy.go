@@ -53,7 +53,7 @@ func Policies(records []*metapb.PolicyRecord, ranges ...*metapb.RangeDescriptor)
 		}
 		overridePlacement(&placement, r.Placement)
 		setRoles(&placement, r)
-		placement.Dataless = r.Dataless
+		placement.Group, placement.Dataless = r.ShardGroup, r.Dataless
 		if r.Dataless && r.Placement.GetReplicas() == 0 { // a replica costs little, so use as many nodes as there are
 			placement.Replicas, placement.AtLeast = base.MaxVoters, 1
 		}

@@ -272,7 +272,11 @@ func (c *cluster) descriptors() (all []*metapb.RangeDescriptor) {
 
 func (r *rangeState) forPlanner() allocator.Range {
 	out := scheduler.PlannerRange(r.RangeDescriptor)
-	out.Leader, out.Bytes, out.Load, out.Behind, out.Unfit = base.NodeID(r.leader), r.bytes, r.rate, r.behind, r.unfit
+	out.Leader, out.Bytes, out.Load, out.Behind = base.NodeID(r.leader), r.bytes, r.rate, r.behind
+	out.Faults = map[base.NodeID]allocator.Fault{}
+	for _, n := range r.unfit {
+		out.Faults[n] = allocator.Fault{Effect: allocator.Unfit, Reason: "it could not take over"}
+	}
 	return out
 }
 

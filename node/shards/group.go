@@ -38,9 +38,13 @@ type localGroup struct {
 	Group
 	agent   *agentclient.Client // the same as Storage if that is in another process, and otherwise nil
 	monitor statusReader
+	vitals  *vitalsReader
 
 	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
 }
+
+// isDetached reports whether the storage is an agent that is not attached.
+func (g *localGroup) isDetached() bool { return g.agent != nil && !g.agent.Attached() }
 
 // keeper returns the storage if it is a shard.Keeper, and otherwise errNoKeeper or agentclient.ErrDetached.
 func (g *localGroup) keeper() (shard.Keeper, error) {

@@ -155,6 +155,13 @@ const (
 	backupEpochGrace = 3 * time.Second
 	// statusTimeout limits a question to the storage about its copies, which it should answer from memory.
 	statusTimeout = 2 * time.Second
+	// vitalsInterval is the interval at which a node reads the vitals of a storage. It equals that of heartbeats, which
+	// carry them. A storage counts as down after vitalsFailures failed calls in a row, which a short pause cannot cause.
+	vitalsInterval = time.Second
+	vitalsFailures = 3
+	// progressTimeout is how long work on a copy counts as progressing after it has last advanced. Databases report
+	// their progress in steps, such as one segment of a log.
+	progressTimeout = 10 * time.Second
 )
 
 // rebuildLongPoll is how long a node holds the request for a rebuild. It is below the time-out of a call between nodes.

@@ -112,6 +112,7 @@ func (s *Shards) Start() {
 	s.host.wg.Go(s.reviewSets)
 	for _, g := range s.host.groups {
 		s.host.wg.Go(s.monitors[g].run)
+		s.host.wg.Go(g.vitals.run)
 		if s.stampers[g] != nil {
 			s.host.wg.Go(s.stampers[g].run)
 		}
@@ -227,6 +228,7 @@ func (s *Shards) addGroup(cfg Group) (err error) {
 	s.monitors[g] = newMonitor(s.host, s.registry, g, newResizer(s.host, s.registry, s.resharder))
 	g.monitor = s.monitors[g]
 	s.stampers[g] = newStamper(s.host, s.registry, g)
+	g.vitals = &vitalsReader{host: s.host, group: g, stamper: s.stampers[g]}
 	s.host.groups = append(s.host.groups, g)
 	return nil
 }

@@ -104,6 +104,9 @@ func (s *Shards) TransferProgress(d *metapb.RangeDescriptor) (sent, total uint64
 // AddLoad implements membership.Database.
 func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 	l.Bytes += uint64(s.host.bytes.Load())
+	for _, g := range s.host.groups {
+		l.Storages = append(l.Storages, g.vitals.latest())
+	}
 	for _, m := range s.monitors {
 		m.mu.Lock()
 		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.pauseReason)

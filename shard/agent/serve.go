@@ -155,6 +155,10 @@ func hasFeature(s shard.Storage, feature string) (ok bool) {
 		_, ok = s.(shard.Declarer)
 	case agentwire.FeatureDrill:
 		_, ok = s.(shard.Driller)
+	case agentwire.FeatureVitals:
+		_, ok = s.(shard.Monitored)
+	case agentwire.FeatureCheck:
+		_, ok = s.(shard.Checker)
 	case agentwire.FeatureDescribe:
 		_, ok = s.(shard.Describer)
 	case agentwire.FeatureInSync, agentwire.FeatureUpstream, agentwire.FeatureRecovery, agentwire.FeatureDataless:

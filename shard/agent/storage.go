@@ -62,6 +62,26 @@ func (a *server) Status(ctx context.Context, req *agentpb.StatusRequest) (*agent
 	return &agentpb.StatusResponse{Copies: agentwire.ConvertAll(all, agentwire.EncodeStatus)}, err
 }
 
+// Vitals implements agentpb.AgentServer.
+func (a *server) Vitals(ctx context.Context, req *agentpb.VitalsRequest) (*agentpb.VitalsResponse, error) {
+	m, ok := a.storage.(shard.Monitored)
+	if !ok {
+		return a.UnimplementedAgentServer.Vitals(ctx, req)
+	}
+	v, err := m.Vitals(ctx)
+	return &agentpb.VitalsResponse{Vitals: agentwire.EncodeVitals(v)}, err
+}
+
+// Check implements agentpb.AgentServer.
+func (a *server) Check(ctx context.Context, req *agentpb.CheckRequest) (*agentpb.CheckResponse, error) {
+	c, ok := a.storage.(shard.Checker)
+	if !ok {
+		return a.UnimplementedAgentServer.Check(ctx, req)
+	}
+	found, err := c.Check(ctx, shard.ID(req.Shard))
+	return &agentpb.CheckResponse{Conditions: agentwire.EncodeConditions(found)}, err
+}
+
 // Latency implements agentpb.AgentServer.
 func (a *server) Latency(ctx context.Context, req *agentpb.LatencyRequest) (*agentpb.LatencyResponse, error) {
 	t, ok := a.storage.(shard.Throttler)

@@ -70,6 +70,24 @@ func (a *Client) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, e
 	return agentwire.ConvertAll(resp.GetCopies(), agentwire.DecodeStatus), err
 }
 
+// Vitals implements shard.Monitored. It returns errors.ErrUnsupported if the agent lacks the feature.
+func (a *Client) Vitals(ctx context.Context) (shard.Vitals, error) {
+	if a.LacksFeature(agentwire.FeatureVitals) {
+		return shard.Vitals{}, errors.ErrUnsupported
+	}
+	resp, err := a.client.Vitals(ctx, &agentpb.VitalsRequest{})
+	return agentwire.DecodeVitals(resp.GetVitals()), err
+}
+
+// Check implements shard.Checker. It finds nothing if the agent lacks the feature.
+func (a *Client) Check(ctx context.Context, id shard.ID) (shard.Conditions, error) {
+	if a.LacksFeature(agentwire.FeatureCheck) {
+		return nil, nil
+	}
+	resp, err := a.client.Check(ctx, &agentpb.CheckRequest{Shard: uint32(id)})
+	return agentwire.DecodeConditions(resp.GetConditions()), err
+}
+
 // Latency implements shard.Throttler.
 func (a *Client) Latency(ctx context.Context) (time.Duration, error) {
 	if a.LacksFeature(agentwire.FeatureThrottle) {

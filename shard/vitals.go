@@ -1,0 +1,128 @@
+package shard
+
+import (
+	"cmp"
+	"context"
+	"slices"
+)
+
+// This file has the facts that a storage reports about its fitness. Cairn judges them, and every decision about
+// placement, repair and rollouts uses that verdict (RFC 56).
+
+// Monitored is an optional interface of a Storage. Without it, Cairn shows the storage as "not measured": it then knows
+// neither the room for new copies, nor how the database's clients fare.
+type Monitored interface {
+	// Vitals describes the whole storage. Cairn calls it once a second, so it should answer from memory. It must not
+	// wait for a disk or a server that may hang: report that as a condition. A storage whose calls keep failing counts
+	// as Down. Cairn keeps the result, so it must not change afterwards.
+	Vitals(ctx context.Context) (Vitals, error)
+}
+
+// Checker is an optional interface of a Storage. Cairn calls it before a planned hand-over to a copy.
+type Checker interface {
+	// Check tests whether a copy could lead now, and returns what it has found. It does what clients and followers
+	// would do, and syncs a write. It fences nothing, and does not interrupt replication. An error counts as Unfit.
+	Check(ctx context.Context, id ID) (Conditions, error)
+}
+
+// Vitals is the state of a whole storage.
+type Vitals struct {
+	// Pools has the resource from which the storage takes each kind of space. A use that is missing is not measured.
+	Pools map[Use]Pool
+	// Conditions apply to every copy of the storage, and to each new one. Status reports those of a single copy.
+	Conditions Conditions
+	// Traffic is nil if the storage does not measure its clients' requests.
+	Traffic *Traffic
+}
+
+// Use names a purpose for which a storage needs space. A storage may define further uses.
+type Use string
+
+// The common uses.
+const (
+	UseData   Use = "data"
+	UseWAL    Use = "wal"
+	UseMemory Use = "memory"
+)
+
+// Pool is a limited amount of space, such as a volume or a machine's memory.
+type Pool struct {
+	// ID identifies the pool on its node. Pools with equal IDs are one pool, across uses, groups and Cairn's store.
+	ID string
+	// Capacity and Used are in bytes. Used includes what others take from the pool.
+	Capacity, Used int64
+}
+
+// Traffic counts the requests of the database's clients on this node, without those of Cairn or an agent.
+type Traffic struct {
+	// Series changes whenever the counters have started again, for example after a restart of the server. Within one
+	// series, Requests, Errors and Micros never decrease.
+	Series uint64
+	// Requests counts the requests that have ended, Errors those of them that have failed, and Micros is the sum of
+	// their durations in microseconds.
+	Requests, Errors, Micros uint64
+	// InFlight is the number of requests that are running or waiting now.
+	InFlight uint64
+}
+
+// Effect is what a Condition means for a copy. A greater effect is worse. Decisions depend only on the effect.
+type Effect uint8
+
+// The effects.
+const (
+	// Notice is shown to operators, and decides nothing.
+	Notice Effect = iota
+	// Degraded means that the copy would fail some requests as the leader, or would lose something, such as a
+	// replication slot.
+	Degraded
+	// Unfit means that the copy replicates, but could not take over.
+	Unfit
+	// Down means that the copy neither leads nor follows.
+	Down
+)
+
+// String returns the effect's name in lower case.
+func (e Effect) String() string {
+	return [...]string{"notice", "degraded", "unfit", "down"}[min(e, Down)]
+}
+
+// Condition is something that is wrong with a copy or a storage, or that an operator should know.
+type Condition struct {
+	// Kind is a short constant name, such as "disk-full". Cairn passes a condition on when its kind or effect changes,
+	// so a Text that changes alone may be shown late.
+	Kind string
+	// Text describes the condition, and Remedy, which is optional, tells the operator what to do about it.
+	Text, Remedy string
+	Effect       Effect
+	// Done and Total are the progress of work that will end the condition, in any unit, or 0 if they are unknown. Cairn
+	// waits for a copy as long as Done keeps reaching new highs.
+	Done, Total int64
+}
+
+// String returns the text, followed by the remedy if there is one.
+func (c Condition) String() string {
+	if c.Remedy == "" {
+		return c.Text
+	}
+	return c.Text + ": " + c.Remedy
+}
+
+// Conditions is a list of conditions.
+type Conditions []Condition
+
+// Worst returns the first condition with the greatest effect, or the zero Condition if the list is empty.
+func (cs Conditions) Worst() Condition {
+	if len(cs) == 0 {
+		return Condition{}
+	}
+	return slices.MaxFunc(cs, func(a, b Condition) int { return cmp.Compare(a.Effect, b.Effect) })
+}
+
+// Reason describes the worst condition if its effect is at least e. Otherwise it returns "".
+func (cs Conditions) Reason(e Effect) string {
+	worst := cs.Worst()
+	if len(cs) == 0 || worst.Effect < e {
+		return ""
+	}
+	return cmp.Or(worst.String(), worst.Kind, worst.Effect.String())
+}
