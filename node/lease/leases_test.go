@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -191,8 +192,10 @@ func TestSilentLeaderDelaysOnlyItsLeases(t *testing.T) {
 }
 
 // The leases of many callers are renewed with few queries, and without log entries. The node leads half of the ranges
-// itself.
-func TestKeepAlivesAreBatched(t *testing.T) {
+// itself. The test runs in virtual time, because a lease that has had no keep-alive for a second gets a checkpoint.
+func TestKeepAlivesAreBatched(t *testing.T) { synctest.Test(t, testKeepAlivesAreBatched) }
+
+func testKeepAlivesAreBatched(t *testing.T) {
 	const leases = 2000
 	c := newCluster(t, 2, 2)
 	for i := range int64(leases) {
