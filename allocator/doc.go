@@ -23,6 +23,8 @@ package allocator
 //	inflight.go            decisions in flight; the buckets
 //	reason.go              why a goal is not served, or a node is not eligible
 //	topology.go            classes of nodes; constraints and diversity as one cost
+//	domains.go             which nodes are known to be in separate zones
+//	first.go               the first replicas of a new keyspace
 //	roles.go set.go        copies, witnesses and observers
 //	dirty.go               what changed since the last pass
 //	pass.go                one call of Decide; whether a change keeps a quorum at every step

@@ -101,13 +101,8 @@ func couldBeMoreDiverse(s *Snapshot, v *view) bool {
 	if v.voters.size < 2 && !v.rules.hasRoles || v.extra.hasRequestedVoters {
 		return false
 	}
-	var proximity int64
-	voters := v.voters.slice()
-	for i, a := range voters {
-		for _, b := range voters[:i] {
-			proximity += s.proximity(s.nodes[a].class, s.nodes[b].class)
-		}
-	}
+	var buf [16]seat
+	proximity := s.proximity(s.seatsOf(&v.voters, buf[:])...)
 	if v.steady && !v.rules.hasRoles && proximity <= s.leastProximities[v.voters.size] {
 		return false // no set of nodes could be more diverse
 	}

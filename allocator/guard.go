@@ -164,13 +164,11 @@ func (s *Snapshot) failureZone(n *node) (tier int, prefix int32, ok bool) {
 }
 
 func (s *Snapshot) failureZoneOfClass(classID int32) (tier int, prefix int32, ok bool) {
-	c := &s.classes[classID]
-	for i := range c.prefixes {
-		if c.locality[i].Key == s.policy.FailedTier {
-			return i, c.prefixes[i], true
-		}
+	tier = s.tierIndex(s.policy.FailedTier)
+	if tier < 0 || s.classes[classID].prefixes[tier] == unnamed {
+		return 0, 0, false
 	}
-	return 0, 0, false
+	return tier, s.classes[classID].prefixes[tier], true
 }
 
 // mayReturn reports whether a lost node may come back. The guard applies only to such nodes.

@@ -310,6 +310,10 @@ func (w *world) check(d allocator.Decision) {
 	if voters == nil {
 		voters = votersOf(r)
 	}
+	before, after := w.cost(r.Keyspace, votersOf(r)), w.cost(r.Keyspace, voters)
+	if d.Goal >= allocator.GoalDiversity && slices.Compare(after[:], before[:]) > 0 {
+		w.t.Fatalf("%+v: worsens the placement from %v to %v", d, before, after)
+	}
 	if n := w.nodes[d.Leader]; d.Leader != 0 &&
 		(!slices.Contains(voters, d.Leader) || n.State != allocator.Active || n.Draining || n.Cordoned) {
 		w.t.Fatalf("%+v: leader on a node that must not lead: %+v", d, n)
@@ -594,14 +598,29 @@ func (w *world) cost(ks base.KeyspaceID, voters []base.NodeID) (x [4]int) {
 			x[1] += max(0, need-matching)
 		}
 	}
-	for i, a := range voters {
-		for _, b := range voters[:i] {
-			for t, l := 0, w.nodes[a].Locality; t < min(len(l), len(w.nodes[b].Locality)); t++ {
-				if l[t] != w.nodes[b].Locality[t] {
-					break
+	// A node may be in any domain that its locality does not rule out. The worst case is the fullest such domain.
+	tiers := 0
+	for _, n := range w.nodes {
+		if n.State != allocator.Left {
+			tiers = max(tiers, len(n.Locality))
+		}
+	}
+	for tier := range tiers {
+		for rest := slices.Clone(voters); len(rest) > 0; {
+			var fewest []base.NodeID
+			for i, domain := range []string{"a1", "a2", "b1", "b2", "c1", "c2"} {
+				outside := slices.DeleteFunc(slices.Clone(rest), func(id base.NodeID) bool {
+					l := w.nodes[id].Locality
+					mayBeInRack := tier == 0 || len(l) < 2 || l[1].Value == domain[1:]
+					return len(l) == 0 || l[0].Value == domain[:1] && mayBeInRack
+				})
+				if i == 0 || len(outside) < len(fewest) {
+					fewest = outside
 				}
-				x[2+t]++
 			}
+			inside := len(rest) - len(fewest)
+			x[2+tier] += inside * (inside - 1) / 2
+			rest = fewest
 		}
 	}
 	return x

@@ -15,3 +15,14 @@ const (
 
 // MaxObservers limits the observers of a range. It leaves room for all voters, and for a replica that replaces another.
 const MaxObservers = base.MaxReplicas - base.MaxVoters - 1
+
+// These limits apply to FirstSets.
+const (
+	// MaxFirstSets limits the sets of nodes in the record of a new shard group, which then takes about 10 KiB at most.
+	MaxFirstSets = 1024
+	// firstSetRounds is how often each set is chosen again, in view of all others. The first sets were chosen without
+	// knowing the later ones, which can leave a node a few replicas from its share.
+	firstSetRounds = 2
+	// otherPeers is the part of Policy.ScatterWidth that a new group leaves to the ranges outside the group.
+	otherPeers = 2
+)

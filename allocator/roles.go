@@ -127,13 +127,15 @@ func (s *Snapshot) canLead(v *view, n slot) bool {
 
 // roleCost adds the costs that only placements with roles have.
 func (s *Snapshot) roleCost(r *rules, voters []seat, total *cost) {
-	leaders := 0
+	var copyBuf, witnessBuf [16]seat
+	leaders, copies, witnesses := 0, copyBuf[:0], witnessBuf[:0]
 	for _, a := range voters {
 		traits := &r.classes[a.class]
 		if r.reservesObserverNodes && traits.forObservers {
 			total.onObserverNodes++
 		}
 		if a.kind == Copy {
+			copies = append(copies, a)
 			if !traits.neverLeads {
 				leaders++
 			}
@@ -142,12 +144,11 @@ func (s *Snapshot) roleCost(r *rules, voters []seat, total *cost) {
 		if traits.admits[Copy] {
 			total.drawbacks++
 		}
-		total.sharedByCopies = s.sharedByCopies(voters)
-		for _, b := range voters {
-			if b.kind == Copy {
-				total.witnessProximity += s.proximity(a.class, b.class)
-			}
-		}
+		witnesses = append(witnesses, a)
+	}
+	if len(witnesses) > 0 {
+		total.sharedByCopies = s.sharedByCopies(copies)
+		total.witnessProximity = total.proximity - s.proximity(copies...) - s.proximity(witnesses...)
 	}
 	switch {
 	case len(r.NeverLead) == 0:
@@ -160,12 +161,11 @@ func (s *Snapshot) roleCost(r *rules, voters []seat, total *cost) {
 
 // sharedByCopies returns the proximity of the localities that contain all copies. The loss of such a locality destroys
 // the data, which is worse than losing the quorum with a witness and a copy.
-func (s *Snapshot) sharedByCopies(voters []seat) int64 {
+func (s *Snapshot) sharedByCopies(copies []seat) int64 {
 	shared := int64(math.MaxInt64)
-	first := slices.IndexFunc(voters, func(x seat) bool { return x.kind == Copy })
-	for _, x := range voters {
-		if x.kind == Copy {
-			shared = min(shared, s.proximity(voters[first].class, x.class))
+	for i, a := range copies {
+		for _, b := range copies[:i+1] {
+			shared = min(shared, s.proximity(a, b))
 		}
 	}
 	return shared
@@ -180,11 +180,15 @@ func (s *Snapshot) zoneSharedByWitness(voters []seat) string {
 		}
 		c := &s.classes[w.class]
 		for tier, prefix := range c.prefixes {
+			if prefix == unnamed {
+				continue
+			}
 			inside := slices.DeleteFunc(slices.Clone(voters), func(x seat) bool {
-				return !slices.Contains(s.classes[x.class].prefixes, prefix)
+				return c.location.Separate(tier, &s.classes[x.class].location)
 			})
-			isZone := len(inside) < len(voters) || c.locality[tier].Key == s.policy.FailedTier
-			if isZone && slices.ContainsFunc(inside, func(x seat) bool { return x.kind == Copy }) {
+			isZone := len(inside) < len(voters) || s.tiers[tier] == s.policy.FailedTier
+			isCopyHere := func(x seat) bool { return x.kind == Copy && s.classes[x.class].prefixes[tier] == prefix }
+			if isZone && slices.ContainsFunc(inside, isCopyHere) {
 				return s.names[prefix]
 			}
 		}
@@ -235,7 +239,7 @@ func (s *Snapshot) nodesForVoters(r *rules) (nodes int, asResilient bool) {
 	var all, remaining [maxTiers][]int32
 	note := func(domains *[maxTiers][]int32, n *node) {
 		for tier, prefix := range n.prefixes {
-			if len(domains[tier]) < domainsToSurvive && !slices.Contains(domains[tier], prefix) {
+			if prefix != unnamed && len(domains[tier]) < domainsToSurvive && !slices.Contains(domains[tier], prefix) {
 				domains[tier] = append(domains[tier], prefix)
 			}
 		}

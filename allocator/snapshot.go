@@ -253,11 +253,15 @@ func (s *Snapshot) SetNode(n Node) {
 	if classChanged {
 		s.leaveClass(at)
 	}
+	tiersMayChange := classChanged || (before.State == Left) != (n.State == Left)
 	stored.Node, stored.hasRecord, stored.class, stored.prefixes = n, true, class, s.classes[class].prefixes
 	if classChanged {
 		c := &s.classes[class]
 		i, _ := slices.BinarySearch(c.nodes, at)
 		c.nodes = slices.Insert(c.nodes, i, at)
+	}
+	if tiersMayChange {
+		s.updateTiers(before.domainLocality(), n.domainLocality())
 	}
 	if classChanged || before.State != n.State {
 		s.reserveObserverNodes()
@@ -271,6 +275,32 @@ func (s *Snapshot) SetNode(n Node) {
 		before.ranksDiffer(&n) {
 		s.retryExhausted() // the node may have become a useful target
 	}
+}
+
+// domainLocality returns the locality with which the node counts for the tiers of the cluster.
+func (n *Node) domainLocality() []Tier {
+	if n.State == Left {
+		return nil
+	}
+	return n.Locality
+}
+
+// updateTiers records that a node has changed its locality. If that changes the tiers of the cluster, the next pass
+// looks at all ranges again.
+func (s *Snapshot) updateTiers(before, after []Tier) {
+	s.count(before, -1)
+	s.count(after, +1)
+	if !s.orderTiers() {
+		return
+	}
+	s.relocate()
+	for i := range s.nodes {
+		if n := &s.nodes[i]; n.hasRecord {
+			n.prefixes = s.classes[n.class].prefixes
+		}
+	}
+	s.allDirty, s.topoKey = true, nil
+	s.retryExhausted()
 }
 
 // differs reports whether a goal may decide differently because of the change. refresh covers the remaining fields.
@@ -309,6 +339,7 @@ func (s *Snapshot) RemoveNode(id base.NodeID) {
 	}
 	s.leaveClass(at)
 	n := &s.nodes[at]
+	s.updateTiers(n.domainLocality(), nil /* after */)
 	n.Node, n.hasRecord, n.class, n.prefixes = Node{ID: id, Weight: 1, LeadWeight: 1}, false, s.unknownClass(), nil
 	s.reserveObserverNodes()
 	s.refresh(at)

@@ -136,22 +136,19 @@ type tierWeights struct {
 	byPrefix map[int32]float64
 }
 
-// localityWeights returns the weights for the outermost tier with more than one value, or nothing if a node lacks that
-// tier.
+// localityWeights returns the weights for the outermost tier that all nodes name and that has more than one value, or
+// nothing if there is no such tier.
 func (s *Snapshot) localityWeights(m *targetLoad) tierWeights {
-	for m.tier = 0; m.tier < maxTiers; m.tier++ {
+	for m.tier = 0; m.tier < len(s.tiers); m.tier++ {
 		result := tierWeights{byPrefix: map[int32]float64{}}
 		for _, at := range m.pool {
-			c := &s.classes[s.nodes[at].class]
-			if len(c.prefixes) <= m.tier {
-				return tierWeights{}
+			prefix := s.nodes[at].prefixes[m.tier]
+			if result.byPrefix[prefix] == 0 {
+				result.prefixes = append(result.prefixes, prefix)
 			}
-			if result.byPrefix[c.prefixes[m.tier]] == 0 {
-				result.prefixes = append(result.prefixes, c.prefixes[m.tier])
-			}
-			result.byPrefix[c.prefixes[m.tier]] += s.nodes[at].Weight
+			result.byPrefix[prefix] += s.nodes[at].Weight
 		}
-		if len(result.prefixes) != 1 {
+		if len(result.prefixes) > 1 && result.byPrefix[unnamed] == 0 {
 			slices.Sort(result.prefixes)
 			return result
 		}
@@ -161,7 +158,7 @@ func (s *Snapshot) localityWeights(m *targetLoad) tierWeights {
 
 // mean returns the share of a node of weight one in n's locality.
 func (m *targetLoad) mean(n *node, d int) float64 {
-	if d < dimLeaders && m.localityFactor != nil && m.tier < len(n.prefixes) {
+	if d < dimLeaders && m.localityFactor != nil && m.tier < len(n.prefixes) && n.prefixes[m.tier] != unnamed {
 		if f := m.localityFactor[n.prefixes[m.tier]]; f > 0 {
 			return m.unitShare[d] * f
 		}

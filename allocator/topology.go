@@ -19,19 +19,25 @@ const (
 	// tierBits is the width of each tier's counter in a proximity. It counts the pairs of replicas that share the tier,
 	// and nine replicas form 36 pairs.
 	tierBits = 6
+	// unnamed is the prefix of a class that lacks a tier.
+	unnamed = -1
 )
 
 // class is a locality and a set of attributes.
 type class struct {
 	locality   []Tier
 	attributes []string
-	prefixes   []int32 // prefixes[i] is the ID of locality[:i+1]
-	nodes      []slot  // its nodes, ascending
-	eligible   int     // nodes that could take a replica, ignoring short-lived limits
+	location   Location
+	// prefixes has an ID for the class's domain in each tier of the cluster, or unnamed. Classes that may share a named
+	// domain have the same ID.
+	prefixes []int32
+	nodes    []slot // its nodes, ascending
+	eligible int    // nodes that could take a replica, ignoring short-lived limits
 }
 
 // topology interns classes and localities.
 type topology struct {
+	Domains
 	classes  []class
 	byKey    map[string]int32
 	prefixes map[string]int32
@@ -64,57 +70,95 @@ func (t *topology) classOf(locality []Tier, attributes []string) (id int32, fres
 		return id, false
 	}
 	c := class{locality: slices.Clone(locality), attributes: attributes}
-	for i := range min(len(locality), maxTiers) {
-		name := localityString(locality[:i+1])
-		p, ok := t.prefixes[name]
-		if !ok {
-			p = int32(len(t.prefixes))
-			t.prefixes[name] = p
-			t.names = append(t.names, name)
-		}
-		c.prefixes = append(c.prefixes, p)
-	}
+	t.locate(&c)
 	id = int32(len(t.classes))
 	t.classes = append(t.classes, c)
 	t.byKey[key] = id
 	return id, true
 }
 
-// proximity returns how close nodes of the two classes are. Lower is better. A shared outer tier outweighs any number
-// of inner ones.
-func (t *topology) proximity(a, b int32) (n int64) {
-	x, y := t.classes[a].prefixes, t.classes[b].prefixes
-	for i := range min(len(x), len(y)) {
-		if x[i] != y[i] {
-			break
+// locate sets the location and the prefixes of a class. The name of a domain includes only those outer tiers that all
+// nodes with this tier name, so that region=eu,zone=a and zone=a count as one zone.
+func (t *topology) locate(c *class) {
+	c.location, c.prefixes = t.Locate(c.locality), nil
+	for tier := range t.tiers {
+		prefix := int32(unnamed)
+		if c.location.values[tier] != 0 {
+			var path []Tier
+			for outer, key := range t.tiers[:tier+1] {
+				i := slices.IndexFunc(c.locality, func(x Tier) bool { return x.Key == key })
+				if i >= 0 && t.qualifies[tier]>>outer&1 != 0 {
+					path = append(path, c.locality[i])
+				}
+			}
+			prefix = t.prefixID(localityString(path))
 		}
-		n += 1 << (tierBits * (maxTiers - 1 - i))
+		c.prefixes = append(c.prefixes, prefix)
 	}
-	return n
+}
+
+func (t *topology) prefixID(name string) int32 {
+	id, ok := t.prefixes[name]
+	if !ok {
+		id = int32(len(t.names))
+		t.prefixes[name] = id
+		t.names = append(t.names, name)
+	}
+	return id
+}
+
+// relocate locates all classes again, after the tiers of the cluster have changed.
+func (t *topology) relocate() {
+	clear(t.prefixes)
+	t.names = nil
+	for i := range t.classes {
+		t.locate(&t.classes[i])
+	}
+}
+
+// tierWeight is the proximity of two replicas that share a tier. A shared outer tier outweighs any number of inner
+// ones.
+func tierWeight(tier int) int64 { return 1 << (tierBits * (maxTiers - 1 - tier)) }
+
+// proximity returns how close replicas are to each other, summed over all pairs. Lower is better.
+func (t *topology) proximity(seats ...seat) (sum int64) {
+	for i, a := range seats {
+		x := &t.classes[a.class].location
+		if !x.regular {
+			return t.worstProximity(seats)
+		}
+		for _, b := range seats[:i] {
+			y := &t.classes[b.class].location
+			for tier := 0; tier < len(t.tiers) && x.values[tier] == y.values[tier]; tier++ {
+				sum += tierWeight(tier)
+			}
+		}
+	}
+	return sum
 }
 
 // leastProximity returns a lower bound for the proximity of n replicas, summed over all pairs. It assumes that the
 // replicas are spread evenly over the localities of each tier. Localities without an eligible node count too, because
 // they may already hold voters.
 func (t *topology) leastProximity(n int) (sum int64) {
-	for tier := range maxTiers {
-		values := map[int32]struct{}{}
+	for tier := range t.tiers {
+		values := map[[maxTiers]int32]struct{}{}
 		for i := range t.classes {
 			c := &t.classes[i]
 			if len(c.nodes) == 0 {
 				continue
 			}
-			if len(c.prefixes) <= tier {
-				return sum // nodes that lack this tier share it with no other node
+			if !c.location.regular {
+				return 0 // the number of domains is unknown
 			}
-			values[c.prefixes[tier]] = struct{}{}
+			values[c.location.path(tier)] = struct{}{}
 		}
 		if len(values) == 0 {
 			return sum
 		}
 		each, more := n/len(values), n%len(values)
 		pairs := more*(each+1)*each/2 + (len(values)-more)*each*(each-1)/2
-		sum += int64(pairs) << (tierBits * (maxTiers - 1 - tier))
+		sum += int64(pairs) * tierWeight(tier)
 	}
 	return sum
 }
@@ -304,11 +348,7 @@ func worstCost() cost { return cost{violations: math.MaxInt} }
 
 // cost returns the cost of a set of voters.
 func (s *Snapshot) cost(r *rules, voters []seat) (total cost) {
-	for i, a := range voters {
-		for _, b := range voters[:i] {
-			total.proximity += s.proximity(a.class, b.class)
-		}
-	}
+	total.proximity = s.proximity(voters...)
 	for b, k := range r.voterConstraints {
 		n := r.misplaced(b, voters)
 		if k.Kind == Preferred {

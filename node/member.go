@@ -196,8 +196,13 @@ func (n *Node) addManagementParts(m *member) (err error) {
 	m.ranges = ranges.New(ranges.Config{
 		Node:       self,
 		UnixMicros: micros,
-		NamesFile:  filepath.Join(n.cfg.StoreDir, "keyspaces"),
-		Logger:     log,
+		Health: func() []*metapb.NodeHealth {
+			m.members.WantAllHealth(base.HeartbeatTimeout)
+			health, _, _ := m.members.Health()
+			return health
+		},
+		NamesFile: filepath.Join(n.cfg.StoreDir, "keyspaces"),
+		Logger:    log,
 	}, m.store, m.router, m.transport, n.registry, m.shards)
 	m.placement = placement.New(placement.Config{
 		Node:       self,

@@ -58,6 +58,7 @@ const (
 	ProblemKind_PROBLEM_KIND_ROLLOUT_FAILED      ProblemKind = 28
 	ProblemKind_PROBLEM_KIND_SETTINGS_DIFFER     ProblemKind = 29
 	ProblemKind_PROBLEM_KIND_DRILL_FAILED        ProblemKind = 30
+	ProblemKind_PROBLEM_KIND_LOCALITIES_DIFFER   ProblemKind = 40
 )
 
 // Enum value maps for ProblemKind.
@@ -94,6 +95,7 @@ var (
 		28: "PROBLEM_KIND_ROLLOUT_FAILED",
 		29: "PROBLEM_KIND_SETTINGS_DIFFER",
 		30: "PROBLEM_KIND_DRILL_FAILED",
+		40: "PROBLEM_KIND_LOCALITIES_DIFFER",
 	}
 	ProblemKind_value = map[string]int32{
 		"PROBLEM_KIND_UNSPECIFIED":         0,
@@ -127,6 +129,7 @@ var (
 		"PROBLEM_KIND_ROLLOUT_FAILED":      28,
 		"PROBLEM_KIND_SETTINGS_DIFFER":     29,
 		"PROBLEM_KIND_DRILL_FAILED":        30,
+		"PROBLEM_KIND_LOCALITIES_DIFFER":   40,
 	}
 )
 
@@ -383,7 +386,7 @@ const file_api_clusterpb_problem_proto_rawDesc = "" +
 	"\x06shards\x18\x03 \x03(\rR\x06shards\x12\x16\n" +
 	"\x06ranges\x18\x04 \x03(\x04R\x06ranges\x12\x1c\n" +
 	"\toperation\x18\x05 \x01(\x04R\toperation\x12\x1a\n" +
-	"\bdocument\x18\x06 \x01(\tR\bdocument*\xe0\a\n" +
+	"\bdocument\x18\x06 \x01(\tR\bdocument*\x84\b\n" +
 	"\vProblemKind\x12\x1c\n" +
 	"\x18PROBLEM_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16PROBLEM_KIND_UNCHECKED\x10\x01\x12\x1a\n" +
@@ -416,7 +419,8 @@ const file_api_clusterpb_problem_proto_rawDesc = "" +
 	"\x18PROBLEM_KIND_CANNOT_MOVE\x10\x1b\x12\x1f\n" +
 	"\x1bPROBLEM_KIND_ROLLOUT_FAILED\x10\x1c\x12 \n" +
 	"\x1cPROBLEM_KIND_SETTINGS_DIFFER\x10\x1d\x12\x1d\n" +
-	"\x19PROBLEM_KIND_DRILL_FAILED\x10\x1eB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\x19PROBLEM_KIND_DRILL_FAILED\x10\x1e\x12\"\n" +
+	"\x1ePROBLEM_KIND_LOCALITIES_DIFFER\x10(B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_problem_proto_rawDescOnce sync.Once

@@ -4027,17 +4027,19 @@ func (x *KeyspaceRecord) GetShardGroup() *ShardGroup {
 
 // ShardGroup is a set of shards of a database. Unless the group is partitioned, shard i is the range from key i to i + 1, as big-endian 32-bit numbers.
 type ShardGroup struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shards        uint32                 `protobuf:"varint,1,opt,name=shards,proto3" json:"shards,omitempty"` // fixed, except in a partitioned group, where it is the initial number
-	Acks          ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
-	Nodes         []uint64               `protobuf:"varint,3,rep,packed,name=nodes,proto3" json:"nodes,omitempty"` // nodes that get the first copies, in turn
-	Election      ShardElection          `protobuf:"varint,4,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
-	Strides       uint32                 `protobuf:"varint,5,opt,name=strides,proto3" json:"strides,omitempty"`                                      // number of different distances in `nodes` between the first copies of a shard; 0: all
-	Witnesses     uint32                 `protobuf:"varint,6,opt,name=witnesses,proto3" json:"witnesses,omitempty"`                                  // number of witnesses that each shard starts with
-	WitnessNodes  []uint64               `protobuf:"varint,7,rep,packed,name=witness_nodes,json=witnessNodes,proto3" json:"witness_nodes,omitempty"` // nodes that get the first witnesses
-	Upstream      string                 `protobuf:"bytes,8,opt,name=upstream,proto3" json:"upstream,omitempty"`                                     // initial ShardSettings.upstream
-	Dataless      bool                   `protobuf:"varint,9,opt,name=dataless,proto3" json:"dataless,omitempty"`                                    // see ShardSettings.dataless
-	Partition     ShardPartition         `protobuf:"varint,10,opt,name=partition,proto3,enum=cairn.meta.v1.ShardPartition" json:"partition,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Shards    uint32                 `protobuf:"varint,1,opt,name=shards,proto3" json:"shards,omitempty"` // fixed, except in a partitioned group, where it is the initial number
+	Acks      ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
+	Election  ShardElection          `protobuf:"varint,4,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
+	Witnesses uint32                 `protobuf:"varint,6,opt,name=witnesses,proto3" json:"witnesses,omitempty"` // number of witnesses that each shard starts with
+	Upstream  string                 `protobuf:"bytes,8,opt,name=upstream,proto3" json:"upstream,omitempty"`    // initial ShardSettings.upstream
+	Dataless  bool                   `protobuf:"varint,9,opt,name=dataless,proto3" json:"dataless,omitempty"`   // see ShardSettings.dataless
+	Partition ShardPartition         `protobuf:"varint,10,opt,name=partition,proto3,enum=cairn.meta.v1.ShardPartition" json:"partition,omitempty"`
+	FirstSets []*ReplicaSet          `protobuf:"bytes,11,rep,name=first_sets,json=firstSets,proto3" json:"first_sets,omitempty"` // nodes of the first replicas; the shards use the sets in turn
+	// Version 0.4 stored the next three fields instead of first_sets.
+	Nodes         []uint64 `protobuf:"varint,3,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`                                   // nodes that got the first copies, in turn
+	Strides       uint32   `protobuf:"varint,5,opt,name=strides,proto3" json:"strides,omitempty"`                                      // number of different distances in `nodes` between the first copies of a shard; 0: all
+	WitnessNodes  []uint64 `protobuf:"varint,7,rep,packed,name=witness_nodes,json=witnessNodes,proto3" json:"witness_nodes,omitempty"` // nodes that got the first witnesses
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4086,13 +4088,6 @@ func (x *ShardGroup) GetAcks() ShardAcks {
 	return ShardAcks_SHARD_ACKS_UNSPECIFIED
 }
 
-func (x *ShardGroup) GetNodes() []uint64 {
-	if x != nil {
-		return x.Nodes
-	}
-	return nil
-}
-
 func (x *ShardGroup) GetElection() ShardElection {
 	if x != nil {
 		return x.Election
@@ -4100,25 +4095,11 @@ func (x *ShardGroup) GetElection() ShardElection {
 	return ShardElection_SHARD_ELECTION_UNSPECIFIED
 }
 
-func (x *ShardGroup) GetStrides() uint32 {
-	if x != nil {
-		return x.Strides
-	}
-	return 0
-}
-
 func (x *ShardGroup) GetWitnesses() uint32 {
 	if x != nil {
 		return x.Witnesses
 	}
 	return 0
-}
-
-func (x *ShardGroup) GetWitnessNodes() []uint64 {
-	if x != nil {
-		return x.WitnessNodes
-	}
-	return nil
 }
 
 func (x *ShardGroup) GetUpstream() string {
@@ -4142,6 +4123,79 @@ func (x *ShardGroup) GetPartition() ShardPartition {
 	return ShardPartition_SHARD_PARTITION_UNSPECIFIED
 }
 
+func (x *ShardGroup) GetFirstSets() []*ReplicaSet {
+	if x != nil {
+		return x.FirstSets
+	}
+	return nil
+}
+
+func (x *ShardGroup) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *ShardGroup) GetStrides() uint32 {
+	if x != nil {
+		return x.Strides
+	}
+	return 0
+}
+
+func (x *ShardGroup) GetWitnessNodes() []uint64 {
+	if x != nil {
+		return x.WitnessNodes
+	}
+	return nil
+}
+
+// ReplicaSet lists the nodes of a new shard: its copies, of which the first campaigns, and then its witnesses.
+type ReplicaSet struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Nodes         []uint64               `protobuf:"varint,1,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplicaSet) Reset() {
+	*x = ReplicaSet{}
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplicaSet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplicaSet) ProtoMessage() {}
+
+func (x *ReplicaSet) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplicaSet.ProtoReflect.Descriptor instead.
+func (*ReplicaSet) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ReplicaSet) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
 // ShardBackup is a complete backup in the repository of a shard. See shard.Backup.
 type ShardBackup struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
@@ -4158,7 +4212,7 @@ type ShardBackup struct {
 
 func (x *ShardBackup) Reset() {
 	*x = ShardBackup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4170,7 +4224,7 @@ func (x *ShardBackup) String() string {
 func (*ShardBackup) ProtoMessage() {}
 
 func (x *ShardBackup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4183,7 +4237,7 @@ func (x *ShardBackup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardBackup.ProtoReflect.Descriptor instead.
 func (*ShardBackup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ShardBackup) GetName() string {
@@ -4249,7 +4303,7 @@ type ShardArchive struct {
 
 func (x *ShardArchive) Reset() {
 	*x = ShardArchive{}
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4261,7 +4315,7 @@ func (x *ShardArchive) String() string {
 func (*ShardArchive) ProtoMessage() {}
 
 func (x *ShardArchive) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4274,7 +4328,7 @@ func (x *ShardArchive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardArchive.ProtoReflect.Descriptor instead.
 func (*ShardArchive) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ShardArchive) GetRepository() string {
@@ -4327,7 +4381,7 @@ type StorageDescription struct {
 
 func (x *StorageDescription) Reset() {
 	*x = StorageDescription{}
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4339,7 +4393,7 @@ func (x *StorageDescription) String() string {
 func (*StorageDescription) ProtoMessage() {}
 
 func (x *StorageDescription) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4352,7 +4406,7 @@ func (x *StorageDescription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageDescription.ProtoReflect.Descriptor instead.
 func (*StorageDescription) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *StorageDescription) GetName() string {
@@ -4411,7 +4465,7 @@ type StorageTerms struct {
 
 func (x *StorageTerms) Reset() {
 	*x = StorageTerms{}
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4423,7 +4477,7 @@ func (x *StorageTerms) String() string {
 func (*StorageTerms) ProtoMessage() {}
 
 func (x *StorageTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4436,7 +4490,7 @@ func (x *StorageTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageTerms.ProtoReflect.Descriptor instead.
 func (*StorageTerms) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *StorageTerms) GetLeader() string {
@@ -4485,7 +4539,7 @@ type ShardGuarantees struct {
 
 func (x *ShardGuarantees) Reset() {
 	*x = ShardGuarantees{}
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4497,7 +4551,7 @@ func (x *ShardGuarantees) String() string {
 func (*ShardGuarantees) ProtoMessage() {}
 
 func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4510,7 +4564,7 @@ func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGuarantees.ProtoReflect.Descriptor instead.
 func (*ShardGuarantees) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ShardGuarantees) GetFencing() ShardFencing {
@@ -4543,7 +4597,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4555,7 +4609,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4568,7 +4622,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -4631,7 +4685,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4643,7 +4697,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4656,7 +4710,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -4685,7 +4739,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[39]
+	mi := &file_api_metapb_meta_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4697,7 +4751,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[39]
+	mi := &file_api_metapb_meta_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4710,7 +4764,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -5114,20 +5168,25 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05first\x18\x05 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05first\x12.\n" +
 	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\x12:\n" +
 	"\vshard_group\x18\a \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
-	"shardGroup\"\xf4\x02\n" +
+	"shardGroup\"\xae\x03\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
-	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12\x14\n" +
-	"\x05nodes\x18\x03 \x03(\x04R\x05nodes\x128\n" +
-	"\belection\x18\x04 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\x12\x18\n" +
-	"\astrides\x18\x05 \x01(\rR\astrides\x12\x1c\n" +
-	"\twitnesses\x18\x06 \x01(\rR\twitnesses\x12#\n" +
-	"\rwitness_nodes\x18\a \x03(\x04R\fwitnessNodes\x12\x1a\n" +
+	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
+	"\belection\x18\x04 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\x12\x1c\n" +
+	"\twitnesses\x18\x06 \x01(\rR\twitnesses\x12\x1a\n" +
 	"\bupstream\x18\b \x01(\tR\bupstream\x12\x1a\n" +
 	"\bdataless\x18\t \x01(\bR\bdataless\x12;\n" +
 	"\tpartition\x18\n" +
-	" \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\"\xf1\x01\n" +
+	" \x01(\x0e2\x1d.cairn.meta.v1.ShardPartitionR\tpartition\x128\n" +
+	"\n" +
+	"first_sets\x18\v \x03(\v2\x19.cairn.meta.v1.ReplicaSetR\tfirstSets\x12\x14\n" +
+	"\x05nodes\x18\x03 \x03(\x04R\x05nodes\x12\x18\n" +
+	"\astrides\x18\x05 \x01(\rR\astrides\x12#\n" +
+	"\rwitness_nodes\x18\a \x03(\x04R\fwitnessNodes\"\"\n" +
+	"\n" +
+	"ReplicaSet\x12\x14\n" +
+	"\x05nodes\x18\x01 \x03(\x04R\x05nodes\"\xf1\x01\n" +
 	"\vShardBackup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
 	"\vincremental\x18\x02 \x01(\bR\vincremental\x12.\n" +
@@ -5263,7 +5322,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),           // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),           // 1: cairn.meta.v1.ReplicaKind
@@ -5310,22 +5369,23 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*Candidate)(nil),          // 42: cairn.meta.v1.Candidate
 	(*KeyspaceRecord)(nil),     // 43: cairn.meta.v1.KeyspaceRecord
 	(*ShardGroup)(nil),         // 44: cairn.meta.v1.ShardGroup
-	(*ShardBackup)(nil),        // 45: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),       // 46: cairn.meta.v1.ShardArchive
-	(*StorageDescription)(nil), // 47: cairn.meta.v1.StorageDescription
-	(*StorageTerms)(nil),       // 48: cairn.meta.v1.StorageTerms
-	(*ShardGuarantees)(nil),    // 49: cairn.meta.v1.ShardGuarantees
-	(*StoreIdentity)(nil),      // 50: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),        // 51: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),        // 52: cairn.meta.v1.NodeAddress
-	nil,                        // 53: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	(*ReplacementMark)(nil),    // 54: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),       // 55: cairn.meta.v1.ShardLineage
-	(*StorageVitals)(nil),      // 56: cairn.meta.v1.StorageVitals
-	(*NodeReport)(nil),         // 57: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 58: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 59: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 60: cairn.meta.v1.Replacement
+	(*ReplicaSet)(nil),         // 45: cairn.meta.v1.ReplicaSet
+	(*ShardBackup)(nil),        // 46: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),       // 47: cairn.meta.v1.ShardArchive
+	(*StorageDescription)(nil), // 48: cairn.meta.v1.StorageDescription
+	(*StorageTerms)(nil),       // 49: cairn.meta.v1.StorageTerms
+	(*ShardGuarantees)(nil),    // 50: cairn.meta.v1.ShardGuarantees
+	(*StoreIdentity)(nil),      // 51: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),        // 52: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),        // 53: cairn.meta.v1.NodeAddress
+	nil,                        // 54: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	(*ReplacementMark)(nil),    // 55: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),       // 56: cairn.meta.v1.ShardLineage
+	(*StorageVitals)(nil),      // 57: cairn.meta.v1.StorageVitals
+	(*NodeReport)(nil),         // 58: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 59: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 60: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 61: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -5339,28 +5399,28 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
 	21, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	54, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	55, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	55, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	56, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
 	4,  // 13: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
 	16, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
 	17, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
 	17, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
 	21, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	54, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	55, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
 	21, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
 	21, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
 	23, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
 	5,  // 22: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
 	26, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
 	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	56, // 25: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
+	57, // 25: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
 	28, // 26: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
 	30, // 27: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	57, // 28: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	58, // 28: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
 	31, // 29: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
 	24, // 30: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
 	33, // 31: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	58, // 32: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	59, // 32: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
 	28, // 33: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
 	30, // 34: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
 	31, // 35: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
@@ -5373,13 +5433,13 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	35, // 42: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
 	36, // 43: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
 	38, // 44: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	53, // 45: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	54, // 45: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
 	35, // 46: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
 	17, // 47: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
 	7,  // 48: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
 	8,  // 49: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	59, // 50: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	60, // 51: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	60, // 50: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	61, // 51: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
 	14, // 52: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
 	42, // 53: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
 	41, // 54: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
@@ -5389,15 +5449,16 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	11, // 58: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 59: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
 	4,  // 60: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	48, // 61: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 62: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	24, // 63: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	52, // 64: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	65, // [65:65] is the sub-list for method output_type
-	65, // [65:65] is the sub-list for method input_type
-	65, // [65:65] is the sub-list for extension type_name
-	65, // [65:65] is the sub-list for extension extendee
-	0,  // [0:65] is the sub-list for field type_name
+	45, // 61: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
+	49, // 62: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 63: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	24, // 64: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	53, // 65: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	66, // [66:66] is the sub-list for method output_type
+	66, // [66:66] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5415,7 +5476,7 @@ func file_api_metapb_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   41,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

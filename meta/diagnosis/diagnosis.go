@@ -73,6 +73,7 @@ func Problems(cluster *Cluster) []*clusterpb.Problem {
 	c.checkHealth()
 	c.checkLinks()
 	c.checkClocks()
+	c.checkLocalities()
 	c.checkCopies()
 	c.checkPlacement()
 	c.checkRollouts()

@@ -212,6 +212,11 @@ var faults = []struct {
 	{"inferred: no fault", func(c *Cluster) { c.infer() }},
 	{"inferred: the leader is down", func(c *Cluster) { c.infer(1) }},
 	{"inferred: the followers are down", func(c *Cluster) { c.infer(2, 3) }},
+	{"the tiers of the localities differ", func(c *Cluster) {
+		zone := &metapb.LocalityTier{Key: "zone", Value: "a"}
+		c.node(1).Node.Locality = []*metapb.LocalityTier{{Key: "region", Value: "eu"}, zone}
+		c.node(2).Node.Locality = []*metapb.LocalityTier{zone}
+	}},
 	{"inferred: a link is cut", func(c *Cluster) {
 		c.health(1).Hears = []*metapb.PeerReport{{NodeId: 2}, {NodeId: 3, Supports: true}}
 		c.infer()

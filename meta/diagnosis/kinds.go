@@ -21,6 +21,7 @@ const (
 	nodeSlow          = clusterpb.ProblemKind_PROBLEM_KIND_NODE_SLOW
 	diskFull          = clusterpb.ProblemKind_PROBLEM_KIND_DISK_FULL
 	frequentFailovers = clusterpb.ProblemKind_PROBLEM_KIND_FREQUENT_FAILOVERS
+	localitiesDiffer  = clusterpb.ProblemKind_PROBLEM_KIND_LOCALITIES_DIFFER
 	linkBroken        = clusterpb.ProblemKind_PROBLEM_KIND_LINK_BROKEN
 	clockWrong        = clusterpb.ProblemKind_PROBLEM_KIND_CLOCK_WRONG
 	revisionAhead     = clusterpb.ProblemKind_PROBLEM_KIND_REVISION_AHEAD

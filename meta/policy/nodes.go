@@ -3,8 +3,10 @@ package policy
 import (
 	"slices"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/scheduler"
 )
 
 // Admits reports whether a node passes the hard constraints that apply to every replica. It ignores preferences, and
@@ -25,23 +27,27 @@ func Requests(constraints []*metapb.Constraint, n *metapb.NodeRecord) bool {
 	})
 }
 
-// SharedTiers returns the number of leading tiers in which the localities of two nodes agree.
-func SharedTiers(a, b *metapb.NodeRecord) (n int) {
-	for n < min(len(a.GetLocality()), len(b.GetLocality())) && a.Locality[n].Value == b.Locality[n].Value {
-		n++
-	}
-	return n
-}
-
 // SharedZone returns the copies that would fail together with a witness, and their zone, such as "zone=a". The zone
-// is the outermost tier in which the nodes differ, or the tier named zone if that comes first.
+// is the outermost tier in which the nodes differ, or the tier named zone if that comes first. The result leaves out
+// the copies whose zone is unknown.
 func SharedZone(witness *metapb.NodeRecord, copies []*metapb.NodeRecord) (zone string, with []*metapb.NodeRecord) {
-	for i, tier := range witness.GetLocality() {
+	own := scheduler.Locality(witness)
+	localities := [][]allocator.Tier{own}
+	for _, n := range copies {
+		localities = append(localities, scheduler.Locality(n))
+	}
+	domains := allocator.NewDomains(localities)
+	here := domains.Locate(own)
+	for tier, key := range domains.Tiers() {
+		i := slices.IndexFunc(own, func(t allocator.Tier) bool { return t.Key == key })
 		with = slices.DeleteFunc(slices.Clone(copies), func(n *metapb.NodeRecord) bool {
-			return SharedTiers(witness, n) <= i
+			there := domains.Locate(scheduler.Locality(n))
+			return here.Separate(tier, &there)
 		})
-		if len(with) < len(copies) || tier.Key == "zone" {
-			return tier.Key + "=" + tier.Value, with
+		if i >= 0 && (len(with) < len(copies) || key == "zone") {
+			return key + "=" + own[i].Value, slices.DeleteFunc(with, func(n *metapb.NodeRecord) bool {
+				return !slices.Contains(scheduler.Locality(n), own[i])
+			})
 		}
 	}
 	return "", nil

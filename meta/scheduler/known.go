@@ -279,9 +279,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	if n.slowSince != base.Never {
 		v.SlowFor = s.now.Sub(n.slowSince)
 	}
-	for _, t := range n.record.Locality {
-		v.Locality = append(v.Locality, allocator.Tier{Key: t.Key, Value: t.Value})
-	}
+	v.Locality = Locality(n.record)
 	if n.view.ID == id && sameForPlanner(n.view, v) {
 		return
 	}

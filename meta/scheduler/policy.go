@@ -117,6 +117,14 @@ func Attributes(r *metapb.NodeRecord) []string {
 	return out
 }
 
+// Locality returns the locality of a node in the planner's form.
+func Locality(r *metapb.NodeRecord) (tiers []allocator.Tier) {
+	for _, t := range r.GetLocality() {
+		tiers = append(tiers, allocator.Tier{Key: t.Key, Value: t.Value})
+	}
+	return tiers
+}
+
 // override sets *to if v is set.
 func override[T comparable](to *T, v T) {
 	var unset T

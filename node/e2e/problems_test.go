@@ -154,6 +154,11 @@ var operatorFaults = []problemCase[*sites]{
 		c.wantOutput("exit 0", "policy set --keyspace orders observers=1")
 		return func() { c.wantOutput("exit 0", "policy set --keyspace orders observers=0") }
 	}},
+	{map[string]string{"localities_differ": `tiers of db3 \(region,zone\) differ`}, func(c *sites) func() {
+		p := c.procs[2]
+		usual := p.restartWithLocality("region=eu,zone=z9")
+		return func() { p.restartWithLocality(usual) }
+	}},
 	{map[string]string{"revision_ahead": "ranges of keyspace app that are ahead"}, func(c *sites) func() {
 		c.wantOutput("exit 0", "keyspace create app --sharded")
 		for _, m := range c.machines {
@@ -184,10 +189,14 @@ var operatorFaults = []problemCase[*sites]{
 	}},
 }
 
-func (p *proc) restartInZone(zone string) {
+func (p *proc) restartInZone(zone string) { p.restartWithLocality("zone=" + zone) }
+
+func (p *proc) restartWithLocality(locality string) (previous string) {
 	p.term()
-	p.args[slices.Index(p.args, "--locality")+1] = "zone=" + zone
+	i := slices.Index(p.args, "--locality") + 1
+	previous, p.args[i] = p.args[i], locality
 	p.start()
+	return previous
 }
 
 func TestFaultsOfOperatorsAreShownEverywhere(t *testing.T) {

@@ -34,7 +34,8 @@ import (
 type Config struct {
 	Node       base.NodeID
 	UnixMicros func() int64 // wall clock
-	// NamesFile is that of KeyspacesConfig.
+	// Health and NamesFile are those of KeyspacesConfig.
+	Health    func() []*metapb.NodeHealth
 	NamesFile string
 	Logger    *slog.Logger
 }
@@ -140,6 +141,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, p Peers, n router.Nodes,
 	c.keyspaces = NewKeyspaces(KeyspacesConfig{
 		Cluster:    cluster{rt},
 		Nodes:      c.candidates,
+		Health:     cfg.Health,
 		UnixMicros: cfg.UnixMicros,
 		NamesFile:  cfg.NamesFile,
 		Logger:     cfg.Logger,

@@ -1,167 +1,163 @@
 package ranges
 
 import (
-	"cmp"
-	"math"
 	"slices"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/scheduler"
 )
 
-// layout divides the nodes between the first copies and the first witnesses of a new keyspace. It only has to be a
-// good start: the planner adds the observers, and corrects the rest later.
+// layout holds the nodes of the first replicas of a new keyspace. The planner adds the observers later.
 type layout struct {
-	copies                  int // number of voters with data in each range
-	copyNodes, witnessNodes []base.NodeID
+	copies int             // number of voters with data in each range
+	sets   [][]base.NodeID // see allocator.FirstSets
 }
 
-// planLayout returns the layout of a new keyspace, whose effective policy is p. It includes nodes that are down only if
-// there are too few others.
+// layoutFacts is what planLayout knows about the cluster.
+type layoutFacts struct {
+	up, down []*metapb.NodeRecord // see KeyspacesConfig.Nodes
+	health   []*metapb.NodeHealth
+	policies []*metapb.PolicyRecord
+}
+
+// planLayout asks the allocator for the layout of a new keyspace, and returns an error if the result is not usable.
 //
 // If the cluster has too few nodes, a keyspace starts with fewer voters than its policy asks for, as Cairn's own ranges
 // do. A shard group is refused instead, unless it has no data.
-func planLayout(
-	req *clusterpb.CreateKeyspaceRequest, p *metapb.PlacementPolicy, up, down []*metapb.NodeRecord,
-) (l layout, err error) {
-	l.copies = int(p.Replicas)
-	all := slices.Concat(up, down)
+func planLayout(req *clusterpb.CreateKeyspaceRequest, facts layoutFacts) (layout, error) {
+	id, full := newKeyspacePolicy(req, facts.policies)
+	p, all := full.Keyspaces[id], slices.Concat(facts.up, facts.down)
 	hosts := withAgent(all, req.Name)
-	if req.ShardGroup != nil {
-		hosts = avoid(hosts, l.copies, func(n *metapb.NodeRecord) bool { return !policy.Admits(p.Constraints, n) })
-		hosts = avoid(hosts, l.copies, func(n *metapb.NodeRecord) bool { return isForObservers(p, n) })
-	}
-	var witnesses []*metapb.NodeRecord
-	if p.Witnesses > 0 {
-		if witnesses, hosts, err = chooseWitnesses(req.Name, p, all, hosts); err != nil {
-			return l, err
-		}
+	if len(hosts) == 0 || req.ShardGroup == nil { // the agents of a group may start later
+		hosts = all
+		p.Constraints = slices.DeleteFunc(slices.Clone(p.Constraints), func(k allocator.Constraint) bool {
+			return k.Strict
+		})
 	}
 	mode := desc.GroupMode(req.ShardGroup)
 	mayHaveFewer := mode == desc.ModeNone || mode == desc.ModeDataless && req.Placement.GetReplicas() == 0
-	if len(hosts) < l.copies && mayHaveFewer {
-		l.copies = len(hosts)
-		if l.copies > 2 && l.copies%2 == 0 { // the planner also stops at an odd number
-			l.copies--
+	if len(hosts) < p.Replicas && len(hosts) > 0 && mayHaveFewer {
+		p.Replicas = len(hosts)
+		if p.Replicas > 2 && p.Replicas%2 == 0 { // the planner also stops at an odd number
+			p.Replicas--
 		}
 	}
-	voters := l.copies + int(p.Witnesses)
-	running := min(len(without(hosts, down)), l.copies) + min(len(without(witnesses, down)), int(p.Witnesses))
-	if len(hosts) < l.copies || running <= voters/2 {
+	full.Keyspaces[id] = p
+	l := layout{copies: p.Replicas, sets: allocator.FirstSets(facts.snapshot(full), id, rangesOf(req.ShardGroup))}
+	if p.Witnesses > 0 {
+		if err := l.checkWitnesses(p, req.Placement.GetWitnessConstraints(), all); err != nil {
+			return l, err
+		}
+	}
+	voters := p.Replicas + p.Witnesses
+	eligible, running := len(hosts), len(hosts)-countIn(facts.down, idsOf(hosts))
+	for _, set := range l.sets {
+		eligible, running = max(eligible, voters), voters-countIn(facts.down, set)
+		if running <= voters/2 {
+			break
+		}
+	}
+	if len(l.sets) == 0 || running <= voters/2 {
 		return l, status.Errorf(codes.FailedPrecondition,
 			"%d replicas of %s need as many nodes, at least %d of them running; %d nodes are eligible and %d are "+
 				"running: start the others (see cairn node ls), or ask for fewer replicas",
-			voters, req.Name, voters/2+1, len(hosts)+len(witnesses), running)
+			voters, req.Name, voters/2+1, eligible, running)
 	}
-	order := func(nodes []*metapb.NodeRecord, need int) []base.NodeID {
-		first := placementOrder(without(nodes, down), need)
-		return slices.Concat(first, placementOrder(without(nodes, up), need))[:max(len(first), need)]
-	}
-	l.copyNodes, l.witnessNodes = order(hosts, l.copies), order(witnesses, int(p.Witnesses))
 	return l, nil
 }
 
-// chooseWitnesses returns the nodes for the witnesses, and the hosts that remain for the copies. It puts a witness in
-// the zone of a copy only if the constraints ask for that node, because the loss of the zone would stop the shard. It
-// never avoids that by gathering all copies in one zone, whose loss would destroy the data.
-func chooseWitnesses(
-	group string, p *metapb.PlacementPolicy, all, hosts []*metapb.NodeRecord,
-) (witnesses, remaining []*metapb.NodeRecord, err error) {
-	err = status.Errorf(codes.FailedPrecondition,
+// newKeyspacePolicy returns the planner's policy once the keyspace exists, and a provisional ID for the keyspace.
+func newKeyspacePolicy(
+	req *clusterpb.CreateKeyspaceRequest, stored []*metapb.PolicyRecord,
+) (base.KeyspaceID, allocator.Policy) {
+	id, own := base.KeyspaceID(base.FirstFreeID), &metapb.PolicyRecord{Placement: req.Placement}
+	for _, p := range stored {
+		id = max(id, base.KeyspaceID(base.KeyspaceID(p.KeyspaceId).Number()+1))
+	}
+	if req.ShardGroup != nil {
+		id, own.ShardGroup, own.Dataless = id.AsManaged(), req.Name, req.ShardGroup.Dataless
+	}
+	own.KeyspaceId = uint64(id)
+	return id, scheduler.Policies(append(slices.Clip(stored), own))
+}
+
+// snapshot returns the nodes as the planner sees them, with the preferred ones first.
+func (f layoutFacts) snapshot(p allocator.Policy) *allocator.Snapshot {
+	all := slices.Concat(f.up, f.down)
+	byID := map[base.NodeID]allocator.Node{}
+	for _, n := range scheduler.PlannerNodes(all, f.health, nil /* ops */) {
+		byID[n.ID] = n
+	}
+	s := allocator.NewSnapshot()
+	s.SetPolicy(p)
+	for i, id := range idsOf(all) {
+		n := byID[id]
+		n.State = allocator.Active
+		if i >= len(f.up) { // the record may not say so yet
+			n.State = allocator.Suspect
+		}
+		s.SetNode(n)
+	}
+	return s
+}
+
+// checkWitnesses returns an error if a witness has no node, or is in the zone of a copy, whose loss would then stop the
+// shard. The witness may be there if its constraints ask for that node.
+func (l layout) checkWitnesses(
+	p allocator.Placement, constraints []*metapb.Constraint, nodes []*metapb.NodeRecord,
+) error {
+	tooFew := status.Errorf(codes.FailedPrecondition,
 		"replicas=%d and witnesses=%d need %d nodes that satisfy their constraints: "+
 			"run cairn start on another machine, which needs no database",
 		p.Replicas, p.Witnesses, p.Replicas+p.Witnesses)
-	candidates, ranks := rankWitnesses(group, p, all, hosts)
-	for _, n := range candidates {
-		others := without(hosts, []*metapb.NodeRecord{n})
-		zone, neighbors := policy.SharedZone(n, others)
-		elsewhere := without(others, neighbors)
-		switch {
-		case len(witnesses) >= int(p.Witnesses):
-			// Further nodes share the work if they are as good, and take no node away from the copies.
-			if ranks[n] == ranks[witnesses[0]] && len(elsewhere) == len(hosts) {
-				witnesses = append(witnesses, n)
-			}
-		case len(elsewhere) >= int(p.Replicas) && commonTiers(elsewhere) == commonTiers(hosts):
-			witnesses, hosts = append(witnesses, n), elsewhere
-		case len(others) < int(p.Replicas):
-		case policy.Requests(p.WitnessConstraints, n):
-			witnesses, hosts = append(witnesses, n), others
-		case len(neighbors) > 0:
-			err = status.Errorf(codes.FailedPrecondition,
-				"a witness on %s would share %s with a copy on %s, so one failure could stop both: "+
-					"start a node in a zone without a copy, or accept the risk with witness_constraints=+%[2]s",
-				base.NodeID(n.NodeId), zone, base.NodeID(neighbors[0].NodeId))
-		}
+	if len(l.sets) == 0 {
+		return tooFew
 	}
-	if len(witnesses) < int(p.Witnesses) {
-		return nil, nil, err
-	}
-	return witnesses, hosts, nil
-}
-
-// rankWitnesses returns the nodes that may hold a witness, with the best first, and the rank of each. Lower is better.
-func rankWitnesses(
-	group string, p *metapb.PlacementPolicy, all, hosts []*metapb.NodeRecord,
-) (candidates []*metapb.NodeRecord, ranks map[*metapb.NodeRecord]int) {
-	ranks = map[*metapb.NodeRecord]int{}
-	agents := withAgent(all, group)
-	for _, n := range all {
-		if !policy.Admits(p.WitnessConstraints, n) {
-			continue
-		}
-		candidates = append(candidates, n)
-		_, neighbors := policy.SharedZone(n, without(hosts, []*metapb.NodeRecord{n}))
-		for _, drawback := range []bool{ // each outweighs all later ones
-			!policy.Requests(p.WitnessConstraints, n),
-			n.Cordoned || n.Draining,
-			len(neighbors) > 0,
-			isForObservers(p, n),
-			slices.Contains(agents, n),
-			slices.Contains(hosts, n),
-		} {
-			ranks[n] *= 2
-			if drawback {
-				ranks[n]++
-			}
-		}
-	}
-	slices.SortStableFunc(candidates, func(a, b *metapb.NodeRecord) int { return cmp.Compare(ranks[a], ranks[b]) })
-	return candidates, ranks
-}
-
-// commonTiers returns the number of leading tiers in which the localities of all nodes agree.
-func commonTiers(nodes []*metapb.NodeRecord) int {
-	common := math.MaxInt
+	byID := map[base.NodeID]*metapb.NodeRecord{}
 	for _, n := range nodes {
-		common = min(common, policy.SharedTiers(nodes[0], n))
+		byID[base.NodeID(n.NodeId)] = n
 	}
-	return common
-}
-
-func isForObservers(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
-	return p.Observers > 0 && policy.Requests(p.ObserverConstraints, n)
-}
-
-// avoid leaves out the unwanted nodes, beginning with the last, as long as the needed number of nodes remains.
-func avoid(nodes []*metapb.NodeRecord, need int, unwanted func(*metapb.NodeRecord) bool) []*metapb.NodeRecord {
-	nodes = slices.Clone(nodes)
-	for i := len(nodes) - 1; i >= 0 && len(nodes) > need; i-- {
-		if unwanted(nodes[i]) {
-			nodes = slices.Delete(nodes, i, i+1)
+	for _, set := range l.sets {
+		var copies []*metapb.NodeRecord
+		for _, id := range set[:l.copies] {
+			copies = append(copies, byID[id])
+		}
+		for _, id := range set[l.copies:] {
+			switch zone, neighbors := policy.SharedZone(byID[id], copies); {
+			case !policy.Admits(constraints, byID[id]):
+				return tooFew
+			case len(neighbors) > 0 && !policy.Requests(constraints, byID[id]):
+				return status.Errorf(codes.FailedPrecondition,
+					"a witness on %s would share %s with a copy on %s, so one failure could stop both: "+
+						"start a node in a zone without a copy, or accept the risk with witness_constraints=+%[2]s",
+					id, zone, base.NodeID(neighbors[0].NodeId))
+			}
 		}
 	}
-	return nodes
+	return nil
 }
 
-func without(nodes, excluded []*metapb.NodeRecord) []*metapb.NodeRecord {
-	return slices.DeleteFunc(slices.Clone(nodes), func(n *metapb.NodeRecord) bool {
-		return slices.Contains(excluded, n)
-	})
+func idsOf(nodes []*metapb.NodeRecord) (ids []base.NodeID) {
+	for _, n := range nodes {
+		ids = append(ids, base.NodeID(n.NodeId))
+	}
+	return ids
+}
+
+// countIn returns how many of the nodes have one of the IDs.
+func countIn(nodes []*metapb.NodeRecord, ids []base.NodeID) (count int) {
+	for _, n := range nodes {
+		if slices.Contains(ids, base.NodeID(n.NodeId)) {
+			count++
+		}
+	}
+	return count
 }

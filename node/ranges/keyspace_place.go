@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"math/bits"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -16,7 +15,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
@@ -31,37 +29,19 @@ func (m *Keyspaces) awaitLayout(ctx context.Context, req *clusterpb.CreateKeyspa
 	if err != nil {
 		return layout{}, err
 	}
-	own := &metapb.PolicyRecord{Placement: req.Placement, Dataless: req.ShardGroup.GetDataless()}
-	effective := policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0 /* ks: the whole cluster */)).Placement
 	for deadline := time.Now().Add(majorityWait); ; {
-		up, down := m.cfg.Nodes(ctx)
-		if l, err := planLayout(req, effective, up, down); err == nil || time.Now().After(deadline) {
+		facts := layoutFacts{policies: stored}
+		facts.up, facts.down = m.cfg.Nodes(ctx)
+		if m.cfg.Health != nil {
+			facts.health = m.cfg.Health()
+		}
+		if l, err := planLayout(req, facts); err == nil || time.Now().After(deadline) {
 			return l, err
 		}
 		if err := pause(ctx); err != nil {
 			return layout{}, err
 		}
 	}
-}
-
-// strides returns metapb.ShardGroup.Strides for a new group: the number k of different strides, or 0 for no limit. A
-// stride is the distance between the copies of one shard in the group's list of nodes.
-//
-// With three copies and the strides 1, 2, 4, … 2^(k-1), a node shares shards with 2(k+1) other nodes. The policy's
-// scatter width limits the number of such peers, and k is chosen to leave room for two more peers, which ranges outside
-// the group may add. No stride is a multiple of three, so the copies are in different zones if the list of nodes cycles
-// through three zones.
-func (m *Keyspaces) strides(ctx context.Context, l layout) (uint32, error) {
-	if len(l.witnessNodes) > 0 {
-		return 1, nil // the list usually alternates between two zones, so an even stride would stay in one
-	}
-	nodes := len(l.copyNodes)
-	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
-	width := policy.Cluster(policy.Of(stored, 0 /* ks: the whole cluster */)).Cluster.ScatterWidth
-	if err != nil || nodes <= int(width)+1 {
-		return 0, err
-	}
-	return min(width/2-2, uint32(bits.Len(uint(nodes/3)))), nil
 }
 
 // newGroupID returns shard.Copy.GroupID for a new group. It is higher than that of any earlier group. Its lower half is

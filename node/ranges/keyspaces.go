@@ -47,7 +47,9 @@ type KeyspacesConfig struct {
 	Cluster Cluster
 	// Nodes returns the members that can hold a replica, with the preferred ones first. Running nodes are in up, and
 	// the others in down.
-	Nodes      func(ctx context.Context) (up, down []*metapb.NodeRecord)
+	Nodes func(ctx context.Context) (up, down []*metapb.NodeRecord)
+	// Health returns the latest report about the disks and storages of the nodes. It is optional.
+	Health     func() []*metapb.NodeHealth
 	UnixMicros func() int64
 	// NamesFile keeps the IDs of all keyspace names, in case `sys` has no quorum when the node starts.
 	NamesFile string
@@ -239,7 +241,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	if err != nil {
 		return nil, err
 	}
-	assert.Debug(l.copies > 0 && l.copies <= len(l.copyNodes), "a new keyspace has too few nodes for its copies")
+	assert.Debug(l.copies > 0 && l.copies <= len(l.sets[0]), "a new keyspace has too few nodes for its copies")
 	number, err := m.allocateIDs(ctx, sysrecords.KeyspaceCounterKey(), 1)
 	if err != nil {
 		return nil, err
@@ -258,15 +260,12 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	case req.ShardGroup != nil:
 		id, ranges = id.AsManaged(), uint64(req.ShardGroup.Shards)
 		rec.ShardGroup = groupSettings(req.ShardGroup, req.Placement)
-		for _, n := range l.witnessNodes {
-			rec.ShardGroup.WitnessNodes = append(rec.ShardGroup.WitnessNodes, uint64(n))
-		}
-		for _, n := range l.copyNodes {
-			rec.ShardGroup.Nodes = append(rec.ShardGroup.Nodes, uint64(n))
-		}
-		rec.ShardGroup.Strides, err = m.strides(ctx, l)
-		if err != nil {
-			return nil, err
+		for _, nodes := range l.sets {
+			set := &metapb.ReplicaSet{}
+			for _, n := range nodes {
+				set.Nodes = append(set.Nodes, uint64(n))
+			}
+			rec.ShardGroup.FirstSets = append(rec.ShardGroup.FirstSets, set)
 		}
 	}
 	rec.KeyspaceId = uint64(id)
@@ -283,7 +282,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	if req.ShardGroup != nil { // initialRanges adds the other settings of the group
 		rec.First.Shard = &metapb.ShardSettings{MinCopies: req.Placement.GetMinCopies(), GroupId: newGroupID(id)}
 	}
-	for i, n := range l.copyNodes[:l.copies] {
+	for i, n := range l.sets[0][:l.copies] {
 		rec.First.Replicas = append(rec.First.Replicas, &metapb.Replica{
 			ReplicaId: uint64(i + 1),
 			NodeId:    uint64(n),
@@ -293,7 +292,10 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	return &storedKeyspace{KeyspaceRecord: rec}, nil
 }
 
-func rangeCount(rec *metapb.KeyspaceRecord) int { return max(1, int(rec.ShardGroup.GetShards())) }
+func rangeCount(rec *metapb.KeyspaceRecord) int { return rangesOf(rec.ShardGroup) }
+
+// rangesOf returns the number of ranges with which a keyspace starts. g is nil unless the keyspace is a shard group.
+func rangesOf(g *metapb.ShardGroup) int { return max(1, int(g.GetShards())) }
 
 // awaitRanges returns when the initialRanges have a leader and are indexed.
 func (m *Keyspaces) awaitRanges(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {

@@ -43,7 +43,7 @@ func TestPublisherWritesOncePerIndexRange(t *testing.T) {
 	shards := initialRanges(&metapb.KeyspaceRecord{
 		Name:       "orders",
 		First:      first,
-		ShardGroup: &metapb.ShardGroup{Shards: 1000, Nodes: []uint64{1}},
+		ShardGroup: &metapb.ShardGroup{Shards: 1000, FirstSets: []*metapb.ReplicaSet{{Nodes: []uint64{1}}}},
 	}, 0)
 	c.Split(base.KeyspaceMeta, string(route.DescriptorKey(shards[400])), 500)
 

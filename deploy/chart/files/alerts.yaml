@@ -108,7 +108,7 @@ groups:
       - alert: CairnProblem
         # The other kinds have their own alerts.
         expr: >-
-          max by (job, kind) (cairn_problems{kind=~"unchecked|no_quorum|alarm|node_warning|node_not_active|symptom|revision_ahead|copy_warning|shard_hot|database_unhealthy|rollout_failed|settings_differ|drill_failed"}) > 0
+          max by (job, kind) (cairn_problems{kind=~"unchecked|no_quorum|alarm|node_warning|node_not_active|symptom|localities_differ|revision_ahead|copy_warning|shard_hot|database_unhealthy|rollout_failed|settings_differ|drill_failed"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -8,12 +8,9 @@ import (
 	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
-// InitialShard returns the descriptor with which shard i of a group is created. Every node derives the same one. The
-// copies of shards rotate over the nodes, so that all nodes get the same number. Without a limit on the strides, each
-// pair of nodes shares some shards.
+// InitialShard returns the descriptor with which shard i of a group is created. Every node derives the same one.
 func InitialShard(rec *metapb.KeyspaceRecord, i int) *metapb.RangeDescriptor {
 	g := rec.ShardGroup
-	n := len(g.Nodes)
 	d := proto.CloneOf(rec.First)
 	d.RangeId += uint64(i)
 	d.Shard = &metapb.ShardSettings{
@@ -38,26 +35,19 @@ func InitialShard(rec *metapb.KeyspaceRecord, i int) *metapb.RangeDescriptor {
 	if i+1 < int(g.Shards) {
 		d.End = desc.InitialStart(g, uint32(i+1))
 	}
-	stride := 1
-	if g.Strides > 0 {
-		stride <<= i / n % int(g.Strides)
-	} else if n > 1 {
-		stride += i / n % (n - 1)
+	var nodes []uint64
+	if len(g.FirstSets) > 0 {
+		nodes = g.FirstSets[i%len(g.FirstSets)].Nodes
+	} else {
+		nodes = rotatedNodes(g, len(d.Replicas), i)
 	}
-	taken := make(map[uint64]bool, len(d.Replicas))
-	at := i % n
-	for _, r := range d.Replicas {
-		for taken[g.Nodes[at]] {
-			at = (at + 1) % n
-		}
-		r.NodeId = g.Nodes[at]
-		taken[r.NodeId] = true
-		at = (at + stride) % n
+	for j, r := range d.Replicas {
+		r.NodeId = nodes[j]
 	}
-	for w := range int(g.Witnesses) {
+	for _, witness := range nodes[len(d.Replicas):] {
 		d.Replicas = append(d.Replicas, &metapb.Replica{
 			ReplicaId: d.NextReplicaId,
-			NodeId:    g.WitnessNodes[(i+w)%len(g.WitnessNodes)],
+			NodeId:    witness,
 			Role:      metapb.ReplicaRole_REPLICA_ROLE_VOTER,
 			Kind:      desc.Witness,
 		})

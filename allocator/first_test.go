@@ -1,0 +1,55 @@
+package allocator_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// The planner finds nothing to repair in a new group, and almost nothing to balance.
+func TestFirstSetsLeaveLittleToThePlanner(t *testing.T) {
+	const keyspace = base.FirstFreeID
+	for _, c := range []struct {
+		zones            string // one letter for each node
+		replicas, ranges int
+	}{
+		{"abc", 3, 9},
+		{"aaaaaa", 3, 6},
+		{"aaaaa", 3, 10},
+		{"aabbcc", 3, 48},
+		{"aaabbbccc", 3, 256},
+		{"aaabbbccc", 3, 2400},
+		{"aaabbbccc", 5, 256},
+		{"aaaaabbcc", 3, 256},
+		{"aaabb", 3, 100},
+		{"aabbccdde", 3, 90},
+		{strings.Repeat("abc", 10), 3, 600},
+		{strings.Repeat("abcde", 20), 3, 3000},
+	} {
+		s := allocator.NewSnapshot()
+		s.SetPolicy(allocator.Policy{Default: allocator.Placement{Replicas: c.replicas}, ScatterWidth: 12})
+		for i, zone := range c.zones {
+			locality := []allocator.Tier{{Key: "zone", Value: string(zone)}}
+			s.SetNode(allocator.Node{ID: base.NodeID(i + 1), State: allocator.Active, Locality: locality})
+		}
+		sets := allocator.FirstSets(s, keyspace, c.ranges)
+		if len(sets) > allocator.MaxFirstSets {
+			t.Fatalf("%+v: got %d sets, want at most %d", c, len(sets), allocator.MaxFirstSets)
+		}
+		for i := range c.ranges {
+			r := allocator.Range{ID: base.RangeID(i + 1), Keyspace: keyspace, Leader: sets[i%len(sets)][0]}
+			for _, n := range sets[i%len(sets)] {
+				r.Replicas = append(r.Replicas, allocator.Replica{Node: n})
+			}
+			s.Put(r)
+		}
+		outcomes, _ := allocator.Forecast(s, func() bool { return true })
+		if len(outcomes) > c.ranges/100 {
+			t.Errorf("%+v: the planner changes %d ranges, want at most 1 %%, such as %s",
+				c, len(outcomes), fmt.Sprint(outcomes[0].Before.Replicas, outcomes[0].After.Replicas))
+		}
+	}
+}
