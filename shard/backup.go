@@ -53,6 +53,6 @@ type Archive struct {
 	PendingBytes int64
 	PendingSince time.Time
 	// Failure is the reason why archiving fails now, or "". Cairn reports it as a problem, so do not repeat it in
-	// Health.Warnings.
+	// Status.Conditions.
 	Failure string
 }

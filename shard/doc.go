@@ -64,7 +64,7 @@
 //
 //   - Store the accepted epoch durably before you answer. Refuse calls and replication from lower epochs.
 //   - After a restart of the storage or of its server, neither lead nor follow until Cairn calls again. If Cairn cannot
-//     see the restart, report it as [Status.Failure], and call [Copy.Notify].
+//     see the restart, report the copy as [Down], and call [Copy.Notify].
 //   - Never lead twice at an epoch, except in a repeated Lead that has lost no record in between.
 //   - Change nothing for a call whose context has already ended, or whose [Copy.Generation] is outdated.
 //   - Replicate only with copies of the same [Copy.GroupID], and count only the acknowledgements of the present epoch.

@@ -76,32 +76,6 @@ type Candidacy struct {
 	Stamp Stamp
 }
 
-// Health is the part of a Status that describes what is wrong with a copy, short of a Failure.
-type Health struct {
-	// Warnings describe what an operator should know about the copy, such as a guarantee that does not hold. cairn
-	// shard show prints them.
-	Warnings []string
-	// Obstacle is the reason why the copy could not take over now, or not follow a new leader, although it may have
-	// caught up: for example, its server would not start again. Cairn hands over only if the new leader and a majority
-	// of the copies have no obstacle. A failover ignores obstacles. Repeat the text in Warnings.
-	Obstacle string
-	// Impairment is the reason why a leader fails some requests that another copy could serve: for example, its disk is
-	// full. Cairn then hands over as soon as another copy can take over. Until then, the leader continues, unlike after
-	// a Failure. It also counts as an Obstacle. As a follower, report that Obstacle for as long as the cause lasts, so
-	// that the copy does not get the role back.
-	Impairment string
-	// Damage describes data of this copy that is known to be corrupt. It counts as an Obstacle, and Cairn refuses to
-	// rebuild an intact copy while the leader reports damage. Repeat the text in Warnings.
-	Damage string
-	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
-	// alert, but it prevents nothing.
-	AtRisk bool
-	// FollowersOutdated reports that the leader cannot observe its followers now, so Status.Followers is their last
-	// known state. Cairn then checks whether the other nodes can reach the database, as it does if no follower has
-	// caught up.
-	FollowersOutdated bool
-}
-
 // Usage is the part of a Status that tells what a copy costs, so that Cairn can place it.
 type Usage struct {
 	// Requests counts the requests that the copy has served without a call of Copy.Leads. The count is cumulative, and

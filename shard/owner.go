@@ -30,7 +30,7 @@ type ownedShard struct {
 	epoch     Epoch // the highest accepted epoch
 	called    Epoch // the epoch of the latest call
 	load      atomic.Uint64
-	failure   string // Status.Failure
+	failure   string // why the copy is Down
 	rest      time.Duration
 	restUntil time.Time // until then the process refuses the shard, because of restCause
 	restCause error
@@ -168,13 +168,13 @@ func (o *owner) status(id ID) Status {
 	if s == nil {
 		return st
 	}
-	st.Span, st.Usage.Requests, st.Failure = s.copy.Keys.Span, s.load.Load(), s.failure
+	st.Span, st.Usage.Requests, st.Conditions = s.copy.Keys.Span, s.load.Load(), Failed(s.failure)
 	obstacle := s.resting()
 	if c != nil && c.overdue {
 		obstacle = errOverdue
 	}
 	if obstacle != nil {
-		st.Health.Obstacle, st.Health.Warnings = obstacle.Error(), []string{obstacle.Error()}
+		st.Conditions = st.Conditions.With("owner-unavailable", Unfit, obstacle.Error())
 	}
 	for _, m := range s.copy.Members {
 		if s.called == s.epoch && m.Replica != s.copy.Replica {

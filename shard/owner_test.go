@@ -90,7 +90,7 @@ func TestOwnerActsOnlyUnderItsLease(t *testing.T) {
 
 		o.leaseLost.Store(true)
 		elapse(testFailoverAfter)
-		o.want(o.status().Failure, "the owner has lost its lease")
+		o.want(o.status().Conditions.Reason(Down), "the owner has lost its lease")
 		o.leaseLost.Store(false)
 		o.want(own.Wait(o.Context()), context.Canceled)
 	})
@@ -100,7 +100,7 @@ func TestOwnerYieldsWithoutFailure(t *testing.T) {
 	testOwner(t, untilCancelled, func(o *ownerTest) {
 		o.want(o.lead(1), nil)
 		o.want(o.yield(1), nil)
-		o.want(o.status().Failure+o.status().Health.Obstacle, "")
+		o.want(o.status().Conditions.Reason(Notice), "")
 		o.want(o.lead(1) == nil, false)
 		o.want(o.lead(2), nil)
 		o.want(len(o.calls), 2)
@@ -116,10 +116,10 @@ func TestOwnerKeepsShardWhileFunctionIgnoresContext(t *testing.T) {
 		o.want(o.lead(1), nil)
 		o.want(o.yield(1), errOverdue)
 		o.want(o.lead(1), nil)
-		o.want(o.status().Health.Obstacle, errOverdue.Error())
-		o.want(o.status().Failure, "")
+		o.want(o.status().Conditions.Reason(Unfit), errOverdue.Error())
+		o.want(o.status().Conditions.Reason(Down), "")
 		elapse(time.Minute)
-		o.want(o.status().Failure, "the owner's function has returned too late for a hand-over")
+		o.want(o.status().Conditions.Reason(Down), "the owner's function has returned too late for a hand-over")
 
 		o.want(o.lead(2), nil)
 		o.want(o.lead(3), errOverdue)
@@ -139,7 +139,7 @@ func TestOwnerBacksOffAfterFailures(t *testing.T) {
 				_, err := o.Fence(o.Context(), 0, e)
 				if err == nil {
 					o.want(o.lead(e), nil)
-					err = errors.New(o.status().Failure)
+					err = errors.New(o.status().Conditions.Reason(Down))
 				}
 				if !strings.Contains(err.Error(), reason) {
 					o.Errorf("got %q, want %q", err, reason)
@@ -164,6 +164,6 @@ func TestOwnerReportsReturnAfterAbandonedYield(t *testing.T) {
 		synctest.Wait()
 		o.want(o.lead(1), nil)
 		elapse(time.Second)
-		o.want(o.status().Failure, "the owner's function has returned too late for a hand-over")
+		o.want(o.status().Conditions.Reason(Down), "the owner's function has returned too late for a hand-over")
 	})
 }

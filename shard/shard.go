@@ -83,9 +83,9 @@ type Copy struct {
 	HasLease func() bool
 	// FailoverAfter returns how long the other nodes wait for a silent leader. So if Leads becomes false, it may become
 	// true again within about that time: delay clients instead of failing them, and add this duration to every time-out
-	// after which the storage reports a Failure. An operator can change it at any time.
+	// after which the storage reports it as Down. An operator can change it at any time.
 	FailoverAfter func() time.Duration
-	// Notify makes Cairn read the copy's Status soon. Call it when Failure, Health, Divergence.SetAside or Election
+	// Notify makes Cairn read the copy's Status soon. Call it when Conditions, Divergence.SetAside or Election
 	// changes, and when a follower catches up, falls behind or stalls. It does not block.
 	Notify func()
 
@@ -178,19 +178,20 @@ type Status struct {
 	// Followers is set on the leader: what each other member still lacks. Copies move, and leaders hand over, only to
 	// members that have caught up.
 	Followers []Follower
-	// Failure is the reason why the copy has stopped leading or following, such as "disk full". The next successful
-	// Fence, Follow or Lead clears it. Cairn ends the epoch of a failed leader, and calls Follow again on a failed
-	// follower.
-	Failure string
 	// Conditions describe what is wrong with this copy, and what an operator should know about it. Call Copy.Notify
 	// whenever the kind or the effect of one changes: Cairn reads the status of an idle copy only rarely.
+	//
+	// Cairn ends the epoch of a leader that is Down, and calls Follow again on such a follower. A successful Fence or
+	// Lead ends that effect. So does Follow, unless the server is known not to work yet. A leader that is Degraded
+	// hands over as soon as another copy can take over, and continues until then. Afterwards, report the cause as Unfit
+	// for as long as it lasts, so that the copy does not get the role back. Cairn hands over only if the new leader and
+	// a majority of the copies are fit. A failover ignores conditions.
 	Conditions Conditions
 	// Guarantees are those that the copy keeps now, or would keep as the leader. cairn shard show prints them.
 	Guarantees Guarantees
 
 	// Every database needs the fields above. The following are optional.
 
-	Health     Health         // warnings for operators, and reasons to prefer another leader
 	Usage      Usage          // balancing
 	Divergence Divergence     // asynchronous groups and recoveries
 	Election   Election       // databases that elect their own leaders
@@ -204,8 +205,9 @@ type Status struct {
 	// Connection tells clients how to reach the shard's leader, for example as a URL. Cairn reads it from the leader,
 	// and shows it to every viewer, so it must not contain a secret.
 	Connection string
-	// Database is the same as Description.Name, for a storage that is no Describer.
-	Database string
+	// FollowersOutdated reports that the leader cannot observe its followers now, so Followers is their last known
+	// state. Cairn then checks whether the other nodes can reach the database, as it does if no follower has caught up.
+	FollowersOutdated bool
 }
 
 // Follower is a copy as its leader sees it.

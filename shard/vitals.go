@@ -97,6 +97,11 @@ type Condition struct {
 	// Done and Total are the progress of work that will end the condition, in any unit, or 0 if they are unknown. Cairn
 	// waits for a copy as long as Done keeps reaching new highs.
 	Done, Total int64
+	// Corrupt reports that data of the copy is known to be damaged. Cairn refuses to rebuild an intact copy from such a
+	// leader.
+	Corrupt bool
+	// Risk marks a Notice about harm that the next failover would do. It raises an alert, as every worse effect does.
+	Risk bool
 }
 
 // String returns the text, followed by the remedy if there is one.
@@ -107,8 +112,38 @@ func (c Condition) String() string {
 	return c.Text + ": " + c.Remedy
 }
 
+// IsWork reports whether the condition describes work in progress, such as a clone, and not a fault.
+func (c Condition) IsWork() bool { return c.Done > 0 || c.Total > 0 }
+
 // Conditions is a list of conditions.
 type Conditions []Condition
+
+// Failed returns the conditions of a copy that has stopped leading or following for a reason, such as "disk full". It
+// returns nil if the reason is empty.
+func Failed(reason string) Conditions { return Conditions(nil).With("failed", Down, reason) }
+
+// With returns the list with one more condition, unless text is empty. It does not change the receiver.
+func (cs Conditions) With(kind string, e Effect, text string) Conditions {
+	if text == "" {
+		return cs
+	}
+	return append(slices.Clip(cs), Condition{Kind: kind, Effect: e, Text: text})
+}
+
+// SameKinds reports whether two lists have the same kinds and effects. If not, a storage must call Copy.Notify.
+func (cs Conditions) SameKinds(other Conditions) bool {
+	return slices.EqualFunc(cs, other, func(a, b Condition) bool { return a.Kind == b.Kind && a.Effect == b.Effect })
+}
+
+// Warnings describes the conditions that need an operator's attention: all but work in progress. It omits repetitions.
+func (cs Conditions) Warnings() (all []string) {
+	for _, c := range cs {
+		if text := c.String(); !c.IsWork() && !slices.Contains(all, text) {
+			all = append(all, text)
+		}
+	}
+	return all
+}
 
 // Worst returns the first condition with the greatest effect, or the zero Condition if the list is empty.
 func (cs Conditions) Worst() Condition {

@@ -32,6 +32,7 @@ import (
 type Storage struct {
 	cfg       Config
 	log       *slog.Logger
+	machine   health.Machine
 	following sync.Mutex // serializes Follow, and remove
 
 	mu      sync.Mutex // never held during I/O, so that Status answers while a disk hangs
@@ -50,6 +51,11 @@ func Open(cfg Config, log *slog.Logger) (*Storage, error) {
 		return nil, err
 	}
 	s := &Storage{cfg: cfg, log: log, servers: map[shard.ID]*server{}}
+	s.machine = health.Machine{
+		Directory:    cfg.Directory,
+		Programs:     func() []string { return []string{cfg.Program} },
+		OverdueAfter: cfg.UnresponsiveAfter,
+	}
 	ids, err := s.shardsOnDisk()
 	if err != nil {
 		return nil, err
@@ -193,19 +199,20 @@ func (s *Storage) Status(_ context.Context, ids ...shard.ID) (out []shard.Status
 
 func (s *Storage) newServer(id shard.ID) *server {
 	log := s.log.With("shard", id)
-	return &server{
+	srv := &server{
 		cfg:        &s.cfg,
 		name:       fmt.Sprint(s.cfg.Group, "/", id),
 		dir:        s.dir(id),
 		data:       s.dataDir(id),
 		virtualIPs: s.cfg.VirtualIPs[id],
 		log:        log,
-		warnings:   health.NewWarnings(log),
 		launcher:   process.Launcher{LogFile: filepath.Join(s.dir(id), "etcd.log")},
 		state:      health.StateStopped,
 		status:     shard.Status{ID: id, Guarantees: shard.Guarantees{Fencing: shard.FencingBuiltIn}},
 		notify:     func() {},
 	}
+	srv.warnings = health.NewWarnings(log, srv.notifyCairn)
+	return srv
 }
 
 func (s *Storage) allServers() []*server {

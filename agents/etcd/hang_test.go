@@ -68,7 +68,7 @@ func TestStatusReportsHungServerWhileWriteHangs(t *testing.T) {
 
 	await("a warning", func() bool {
 		all, _ := s.Status(t.Context())
-		return len(all[0].Health.Warnings) > 0
+		return all[0].Conditions.Reason(shard.Unfit) != ""
 	})
 	await("the state", func() bool { return s.Reports()[0].State == health.StateUnresponsive })
 	if len(followed) > 0 {

@@ -11,8 +11,8 @@ import (
 
 // The topics of the router's warnings.
 const (
-	topicVirtualIP health.Topic = iota
-	topicHook
+	topicVirtualIP health.Topic = "virtual-ip"
+	topicHook      health.Topic = "hook"
 )
 
 // Reports implements supervisor.Agent. The leader is the primary, the other voters are standbys, and the epoch is
@@ -25,7 +25,7 @@ func (s *Storage) Reports() (all []health.Report) {
 			Port:     int(srv.currentPlacement().Self.clientAddress().Port()),
 			State:    srv.currentState(),
 			Epoch:    uint64(st.Election.Term),
-			Warnings: st.Health.Warnings,
+			Warnings: st.Conditions.Warnings(),
 			Fields:   []health.Field{health.PositionField(st.Held.Position.Offset)},
 		})
 	}
@@ -46,7 +46,7 @@ func (s *server) currentStatus() shard.Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	st := s.status
-	st.Health.Warnings = append(s.warnings.All(), st.Health.Warnings...)
+	st.Conditions = append(s.conditions(), s.warnings.Conditions()...)
 	return st
 }
 

@@ -56,7 +56,9 @@ type server struct {
 	state       string     // as in health.Report
 	answeredAt  time.Time  // when the running etcd last answered, or was started
 	status      shard.Status
-	failure     string // why etcd last exited
+	exit        string           // why etcd last exited
+	failure     string           // exit, until the next Follow
+	found       shard.Conditions // by the last poll
 	notify      func()
 }
 
@@ -100,7 +102,7 @@ func (s *server) start() {
 func (s *server) backOff(ctx context.Context, d time.Duration) {
 	for until := time.Now().Add(d); time.Now().Before(until) && ctx.Err() == nil; {
 		pause(ctx, retryInterval)
-		s.update(func(st *shard.Status) { st.Failure = s.failure })
+		s.update(func(*shard.Status) { s.failure = s.exit })
 	}
 }
 
@@ -158,13 +160,13 @@ func (s *server) run(ctx context.Context, flags []string) {
 		err = errRolledBack
 	}
 	s.update(func(st *shard.Status) {
-		s.failure, s.silentPolls, st.Health.Warnings = "", 0, nil
+		s.exit, s.silentPolls, s.found = "", 0, nil
 		s.state = health.StateStopped
 		st.Election.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
 		if !errors.Is(err, context.Canceled) && !s.placement.Self.Leaving { // a member exits when it is removed
 			s.log.Warn("etcd has stopped", "reason", err)
-			st.Failure = fmt.Sprint("etcd has stopped: ", err)
-			s.failure = st.Failure
+			s.exit = fmt.Sprint("etcd has stopped: ", err)
+			s.failure = s.exit
 		}
 	})
 }
@@ -256,7 +258,7 @@ func (s *server) poll(ctx context.Context) error {
 			s.silentPolls++
 			if s.silentPolls >= maxSilentPolls {
 				warning := "etcd runs, but does not answer: check its disk, and " + s.path("etcd.log")
-				st.Health.Warnings = []string{warning}
+				s.found = shard.Conditions{{Kind: "unresponsive", Effect: shard.Unfit, Text: warning}}
 			}
 		})
 		return nil
@@ -277,7 +279,10 @@ func (s *server) poll(ctx context.Context) error {
 		st.Election, st.Bytes = shard.Election{Term: term}, own.DbSize
 		s.silentPolls = 0
 		s.state, s.answeredAt = stateOf(own, p.Self), time.Now()
-		st.Health.Warnings = own.Errors // such as the alarm NOSPACE, during which etcd answers but refuses all writes
+		s.found = nil
+		for _, text := range own.Errors { // such as the alarm NOSPACE, during which all members refuse writes
+			s.found = s.found.With("alarm", shard.Notice, text)
+		}
 		st.Held = shard.Held{Position: shard.Position{Epoch: term, Offset: own.RaftAppliedIndex}, Whole: true}
 		for _, m := range members {
 			// etcd reads own.Leader between Header.RaftTerm and RaftTerm. If the terms differ, the leader may belong to
@@ -370,7 +375,7 @@ func (s *server) setPlacement(p placement, notify func()) error {
 	case p.Generation < old.Generation:
 		return fmt.Errorf("generation %d is outdated", p.Generation)
 	}
-	s.placement, s.notify, s.status.Failure, s.status.Held.Missing = p, notify, "", false
+	s.placement, s.notify, s.failure, s.status.Held.Missing = p, notify, "", false
 	return nil
 }
 
@@ -384,12 +389,22 @@ func (s *server) currentPlacement() placement {
 func (s *server) update(f func(*shard.Status)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	old, st := s.status, &s.status
+	old, st, conditions := s.status, &s.status, s.conditions()
 	f(st)
-	if st.Election != old.Election || st.Failure != old.Failure || !slices.Equal(st.Followers, old.Followers) {
+	if st.Election != old.Election || !s.conditions().SameKinds(conditions) ||
+		!slices.Equal(st.Followers, old.Followers) {
 		s.notify()
 	}
 }
+
+func (s *server) notifyCairn() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.notify()
+}
+
+// conditions returns those of the server, without the router's warnings. s.mu is held.
+func (s *server) conditions() shard.Conditions { return append(shard.Failed(s.failure), s.found...) }
 
 // save replaces the stored placement atomically and durably.
 func (s *server) save() error {

@@ -26,6 +26,7 @@ import (
 	"net"
 	"os"
 	"os/user"
+	"path/filepath"
 	"runtime"
 	"slices"
 	"strconv"
@@ -39,6 +40,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/primary"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
@@ -48,6 +50,7 @@ type Agent struct {
 	cfg      *Config            // the machine's
 	settings *conf.LiveSettings // the machine's
 	log      *slog.Logger
+	faults   health.Machine
 
 	stopDraining context.CancelFunc // ends drainSpools
 
@@ -113,6 +116,7 @@ func Check(ctx context.Context, cfg Config) error {
 func load(cfg Config, log *slog.Logger) (*Agent, error) {
 	m := local.NewMachine(cfg)
 	a := &Agent{machine: m, cfg: m.Cfg, settings: m.Settings, log: log, copies: map[shard.ID]*managedCopy{}}
+	a.faults = health.Machine{Directory: cfg.Directory, Programs: a.serverPrograms, OverdueAfter: cfg.UnresponsiveAfter}
 	entries, err := os.ReadDir(cfg.Directory)
 	for _, e := range entries {
 		if id, err := strconv.ParseUint(e.Name(), 10, 32); err == nil {
@@ -289,7 +293,7 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
 	for _, m := range a.allCopies() {
 		if st := m.local.Status(); (len(ids) == 0 || slices.Contains(ids, m.local.ID())) &&
-			(!st.Held.Missing || len(st.Health.Warnings)+len(st.Followers) > 0) {
+			(!st.Held.Missing || len(st.Conditions)+len(st.Followers) > 0) {
 			st.Archive = m.archive.Status()
 			all = append(all, st)
 		}
@@ -431,4 +435,12 @@ func (a *Agent) programsInUse(ctx context.Context) ([]server.Programs, error) {
 	}
 	p, err := a.machine.Installed.Inspect(ctx, a.cfg.BinDir)
 	return []server.Programs{p}, err
+}
+
+// serverPrograms returns the server's program of each version that a copy may use.
+func (a *Agent) serverPrograms() (paths []string) {
+	for _, dir := range append([]string{a.cfg.BinDir}, server.BinDirs()...) {
+		paths = append(paths, filepath.Join(dir, "postgres"))
+	}
+	return paths
 }

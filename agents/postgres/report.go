@@ -35,7 +35,7 @@ func (m *managedCopy) report() Report {
 		State:    o.Activity,
 		Epoch:    uint64(st.Epoch),
 		Paused:   st.Paused,
-		Warnings: m.local.Status().Health.Warnings,
+		Warnings: m.local.Status().Conditions.Warnings(),
 		Fields: []health.Field{
 			{Key: "timeline", Value: float64(at.Epoch), Metric: "timeline", Help: "Timeline of the server."},
 			{

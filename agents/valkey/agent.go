@@ -51,6 +51,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		Guarantees:   shard.Guarantees{Fencing: shard.FencingModule, Volatile: true},
 		Capabilities: []shard.Capability{shard.Upstream, shard.Recovery},
 		NewDriver:    a.newDriver,
+		Programs:     func() []string { return []string{m.cfg.program("valkey-server")} },
 		Connection:   a.connection,
 	}, log)
 	if err != nil {

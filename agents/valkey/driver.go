@@ -154,11 +154,11 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 	}
 	d.follower.observe(i, unplaced, &o)
 	if err := d.trackJournal(ctx, i); err != nil {
-		o.Warnings = append(o.Warnings, err.Error())
+		o.Conditions = o.Conditions.With("journal", shard.Notice, err.Error())
 	}
 	if o.Primary { // it has missed any change that arrived while it was being promoted, or did not answer
 		if err := d.update(ctx); err != nil {
-			o.Warnings = append(o.Warnings, "cannot put the settings in force: "+err.Error())
+			o.Conditions = o.Conditions.With("settings", shard.Notice, "cannot put the settings in force: "+err.Error())
 		}
 	}
 	refusesWithoutSnapshot := d.machine.settings.Load().normal.parameters["stop-writes-on-bgsave-error"] == "yes"
@@ -172,9 +172,10 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 	case !o.Primary && i.hasJournal() && d.checkJournal() != nil: // clients would have to wait for it in a hand-over
 		o.Fault = errJournalIncomplete.Error()
 	case snapshotFailed:
-		o.Warnings = append(o.Warnings, "the server's last snapshot has failed"+checkDisk)
+		o.Conditions = o.Conditions.With("snapshot", shard.Notice, "the server's last snapshot has failed"+checkDisk)
 	case i.hasJournal() && i.rewriteFailed():
-		o.Warnings = append(o.Warnings, "the last rewrite of the append-only file has failed"+checkDisk)
+		o.Conditions = o.Conditions.With("journal-rewrite", shard.Notice,
+			"the last rewrite of the append-only file has failed"+checkDisk)
 	}
 	return o, nil
 }

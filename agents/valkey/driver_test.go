@@ -56,7 +56,7 @@ func TestObserveTranslatesInfo(t *testing.T) {
 	}
 	s.want(reflect.DeepEqual(s.observe(), want), "got %+v, want %+v", s.observe(), want)
 	s.set("rdb_last_bgsave_status:err")
-	s.want(s.observe().Fault == "" && len(s.observe().Warnings) == 1, "failed snapshot: got %+v", s.observe())
+	s.want(s.observe().Fault == "" && len(s.observe().Conditions) == 1, "failed snapshot: got %+v", s.observe())
 	s.set("aof_enabled:1", "aof_last_write_status:err")
 	s.want(strings.Contains(s.observe().Fault, "refuses writes"), "failed write: got %+v", s.observe())
 
@@ -125,7 +125,7 @@ func TestPrimaryPutsMissedSettingsInForce(t *testing.T) {
 		Users:         map[string]User{"shop": {Password: "x"}},
 	})
 	s.do(func() { s.users["stranger"], s.refused = "on", "ACL SETUSER shop" })
-	s.want(len(s.observe().Warnings) == 1, "a failure is not reported")
+	s.want(len(s.observe().Conditions) == 1, "a failure is not reported")
 	s.do(func() {
 		s.refused = "CONFIG SET databases"
 		delete(s.parameters, "databases")

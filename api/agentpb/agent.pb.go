@@ -1500,23 +1500,16 @@ type CopyStatus struct {
 	Followers         []*Follower             `protobuf:"bytes,4,rep,name=followers,proto3" json:"followers,omitempty"`
 	Requests          uint64                  `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
 	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
-	Failure           string                  `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
 	SetAside          string                  `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
 	Leader            uint64                  `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
 	Term              uint64                  `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
-	Warnings          []string                `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	Obstacle          string                  `protobuf:"bytes,12,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
-	AtRisk            bool                    `protobuf:"varint,13,opt,name=at_risk,json=atRisk,proto3" json:"at_risk,omitempty"`
 	UpstreamRunning   bool                    `protobuf:"varint,14,opt,name=upstream_running,json=upstreamRunning,proto3" json:"upstream_running,omitempty"`
 	UpstreamShutDown  bool                    `protobuf:"varint,15,opt,name=upstream_shut_down,json=upstreamShutDown,proto3" json:"upstream_shut_down,omitempty"`
 	Archive           *metapb.ShardArchive    `protobuf:"bytes,20,opt,name=archive,proto3" json:"archive,omitempty"`
-	Database          string                  `protobuf:"bytes,21,opt,name=database,proto3" json:"database,omitempty"`
 	Connection        string                  `protobuf:"bytes,16,opt,name=connection,proto3" json:"connection,omitempty"`
 	Start             []byte                  `protobuf:"bytes,22,opt,name=start,proto3" json:"start,omitempty"` // feature "split": the span of the copy
 	End               []byte                  `protobuf:"bytes,23,opt,name=end,proto3" json:"end,omitempty"`
 	Guarantees        *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`
-	Impairment        string                  `protobuf:"bytes,25,opt,name=impairment,proto3" json:"impairment,omitempty"`
-	Damage            string                  `protobuf:"bytes,26,opt,name=damage,proto3" json:"damage,omitempty"`
 	Loss              string                  `protobuf:"bytes,27,opt,name=loss,proto3" json:"loss,omitempty"`
 	Reconciled        uint64                  `protobuf:"varint,28,opt,name=reconciled,proto3" json:"reconciled,omitempty"`
 	FollowersOutdated bool                    `protobuf:"varint,29,opt,name=followers_outdated,json=followersOutdated,proto3" json:"followers_outdated,omitempty"`
@@ -1598,13 +1591,6 @@ func (x *CopyStatus) GetCopyMicros() int64 {
 	return 0
 }
 
-func (x *CopyStatus) GetFailure() string {
-	if x != nil {
-		return x.Failure
-	}
-	return ""
-}
-
 func (x *CopyStatus) GetSetAside() string {
 	if x != nil {
 		return x.SetAside
@@ -1626,27 +1612,6 @@ func (x *CopyStatus) GetTerm() uint64 {
 	return 0
 }
 
-func (x *CopyStatus) GetWarnings() []string {
-	if x != nil {
-		return x.Warnings
-	}
-	return nil
-}
-
-func (x *CopyStatus) GetObstacle() string {
-	if x != nil {
-		return x.Obstacle
-	}
-	return ""
-}
-
-func (x *CopyStatus) GetAtRisk() bool {
-	if x != nil {
-		return x.AtRisk
-	}
-	return false
-}
-
 func (x *CopyStatus) GetUpstreamRunning() bool {
 	if x != nil {
 		return x.UpstreamRunning
@@ -1666,13 +1631,6 @@ func (x *CopyStatus) GetArchive() *metapb.ShardArchive {
 		return x.Archive
 	}
 	return nil
-}
-
-func (x *CopyStatus) GetDatabase() string {
-	if x != nil {
-		return x.Database
-	}
-	return ""
 }
 
 func (x *CopyStatus) GetConnection() string {
@@ -1701,20 +1659,6 @@ func (x *CopyStatus) GetGuarantees() *metapb.ShardGuarantees {
 		return x.Guarantees
 	}
 	return nil
-}
-
-func (x *CopyStatus) GetImpairment() string {
-	if x != nil {
-		return x.Impairment
-	}
-	return ""
-}
-
-func (x *CopyStatus) GetDamage() string {
-	if x != nil {
-		return x.Damage
-	}
-	return ""
 }
 
 func (x *CopyStatus) GetLoss() string {
@@ -4556,7 +4500,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x8b\b\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xf6\x06\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -4565,19 +4509,14 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\tfollowers\x18\x04 \x03(\v2\x18.cairn.agent.v1.FollowerR\tfollowers\x12\x1a\n" +
 	"\brequests\x18\x05 \x01(\x04R\brequests\x12\x1f\n" +
 	"\vcopy_micros\x18\x06 \x01(\x03R\n" +
-	"copyMicros\x12\x18\n" +
-	"\afailure\x18\a \x01(\tR\afailure\x12\x1b\n" +
+	"copyMicros\x12\x1b\n" +
 	"\tset_aside\x18\b \x01(\tR\bsetAside\x12\x16\n" +
 	"\x06leader\x18\t \x01(\x04R\x06leader\x12\x12\n" +
 	"\x04term\x18\n" +
-	" \x01(\x04R\x04term\x12\x1a\n" +
-	"\bwarnings\x18\v \x03(\tR\bwarnings\x12\x1a\n" +
-	"\bobstacle\x18\f \x01(\tR\bobstacle\x12\x17\n" +
-	"\aat_risk\x18\r \x01(\bR\x06atRisk\x12)\n" +
+	" \x01(\x04R\x04term\x12)\n" +
 	"\x10upstream_running\x18\x0e \x01(\bR\x0fupstreamRunning\x12,\n" +
 	"\x12upstream_shut_down\x18\x0f \x01(\bR\x10upstreamShutDown\x125\n" +
-	"\aarchive\x18\x14 \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x12\x1a\n" +
-	"\bdatabase\x18\x15 \x01(\tR\bdatabase\x12\x1e\n" +
+	"\aarchive\x18\x14 \x01(\v2\x1b.cairn.meta.v1.ShardArchiveR\aarchive\x12\x1e\n" +
 	"\n" +
 	"connection\x18\x10 \x01(\tR\n" +
 	"connection\x12\x14\n" +
@@ -4585,11 +4524,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x03end\x18\x17 \x01(\fR\x03end\x12>\n" +
 	"\n" +
 	"guarantees\x18\x18 \x01(\v2\x1e.cairn.meta.v1.ShardGuaranteesR\n" +
-	"guarantees\x12\x1e\n" +
-	"\n" +
-	"impairment\x18\x19 \x01(\tR\n" +
-	"impairment\x12\x16\n" +
-	"\x06damage\x18\x1a \x01(\tR\x06damage\x12\x12\n" +
+	"guarantees\x12\x12\n" +
 	"\x04loss\x18\x1b \x01(\tR\x04loss\x12\x1e\n" +
 	"\n" +
 	"reconciled\x18\x1c \x01(\x04R\n" +
@@ -4602,7 +4537,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
 	"NeedsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xa3\x01\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01J\x04\b\a\x10\bJ\x04\b\v\x10\fJ\x04\b\f\x10\rJ\x04\b\r\x10\x0eJ\x04\b\x15\x10\x16J\x04\b\x19\x10\x1aJ\x04\b\x1a\x10\x1b\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +

@@ -301,6 +301,8 @@ type Condition struct {
 	Done          int64                  `protobuf:"varint,5,opt,name=done,proto3" json:"done,omitempty"` // progress of work that will end the condition, in any unit
 	Total         int64                  `protobuf:"varint,6,opt,name=total,proto3" json:"total,omitempty"`
 	Progressing   bool                   `protobuf:"varint,7,opt,name=progressing,proto3" json:"progressing,omitempty"` // done has recently reached a new high; set by the node, and not by an agent
+	Corrupt       bool                   `protobuf:"varint,8,opt,name=corrupt,proto3" json:"corrupt,omitempty"`         // data of the copy is known to be damaged
+	Risk          bool                   `protobuf:"varint,9,opt,name=risk,proto3" json:"risk,omitempty"`               // a notice about harm that the next failover would do
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -384,6 +386,20 @@ func (x *Condition) GetProgressing() bool {
 	return false
 }
 
+func (x *Condition) GetCorrupt() bool {
+	if x != nil {
+		return x.Corrupt
+	}
+	return false
+}
+
+func (x *Condition) GetRisk() bool {
+	if x != nil {
+		return x.Risk
+	}
+	return false
+}
+
 var File_api_metapb_vitals_proto protoreflect.FileDescriptor
 
 const file_api_metapb_vitals_proto_rawDesc = "" +
@@ -410,7 +426,7 @@ const file_api_metapb_vitals_proto_rawDesc = "" +
 	"\brequests\x18\x02 \x01(\x04R\brequests\x12\x16\n" +
 	"\x06errors\x18\x03 \x01(\x04R\x06errors\x12\x16\n" +
 	"\x06micros\x18\x04 \x01(\x04R\x06micros\x12\x1b\n" +
-	"\tin_flight\x18\x05 \x01(\x04R\binFlight\"\xc6\x01\n" +
+	"\tin_flight\x18\x05 \x01(\x04R\binFlight\"\xf4\x01\n" +
 	"\tCondition\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x16\n" +
@@ -418,7 +434,9 @@ const file_api_metapb_vitals_proto_rawDesc = "" +
 	"\x06effect\x18\x04 \x01(\x0e2\x15.cairn.meta.v1.EffectR\x06effect\x12\x12\n" +
 	"\x04done\x18\x05 \x01(\x03R\x04done\x12\x14\n" +
 	"\x05total\x18\x06 \x01(\x03R\x05total\x12 \n" +
-	"\vprogressing\x18\a \x01(\bR\vprogressing*X\n" +
+	"\vprogressing\x18\a \x01(\bR\vprogressing\x12\x18\n" +
+	"\acorrupt\x18\b \x01(\bR\acorrupt\x12\x12\n" +
+	"\x04risk\x18\t \x01(\bR\x04risk*X\n" +
 	"\x06Effect\x12\x16\n" +
 	"\x12EFFECT_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fEFFECT_DEGRADED\x10\x01\x12\x10\n" +

@@ -72,7 +72,7 @@ func (d *database) crashServer(leader *node) {
 				Candidacy: shard.Candidacy{Stamp: h.Candidacy.Stamp},
 			}
 		}
-		f.report = func(s *shard.Status) { s.Failure = "server crashed" }
+		f.report = func(s *shard.Status) { s.Conditions = shard.Failed("server crashed") }
 	}).latest.Notify()
 }
 

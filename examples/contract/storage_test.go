@@ -84,7 +84,7 @@ func TestFailedLeaderGivesUpItsEpoch(t *testing.T) {
 	d := newDatabase(t, 3, client.ShardGroupOptions{})
 	leader, _, _ := d.roles()
 	led := d.storages[leader].with(func(f *faults) {
-		f.report = func(s *shard.Status) { s.Failure = "server crashed" }
+		f.report = func(s *shard.Status) { s.Conditions = shard.Failed("server crashed") }
 	}).latest
 	led.Notify()
 	d.awaitEvent(clusterpb.Kind_KIND_REFUSED, "server crashed")

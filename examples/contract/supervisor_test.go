@@ -34,13 +34,15 @@ func breakSupervisedLeader(t *testing.T, report func(*shard.Status)) (d *databas
 }
 
 func TestFailoverNeedsNoAnswerOfFailedStorage(t *testing.T) {
-	d, leader, _ := breakSupervisedLeader(t, func(s *shard.Status) { s.Failure = "the disk hangs" })
+	d, leader, _ := breakSupervisedLeader(t, func(s *shard.Status) { s.Conditions = shard.Failed("the disk hangs") })
 	d.await("another copy leads", func() bool { return d.shard().ShardLeader.NodeId != leader.id })
 	d.expect("first")
 }
 
 func TestOnlyForcedTransferBecomesFailover(t *testing.T) {
-	d, leader, follower := breakSupervisedLeader(t, func(s *shard.Status) { s.Health.Obstacle = "the disk hangs" })
+	d, leader, follower := breakSupervisedLeader(t, func(s *shard.Status) {
+		s.Conditions = s.Conditions.With("disk-hung", shard.Unfit, "the disk hangs")
+	})
 	id := d.shard().RangeId
 	ctx, cancel := context.WithCancel(d.ctx)
 	defer cancel()

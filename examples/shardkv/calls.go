@@ -54,7 +54,7 @@ func (d *DB) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error
 	all, failure := guardResult(ctx, d, func(context.Context) ([]shard.Status, error) { return d.status(ids), nil })
 	if failure != nil {
 		for _, r := range d.reports(ids...) {
-			r.status.Failure = failure.Error()
+			r.status.Conditions = shard.Failed(failure.Error())
 			all = append(all, r.status)
 		}
 	}

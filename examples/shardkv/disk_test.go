@@ -92,7 +92,7 @@ func (f *faultyDB) wantFailure(text string) {
 	f.Helper()
 	<-f.notified
 	all := value(f.db.Status(f.Context(), 0))
-	if len(all) != 1 || !strings.Contains(all[0].Failure, text) || !all[0].Held.Whole {
+	if len(all) != 1 || !strings.Contains(all[0].Conditions.Reason(shard.Down), text) || !all[0].Held.Whole {
 		f.Errorf("got the status %+v, want a whole copy with the failure %q", all, text)
 	}
 	if _, err := f.db.Fence(f.Context(), 0, f.epoch+1); err == nil {
@@ -130,7 +130,8 @@ func TestFullDiskStopsDatabaseUntilSpaceReturns(t *testing.T) {
 			f.db.disk.awaitRecovery()
 			<-pending
 			must(f.lead())
-			if failure := value(f.db.Status(t.Context(), 0))[0].Failure; !<-f.put("resumed", 1) || failure != "" {
+			failure := value(f.db.Status(t.Context(), 0))[0].Conditions.Reason(shard.Down)
+			if !<-f.put("resumed", 1) || failure != "" {
 				t.Errorf("got a refused write or the failure %q, want neither", failure)
 			}
 			f.losePower()

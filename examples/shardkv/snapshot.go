@@ -48,7 +48,7 @@ func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer
 // startSnapshot receives a snapshot in the background, and then fetches again.
 func (r *replica) startSnapshot(conn *grpc.ClientConn) {
 	ctx, cancel := context.WithCancel(r.db.ctx)
-	r.stopSnapshot = cancel
+	r.stopSnapshot, r.snapshotBytes = cancel, 0
 	b, req := r.db.pebble.NewBatch(), &kvpb.SnapshotRequest{Fetch: r.nextFetch()}
 	eraseExtents(b, r.incoming()) // an earlier snapshot may have failed halfway
 	if r.partitioned() {
@@ -82,6 +82,7 @@ func (r *replica) startSnapshot(conn *grpc.ClientConn) {
 			r.stopSnapshot = nil
 			r.fetchQueue.add(r.id)
 		}
+		r.notifyCairn()
 	})
 }
 
@@ -118,6 +119,10 @@ func (r *replica) load(b *pebble.Batch, part *kvpb.SnapshotResponse) {
 		must(b.Set(slices.Concat(e.Prefix, item.Key), v, nil))
 		size += itemSize(item)
 	}
+	if r.snapshotBytes == 0 {
+		r.notifyCairn()
+	}
+	r.snapshotBytes += size
 	if r.partitioned() && size > 0 {
 		storeChunk(b, e, chunk{string(decodeItem(part.Items[0]).Key), size})
 	}

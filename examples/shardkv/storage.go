@@ -153,7 +153,7 @@ func (d *DB) drop(id shard.ID) error {
 // status returns the state of the given copies, or of all copies if ids is empty.
 func (d *DB) status(ids []shard.ID) (out []shard.Status) {
 	for r := range d.eachLocked(ids...) {
-		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure}
+		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Conditions: r.conditions()}
 		s.Divergence.SetAside = r.setAside
 		s.Span, s.Guarantees = r.span(), r.guarantees()
 		for _, m := range r.assignment.Members {

@@ -333,6 +333,6 @@ func (c *copies) damageSnapshots() {
 
 func (c *copies) awaitChecksumFailure(i int) {
 	await(c.T, c.ctx, "a checksum failure", func() bool {
-		return strings.Contains(c.status(c.dbs[i]).Failure, "checksum")
+		return strings.Contains(c.status(c.dbs[i]).Conditions.Reason(shard.Down), "checksum")
 	})
 }

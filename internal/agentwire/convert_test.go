@@ -28,7 +28,13 @@ func fill(v reflect.Value, n *int) {
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		fill(v.Index(0), n)
 	case reflect.Map:
-		v.Set(reflect.ValueOf(map[string]string{"key": fmt.Sprint(*n)}))
+		key, value := reflect.New(v.Type().Key()).Elem(), reflect.New(v.Type().Elem()).Elem()
+		fill(key, n)
+		fill(value, n)
+		v.Set(reflect.MakeMap(v.Type()))
+		v.SetMapIndex(key, value)
+	case reflect.Uint8: // shard.Effect has only a few values
+		v.SetUint(uint64(shard.Unfit))
 	case reflect.String:
 		v.SetString(fmt.Sprint(*n))
 	case reflect.Bool:

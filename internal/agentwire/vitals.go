@@ -54,12 +54,14 @@ func DecodeVitals(m *metapb.StorageVitals) shard.Vitals {
 func EncodeConditions(all shard.Conditions) []*metapb.Condition {
 	return ConvertAll(all, func(c shard.Condition) *metapb.Condition {
 		return &metapb.Condition{
-			Kind:   validText(c.Kind),
-			Text:   validText(c.Text),
-			Remedy: validText(c.Remedy),
-			Effect: metapb.Effect(min(c.Effect, shard.Down)),
-			Done:   c.Done,
-			Total:  c.Total,
+			Kind:    validText(c.Kind),
+			Text:    validText(c.Text),
+			Remedy:  validText(c.Remedy),
+			Effect:  metapb.Effect(min(c.Effect, shard.Down)),
+			Done:    c.Done,
+			Total:   c.Total,
+			Corrupt: c.Corrupt,
+			Risk:    c.Risk,
 		}
 	})
 }
@@ -68,12 +70,14 @@ func EncodeConditions(all shard.Conditions) []*metapb.Condition {
 func DecodeConditions(all []*metapb.Condition) shard.Conditions {
 	return ConvertAll(all, func(c *metapb.Condition) shard.Condition {
 		return shard.Condition{
-			Kind:   c.GetKind(),
-			Text:   c.GetText(),
-			Remedy: c.GetRemedy(),
-			Effect: shard.Effect(min(uint32(c.GetEffect()), uint32(shard.Down))),
-			Done:   c.GetDone(),
-			Total:  c.GetTotal(),
+			Kind:    c.GetKind(),
+			Text:    c.GetText(),
+			Remedy:  c.GetRemedy(),
+			Effect:  shard.Effect(min(uint32(c.GetEffect()), uint32(shard.Down))),
+			Done:    c.GetDone(),
+			Total:   c.GetTotal(),
+			Corrupt: c.GetCorrupt(),
+			Risk:    c.GetRisk(),
 		}
 	})
 }

@@ -24,7 +24,7 @@ type warningStorage struct{ shard.Storage }
 func (s warningStorage) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
 	all, err := s.Storage.Status(ctx, ids...)
 	for i := range all {
-		all[i].Health.Warnings = []string{"the disk is almost full"}
+		all[i].Conditions = shard.Conditions{{Kind: "disk-space", Text: "the disk is almost full"}}
 	}
 	return all, err
 }

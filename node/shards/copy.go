@@ -95,7 +95,7 @@ func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r r
 		Elected: leadership.Elected{Replica: base.ReplicaID(elected.Leader), Term: uint64(elected.Term)},
 
 		StopForCut: c.cutter.hasOrder(),
-		Impairment: c.status.Health.Impairment,
+		Impairment: impairmentOf(&c.status),
 		Policy:     c.host.policyOf(d),
 		NeverLeads: c.host.neverLeads(d),
 		Now:        c.host.store.Now(),
@@ -149,10 +149,11 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 		return
 	}
 	old, first, leads := c.status, c.statusAt.IsZero(), c.role.leads
-	failed := c.started && st.Failure != ""
+	failure := st.Conditions.Reason(shard.Down)
+	failed := c.started && failure != ""
 	// A text that disappears and returns is no new event.
 	st.Divergence.SetAside = cmp.Or(st.Divergence.SetAside, old.Divergence.SetAside)
-	st.Health.Obstacle = cmp.Or(st.Health.Obstacle, st.Health.Impairment, st.Health.Damage, c.prober.obstacle())
+	st.Conditions = st.Conditions.With("cut-off", shard.Unfit, c.prober.obstacle())
 	c.status, c.statusAt = st, requestedAt
 	c.started = c.started && !failed
 	mustLeave := c.inSync.onStatus()
@@ -162,7 +163,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	c.backups.update()
 	c.mu.Unlock()
 	if failed {
-		c.onFailed(st.Failure)
+		c.onFailed(failure)
 	}
 	if mustProbe {
 		c.host.spawn(c.prober.run)
@@ -176,10 +177,10 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	if loss := st.Divergence.Loss; loss != "" && loss != old.Divergence.Loss {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_POSSIBLE_LOSS, Message: loss})
 	}
-	if st.Health.Obstacle != old.Health.Obstacle {
+	if obstacleOf(st.Conditions) != obstacleOf(old.Conditions) {
 		c.obstacles.onOwnChanged()
 	}
-	if st.Election != old.Election || st.Health.Impairment != old.Health.Impairment || mustLeave {
+	if st.Election != old.Election || impairmentOf(&st) != impairmentOf(&old) || mustLeave {
 		c.wake()
 	}
 	if !leads {
@@ -226,7 +227,7 @@ func (c *localCopy) onStorageEnded() {
 	c.started = false
 	c.paused = nil
 	c.status.Election.Leader, c.status.Followers, c.status.Archive = 0, nil, nil
-	c.status.Health.Impairment = ""
+	c.status.Conditions = without(c.status.Conditions, shard.Degraded)
 	c.claim.endCreation()
 	c.inSync.onStorageEnded()
 	c.core.OnRestarted()

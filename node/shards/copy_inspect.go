@@ -56,14 +56,16 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 		}
 	}
 	if status != nil {
-		out.Warnings, out.Guarantees = warningsOf(status), agentwire.EncodeGuarantees(status.Guarantees)
-		out.Damage = status.Health.Damage
-		latest.Archive, latest.Database, readAt = status.Archive, status.Database, time.Now()
+		out.Warnings = warningsOf(status, c.serving.Load() != nil)
+		out.Guarantees = agentwire.EncodeGuarantees(status.Guarantees)
+		out.Damage = describeFirst(status.Conditions, func(c shard.Condition) bool { return c.Corrupt })
+		latest.Archive, latest.Conditions, readAt = status.Archive, status.Conditions, time.Now()
 		out.UpstreamRunning, out.UpstreamShutDown = status.Upstream.Running, status.Upstream.ShutDown
 	}
-	out.Database = latest.Database
 	c.backups.inspect(out, latest.Archive, readAt)
-	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
+	out.Bytes = uint64(max(latest.Bytes, 0))
+	work := describeFirst(latest.Conditions, shard.Condition.IsWork)
+	out.Waiting = cmp.Or(problem, latest.Conditions.Reason(shard.Down), waiting, work)
 	if v := c.serving.Load(); v != nil {
 		lease, ok := c.host.store.Lease(c.id) // not c.leads, which counts a request
 		out.Serves = ok && lease.Term() == v.term
@@ -87,8 +89,8 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 		name := c.shardName.String()
 		all = append(all, &clusterpb.Warning{Kind: kind, Subject: name, Cause: cause, Next: "cairn shard show " + name})
 	}
-	if status.Failure != "" {
-		add("copy-failed", "the copy has failed: "+status.Failure)
+	if failure := status.Conditions.Reason(shard.Down); failure != "" {
+		add("copy-failed", "the copy has failed: "+failure)
 	}
 	if c.rolledBack.Load() {
 		add("copy-failed", leadership.RolledBack+", so it cannot lead until it has caught up")
@@ -96,8 +98,10 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 	if obstacle := c.prober.obstacle(); obstacle != "" {
 		add("copy-failed", obstacle)
 	}
-	for _, warning := range warningsOf(status) {
-		add(base.WarningStorage, warning)
+	for _, warning := range warningsOf(status, c.serving.Load() != nil) {
+		if warning != cutOffReason {
+			add(base.WarningStorage, warning)
+		}
 	}
 	return all
 }

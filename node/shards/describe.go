@@ -58,8 +58,15 @@ func modesOf(d shard.Description, hasInSync bool) (modes []desc.Mode) {
 }
 
 // warningsOf returns the warnings of a copy's storage, and those that follow from the rest of its status.
-func warningsOf(st *shard.Status) []string {
-	warnings := slices.Clone(st.Health.Warnings)
+// Those that make the copy Down are reported as its failure instead.
+func warningsOf(st *shard.Status, serves bool) []string {
+	conditions := without(st.Conditions, shard.Down)
+	for i, c := range conditions {
+		if c.Effect == shard.Unfit && !serves && c.Text != cutOffReason {
+			conditions[i].Text = "cannot take over: " + c.Text
+		}
+	}
+	warnings := conditions.Warnings()
 	if st.Guarantees.Fencing == shard.FencingWatchdog {
 		warnings = append(warnings,
 			"only a watchdog fences the server, so a former leader can continue to serve while its agent is stopped")
@@ -68,4 +75,30 @@ func warningsOf(st *shard.Status) []string {
 		warnings = append(warnings, "the server has crashed, and may lack writes until it has caught up with a leader")
 	}
 	return warnings
+}
+
+// obstacleOf returns why a copy could not take over, or "". A failure is no obstacle, because Fence may end it.
+func obstacleOf(all shard.Conditions) string { return without(all, shard.Down).Reason(shard.Degraded) }
+
+// impairmentOf returns why a leader should hand over as soon as it can, or "".
+func impairmentOf(st *shard.Status) string {
+	return without(without(st.Conditions, shard.Down), shard.Unfit).Reason(shard.Degraded)
+}
+
+// without returns a new list that lacks the conditions with an effect.
+func without(all shard.Conditions, e shard.Effect) shard.Conditions {
+	return slices.DeleteFunc(slices.Clone(all), func(c shard.Condition) bool { return c.Effect == e })
+}
+
+// describeFirst describes the first condition that matches, or returns "".
+func describeFirst(all shard.Conditions, matches func(shard.Condition) bool) string {
+	if i := slices.IndexFunc(all, matches); i >= 0 {
+		return all[i].String()
+	}
+	return ""
+}
+
+// isRisk reports whether the next failover would expose a condition as a fault.
+func isRisk(c shard.Condition) bool {
+	return c.Risk || !c.IsWork() && (c.Effect == shard.Degraded || c.Effect == shard.Unfit)
 }

@@ -226,7 +226,7 @@ func (h *handOver) failOverIfForced(ctx context.Context, f leadership.Facts, cau
 	to := desc.Replica(f.Descriptor, id)
 	// The request may have expired during the call.
 	forced := h.forced && (f.Successor != 0 || h.successor() != 0)
-	proceed := forced && c.status.Health.Obstacle != "" && to != nil && desc.CanLead(f.Descriptor, to) &&
+	proceed := forced && obstacleOf(c.status.Conditions) != "" && to != nil && desc.CanLead(f.Descriptor, to) &&
 		!slices.Contains(f.Down, id) && !h.obstacles.isReported(id)
 	if proceed {
 		h.until = time.Now().Add(handOverTimeout)
@@ -262,7 +262,7 @@ func (h *handOver) acquireSlot(ctx context.Context) bool {
 	weight := int64(1)
 	if c.group.IsDataless() {
 		weight = idleHandOvers
-		if c.host.stopping.Load() || c.latestStatus().Health.Obstacle != "" {
+		if c.host.stopping.Load() || obstacleOf(c.latestStatus().Conditions) != "" {
 			weight /= ownerHandOvers
 		}
 	} else if c.host.store.Rate(c.id) > 0 {

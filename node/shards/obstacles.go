@@ -16,7 +16,7 @@ import (
 // Obstacles
 //
 // An obstacle is a reason why a copy could not take over as the leader. Only the copy's own storage knows it
-// (shard.Health.Obstacle). The copy's node tells the nodes of all other replicas, so that any leader knows the obstacle
+// (shard.Unfit). The copy's node tells the nodes of all other replicas, so that any leader knows the obstacle
 // before it plans a hand-over. Healthy copies cause no messages.
 
 // obstacle is an obstacle that another copy has reported, with the time at which the report expires.
@@ -43,7 +43,7 @@ func (ob *obstacles) collect(d *metapb.RangeDescriptor) map[base.ReplicaID]strin
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(ob.ofPeers, func(_ base.ReplicaID, o obstacle) bool { return time.Now().After(o.until) })
-	if len(ob.ofPeers) == 0 && c.status.Health.Obstacle == "" && !hasBans(d) {
+	if len(ob.ofPeers) == 0 && obstacleOf(c.status.Conditions) == "" && !hasBans(d) {
 		return nil
 	}
 	f := c.driver.facts(d, base.ReplicaID(own.ReplicaId), role{leads: true})
@@ -53,7 +53,7 @@ func (ob *obstacles) collect(d *metapb.RangeDescriptor) map[base.ReplicaID]strin
 			f.Down = append(f.Down, base.ReplicaID(r.ReplicaId))
 		}
 	}
-	reasons := map[base.ReplicaID]string{f.Replica: c.status.Health.Obstacle}
+	reasons := map[base.ReplicaID]string{f.Replica: obstacleOf(c.status.Conditions)}
 	for id, o := range ob.ofPeers {
 		reasons[id] = o.reason
 	}

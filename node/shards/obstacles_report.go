@@ -75,7 +75,7 @@ func (rep *obstacleReporter) collect() map[base.NodeID][]*nodepb.Obstacle {
 			continue
 		}
 		o := &nodepb.Obstacle{RangeId: uint64(c.id), ReplicaId: uint64(st.Replica)}
-		o.Reason = rep.registry.latestStatus(c.id).Health.Obstacle
+		o.Reason = obstacleOf(rep.registry.latestStatus(c.id).Conditions)
 		for _, r := range view.Descriptor.Replicas {
 			if node := base.NodeID(r.NodeId); node != rep.host.node {
 				byNode[node] = append(byNode[node], o)

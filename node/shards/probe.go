@@ -65,7 +65,7 @@ func (p *prober) lacksFollowers() bool {
 	switch {
 	case !p.mayProbe || !c.role.leads:
 		return false
-	case c.status.Health.FollowersOutdated && c.serving.Load() != nil:
+	case c.status.FollowersOutdated && c.serving.Load() != nil:
 		return true
 	case p.hasSet:
 		return slices.ContainsFunc(c.status.Followers, func(f shard.Follower) bool { return f.Stalled })
@@ -150,7 +150,7 @@ func (p *prober) isCutOff(d *metapb.RangeDescriptor) bool {
 	answers := make(chan answer, len(d.Replicas))
 	req := &nodepb.ProbeCopiesRequest{RangeId: uint64(c.id), ReplicaId: own.ReplicaId, Listens: p.listens(ctx)}
 	c.mu.Lock()
-	mayBeOverloaded := c.status.Health.FollowersOutdated && !req.Listens
+	mayBeOverloaded := c.status.FollowersOutdated && !req.Listens
 	c.mu.Unlock()
 	if mayBeOverloaded { // no node reaches a database whose queue of connections is full, so its agent must judge it
 		return false

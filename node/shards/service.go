@@ -100,7 +100,7 @@ func (v *service) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, 
 	all, err := v.Storage.Status(ctx, ids...)
 	if obstacle := v.unavailable(); obstacle != nil {
 		for i := range all {
-			all[i].Health.Obstacle, all[i].Health.Warnings = obstacle.Error(), []string{obstacle.Error()}
+			all[i].Conditions = without(all[i].Conditions, shard.Unfit).With("stopping", shard.Unfit, obstacle.Error())
 		}
 	}
 	return all, err

@@ -45,7 +45,7 @@ func (s *Shards) Inspect(
 				a.Leaders++
 			}
 			if selected[c] {
-				st.Database = cmp.Or(a.Storage.GetName(), st.Database)
+				st.Database = a.Storage.GetName()
 				st.Reshard = s.resharder.attempts.inspect(c.id, c.shard)
 				st.Triggers, st.Hot = s.monitors[g].resizer.explain(c.shard)
 				shards = append(shards, &clusterpb.ShardStatus{
@@ -193,11 +193,11 @@ func (s *Shards) Counts() (out []GroupCounts) {
 				n.Leaders++
 				c.addFollowerLag(n.FollowerLag, &latest)
 			}
-			if latest.Failure != "" {
+			if latest.Conditions.Reason(shard.Down) != "" {
 				n.Failed++
 			}
 			rolledBack := c.rolledBack.Load() || latest.Held.Async.RolledBack
-			if (latest.Health.AtRisk || latest.Health.Obstacle != "" || rolledBack) && c.kind() != desc.Observer {
+			if (slices.ContainsFunc(latest.Conditions, isRisk) || rolledBack) && c.kind() != desc.Observer {
 				n.AtRisk++
 			}
 		}

@@ -92,7 +92,7 @@ func (s *Shards) ReadPosition(
 		Position:        positionOf(all[0].Held.Position).Proto(),
 		UpstreamRunning: all[0].Upstream.Running,
 	}
-	if right := c.serving.Load(); right != nil && all[0].Failure == "" {
+	if right := c.serving.Load(); right != nil && all[0].Conditions.Reason(shard.Down) == "" {
 		resp.ServingEpoch = right.epoch
 	}
 	return resp, nil

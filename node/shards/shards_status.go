@@ -166,7 +166,7 @@ func (s *Shards) Problem() (problem string) {
 		}
 	}
 	for _, c := range s.registry.all() {
-		if failure := s.registry.latestStatus(c.id).Failure; failure != "" {
+		if failure := s.registry.latestStatus(c.id).Conditions.Reason(shard.Down); failure != "" {
 			problem = max(problem, fmt.Sprintf("%s: %s", c.shardName, failure)) // max makes the choice deterministic
 		}
 	}

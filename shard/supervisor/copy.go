@@ -62,7 +62,7 @@ type view struct {
 
 	role       role
 	assignment shard.Copy // of the latest Lead, Confirm or Follow
-	failure    string     // see shard.Status.Failure
+	failure    string     // why the copy has stopped leading or following
 	resigned   bool       // the copy has resigned because of seen.Fault, which still lasts
 
 	followers    []shard.Follower // of a leader
@@ -81,12 +81,12 @@ const (
 
 // The topics of a copy's warnings.
 const (
-	topicFollow health.Topic = iota
-	topicStop
-	topicSpace
-	topicState
-	topicAddress
-	topicHook
+	topicFollow  health.Topic = "not-replicating"
+	topicStop    health.Topic = "slow-exit"
+	topicSpace   health.Topic = "disk-space"
+	topicState   health.Topic = "state-not-stored"
+	topicAddress health.Topic = "virtual-ip"
+	topicHook    health.Topic = "hook"
 )
 
 var errPaused = errors.New("the server is stopped, and the shard is paused: run cairn shard resume")
@@ -113,7 +113,7 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 	}
 	m.launcher = s.newLauncher(&process.Launcher{LogFile: m.logFile, PIDFile: filepath.Join(dir, "server.pid")})
 	m.log = s.log.With("shard", m.name)
-	m.warnings = health.NewWarnings(m.log)
+	m.warnings = health.NewWarnings(m.log, m.notify)
 	m.server = Server{
 		Shard:    id,
 		Host:     host,
@@ -403,6 +403,9 @@ func (m *managedCopy) observe(ctx context.Context) (o Observation, err error) {
 	})
 	if err != nil {
 		return o, err
+	}
+	if before := m.view.Load().seen; o.Fault != before.Fault || !o.Conditions.SameKinds(before.Conditions) {
+		defer m.notify()
 	}
 	m.view.Update(func(v *view) {
 		v.ledger.observe(o)

@@ -77,10 +77,10 @@ type Observation struct {
 	// Fault is the reason why the server cannot accept writes, such as a full disk. A leader with a fault resigns if
 	// the other copies can do without it. A copy whose promotion has failed is not elected while its fault lasts.
 	Fault string
-	// Warnings, Requests and Upstream are as in shard.Health, shard.Usage and shard.Status.
-	Warnings []string
-	Requests uint64
-	Upstream shard.UpstreamStatus
+	// Conditions, Requests and Upstream are as in shard.Status and shard.Usage.
+	Conditions shard.Conditions
+	Requests   uint64
+	Upstream   shard.UpstreamStatus
 }
 
 // Server tells a driver where its server runs.
@@ -115,6 +115,9 @@ type Options struct {
 	Capabilities []shard.Capability
 	// NewDriver returns the driver for a server. It must not talk to that server, which may not run yet.
 	NewDriver func(Server) (Driver, error)
+	// Programs is optional. It returns the paths of the server's program, one of which must be executable. Otherwise
+	// the whole storage is unfit.
+	Programs func() []string
 	// Connection returns shard.Status.Connection for a leader. It must not block. By default, the kit expands
 	// the Connection of the profile for this server.
 	Connection func(shard.Copy) string

@@ -388,7 +388,7 @@ func (n *node) step(ctx context.Context) {
 			f.Down = append(f.Down, base.ReplicaID(other.Replica))
 		}
 	}
-	if n.started && n.status().Failure != "" {
+	if n.started && n.failure() != "" {
 		n.onFailed(f)
 	}
 	switch step := n.core.Next(f); step.Action {

@@ -82,7 +82,7 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 	if !before.ledger.RolledBack && m.view.Load().ledger.RolledBack {
 		f.goal = nil
 	}
-	if o.Upstream.Running != before.seen.Upstream.Running || o.Fault != before.seen.Fault {
+	if o.Upstream.Running != before.seen.Upstream.Running {
 		m.notify()
 	}
 	leaderAt, err := before.driver.Follow(ctx, before.assignment, o.Position)

@@ -30,7 +30,7 @@ func TestFollowerRestartsServerButNeverKillsIt(t *testing.T) {
 		g.b.set(func() { g.b.server.suspended = false })
 		elapse(2 * time.Second)
 		g.wantState(g.b, health.StateStandby)
-		g.want(len(g.b.status().Health.Warnings) == 0, "got %q", g.b.status().Health.Warnings)
+		g.want(len(g.b.warnings()) == 0, "got %q", g.b.warnings())
 	})
 }
 
@@ -42,7 +42,7 @@ func TestFollowerFailsIfServerKeepsExitingOrRefuses(t *testing.T) {
 		elapse(10 * time.Second)
 		g.b.set(func() { g.want(g.b.starts == maxFailedStarts+1, "got %d starts", g.b.starts) })
 		for m, text := range map[*machine]string{g.b: "does not start", g.c: "the versions differ"} {
-			g.want(strings.Contains(m.status().Failure, text), "got %q, want %q", m.status().Failure, text)
+			g.want(strings.Contains(m.failure(), text), "got %q, want %q", m.failure(), text)
 			m.set(func() { m.conditions = conditions{} })
 			g.follow(m)
 			elapse(time.Second)
@@ -110,12 +110,12 @@ func TestPositionIsStoredWithinASecondOrWarnedAbout(t *testing.T) {
 		repair := g.b.failLedger()
 		g.put("later")
 		elapse(tasks.UpkeepInterval + followInterval + tasks.Tick)
-		g.want(hasWarning(g.b, "cannot store"), "got %q", g.b.status().Health.Warnings)
+		g.want(hasWarning(g.b, "cannot store"), "got %q", g.b.warnings())
 		repair()
 		elapse(tasks.UpkeepInterval + tasks.Tick)
 		for _, m := range []*machine{g.a, g.b} {
 			got, want := m.stored().Reached, g.a.status().Held.Position
-			g.want(got == want && len(m.status().Health.Warnings) == 0,
+			g.want(got == want && len(m.warnings()) == 0,
 				"%s has stored %v, want %v", m.Endpoint, got, want)
 		}
 	})

@@ -32,9 +32,9 @@ func TestFailureOfPrimaryIsReportedInTime(t *testing.T) {
 				defer g.a.failLedger()() // the report must not need the disk
 				notified := g.a.notified.Load()
 				g.a.set(func() { c.event(g.a.server) })
-				took := g.await("the failure", c.after+2*tasks.Tick, func() bool { return g.a.status().Failure != "" })
+				took := g.await("the failure", c.after+2*tasks.Tick, func() bool { return g.a.failure() != "" })
 				g.want(took >= c.after && (name != "crash" || took < tasks.Tick/10), "got a failure after %s", took)
-				g.want(strings.Contains(g.a.status().Failure, c.text), "got %q", g.a.status().Failure)
+				g.want(strings.Contains(g.a.failure(), c.text), "got %q", g.a.failure())
 				g.want(g.a.notified.Load() > notified && g.kills(g.a) == 0, "want a notification before the clean-up")
 				g.wantError("Confirm", g.confirm(), c.text)
 
@@ -52,9 +52,9 @@ func TestOnlyNextEpochClearsFailure(t *testing.T) {
 		g.a.crashServer()
 		elapse(tasks.Tick)
 		g.fence(g.a, g.epoch)
-		g.want(g.a.status().Failure != "", "a late Fence has hidden the failure")
+		g.want(g.a.failure() != "", "a late Fence has hidden the failure")
 		g.fence(g.a, g.epoch+1)
-		g.want(g.a.status().Failure == "", "got %q after the next Fence", g.a.status().Failure)
+		g.want(g.a.failure() == "", "got %q after the next Fence", g.a.failure())
 	})
 }
 
@@ -122,7 +122,7 @@ func TestWatchdogAwaitsFirstLeaseFromEndOfLead(t *testing.T) {
 		// An asynchronous primary acknowledges writes meanwhile, so its wait must be short.
 		g.want(time.Since(start) < time.Second == k.async, "Lead has taken %s", time.Since(start))
 		took := g.await("the end of writes", firstLeaseTimeout+tasks.Tick, func() bool { return !g.isPrimary(g.a) })
-		g.want(took > firstLeaseTimeout-tasks.Tick && g.a.status().Failure != "",
+		g.want(took > firstLeaseTimeout-tasks.Tick && g.a.failure() != "",
 			"got %+v after %s", g.a.status(), took)
 	})
 }
@@ -132,7 +132,7 @@ func TestWatchdogExpectsYieldAfterLeaseHasEndedForHandOver(t *testing.T) {
 		g.handingOver.Store(true)
 		g.lease.Store(0)
 		g.await("the end of writes", 2*watchdogInterval, func() bool { return !g.isPrimary(g.a) })
-		took := g.await("the failure", yieldWait+tasks.Tick, func() bool { return g.a.status().Failure != "" })
+		took := g.await("the failure", yieldWait+tasks.Tick, func() bool { return g.a.failure() != "" })
 		g.want(took > yieldWait-tasks.Tick, "got a failure after %s", took)
 	})
 }
@@ -236,9 +236,10 @@ func TestLeaderWithFaultResignsOnlyIfOthersCanDoWithoutIt(t *testing.T) {
 		g.c.set(func() { g.c.isCut = true })
 		g.a.set(func() { g.a.fault = "disk full" })
 		elapse(10 * time.Second)
-		g.want(g.a.status().Failure == "" && g.a.status().Health.Obstacle == "disk full", "got %+v", g.a.status())
+		g.want(g.a.failure() == "" && g.a.status().Conditions.Reason(shard.Unfit) == "disk full",
+			"got %+v", g.a.status())
 		g.c.set(func() { g.c.isCut = false })
-		g.await("the resignation", time.Second, func() bool { return g.a.status().Failure == "disk full" })
+		g.await("the resignation", time.Second, func() bool { return g.a.failure() == "disk full" })
 		g.await("the end of writes", tasks.Tick, func() bool { return !g.isPrimary(g.a) })
 		_, err := g.a.fence(g.Context(), g.epoch+1)
 		g.wantError("Fence", err, "disk full")

@@ -2,7 +2,6 @@ package supervisor
 
 import (
 	"cmp"
-	"fmt"
 	"net/netip"
 	"slices"
 	"time"
@@ -37,9 +36,8 @@ func (m *managedCopy) status() shard.Status {
 		Held:       held,
 		Bytes:      v.seen.Bytes,
 		Followers:  v.followers,
-		Failure:    v.failure,
+		Conditions: m.conditions(v),
 		Guarantees: m.opts.Guarantees,
-		Health:     shard.Health{Warnings: m.allWarnings(v), Obstacle: m.obstacle(v)},
 		Divergence: shard.Divergence{SetAside: v.ledger.SetAside, Reconciled: m.data.Reconciled()},
 		Usage:      shard.Usage{Requests: v.seen.Requests},
 		Upstream:   v.seen.Upstream,
@@ -61,7 +59,7 @@ func (m *managedCopy) report() health.Report {
 		State:    m.state(v),
 		Epoch:    uint64(v.ledger.Epoch),
 		Paused:   v.ledger.Paused,
-		Warnings: m.allWarnings(v),
+		Warnings: m.conditions(v).Warnings(),
 		Fields:   []health.Field{health.PositionField(v.ledger.Reached.Offset)},
 	}
 	if v.role == following {
@@ -104,22 +102,6 @@ func (m *managedCopy) state(v view) string {
 		return health.StateObserver
 	}
 	return health.StateStandby
-}
-
-// obstacle returns why the copy could not take over now, or "".
-func (m *managedCopy) obstacle(v view) string {
-	if m.isUnresponsive(v) && !v.seen.Cloning {
-		return fmt.Sprintf("the server (pid %d) does not answer: see %s", v.process.PID(), m.logFile)
-	}
-	return cmp.Or(v.seen.Fault, m.disks.Warning())
-}
-
-func (m *managedCopy) allWarnings(v view) []string {
-	all := m.warnings.All()
-	if obstacle := m.obstacle(v); obstacle != "" {
-		all = append(all, obstacle)
-	}
-	return append(all, v.seen.Warnings...)
 }
 
 func (m *managedCopy) isUnresponsive(v view) bool {

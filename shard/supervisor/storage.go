@@ -25,6 +25,7 @@ type Storage struct {
 	opts        Options
 	log         *slog.Logger
 	newLauncher func(*process.Launcher) launcher
+	machine     health.Machine
 
 	mu     sync.Mutex
 	copies map[shard.ID]*managedCopy
@@ -50,6 +51,7 @@ func openStorage(
 		return nil, err
 	}
 	s := &Storage{cfg: cfg, opts: opts, log: log, newLauncher: newLauncher, copies: map[shard.ID]*managedCopy{}}
+	s.machine = health.Machine{Directory: cfg.Directory, Programs: opts.Programs, OverdueAfter: cfg.UnresponsiveAfter}
 	for _, id := range ids {
 		m, err := s.copyOf(id)
 		if err != nil {

@@ -215,7 +215,7 @@ func TestLostCopyDoesNotCountBeforeItsCloneHasEnded(t *testing.T) {
 		g.must(g.tryFollow(g.b, lost))
 		elapse(30 * time.Second)
 		g.wantState(g.b, health.StateCloning)
-		g.want(!g.b.status().Held.Whole && len(g.b.status().Health.Warnings) == 0, "got %+v", g.b.status())
+		g.want(!g.b.status().Held.Whole && len(g.b.warnings()) == 0, "got %+v", g.b.status())
 		g.restart(g.b)
 		held, err := g.b.fence(g.Context(), g.epoch+1)
 		g.must(err)
@@ -242,7 +242,7 @@ func TestSlowLoadOutlastsFenceAndDoesNotDelayStatus(t *testing.T) {
 		g.wantError("Fence", err, "loads its data")
 		elapse(10 * time.Second)
 		g.wantState(g.b, health.StateUnresponsive)
-		g.want(strings.Contains(g.b.status().Health.Obstacle, "does not answer"), "got %+v", g.b.status())
+		g.want(strings.Contains(g.b.status().Conditions.Reason(shard.Unfit), "does not answer"), "got %+v", g.b.status())
 		elapse(time.Minute)
 		held := g.fence(g.b, g.epoch+1)
 		g.want(held.Whole && !held.Async.RolledBack && held.Position == g.a.status().Held.Position, "got %+v", held)
@@ -267,7 +267,7 @@ func TestServerThatCannotSaveIsNeitherKilledNorMoved(t *testing.T) {
 		g.wantError("SetAside", g.setAside(g.a), "has not saved")
 		g.wantError("Drop", g.drop(g.a), "has not saved")
 		time.AfterFunc(2*defaultUnresponsiveAfter, func() {
-			g.a.require(hasWarning(g.a, "has not saved its data"), "got %q", g.a.status().Health.Warnings)
+			g.a.require(hasWarning(g.a, "has not saved its data"), "got %q", g.a.warnings())
 		})
 		g.wantError("Close", g.a.stopAgent(time.Minute), "has not exited")
 		g.want(g.has(g.a, "first") && g.kills(g.a) == 0 && !g.a.stored().Orderly, "the server has not survived")
@@ -289,7 +289,7 @@ func TestDropKeepsWritesThatOnlyThisCopyHas(t *testing.T) {
 		},
 		"failed as the leader": func(g *group) {
 			g.a.set(func() { g.a.server.suspended = true })
-			g.await("the failure", time.Minute, func() bool { return g.a.status().Failure != "" })
+			g.await("the failure", time.Minute, func() bool { return g.a.failure() != "" })
 			g.a.set(func() { g.a.server.suspended = false })
 		},
 	} {
@@ -590,5 +590,9 @@ func (g *group) wantState(m *machine, want string) {
 }
 
 func hasWarning(m *machine, text string) bool {
-	return slices.ContainsFunc(m.status().Health.Warnings, func(w string) bool { return strings.Contains(w, text) })
+	return slices.ContainsFunc(m.warnings(), func(w string) bool { return strings.Contains(w, text) })
 }
+
+func (m *machine) failure() string { return m.status().Conditions.Reason(shard.Down) }
+
+func (m *machine) warnings() []string { return m.status().Conditions.Warnings() }

@@ -11,7 +11,7 @@ import (
 )
 
 // Obstacles returns, by replica, why the leader f.Replica must not hand over to that replica. reported has the
-// obstacles that the copies have reported (see shard.Health.Obstacle), including the leader's own.
+// obstacles that the copies have reported (see shard.Unfit), including the leader's own.
 //
 // A successor serves only when a majority follows it. So if the copies that are up and have no obstacle are not a
 // majority, no replica may take over. A shard with an in-sync set needs min_copies such copies instead.

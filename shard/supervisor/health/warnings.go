@@ -7,32 +7,43 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/cairndb/cairn/shard"
 )
 
-// Topic identifies a warning, so that a later warning on the same topic replaces it.
-type Topic int
+// Topic identifies a warning, so that a later warning on the same topic replaces it. It is the Kind of the
+// warning's shard.Condition.
+type Topic string
 
 // Warnings has the present warnings about one copy. It is safe for concurrent use.
 type Warnings struct {
-	log *slog.Logger
+	log    *slog.Logger
+	notify func()
 
 	mu    sync.Mutex
 	texts map[Topic]string
 }
 
-// NewWarnings returns an empty set, which writes each new warning to log.
-func NewWarnings(log *slog.Logger) *Warnings { return &Warnings{log: log, texts: map[Topic]string{}} }
+// NewWarnings returns an empty set, which writes each new warning to log. It calls notify, without holding a
+// lock, whenever a topic gains or loses its warning.
+func NewWarnings(log *slog.Logger, notify func()) *Warnings {
+	return &Warnings{log: log, notify: notify, texts: map[Topic]string{}}
+}
 
 // Set replaces the warning about a topic with the result of a check, which is empty if the check has passed. It logs
 // the warning if it is new.
 func (w *Warnings) Set(t Topic, text string) {
 	w.mu.Lock()
-	defer w.mu.Unlock()
+	previous := w.texts[t]
 	if text == "" {
 		delete(w.texts, t)
-	} else if text != w.texts[t] {
+	} else if text != previous {
 		w.log.Warn("the copy needs attention", "reason", text)
 		w.texts[t] = text
+	}
+	w.mu.Unlock()
+	if (text == "") != (previous == "") {
+		w.notify()
 	}
 }
 
@@ -55,18 +66,12 @@ func (w *Warnings) ClearAll() {
 	clear(w.texts)
 }
 
-// All returns the warnings in the order of their topics.
-func (w *Warnings) All() (all []string) {
-	texts := w.ByTopic()
-	for _, t := range slices.Sorted(maps.Keys(texts)) {
-		all = append(all, texts[t])
-	}
-	return all
-}
-
-// ByTopic returns a copy of the warnings.
-func (w *Warnings) ByTopic() map[Topic]string {
+// Conditions returns the warnings as notices, in the alphabetical order of their topics.
+func (w *Warnings) Conditions() (all shard.Conditions) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return maps.Clone(w.texts)
+	for _, t := range slices.Sorted(maps.Keys(w.texts)) {
+		all = append(all, shard.Condition{Kind: string(t), Text: w.texts[t]})
+	}
+	return all
 }

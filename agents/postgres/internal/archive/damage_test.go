@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/local/localtest"
 	"github.com/cairndb/cairn/agents/postgres/internal/pages/pagestest"
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
@@ -56,13 +57,16 @@ func TestDamageIsReportedUntilPageIsRepaired(t *testing.T) {
 	in.ForgetServer()
 	restarted := NewKeeper(in)
 	wantText(t, restarted.ReviewDamage(t.Context()), "<nil>")
-	wantText(t, in.Status().Health.Damage, page)
-	wantText(t, in.Status().Health.Warnings, "cairn shard rebuild")
+	if worst := in.Status().Conditions.Worst(); !worst.Corrupt || worst.Effect != shard.Unfit {
+		t.Errorf("got %+v, want corrupt data that makes the copy unfit", worst)
+	}
+	wantText(t, in.Status().Conditions.Worst().Text, page)
+	wantText(t, in.Status().Conditions.Warnings(), "cairn shard rebuild")
 
 	pagestest.WriteTable(t, in.Server().Path(pagestest.Table))
 	wantText(t, restarted.refuseDamagedCopy(t.Context()), "<nil>")
-	if st := in.Status(); st.Health.Damage != "" || len(st.Health.Warnings) > 0 {
-		t.Errorf("after the repair: got %q and the warnings %v", st.Health.Damage, st.Health.Warnings)
+	if st := in.Status(); len(st.Conditions) > 0 {
+		t.Errorf("after the repair: got %+v", st.Conditions)
 	}
 }
 

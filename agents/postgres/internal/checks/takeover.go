@@ -57,7 +57,7 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 		go w.serveTablespaceChecks(ctx)
 	}
 	checkedAt := time.Now()
-	for last := w.local.Status().Health; tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil; {
+	for last := w.local.Status().Conditions; tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil; {
 		w.checkExpiry()
 		var err error
 		if w.local.State().Phase == durable.Whole {
@@ -70,7 +70,7 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 			w.local.Warnings().Setf(local.TopicUnchecked,
 				"the agent cannot check whether a failover would work: %v", err)
 		}
-		if now := w.local.Status().Health; now.Obstacle != last.Obstacle || now.AtRisk != last.AtRisk {
+		if now := w.local.Status().Conditions; !now.SameKinds(last) {
 			last = now
 			c.Notify()
 		}
@@ -115,7 +115,6 @@ func (i *inspector) checks() []obstacleCheck {
 }
 
 func (i *inspector) setObstacle(obstacle string) {
-	i.local.Observe(func(o *local.Observation) { o.Health.Obstacle = obstacle })
 	switch {
 	case obstacle == "":
 		i.local.Warnings().Clear(local.TopicObstacle)
@@ -123,7 +122,7 @@ func (i *inspector) setObstacle(obstacle string) {
 		i.local.Warnings().Setf(local.TopicObstacle, "would be unable to rejoin as a standby after a failover: %s",
 			obstacle)
 	default:
-		i.local.Warnings().Setf(local.TopicObstacle, "cannot take over: %s", obstacle)
+		i.local.Warnings().Set(local.TopicObstacle, obstacle)
 	}
 }
 

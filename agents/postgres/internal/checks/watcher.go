@@ -41,7 +41,7 @@ func (w *Watcher) StartTask(c shard.Copy, f func(context.Context) error) {
 			o.Streaming = false
 			o.Followers = nil
 			o.Stalled = nil
-			o.Health.Impairment = ""
+			o.Impairment = ""
 			o.Logins = local.LoginResult{}
 			if failure != nil {
 				o.Failure = failure.Error()

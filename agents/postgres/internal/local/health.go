@@ -113,12 +113,8 @@ func (in *Instance) WatchDisks() {
 			return st.Phase != durable.Absent && !st.Released
 		},
 		OverdueAfter: in.machine.Cfg.UnresponsiveAfter,
-		Notify: func() {
-			if c := in.LatestCopy(); c != nil {
-				c.Notify()
-			}
-		},
-		Log: in.log,
+		Notify:       in.Notify,
+		Log:          in.log,
 	})
 }
 

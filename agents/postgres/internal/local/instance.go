@@ -86,18 +86,18 @@ func New(m *Machine, id shard.ID, log *slog.Logger) (*Instance, error) {
 		LogFile:   filepath.Join(dir, "server.log"),
 	}
 	in := &Instance{
-		machine:  m,
-		id:       id,
-		dir:      dir,
-		host:     host,
-		port:     port,
-		adopts:   m.Cfg.Adopt[id] != "",
-		log:      log,
-		server:   s,
-		wal:      wal.Of(s),
-		calls:    tasks.NewCalls(),
-		warnings: health.NewWarnings(log),
+		machine: m,
+		id:      id,
+		dir:     dir,
+		host:    host,
+		port:    port,
+		adopts:  m.Cfg.Adopt[id] != "",
+		log:     log,
+		server:  s,
+		wal:     wal.Of(s),
+		calls:   tasks.NewCalls(),
 	}
+	in.warnings = health.NewWarnings(log, in.Notify)
 	store, err := disk.OpenStore[durable.State](dir, &in.files)
 	if err != nil {
 		return nil, err

@@ -49,7 +49,7 @@ func stampedCopy(t *testing.T) (*Instance, shard.Stamp) {
 	writeDataDir(t, in.server.Data, testSystemID)
 	stamp := in.AdvanceStamp()
 	if stamp == 0 {
-		t.Fatalf("the copy got no stamp: %v", in.Status().Health.Warnings)
+		t.Fatalf("the copy got no stamp: %v", in.Status().Conditions)
 	}
 	return in, stamp
 }

@@ -1,15 +1,12 @@
 package local
 
 import (
-	"cmp"
-	"maps"
 	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
-	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // Observation is what the agent has last seen of a copy.
@@ -21,6 +18,9 @@ type Observation struct {
 	StuckAt   uint64   // the LSN at which replay is stuck (see ReplayProgress), or 0
 	Stalled   []uint64 // the replicas that hold up the commits of a primary
 
+	Failure    string // why the task has ended; the next successful Fence, Follow or Lead clears it
+	Impairment string // why a primary asks for a hand-over
+
 	Logins      LoginResult
 	SetAsideDir string // the directory that Divergence.SetAside names
 
@@ -30,48 +30,6 @@ type Observation struct {
 
 	HealthyAt time.Time // when the copy last led, streamed, or advanced in the replay of its local WAL
 	Starts    int       // the server's starts since HealthyAt; a planned stop or new settings reset the count
-}
-
-// The topics of warnings, in the order in which the status lists them.
-const (
-	TopicProblem health.Topic = iota // why the copy neither leads nor streams
-	TopicDamage
-	TopicLoopback
-	TopicObstacle
-	TopicVirtualIP
-	TopicVirtualIPSetup
-	TopicHook
-	TopicDisk
-	TopicModule
-	TopicRestart
-	TopicSettings
-	TopicDrift
-	TopicSlots
-	TopicOrphanedSlots
-	TopicUnreadable
-	TopicPassword
-	TopicCertificate
-	TopicWALDirectory
-	TopicArchive
-	TopicBackupOptions
-	TopicRetention
-	TopicSecrets
-	TopicSubscriptions
-	TopicUnchecked
-	TopicPeers
-	TopicDifferences
-	TopicDelay
-	TopicResumed
-	TopicRules
-	TopicStopped
-	TopicStamp
-)
-
-// riskTopics are the warnings that set shard.Health.AtRisk.
-var riskTopics = []health.Topic{
-	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
-	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
-	TopicCertificate, TopicWALDirectory, TopicDamage,
 }
 
 // LoginResult is the result of one test. The zero value means that logins work.
@@ -121,10 +79,9 @@ func (in *Instance) Status() shard.Status {
 	s, o := in.State(), in.Observed()
 	st := o.Status
 	st.ID = in.id
-	st.Database = "postgres"
 	st.Divergence.Reconciled = in.Data().Reconciled()
 	st.Upstream.ShutDown = o.ShutDownAt != 0 && o.ShutDownAt == st.Held.Position.Offset
-	st.Health.FollowersOutdated = len(st.Followers) > 0 && time.Since(o.HealthyAt) > StuckAfter
+	st.FollowersOutdated = len(st.Followers) > 0 && time.Since(o.HealthyAt) > StuckAfter
 	st.Followers = markStalled(st.Followers, o.Stalled)
 	st.Held.Whole = s.Phase == durable.Whole
 	st.Held.Missing = s.Phase == durable.Absent || s.Phase == durable.Lost
@@ -133,26 +90,7 @@ func (in *Instance) Status() shard.Status {
 	if st.Divergence.SetAside != "" && (!diskAnswers || !disk.Exists(o.SetAsideDir)) {
 		st.Divergence.SetAside = ""
 	}
-	hungDisk := in.disks.Warning()
-	for _, text := range []string{hungDisk, o.Logins.Warning} {
-		if text != "" {
-			st.Health.Warnings = append(st.Health.Warnings, text)
-			st.Health.AtRisk = true
-		}
-	}
-	if o.Logins.RefusesAll {
-		st.Health.Obstacle = cmp.Or(st.Health.Obstacle, o.Logins.Warning)
-	}
-	st.Health.Obstacle = cmp.Or(hungDisk, st.Health.Obstacle)
-	texts := in.warnings.ByTopic()
-	st.Health.Damage = texts[TopicDamage]
-	for _, t := range slices.Sorted(maps.Keys(texts)) {
-		st.Health.Warnings = append(st.Health.Warnings, texts[t])
-		// On a primary, TopicSlots reports slots that are already lost, which is no risk for the next failover.
-		st.Health.AtRisk = st.Health.AtRisk || slices.Contains(riskTopics, t) ||
-			t == TopicSlots && !s.IsPrimary() && s.Phase == durable.Whole
-	}
-	st.Health.AtRisk = st.Health.AtRisk && !in.IsObserver() // no failover involves an observer
+	st.Conditions = in.conditions(s, o)
 	return st
 }
 

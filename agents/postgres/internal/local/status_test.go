@@ -1,9 +1,10 @@
 package local
 
 import (
-	"github.com/cairndb/cairn/agents/postgres/internal/durable"
-	"slices"
 	"testing"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
+	"github.com/cairndb/cairn/shard"
 )
 
 // The warning does not depend on whether the primary keeps its role.
@@ -11,9 +12,9 @@ func TestStatusWarnsOfRefusedLogins(t *testing.T) {
 	for _, all := range []bool{false, true} {
 		in := testInstance(t, durable.State{Phase: durable.Whole, Role: durable.Primary})
 		in.Observe(func(o *Observation) { o.Logins = LoginResult{Warning: "refused", RefusesAll: all} })
-		if got := in.Status().Health; !got.AtRisk || !slices.Contains(got.Warnings, "refused") ||
-			(got.Obstacle != "") != all {
-			t.Errorf("got %+v, want the warning, a risk, and an obstacle: %t", got, all)
+		got := in.Status().Conditions.Worst()
+		if got.Text != "refused" || (got.Effect == shard.Unfit) != all || got.Risk == all {
+			t.Errorf("got %+v, want the warning, as unfit (%t) or else as a risk", got, all)
 		}
 	}
 }

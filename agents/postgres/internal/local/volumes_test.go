@@ -20,7 +20,7 @@ func TestServerDoesNotStartOnVolumeOfAnotherAge(t *testing.T) {
 				t.Helper()
 				in.MarkActive()
 				if in.AdvanceStamp() == 0 {
-					t.Fatalf("the copy got no stamp: %v", in.Status().Health.Warnings)
+					t.Fatalf("the copy got no stamp: %v", in.Status().Conditions)
 				}
 			}
 			wantRefusal := func(text string) {

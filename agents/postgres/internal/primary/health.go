@@ -164,13 +164,13 @@ func (p *Task) watchSpace(ctx context.Context) error {
 		if f.isImpaired() {
 			impairment = "the disk of " + p.local.Server().Data + " is full"
 		}
-		if impairment == p.local.Observed().Health.Impairment {
+		if impairment == p.local.Observed().Impairment {
 			continue
 		}
 		if impairment != "" {
 			p.local.Log().Warn("asking for a hand-over", "reason", impairment)
 		}
-		p.local.Observe(func(o *local.Observation) { o.Health.Impairment = impairment })
+		p.local.Observe(func(o *local.Observation) { o.Impairment = impairment })
 		p.term.Members.Load().Notify()
 	}
 	return ctx.Err()

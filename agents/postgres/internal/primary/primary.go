@@ -204,7 +204,7 @@ func (p *Task) monitor(ctx context.Context) error {
 			return v.reason
 		case v.action == warn:
 			p.local.Warnings().Set(local.TopicProblem, v.reason.Error())
-			p.term.Members.Load().Notify() // see shard.Health.FollowersOutdated
+			p.term.Members.Load().Notify() // see shard.Status.FollowersOutdated
 		case f.mayHang():
 			interval = tasks.Tick
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/slots"
+	"github.com/cairndb/cairn/shard"
 )
 
 // The check before an upgrade
@@ -103,14 +105,16 @@ func (u *upgrade) checkPrograms(ctx context.Context) error {
 }
 
 func (u *upgrade) checkCopy() error {
-	switch status, archived := u.local.Status(), u.archive.Status(); {
+	// An upgrade copies or links damaged files as they are.
+	found := slices.DeleteFunc(u.local.Status().Conditions, func(c shard.Condition) bool { return c.Corrupt })
+	switch archived := u.archive.Status(); {
 	case u.local.State().Paused:
 		return local.ErrPaused
 	case u.clonesLater():
 	case !u.local.IsHealthy():
 		return fmt.Errorf("the server neither leads nor streams: see cairn shard show %s", u.local.Name())
-	case status.Health.Obstacle != "":
-		return errors.New(status.Health.Obstacle)
+	case found.Reason(shard.Unfit) != "":
+		return errors.New(found.Reason(shard.Unfit))
 	case archived != nil && archived.Failure != "": // afterwards, it accepts only WAL of the new version
 		return fmt.Errorf("repair the archive first: %s", archived.Failure)
 	}

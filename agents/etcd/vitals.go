@@ -1,0 +1,14 @@
+package etcd
+
+import (
+	"context"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Vitals implements shard.Monitored.
+func (s *Storage) Vitals(context.Context) (shard.Vitals, error) {
+	var v shard.Vitals
+	v.Conditions = s.machine.Conditions()
+	return v, nil
+}

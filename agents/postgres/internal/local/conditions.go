@@ -1,0 +1,89 @@
+package local
+
+import (
+	"slices"
+
+	"github.com/cairndb/cairn/agents/postgres/internal/durable"
+	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+)
+
+// The topics of warnings.
+const (
+	TopicProblem        health.Topic = "not-replicating" // why the copy neither leads nor streams
+	TopicDamage         health.Topic = "damage"
+	TopicLoopback       health.Topic = "loopback"
+	TopicObstacle       health.Topic = "takeover"
+	TopicVirtualIP      health.Topic = "virtual-ip"
+	TopicVirtualIPSetup health.Topic = "virtual-ip-setup"
+	TopicHook           health.Topic = "hook"
+	TopicDisk           health.Topic = "disk-space"
+	TopicModule         health.Topic = "module"
+	TopicRestart        health.Topic = "restart-pending"
+	TopicSettings       health.Topic = "settings"
+	TopicDrift          health.Topic = "drift"
+	TopicSlots          health.Topic = "slots"
+	TopicOrphanedSlots  health.Topic = "orphaned-slots"
+	TopicUnreadable     health.Topic = "unreadable"
+	TopicPassword       health.Topic = "password"
+	TopicCertificate    health.Topic = "certificate"
+	TopicWALDirectory   health.Topic = "wal-directory"
+	TopicArchive        health.Topic = "archive"
+	TopicBackupOptions  health.Topic = "backup-options"
+	TopicRetention      health.Topic = "retention"
+	TopicSecrets        health.Topic = "secrets"
+	TopicSubscriptions  health.Topic = "subscriptions"
+	TopicUnchecked      health.Topic = "unchecked"
+	TopicPeers          health.Topic = "peers"
+	TopicDifferences    health.Topic = "differences"
+	TopicDelay          health.Topic = "delay"
+	TopicResumed        health.Topic = "resumed"
+	TopicRules          health.Topic = "rules"
+	TopicStopped        health.Topic = "process-stopped"
+	TopicStamp          health.Topic = "stamp"
+)
+
+// riskTopics are the warnings that set shard.Condition.Risk.
+var riskTopics = []health.Topic{
+	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
+	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
+	TopicCertificate, TopicWALDirectory, TopicDamage,
+}
+
+// Notify makes Cairn read the copy's status soon.
+func (in *Instance) Notify() {
+	if c := in.LatestCopy(); c != nil && c.Notify != nil {
+		c.Notify()
+	}
+}
+
+// conditions returns shard.Status.Conditions. It reads only memory.
+func (in *Instance) conditions(s durable.State, o Observation) shard.Conditions {
+	all := shard.Failed(o.Failure).With("disk-hung", shard.Unfit, in.disks.Warning())
+	all = all.With("disk-full", shard.Degraded, o.Impairment)
+	mayLead := !in.IsObserver() // no failover involves an observer
+	if o.Logins.RefusesAll {
+		all = all.With("logins", shard.Unfit, o.Logins.Warning)
+	} else if o.Logins.Warning != "" {
+		all = append(all, shard.Condition{Kind: "logins", Text: o.Logins.Warning, Risk: mayLead})
+	}
+	var notices shard.Conditions
+	for _, c := range in.warnings.Conditions() {
+		switch t := health.Topic(c.Kind); t {
+		case TopicDamage:
+			c.Effect = shard.Unfit
+			c.Corrupt = true
+		case TopicObstacle:
+			c.Effect = shard.Unfit
+		case TopicProblem: // it comes before the other notices
+		default:
+			// On a primary, TopicSlots reports slots that are already lost, which is no risk for the next failover.
+			losesSlots := t == TopicSlots && !s.IsPrimary() && s.Phase == durable.Whole
+			c.Risk = mayLead && (losesSlots || slices.Contains(riskTopics, t))
+			notices = append(notices, c)
+			continue
+		}
+		all = append(all, c)
+	}
+	return append(all, notices...)
+}

@@ -1,0 +1,14 @@
+package postgres
+
+import (
+	"context"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Vitals implements shard.Monitored.
+func (a *Agent) Vitals(context.Context) (shard.Vitals, error) {
+	var v shard.Vitals
+	v.Conditions = a.faults.Conditions()
+	return v, nil
+}

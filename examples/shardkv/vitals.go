@@ -1,0 +1,14 @@
+package shardkv
+
+import (
+	"context"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Vitals implements shard.Monitored.
+func (d *DB) Vitals(context.Context) (shard.Vitals, error) {
+	var v shard.Vitals
+	v.Conditions = d.diskConditions()
+	return v, nil
+}
