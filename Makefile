@@ -204,10 +204,11 @@ else
 endif
 
 search.default   = bin/jepsen search --first $(FIRST) --seeds $(N) $(SEARCH_FLAGS)
+search.oracle    = $(search.default) --oracle
 search.scenarios = bin/jepsen search --seeds 2 $(SEARCH_FLAGS) linearizability/jepsen/testdata/scenarios/*.json
 
 .PHONY: search
-search: ## run N (300) clusters of real nodes in virtual time; SUITE=scenarios runs the saved scenarios
+search: ## run N (300) clusters of real nodes in virtual time; SUITE=scenarios runs saved ones, and oracle heals no fault
 	go build -o bin/jepsen ./linearizability/cmd/jepsen
 	$(suite)
 

@@ -89,6 +89,7 @@ endurance-valkey test-servers SUITE=endurance PACKAGES=./agents/valkey
 failover bench SUITE=postgres BENCH_FLAGS=--quick
 jepsen jepsen SUITE=quick
 jepsen-splits jepsen SUITE=splits
+search-oracle search SUITE=oracle N=300 FIRST=$seed
 search-splits search N=300 FIRST=$seed SEARCH_FLAGS=--splits"
 
 first=

@@ -25,6 +25,9 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 	if d.disk.failure() != nil { // the copy may be locked until the disk works again
 		return &kvpb.DoResponse{}, nil
 	}
+	if req.Stale {
+		return d.readStale(req)
+	}
 	var delay time.Duration
 	if isWrite(req.Txn) && d.commitDelay.Load() > 0 {
 		every := time.Duration(d.commitDelay.Load())
@@ -56,6 +59,21 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 		resp.Result = result
 	}
 	return resp, nil
+}
+
+// readStale reads from the local copy, whether or not it leads.
+func (d *DB) readStale(req *kvpb.DoRequest) (*kvpb.DoResponse, error) {
+	if isWrite(req.Txn) || req.Page || req.RoutingKey != nil {
+		return nil, status.Error(codes.InvalidArgument, "a stale request cannot have writes, pages or a routing key")
+	}
+	r := d.lockCopy(shard.ID(req.Shard), false /* create */)
+	defer r.mu.Unlock()
+	if !r.meta.Exists {
+		return &kvpb.DoResponse{}, nil
+	}
+	result := &kvpb.Result{Succeeded: r.conditionsHold(d.pebble, req.Txn), Offset: r.meta.Applied}
+	result.Items = r.read(req.Txn)
+	return &kvpb.DoResponse{Result: result}, nil
 }
 
 func isWrite(t *kvpb.Txn) bool { return len(t.GetPuts())+len(t.GetDeletes()) > 0 }

@@ -149,6 +149,11 @@ var closed = map[string][]string{
 	"allocator":     {modulePath + "/internal/assert", modulePath + "/internal/base"},
 	"internal/base": {modulePath + "/api"},
 	"internal/tidy": {modulePath + "/internal/base"},
+	// The oracle judges the planner and the diagnosis, so it must not share their code.
+	"linearizability/jepsen/oracle": {
+		modulePath + "/api", modulePath + "/examples/shardkv/kvpb", modulePath + "/internal/base",
+		modulePath + "/shard", modulePath + "/linearizability/jepsen/cluster", modulePath + "/linearizability/virtual",
+	},
 }
 
 // layerOf returns the layer of a package, and the entry that matches it.

@@ -23,6 +23,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/instrument"
 	"github.com/cairndb/cairn/linearizability/instrument/hook"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/oracle"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
@@ -48,6 +49,7 @@ type Outcome struct {
 	Scenario   Scenario              `json:"-"`         // with the limits that Player.Play has drawn
 	Roles      *cluster.Roles        `json:"roles,omitempty"`
 	Cuts       cluster.CutTotals     `json:"cuts,omitempty"`
+	Judged     oracle.Totals         `json:"judged,omitempty"`
 	Batched    uint64                `json:"batched,omitempty"`  // see StageReport
 	Combined   uint64                `json:"combined,omitempty"` // see StageReport
 }
@@ -79,7 +81,7 @@ func Play() error {
 		report, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil)))
 		if failure == nil {
 			out.Failures, out.Hash, out.Virtual = report.Failures, fmt.Sprintf("%016x", w.Hash()), w.Elapsed()
-			out.Roles, out.Cuts = report.Roles, report.Cuts
+			out.Roles, out.Cuts, out.Judged = report.Roles, report.Cuts, report.Judged
 			out.Reached, out.Situations = slices.Sorted(maps.Keys(reached)), report.Situations
 			for _, stage := range report.Stages {
 				for _, rd := range stage.Rounds {

@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/growth"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/oracle"
 )
 
 // ReportVersion is the version of Report's JSON encoding. Within a version, fields are only added.
@@ -49,6 +50,7 @@ type Report struct {
 	Growth []*growth.Quantity `json:"growth,omitempty"` // the measurements of an endurance run
 	Roles  *cluster.Roles     `json:"roles,omitempty"`
 	Cuts   cluster.CutTotals  `json:"cuts,omitempty"`
+	Judged oracle.Totals      `json:"judged,omitempty"`
 
 	Bands   []Band       `json:"bands"`
 	Leaders []LeaderMark `json:"leaders"`

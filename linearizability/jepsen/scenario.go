@@ -31,6 +31,7 @@ type Scenario struct {
 	Database        cluster.Database `json:"database,omitempty"`
 	Topology        cluster.Topology `json:"topology,omitzero"`
 	Splits          cluster.Splits   `json:"splits,omitzero"`
+	Layout          cluster.Layout   `json:"layout,omitzero"`             // if set, package oracle runs the rounds
 	RoundTripMillis int64            `json:"round_trip_ms,omitempty"`     // latency between zones
 	Flags           []string         `json:"flags,omitempty"`             // additional flags of cairn start
 	Policies        []string         `json:"policies,omitempty"`          // of the cluster, as KEY=VALUE
@@ -256,11 +257,15 @@ func (s *Scenario) config() (cfg cluster.Config, err error) {
 		Database:       s.Database,
 		Topology:       s.Topology,
 		Splits:         s.Splits,
+		Layout:         s.Layout,
 		Secure:         s.Secure,
 		Flags:          s.Flags,
 		Policies:       s.Policies,
 		RoundTrip:      time.Duration(s.RoundTripMillis) * time.Millisecond,
 		FailoverMillis: s.FailoverMillis,
+	}
+	if s.Layout.IsSet() {
+		cfg.Policies = append(slices.Clone(s.Policies), fmt.Sprint("replace_after=", s.Layout.ReplaceAfter()))
 	}
 	if err := s.Topology.Validate(s.Nodes, s.Database); err != nil {
 		return cfg, err
@@ -339,15 +344,17 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 // Validate returns the reason why a scenario cannot be played, if there is one.
 func (s *Scenario) Validate() error {
 	_, _, err := s.plan()
+	if s.Layout.IsSet() {
+		_, err = s.oracleSteps()
+	}
 	_, errConfig := s.config()
 	return cmp.Or(err, errConfig)
 }
 
 // play runs a scenario in a world, and writes its report into the working directory.
 func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) {
-	o, only, err := s.plan()
-	cfg, errConfig := s.config()
-	if err = cmp.Or(err, errConfig); err != nil {
+	cfg, err := s.config()
+	if err != nil {
 		return nil, err
 	}
 	web, err := net.Listen("tcp", chore.WebAddress)
@@ -367,6 +374,13 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 	if err != nil {
 		return &Report{Failures: []Failure{{wholeRun, "the cluster starts", err.Error()}}}, nil
 	}
+	if s.Layout.IsSet() {
+		return s.consultOracle(ctx, c)
+	}
+	o, only, err := s.plan()
+	if err != nil {
+		return nil, err
+	}
 	o.Dir, o.Logger, o.Limits.Recovery = ".", logger, c.ScaleTimeout(virtualRecovery)
 	return newRun(c, o).runStages(ctx, []stage{only})
 }
@@ -385,6 +399,9 @@ func (s Scenario) String() string {
 	}
 	if s.Splits.Enabled() {
 		fmt.Fprintf(&b, "splits %+v\n", s.Splits)
+	}
+	if s.Layout.IsSet() {
+		fmt.Fprintf(&b, "layout %+v\n", s.Layout)
 	}
 	if len(s.Limits) > 0 {
 		fmt.Fprintf(&b, "limits %v\n", s.Limits)

@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/jepsen/chore"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
+	"github.com/cairndb/cairn/linearizability/jepsen/oracle"
 )
 
 // A nemesis or a chore that no seed draws would test nothing.
@@ -115,6 +116,26 @@ func TestSeedsWithSplitsDrawEveryKindAndNemesis(t *testing.T) {
 	for _, n := range nemesis.All() {
 		if !drawn[n.Name] && !slices.ContainsFunc(n.Needs, impossible) {
 			t.Errorf("no seed draws the nemesis %s", n.Name)
+		}
+	}
+}
+
+func TestSeedsForOracleDrawValidScenariosWithEveryFault(t *testing.T) {
+	drawn := map[string]bool{}
+	for seed := range uint64(300) {
+		s := DrawForOracle(seed)
+		if err := s.Validate(); err != nil {
+			t.Fatalf("%v: %v", s, err)
+		}
+		for _, rd := range s.Rounds {
+			for _, name := range rd.Nemeses {
+				drawn[name] = true
+			}
+		}
+	}
+	for _, f := range oracle.Faults() {
+		if !drawn[f.Name] {
+			t.Errorf("no seed draws the fault %s", f.Name)
 		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
+	"github.com/cairndb/cairn/linearizability/jepsen/oracle"
 )
 
 // Search plays many scenarios.
@@ -45,6 +46,7 @@ type Summary struct {
 	Situations   linearizability.Reach
 	Roles        cluster.Roles     // of the scenarios with a witness
 	Cuts         cluster.CutTotals // of the scenarios with splits
+	Judged       oracle.Totals     // of the scenarios with a layout
 	Batched      uint64            // see StageReport
 	Combined     uint64            // see StageReport
 	corpus       corpus
@@ -52,7 +54,13 @@ type Summary struct {
 
 // Run plays scenarios until there are no more, or OnResult ends the search. After an error, the summary is incomplete.
 func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summary, error) {
-	sum, more := &Summary{Cuts: cluster.CutTotals{}, Situations: linearizability.Reach{}, corpus: corpus{}}, true
+	sum := &Summary{
+		Cuts:       cluster.CutTotals{},
+		Judged:     oracle.Totals{},
+		Situations: linearizability.Reach{},
+		corpus:     corpus{},
+	}
+	more := true
 	var mu sync.Mutex
 	next, stop := iter.Pull(scenarios)
 	defer stop()
@@ -114,6 +122,7 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 	sum.Batched += out.Batched
 	sum.Combined += out.Combined
 	sum.Cuts.Add(out.Cuts)
+	sum.Judged.Add(out.Judged)
 	if out.Roles != nil {
 		sum.Roles.Add(out.Roles)
 	}
@@ -199,6 +208,8 @@ func (s Scenario) reductions() (all []Scenario) {
 		})
 	}
 	add(s.Nodes > cluster.Zones, func(s *Scenario) { s.Nodes = cluster.Zones })
+	add(s.Layout.IsSet(), func(s *Scenario) { s.Nodes-- })
+	add(s.Layout.Shards > 1, func(s *Scenario) { s.Layout.Shards = 1 })
 	add(s.Database != "", func(s *Scenario) { s.Database = "" })
 	add(s.Topology.Observers > 0, func(s *Scenario) { s.Nodes, s.Topology.Observers = s.Nodes-s.Topology.Observers, 0 })
 	add(s.Splits.Automatic, func(s *Scenario) { s.Splits.Automatic = false })

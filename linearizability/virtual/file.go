@@ -27,7 +27,7 @@ func fileCalls() map[uintptr]systemCall {
 		unix.SYS_PWRITE64:        {pointersAt(2), onStream((*file).pwrite)},
 		unix.SYS_GETDENTS64:      {pointersAt(2), onStream((*file).getdents)},
 		unix.SYS_FSTAT:           {pointersAt(2), onStream((*file).fstat)},
-		unix.SYS_FSTATFS:         {pointersAt(0, 2), sysStatfs}, // sysStatfs expects its buffer in ptr2
+		unix.SYS_FSTATFS:         {pointersAt(0, 2), onStream((*file).fstatfs)}, // statfs expects its buffer in ptr2
 		unix.SYS_LSEEK:           {do: onStream((*file).lseek)},
 		unix.SYS_FTRUNCATE:       {do: onStream((*file).ftruncate)},
 		unix.SYS_FALLOCATE:       {do: onStream((*file).fallocate)},
@@ -79,7 +79,7 @@ func (f *file) writeAt(p []byte, offset int) (int, unix.Errno) {
 		return 0, unix.EBADF
 	case n.is(unix.S_IFCHR):
 		return len(p), 0
-	case f.disk != nil && f.disk.full && end > len(n.data):
+	case f.disk != nil && f.disk.full && end > len(n.data), n.volume.refuses(end - len(n.data)):
 		return 0, unix.ENOSPC
 	}
 	f.disk.record(n, offset, end)
@@ -95,6 +95,8 @@ func (f *file) truncate(size int) {
 func (f *file) pread(c call) (int, unix.Errno)  { return f.readAt(c.buffer(), int(c.args[3])) }
 func (f *file) pwrite(c call) (int, unix.Errno) { return f.writeAt(c.buffer(), int(c.args[3])) }
 func (f *file) fstat(c call) (int, unix.Errno)  { return f.inode.stat(c.ptr1) }
+
+func (f *file) fstatfs(c call) (int, unix.Errno) { return f.inode.statfs(c) }
 
 func (f *file) lseek(c call) (int, unix.Errno) {
 	origins := [...]int{io.SeekStart: 0, io.SeekCurrent: f.offset, io.SeekEnd: len(f.inode.data)}
@@ -116,6 +118,9 @@ func (f *file) fallocate(c call) (int, unix.Errno) {
 		const maxAllocation = 128 << 20
 		if end > maxAllocation {
 			return 0, unix.EOPNOTSUPP
+		}
+		if f.inode.volume.refuses(end - len(f.inode.data)) {
+			return 0, unix.ENOSPC
 		}
 		f.truncate(end)
 	}

@@ -18,6 +18,7 @@ type inode struct {
 	data     []byte            // content of a file, or target of a link
 	entries  map[string]*inode // the children of a directory, by name
 	parent   *inode            // the target of ".." in a directory
+	volume   *Volume           // nil on the large disk
 	listener *socket
 	locker   *file // the open file that holds the flock, if any
 
@@ -42,6 +43,7 @@ func (p dirEntry) set() {
 		return
 	}
 	p.dir.entries[p.name], p.inode.parent = p.inode, p.dir
+	p.inode.volume = cmp.Or(p.inode.volume, p.dir.volume)
 }
 
 func pathCalls() map[uintptr]systemCall {
@@ -238,6 +240,8 @@ func sysRenameat(k *kernel, c call, from dirEntry) (int, unix.Errno) {
 	switch {
 	case err != 0 || from.inode == nil:
 		return 0, cmp.Or(err, unix.ENOENT)
+	case to.dir.volume != from.dir.volume:
+		return 0, unix.EXDEV
 	case to.inode != nil && len(to.inode.entries) > 0:
 		return 0, unix.ENOTEMPTY
 	case to.inode != from.inode:
@@ -289,6 +293,7 @@ func sysFstatat(k *kernel, c call) (int, unix.Errno) {
 
 func (n *inode) stat(out unsafe.Pointer) (int, unix.Errno) {
 	*(*unix.Stat_t)(out) = unix.Stat_t{
+		Dev:    n.volume.device(),
 		Ino:    n.number,
 		Mode:   n.mode,
 		Nlink:  1,
@@ -318,14 +323,26 @@ func sysGetcwd(_ *kernel, c call) (int, unix.Errno) {
 	return copy(unsafe.Slice((*byte)(c.ptr1), c.args[1]), c.process.dir+"\x00"), 0
 }
 
-func sysStatfs(_ *kernel, c call) (int, unix.Errno) {
-	const pages = 64 << 30 / pageBytes
+func sysStatfs(k *kernel, c call) (int, unix.Errno) {
+	at, err := k.resolve(c.process, unix.AT_FDCWD, cString(c.ptr1), followLink)
+	if err != 0 || at.inode == nil {
+		return 0, cmp.Or(err, unix.ENOENT)
+	}
+	return at.inode.statfs(c)
+}
+
+func (n *inode) statfs(c call) (int, unix.Errno) {
+	pages := uint64(64 << 30 / pageBytes)
 	free := cmp.Or(c.process.machine.disk.reportedFree/pageBytes, pages/2)
+	if v := n.volume; v != nil {
+		pages, free = uint64(v.capacity/pageBytes), uint64(max(0, v.capacity-v.Used())/pageBytes)
+	}
 	if c.process.machine.disk.full {
 		free = 0
 	}
 	*(*unix.Statfs_t)(c.ptr2) = unix.Statfs_t{
 		Bsize: pageBytes, Frsize: pageBytes, Blocks: pages, Bfree: free, Bavail: free,
+		Fsid: unix.Fsid{Val: [2]int32{int32(n.volume.device())}},
 	}
 	return 0, 0
 }

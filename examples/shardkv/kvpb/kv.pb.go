@@ -30,6 +30,7 @@ type DoRequest struct {
 	Txn           *Txn                   `protobuf:"bytes,3,opt,name=txn,proto3" json:"txn,omitempty"`
 	RoutingKey    []byte                 `protobuf:"bytes,4,opt,name=routing_key,json=routingKey,proto3,oneof" json:"routing_key,omitempty"` // required in a partitioned group, where it selects the copy instead of `shard`
 	Page          bool                   `protobuf:"varint,5,opt,name=page,proto3" json:"page,omitempty"`                                    // a read may stop early (see Result.next), and an empty read_to means no limit
+	Stale         bool                   `protobuf:"varint,6,opt,name=stale,proto3" json:"stale,omitempty"`                                  // any copy of `shard` answers the read, from the records that it has applied
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -95,6 +96,13 @@ func (x *DoRequest) GetRoutingKey() []byte {
 func (x *DoRequest) GetPage() bool {
 	if x != nil {
 		return x.Page
+	}
+	return false
+}
+
+func (x *DoRequest) GetStale() bool {
+	if x != nil {
+		return x.Stale
 	}
 	return false
 }
@@ -1212,14 +1220,15 @@ var File_examples_shardkv_kvpb_kv_proto protoreflect.FileDescriptor
 const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\n" +
 	"\x1eexamples/shardkv/kvpb/kv.proto\x12\n" +
-	"shardkv.v1\"\xa4\x01\n" +
+	"shardkv.v1\"\xba\x01\n" +
 	"\tDoRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12!\n" +
 	"\x03txn\x18\x03 \x01(\v2\x0f.shardkv.v1.TxnR\x03txn\x12$\n" +
 	"\vrouting_key\x18\x04 \x01(\fH\x00R\n" +
 	"routingKey\x88\x01\x01\x12\x12\n" +
-	"\x04page\x18\x05 \x01(\bR\x04pageB\x0e\n" +
+	"\x04page\x18\x05 \x01(\bR\x04page\x12\x14\n" +
+	"\x05stale\x18\x06 \x01(\bR\x05staleB\x0e\n" +
 	"\f_routing_key\"\x8c\x01\n" +
 	"\n" +
 	"DoResponse\x12*\n" +

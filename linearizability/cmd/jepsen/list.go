@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/jepsen/chore"
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 	"github.com/cairndb/cairn/linearizability/jepsen/nemesis"
+	"github.com/cairndb/cairn/linearizability/jepsen/oracle"
 	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
@@ -21,6 +22,7 @@ type listing struct {
 	Nemeses   []listedNemesis  `json:"nemeses"`
 	Workloads []listedWorkload `json:"workloads"`
 	Chores    []listedWorkload `json:"chores"`
+	Faults    []listedWorkload `json:"oracle_faults"`
 	Missing   []listedMissing  `json:"missing"` // capabilities that this machine lacks
 }
 
@@ -32,7 +34,7 @@ type listedNemesis struct {
 	Supported bool     `json:"able"` // whether this machine can run the nemesis
 }
 
-// listedWorkload describes a workload or a chore.
+// listedWorkload describes a workload, a chore, or a fault of the oracle.
 type listedWorkload struct {
 	Name  string `json:"name"`
 	About string `json:"about"`
@@ -90,6 +92,9 @@ func list(missing map[cluster.Capability]string) *listing {
 	for _, c := range slices.Concat(chore.All(), chore.Finales()) {
 		l.Chores = append(l.Chores, listedWorkload{c.Name, c.About})
 	}
+	for _, f := range oracle.Faults() {
+		l.Faults = append(l.Faults, listedWorkload{f.Name, f.About})
+	}
 	return l
 }
 
@@ -110,6 +115,10 @@ func (l *listing) print(out io.Writer) error {
 	fmt.Fprintln(w, "\nCHORE\tDESCRIPTION")
 	for _, c := range l.Chores {
 		fmt.Fprintf(w, "%s\t%s\n", c.Name, c.About)
+	}
+	fmt.Fprintln(w, "\nFAULT OF THE ORACLE\tDESCRIPTION")
+	for _, f := range l.Faults {
+		fmt.Fprintf(w, "%s\t%s\n", f.Name, f.About)
 	}
 	if len(l.Missing) > 0 {
 		fmt.Fprintln(w, "\nMISSING\tREASON")

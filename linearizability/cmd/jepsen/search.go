@@ -90,7 +90,7 @@ type searchFlags struct {
 	twice, keepGoing bool
 	verbose, witness bool
 	splits, guided   bool
-	cover            bool
+	oracle, cover    bool
 }
 
 func newSearch(out io.Writer) *cobra.Command {
@@ -106,6 +106,7 @@ Run it in the source tree. The first run compiles every package again, which tak
 		Example: `  jepsen search --seeds 100
   jepsen search --seeds 1000 --witness
   jepsen search --seeds 1000 --splits --keep-going
+  jepsen search --seeds 300 --oracle
   jepsen search --first 5000 --for 1h --keep-going --guided
   jepsen search --seeds 20 linearizability/jepsen/testdata/scenarios/*.json
   jepsen search --plant reading-late-unlock --cpu 5m`,
@@ -121,6 +122,7 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs.BoolVar(&f.witness, "witness", false,
 		"draw only clusters whose shard group has a witness, such as 2+1 and 2+2+1")
 	fs.BoolVar(&f.splits, "splits", false, "draw only clusters whose shards split and merge")
+	fs.BoolVar(&f.oracle, "oracle", false, "draw only clusters whose faults are never healed, and judge their repair")
 	fs.BoolVar(&f.guided, "guided", false, "replace every second seed by a variation of one that reached rare code")
 	fs.BoolVar(&f.cover, "cover", false, "list the log messages and the error branches that no seed has reached")
 	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
@@ -128,7 +130,7 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs.BoolVar(&f.keepGoing, "keep-going", false, "continue after a failure")
 	fs.BoolVarP(&f.verbose, "verbose", "v", false, "print the hash of each seed")
 	f.register(c)
-	c.MarkFlagsMutuallyExclusive("nodes", "witness", "splits")
+	c.MarkFlagsMutuallyExclusive("nodes", "witness", "splits", "oracle")
 	return c
 }
 
@@ -175,8 +177,11 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	if len(sum.Cuts) > 0 {
 		fmt.Fprintln(out, sum.Cuts)
 	}
+	if len(sum.Judged) > 0 {
+		fmt.Fprintln(out, sum.Judged)
+	}
 	idle := sum.Cuts.Check(len(files) == 0)
-	if len(files) == 0 && !f.witness && !f.splits {
+	if len(files) == 0 && !f.witness && !f.splits && !f.oracle {
 		idle = errors.Join(idle, sum.Situations.Check())
 	}
 	if err == nil && idle != nil {
@@ -232,6 +237,8 @@ func (f *searchFlags) scenarios(files []string) (iter.Seq[jepsen.Scenario], erro
 				s = jepsen.DrawWithWitness(f.first + i)
 			} else if f.splits {
 				s = jepsen.DrawWithSplits(f.first + i)
+			} else if f.oracle {
+				s = jepsen.DrawForOracle(f.first + i)
 			}
 			if len(given) > 0 {
 				s = given[i%uint64(len(given))]

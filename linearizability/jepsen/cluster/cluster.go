@@ -34,6 +34,7 @@ type Config struct {
 	Database Database
 	Topology Topology
 	Splits   Splits
+	Layout   Layout // it needs a World and a Database
 	// Endurance makes jepsen.Run an endurance run: see docs/contributing/endurance.md. Database must be Agent or empty.
 	Endurance bool
 	// SmallDisks puts each store on a small file system, which needs root. Database must be empty.
@@ -159,13 +160,16 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	if err != nil {
 		return nil, err
 	}
+	if cfg.Layout.IsSet() {
+		c.mountVolumes()
+	}
 	if err := c.startNodes(ctx); err != nil {
 		return nil, err
 	}
 	if err := c.waitReady(ctx); err != nil {
 		return nil, err
 	}
-	if err := c.setPolicy(ctx); err != nil || cfg.Database == "" {
+	if err := c.setPolicy(ctx); err != nil || cfg.Database == "" || cfg.Layout.IsSet() {
 		return c, err
 	}
 	return c, c.createShardGroup(ctx, cfg)
@@ -257,7 +261,7 @@ func (c *Cluster) newNode(i int, address, dir string, all []string) (*Node, erro
 	}
 	n.Args = []string{
 		"start", "--store", n.Dir, "--listen", address, "--advertise", address, "--join", strings.Join(all, ","),
-		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", "zone=" + c.Zone(i), "--unsafe-testing",
+		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", c.locality(i), "--unsafe-testing",
 	}
 	n.Args = slices.Concat(n.Args, c.securityFlags(), c.Config.Flags)
 	return n, nil
@@ -455,6 +459,9 @@ func (c *Cluster) Close() error {
 	var errs []error
 	for _, n := range c.allNodes() {
 		errs = append(errs, n.End(syscall.SIGKILL))
+		if n.databaseConn != nil {
+			errs = append(errs, n.databaseConn.Close())
+		}
 	}
 	for _, disk := range c.Disks {
 		errs = append(errs, syscall.Unmount(disk.dir, syscall.MNT_DETACH))

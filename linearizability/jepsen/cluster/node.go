@@ -13,6 +13,10 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
 // Node has a store, an address, and a process that can be killed, paused and restarted.
@@ -36,9 +40,12 @@ type Node struct {
 	probeStart int64  // offset in the database's log; earlier lines are about a dropped group
 	Agent      *Node  // the database's process; nil unless shardkv runs as a separate process
 
+	DataVolume *virtual.Volume // nil unless the layout gives the database a volume
+
 	DiskFails atomic.Bool // the disk is full or fails, so a newly started process may exit too
 
 	mu            sync.Mutex
+	databaseConn  *grpc.ClientConn // see ReadCopy
 	cmd           *exec.Cmd
 	done          chan struct{} // closed when the process has ended
 	exitRequested bool          // the harness has ended the process

@@ -64,10 +64,12 @@ type ShardGroup struct {
 }
 
 // hasProbes reports whether shardkv runs inside a probe, which prints when its process may serve a shard.
-func (c Config) hasProbes() bool { return c.Splits.Enabled() || c.World != nil && c.Database != "" }
+func (c Config) hasProbes() bool {
+	return c.Splits.Enabled() || c.World != nil && c.Database != "" && !c.Layout.IsSet()
+}
 
 func (c Config) hasSpareShard() bool {
-	return c.World != nil && !c.Splits.Enabled() && !c.Topology.HasWitness()
+	return c.World != nil && !c.Splits.Enabled() && !c.Topology.HasWitness() && !c.Layout.IsSet()
 }
 
 // Repository returns the path of RepositoryDir.
@@ -115,7 +117,7 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
 		n.binary = binary
 		n.Args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(c.Endpoints(), ","),
-			"--locality", "zone="+c.Zone(n.Index), "--unsafe-testing")
+			"--locality", c.locality(n.Index), "--unsafe-testing")
 		n.Args = append(n.Args, c.securityFlags()...)
 		return
 	}
@@ -176,19 +178,13 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	if cfg.Topology.HasWitness() || cfg.Splits.Enabled() && c.Machines != nil {
 		g.Shards = shardIDs(topologyShards)
 	}
-	g.cairn, err = c.NewClient(ctx, "" /* keyspace */, DialTimeout)
+	err = c.openGroup(ctx, g, func() (err error) {
+		g.ID, err = c.createShards(ctx, g)
+		return err
+	})
 	if err != nil {
 		return err
 	}
-	id, err := c.createShards(ctx, g)
-	if err == nil {
-		g.Routes, err = g.cairn.ShardMap(ctx, GroupName, "" /* cache */)
-	}
-	if err != nil {
-		return errors.Join(err, g.cairn.Close())
-	}
-	g.ID, c.Group = id, g
-	g.KV = g.NewShardkvClient()
 	if cfg.Topology.HasWitness() {
 		c.Audit = c.startAudit()
 	}
@@ -196,6 +192,22 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 		err = c.addCutter(ctx)
 	}
 	return errors.Join(err, c.WaitReplicated(ctx))
+}
+
+// openGroup connects the clients of a group, and sets Cluster.Group. setID may use the client of Cairn.
+func (c *Cluster) openGroup(ctx context.Context, g *ShardGroup, setID func() error) (err error) {
+	g.cairn, err = c.NewClient(ctx, "" /* keyspace */, DialTimeout)
+	if err != nil {
+		return err
+	}
+	if err = setID(); err == nil {
+		g.Routes, err = g.cairn.ShardMap(ctx, GroupName, "" /* cache */)
+	}
+	if err != nil {
+		return errors.Join(err, g.cairn.Close())
+	}
+	c.Group, g.KV = g, g.NewShardkvClient()
+	return nil
 }
 
 // createShards creates the group, and returns its ID.
