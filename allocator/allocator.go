@@ -135,6 +135,9 @@ type Range struct {
 	Behind []base.NodeID
 	// Faults has the faults of single copies of a shard, by node. Those of whole storages are in Node.Faults.
 	Faults map[base.NodeID]Fault `json:",omitzero"`
+	// Declined lists the nodes to which the leader would not hand over now, for example because they have just lost
+	// their leaders in a failover. Their copies may work. Balancing does not move such a range.
+	Declined []base.NodeID `json:",omitzero"`
 	// BackingUp reports that the leader is taking a backup, which a hand-over would end. Balancing and the preferences
 	// for leaders wait for the backup. Repairs, drains and requested moves do not.
 	BackingUp bool `json:",omitzero"`

@@ -58,6 +58,11 @@ func (s *Snapshot) hasFault(v *view, at slot, least Effect) bool {
 	})
 }
 
+// cannotTakeOver reports whether the leader of the range would refuse to hand over to a node now.
+func (s *Snapshot) cannotTakeOver(v *view, at slot) bool {
+	return s.hasFault(v, at, Degraded) || slices.Contains(v.extra.declined, s.nodes[at].ID)
+}
+
 // faultsDiffer reports whether a change of a node's faults can change a decision.
 func faultsDiffer(before, after map[string]Fault) bool {
 	return !maps.EqualFunc(before, after, func(a, b Fault) bool {

@@ -116,7 +116,7 @@ func (p *pass) mayLead(v *view, at slot) bool {
 func (p *pass) bestLeader(v *view, candidates, added set, excluded slot) slot {
 	best, bestRank, bestDelta := none, 0, 0.0
 	for i, n := range candidates.slice() {
-		if n == excluded || !v.caughtUp.has(n) && !added.has(n) || p.snap.hasFault(v, n, Degraded) ||
+		if n == excluded || !v.caughtUp.has(n) && !added.has(n) || p.snap.cannotTakeOver(v, n) ||
 			candidates.kinds[i] != Copy || !p.mayLead(v, n) {
 			continue
 		}
@@ -153,7 +153,7 @@ func needsBetterLeader(s *Snapshot, v *view) bool {
 		return false
 	}
 	for _, n := range v.caughtUp.slice() {
-		if s.hasFault(v, n, Degraded) || s.nodes[n].Unsteady || !s.canLead(v, n) ||
+		if s.cannotTakeOver(v, n) || s.nodes[n].Unsteady || !s.canLead(v, n) ||
 			len(v.rules.Leaders) == 0 && !s.isSurelyNearer(v, l, n) {
 			continue
 		}

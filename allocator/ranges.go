@@ -80,7 +80,7 @@ func (s *Snapshot) newRow() row {
 func (s *Snapshot) putExtra(at row, r *Range) {
 	e := &s.entries[at]
 	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 && len(r.Refused) == 0 && len(r.Faults) == 0 &&
-		!r.BackingUp && !r.Unmeasured {
+		len(r.Declined) == 0 && !r.BackingUp && !r.Unmeasured {
 		if e.flags&hasExtra != 0 {
 			delete(s.extra, at)
 			e.flags &^= hasExtra
@@ -92,7 +92,7 @@ func (s *Snapshot) putExtra(at row, r *Range) {
 	for _, id := range r.Wanted {
 		x.requested = append(x.requested, s.slotOf(id))
 	}
-	x.faults = maps.Clone(r.Faults)
+	x.faults, x.declined = maps.Clone(r.Faults), slices.Clone(r.Declined)
 	slices.Sort(x.requested)
 	x.requested = slices.Compact(x.requested)
 	if r.WantedLeader != 0 {
@@ -205,7 +205,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		if x.hasRequestedVoters {
 			r.Wanted = s.ids(x.requested)
 		}
-		r.Faults = maps.Clone(x.faults)
+		r.Faults, r.Declined = maps.Clone(x.faults), slices.Clone(x.declined)
 	}
 	return r, true
 }

@@ -149,6 +149,7 @@ type extra struct {
 	refused            map[base.NodeID]string
 	requested          []slot
 	faults             map[base.NodeID]Fault
+	declined           []base.NodeID
 	unmeasured         bool
 	backingUp          bool
 	hasRequestedVoters bool // an operation has chosen the voters

@@ -115,7 +115,9 @@ func (s opsStore) Transfer(ctx context.Context, id base.RangeID, to base.Replica
 }
 
 // Obstacle implements operations.Store.
-func (s opsStore) Obstacle(id base.RangeID, to base.NodeID) string { return s.shards.Obstacle(id, to) }
+func (s opsStore) Obstacle(ctx context.Context, id base.RangeID, to base.NodeID) string {
+	return s.shards.Obstacle(ctx, id, to)
+}
 
 // Lags implements operations.Store.
 func (s opsStore) Lags(ctx context.Context, id base.RangeID, to base.NodeID) bool {
@@ -134,11 +136,12 @@ type nodeStore struct {
 	disk   *store.Disk
 }
 
-// LocalReplicas implements service.Store. For each shard that this node leads, it asks the storage which copies are
-// still catching up, or are unfit to lead.
+// LocalReplicas implements service.Store. It adds the conditions of each copy of a shard. For each shard that this node
+// leads, it asks the storage which copies are still catching up.
 func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clusterpb.ReplicaStatus, error) {
 	out, err := s.Store.LocalReplicas(ctx, only)
 	for _, r := range out {
+		r.Conditions = s.member.shards.Conditions(base.RangeID(r.Descriptor_.GetRangeId()))
 		if !r.Leader || !base.KeyspaceID(r.Descriptor_.GetKeyspaceId()).Managed() {
 			continue
 		}

@@ -4216,8 +4216,9 @@ type ReplicaEntry struct {
 	Match         uint64                 `protobuf:"varint,4,opt,name=match,proto3" json:"match,omitempty"`     // highest log index that the leader knows to be replicated here
 	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"` // applied index, reported by the replica
 	Reachable     bool                   `protobuf:"varint,6,opt,name=reachable,proto3" json:"reachable,omitempty"`
-	Copying       bool                   `protobuf:"varint,7,opt,name=copying,proto3" json:"copying,omitempty"` // of a shard: its data is not complete here, according to the leader's storage
-	Unfit         bool                   `protobuf:"varint,8,opt,name=unfit,proto3" json:"unfit,omitempty"`     // of a shard: this copy could not take over now
+	Copying       bool                   `protobuf:"varint,7,opt,name=copying,proto3" json:"copying,omitempty"`      // of a shard: its data is not complete here, according to the leader's storage
+	Unfit         bool                   `protobuf:"varint,8,opt,name=unfit,proto3" json:"unfit,omitempty"`          // of a shard: this copy could not take over now
+	Conditions    []*metapb.Condition    `protobuf:"bytes,9,rep,name=conditions,proto3" json:"conditions,omitempty"` // see ReplicaStatus
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4306,6 +4307,13 @@ func (x *ReplicaEntry) GetUnfit() bool {
 		return x.Unfit
 	}
 	return false
+}
+
+func (x *ReplicaEntry) GetConditions() []*metapb.Condition {
+	if x != nil {
+		return x.Conditions
+	}
+	return nil
 }
 
 type NodeStatusRequest struct {
@@ -4742,8 +4750,9 @@ type ReplicaStatus struct {
 	LastIndex     uint64                  `protobuf:"varint,9,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
 	Progress      []*Progress             `protobuf:"bytes,10,rep,name=progress,proto3" json:"progress,omitempty"` // on the leader only
 	Revision      int64                   `protobuf:"varint,11,opt,name=revision,proto3" json:"revision,omitempty"`
-	Lease         *Lease                  `protobuf:"bytes,12,opt,name=lease,proto3" json:"lease,omitempty"` // on the leader only
-	Rate          float64                 `protobuf:"fixed64,13,opt,name=rate,proto3" json:"rate,omitempty"` // requests per second served by this replica, averaged over seconds
+	Lease         *Lease                  `protobuf:"bytes,12,opt,name=lease,proto3" json:"lease,omitempty"`           // on the leader only
+	Rate          float64                 `protobuf:"fixed64,13,opt,name=rate,proto3" json:"rate,omitempty"`           // requests per second served by this replica, averaged over seconds
+	Conditions    []*metapb.Condition     `protobuf:"bytes,14,rep,name=conditions,proto3" json:"conditions,omitempty"` // of a shard: those of the copy and its storage that can affect a decision
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4867,6 +4876,13 @@ func (x *ReplicaStatus) GetRate() float64 {
 		return x.Rate
 	}
 	return 0
+}
+
+func (x *ReplicaStatus) GetConditions() []*metapb.Condition {
+	if x != nil {
+		return x.Conditions
+	}
+	return nil
 }
 
 // Progress is the leader's view of a follower, as in Raft's tracker.
@@ -5166,7 +5182,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x1bapi/clusterpb/problem.proto\x1a\x1bapi/clusterpb/promise.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x1bapi/clusterpb/problem.proto\x1a\x1bapi/clusterpb/promise.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\x1a\x17api/metapb/vitals.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -5464,7 +5480,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
 	"supporters\x18\x02 \x03(\x04R\n" +
 	"supporters\x12\x18\n" +
-	"\aresting\x18\x03 \x01(\bR\aresting\"\xea\x01\n" +
+	"\aresting\x18\x03 \x01(\bR\aresting\"\xa4\x02\n" +
 	"\fReplicaEntry\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\x04R\areplica\x12.\n" +
@@ -5473,7 +5489,10 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12\x1c\n" +
 	"\treachable\x18\x06 \x01(\bR\treachable\x12\x18\n" +
 	"\acopying\x18\a \x01(\bR\acopying\x12\x14\n" +
-	"\x05unfit\x18\b \x01(\bR\x05unfit\"\x87\x02\n" +
+	"\x05unfit\x18\b \x01(\bR\x05unfit\x128\n" +
+	"\n" +
+	"conditions\x18\t \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
+	"conditions\"\x87\x02\n" +
 	"\x11NodeStatusRequest\x12\x16\n" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12;\n" +
@@ -5523,7 +5542,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\vsplits_load\x18\x11 \x01(\x04R\n" +
 	"splitsLoad\x12\x1f\n" +
 	"\vsplits_hand\x18\x12 \x01(\x04R\n" +
-	"splitsHand\"\xca\x03\n" +
+	"splitsHand\"\x84\x04\n" +
 	"\rReplicaStatus\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -5543,7 +5562,10 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	" \x03(\v2\x1a.cairn.cluster.v1.ProgressR\bprogress\x12\x1a\n" +
 	"\brevision\x18\v \x01(\x03R\brevision\x12-\n" +
 	"\x05lease\x18\f \x01(\v2\x17.cairn.cluster.v1.LeaseR\x05lease\x12\x12\n" +
-	"\x04rate\x18\r \x01(\x01R\x04rate\"\x9d\x01\n" +
+	"\x04rate\x18\r \x01(\x01R\x04rate\x128\n" +
+	"\n" +
+	"conditions\x18\x0e \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
+	"conditions\"\x9d\x01\n" +
 	"\bProgress\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x14\n" +
@@ -5772,55 +5794,56 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*metapb.NodeReport)(nil),         // 94: cairn.meta.v1.NodeReport
 	(*Warning)(nil),                   // 95: cairn.cluster.v1.Warning
 	(metapb.ReplicaRole)(0),           // 96: cairn.meta.v1.ReplicaRole
-	(*ListShardsRequest)(nil),         // 97: cairn.cluster.v1.ListShardsRequest
-	(*ListEventsRequest)(nil),         // 98: cairn.cluster.v1.ListEventsRequest
-	(*LoadQuery)(nil),                 // 99: cairn.cluster.v1.LoadQuery
-	(*AgentStatus)(nil),               // 100: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),               // 101: cairn.cluster.v1.ShardStatus
-	(*ShardCopying)(nil),              // 102: cairn.cluster.v1.ShardCopying
-	(*ListEventsResponse)(nil),        // 103: cairn.cluster.v1.ListEventsResponse
-	(*LoadBand)(nil),                  // 104: cairn.cluster.v1.LoadBand
-	(*ReplaceShardDataRequest)(nil),   // 105: cairn.cluster.v1.ReplaceShardDataRequest
-	(*SplitShardRequest)(nil),         // 106: cairn.cluster.v1.SplitShardRequest
-	(*MergeShardsRequest)(nil),        // 107: cairn.cluster.v1.MergeShardsRequest
-	(*AwaitReshardRequest)(nil),       // 108: cairn.cluster.v1.AwaitReshardRequest
-	(*BackUpShardRequest)(nil),        // 109: cairn.cluster.v1.BackUpShardRequest
-	(*ListShardLoadRequest)(nil),      // 110: cairn.cluster.v1.ListShardLoadRequest
-	(*ListBackupsRequest)(nil),        // 111: cairn.cluster.v1.ListBackupsRequest
-	(*RebuildCopyRequest)(nil),        // 112: cairn.cluster.v1.RebuildCopyRequest
-	(*ListKeptRequest)(nil),           // 113: cairn.cluster.v1.ListKeptRequest
-	(*DeleteKeptRequest)(nil),         // 114: cairn.cluster.v1.DeleteKeptRequest
-	(*OwnRequest)(nil),                // 115: cairn.cluster.v1.OwnRequest
-	(*SetConfigRequest)(nil),          // 116: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 117: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 118: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 119: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 120: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 121: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 122: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 123: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 124: cairn.cluster.v1.BundleRequest
-	(*ReplaceShardDataResponse)(nil),  // 125: cairn.cluster.v1.ReplaceShardDataResponse
-	(*ListShardsResponse)(nil),        // 126: cairn.cluster.v1.ListShardsResponse
-	(*SplitShardResponse)(nil),        // 127: cairn.cluster.v1.SplitShardResponse
-	(*MergeShardsResponse)(nil),       // 128: cairn.cluster.v1.MergeShardsResponse
-	(*AwaitReshardResponse)(nil),      // 129: cairn.cluster.v1.AwaitReshardResponse
-	(*BackUpShardResponse)(nil),       // 130: cairn.cluster.v1.BackUpShardResponse
-	(*ListShardLoadResponse)(nil),     // 131: cairn.cluster.v1.ListShardLoadResponse
-	(*ListBackupsResponse)(nil),       // 132: cairn.cluster.v1.ListBackupsResponse
-	(*RebuildCopyResponse)(nil),       // 133: cairn.cluster.v1.RebuildCopyResponse
-	(*ListKeptResponse)(nil),          // 134: cairn.cluster.v1.ListKeptResponse
-	(*DeleteKeptResponse)(nil),        // 135: cairn.cluster.v1.DeleteKeptResponse
-	(*OwnResponse)(nil),               // 136: cairn.cluster.v1.OwnResponse
-	(*SetConfigResponse)(nil),         // 137: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 138: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 139: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 140: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 141: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 142: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 143: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 144: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 145: cairn.cluster.v1.BundleResponse
+	(*metapb.Condition)(nil),          // 97: cairn.meta.v1.Condition
+	(*ListShardsRequest)(nil),         // 98: cairn.cluster.v1.ListShardsRequest
+	(*ListEventsRequest)(nil),         // 99: cairn.cluster.v1.ListEventsRequest
+	(*LoadQuery)(nil),                 // 100: cairn.cluster.v1.LoadQuery
+	(*AgentStatus)(nil),               // 101: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),               // 102: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),              // 103: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),        // 104: cairn.cluster.v1.ListEventsResponse
+	(*LoadBand)(nil),                  // 105: cairn.cluster.v1.LoadBand
+	(*ReplaceShardDataRequest)(nil),   // 106: cairn.cluster.v1.ReplaceShardDataRequest
+	(*SplitShardRequest)(nil),         // 107: cairn.cluster.v1.SplitShardRequest
+	(*MergeShardsRequest)(nil),        // 108: cairn.cluster.v1.MergeShardsRequest
+	(*AwaitReshardRequest)(nil),       // 109: cairn.cluster.v1.AwaitReshardRequest
+	(*BackUpShardRequest)(nil),        // 110: cairn.cluster.v1.BackUpShardRequest
+	(*ListShardLoadRequest)(nil),      // 111: cairn.cluster.v1.ListShardLoadRequest
+	(*ListBackupsRequest)(nil),        // 112: cairn.cluster.v1.ListBackupsRequest
+	(*RebuildCopyRequest)(nil),        // 113: cairn.cluster.v1.RebuildCopyRequest
+	(*ListKeptRequest)(nil),           // 114: cairn.cluster.v1.ListKeptRequest
+	(*DeleteKeptRequest)(nil),         // 115: cairn.cluster.v1.DeleteKeptRequest
+	(*OwnRequest)(nil),                // 116: cairn.cluster.v1.OwnRequest
+	(*SetConfigRequest)(nil),          // 117: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 118: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 119: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 120: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 121: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 122: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 123: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 124: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 125: cairn.cluster.v1.BundleRequest
+	(*ReplaceShardDataResponse)(nil),  // 126: cairn.cluster.v1.ReplaceShardDataResponse
+	(*ListShardsResponse)(nil),        // 127: cairn.cluster.v1.ListShardsResponse
+	(*SplitShardResponse)(nil),        // 128: cairn.cluster.v1.SplitShardResponse
+	(*MergeShardsResponse)(nil),       // 129: cairn.cluster.v1.MergeShardsResponse
+	(*AwaitReshardResponse)(nil),      // 130: cairn.cluster.v1.AwaitReshardResponse
+	(*BackUpShardResponse)(nil),       // 131: cairn.cluster.v1.BackUpShardResponse
+	(*ListShardLoadResponse)(nil),     // 132: cairn.cluster.v1.ListShardLoadResponse
+	(*ListBackupsResponse)(nil),       // 133: cairn.cluster.v1.ListBackupsResponse
+	(*RebuildCopyResponse)(nil),       // 134: cairn.cluster.v1.RebuildCopyResponse
+	(*ListKeptResponse)(nil),          // 135: cairn.cluster.v1.ListKeptResponse
+	(*DeleteKeptResponse)(nil),        // 136: cairn.cluster.v1.DeleteKeptResponse
+	(*OwnResponse)(nil),               // 137: cairn.cluster.v1.OwnResponse
+	(*SetConfigResponse)(nil),         // 138: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 139: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 140: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 141: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 142: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 143: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 144: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 145: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 146: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5883,133 +5906,135 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	69,  // 57: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
 	68,  // 58: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
 	96,  // 59: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	97,  // 60: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
-	98,  // 61: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
-	99,  // 62: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
-	79,  // 63: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	73,  // 64: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	72,  // 65: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	66,  // 66: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	100, // 67: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
-	101, // 68: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	3,   // 69: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
-	102, // 70: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
-	103, // 71: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
-	104, // 72: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
-	94,  // 73: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
-	95,  // 74: cairn.cluster.v1.NodeStatusResponse.warnings:type_name -> cairn.cluster.v1.Warning
-	64,  // 75: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
-	87,  // 76: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	74,  // 77: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	68,  // 78: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	87,  // 79: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	76,  // 80: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	4,   // 81: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	87,  // 82: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	90,  // 83: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
-	52,  // 84: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	54,  // 85: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	56,  // 86: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	58,  // 87: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	60,  // 88: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	62,  // 89: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	70,  // 90: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	35,  // 91: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	39,  // 92: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	41,  // 93: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
-	43,  // 94: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	45,  // 95: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	48,  // 96: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	29,  // 97: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	49,  // 98: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	36,  // 99: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	5,   // 100: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	8,   // 101: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	10,  // 102: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	105, // 103: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
-	12,  // 104: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	14,  // 105: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	16,  // 106: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	18,  // 107: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	20,  // 108: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	22,  // 109: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	25,  // 110: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	27,  // 111: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	97,  // 112: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	106, // 113: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
-	107, // 114: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
-	108, // 115: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
-	109, // 116: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
-	110, // 117: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
-	111, // 118: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
-	112, // 119: cairn.cluster.v1.Cluster.RebuildCopy:input_type -> cairn.cluster.v1.RebuildCopyRequest
-	113, // 120: cairn.cluster.v1.Cluster.ListKept:input_type -> cairn.cluster.v1.ListKeptRequest
-	114, // 121: cairn.cluster.v1.Cluster.DeleteKept:input_type -> cairn.cluster.v1.DeleteKeptRequest
-	115, // 122: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
-	98,  // 123: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	116, // 124: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	117, // 125: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	118, // 126: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	119, // 127: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	120, // 128: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	121, // 129: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	122, // 130: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	123, // 131: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	124, // 132: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 133: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 134: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 135: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 136: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 137: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 138: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	71,  // 139: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 140: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 141: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 142: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 143: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 144: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 145: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 146: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 147: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 148: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 149: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 150: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 151: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	125, // 152: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
-	13,  // 153: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 154: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 155: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 156: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 157: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 158: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 159: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 160: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	126, // 161: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	127, // 162: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
-	128, // 163: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
-	129, // 164: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
-	130, // 165: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
-	131, // 166: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
-	132, // 167: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
-	133, // 168: cairn.cluster.v1.Cluster.RebuildCopy:output_type -> cairn.cluster.v1.RebuildCopyResponse
-	134, // 169: cairn.cluster.v1.Cluster.ListKept:output_type -> cairn.cluster.v1.ListKeptResponse
-	135, // 170: cairn.cluster.v1.Cluster.DeleteKept:output_type -> cairn.cluster.v1.DeleteKeptResponse
-	136, // 171: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
-	103, // 172: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	137, // 173: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	138, // 174: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	139, // 175: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	140, // 176: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	141, // 177: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	142, // 178: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	143, // 179: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	144, // 180: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	145, // 181: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	133, // [133:182] is the sub-list for method output_type
-	84,  // [84:133] is the sub-list for method input_type
-	84,  // [84:84] is the sub-list for extension type_name
-	84,  // [84:84] is the sub-list for extension extendee
-	0,   // [0:84] is the sub-list for field type_name
+	97,  // 60: cairn.cluster.v1.ReplicaEntry.conditions:type_name -> cairn.meta.v1.Condition
+	98,  // 61: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
+	99,  // 62: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
+	100, // 63: cairn.cluster.v1.NodeStatusRequest.load:type_name -> cairn.cluster.v1.LoadQuery
+	79,  // 64: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	73,  // 65: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	72,  // 66: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	66,  // 67: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	101, // 68: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	102, // 69: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	3,   // 70: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
+	103, // 71: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	104, // 72: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	105, // 73: cairn.cluster.v1.NodeStatusResponse.load:type_name -> cairn.cluster.v1.LoadBand
+	94,  // 74: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
+	95,  // 75: cairn.cluster.v1.NodeStatusResponse.warnings:type_name -> cairn.cluster.v1.Warning
+	64,  // 76: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
+	87,  // 77: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	74,  // 78: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	68,  // 79: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	97,  // 80: cairn.cluster.v1.ReplicaStatus.conditions:type_name -> cairn.meta.v1.Condition
+	87,  // 81: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	76,  // 82: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	4,   // 83: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	87,  // 84: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	90,  // 85: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
+	52,  // 86: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	54,  // 87: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	56,  // 88: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	58,  // 89: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	60,  // 90: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	62,  // 91: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	70,  // 92: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	35,  // 93: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	39,  // 94: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	41,  // 95: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
+	43,  // 96: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	45,  // 97: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	48,  // 98: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	29,  // 99: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	49,  // 100: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	36,  // 101: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	5,   // 102: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	8,   // 103: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	10,  // 104: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	106, // 105: cairn.cluster.v1.Cluster.ReplaceShardData:input_type -> cairn.cluster.v1.ReplaceShardDataRequest
+	12,  // 106: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	14,  // 107: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	16,  // 108: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	18,  // 109: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	20,  // 110: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	22,  // 111: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	25,  // 112: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	27,  // 113: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	98,  // 114: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	107, // 115: cairn.cluster.v1.Cluster.SplitShard:input_type -> cairn.cluster.v1.SplitShardRequest
+	108, // 116: cairn.cluster.v1.Cluster.MergeShards:input_type -> cairn.cluster.v1.MergeShardsRequest
+	109, // 117: cairn.cluster.v1.Cluster.AwaitReshard:input_type -> cairn.cluster.v1.AwaitReshardRequest
+	110, // 118: cairn.cluster.v1.Cluster.BackUpShard:input_type -> cairn.cluster.v1.BackUpShardRequest
+	111, // 119: cairn.cluster.v1.Cluster.ListShardLoad:input_type -> cairn.cluster.v1.ListShardLoadRequest
+	112, // 120: cairn.cluster.v1.Cluster.ListBackups:input_type -> cairn.cluster.v1.ListBackupsRequest
+	113, // 121: cairn.cluster.v1.Cluster.RebuildCopy:input_type -> cairn.cluster.v1.RebuildCopyRequest
+	114, // 122: cairn.cluster.v1.Cluster.ListKept:input_type -> cairn.cluster.v1.ListKeptRequest
+	115, // 123: cairn.cluster.v1.Cluster.DeleteKept:input_type -> cairn.cluster.v1.DeleteKeptRequest
+	116, // 124: cairn.cluster.v1.Cluster.Own:input_type -> cairn.cluster.v1.OwnRequest
+	99,  // 125: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	117, // 126: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	118, // 127: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	119, // 128: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	120, // 129: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	121, // 130: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	122, // 131: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	123, // 132: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	124, // 133: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	125, // 134: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 135: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 136: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 137: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 138: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 139: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 140: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 141: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 142: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 143: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 144: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 145: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 146: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 147: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 148: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 149: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 150: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 151: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 152: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 153: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	126, // 154: cairn.cluster.v1.Cluster.ReplaceShardData:output_type -> cairn.cluster.v1.ReplaceShardDataResponse
+	13,  // 155: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 156: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 157: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 158: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 159: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 160: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 161: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 162: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	127, // 163: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	128, // 164: cairn.cluster.v1.Cluster.SplitShard:output_type -> cairn.cluster.v1.SplitShardResponse
+	129, // 165: cairn.cluster.v1.Cluster.MergeShards:output_type -> cairn.cluster.v1.MergeShardsResponse
+	130, // 166: cairn.cluster.v1.Cluster.AwaitReshard:output_type -> cairn.cluster.v1.AwaitReshardResponse
+	131, // 167: cairn.cluster.v1.Cluster.BackUpShard:output_type -> cairn.cluster.v1.BackUpShardResponse
+	132, // 168: cairn.cluster.v1.Cluster.ListShardLoad:output_type -> cairn.cluster.v1.ListShardLoadResponse
+	133, // 169: cairn.cluster.v1.Cluster.ListBackups:output_type -> cairn.cluster.v1.ListBackupsResponse
+	134, // 170: cairn.cluster.v1.Cluster.RebuildCopy:output_type -> cairn.cluster.v1.RebuildCopyResponse
+	135, // 171: cairn.cluster.v1.Cluster.ListKept:output_type -> cairn.cluster.v1.ListKeptResponse
+	136, // 172: cairn.cluster.v1.Cluster.DeleteKept:output_type -> cairn.cluster.v1.DeleteKeptResponse
+	137, // 173: cairn.cluster.v1.Cluster.Own:output_type -> cairn.cluster.v1.OwnResponse
+	104, // 174: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	138, // 175: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	139, // 176: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	140, // 177: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	141, // 178: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	142, // 179: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	143, // 180: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	144, // 181: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	145, // 182: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	146, // 183: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	135, // [135:184] is the sub-list for method output_type
+	86,  // [86:135] is the sub-list for method input_type
+	86,  // [86:86] is the sub-list for extension type_name
+	86,  // [86:86] is the sub-list for extension extendee
+	0,   // [0:86] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }

@@ -2827,13 +2827,16 @@ func (x *ReportRequest) GetKeyspaceId() uint64 {
 }
 
 type ReportResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	Incarnation   uint64                 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	Ranges        []*RangeReport         `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`       // changed ranges that this node leads
-	All           bool                   `protobuf:"varint,4,opt,name=all,proto3" json:"all,omitempty"`            // `ranges` lists all ranges that this node leads, because `after` was too old or from another incarnation
-	Ended         []uint64               `protobuf:"varint,5,rep,packed,name=ended,proto3" json:"ended,omitempty"` // ranges that this node no longer leads
-	More          bool                   `protobuf:"varint,6,opt,name=more,proto3" json:"more,omitempty"`          // the report has more pages: repeat the request with this version. Only the first page sets `all`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Version     uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Incarnation uint64                 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	Ranges      []*RangeReport         `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`       // changed ranges that this node leads
+	All         bool                   `protobuf:"varint,4,opt,name=all,proto3" json:"all,omitempty"`            // `ranges` lists all ranges that this node leads, because `after` was too old or from another incarnation
+	Ended       []uint64               `protobuf:"varint,5,rep,packed,name=ended,proto3" json:"ended,omitempty"` // ranges that this node no longer leads
+	More        bool                   `protobuf:"varint,6,opt,name=more,proto3" json:"more,omitempty"`          // the report has more pages: repeat the request with this version. Only the first page sets `all`
+	// Changed copies of shards on this node that have conditions, whether or not the node leads them. A range that is in
+	// `ranges` or `ended`, but not here, has none.
+	Copies        []*CopyReport `protobuf:"bytes,7,rep,name=copies,proto3" json:"copies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2910,6 +2913,66 @@ func (x *ReportResponse) GetMore() bool {
 	return false
 }
 
+func (x *ReportResponse) GetCopies() []*CopyReport {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
+// CopyReport has the conditions of one copy of a shard that can affect a decision, without those of its whole storage.
+type CopyReport struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Conditions    []*metapb.Condition    `protobuf:"bytes,2,rep,name=conditions,proto3" json:"conditions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CopyReport) Reset() {
+	*x = CopyReport{}
+	mi := &file_internal_kvpb_range_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CopyReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CopyReport) ProtoMessage() {}
+
+func (x *CopyReport) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_kvpb_range_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CopyReport.ProtoReflect.Descriptor instead.
+func (*CopyReport) Descriptor() ([]byte, []int) {
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *CopyReport) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *CopyReport) GetConditions() []*metapb.Condition {
+	if x != nil {
+		return x.Conditions
+	}
+	return nil
+}
+
 // RangeReport is the state of a range according to its leader.
 type RangeReport struct {
 	state             protoimpl.MessageState  `protogen:"open.v1"`
@@ -2919,8 +2982,9 @@ type RangeReport struct {
 	Behind            []uint64                `protobuf:"varint,4,rep,packed,name=behind,proto3" json:"behind,omitempty"`                     // nodes whose replica is down or has not caught up
 	Busy              string                  `protobuf:"bytes,5,opt,name=busy,proto3" json:"busy,omitempty"`                                 // reason why schedulers must leave the range alone, such as a merge in progress; empty: none
 	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`  // time to build another copy of a shard; 0: unknown
-	Unfit             []uint64                `protobuf:"varint,7,rep,packed,name=unfit,proto3" json:"unfit,omitempty"`                       // nodes whose copy of a shard could not take over now
+	Declined          []uint64                `protobuf:"varint,7,rep,packed,name=declined,proto3" json:"declined,omitempty"`                 // nodes to which the leader would not hand over now, for example after their failover
 	BackingUp         bool                    `protobuf:"varint,8,opt,name=backing_up,json=backingUp,proto3" json:"backing_up,omitempty"`     // the leader is taking a backup of the shard, which a hand-over would end
+	Stuck             []uint64                `protobuf:"varint,15,rep,packed,name=stuck,proto3" json:"stuck,omitempty"`                      // those of `behind` whose copy of a shard makes no progress, although it reports no fault
 	NotServing        bool                    `protobuf:"varint,20,opt,name=not_serving,json=notServing,proto3" json:"not_serving,omitempty"` // the range has a leader, but its shard has no copy that leads and is ready
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -2928,7 +2992,7 @@ type RangeReport struct {
 
 func (x *RangeReport) Reset() {
 	*x = RangeReport{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[36]
+	mi := &file_internal_kvpb_range_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2940,7 +3004,7 @@ func (x *RangeReport) String() string {
 func (*RangeReport) ProtoMessage() {}
 
 func (x *RangeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[36]
+	mi := &file_internal_kvpb_range_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2953,7 +3017,7 @@ func (x *RangeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeReport.ProtoReflect.Descriptor instead.
 func (*RangeReport) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{36}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RangeReport) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2998,9 +3062,9 @@ func (x *RangeReport) GetCopyMicros() int64 {
 	return 0
 }
 
-func (x *RangeReport) GetUnfit() []uint64 {
+func (x *RangeReport) GetDeclined() []uint64 {
 	if x != nil {
-		return x.Unfit
+		return x.Declined
 	}
 	return nil
 }
@@ -3010,6 +3074,13 @@ func (x *RangeReport) GetBackingUp() bool {
 		return x.BackingUp
 	}
 	return false
+}
+
+func (x *RangeReport) GetStuck() []uint64 {
+	if x != nil {
+		return x.Stuck
+	}
+	return nil
 }
 
 func (x *RangeReport) GetNotServing() bool {
@@ -3030,7 +3101,7 @@ type Verdicts struct {
 
 func (x *Verdicts) Reset() {
 	*x = Verdicts{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[37]
+	mi := &file_internal_kvpb_range_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3042,7 +3113,7 @@ func (x *Verdicts) String() string {
 func (*Verdicts) ProtoMessage() {}
 
 func (x *Verdicts) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[37]
+	mi := &file_internal_kvpb_range_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3055,7 +3126,7 @@ func (x *Verdicts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Verdicts.ProtoReflect.Descriptor instead.
 func (*Verdicts) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{37}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Verdicts) GetTotals() []*VerdictTotal {
@@ -3107,7 +3178,7 @@ type VerdictTotal struct {
 
 func (x *VerdictTotal) Reset() {
 	*x = VerdictTotal{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[38]
+	mi := &file_internal_kvpb_range_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3119,7 +3190,7 @@ func (x *VerdictTotal) String() string {
 func (*VerdictTotal) ProtoMessage() {}
 
 func (x *VerdictTotal) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[38]
+	mi := &file_internal_kvpb_range_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3132,7 +3203,7 @@ func (x *VerdictTotal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerdictTotal.ProtoReflect.Descriptor instead.
 func (*VerdictTotal) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{38}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *VerdictTotal) GetKeyspaceId() uint64 {
@@ -3332,7 +3403,7 @@ type RepairProgress struct {
 
 func (x *RepairProgress) Reset() {
 	*x = RepairProgress{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[39]
+	mi := &file_internal_kvpb_range_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3344,7 +3415,7 @@ func (x *RepairProgress) String() string {
 func (*RepairProgress) ProtoMessage() {}
 
 func (x *RepairProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[39]
+	mi := &file_internal_kvpb_range_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3357,7 +3428,7 @@ func (x *RepairProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairProgress.ProtoReflect.Descriptor instead.
 func (*RepairProgress) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{39}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RepairProgress) GetKeyspaceId() uint64 {
@@ -3425,7 +3496,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[40]
+	mi := &file_internal_kvpb_range_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3437,7 +3508,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[40]
+	mi := &file_internal_kvpb_range_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3450,7 +3521,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{40}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ChangesRequest) GetKeyspaceId() uint64 {
@@ -3557,7 +3628,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[41]
+	mi := &file_internal_kvpb_range_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3569,7 +3640,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[41]
+	mi := &file_internal_kvpb_range_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3582,7 +3653,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{41}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ChangesResponse) GetStart() []byte {
@@ -3676,7 +3747,7 @@ type QueryLeasesRequest struct {
 
 func (x *QueryLeasesRequest) Reset() {
 	*x = QueryLeasesRequest{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[42]
+	mi := &file_internal_kvpb_range_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3688,7 +3759,7 @@ func (x *QueryLeasesRequest) String() string {
 func (*QueryLeasesRequest) ProtoMessage() {}
 
 func (x *QueryLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[42]
+	mi := &file_internal_kvpb_range_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3701,7 +3772,7 @@ func (x *QueryLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryLeasesRequest.ProtoReflect.Descriptor instead.
 func (*QueryLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{42}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *QueryLeasesRequest) GetKeyspaceId() uint64 {
@@ -3795,7 +3866,7 @@ type QueryLeasesResponse struct {
 
 func (x *QueryLeasesResponse) Reset() {
 	*x = QueryLeasesResponse{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[43]
+	mi := &file_internal_kvpb_range_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3807,7 +3878,7 @@ func (x *QueryLeasesResponse) String() string {
 func (*QueryLeasesResponse) ProtoMessage() {}
 
 func (x *QueryLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[43]
+	mi := &file_internal_kvpb_range_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3820,7 +3891,7 @@ func (x *QueryLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryLeasesResponse.ProtoReflect.Descriptor instead.
 func (*QueryLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{43}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *QueryLeasesResponse) GetKeptTtl() []int64 {
@@ -3911,7 +3982,7 @@ type LeaseAttachments struct {
 
 func (x *LeaseAttachments) Reset() {
 	*x = LeaseAttachments{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[44]
+	mi := &file_internal_kvpb_range_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3923,7 +3994,7 @@ func (x *LeaseAttachments) String() string {
 func (*LeaseAttachments) ProtoMessage() {}
 
 func (x *LeaseAttachments) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[44]
+	mi := &file_internal_kvpb_range_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3936,7 +4007,7 @@ func (x *LeaseAttachments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachments.ProtoReflect.Descriptor instead.
 func (*LeaseAttachments) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{44}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LeaseAttachments) GetLeases() []*LeaseRecord {
@@ -3957,7 +4028,7 @@ type KeptCopy struct {
 
 func (x *KeptCopy) Reset() {
 	*x = KeptCopy{}
-	mi := &file_internal_kvpb_range_proto_msgTypes[45]
+	mi := &file_internal_kvpb_range_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3969,7 +4040,7 @@ func (x *KeptCopy) String() string {
 func (*KeptCopy) ProtoMessage() {}
 
 func (x *KeptCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_kvpb_range_proto_msgTypes[45]
+	mi := &file_internal_kvpb_range_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3982,7 +4053,7 @@ func (x *KeptCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptCopy.ProtoReflect.Descriptor instead.
 func (*KeptCopy) Descriptor() ([]byte, []int) {
-	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{45}
+	return file_internal_kvpb_range_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *KeptCopy) GetClaim() *metapb.ShardCopy {
@@ -4003,7 +4074,7 @@ var File_internal_kvpb_range_proto protoreflect.FileDescriptor
 
 const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\n" +
-	"\x19internal/kvpb/range.proto\x12\x0ecairn.range.v1\x1a\x1binternal/kvpb/command.proto\x1a\x15api/metapb/meta.proto\"D\n" +
+	"\x19internal/kvpb/range.proto\x12\x0ecairn.range.v1\x1a\x1binternal/kvpb/command.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/metapb/vitals.proto\"D\n" +
 	"\tRaftFrame\x127\n" +
 	"\bmessages\x18\x01 \x03(\v2\x1b.cairn.range.v1.RaftMessageR\bmessages\"\xae\x02\n" +
 	"\vRaftMessage\x12\x19\n" +
@@ -4218,14 +4289,21 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1f\n" +
 	"\vkeyspace_id\x18\x03 \x01(\x04R\n" +
-	"keyspaceId\"\xbd\x01\n" +
+	"keyspaceId\"\xf1\x01\n" +
 	"\x0eReportResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x123\n" +
 	"\x06ranges\x18\x03 \x03(\v2\x1b.cairn.range.v1.RangeReportR\x06ranges\x12\x10\n" +
 	"\x03all\x18\x04 \x01(\bR\x03all\x12\x14\n" +
 	"\x05ended\x18\x05 \x03(\x04R\x05ended\x12\x12\n" +
-	"\x04more\x18\x06 \x01(\bR\x04more\"\xb6\x02\n" +
+	"\x04more\x18\x06 \x01(\bR\x04more\x122\n" +
+	"\x06copies\x18\a \x03(\v2\x1a.cairn.range.v1.CopyReportR\x06copies\"a\n" +
+	"\n" +
+	"CopyReport\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x128\n" +
+	"\n" +
+	"conditions\x18\x02 \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
+	"conditions\"\xd2\x02\n" +
 	"\vRangeReport\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -4235,10 +4313,11 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x06behind\x18\x04 \x03(\x04R\x06behind\x12\x12\n" +
 	"\x04busy\x18\x05 \x01(\tR\x04busy\x12\x1f\n" +
 	"\vcopy_micros\x18\x06 \x01(\x03R\n" +
-	"copyMicros\x12\x14\n" +
-	"\x05unfit\x18\a \x03(\x04R\x05unfit\x12\x1d\n" +
+	"copyMicros\x12\x1a\n" +
+	"\bdeclined\x18\a \x03(\x04R\bdeclined\x12\x1d\n" +
 	"\n" +
-	"backing_up\x18\b \x01(\bR\tbackingUp\x12\x1f\n" +
+	"backing_up\x18\b \x01(\bR\tbackingUp\x12\x14\n" +
+	"\x05stuck\x18\x0f \x03(\x04R\x05stuck\x12\x1f\n" +
 	"\vnot_serving\x18\x14 \x01(\bR\n" +
 	"notServing\"z\n" +
 	"\bVerdicts\x124\n" +
@@ -4392,7 +4471,7 @@ func file_internal_kvpb_range_proto_rawDescGZIP() []byte {
 }
 
 var file_internal_kvpb_range_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_internal_kvpb_range_proto_goTypes = []any{
 	(FortificationKind)(0),         // 0: cairn.range.v1.FortificationKind
 	(RequestKind)(0),               // 1: cairn.range.v1.RequestKind
@@ -4433,21 +4512,23 @@ var file_internal_kvpb_range_proto_goTypes = []any{
 	(*ReserveResponse)(nil),        // 36: cairn.range.v1.ReserveResponse
 	(*ReportRequest)(nil),          // 37: cairn.range.v1.ReportRequest
 	(*ReportResponse)(nil),         // 38: cairn.range.v1.ReportResponse
-	(*RangeReport)(nil),            // 39: cairn.range.v1.RangeReport
-	(*Verdicts)(nil),               // 40: cairn.range.v1.Verdicts
-	(*VerdictTotal)(nil),           // 41: cairn.range.v1.VerdictTotal
-	(*RepairProgress)(nil),         // 42: cairn.range.v1.RepairProgress
-	(*ChangesRequest)(nil),         // 43: cairn.range.v1.ChangesRequest
-	(*ChangesResponse)(nil),        // 44: cairn.range.v1.ChangesResponse
-	(*QueryLeasesRequest)(nil),     // 45: cairn.range.v1.QueryLeasesRequest
-	(*QueryLeasesResponse)(nil),    // 46: cairn.range.v1.QueryLeasesResponse
-	(*LeaseAttachments)(nil),       // 47: cairn.range.v1.LeaseAttachments
-	(*KeptCopy)(nil),               // 48: cairn.range.v1.KeptCopy
-	(*metapb.NodeRecord)(nil),      // 49: cairn.meta.v1.NodeRecord
-	(*metapb.RangeDescriptor)(nil), // 50: cairn.meta.v1.RangeDescriptor
-	(*LeaseRecord)(nil),            // 51: cairn.kv.v1.LeaseRecord
-	(*metapb.ShardCopy)(nil),       // 52: cairn.meta.v1.ShardCopy
-	(*metapb.ShardPosition)(nil),   // 53: cairn.meta.v1.ShardPosition
+	(*CopyReport)(nil),             // 39: cairn.range.v1.CopyReport
+	(*RangeReport)(nil),            // 40: cairn.range.v1.RangeReport
+	(*Verdicts)(nil),               // 41: cairn.range.v1.Verdicts
+	(*VerdictTotal)(nil),           // 42: cairn.range.v1.VerdictTotal
+	(*RepairProgress)(nil),         // 43: cairn.range.v1.RepairProgress
+	(*ChangesRequest)(nil),         // 44: cairn.range.v1.ChangesRequest
+	(*ChangesResponse)(nil),        // 45: cairn.range.v1.ChangesResponse
+	(*QueryLeasesRequest)(nil),     // 46: cairn.range.v1.QueryLeasesRequest
+	(*QueryLeasesResponse)(nil),    // 47: cairn.range.v1.QueryLeasesResponse
+	(*LeaseAttachments)(nil),       // 48: cairn.range.v1.LeaseAttachments
+	(*KeptCopy)(nil),               // 49: cairn.range.v1.KeptCopy
+	(*metapb.NodeRecord)(nil),      // 50: cairn.meta.v1.NodeRecord
+	(*metapb.RangeDescriptor)(nil), // 51: cairn.meta.v1.RangeDescriptor
+	(*metapb.Condition)(nil),       // 52: cairn.meta.v1.Condition
+	(*LeaseRecord)(nil),            // 53: cairn.kv.v1.LeaseRecord
+	(*metapb.ShardCopy)(nil),       // 54: cairn.meta.v1.ShardCopy
+	(*metapb.ShardPosition)(nil),   // 55: cairn.meta.v1.ShardPosition
 }
 var file_internal_kvpb_range_proto_depIdxs = []int32{
 	4,  // 0: cairn.range.v1.RaftFrame.messages:type_name -> cairn.range.v1.RaftMessage
@@ -4460,42 +4541,44 @@ var file_internal_kvpb_range_proto_depIdxs = []int32{
 	10, // 7: cairn.range.v1.Gossip.entries:type_name -> cairn.range.v1.GossipEntry
 	9,  // 8: cairn.range.v1.Gossip.digest:type_name -> cairn.range.v1.GossipVersion
 	9,  // 9: cairn.range.v1.GossipEntry.version:type_name -> cairn.range.v1.GossipVersion
-	49, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
+	50, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
 	14, // 11: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
 	1,  // 12: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
 	15, // 13: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	50, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	51, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	15, // 15: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
 	21, // 16: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
 	25, // 17: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
 	24, // 18: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
 	24, // 19: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
-	50, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	51, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	24, // 21: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
 	2,  // 22: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
-	50, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	51, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
 	27, // 24: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
 	29, // 25: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
 	30, // 26: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
 	31, // 27: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
 	32, // 28: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
 	28, // 29: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
-	50, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
-	50, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	39, // 32: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
-	50, // 33: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	41, // 34: cairn.range.v1.Verdicts.totals:type_name -> cairn.range.v1.VerdictTotal
-	42, // 35: cairn.range.v1.Verdicts.repairs:type_name -> cairn.range.v1.RepairProgress
-	51, // 36: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	47, // 37: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
-	51, // 38: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
-	52, // 39: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
-	53, // 40: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
-	41, // [41:41] is the sub-list for method output_type
-	41, // [41:41] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	51, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
+	51, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	40, // 32: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
+	39, // 33: cairn.range.v1.ReportResponse.copies:type_name -> cairn.range.v1.CopyReport
+	52, // 34: cairn.range.v1.CopyReport.conditions:type_name -> cairn.meta.v1.Condition
+	51, // 35: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 36: cairn.range.v1.Verdicts.totals:type_name -> cairn.range.v1.VerdictTotal
+	43, // 37: cairn.range.v1.Verdicts.repairs:type_name -> cairn.range.v1.RepairProgress
+	53, // 38: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	48, // 39: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
+	53, // 40: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
+	54, // 41: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
+	55, // 42: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_range_proto_init() }
@@ -4517,7 +4600,7 @@ func file_internal_kvpb_range_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_kvpb_range_proto_rawDesc), len(file_internal_kvpb_range_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   46,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

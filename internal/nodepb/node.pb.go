@@ -985,27 +985,29 @@ func (x *Divergences) GetDivergences() []*Divergence {
 	return nil
 }
 
-type ReportObstaclesRequest struct {
+type CheckCopyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Obstacles     []*Obstacle            `protobuf:"bytes,1,rep,name=obstacles,proto3" json:"obstacles,omitempty"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	ToLead        bool                   `protobuf:"varint,3,opt,name=to_lead,json=toLead,proto3" json:"to_lead,omitempty"` // also call shard.Checker
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReportObstaclesRequest) Reset() {
-	*x = ReportObstaclesRequest{}
+func (x *CheckCopyRequest) Reset() {
+	*x = CheckCopyRequest{}
 	mi := &file_internal_nodepb_node_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReportObstaclesRequest) String() string {
+func (x *CheckCopyRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReportObstaclesRequest) ProtoMessage() {}
+func (*CheckCopyRequest) ProtoMessage() {}
 
-func (x *ReportObstaclesRequest) ProtoReflect() protoreflect.Message {
+func (x *CheckCopyRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_internal_nodepb_node_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1017,52 +1019,98 @@ func (x *ReportObstaclesRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReportObstaclesRequest.ProtoReflect.Descriptor instead.
-func (*ReportObstaclesRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use CheckCopyRequest.ProtoReflect.Descriptor instead.
+func (*CheckCopyRequest) Descriptor() ([]byte, []int) {
 	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *ReportObstaclesRequest) GetObstacles() []*Obstacle {
+func (x *CheckCopyRequest) GetRangeId() uint64 {
 	if x != nil {
-		return x.Obstacles
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *CheckCopyRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *CheckCopyRequest) GetToLead() bool {
+	if x != nil {
+		return x.ToLead
+	}
+	return false
+}
+
+type CheckCopyResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	OfStorage     []*metapb.Condition    `protobuf:"bytes,1,rep,name=of_storage,json=ofStorage,proto3" json:"of_storage,omitempty"` // apply to all copies of the group on this node
+	OfCopy        []*metapb.Condition    `protobuf:"bytes,2,rep,name=of_copy,json=ofCopy,proto3" json:"of_copy,omitempty"`
+	Position      *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"`
+	Bytes         int64                  `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckCopyResponse) Reset() {
+	*x = CheckCopyResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckCopyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckCopyResponse) ProtoMessage() {}
+
+func (x *CheckCopyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckCopyResponse.ProtoReflect.Descriptor instead.
+func (*CheckCopyResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *CheckCopyResponse) GetOfStorage() []*metapb.Condition {
+	if x != nil {
+		return x.OfStorage
 	}
 	return nil
 }
 
-type ReportObstaclesResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReportObstaclesResponse) Reset() {
-	*x = ReportObstaclesResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[22]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReportObstaclesResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReportObstaclesResponse) ProtoMessage() {}
-
-func (x *ReportObstaclesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[22]
+func (x *CheckCopyResponse) GetOfCopy() []*metapb.Condition {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
+		return x.OfCopy
 	}
-	return mi.MessageOf(x)
+	return nil
 }
 
-// Deprecated: Use ReportObstaclesResponse.ProtoReflect.Descriptor instead.
-func (*ReportObstaclesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{22}
+func (x *CheckCopyResponse) GetPosition() *metapb.ShardPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *CheckCopyResponse) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
 }
 
 type BackUpRequest struct {
@@ -2385,66 +2433,6 @@ func (x *ReadPositionResponse) GetServingEpoch() uint64 {
 	return 0
 }
 
-type Obstacle struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	ReplicaId     uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // on the caller
-	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`                         // empty: the obstacle is gone
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Obstacle) Reset() {
-	*x = Obstacle{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[49]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Obstacle) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Obstacle) ProtoMessage() {}
-
-func (x *Obstacle) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[49]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Obstacle.ProtoReflect.Descriptor instead.
-func (*Obstacle) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
-}
-
-func (x *Obstacle) GetRangeId() uint64 {
-	if x != nil {
-		return x.RangeId
-	}
-	return 0
-}
-
-func (x *Obstacle) GetReplicaId() uint64 {
-	if x != nil {
-		return x.ReplicaId
-	}
-	return 0
-}
-
-func (x *Obstacle) GetReason() string {
-	if x != nil {
-		return x.Reason
-	}
-	return ""
-}
-
 type FenceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -2458,7 +2446,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2470,7 +2458,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2483,7 +2471,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -2538,7 +2526,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[51]
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2550,7 +2538,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[51]
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2563,7 +2551,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -2640,7 +2628,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[52]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2652,7 +2640,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[52]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2665,7 +2653,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{52}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -2698,7 +2686,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[53]
+	mi := &file_internal_nodepb_node_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2710,7 +2698,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[53]
+	mi := &file_internal_nodepb_node_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2723,7 +2711,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{53}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2737,7 +2725,7 @@ var File_internal_nodepb_node_proto protoreflect.FileDescriptor
 
 const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\n" +
-	"\x1ainternal/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1binternal/kvpb/archive.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\x1a\x19internal/kvpb/range.proto\"\x12\n" +
+	"\x1ainternal/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1eapi/clusterpb/permission.proto\x1a\x1binternal/kvpb/archive.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x1capi/metapb/replacement.proto\x1a\x17api/metapb/vitals.proto\x1a\x19internal/kvpb/range.proto\"\x12\n" +
 	"\x10ReadClockRequest\"b\n" +
 	"\x11ReadClockResponse\x12\x1f\n" +
 	"\vunix_micros\x18\x01 \x01(\x03R\n" +
@@ -2796,10 +2784,17 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x05range\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05range\x12\x1a\n" +
 	"\boutvoted\x18\x02 \x01(\bR\boutvoted\"J\n" +
 	"\vDivergences\x12;\n" +
-	"\vdivergences\x18\x01 \x03(\v2\x19.cairn.node.v1.DivergenceR\vdivergences\"O\n" +
-	"\x16ReportObstaclesRequest\x125\n" +
-	"\tobstacles\x18\x01 \x03(\v2\x17.cairn.node.v1.ObstacleR\tobstacles\"\x19\n" +
-	"\x17ReportObstaclesResponse\"j\n" +
+	"\vdivergences\x18\x01 \x03(\v2\x19.cairn.node.v1.DivergenceR\vdivergences\"\\\n" +
+	"\x10CheckCopyRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x17\n" +
+	"\ato_lead\x18\x03 \x01(\bR\x06toLead\"\xcf\x01\n" +
+	"\x11CheckCopyResponse\x127\n" +
+	"\n" +
+	"of_storage\x18\x01 \x03(\v2\x18.cairn.meta.v1.ConditionR\tofStorage\x121\n" +
+	"\aof_copy\x18\x02 \x03(\v2\x18.cairn.meta.v1.ConditionR\x06ofCopy\x128\n" +
+	"\bposition\x18\x03 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
+	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\"j\n" +
 	"\rBackUpRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12>\n" +
 	"\arequest\x18\x02 \x01(\v2$.cairn.cluster.v1.BackUpShardRequestR\arequest\"S\n" +
@@ -2879,12 +2874,7 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x14ReadPositionResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12)\n" +
 	"\x10upstream_running\x18\x02 \x01(\bR\x0fupstreamRunning\x12#\n" +
-	"\rserving_epoch\x18\x03 \x01(\x04R\fservingEpoch\"\\\n" +
-	"\bObstacle\x12\x19\n" +
-	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
-	"\n" +
-	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"\x8c\x01\n" +
+	"\rserving_epoch\x18\x03 \x01(\x04R\fservingEpoch\"\x8c\x01\n" +
 	"\fFenceRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
@@ -2932,10 +2922,10 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b\x12j\n" +
-	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xa8\v\n" +
+	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\x96\v\n" +
 	"\x06Shards\x12I\n" +
-	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
-	"\x0fReportObstacles\x12%.cairn.node.v1.ReportObstaclesRequest\x1a&.cairn.node.v1.ReportObstaclesResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
+	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12U\n" +
+	"\tCheckCopy\x12\x1f.cairn.node.v1.CheckCopyRequest\x1a .cairn.node.v1.CheckCopyResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
 	"\x06BackUp\x12\x1c.cairn.node.v1.BackUpRequest\x1a\x1d.cairn.node.v1.BackUpResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
 	"\vListBackups\x12!.cairn.node.v1.ListBackupsRequest\x1a\".cairn.node.v1.ListBackupsResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
 	"\aRebuild\x12\x1d.cairn.node.v1.RebuildRequest\x1a\x1e.cairn.node.v1.RebuildResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
@@ -2966,7 +2956,7 @@ func file_internal_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_internal_nodepb_node_proto_rawDescData
 }
 
-var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
+var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -2989,8 +2979,8 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReportDivergenceResponse)(nil),      // 18: cairn.node.v1.ReportDivergenceResponse
 	(*Divergence)(nil),                    // 19: cairn.node.v1.Divergence
 	(*Divergences)(nil),                   // 20: cairn.node.v1.Divergences
-	(*ReportObstaclesRequest)(nil),        // 21: cairn.node.v1.ReportObstaclesRequest
-	(*ReportObstaclesResponse)(nil),       // 22: cairn.node.v1.ReportObstaclesResponse
+	(*CheckCopyRequest)(nil),              // 21: cairn.node.v1.CheckCopyRequest
+	(*CheckCopyResponse)(nil),             // 22: cairn.node.v1.CheckCopyResponse
 	(*BackUpRequest)(nil),                 // 23: cairn.node.v1.BackUpRequest
 	(*BackUpResponse)(nil),                // 24: cairn.node.v1.BackUpResponse
 	(*ListBackupsRequest)(nil),            // 25: cairn.node.v1.ListBackupsRequest
@@ -3017,23 +3007,23 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*RequireCapabilityResponse)(nil),     // 46: cairn.node.v1.RequireCapabilityResponse
 	(*ReadPositionRequest)(nil),           // 47: cairn.node.v1.ReadPositionRequest
 	(*ReadPositionResponse)(nil),          // 48: cairn.node.v1.ReadPositionResponse
-	(*Obstacle)(nil),                      // 49: cairn.node.v1.Obstacle
-	(*FenceRequest)(nil),                  // 50: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 51: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 52: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 53: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 54: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 55: cairn.meta.v1.RangeDescriptor
-	(*kvpb.Assignment)(nil),               // 56: cairn.range.v1.Assignment
-	(*kvpb.Verdicts)(nil),                 // 57: cairn.range.v1.Verdicts
-	(*metapb.Explanation)(nil),            // 58: cairn.meta.v1.Explanation
-	(*clusterpb.BackUpShardRequest)(nil),  // 59: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 60: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 61: cairn.meta.v1.ShardBackup
-	(*clusterpb.Kept)(nil),                // 62: cairn.cluster.v1.Kept
-	(*clusterpb.Reshard)(nil),             // 63: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 64: cairn.meta.v1.ShardCut
-	(*metapb.ShardPosition)(nil),          // 65: cairn.meta.v1.ShardPosition
+	(*FenceRequest)(nil),                  // 49: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 50: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 51: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 52: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 53: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 54: cairn.meta.v1.RangeDescriptor
+	(*kvpb.Assignment)(nil),               // 55: cairn.range.v1.Assignment
+	(*kvpb.Verdicts)(nil),                 // 56: cairn.range.v1.Verdicts
+	(*metapb.Explanation)(nil),            // 57: cairn.meta.v1.Explanation
+	(*metapb.Condition)(nil),              // 58: cairn.meta.v1.Condition
+	(*metapb.ShardPosition)(nil),          // 59: cairn.meta.v1.ShardPosition
+	(*clusterpb.BackUpShardRequest)(nil),  // 60: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 61: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 62: cairn.meta.v1.ShardBackup
+	(*clusterpb.Kept)(nil),                // 63: cairn.cluster.v1.Kept
+	(*clusterpb.Reshard)(nil),             // 64: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 65: cairn.meta.v1.ShardCut
 	(*metapb.Replacement)(nil),            // 66: cairn.meta.v1.Replacement
 	(*metapb.ReplacementProgress)(nil),    // 67: cairn.meta.v1.ReplacementProgress
 	(*metapb.HeartbeatRequest)(nil),       // 68: cairn.meta.v1.HeartbeatRequest
@@ -3051,101 +3041,103 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*kvpb.ExportResponse)(nil),           // 80: cairn.archive.v1.ExportResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
-	54, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	55, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	55, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	56, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	57, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
-	55, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	58, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	53, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	54, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	54, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	55, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	56, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
+	54, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	57, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	19, // 7: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
-	55, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	54, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
 	19, // 9: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
-	49, // 10: cairn.node.v1.ReportObstaclesRequest.obstacles:type_name -> cairn.node.v1.Obstacle
-	59, // 11: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	60, // 12: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	61, // 13: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	62, // 14: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
-	62, // 15: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
-	55, // 16: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 17: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	63, // 18: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	64, // 19: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	55, // 20: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	65, // 21: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	65, // 22: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	65, // 23: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	66, // 24: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	67, // 25: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 26: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	68, // 27: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 28: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 29: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 30: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 31: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 32: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 33: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	69, // 34: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	70, // 35: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	15, // 36: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	13, // 37: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
-	71, // 38: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	72, // 39: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	73, // 40: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	17, // 41: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	50, // 42: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	21, // 43: cairn.node.v1.Shards.ReportObstacles:input_type -> cairn.node.v1.ReportObstaclesRequest
-	23, // 44: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	25, // 45: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	27, // 46: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
-	29, // 47: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
-	31, // 48: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
-	39, // 49: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	43, // 50: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	33, // 51: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	35, // 52: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	37, // 53: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	45, // 54: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	47, // 55: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	41, // 56: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
-	52, // 57: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 58: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	74, // 59: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 60: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 61: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 62: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 63: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 64: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	75, // 65: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	76, // 66: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	77, // 67: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	16, // 68: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	14, // 69: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
-	78, // 70: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	79, // 71: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	80, // 72: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	18, // 73: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	51, // 74: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	22, // 75: cairn.node.v1.Shards.ReportObstacles:output_type -> cairn.node.v1.ReportObstaclesResponse
-	24, // 76: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	26, // 77: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	28, // 78: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
-	30, // 79: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
-	32, // 80: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
-	40, // 81: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	44, // 82: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	34, // 83: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	36, // 84: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	38, // 85: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	46, // 86: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	48, // 87: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	42, // 88: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
-	53, // 89: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	58, // [58:90] is the sub-list for method output_type
-	26, // [26:58] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	58, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
+	58, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
+	59, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	60, // 13: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	61, // 14: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	62, // 15: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	63, // 16: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	63, // 17: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
+	54, // 18: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	64, // 19: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	64, // 20: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	65, // 21: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	54, // 22: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 23: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	59, // 24: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	59, // 25: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	66, // 26: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	67, // 27: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 28: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	68, // 29: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 30: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 31: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 32: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 33: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 34: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 35: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	69, // 36: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	70, // 37: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	15, // 38: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	13, // 39: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
+	71, // 40: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	72, // 41: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	73, // 42: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	17, // 43: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
+	49, // 44: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	21, // 45: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
+	23, // 46: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	25, // 47: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	27, // 48: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
+	29, // 49: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
+	31, // 50: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
+	39, // 51: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	43, // 52: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	33, // 53: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	35, // 54: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	37, // 55: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	45, // 56: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	47, // 57: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	41, // 58: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	51, // 59: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 60: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	74, // 61: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 62: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 63: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 64: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 65: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 66: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	75, // 67: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	76, // 68: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	77, // 69: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	16, // 70: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	14, // 71: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
+	78, // 72: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	79, // 73: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	80, // 74: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	18, // 75: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	50, // 76: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	22, // 77: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
+	24, // 78: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	26, // 79: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	28, // 80: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
+	30, // 81: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
+	32, // 82: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
+	40, // 83: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	44, // 84: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	34, // 85: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	36, // 86: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	38, // 87: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	46, // 88: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	48, // 89: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	42, // 90: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	52, // 91: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	60, // [60:92] is the sub-list for method output_type
+	28, // [28:60] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_internal_nodepb_node_proto_init() }
@@ -3159,7 +3151,7 @@ func file_internal_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_nodepb_node_proto_rawDesc), len(file_internal_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   54,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

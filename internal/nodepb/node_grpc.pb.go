@@ -998,7 +998,7 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 
 const (
 	Shards_Fence_FullMethodName             = "/cairn.node.v1.Shards/Fence"
-	Shards_ReportObstacles_FullMethodName   = "/cairn.node.v1.Shards/ReportObstacles"
+	Shards_CheckCopy_FullMethodName         = "/cairn.node.v1.Shards/CheckCopy"
 	Shards_BackUp_FullMethodName            = "/cairn.node.v1.Shards/BackUp"
 	Shards_ListBackups_FullMethodName       = "/cairn.node.v1.Shards/ListBackups"
 	Shards_Rebuild_FullMethodName           = "/cairn.node.v1.Shards/Rebuild"
@@ -1024,9 +1024,9 @@ type ShardsClient interface {
 	// Fence makes the node's copy of a shard refuse all epochs below the given one, durably, and returns what the copy holds. The leader of the shard's
 	// range calls it before it opens an epoch.
 	Fence(ctx context.Context, in *FenceRequest, opts ...grpc.CallOption) (*FenceResponse, error)
-	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
-	// lasts.
-	ReportObstacles(ctx context.Context, in *ReportObstaclesRequest, opts ...grpc.CallOption) (*ReportObstaclesResponse, error)
+	// CheckCopy returns the conditions of the node's copy of a shard. The shard's leader calls it before a hand-over, and
+	// while the copy lags. It changes nothing.
+	CheckCopy(ctx context.Context, in *CheckCopyRequest, opts ...grpc.CallOption) (*CheckCopyResponse, error)
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error)
 	ListBackups(ctx context.Context, in *ListBackupsRequest, opts ...grpc.CallOption) (*ListBackupsResponse, error)
@@ -1077,10 +1077,10 @@ func (c *shardsClient) Fence(ctx context.Context, in *FenceRequest, opts ...grpc
 	return out, nil
 }
 
-func (c *shardsClient) ReportObstacles(ctx context.Context, in *ReportObstaclesRequest, opts ...grpc.CallOption) (*ReportObstaclesResponse, error) {
+func (c *shardsClient) CheckCopy(ctx context.Context, in *CheckCopyRequest, opts ...grpc.CallOption) (*CheckCopyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReportObstaclesResponse)
-	err := c.cc.Invoke(ctx, Shards_ReportObstacles_FullMethodName, in, out, cOpts...)
+	out := new(CheckCopyResponse)
+	err := c.cc.Invoke(ctx, Shards_CheckCopy_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1236,9 +1236,9 @@ type ShardsServer interface {
 	// Fence makes the node's copy of a shard refuse all epochs below the given one, durably, and returns what the copy holds. The leader of the shard's
 	// range calls it before it opens an epoch.
 	Fence(context.Context, *FenceRequest) (*FenceResponse, error)
-	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
-	// lasts.
-	ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error)
+	// CheckCopy returns the conditions of the node's copy of a shard. The shard's leader calls it before a hand-over, and
+	// while the copy lags. It changes nothing.
+	CheckCopy(context.Context, *CheckCopyRequest) (*CheckCopyResponse, error)
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error)
 	ListBackups(context.Context, *ListBackupsRequest) (*ListBackupsResponse, error)
@@ -1282,8 +1282,8 @@ type UnimplementedShardsServer struct{}
 func (UnimplementedShardsServer) Fence(context.Context, *FenceRequest) (*FenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Fence not implemented")
 }
-func (UnimplementedShardsServer) ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReportObstacles not implemented")
+func (UnimplementedShardsServer) CheckCopy(context.Context, *CheckCopyRequest) (*CheckCopyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckCopy not implemented")
 }
 func (UnimplementedShardsServer) BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method BackUp not implemented")
@@ -1366,20 +1366,20 @@ func _Shards_Fence_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Shards_ReportObstacles_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReportObstaclesRequest)
+func _Shards_CheckCopy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckCopyRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(ShardsServer).ReportObstacles(ctx, in)
+		return srv.(ShardsServer).CheckCopy(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Shards_ReportObstacles_FullMethodName,
+		FullMethod: Shards_CheckCopy_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(ShardsServer).ReportObstacles(ctx, req.(*ReportObstaclesRequest))
+		return srv.(ShardsServer).CheckCopy(ctx, req.(*CheckCopyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1648,8 +1648,8 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Shards_Fence_Handler,
 		},
 		{
-			MethodName: "ReportObstacles",
-			Handler:    _Shards_ReportObstacles_Handler,
+			MethodName: "CheckCopy",
+			Handler:    _Shards_CheckCopy_Handler,
 		},
 		{
 			MethodName: "BackUp",

@@ -396,8 +396,8 @@ func LaggingNodes(d *metapb.RangeDescriptor, o Observed) (nodes []base.NodeID) {
 	return nodes
 }
 
-// UnfitNodes returns the nodes, ascending, whose replica has an obstacle to taking over.
-func UnfitNodes(d *metapb.RangeDescriptor, o Observed) (nodes []base.NodeID) {
+// DeclinedNodes returns the nodes, ascending, whose replica has an obstacle to taking over.
+func DeclinedNodes(d *metapb.RangeDescriptor, o Observed) (nodes []base.NodeID) {
 	for _, r := range d.GetReplicas() {
 		if r.Kind == desc.Copy && o.Obstacles[id(r)] != "" {
 			nodes = append(nodes, node(r))

@@ -28,7 +28,8 @@ type rangeInfo struct {
 	bytes     int64
 	load      float64
 	behind    []base.NodeID
-	faults    map[base.NodeID]allocator.Fault
+	stuck     []base.NodeID
+	declined  []base.NodeID
 	busy      string
 	backingUp bool
 	copyTime  time.Duration
@@ -50,6 +51,8 @@ type node struct {
 	record *metapb.NodeRecord
 	health *metapb.NodeHealth
 	view   allocator.Node // as the planner knows it
+	// faults has the node's copies that have one, including those of ranges that this scheduler does not know yet.
+	faults map[base.RangeID]allocator.Fault
 
 	slowSince       base.Instant // when it became slow; Never if it is not slow
 	distancesSince  base.Instant // when view.Distances last changed; 0 before the first step
@@ -146,7 +149,8 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	}
 	out := PlannerRange(r.desc)
 	out.Leader, out.Bytes, out.Load, out.CopyTime = r.leader, r.bytes, r.load, r.copyTime
-	out.Behind, out.Faults, out.Busy, out.Refused = r.behind, r.faults, s.whyBusy(id, r), s.refusals[id].reasons
+	out.Behind, out.Declined, out.Faults = r.behind, r.declined, s.copyFaults(r)
+	out.Busy, out.Refused = s.whyBusy(id, r), s.refusals[id].reasons
 	out.BackingUp, out.Unmeasured = r.backingUp, r.unmeasured || r.desc.Shard.GetUnsettled()
 	if op := s.relocations[id]; op != nil {
 		out.Wanted, out.WantedLeader = sortedNodeIDs(op.Voters), base.NodeID(op.Leader)
@@ -413,6 +417,7 @@ func (s *Scheduler) OnReport(id base.NodeID, m *kvpb.ReportResponse, err error, 
 		return // the answer to an older request
 	}
 	n.reportVersion, n.incarnation = m.Version, m.Incarnation
+	s.updateFaults(n, m)
 	for _, ended := range m.Ended {
 		if r := s.ranges[base.RangeID(ended)]; r != nil && r.leader == id {
 			s.setLeader(r.id(), r, unknownLeader)
@@ -445,13 +450,8 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *kvpb.RangeReport) {
 		r.bytes = int64(m.Bytes)
 	}
 	r.reportedLoad, r.behind, r.busy = m.RequestsPerSecond, sortedNodeIDs(m.Behind), m.Busy
-	r.copyTime, r.faults = time.Duration(m.CopyMicros)*time.Microsecond, nil
-	for _, n := range m.Unfit {
-		if r.faults == nil {
-			r.faults = map[base.NodeID]allocator.Fault{}
-		}
-		r.faults[base.NodeID(n)] = allocator.Fault{Effect: allocator.Degraded, Reason: "it could not take over"}
-	}
+	r.stuck, r.declined = sortedNodeIDs(m.Stuck), sortedNodeIDs(m.Declined)
+	r.copyTime = time.Duration(m.CopyMicros) * time.Microsecond
 	r.backingUp = m.BackingUp
 	// The descriptor in a report usually has only a generation, and no replicas.
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 {

@@ -306,7 +306,7 @@ func (s *Scheduler) whyObsolete(e *entry, r *rangeInfo) string {
 	// able to lead.
 	onlyHandsOver := len(e.decision.Adds)+len(e.decision.Removes) == 0
 	becameUnsteady := s.isUnsteady(e.decision.Leader) && !e.choseUnsteady
-	mustNotLead := becameUnsteady || r.faults[e.decision.Leader].Effect >= allocator.Degraded
+	mustNotLead := becameUnsteady || s.cannotTakeOver(r, e.decision.Leader)
 	if onlyHandsOver && e.decision.Goal != allocator.GoalRequested && mustNotLead {
 		return fmt.Sprintf("%s cannot take over now", e.decision.Leader)
 	}

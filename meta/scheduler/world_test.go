@@ -333,8 +333,8 @@ func (w *world) report(id base.NodeID) *kvpb.ReportResponse {
 		for _, n := range change.LaggingNodes(r.desc, w.observe(r)) {
 			out.Behind = append(out.Behind, uint64(n))
 		}
-		for _, n := range change.UnfitNodes(r.desc, w.observe(r)) {
-			out.Unfit = append(out.Unfit, uint64(n))
+		for _, n := range change.DeclinedNodes(r.desc, w.observe(r)) {
+			out.Declined = append(out.Declined, uint64(n))
 		}
 		m.Ranges = append(m.Ranges, out)
 	}

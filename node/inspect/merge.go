@@ -102,7 +102,7 @@ func mergeRange(replicas []*clusterpb.ReplicaStatus) *clusterpb.RangeEntry {
 	for _, d := range e.Descriptor_.GetReplicas() {
 		entry := &clusterpb.ReplicaEntry{Node: d.NodeId, Replica: d.ReplicaId, Role: d.Role, Match: match[d.ReplicaId]}
 		if own := byReplica[d.ReplicaId]; own != nil {
-			entry.Applied, entry.Reachable = own.Applied, true
+			entry.Applied, entry.Reachable, entry.Conditions = own.Applied, true, own.Conditions
 		}
 		entry.Copying = slices.ContainsFunc(leader.GetProgress(), func(p *clusterpb.Progress) bool {
 			return p.ReplicaId == d.ReplicaId && p.Copying
@@ -110,6 +110,8 @@ func mergeRange(replicas []*clusterpb.ReplicaStatus) *clusterpb.RangeEntry {
 		entry.Unfit = slices.ContainsFunc(leader.GetProgress(), func(p *clusterpb.Progress) bool {
 			return p.ReplicaId == d.ReplicaId && p.Unfit
 		})
+		hasEffect := func(c *metapb.Condition) bool { return c.Effect != metapb.Effect_EFFECT_UNSPECIFIED }
+		entry.Unfit = entry.Unfit || d.ReplicaId != e.LeaderReplica && slices.ContainsFunc(entry.Conditions, hasEffect)
 		e.Replicas = append(e.Replicas, entry)
 	}
 	return e

@@ -120,7 +120,7 @@ type Store interface {
 	Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool)
 	// Obstacle returns why the copy on the given node must not take over a shard now, or "". This node must lead the
 	// shard.
-	Obstacle(id base.RangeID, to base.NodeID) string
+	Obstacle(ctx context.Context, id base.RangeID, to base.NodeID) string
 	// Lags reports whether the copy on the given node is known not to have caught up.
 	Lags(ctx context.Context, id base.RangeID, to base.NodeID) bool
 	Now() base.Instant
@@ -129,7 +129,7 @@ type Store interface {
 // CheckSuccessor is the dry run of Transfer. It returns an error if the target's copy of a shard could not take over,
 // or does not catch up within catchUpWait.
 func (m *Manager) CheckSuccessor(ctx context.Context, id base.RangeID, to base.NodeID) error {
-	if err := m.checkObstacle(id, to); err != nil {
+	if err := m.checkObstacle(ctx, id, to); err != nil {
 		return err
 	}
 	for deadline := time.Now().Add(catchUpWait); m.cfg.Store.Lags(ctx, id, to); {
@@ -146,8 +146,8 @@ func (m *Manager) CheckSuccessor(ctx context.Context, id base.RangeID, to base.N
 	return nil
 }
 
-func (m *Manager) checkObstacle(id base.RangeID, to base.NodeID) error {
-	if why := m.cfg.Store.Obstacle(id, to); why != "" {
+func (m *Manager) checkObstacle(ctx context.Context, id base.RangeID, to base.NodeID) error {
+	if why := m.cfg.Store.Obstacle(ctx, id, to); why != "" {
 		return refuse(fmt.Sprintf("%s cannot take over: %s", to, why),
 			"correct that, choose another node, or risk an outage with --force")
 	}
@@ -178,7 +178,7 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID,
 		}
 		onTarget := func(r *metapb.Replica) bool { return base.NodeID(r.NodeId) == to }
 		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), onTarget); i >= 0 && st.LeaderNode != to {
-			if err := m.checkObstacle(id, to); err != nil && !force {
+			if err := m.checkObstacle(ctx, id, to); err != nil && !force {
 				return err
 			}
 			m.cfg.Store.Transfer(ctx, id, base.ReplicaID(st.Descriptor.Replicas[i].ReplicaId), force)

@@ -269,7 +269,7 @@ func (localStore) Has(base.RangeID) bool { return true }
 
 func (localStore) Lags(context.Context, base.RangeID, base.NodeID) bool { return false }
 
-func (localStore) Obstacle(base.RangeID, base.NodeID) string { return "" }
+func (localStore) Obstacle(context.Context, base.RangeID, base.NodeID) string { return "" }
 
 func (localStore) Transfer(context.Context, base.RangeID, base.ReplicaID, bool) {}
 

@@ -55,6 +55,8 @@ type Shards interface {
 	HandOver(base.RangeID, base.ReplicaID) bool
 	// Obstacles returns why replicas of a shard that this node leads must not take over now.
 	Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string
+	// Stuck returns the nodes, ascending, of those lagging replicas that have made no progress for a while.
+	Stuck(d *metapb.RangeDescriptor, lagging []base.ReplicaID) []base.NodeID
 	// Bytes returns the size of the local copy.
 	Bytes(base.RangeID) int64
 	// TransferProgress returns how many bytes of the shard's data have been sent to its learners.
@@ -270,6 +272,11 @@ func (c *Controller) OnShardChanged(id base.RangeID) { c.enqueue(id) }
 func (c *Controller) OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration) {
 	c.reports.SetSize(id, bytes)
 	c.reports.SetCopyTime(id, copyTime)
+}
+
+// OnConditionsChanged implements shards.Observer.
+func (c *Controller) OnConditionsChanged(id base.RangeID, conditions []*metapb.Condition) {
+	c.reports.SetConditions(id, conditions)
 }
 
 // OnShardBackingUp implements shards.Observer.

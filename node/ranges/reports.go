@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -16,10 +17,10 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Reports is an in-memory journal of the ranges that this node leads, for their schedulers. Every change gets the next
-// version, and only the latest one of each range counts. A scheduler requests the changes since the last version that
-// it knows, so idle ranges cost nothing, however many there are. Reports are hints: after a restart the incarnation
-// differs, and everything is reported again.
+// Reports is an in-memory journal for the schedulers. It covers the ranges that this node leads, and the conditions of
+// all its copies of shards. Every change gets the next version, and only the latest one of each range counts. A
+// scheduler requests the changes since the last version that it knows, so idle ranges cost nothing, however many there
+// are. Reports are hints: after a restart the incarnation differs, and everything is reported again.
 //
 // Reports is safe for concurrent use. Its methods do not block, except Report, which may read the sizes of ranges.
 type Reports struct {
@@ -34,6 +35,21 @@ type Reports struct {
 	minVersion uint64     // a request for the changes since an older version gets a full report
 	// withRate has the ranges whose request rate is not 0.
 	withRate map[base.RangeID]struct{}
+	// conditions has the copies of shards that have any. Invariant: each of these ranges is in led or in ended.
+	conditions map[base.RangeID][]*metapb.Condition
+}
+
+// ReplicaStates is the leader's view of the other replicas of a range. The lists are in ascending order.
+type ReplicaStates struct {
+	Behind   []base.NodeID // nodes whose replica lags behind the leader
+	Stuck    []base.NodeID // those of Behind whose copy makes no progress
+	Declined []base.NodeID // nodes to which the leader would not hand over now
+	Busy     string        // why the scheduler should leave the range alone now, or ""
+}
+
+func (s ReplicaStates) equal(other ReplicaStates) bool {
+	return slices.Equal(s.Behind, other.Behind) && slices.Equal(s.Stuck, other.Stuck) &&
+		slices.Equal(s.Declined, other.Declined) && s.Busy == other.Busy
 }
 
 // ledRange is the latest report on a range that this node leads.
@@ -45,13 +61,11 @@ type ledRange struct {
 	resolution int64 // see scheduler.SizeResolution
 	copyTime   time.Duration
 	rate       float64
-	behind     []base.NodeID // nodes whose replica lags behind the leader
-	unfit      []base.NodeID // nodes whose replica could not take over as the leader
-	busy       string        // why the scheduler should leave the range alone now, or ""
+	replicas   ReplicaStates
 	backingUp  bool
 }
 
-// endedRange is a range that this node no longer leads.
+// endedRange is a range that this node does not lead, but has led, or has reported conditions for.
 type endedRange struct {
 	version uint64
 	index   base.KeyspaceID
@@ -74,6 +88,7 @@ func NewReports(inc base.Incarnation, measure func(base.RangeID) (*metapb.RangeD
 		led:         make(map[base.RangeID]ledRange),
 		ended:       make(map[base.RangeID]endedRange),
 		withRate:    make(map[base.RangeID]struct{}),
+		conditions:  make(map[base.RangeID][]*metapb.Condition),
 	}
 }
 
@@ -85,7 +100,7 @@ func (r *Reports) OnReplicaChanged(c raftgroup.StateChange) {
 	switch {
 	case c.Destroyed || c.Role != raftgroup.Leader:
 		if wasLeader {
-			r.end(c.Range, l)
+			r.end(c.Range, indexOf(l.keyspace))
 		}
 	case c.Descriptor == nil:
 	case !wasLeader:
@@ -136,14 +151,30 @@ func (r *Reports) SetBackingUp(id base.RangeID, running bool) {
 	}
 }
 
-// SetReplicaStates records which nodes have a replica that lags behind the leader or could not take over, and why the
-// scheduler should leave the range alone now.
-func (r *Reports) SetReplicaStates(id base.RangeID, behind, unfit []base.NodeID, busy string) {
+// SetReplicaStates records the leader's view of the other replicas.
+func (r *Reports) SetReplicaStates(id base.RangeID, states ReplicaStates) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if l, ok := r.led[id]; ok && (!slices.Equal(l.behind, behind) || !slices.Equal(l.unfit, unfit) || l.busy != busy) {
-		l.behind, l.unfit, l.busy = behind, unfit, busy
+	if l, ok := r.led[id]; ok && !l.replicas.equal(states) {
+		l.replicas = states
 		r.record(id, l)
+	}
+}
+
+// SetConditions records a change in the conditions of the local copy of a shard, whether or not this node leads it. The
+// conditions must not be modified afterwards.
+func (r *Reports) SetConditions(id base.RangeID, conditions []*metapb.Condition) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(conditions) == 0 {
+		delete(r.conditions, id)
+	} else {
+		r.conditions[id] = conditions
+	}
+	if l, ok := r.led[id]; ok {
+		r.record(id, l)
+	} else {
+		r.end(id, base.KeyspaceMeta) // the index of all shards
 	}
 }
 
@@ -196,25 +227,30 @@ func (r *Reports) record(id base.RangeID, l ledRange) {
 	r.appendLog(id)
 }
 
-// end records that this node no longer leads a range. The journal remembers up to maxEndedRanges such ranges. Beyond
-// that it forgets them all, and the schedulers that have not heard of them yet get a full report.
-func (r *Reports) end(id base.RangeID, l ledRange) {
-	assert.Debug(r.ended[id].version == 0, "a range is both led and ended")
+// end records that this node does not lead a range. The journal remembers up to maxEndedRanges such ranges, in addition
+// to those with conditions. Beyond that it forgets them, and the schedulers that have not heard of them yet get a full
+// report.
+func (r *Reports) end(id base.RangeID, index base.KeyspaceID) {
 	delete(r.led, id)
 	delete(r.withRate, id)
 	r.version++
-	r.ended[id] = endedRange{r.version, indexOf(l.keyspace)}
+	r.ended[id] = endedRange{r.version, index}
 	r.appendLog(id)
-	if len(r.ended) <= maxEndedRanges {
+	if len(r.ended) <= maxEndedRanges+len(r.conditions) {
 		return
 	}
-	clear(r.ended)
+	maps.DeleteFunc(r.ended, func(id base.RangeID, _ endedRange) bool { return r.conditions[id] == nil })
 	r.minVersion, r.log = r.version, r.log[:0]
-	// Give all led ranges versions above minVersion. Otherwise a full report would start over after its first page.
+	// Give the other ranges versions above minVersion. Otherwise a full report would start over after its first page.
 	for id, l := range r.led {
 		r.version++
 		l.version = r.version
 		r.led[id] = l
+		r.log = append(r.log, logEntry{r.version, id})
+	}
+	for id, e := range r.ended {
+		r.version++
+		r.ended[id] = endedRange{r.version, e.index}
 		r.log = append(r.log, logEntry{r.version, id})
 	}
 }
@@ -260,6 +296,9 @@ func (r *Reports) Report(req *kvpb.ReportRequest) *kvpb.ReportResponse {
 			out.Ranges = append(out.Ranges, l.report(id, current.descriptor))
 		case !all:
 			out.Ended = append(out.Ended, uint64(id))
+		}
+		if conditions := r.conditions[id]; conditions != nil {
+			out.Copies = append(out.Copies, &kvpb.CopyReport{RangeId: uint64(id), Conditions: conditions})
 		}
 	}
 	return out
@@ -321,19 +360,22 @@ func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *kvpb.Rang
 			Generation: uint64(l.generation),
 		}
 	}
-	out := &kvpb.RangeReport{
+	return &kvpb.RangeReport{
 		Descriptor_:       d,
 		Bytes:             uint64(max(0, l.bytes)),
 		RequestsPerSecond: l.rate,
-		Busy:              l.busy,
+		Behind:            nodeNumbers(l.replicas.Behind),
+		Stuck:             nodeNumbers(l.replicas.Stuck),
+		Declined:          nodeNumbers(l.replicas.Declined),
+		Busy:              l.replicas.Busy,
 		BackingUp:         l.backingUp,
 		CopyMicros:        l.copyTime.Microseconds(),
 	}
-	for _, n := range l.behind {
-		out.Behind = append(out.Behind, uint64(n))
-	}
-	for _, n := range l.unfit {
-		out.Unfit = append(out.Unfit, uint64(n))
+}
+
+func nodeNumbers(nodes []base.NodeID) (out []uint64) {
+	for _, n := range nodes {
+		out = append(out, uint64(n))
 	}
 	return out
 }

@@ -21,7 +21,8 @@ type subscriber struct {
 	version  uint64
 	inc      uint64
 	known    map[uint64]*kvpb.RangeReport
-	received int // reports on ranges, in all responses
+	faulty   map[uint64]bool // the copies that have conditions
+	received int             // reports on ranges, in all responses
 }
 
 func (a *subscriber) update(r *Reports) {
@@ -31,14 +32,19 @@ func (a *subscriber) update(r *Reports) {
 			panic("the response to a first request is not complete")
 		}
 		if out.All {
-			a.known = map[uint64]*kvpb.RangeReport{}
+			a.known, a.faulty = map[uint64]*kvpb.RangeReport{}, map[uint64]bool{}
 		}
 		for _, x := range out.Ranges {
 			a.known[x.Descriptor_.RangeId] = x
+			delete(a.faulty, x.Descriptor_.RangeId)
 			a.received++
 		}
 		for _, id := range out.Ended {
 			delete(a.known, id)
+			delete(a.faulty, id)
+		}
+		for _, c := range out.Copies {
+			a.faulty[c.RangeId] = true
 		}
 		a.version, a.inc, more = out.Version, out.Incarnation, out.More
 	}
@@ -169,6 +175,52 @@ func TestReportsInPages(t *testing.T) {
 	}
 }
 
+// A subscriber learns the conditions of every copy, whichever role the copy has, and however much the journal has
+// forgotten in the meantime.
+func TestSubscriberLearnsConditions(t *testing.T) {
+	down := []*metapb.Condition{{Kind: "failed", Effect: metapb.Effect_EFFECT_DOWN}}
+	rapid.Check(t, func(t *rapid.T) {
+		r, want := newReports(), map[uint64]bool{}
+		a := &subscriber{index: base.KeyspaceMeta}
+		draw := func(t *rapid.T) base.RangeID { return base.RangeID(rapid.IntRange(1, 5).Draw(t, "range")) }
+		t.Repeat(map[string]func(*rapid.T){
+			"fail": func(t *rapid.T) {
+				id := draw(t)
+				r.SetConditions(id, down)
+				want[uint64(id)] = true
+			},
+			"recover": func(t *rapid.T) {
+				id := draw(t)
+				r.SetConditions(id, nil)
+				delete(want, uint64(id))
+			},
+			"lead":               func(t *rapid.T) { r.OnReplicaChanged(stateChange(draw(t), base.FirstFreeID, 1, raftgroup.Leader)) },
+			"follow":             func(t *rapid.T) { r.OnReplicaChanged(stateChange(draw(t), base.FirstFreeID, 1, raftgroup.Follower)) },
+			"restart subscriber": func(*rapid.T) { a.version = 0 },
+			"update": func(t *rapid.T) {
+				a.update(r)
+				if !maps.Equal(a.faulty, want) {
+					t.Fatalf("got conditions for %v, want them for %v", a.faulty, want)
+				}
+			},
+		})
+	})
+}
+
+func TestConditionsOutlastEndedRanges(t *testing.T) {
+	r := newReports()
+	a := &subscriber{index: base.KeyspaceMeta}
+	a.update(r)
+	r.SetConditions(1, []*metapb.Condition{{Effect: metapb.Effect_EFFECT_UNFIT}})
+	for id := base.RangeID(2); id <= maxEndedRanges+2; id++ {
+		r.SetConditions(id, nil)
+	}
+	a.update(r)
+	if len(a.faulty) != 1 || !a.faulty[1] || len(r.ended) > 2 {
+		t.Errorf("got conditions for %v and %d ended ranges, want only r1 for both", a.faulty, len(r.ended))
+	}
+}
+
 // Small changes of size and rate are not reported. A lagging replica is.
 func TestReportableChanges(t *testing.T) {
 	r := newReports()
@@ -185,7 +237,7 @@ func TestReportableChanges(t *testing.T) {
 		},
 		"unchanged": func() {
 			r.OnReplicaChanged(stateChange(7, base.FirstFreeID, 1, raftgroup.Leader))
-			r.SetReplicaStates(7, nil, nil, "")
+			r.SetReplicaStates(7, ReplicaStates{})
 		},
 	} {
 		a.received = 0
@@ -195,7 +247,7 @@ func TestReportableChanges(t *testing.T) {
 			t.Errorf("%s: got %d reports, want 0", change, a.received)
 		}
 	}
-	r.SetReplicaStates(7, []base.NodeID{3}, nil, "a merge")
+	r.SetReplicaStates(7, ReplicaStates{Behind: []base.NodeID{3}, Busy: "a merge"})
 	a.update(r)
 	want := &kvpb.RangeReport{
 		Descriptor_: &metapb.RangeDescriptor{RangeId: 7, KeyspaceId: uint64(base.FirstFreeID), Generation: 1},

@@ -153,16 +153,7 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 	}
 	// Take the step before publishing, because the step does not depend on any other range being available.
 	stepsDone, busy, err := c.step(ctx, s, &st, seen)
-	lagging := change.LaggingNodes(st.Descriptor, seen)
-	unfit := change.UnfitNodes(st.Descriptor, seen)
-	for _, n := range c.recentlyFailedOver() {
-		if desc.ReplicaOn(st.Descriptor, n) != nil && !slices.Contains(unfit, n) {
-			unfit = append(unfit, n)
-		}
-	}
-	// Also poll a range with an unfit replica, because the replica may become fit without an event.
-	c.setLagging(id, len(lagging)+len(unfit) > 0)
-	c.reports.SetReplicaStates(id, lagging, unfit, busy)
+	c.reportReplicas(&st, seen, busy)
 	d := st.Descriptor
 	if !stepsDone {
 		if v := c.store.View(id); v != nil && v.Descriptor.Generation > d.Generation {
@@ -184,6 +175,24 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 		c.merge(ctx, id)
 	}
 	return done && stepsDone && busy == "", err // no event reports that a range is no longer busy
+}
+
+// reportReplicas passes the leader's view of the other replicas to the journal.
+func (c *Controller) reportReplicas(st *raftgroup.Status, seen change.Observed, busy string) {
+	d := st.Descriptor
+	states := ReplicaStates{Behind: change.LaggingNodes(d, seen), Declined: change.DeclinedNodes(d, seen), Busy: busy}
+	for _, n := range c.recentlyFailedOver() {
+		if desc.ReplicaOn(d, n) != nil && !slices.Contains(states.Declined, n) {
+			states.Declined = append(states.Declined, n)
+		}
+	}
+	slices.Sort(states.Declined)
+	if d.Shard != nil {
+		states.Stuck = c.shards.Stuck(d, seen.Lagging)
+	}
+	// No event reports that the leader stops declining a node, so such a range is polled too.
+	c.setLagging(st.Range, len(states.Behind)+len(states.Declined) > 0)
+	c.reports.SetReplicaStates(st.Range, states)
 }
 
 func (c *Controller) observe(ctx context.Context, st *raftgroup.Status) change.Observed {

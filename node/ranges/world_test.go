@@ -164,6 +164,8 @@ type noShards struct{}
 func (noShards) ChangeBlockers(context.Context, *raftgroup.Status) ([]base.ReplicaID, string) {
 	return nil, ""
 }
+func (noShards) Stuck(*metapb.RangeDescriptor, []base.ReplicaID) []base.NodeID { return nil }
+
 func (noShards) Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string { return nil }
 
 func (noShards) HandOver(base.RangeID, base.ReplicaID) bool                    { return false }

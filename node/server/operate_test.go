@@ -80,7 +80,7 @@ func (o *opsNode) State(base.RangeID) (raftgroup.StateChange, bool) {
 func (o *opsNode) Has(base.RangeID) bool { return true }
 func (o *opsNode) Now() base.Instant     { return 1 }
 
-func (o *opsNode) Obstacle(base.RangeID, base.NodeID) string { return "" }
+func (o *opsNode) Obstacle(context.Context, base.RangeID, base.NodeID) string { return "" }
 
 func (o *opsNode) Lags(context.Context, base.RangeID, base.NodeID) bool { return false }
 

@@ -31,7 +31,9 @@ type localCopy struct {
 	cleanup      cleanup
 	rebuilder    rebuilder
 	replacement  replacer
-	obstacles    obstacles
+	conditions   conditions
+	successors   successors
+	laggards     laggards
 	inSync       inSyncSet
 	prober       prober
 	fencer       fencer
@@ -46,7 +48,7 @@ type localCopy struct {
 }
 
 // newLocalCopy returns the copy that a claim describes. The copy has no group yet.
-func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.ShardCopy) *localCopy {
+func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 	c := &localCopy{}
 	c.copyState = copyState{
 		shardName: shardName{r.Group, shard.ID(r.Shard)},
@@ -67,7 +69,9 @@ func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.
 	c.cleanup = cleanup{copy: state, registry: reg, registration: &c.registration, claim: &c.claim}
 	c.rebuilder = rebuilder{copy: state, claim: &c.claim}
 	c.replacement = replacer{copy: state, claim: &c.claim}
-	c.obstacles = obstacles{copy: state, reporter: reporter}
+	c.conditions = conditions{copy: state}
+	c.successors = successors{copy: state}
+	c.laggards = laggards{copy: state, successors: &c.successors}
 	c.inSync = inSyncSet{copy: state}
 	c.prober = prober{copy: state, inSync: &c.inSync}
 	c.fencer = fencer{
@@ -76,10 +80,10 @@ func newLocalCopy(h *host, reg *registry, reporter *obstacleReporter, r *metapb.
 		rollback:    &c.rollback,
 		cleanup:     &c.cleanup,
 		replacement: &c.replacement,
-		obstacles:   &c.obstacles,
+		successors:  &c.successors,
 		prober:      &c.prober,
 	}
-	c.handOver = handOver{copy: state, obstacles: &c.obstacles, fencer: &c.fencer}
+	c.handOver = handOver{copy: state, successors: &c.successors, fencer: &c.fencer}
 	c.cutter = cutter{copy: state, inSync: &c.inSync}
 	c.policy = policySteps{copy: state, inSync: &c.inSync, handOver: &c.handOver}
 	c.backups = backups{copy: state}
@@ -125,7 +129,12 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
 		c.handOver.onLeadershipLost()
 		c.inSync.onLeadershipLost()
+		c.successors.onLeadershipLost()
+		c.laggards.onLeadershipLost()
 		c.setServing(nil)
+	}
+	if ch.Destroyed {
+		c.conditions.update()
 	}
 	c.succession.onReplicaChanged(ch)
 	if c.action == leadership.Fence && roleOf(ch) == (role{term: c.role.term, leads: true}) {
@@ -161,6 +170,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	c.host.bytes.Add(st.Bytes - old.Bytes)
 	assert.Debug(c.host.bytes.Load() >= st.Bytes, "the total size of all copies is below that of one copy")
 	c.backups.update()
+	c.conditions.update()
 	c.mu.Unlock()
 	if failed {
 		c.onFailed(failure)
@@ -177,9 +187,6 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	if loss := st.Divergence.Loss; loss != "" && loss != old.Divergence.Loss {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_POSSIBLE_LOSS, Message: loss})
 	}
-	if obstacleOf(st.Conditions) != obstacleOf(old.Conditions) {
-		c.obstacles.onOwnChanged()
-	}
 	if st.Election != old.Election || impairmentOf(&st) != impairmentOf(&old) || mustLeave {
 		c.wake()
 	}
@@ -191,7 +198,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 		l.CountRequests(c.id, st.Usage.Requests-old.Usage.Requests)
 	}
 	c.host.observer.OnShardSized(c.id, st.Bytes, st.Usage.CopyTime)
-	if !slices.Equal(caughtUp(&old), caughtUp(&st)) {
+	if !slices.Equal(caughtUp(&old), caughtUp(&st)) || obstacleOf(st.Conditions) != obstacleOf(old.Conditions) {
 		c.host.observer.OnShardChanged(c.id)
 	}
 }

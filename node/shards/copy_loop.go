@@ -28,6 +28,7 @@ func (c *localCopy) run() {
 		if err != nil {
 			c.waitReason = reasonOf(err)
 		}
+		c.conditions.update()
 		done = done && err == nil && len(c.woken) == 0
 		c.running = !done
 		c.mu.Unlock()

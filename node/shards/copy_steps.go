@@ -191,6 +191,9 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 			c.setServing(&servingRight{epoch: epoch, term: f.Term})
 		}
 	})
+	if len(c.conditions.latest()) > 0 { // Lead may have ended them
+		c.group.monitor.notify(c.shard)
+	}
 	c.host.observer.OnShardChanged(c.id)
 	return nil
 }

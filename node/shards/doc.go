@@ -21,6 +21,7 @@
 //	service.go         an owner in another process, for a group whose shards have no data
 //	drain.go           moves the leaders away before a node or a storage stops
 //	monitor.go         reads the status of a storage, and paces its copying
+//	vitals.go          reads the vitals of a storage, and adds the node's findings, for the heartbeat
 //	stamper.go         advances the stamps of a storage's copies, and notices if its disk hangs or is slow
 //	triggers.go        starts automatic splits and merges
 //	resharder.go       the leader's side of splits and merges; attempt*.go have the steps of one
@@ -42,7 +43,9 @@
 //	fence.go           both sides of Fence
 //	probe.go           notices that other nodes cannot connect to the database
 //	insync.go          changes of the in-sync set
-//	obstacles*.go      which copies could not take over
+//	laggards.go        notices followers that lag and make no progress
+//	successors.go      asks whether the other copies could take over
+//	conditions.go      what is wrong with the copy, for the schedulers
 //	replacement.go     restores and upgrades
 //	rebuild.go         sets a follower aside, so that it copies the leader again
 //	cleanup*.go        cuts or drops a copy whose shard has split, merged or moved, and so ends overlaps

@@ -25,6 +25,11 @@ func (f *failures) add(cause error) {
 	f.count, f.last, f.cause = f.count+1, now, cause
 }
 
+// persist reports whether the failures have been too many, over too long a time, to be a passing fault.
+func (f *failures) persist() bool {
+	return f.count >= refusalFailures && f.last.Sub(f.first) >= refusalTime
+}
+
 // refusal returns the reason for the last failure if the storage keeps failing, or "".
 // The argument started is true if the copy has started since that failure. If the failure was a detached agent, a start
 // proves that the agent is back, and ends the refusal. After any other failure a start proves nothing, because a copy
@@ -34,7 +39,7 @@ func (f *failures) refusal(started bool) string {
 	if errors.Is(f.cause, agentclient.ErrDetached) && (started || failing < agentRestartTime) {
 		return ""
 	}
-	if f.count < refusalFailures || failing < refusalTime || time.Since(f.last) > refusalTime {
+	if !f.persist() || time.Since(f.last) > refusalTime {
 		return ""
 	}
 	return reasonOf(f.cause)

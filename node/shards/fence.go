@@ -25,7 +25,7 @@ type fencer struct {
 	rollback    *rollback
 	cleanup     *cleanup
 	replacement *replacer
-	obstacles   *obstacles
+	successors  *successors
 	prober      *prober
 }
 
@@ -144,8 +144,11 @@ func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswe
 	var err error
 	if to := base.NodeID(r.NodeId); to == c.host.node {
 		resp, err = fe.answer(ctx, req)
-	} else if err = fe.obstacles.knownRefusal(f.Descriptor, r); err == nil {
-		resp, err = nodepb.NewShardsClient(c.host.router.Conn(to)).Fence(ctx, req)
+	} else {
+		err = fe.successors.fenceUnlessRefused(ctx, f.Descriptor, r, func() (err error) {
+			resp, err = nodepb.NewShardsClient(c.host.router.Conn(to)).Fence(ctx, req)
+			return err
+		})
 	}
 	if err != nil {
 		return fenceAnswer{replica: r, err: err}

@@ -40,6 +40,8 @@ type localGroup struct {
 	monitor statusReader
 	vitals  *vitalsReader
 
+	peers peerStorages
+
 	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
 }
 

@@ -19,9 +19,9 @@ import (
 
 // handOver carries out a requested change of the leader.
 type handOver struct {
-	copy      *copyState
-	obstacles *obstacles
-	fencer    *fencer
+	copy       *copyState
+	successors *successors
+	fencer     *fencer
 
 	// These fields describe the request. copy.mu guards them, except for refusal.
 	target  base.ReplicaID
@@ -64,11 +64,23 @@ func (h *handOver) request(to base.ReplicaID, forced bool) bool {
 // onLeadershipLost ends the request. copy.mu is held.
 func (h *handOver) onLeadershipLost() { h.target = 0 }
 
+// checkAll asks all other copies whether they could take over, if this node leads the shard. It returns the time since
+// which their answers count.
+func (h *handOver) checkAll(ctx context.Context) (since time.Time) {
+	c := h.copy
+	since = recently()
+	st, _ := c.host.store.State(c.id)
+	if d := c.descriptor(); d != nil && st.Role == raftgroup.Leader {
+		h.successors.refresh(ctx, d, since, true /* toLead */, func(r *metapb.Replica) bool { return r.Kind == desc.Copy })
+	}
+	return since
+}
+
 // start hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a
-// hand-over is in progress. The choice spreads the shards of a node over the other nodes. An optional filter reduces
-// the candidates further.
+// hand-over is in progress. The choice spreads the shards of a node over the other nodes. It avoids the copies that
+// have reported an obstacle since the given time. An optional filter reduces the candidates further.
 func (h *handOver) start(
-	ctx context.Context, filter func(candidates []*metapb.Replica, otherVoters int) []*metapb.Replica,
+	ctx context.Context, since time.Time, filter func(candidates []*metapb.Replica, otherVoters int) []*metapb.Replica,
 ) bool {
 	c := h.copy
 	st, _ := c.host.store.State(c.id)
@@ -90,7 +102,7 @@ func (h *handOver) start(
 		return false
 	}
 	var candidates []*metapb.Replica
-	otherVoters, obstacles := 0, h.obstacles.collect(view.Descriptor)
+	otherVoters, obstacles := 0, h.successors.known(view.Descriptor, since)
 	for _, r := range view.Descriptor.Replicas {
 		id := base.ReplicaID(r.ReplicaId)
 		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica || r.Kind == desc.Witness {
@@ -120,8 +132,7 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 		assert.Debug(!d.Shard.Paused, "the leader of a paused shard hands over")
 	}
 	epoch, to := shard.Epoch(d.ShardLeader.Epoch), c.member(d, desc.Replica(d, step.To))
-	// An obstacle may also appear during the preparation, which can take a minute.
-	if h.cancelIfUnfit(f, step.To) || !h.prepareYield(ctx, f, to) || h.cancelIfUnfit(f, step.To) {
+	if h.cancelIfUnfit(ctx, f, step.To) || !h.prepareYield(ctx, f, to) || h.cancelIfUnfit(ctx, f, step.To) {
 		return nil
 	}
 	c.host.store.KeepAwake(c.id) // wake the range now, while the copy still serves clients
@@ -156,17 +167,23 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 	return nil
 }
 
-// cancelIfUnfit ends the request for a hand-over if the successor could not take over, and reports whether it did.
-func (h *handOver) cancelIfUnfit(f leadership.Facts, to base.ReplicaID) bool {
-	if h.obstacles.collect(f.Descriptor)[to] == "" {
-		return false
-	}
-	h.copy.mu.Lock()
-	defer h.copy.mu.Unlock()
-	if !h.forced {
+// cancelIfUnfit ends the request for a hand-over if the successor could not take over, and reports whether it did. An
+// obstacle may also appear during the preparation, which can take a minute, so yield calls it twice.
+func (h *handOver) cancelIfUnfit(ctx context.Context, f leadership.Facts, to base.ReplicaID) bool {
+	c := h.copy
+	began := time.Now()
+	obstacle := h.successors.check(ctx, f.Descriptor, to, recently())
+	c.mu.Lock()
+	h.until = h.until.Add(time.Since(began))
+	cancelled := obstacle != "" && !h.forced
+	if cancelled {
 		h.target = 0
 	}
-	return !h.forced
+	c.mu.Unlock()
+	if cancelled {
+		c.host.observer.OnShardChanged(c.id)
+	}
+	return cancelled || ctx.Err() != nil
 }
 
 // prepareYield lets the storage do the slow part of a hand-over. That time does not count against the deadline of the
@@ -226,17 +243,22 @@ func (h *handOver) failOverIfForced(ctx context.Context, f leadership.Facts, cau
 	to := desc.Replica(f.Descriptor, id)
 	// The request may have expired during the call.
 	forced := h.forced && (f.Successor != 0 || h.successor() != 0)
-	proceed := forced && obstacleOf(c.status.Conditions) != "" && to != nil && desc.CanLead(f.Descriptor, to) &&
-		!slices.Contains(f.Down, id) && !h.obstacles.isReported(id)
-	if proceed {
-		h.until = time.Now().Add(handOverTimeout)
-	}
 	c.mu.Unlock()
-	if proceed {
-		const reason = "a forced transfer has ended the epoch, because the copy cannot hand over: "
-		c.driver.onFailed(reason + reasonOf(cause))
+	if !forced || to == nil || !desc.CanLead(f.Descriptor, to) || slices.Contains(f.Down, id) ||
+		h.successors.ownObstacle() == "" {
+		return false
 	}
-	return proceed
+	askedAt := time.Now()
+	h.successors.ask(c.host.ctx, to, true /* toLead */) // ctx may have expired in the failed call
+	if h.successors.reported(to, askedAt) != "" {
+		return false
+	}
+	c.mu.Lock()
+	h.until = time.Now().Add(handOverTimeout)
+	c.mu.Unlock()
+	const reason = "a forced transfer has ended the epoch, because the copy cannot hand over: "
+	c.driver.onFailed(reason + reasonOf(cause))
+	return true
 }
 
 // askSuccessor reports whether a replica would take a dataless shard now, and otherwise cancels the hand-over. A
@@ -251,7 +273,7 @@ func (h *handOver) askSuccessor(f leadership.Facts, to base.ReplicaID) bool {
 	h.copy.mu.Lock()
 	defer h.copy.mu.Unlock()
 	h.target = 0
-	h.obstacles.onRefusal(to, reasonOf(err))
+	h.successors.onRefusal(to, reasonOf(err))
 	return false
 }
 
@@ -262,7 +284,7 @@ func (h *handOver) acquireSlot(ctx context.Context) bool {
 	weight := int64(1)
 	if c.group.IsDataless() {
 		weight = idleHandOvers
-		if c.host.stopping.Load() || obstacleOf(c.latestStatus().Conditions) != "" {
+		if c.host.stopping.Load() || h.successors.ownObstacle() != "" {
 			weight /= ownerHandOvers
 		}
 	} else if c.host.store.Rate(c.id) > 0 {

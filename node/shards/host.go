@@ -21,8 +21,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Observer learns what the storage reports about the shards that this node leads. Its methods must not block.
+// Observer learns what the storage reports about the shards of this node. Its methods must not block.
 type Observer interface {
+	// OnConditionsChanged reports the conditions of a local copy that can affect a decision. They must not be modified.
+	// It is called for every copy, while the other methods concern only the shards that this node leads.
+	OnConditionsChanged(base.RangeID, []*metapb.Condition)
 	// OnShardChanged is called when the result of ChangeBlockers may have changed.
 	OnShardChanged(base.RangeID)
 	OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration)
@@ -52,7 +55,7 @@ type host struct {
 	ctx context.Context // ends in Stop
 	wg  sync.WaitGroup  // the goroutines for which Stop waits
 
-	// mu also guards the registry and the obstacleReporter. It is locked before the mu of a copy.
+	// mu also guards the registry. It is locked before the mu of a copy.
 	mu      sync.Mutex
 	running bool
 }

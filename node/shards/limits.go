@@ -72,11 +72,17 @@ const (
 	// leaveTimeout limits a request to leave the in-sync set, and the time for which a stopping node waits for the
 	// result. The leader needs one commit. If it takes longer, it removes the copy when the node is gone.
 	leaveTimeout = time.Second
-	// An obstacle is a reason why a copy could not take over. A node reports those of its copies every
-	// obstacleInterval, and the other nodes forget an obstacle after obstacleTTL. So an obstacle outlasts a few lost
-	// reports, and ends even if the report of its end is lost.
-	obstacleInterval = 2 * time.Second
-	obstacleTTL      = 4 * obstacleInterval
+	// checkTimeout limits the question whether another copy could take over, whose answer takes one synced write. The
+	// answer is current for findingTTL, which covers the steps from an operator's request to the hand-over. A copy that
+	// has recovered waits at most that long for the leadership.
+	checkTimeout = 3 * time.Second
+	findingTTL   = time.Second
+	// A leader asks a follower that lags for its progress every lagInterval. The follower is stuck after stuckTimeout
+	// without progress, which allows for a reconnection, and for the start of a transfer.
+	lagInterval  = 10 * time.Second
+	stuckTimeout = 30 * time.Second
+	// cutOffInterval is the interval at which a former leader that is cut off looks for the end of that fault.
+	cutOffInterval = 2 * time.Second
 	// probeDialTimeout is how long a node tries to connect to a database. It allows for a round trip between
 	// continents. probeTimeout adds the way to that node, and limits how long a probe without a result delays the
 	// removal of a stalled follower.

@@ -206,7 +206,9 @@ func (m *monitor) readStale() {
 	m.mu.Unlock()
 	for len(ids) > 0 {
 		n := min(len(ids), statusBatch)
-		if _, err := m.read(m.host.ctx, ids[:n]...); err != nil {
+		_, err := m.read(m.host.ctx, ids[:n]...)
+		m.group.vitals.onStatusRead(err)
+		if err != nil {
 			m.markStale(ids...) // for the next tick
 			return
 		}

@@ -93,7 +93,7 @@ func (ps *policySteps) resign(ctx context.Context, step leadership.Step) error {
 		return err
 	}
 	reason := errors.New(step.Reason)
-	if !ps.handOver.start(ctx, nil /* filter */) {
+	if !ps.handOver.start(ctx, ps.handOver.checkAll(ctx), nil /* filter */) {
 		return reason
 	}
 	ps.postponed = postponed{step.Epoch, step.Action, time.Now().Add(policyRetry), reason} // a success ends the epoch

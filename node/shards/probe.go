@@ -106,7 +106,7 @@ func (p *prober) run() {
 			since = time.Now()
 		case lacksFollowers:
 		case cutOff: // only the end of the obstacle is of interest
-			interval = obstacleInterval
+			interval = cutOffInterval
 			since = began.Add(interval)
 		default:
 			return

@@ -95,17 +95,6 @@ func (v *service) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.
 	return held, cmp.Or(v.unavailable(), err)
 }
 
-// Status implements shard.Storage.
-func (v *service) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
-	all, err := v.Storage.Status(ctx, ids...)
-	if obstacle := v.unavailable(); obstacle != nil {
-		for i := range all {
-			all[i].Conditions = without(all[i].Conditions, shard.Unfit).With("stopping", shard.Unfit, obstacle.Error())
-		}
-	}
-	return all, err
-}
-
 // unavailable returns the reason why the service takes no more shards, or nil.
 func (v *service) unavailable() error {
 	v.mu.Lock()
@@ -184,7 +173,6 @@ func (v *service) receive(req *clusterpb.OwnRequest) (_ *serviceSession, wait ti
 	}
 	if req.Stopping && !session.stopping {
 		session.stopping = true
-		v.onAvailabilityChanged()
 		go func() {
 			drain(session.ctx, func() []*localCopy { return v.registry.ofGroup(v.group) })
 			session.handedOver.Store(true)
@@ -255,7 +243,6 @@ func (v *service) attach() {
 	v.session = session
 	v.lender.OnAttached()
 	v.record(clusterpb.Kind_KIND_AGENT_ATTACHED, "the service has connected")
-	v.onAvailabilityChanged()
 }
 
 // detach cleans up after the session has ended. The process may only be paused, so the lender keeps other nodes from
@@ -274,20 +261,12 @@ func (v *service) detach() {
 	v.session = nil
 	if v.host.ctx.Err() == nil {
 		v.record(clusterpb.Kind_KIND_AGENT_DETACHED, cause.Error())
-		v.onAvailabilityChanged()
 	}
 }
 
 func (v *service) record(kind clusterpb.Kind, message string) {
 	v.host.logger.Info("session of a service changed", "group", v.group.Name, "reason", message)
 	v.host.events.Record(&clusterpb.Event{Kind: kind, Group: v.group.Name, Message: message})
-}
-
-// onAvailabilityChanged makes the copies report their obstacle, or its end, to the other nodes.
-func (v *service) onAvailabilityChanged() {
-	for _, c := range v.registry.ofGroup(v.group) {
-		v.group.monitor.notify(c.shard)
-	}
 }
 
 // leaseMicros converts the duration of a lease. It never returns a longer one.

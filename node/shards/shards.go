@@ -38,7 +38,6 @@ type Shards struct {
 	nodepb.UnimplementedShardsServer
 	host       *host
 	registry   *registry
-	reporter   *obstacleReporter
 	resharder  *resharder
 	monitors   map[*localGroup]*monitor // immutable
 	stampers   map[*localGroup]*stamper // immutable; nil for a storage without stamps
@@ -70,7 +69,6 @@ func New(cfg Config, st *store.Store, rt *router.Router, n router.Nodes) (*Shard
 		cancel:     cancel,
 	}
 	s.registry = newRegistry(h, s.newCopy)
-	s.reporter = newObstacleReporter(h, s.registry)
 	s.resharder = newResharder(h, s.registry)
 	for _, g := range cfg.Groups {
 		if err := s.addGroup(g); err != nil {
@@ -108,7 +106,6 @@ func (s *Shards) Start() {
 	for _, c := range parts {
 		c.wake()
 	}
-	s.host.wg.Go(s.reporter.run)
 	s.host.wg.Go(s.reviewSets)
 	for _, g := range s.host.groups {
 		s.host.wg.Go(s.monitors[g].run)
@@ -235,7 +232,7 @@ func (s *Shards) addGroup(cfg Group) (err error) {
 
 // newCopy returns the copy that a claim describes, with the storage of its group if the node has one.
 func (s *Shards) newCopy(r *metapb.ShardCopy) *localCopy {
-	c := newLocalCopy(s.host, s.registry, s.reporter, r)
+	c := newLocalCopy(s.host, s.registry, r)
 	if i := slices.IndexFunc(s.host.groups, func(g *localGroup) bool { return g.Name == r.Group }); i >= 0 {
 		c.group = s.host.groups[i]
 		c.onLeading = s.monitors[c.group].resizer.onLeading

@@ -58,7 +58,8 @@ func (s *Shards) HandOverForRestart(
 			continue
 		}
 		if c := s.registry.find(owner.id); c != nil { // differs from owner if the shard has just split or merged
-			c.handOver.start(ctx, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
+			since := c.handOver.checkAll(ctx)
+			c.handOver.start(ctx, since, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
 				return restartSuccessors(candidates, others, preferred)
 			})
 		}
@@ -78,20 +79,23 @@ func restartSuccessors(
 	return candidates
 }
 
-// Obstacles returns why other replicas of a shard that this node leads must not take over now. It sends no message.
+// Obstacles returns why other replicas of a shard that this node leads must not take over now, as far as they have said
+// so recently. It sends no message.
 func (s *Shards) Obstacles(d *metapb.RangeDescriptor) map[base.ReplicaID]string {
 	c := s.registry.find(base.RangeID(d.GetRangeId()))
 	if c == nil {
 		return nil
 	}
-	return c.obstacles.collect(d)
+	return c.successors.known(d, recently())
 }
 
-// Obstacle returns why a node's copy of a shard that this node leads must not take over now, or "".
-func (s *Shards) Obstacle(id base.RangeID, to base.NodeID) string {
-	view := s.host.store.View(id)
-	if view == nil {
+// Obstacle returns why a node's copy of a shard that this node leads must not take over now, or "". It asks that copy,
+// unless it has answered recently.
+func (s *Shards) Obstacle(ctx context.Context, id base.RangeID, to base.NodeID) string {
+	c, view := s.registry.find(id), s.host.store.View(id)
+	if c == nil || view == nil || to == s.host.node {
 		return ""
 	}
-	return s.Obstacles(view.Descriptor)[base.ReplicaID(desc.ReplicaOn(view.Descriptor, to).GetReplicaId())]
+	replica := base.ReplicaID(desc.ReplicaOn(view.Descriptor, to).GetReplicaId())
+	return c.successors.check(ctx, view.Descriptor, replica, recently())
 }

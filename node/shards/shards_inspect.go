@@ -62,17 +62,28 @@ func (s *Shards) Inspect(
 		if a.Problem == "" { // otherwise the warnings are out of date
 			a.Warnings = limitWarnings(g.Name, warnings)
 		}
-		if cause := s.stampers[g].problem(); cause != "" {
-			a.Warnings = append(a.Warnings, &clusterpb.Warning{
-				Kind:    base.WarningStorage,
-				Subject: g.Name,
-				Cause:   cause,
-				Next:    "check the device, and dmesg",
-			})
+		if !g.isDetached() { // otherwise Problem says so
+			a.Warnings = append(a.Warnings, storageWarnings(g)...)
 		}
 		agents = append(agents, a)
 	}
 	return agents, append(shards, s.inspectWitnesses(selected)...)
+}
+
+// storageWarnings describes the conditions of a whole storage.
+func storageWarnings(g *localGroup) (all []*clusterpb.Warning) {
+	if _, ok := g.Storage.(*service); ok { // Problem has its only condition
+		return nil
+	}
+	for _, c := range g.vitals.latest().Conditions {
+		all = append(all, &clusterpb.Warning{
+			Kind:    base.WarningStorage,
+			Subject: g.Name,
+			Cause:   c.Text,
+			Next:    cmp.Or(c.Remedy, "read the logs of the database and of its agent, and dmesg"),
+		})
+	}
+	return all
 }
 
 // limitWarnings sorts the warnings about a group's copies, and replaces those beyond maxCopyWarnings by their number.

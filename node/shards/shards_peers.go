@@ -59,16 +59,13 @@ func (s *Shards) ProbeCopies(ctx context.Context, req *nodepb.ProbeCopiesRequest
 	return &nodepb.ProbeCopiesResponse{Reached: c.prober.answer(ctx, req)}, nil
 }
 
-// ReportObstacles implements nodepb.ShardsServer.
-func (s *Shards) ReportObstacles(
-	_ context.Context, req *nodepb.ReportObstaclesRequest,
-) (*nodepb.ReportObstaclesResponse, error) {
-	for _, o := range req.Obstacles {
-		if c := s.registry.find(base.RangeID(o.RangeId)); c != nil {
-			c.obstacles.onReport(base.ReplicaID(o.ReplicaId), o.Reason)
-		}
+// CheckCopy implements nodepb.ShardsServer.
+func (s *Shards) CheckCopy(ctx context.Context, req *nodepb.CheckCopyRequest) (*nodepb.CheckCopyResponse, error) {
+	c := s.registry.find(base.RangeID(req.RangeId))
+	if c == nil || c.shard != shard.ID(req.Shard) || c.group == nil {
+		return nil, fmt.Errorf("shard %d has no copy on this node", req.Shard)
 	}
-	return &nodepb.ReportObstaclesResponse{}, nil
+	return c.answerCheck(ctx, req.ToLead), nil
 }
 
 // ReadPosition implements nodepb.ShardsServer. An outdated copy gives no answer, so two such copies never count on each

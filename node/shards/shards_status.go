@@ -54,7 +54,31 @@ func (s *Shards) ChangeBlockers(ctx context.Context, st *raftgroup.Status) (lagg
 	case st.Descriptor.Shard.Paused:
 		return lagging, desc.ShardPaused
 	}
+	// A new copy that replaces a faulty one must be able to take over (see Obstacles).
+	c.successors.refresh(ctx, st.Descriptor, recently(), true /* toLead */, func(r *metapb.Replica) bool {
+		return isLearner(r) && !slices.Contains(lagging, base.ReplicaID(r.ReplicaId))
+	})
 	return lagging, ""
+}
+
+// Stuck returns the nodes, ascending, of those lagging replicas of a shard that have made no progress for a while. This
+// node must lead the shard, and must repeat the call while a replica lags. It does not block.
+func (s *Shards) Stuck(d *metapb.RangeDescriptor, lagging []base.ReplicaID) []base.NodeID {
+	c := s.registry.find(base.RangeID(d.RangeId))
+	if c == nil {
+		return nil
+	}
+	return c.laggards.stuck(d, lagging)
+}
+
+// Conditions returns those conditions of a local copy and of its storage that can affect a decision. It does not call
+// the storage. The caller must not modify them.
+func (s *Shards) Conditions(id base.RangeID) []*metapb.Condition {
+	c := s.registry.find(id)
+	if c == nil || c.group == nil || c.kind() == desc.Witness {
+		return nil
+	}
+	return slices.Concat(c.group.vitals.decisive(), c.conditions.latest())
 }
 
 // Lagging asks the storage which followers of a shard have not caught up. This node must lead the shard.

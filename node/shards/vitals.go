@@ -3,6 +3,7 @@ package shards
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
@@ -26,6 +27,9 @@ type vitalsReader struct {
 	failures int                   // consecutive calls that have failed
 	cause    error                 // of the latest failure
 	progress progress
+
+	statusErr          error // of the first call of Status in a series of failures; nil after a success
+	statusFailingSince time.Time
 }
 
 // run reads the vitals until the node stops.
@@ -62,30 +66,58 @@ func (r *vitalsReader) read(storage shard.Monitored) {
 	}
 }
 
+// onStatusRead records the outcome of a call of Status. It shows whether a storage without vitals answers.
+func (r *vitalsReader) onStatusRead(err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case err == nil || r.group.isDetached():
+		r.statusErr = nil
+	case r.statusErr == nil:
+		r.statusErr, r.statusFailingSince = err, time.Now()
+	}
+}
+
 // latest returns the storage's vitals together with the node's findings. The caller owns the result.
 func (r *vitalsReader) latest() *metapb.StorageVitals {
-	var findings shard.Conditions
+	out := &metapb.StorageVitals{Group: r.group.Name, Conditions: agentwire.EncodeConditions(r.findings())}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	proto.Merge(out, r.reported)
+	return out
+}
+
+// decisive returns the conditions of the whole storage that can affect a decision. The caller must not modify them.
+func (r *vitalsReader) decisive() []*metapb.Condition {
+	all := agentwire.EncodeConditions(r.findings())
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.DeleteFunc(append(all, r.reported.GetConditions()...), isMereNotice)
+}
+
+// findings returns what the node itself has found out about the storage.
+func (r *vitalsReader) findings() (all shard.Conditions) {
 	if r.group.isDetached() {
-		findings = append(findings, shard.Condition{
+		return shard.Conditions{{
 			Kind:   "agent-detached",
 			Text:   "the storage agent is not attached",
 			Remedy: "start the agent, or read its log",
 			Effect: shard.Down,
-		})
+		}}
 	}
-	if problem := r.stamper.problem(); problem != "" {
-		findings = append(findings, shard.Condition{Kind: "disk-hung", Text: problem, Effect: shard.Down})
+	if v, ok := r.group.Storage.(*service); ok {
+		all = all.With("service-unavailable", shard.Unfit, reasonOf(v.unavailable()))
 	}
+	all = all.With("disk-hung", shard.Down, r.stamper.problem())
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.failures >= vitalsFailures {
-		text := "the storage does not report its vitals: " + reasonOf(r.cause)
-		findings = append(findings, shard.Condition{Kind: "no-answer", Text: text, Effect: shard.Down})
+	switch {
+	case r.failures >= vitalsFailures:
+		return all.With("no-answer", shard.Down, "the storage does not report its vitals: "+reasonOf(r.cause))
+	case r.statusErr != nil && time.Since(r.statusFailingSince) >= vitalsFailures*vitalsInterval:
+		return all.With("no-answer", shard.Down, "the storage does not report its status: "+reasonOf(r.statusErr))
 	}
-	out := &metapb.StorageVitals{Group: r.group.Name}
-	proto.Merge(out, r.reported)
-	out.Conditions = append(agentwire.EncodeConditions(findings), out.Conditions...)
-	return out
+	return all
 }
 
 // progress remembers, for each kind of condition, when its work last advanced. Work that starts again does not advance
@@ -105,7 +137,7 @@ type high struct {
 func (p *progress) mark(conditions []*metapb.Condition, now time.Time) {
 	resolved := true
 	for _, c := range conditions {
-		resolved = resolved && c.Effect == metapb.Effect_EFFECT_UNSPECIFIED && c.Done == 0 && c.Total == 0
+		resolved = resolved && isMereNotice(c)
 		if c.Done > p.highs[c.Kind].done {
 			if p.highs == nil {
 				p.highs = map[string]high{}

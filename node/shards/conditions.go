@@ -1,0 +1,115 @@
+package shards
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/node/shards/agentclient"
+	"github.com/cairndb/cairn/shard"
+)
+
+// conditions combines what the storage reports about one copy with what the node has found out about it, and passes
+// changes to the journal that the schedulers read. It leaves out what applies to the whole storage (see vitals.go), so
+// the copies of a dead database cause no entries. A healthy copy costs nothing.
+type conditions struct {
+	copy *copyState
+
+	// copy.mu guards these fields.
+	current  []*metapb.Condition // those that can affect a decision; replaced, and never modified
+	progress progress
+	polling  bool // a call of poll is scheduled
+}
+
+// update brings the conditions up to date. Only a new kind or effect, or progress that stops or resumes, reaches the
+// journal. copy.mu is held.
+func (cs *conditions) update() {
+	c := cs.copy
+	refusal := cs.refusal()
+	previous := cs.current
+	cs.current = decisive(cs.collect(refusal))
+	cs.progress.mark(cs.current, time.Now())
+	same := func(a, b *metapb.Condition) bool {
+		return a.Kind == b.Kind && a.Effect == b.Effect && a.Progressing == b.Progressing
+	}
+	if !slices.EqualFunc(previous, cs.current, same) {
+		c.host.observer.OnConditionsChanged(c.id, cs.current)
+	}
+	// A storage does not notify of progress, and no event ends a refusal.
+	if !cs.polling && (refusal != "" || slices.ContainsFunc(cs.current, isWork)) {
+		cs.polling = true
+		time.AfterFunc(vitalsInterval, cs.poll)
+	}
+}
+
+// collect returns the storage's conditions of the copy, and the node's. copy.mu is held.
+func (cs *conditions) collect(refusal string) shard.Conditions {
+	c := cs.copy
+	if c.removed || c.retired {
+		return nil
+	}
+	all := c.status.Conditions
+	if refusal != "" {
+		all = append(slices.Clip(all), shard.Condition{
+			Kind:   "refused",
+			Text:   "the storage keeps failing: " + refusal,
+			Effect: shard.Down,
+		})
+	}
+	if c.rolledBack.Load() {
+		all = append(slices.Clip(all), shard.Condition{
+			Kind:   "rolled-back",
+			Text:   leadership.RolledBack,
+			Effect: shard.Unfit,
+		})
+	}
+	return all
+}
+
+// refusal returns the reason why the copy keeps failing to start, or keeps failing after it has started, or "".
+// copy.mu is held.
+func (cs *conditions) refusal() string {
+	c := cs.copy
+	if c.removed || c.retired || errors.Is(c.failures.cause, agentclient.ErrDetached) {
+		return ""
+	}
+	if !c.started && c.failures.persist() { // a call that hangs fails too rarely for failures.refusal
+		return reasonOf(c.failures.cause)
+	}
+	return c.failures.refusal(c.started)
+}
+
+func (cs *conditions) poll() {
+	c := cs.copy
+	if c.host.ctx.Err() != nil {
+		return
+	}
+	if c.group != nil {
+		c.group.monitor.notify(c.shard)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	cs.polling = false
+	cs.update()
+}
+
+// latest returns the conditions that can affect a decision. The caller must not modify them.
+func (cs *conditions) latest() []*metapb.Condition {
+	cs.copy.mu.Lock()
+	defer cs.copy.mu.Unlock()
+	return cs.current
+}
+
+// decisive encodes those conditions that can affect a decision, because they have an effect or describe work.
+func decisive(all shard.Conditions) []*metapb.Condition {
+	return slices.DeleteFunc(agentwire.EncodeConditions(all), isMereNotice)
+}
+
+func isWork(c *metapb.Condition) bool { return c.Done > 0 || c.Total > 0 }
+
+func isMereNotice(c *metapb.Condition) bool {
+	return c.Effect == metapb.Effect_EFFECT_UNSPECIFIED && !isWork(c)
+}
