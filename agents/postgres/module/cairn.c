@@ -5,11 +5,13 @@
  * a primary that was paused or cut off stops even if its agent cannot act.
  * The same holds for background workers. Subscriptions and logical slots tell other systems only of commits that the standbys have.
  * It also keeps a commit invisible until the standbys have it, and refuses a tablespace that would stop a standby.
+ * Finally, it counts the transactions of clients, which pg_stat_database mixes with those of the agents.
  */
 #include "postgres.h"
 
 #include <fcntl.h>
 #include <signal.h>
+#include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <unistd.h>
@@ -25,6 +27,7 @@
 #include "libpq/auth.h"
 #include "libpq/libpq.h"
 #include "miscadmin.h"
+#include "port/atomics.h"
 #include "port/pg_bswap.h"
 #include "postmaster/bgworker.h"
 #include "postmaster/interrupt.h"
@@ -35,6 +38,7 @@
 #include "replication/walsender.h"
 #include "replication/walsender_private.h"
 #include "storage/fd.h"
+#include "storage/ipc.h"
 #include "storage/pmsignal.h"
 #include "tcop/tcopprot.h"
 #include "tcop/utility.h"
@@ -43,6 +47,7 @@
 #include "utils/pidfile.h"
 #include "utils/snapmgr.h"
 #include "utils/syscache.h"
+#include "utils/timestamp.h"
 
 #include "cairn_lease.h"
 
@@ -67,12 +72,29 @@ void _PG_init(void);
 /* This file tells the agent that DROP TABLESPACE may have removed a stamp (agents/postgres/internal/local/volumes.go). */
 #define DROP_MARKER_FORMAT "pg_replslot/cairn-stamp-%u.drop"
 
+/* The sessions spread their counts over this many cache lines, so that they rarely contend for one. */
+#define TRAFFIC_STRIPES 64
+
+typedef struct
+{
+	pg_atomic_uint64 transactions, errors, micros;
+} pg_attribute_aligned(PG_CACHE_LINE_SIZE) TrafficStripe;
+
 static char *lease_file; /* empty: the server is not managed */
 static int shard;
 static bool unverified;
 static char *managed;
 static char *epoch; /* only read by agents */
 static bool guards_workers; /* only read by agents, which warn of subscriptions if the module is missing */
+static char *traffic_text; /* unused, because show_traffic computes the value */
+
+static TrafficStripe *traffic; /* shared by all processes, which inherit it from the postmaster */
+static struct
+{
+	TimestampTz counted_until; /* 0: no statement has run */
+	uint64 micros;
+	bool rolls_back; /* because the client has asked for that */
+} transaction;
 
 static cairn_lease lease;
 static bool is_client;  /* this process serves a session other than an agent's or a standby's */
@@ -237,6 +259,76 @@ before_commit(bool writes)
 		postpone_signals(true);
 }
 
+static bool
+counts_traffic(void)
+{
+	return is_client && !am_walsender && IsNormalProcessingMode();
+}
+
+/* count_time adds the time of the present statement to its transaction. The pauses between statements do not count. */
+static void
+count_time(void)
+{
+	TimestampTz from, now;
+
+	if (!counts_traffic())
+		return;
+	from = transaction.counted_until == 0 ? GetCurrentTransactionStartTimestamp() : Max(transaction.counted_until, GetCurrentStatementStartTimestamp());
+	now = GetCurrentTimestamp();
+	transaction.micros += Max(now - from, 0); /* the wall clock may have been set back */
+	transaction.counted_until = now;
+}
+
+/* count_transaction ignores the transactions without a statement that an idle session runs, for example to update its caches. */
+static void
+count_transaction(bool aborted)
+{
+	TrafficStripe *stripe = &traffic[MyProcPid % TRAFFIC_STRIPES];
+
+	if (counts_traffic() && (aborted || transaction.counted_until != 0))
+	{
+		if (!proc_exit_inprogress) /* otherwise the session may have been idle */
+			count_time();
+		pg_atomic_fetch_add_u64(&stripe->micros, transaction.micros);
+		pg_atomic_fetch_add_u64(&stripe->transactions, 1);
+		if (aborted && !transaction.rolls_back)
+			pg_atomic_fetch_add_u64(&stripe->errors, 1);
+	}
+	memset(&transaction, 0, sizeof(transaction));
+}
+
+/* show_traffic returns the number of the clients' transactions, that of the failed ones, and their microseconds. */
+static const char *
+show_traffic(void)
+{
+	static char text[64];
+	uint64 transactions = 0, errors = 0, micros = 0;
+
+	for (int i = 0; i < TRAFFIC_STRIPES; i++)
+	{
+		errors += pg_atomic_read_u64(&traffic[i].errors);
+		transactions += pg_atomic_read_u64(&traffic[i].transactions);
+		micros += pg_atomic_read_u64(&traffic[i].micros);
+	}
+	snprintf(text, sizeof(text), UINT64_FORMAT " " UINT64_FORMAT " " UINT64_FORMAT, transactions, errors, micros);
+	return text;
+}
+
+static void
+init_traffic(void)
+{
+	traffic = mmap(NULL, TRAFFIC_STRIPES * sizeof(TrafficStripe), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+	if (traffic == MAP_FAILED)
+		ereport(ERROR, errmsg("could not map the counters of cairn: %m"));
+	for (int i = 0; i < TRAFFIC_STRIPES; i++)
+	{
+		pg_atomic_init_u64(&traffic[i].transactions, 0);
+		pg_atomic_init_u64(&traffic[i].errors, 0);
+		pg_atomic_init_u64(&traffic[i].micros, 0);
+	}
+	DefineCustomStringVariable("cairn.traffic", "Transactions of clients, failed ones, and their microseconds.", NULL, &traffic_text, "", PGC_INTERNAL, GUC_NO_SHOW_ALL, NULL, NULL, show_traffic);
+}
+
 static void
 on_transaction(XactEvent event, void *arg)
 {
@@ -261,6 +353,7 @@ on_transaction(XactEvent event, void *arg)
 		case XACT_EVENT_ABORT:
 			if (committing)
 				postpone_signals(false);
+			count_transaction(event == XACT_EVENT_ABORT);
 			break;
 		default:
 			break;
@@ -376,6 +469,7 @@ on_run(RUN_PARAMETERS)
 {
 	check();
 	(next_run ? next_run : standard_ExecutorRun)(RUN_ARGUMENTS);
+	count_time();
 	check();
 }
 
@@ -502,6 +596,11 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 	(next_utility ? next_utility : standard_ProcessUtility)(plan, text, read_only, context, params, env, dest, completion);
 	if (lock >= 0)
 		CloseTransientFile(lock);
+	if (IsTransactionState()) /* otherwise the transaction has failed, and has been counted */
+	{
+		count_time();
+		transaction.rolls_back = IsA(statement, TransactionStmt) && castNode(TransactionStmt, statement)->kind == TRANS_STMT_ROLLBACK;
+	}
 	/* The commit itself follows. postgres_fdw commits on the foreign server before on_transaction is called. */
 	if (commits && IsTransactionState())
 		check();
@@ -518,6 +617,7 @@ _PG_init(void)
 	DefineCustomBoolVariable("cairn.unverified", "This standby may have commits that were never acknowledged.", NULL, &unverified, false, PGC_SIGHUP, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("cairn.managed", "Parameters that the agent manages.", NULL, &managed, "", PGC_SIGHUP, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("cairn.guards_workers", "The module also fences background workers.", NULL, &guards_workers, true, PGC_INTERNAL, 0, NULL, NULL, NULL);
+	init_traffic();
 	MarkGUCPrefixReserved("cairn");
 
 	next_login = ClientAuthentication_hook;
