@@ -36,9 +36,6 @@ type Verification struct {
 	Features []string
 	// Problem says why the database is not healthy. If it is set, a rollout that has changed this node fails.
 	Problem string
-	// Requests counts the requests of clients, and Errors counts the requests that failed. Both are cumulative. Cairn
-	// uses only their increase, so it does not matter when counting started. Optional.
-	Requests, Errors uint64
 }
 
 // ErrBusy is returned by Configure, possibly wrapped, if the database cannot take settings now. Cairn tries again, and

@@ -34,6 +34,7 @@ type Storage struct {
 	log       *slog.Logger
 	machine   health.Machine
 	following sync.Mutex // serializes Follow, and remove
+	traffic   health.Traffic
 
 	mu      sync.Mutex // never held during I/O, so that Status answers while a disk hangs
 	servers map[shard.ID]*server
@@ -206,6 +207,7 @@ func (s *Storage) newServer(id shard.ID) *server {
 		data:       s.dataDir(id),
 		virtualIPs: s.cfg.VirtualIPs[id],
 		log:        log,
+		traffic:    &s.traffic,
 		launcher:   process.Launcher{LogFile: filepath.Join(s.dir(id), "etcd.log")},
 		state:      health.StateStopped,
 		status:     shard.Status{ID: id, Guarantees: shard.Guarantees{Fencing: shard.FencingBuiltIn}},

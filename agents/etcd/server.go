@@ -36,6 +36,7 @@ type server struct {
 	virtualIPs []netip.Addr
 	log        *slog.Logger
 	warnings   *health.Warnings // of the router
+	traffic    *health.Traffic  // of the whole storage
 	stop       func()
 	launcher   process.Launcher // without a pid file, so no server outlives its agent
 	// memberUnused is true if no process can have voted with the member id that the cluster lists for this address: the
@@ -43,6 +44,8 @@ type server struct {
 	// uses this field, rolledBack and launcher.
 	memberUnused bool
 	rolledBack   bool // the last etcd has exited because its log lacks entries that it had acknowledged
+
+	requests trafficReader // of the running etcd; only poll uses it
 
 	membershipMu sync.Mutex // held while the leader changes members
 	confirmed    placement  // from the last call of Confirm; the leader changes members only towards this placement
@@ -207,6 +210,7 @@ func (s *server) supervise(ctx context.Context, flags []string) error {
 		return err
 	}
 	s.update(func(*shard.Status) { s.state, s.answeredAt = health.StateConnecting, time.Now() })
+	s.requests = trafficReader{}
 	running, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	var wg sync.WaitGroup
@@ -235,6 +239,7 @@ func (s *server) command(flags []string) *exec.Cmd {
 	}
 	cmd := exec.Command(s.cfg.Program, slices.Concat(s.cfg.Flags, []string{
 		"--name=" + name, "--data-dir=" + s.path("data"), "--pre-vote",
+		"--metrics=extensive", // adds the durations of requests
 		"--listen-client-urls=" + listen, "--advertise-client-urls=" + self.ClientURL,
 		"--listen-peer-urls=" + self.PeerURL, "--initial-advertise-peer-urls=" + self.PeerURL,
 		// etcd must not create a new cluster if its data has just disappeared. A bootstrap overrides this flag.
@@ -301,6 +306,9 @@ func (s *server) poll(ctx context.Context) error {
 	if leads {
 		s.lead(ctx, p)
 	}
+	if counters, ok := s.requests.read(ctx, p.Self.ClientURL); ok {
+		s.traffic.Record(s.currentStatus().ID, counters, true /* serves */)
+	}
 	return nil
 }
 
@@ -326,6 +334,9 @@ func (s *server) lead(ctx context.Context, p placement) {
 	v, err := survey(ctx, p)
 	if err != nil {
 		return
+	}
+	if v.leader.ID == p.Self.ID {
+		s.requests.ownReads++
 	}
 	s.update(func(st *shard.Status) { st.Followers = v.followers(p) })
 	if changed, err := v.reconcile(ctx, s.confirmed); changed && err != nil {

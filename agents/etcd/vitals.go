@@ -10,5 +10,6 @@ import (
 func (s *Storage) Vitals(context.Context) (shard.Vitals, error) {
 	var v shard.Vitals
 	v.Conditions = s.machine.Conditions()
+	v.Traffic = s.traffic.Sum()
 	return v, nil
 }

@@ -10,5 +10,6 @@ import (
 func (a *Agent) Vitals(context.Context) (shard.Vitals, error) {
 	var v shard.Vitals
 	v.Conditions = a.faults.Conditions()
+	v.Traffic = a.machine.Traffic.Sum()
 	return v, nil
 }

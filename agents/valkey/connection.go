@@ -178,11 +178,7 @@ func (i info) hasKeys() bool {
 func (i info) acked() map[string]uint64 {
 	all := map[string]uint64{}
 	for n := 0; i["slave"+strconv.Itoa(n)] != ""; n++ {
-		replica := info{}
-		for pair := range strings.SplitSeq(i["slave"+strconv.Itoa(n)], ",") {
-			key, value, _ := strings.Cut(pair, "=")
-			replica[key] = value
-		}
+		replica := parsePairs(i["slave"+strconv.Itoa(n)])
 		if replica["state"] == "online" && replica.number("lag") <= maxAckAge {
 			all[net.JoinHostPort(replica["ip"], replica["port"])] = replica.number("offset")
 		}

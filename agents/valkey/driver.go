@@ -132,7 +132,7 @@ func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 
 // Observe implements supervisor.Driver.
 func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
-	i, err := d.local.info(ctx, "replication", "persistence", "memory", "stats", "keyspace")
+	i, err := d.local.info(ctx, "replication", "persistence", "memory", "stats", "commandstats", "keyspace")
 	if err != nil {
 		return supervisor.Observation{}, err
 	}
@@ -151,6 +151,7 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		Bytes:        int64(i.number("used_memory_dataset")),
 		NeedsRestart: d.needsRestart.Load(),
 		Requests:     d.load.update(i),
+		Traffic:      i.traffic(),
 	}
 	d.follower.observe(i, unplaced, &o)
 	if err := d.trackJournal(ctx, i); err != nil {

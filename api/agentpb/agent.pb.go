@@ -3829,8 +3829,6 @@ type VerifyResponse struct {
 	Differences   map[string]string      `protobuf:"bytes,1,rep,name=differences,proto3" json:"differences,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Features      []string               `protobuf:"bytes,2,rep,name=features,proto3" json:"features,omitempty"`
 	Problem       string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
-	Requests      uint64                 `protobuf:"varint,4,opt,name=requests,proto3" json:"requests,omitempty"`
-	Errors        uint64                 `protobuf:"varint,5,opt,name=errors,proto3" json:"errors,omitempty"`
 	HandOver      []uint32               `protobuf:"varint,6,rep,packed,name=hand_over,json=handOver,proto3" json:"hand_over,omitempty"` // shards
 	Refusal       string                 `protobuf:"bytes,7,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	Computed      map[string]string      `protobuf:"bytes,8,rep,name=computed,proto3" json:"computed,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -3887,20 +3885,6 @@ func (x *VerifyResponse) GetProblem() string {
 		return x.Problem
 	}
 	return ""
-}
-
-func (x *VerifyResponse) GetRequests() uint64 {
-	if x != nil {
-		return x.Requests
-	}
-	return 0
-}
-
-func (x *VerifyResponse) GetErrors() uint64 {
-	if x != nil {
-		return x.Errors
-	}
-	return 0
 }
 
 func (x *VerifyResponse) GetHandOver() []uint32 {
@@ -4653,13 +4637,11 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\x13\n" +
 	"\x11ConfigureResponse\"?\n" +
 	"\rVerifyRequest\x12.\n" +
-	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\xcb\x03\n" +
+	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\xa3\x03\n" +
 	"\x0eVerifyResponse\x12Q\n" +
 	"\vdifferences\x18\x01 \x03(\v2/.cairn.agent.v1.VerifyResponse.DifferencesEntryR\vdifferences\x12\x1a\n" +
 	"\bfeatures\x18\x02 \x03(\tR\bfeatures\x12\x18\n" +
-	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x1a\n" +
-	"\brequests\x18\x04 \x01(\x04R\brequests\x12\x16\n" +
-	"\x06errors\x18\x05 \x01(\x04R\x06errors\x12\x1b\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x1b\n" +
 	"\thand_over\x18\x06 \x03(\rR\bhandOver\x12\x18\n" +
 	"\arefusal\x18\a \x01(\tR\arefusal\x12H\n" +
 	"\bcomputed\x18\b \x03(\v2,.cairn.agent.v1.VerifyResponse.ComputedEntryR\bcomputed\x1a>\n" +
@@ -4668,7 +4650,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a;\n" +
 	"\rComputedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdf\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xdf\x01\n" +
 	"\x15SetCredentialsRequest\x12\x14\n" +
 	"\x05chain\x18\x01 \x01(\fR\x05chain\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +

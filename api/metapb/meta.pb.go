@@ -2258,9 +2258,8 @@ type NodeLoad struct {
 	SnapshotsReceiving     uint32                 `protobuf:"varint,13,opt,name=snapshots_receiving,json=snapshotsReceiving,proto3" json:"snapshots_receiving,omitempty"`
 	SnapshotBytesPerSecond uint64                 `protobuf:"varint,14,opt,name=snapshot_bytes_per_second,json=snapshotBytesPerSecond,proto3" json:"snapshot_bytes_per_second,omitempty"` // sent and received
 	CopyingPaused          string                 `protobuf:"bytes,15,opt,name=copying_paused,json=copyingPaused,proto3" json:"copying_paused,omitempty"`                                 // reason why the node has paused the copying of shards; empty: it has not
-	DatabaseMicros         int64                  `protobuf:"varint,16,opt,name=database_micros,json=databaseMicros,proto3" json:"database_micros,omitempty"`                             // high percentile of the duration of the database's requests in the last second; 0: none
-	HasDatabase            bool                   `protobuf:"varint,17,opt,name=has_database,json=hasDatabase,proto3" json:"has_database,omitempty"`                                      // the node holds shards, so their latency matters, not that of Cairn
 	Storages               []*StorageVitals       `protobuf:"bytes,18,rep,name=storages,proto3" json:"storages,omitempty"`                                                                // one for each shard group for which the node has a storage
+	Writes                 *Traffic               `protobuf:"bytes,24,opt,name=writes,proto3" json:"writes,omitempty"`                                                                    // to the ranges that the node leads
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -2400,23 +2399,16 @@ func (x *NodeLoad) GetCopyingPaused() string {
 	return ""
 }
 
-func (x *NodeLoad) GetDatabaseMicros() int64 {
-	if x != nil {
-		return x.DatabaseMicros
-	}
-	return 0
-}
-
-func (x *NodeLoad) GetHasDatabase() bool {
-	if x != nil {
-		return x.HasDatabase
-	}
-	return false
-}
-
 func (x *NodeLoad) GetStorages() []*StorageVitals {
 	if x != nil {
 		return x.Storages
+	}
+	return nil
+}
+
+func (x *NodeLoad) GetWrites() *Traffic {
+	if x != nil {
+		return x.Writes
 	}
 	return nil
 }
@@ -4960,7 +4952,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\aLineage\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\x06R\x03ids\x12\x16\n" +
-	"\x06stamps\x18\x03 \x03(\x04R\x06stamps\"\xb8\x05\n" +
+	"\x06stamps\x18\x03 \x03(\x04R\x06stamps\"\xa8\x05\n" +
 	"\bNodeLoad\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\x04R\breplicas\x12\x18\n" +
 	"\aleaders\x18\x02 \x01(\x04R\aleaders\x12\x14\n" +
@@ -4981,10 +4973,9 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x11snapshots_sending\x18\f \x01(\rR\x10snapshotsSending\x12/\n" +
 	"\x13snapshots_receiving\x18\r \x01(\rR\x12snapshotsReceiving\x129\n" +
 	"\x19snapshot_bytes_per_second\x18\x0e \x01(\x04R\x16snapshotBytesPerSecond\x12%\n" +
-	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\x12'\n" +
-	"\x0fdatabase_micros\x18\x10 \x01(\x03R\x0edatabaseMicros\x12!\n" +
-	"\fhas_database\x18\x11 \x01(\bR\vhasDatabase\x128\n" +
-	"\bstorages\x18\x12 \x03(\v2\x1c.cairn.meta.v1.StorageVitalsR\bstorages\"\x87\x03\n" +
+	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\x128\n" +
+	"\bstorages\x18\x12 \x03(\v2\x1c.cairn.meta.v1.StorageVitalsR\bstorages\x12.\n" +
+	"\x06writes\x18\x18 \x01(\v2\x16.cairn.meta.v1.TrafficR\x06writesJ\x04\b\x10\x10\x11J\x04\b\x11\x10\x12\"\x87\x03\n" +
 	"\x10HeartbeatRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +
@@ -5382,10 +5373,11 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*ReplacementMark)(nil),    // 55: cairn.meta.v1.ReplacementMark
 	(*ShardLineage)(nil),       // 56: cairn.meta.v1.ShardLineage
 	(*StorageVitals)(nil),      // 57: cairn.meta.v1.StorageVitals
-	(*NodeReport)(nil),         // 58: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 59: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 60: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 61: cairn.meta.v1.Replacement
+	(*Traffic)(nil),            // 58: cairn.meta.v1.Traffic
+	(*NodeReport)(nil),         // 59: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 60: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 61: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 62: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -5414,51 +5406,52 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	26, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
 	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
 	57, // 25: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
-	28, // 26: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	30, // 27: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	58, // 28: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	31, // 29: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	24, // 30: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	33, // 31: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	59, // 32: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	28, // 33: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	30, // 34: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	31, // 35: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	6,  // 36: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	34, // 37: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 38: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	34, // 39: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 40: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 41: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	35, // 42: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	36, // 43: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	38, // 44: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	54, // 45: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	35, // 46: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	17, // 47: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
-	7,  // 48: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 49: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	60, // 50: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	61, // 51: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	14, // 52: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 53: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	41, // 54: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 55: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 56: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 57: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	11, // 58: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 59: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 60: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	45, // 61: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
-	49, // 62: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 63: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	24, // 64: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	53, // 65: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	66, // [66:66] is the sub-list for method output_type
-	66, // [66:66] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	58, // 26: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
+	28, // 27: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	30, // 28: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	59, // 29: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	31, // 30: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	24, // 31: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	33, // 32: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	60, // 33: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	28, // 34: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	30, // 35: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	31, // 36: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	6,  // 37: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	34, // 38: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 39: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	34, // 40: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 41: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 42: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	35, // 43: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	36, // 44: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	38, // 45: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	54, // 46: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	35, // 47: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	17, // 48: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 49: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 50: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	61, // 51: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	62, // 52: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	14, // 53: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 54: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	41, // 55: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 56: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 57: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 58: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	11, // 59: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 60: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 61: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	45, // 62: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
+	49, // 63: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 64: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	24, // 65: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	53, // 66: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	67, // [67:67] is the sub-list for method output_type
+	67, // [67:67] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }

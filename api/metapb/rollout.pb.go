@@ -314,7 +314,7 @@ type RolloutPolicy struct {
 	SettleMillis   uint64   `protobuf:"varint,2,opt,name=settle_millis,json=settleMillis,proto3" json:"settle_millis,omitempty"`         // between reserving a batch and changing it; also the period in which its normal latency is measured
 	BakeMillis     uint64   `protobuf:"varint,3,opt,name=bake_millis,json=bakeMillis,proto3" json:"bake_millis,omitempty"`               // for which a batch must stay healthy
 	DeadlineMillis uint64   `protobuf:"varint,4,opt,name=deadline_millis,json=deadlineMillis,proto3" json:"deadline_millis,omitempty"`   // for a node to have its target in force
-	MaxSlowdown    float64  `protobuf:"fixed64,5,opt,name=max_slowdown,json=maxSlowdown,proto3" json:"max_slowdown,omitempty"`           // factor by which latency or error rate may grow, relative to other nodes; negative: no limit
+	MaxSlowdown    float64  `protobuf:"fixed64,5,opt,name=max_slowdown,json=maxSlowdown,proto3" json:"max_slowdown,omitempty"`           // factor by which latency or error rate may grow; negative: no limit
 	Checks         []string `protobuf:"bytes,6,rep,name=checks,proto3" json:"checks,omitempty"`                                          // run on each changed node: URLs, or names of programs in the directory `checks` of its store
 	PauseOnFailure bool     `protobuf:"varint,7,opt,name=pause_on_failure,json=pauseOnFailure,proto3" json:"pause_on_failure,omitempty"` // wait for an operator instead of rolling back
 	Force          bool     `protobuf:"varint,8,opt,name=force,proto3" json:"force,omitempty"`                                           // proceed even if a range or shard could lose its quorum
@@ -431,7 +431,9 @@ type Rollout struct {
 	Failure       string                 `protobuf:"bytes,18,opt,name=failure,proto3" json:"failure,omitempty"`               // why the rollout is reverting or paused; empty with `reverting`: it was cancelled
 	Unreverted    []uint64               `protobuf:"varint,19,rep,packed,name=unreverted,proto3" json:"unreverted,omitempty"` // nodes that missed the deadline while reverting
 	Reason        string                 `protobuf:"bytes,20,opt,name=reason,proto3" json:"reason,omitempty"`                 // why Cairn itself started the rollout; empty: an operator did
-	Control       []*BatchNode           `protobuf:"bytes,21,rep,name=control,proto3" json:"control,omitempty"`               // unreserved nodes that the batch is compared with; only their latency and errors are set
+	Baselines     []*TrafficLevel        `protobuf:"bytes,22,rep,name=baselines,proto3" json:"baselines,omitempty"`           // of the batch's nodes before their change, and of whole groups before the first batch
+	Alarm         *TrafficAlarm          `protobuf:"bytes,23,opt,name=alarm,proto3" json:"alarm,omitempty"`                   // set during a rollback after which the rollout may try again
+	Retried       string                 `protobuf:"bytes,24,opt,name=retried,proto3" json:"retried,omitempty"`               // the failure of the first attempt; empty: this is the first attempt
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -606,30 +608,187 @@ func (x *Rollout) GetReason() string {
 	return ""
 }
 
-func (x *Rollout) GetControl() []*BatchNode {
+func (x *Rollout) GetBaselines() []*TrafficLevel {
 	if x != nil {
-		return x.Control
+		return x.Baselines
+	}
+	return nil
+}
+
+func (x *Rollout) GetAlarm() *TrafficAlarm {
+	if x != nil {
+		return x.Alarm
+	}
+	return nil
+}
+
+func (x *Rollout) GetRetried() string {
+	if x != nil {
+		return x.Retried
+	}
+	return ""
+}
+
+// TrafficLevel has the medians of the one-second samples of some traffic.
+type TrafficLevel struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`                  // empty: the writes to Cairn's own ranges, on the nodes without a storage
+	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"` // 0: all nodes
+	LatencyNanos  int64                  `protobuf:"varint,3,opt,name=latency_nanos,json=latencyNanos,proto3" json:"latency_nanos,omitempty"`
+	ErrorShare    float64                `protobuf:"fixed64,4,opt,name=error_share,json=errorShare,proto3" json:"error_share,omitempty"`
+	Busy          float64                `protobuf:"fixed64,5,opt,name=busy,proto3" json:"busy,omitempty"`      // the time that the requests of one second took, in seconds
+	Steady        bool                   `protobuf:"varint,6,opt,name=steady,proto3" json:"steady,omitempty"`   // there were requests in nearly every second before the present batch changed
+	Leaders       uint64                 `protobuf:"varint,7,opt,name=leaders,proto3" json:"leaders,omitempty"` // shards of the group that the node led
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrafficLevel) Reset() {
+	*x = TrafficLevel{}
+	mi := &file_api_metapb_rollout_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrafficLevel) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrafficLevel) ProtoMessage() {}
+
+func (x *TrafficLevel) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_rollout_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrafficLevel.ProtoReflect.Descriptor instead.
+func (*TrafficLevel) Descriptor() ([]byte, []int) {
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *TrafficLevel) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *TrafficLevel) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *TrafficLevel) GetLatencyNanos() int64 {
+	if x != nil {
+		return x.LatencyNanos
+	}
+	return 0
+}
+
+func (x *TrafficLevel) GetErrorShare() float64 {
+	if x != nil {
+		return x.ErrorShare
+	}
+	return 0
+}
+
+func (x *TrafficLevel) GetBusy() float64 {
+	if x != nil {
+		return x.Busy
+	}
+	return 0
+}
+
+func (x *TrafficLevel) GetSteady() bool {
+	if x != nil {
+		return x.Steady
+	}
+	return false
+}
+
+func (x *TrafficLevel) GetLeaders() uint64 {
+	if x != nil {
+		return x.Leaders
+	}
+	return 0
+}
+
+// TrafficAlarm is the evidence on which the gate has failed a rollout.
+type TrafficAlarm struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Before        *TrafficLevel          `protobuf:"bytes,1,opt,name=before,proto3" json:"before,omitempty"`
+	During        *TrafficLevel          `protobuf:"bytes,2,opt,name=during,proto3" json:"during,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrafficAlarm) Reset() {
+	*x = TrafficAlarm{}
+	mi := &file_api_metapb_rollout_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrafficAlarm) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrafficAlarm) ProtoMessage() {}
+
+func (x *TrafficAlarm) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_rollout_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrafficAlarm.ProtoReflect.Descriptor instead.
+func (*TrafficAlarm) Descriptor() ([]byte, []int) {
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *TrafficAlarm) GetBefore() *TrafficLevel {
+	if x != nil {
+		return x.Before
+	}
+	return nil
+}
+
+func (x *TrafficAlarm) GetDuring() *TrafficLevel {
+	if x != nil {
+		return x.During
 	}
 	return nil
 }
 
 // BatchNode is what a rollout remembers about a node of its batch.
 type BatchNode struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	NodeId      uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Incarnation uint64                 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // when the phase began; 0: any
-	Leaders     uint64                 `protobuf:"varint,3,opt,name=leaders,proto3" json:"leaders,omitempty"`         // ranges and shards that it led before the change
-	// Latency and error rate before the change, each divided by the median of the unreserved nodes. 0: too few requests.
-	Latency       float64 `protobuf:"fixed64,4,opt,name=latency,proto3" json:"latency,omitempty"`
-	Errors        float64 `protobuf:"fixed64,5,opt,name=errors,proto3" json:"errors,omitempty"`
-	Problem       string  `protobuf:"bytes,6,opt,name=problem,proto3" json:"problem,omitempty"` // that it reported before the change, which may be meant to solve it
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Incarnation   uint64                 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // when the phase began; 0: any
+	Leaders       uint64                 `protobuf:"varint,3,opt,name=leaders,proto3" json:"leaders,omitempty"`         // ranges and shards that it led before the change
+	Problem       string                 `protobuf:"bytes,6,opt,name=problem,proto3" json:"problem,omitempty"`          // that it reported before the change, which may be meant to solve it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BatchNode) Reset() {
 	*x = BatchNode{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[4]
+	mi := &file_api_metapb_rollout_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -641,7 +800,7 @@ func (x *BatchNode) String() string {
 func (*BatchNode) ProtoMessage() {}
 
 func (x *BatchNode) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[4]
+	mi := &file_api_metapb_rollout_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -654,7 +813,7 @@ func (x *BatchNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchNode.ProtoReflect.Descriptor instead.
 func (*BatchNode) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *BatchNode) GetNodeId() uint64 {
@@ -674,20 +833,6 @@ func (x *BatchNode) GetIncarnation() uint64 {
 func (x *BatchNode) GetLeaders() uint64 {
 	if x != nil {
 		return x.Leaders
-	}
-	return 0
-}
-
-func (x *BatchNode) GetLatency() float64 {
-	if x != nil {
-		return x.Latency
-	}
-	return 0
-}
-
-func (x *BatchNode) GetErrors() float64 {
-	if x != nil {
-		return x.Errors
 	}
 	return 0
 }
@@ -714,7 +859,7 @@ type Targets struct {
 
 func (x *Targets) Reset() {
 	*x = Targets{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[5]
+	mi := &file_api_metapb_rollout_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -726,7 +871,7 @@ func (x *Targets) String() string {
 func (*Targets) ProtoMessage() {}
 
 func (x *Targets) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[5]
+	mi := &file_api_metapb_rollout_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -739,7 +884,7 @@ func (x *Targets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Targets.ProtoReflect.Descriptor instead.
 func (*Targets) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Targets) GetRevision() int64 {
@@ -796,7 +941,7 @@ type DocumentTarget struct {
 
 func (x *DocumentTarget) Reset() {
 	*x = DocumentTarget{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[6]
+	mi := &file_api_metapb_rollout_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -808,7 +953,7 @@ func (x *DocumentTarget) String() string {
 func (*DocumentTarget) ProtoMessage() {}
 
 func (x *DocumentTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[6]
+	mi := &file_api_metapb_rollout_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -821,7 +966,7 @@ func (x *DocumentTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DocumentTarget.ProtoReflect.Descriptor instead.
 func (*DocumentTarget) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DocumentTarget) GetName() string {
@@ -863,7 +1008,7 @@ type RestartTarget struct {
 
 func (x *RestartTarget) Reset() {
 	*x = RestartTarget{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[7]
+	mi := &file_api_metapb_rollout_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -875,7 +1020,7 @@ func (x *RestartTarget) String() string {
 func (*RestartTarget) ProtoMessage() {}
 
 func (x *RestartTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[7]
+	mi := &file_api_metapb_rollout_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -888,7 +1033,7 @@ func (x *RestartTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestartTarget.ProtoReflect.Descriptor instead.
 func (*RestartTarget) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RestartTarget) GetOpId() uint64 {
@@ -924,7 +1069,7 @@ type RolloutProgress struct {
 
 func (x *RolloutProgress) Reset() {
 	*x = RolloutProgress{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[8]
+	mi := &file_api_metapb_rollout_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -936,7 +1081,7 @@ func (x *RolloutProgress) String() string {
 func (*RolloutProgress) ProtoMessage() {}
 
 func (x *RolloutProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[8]
+	mi := &file_api_metapb_rollout_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -949,7 +1094,7 @@ func (x *RolloutProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RolloutProgress.ProtoReflect.Descriptor instead.
 func (*RolloutProgress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RolloutProgress) GetOpId() uint64 {
@@ -978,8 +1123,7 @@ type NodeReport struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Revision       int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the last targets that the node had acted on when it inspected itself
 	Documents      []*DocumentStatus      `protobuf:"bytes,2,rep,name=documents,proto3" json:"documents,omitempty"`
-	Problem        string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`                        // why the node's database is not healthy; empty: it is
-	ErrorRate      float64                `protobuf:"fixed64,4,opt,name=error_rate,json=errorRate,proto3" json:"error_rate,omitempty"` // share of the database's recent requests that failed
+	Problem        string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"` // why the node's database is not healthy; empty: it is
 	Checks         []*CheckResult         `protobuf:"bytes,5,rep,name=checks,proto3" json:"checks,omitempty"`
 	Restarting     bool                   `protobuf:"varint,6,opt,name=restarting,proto3" json:"restarting,omitempty"`
 	CanRestart     bool                   `protobuf:"varint,7,opt,name=can_restart,json=canRestart,proto3" json:"can_restart,omitempty"`
@@ -991,7 +1135,7 @@ type NodeReport struct {
 
 func (x *NodeReport) Reset() {
 	*x = NodeReport{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[9]
+	mi := &file_api_metapb_rollout_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1003,7 +1147,7 @@ func (x *NodeReport) String() string {
 func (*NodeReport) ProtoMessage() {}
 
 func (x *NodeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[9]
+	mi := &file_api_metapb_rollout_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1016,7 +1160,7 @@ func (x *NodeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReport.ProtoReflect.Descriptor instead.
 func (*NodeReport) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{9}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NodeReport) GetRevision() int64 {
@@ -1038,13 +1182,6 @@ func (x *NodeReport) GetProblem() string {
 		return x.Problem
 	}
 	return ""
-}
-
-func (x *NodeReport) GetErrorRate() float64 {
-	if x != nil {
-		return x.ErrorRate
-	}
-	return 0
 }
 
 func (x *NodeReport) GetChecks() []*CheckResult {
@@ -1099,7 +1236,7 @@ type DocumentStatus struct {
 
 func (x *DocumentStatus) Reset() {
 	*x = DocumentStatus{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[10]
+	mi := &file_api_metapb_rollout_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1111,7 +1248,7 @@ func (x *DocumentStatus) String() string {
 func (*DocumentStatus) ProtoMessage() {}
 
 func (x *DocumentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[10]
+	mi := &file_api_metapb_rollout_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1124,7 +1261,7 @@ func (x *DocumentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DocumentStatus.ProtoReflect.Descriptor instead.
 func (*DocumentStatus) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{10}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DocumentStatus) GetName() string {
@@ -1201,7 +1338,7 @@ type CheckResult struct {
 
 func (x *CheckResult) Reset() {
 	*x = CheckResult{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[11]
+	mi := &file_api_metapb_rollout_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1213,7 +1350,7 @@ func (x *CheckResult) String() string {
 func (*CheckResult) ProtoMessage() {}
 
 func (x *CheckResult) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[11]
+	mi := &file_api_metapb_rollout_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1226,7 +1363,7 @@ func (x *CheckResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckResult.ProtoReflect.Descriptor instead.
 func (*CheckResult) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{11}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CheckResult) GetCheck() string {
@@ -1261,7 +1398,7 @@ type RestartFailure struct {
 
 func (x *RestartFailure) Reset() {
 	*x = RestartFailure{}
-	mi := &file_api_metapb_rollout_proto_msgTypes[12]
+	mi := &file_api_metapb_rollout_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1273,7 +1410,7 @@ func (x *RestartFailure) String() string {
 func (*RestartFailure) ProtoMessage() {}
 
 func (x *RestartFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_rollout_proto_msgTypes[12]
+	mi := &file_api_metapb_rollout_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1286,7 +1423,7 @@ func (x *RestartFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestartFailure.ProtoReflect.Descriptor instead.
 func (*RestartFailure) Descriptor() ([]byte, []int) {
-	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{12}
+	return file_api_metapb_rollout_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RestartFailure) GetOpId() uint64 {
@@ -1340,7 +1477,7 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\fmax_slowdown\x18\x05 \x01(\x01R\vmaxSlowdown\x12\x16\n" +
 	"\x06checks\x18\x06 \x03(\tR\x06checks\x12(\n" +
 	"\x10pause_on_failure\x18\a \x01(\bR\x0epauseOnFailure\x12\x14\n" +
-	"\x05force\x18\b \x01(\bR\x05force\"\xf6\x05\n" +
+	"\x05force\x18\b \x01(\bR\x05force\"\xd0\x06\n" +
 	"\aRollout\x12.\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1a.cairn.meta.v1.RolloutKindR\x04kind\x124\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1c.cairn.meta.v1.RolloutPolicyR\x06policy\x12\x1a\n" +
@@ -1365,18 +1502,30 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\n" +
 	"unreverted\x18\x13 \x03(\x04R\n" +
 	"unreverted\x12\x16\n" +
-	"\x06reason\x18\x14 \x01(\tR\x06reason\x122\n" +
-	"\acontrol\x18\x15 \x03(\v2\x18.cairn.meta.v1.BatchNodeR\acontrol\x1a9\n" +
+	"\x06reason\x18\x14 \x01(\tR\x06reason\x129\n" +
+	"\tbaselines\x18\x16 \x03(\v2\x1b.cairn.meta.v1.TrafficLevelR\tbaselines\x121\n" +
+	"\x05alarm\x18\x17 \x01(\v2\x1b.cairn.meta.v1.TrafficAlarmR\x05alarm\x12\x18\n" +
+	"\aretried\x18\x18 \x01(\tR\aretried\x1a9\n" +
 	"\vFormerEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xac\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x15\x10\x16\"\xc9\x01\n" +
+	"\fTrafficLevel\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12#\n" +
+	"\rlatency_nanos\x18\x03 \x01(\x03R\flatencyNanos\x12\x1f\n" +
+	"\verror_share\x18\x04 \x01(\x01R\n" +
+	"errorShare\x12\x12\n" +
+	"\x04busy\x18\x05 \x01(\x01R\x04busy\x12\x16\n" +
+	"\x06steady\x18\x06 \x01(\bR\x06steady\x12\x18\n" +
+	"\aleaders\x18\a \x01(\x04R\aleaders\"x\n" +
+	"\fTrafficAlarm\x123\n" +
+	"\x06before\x18\x01 \x01(\v2\x1b.cairn.meta.v1.TrafficLevelR\x06before\x123\n" +
+	"\x06during\x18\x02 \x01(\v2\x1b.cairn.meta.v1.TrafficLevelR\x06during\"\x86\x01\n" +
 	"\tBatchNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
 	"\aleaders\x18\x03 \x01(\x04R\aleaders\x12\x18\n" +
-	"\alatency\x18\x04 \x01(\x01R\alatency\x12\x16\n" +
-	"\x06errors\x18\x05 \x01(\x01R\x06errors\x12\x18\n" +
-	"\aproblem\x18\x06 \x01(\tR\aproblem\"\x97\x02\n" +
+	"\aproblem\x18\x06 \x01(\tR\aproblemJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x97\x02\n" +
 	"\aTargets\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12'\n" +
 	"\x0fcluster_version\x18\x02 \x01(\tR\x0eclusterVersion\x12;\n" +
@@ -1398,14 +1547,12 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x18\n" +
-	"\awaiting\x18\x03 \x01(\tR\awaiting\"\xf7\x02\n" +
+	"\awaiting\x18\x03 \x01(\tR\awaiting\"\xde\x02\n" +
 	"\n" +
 	"NodeReport\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12;\n" +
 	"\tdocuments\x18\x02 \x03(\v2\x1d.cairn.meta.v1.DocumentStatusR\tdocuments\x12\x18\n" +
-	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x1d\n" +
-	"\n" +
-	"error_rate\x18\x04 \x01(\x01R\terrorRate\x122\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\x122\n" +
 	"\x06checks\x18\x05 \x03(\v2\x1a.cairn.meta.v1.CheckResultR\x06checks\x12\x1e\n" +
 	"\n" +
 	"restarting\x18\x06 \x01(\bR\n" +
@@ -1413,7 +1560,7 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\vcan_restart\x18\a \x01(\bR\n" +
 	"canRestart\x12\x1a\n" +
 	"\bbinaries\x18\b \x03(\tR\bbinaries\x12F\n" +
-	"\x0frestart_failure\x18\t \x01(\v2\x1d.cairn.meta.v1.RestartFailureR\x0erestartFailure\"\x87\x02\n" +
+	"\x0frestart_failure\x18\t \x01(\v2\x1d.cairn.meta.v1.RestartFailureR\x0erestartFailureJ\x04\b\x04\x10\x05\"\x87\x02\n" +
 	"\x0eDocumentStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1e\n" +
@@ -1458,7 +1605,7 @@ func file_api_metapb_rollout_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_rollout_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_api_metapb_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_api_metapb_rollout_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_api_metapb_rollout_proto_goTypes = []any{
 	(RolloutKind)(0),        // 0: cairn.meta.v1.RolloutKind
 	(RolloutPhase)(0),       // 1: cairn.meta.v1.RolloutPhase
@@ -1466,36 +1613,41 @@ var file_api_metapb_rollout_proto_goTypes = []any{
 	(*DocumentVersion)(nil), // 3: cairn.meta.v1.DocumentVersion
 	(*RolloutPolicy)(nil),   // 4: cairn.meta.v1.RolloutPolicy
 	(*Rollout)(nil),         // 5: cairn.meta.v1.Rollout
-	(*BatchNode)(nil),       // 6: cairn.meta.v1.BatchNode
-	(*Targets)(nil),         // 7: cairn.meta.v1.Targets
-	(*DocumentTarget)(nil),  // 8: cairn.meta.v1.DocumentTarget
-	(*RestartTarget)(nil),   // 9: cairn.meta.v1.RestartTarget
-	(*RolloutProgress)(nil), // 10: cairn.meta.v1.RolloutProgress
-	(*NodeReport)(nil),      // 11: cairn.meta.v1.NodeReport
-	(*DocumentStatus)(nil),  // 12: cairn.meta.v1.DocumentStatus
-	(*CheckResult)(nil),     // 13: cairn.meta.v1.CheckResult
-	(*RestartFailure)(nil),  // 14: cairn.meta.v1.RestartFailure
-	nil,                     // 15: cairn.meta.v1.Rollout.FormerEntry
+	(*TrafficLevel)(nil),    // 6: cairn.meta.v1.TrafficLevel
+	(*TrafficAlarm)(nil),    // 7: cairn.meta.v1.TrafficAlarm
+	(*BatchNode)(nil),       // 8: cairn.meta.v1.BatchNode
+	(*Targets)(nil),         // 9: cairn.meta.v1.Targets
+	(*DocumentTarget)(nil),  // 10: cairn.meta.v1.DocumentTarget
+	(*RestartTarget)(nil),   // 11: cairn.meta.v1.RestartTarget
+	(*RolloutProgress)(nil), // 12: cairn.meta.v1.RolloutProgress
+	(*NodeReport)(nil),      // 13: cairn.meta.v1.NodeReport
+	(*DocumentStatus)(nil),  // 14: cairn.meta.v1.DocumentStatus
+	(*CheckResult)(nil),     // 15: cairn.meta.v1.CheckResult
+	(*RestartFailure)(nil),  // 16: cairn.meta.v1.RestartFailure
+	nil,                     // 17: cairn.meta.v1.Rollout.FormerEntry
 }
 var file_api_metapb_rollout_proto_depIdxs = []int32{
 	4,  // 0: cairn.meta.v1.Document.policy:type_name -> cairn.meta.v1.RolloutPolicy
 	0,  // 1: cairn.meta.v1.Rollout.kind:type_name -> cairn.meta.v1.RolloutKind
 	4,  // 2: cairn.meta.v1.Rollout.policy:type_name -> cairn.meta.v1.RolloutPolicy
-	15, // 3: cairn.meta.v1.Rollout.former:type_name -> cairn.meta.v1.Rollout.FormerEntry
+	17, // 3: cairn.meta.v1.Rollout.former:type_name -> cairn.meta.v1.Rollout.FormerEntry
 	1,  // 4: cairn.meta.v1.Rollout.phase:type_name -> cairn.meta.v1.RolloutPhase
-	6,  // 5: cairn.meta.v1.Rollout.batch:type_name -> cairn.meta.v1.BatchNode
-	6,  // 6: cairn.meta.v1.Rollout.control:type_name -> cairn.meta.v1.BatchNode
-	8,  // 7: cairn.meta.v1.Targets.documents:type_name -> cairn.meta.v1.DocumentTarget
-	9,  // 8: cairn.meta.v1.Targets.restart:type_name -> cairn.meta.v1.RestartTarget
-	10, // 9: cairn.meta.v1.Targets.rollouts:type_name -> cairn.meta.v1.RolloutProgress
-	12, // 10: cairn.meta.v1.NodeReport.documents:type_name -> cairn.meta.v1.DocumentStatus
-	13, // 11: cairn.meta.v1.NodeReport.checks:type_name -> cairn.meta.v1.CheckResult
-	14, // 12: cairn.meta.v1.NodeReport.restart_failure:type_name -> cairn.meta.v1.RestartFailure
-	13, // [13:13] is the sub-list for method output_type
-	13, // [13:13] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	8,  // 5: cairn.meta.v1.Rollout.batch:type_name -> cairn.meta.v1.BatchNode
+	6,  // 6: cairn.meta.v1.Rollout.baselines:type_name -> cairn.meta.v1.TrafficLevel
+	7,  // 7: cairn.meta.v1.Rollout.alarm:type_name -> cairn.meta.v1.TrafficAlarm
+	6,  // 8: cairn.meta.v1.TrafficAlarm.before:type_name -> cairn.meta.v1.TrafficLevel
+	6,  // 9: cairn.meta.v1.TrafficAlarm.during:type_name -> cairn.meta.v1.TrafficLevel
+	10, // 10: cairn.meta.v1.Targets.documents:type_name -> cairn.meta.v1.DocumentTarget
+	11, // 11: cairn.meta.v1.Targets.restart:type_name -> cairn.meta.v1.RestartTarget
+	12, // 12: cairn.meta.v1.Targets.rollouts:type_name -> cairn.meta.v1.RolloutProgress
+	14, // 13: cairn.meta.v1.NodeReport.documents:type_name -> cairn.meta.v1.DocumentStatus
+	15, // 14: cairn.meta.v1.NodeReport.checks:type_name -> cairn.meta.v1.CheckResult
+	16, // 15: cairn.meta.v1.NodeReport.restart_failure:type_name -> cairn.meta.v1.RestartFailure
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_rollout_proto_init() }
@@ -1509,7 +1661,7 @@ func file_api_metapb_rollout_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_rollout_proto_rawDesc), len(file_api_metapb_rollout_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   14,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -50,7 +50,7 @@ func addGateFlags(c *cobra.Command) *gateFlags {
 	fs.DurationVar(&f.bake, "bake", time.Duration(def.BakeMillis)*time.Millisecond,
 		"require each batch of nodes to stay healthy for `DURATION`, which is at least 3s")
 	fs.Float64Var(&f.slowdown, "max-slowdown", def.MaxSlowdown,
-		"fail if a node's latency or error rate grows by this `FACTOR`, relative to the other nodes; 0 turns this off")
+		"fail if the latency or the error rate of the clients grows by this `FACTOR`; 0 turns this off")
 	fs.StringArrayVar(&f.checks, "check", nil,
 		"run this `CHECK` on each changed node: a URL, or the name of a program in STORE/checks; can be repeated")
 	fs.DurationVar(&f.deadline, "deadline", time.Duration(def.DeadlineMillis)*time.Millisecond,

@@ -56,6 +56,8 @@ type DB struct {
 	wg     sync.WaitGroup
 	index  index
 
+	requests trafficCounter
+
 	allowsVolatile bool
 
 	mu          sync.Mutex
@@ -74,6 +76,7 @@ func open(dir string, fs vfs.FS) (*DB, error) {
 		copies:      map[shard.ID]*replica{},
 		active:      map[shard.ID]bool{},
 		fetchQueues: map[string]*queue{},
+		requests:    trafficCounter{traffic: shard.Traffic{Series: uint64(time.Now().UnixNano())}},
 		throttle:    throttle{rate: math.MaxInt64},
 	}
 	d.disk = newDisk(fs, dir, d.notifyAll)

@@ -70,7 +70,7 @@ func (d *DB) clearScratchArea(ctx context.Context, id shard.ID) error {
 // doInScratchArea runs a transaction on the local copy, and returns the items that it has read.
 func (d *DB) doInScratchArea(ctx context.Context, id shard.ID, txn *kvpb.Txn) ([]*kvpb.Item, error) {
 	resp, err := guardResult(ctx, d, func(ctx context.Context) (*kvpb.DoResponse, error) {
-		return d.Do(ctx, &kvpb.DoRequest{Shard: uint32(id), Txn: txn})
+		return d.do(ctx, &kvpb.DoRequest{Shard: uint32(id), Txn: txn})
 	})
 	switch {
 	case err != nil:

@@ -18,7 +18,15 @@ import (
 )
 
 // Do implements kvpb.ShardKVServer.
-func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, err error) {
+func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (*kvpb.DoResponse, error) {
+	began := d.requests.begin()
+	resp, err := d.do(ctx, req)
+	d.requests.end(began, resp.GetResult() != nil, err)
+	return resp, err
+}
+
+// do runs a transaction of a client or of a drill.
+func (d *DB) do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, err error) {
 	if req.Txn == nil || proto.Size(req.Txn) > maxTxnBytes {
 		return nil, status.Errorf(codes.InvalidArgument, "want a transaction of at most %d bytes", maxTxnBytes)
 	}

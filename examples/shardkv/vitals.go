@@ -10,5 +10,6 @@ import (
 func (d *DB) Vitals(context.Context) (shard.Vitals, error) {
 	var v shard.Vitals
 	v.Conditions = d.diskConditions()
+	v.Traffic = d.requests.read()
 	return v, nil
 }

@@ -262,8 +262,6 @@ func EncodeVerification(v shard.Verification) *agentpb.VerifyResponse {
 		Refusal:     v.Refusal,
 		Features:    v.Features,
 		Problem:     v.Problem,
-		Requests:    v.Requests,
-		Errors:      v.Errors,
 	}
 	for _, id := range v.HandOver {
 		m.HandOver = append(m.HandOver, uint32(id))
@@ -279,8 +277,6 @@ func DecodeVerification(m *agentpb.VerifyResponse) shard.Verification {
 		Refusal:     m.Refusal,
 		Features:    m.Features,
 		Problem:     m.Problem,
-		Requests:    m.Requests,
-		Errors:      m.Errors,
 	}
 	for _, id := range m.HandOver {
 		v.HandOver = append(v.HandOver, shard.ID(id))

@@ -45,6 +45,14 @@ func (h *Histogram) SetExemplar(e Exemplar) {
 	}
 }
 
+// Sum returns the number of all durations, and their sum in microseconds. Unlike Totals, it does not allocate.
+func (h *Histogram) Sum() (count, micros uint64) {
+	for i := range h.counts {
+		count += h.counts[i].Load()
+	}
+	return count, h.micros.Load()
+}
+
 // Totals has the counts of a histogram since its creation.
 type Totals struct {
 	// Below maps each bound to the number of shorter durations. The bounds double from 64 µs to about half a minute.

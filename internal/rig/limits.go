@@ -21,6 +21,11 @@ const (
 	// maxRowsShown limits the lost rows in a message.
 	maxRowsShown = 20
 
+	// loadClients is the number of connections of a varying load, which keeps one rate for up to maxLoadStep. So the
+	// rate differs between the windows of a gate, and also within them.
+	loadClients = 4
+	maxLoadStep = 15 * time.Second
+
 	// supportDuration makes leases long, so that a busy host causes no failover.
 	supportDuration = "1s"
 )

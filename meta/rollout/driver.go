@@ -15,6 +15,7 @@ import (
 type Driver struct {
 	state          *State // nil before the first SetState
 	heartbeats     map[uint64]heartbeat
+	meters         map[source]meter
 	listeningSince base.Instant // when heartbeats began to arrive without a gap
 	lastHeartbeat  base.Instant // when the last heartbeat of any node arrived
 	rollouts       map[uint64]*volatileState
@@ -52,7 +53,8 @@ type volatileState struct {
 	notBefore     base.Instant // no batch is reserved before this time
 	permit        permit
 	window        window
-	scores        map[uint64]*score
+	windows       int // the number of windows that have ended
+	scores        map[source]score
 	waiting       string
 }
 
@@ -65,13 +67,19 @@ type permit struct {
 
 // NewDriver returns a driver that has heard from no node.
 func NewDriver(now base.Instant) *Driver {
-	return &Driver{heartbeats: map[uint64]heartbeat{}, listeningSince: now, lastHeartbeat: now}
+	return &Driver{
+		heartbeats:     map[uint64]heartbeat{},
+		meters:         map[source]meter{},
+		listeningSince: now,
+		lastHeartbeat:  now,
+	}
 }
 
 // SetState replaces the records. They must have been read linearizably, and later than the previous ones.
 func (d *Driver) SetState(now base.Instant, s *State) {
 	d.state = s
 	maps.DeleteFunc(d.heartbeats, func(id uint64, _ heartbeat) bool { return s.member(id) == nil })
+	maps.DeleteFunc(d.meters, func(from source, _ meter) bool { return s.member(from.node) == nil })
 	for _, n := range s.Members() {
 		// Count a node as heard from if it has just announced itself, or if the driver is new.
 		if old, ok := d.heartbeats[n.NodeId]; !ok || old.Incarnation < n.Incarnation {
@@ -95,6 +103,7 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 				lastProgress: now,
 				notBefore:    m.notBefore,
 				window:       newWindow(now),
+				scores:       map[source]score{},
 			}
 		}
 		rollouts[op.OpId] = m
@@ -121,9 +130,7 @@ func (d *Driver) OnHeartbeat(now base.Instant, h *metapb.HeartbeatRequest) *meta
 	if old, ok := d.heartbeats[h.NodeId]; !ok || h.Incarnation > old.Incarnation ||
 		h.Incarnation == old.Incarnation && h.Seq > old.Seq {
 		d.heartbeats[h.NodeId] = heartbeat{h, now}
-		for _, m := range d.rollouts {
-			m.window.add(h)
-		}
+		d.measure(now, h)
 	}
 	// During a rollout, answer a restarted node only once the records show its new incarnation, which proves that they
 	// are recent. A deposed driver could otherwise send a version that was rolled back, and the node, which has no
@@ -211,9 +218,9 @@ func (d *Driver) rolloutOf(document string) *metapb.Operation {
 // ranges. Otherwise Step calls only the Survey's Began.
 func (d *Driver) NeedsSurvey(now base.Instant) bool {
 	return slices.ContainsFunc(d.state.Rollouts(), func(op *metapb.Operation) bool {
-		r := op.Rollout
-		settling := r.Phase == reserved && now.Sub(d.rollouts[op.OpId].since) < millis(r.Policy.SettleMillis)
-		return op.State == running && !settling && (r.Phase != baking || r.Kind != config)
+		r, m := op.Rollout, d.rollouts[op.OpId]
+		settling := r.Phase == reserved && now.Sub(m.since) < millis(r.Policy.SettleMillis)
+		return op.State == running && !settling && (r.Phase != baking || r.Kind != config || m.mayLackRequests(r))
 	})
 }
 

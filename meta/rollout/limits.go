@@ -12,24 +12,33 @@ const (
 	defaultDeadline = 10 * time.Minute
 	// maxDuration limits all durations in a policy, so that they cannot overflow.
 	maxDuration = 366 * 24 * time.Hour
-	// defaultSlowdown is the factor by which a node's latency or error rate may rise. It is well above the variation of
-	// a healthy node.
+	// defaultSlowdown is the factor by which the latency or the share of errors may rise. It is well above their
+	// variation on a healthy node.
 	defaultSlowdown = 2
 	// A node passes after goodWindows good windows, and fails after badWindows bad windows. A single bad window is
 	// tolerated, because a compaction may have caused it.
 	goodWindows = 3
 	badWindows  = 2
-	// minRequests is the number of requests needed to establish the normal latency of a node.
-	minRequests = 200
-	// Latencies and error rates below these floors count as equal: clients do not notice the difference.
-	latencyFloor = time.Millisecond
-	errorFloor   = 0.01
+	// badWindowsOfRestart is higher, because a restart cannot be taken back: waiting is all that can help.
+	badWindowsOfRestart = 2 * goodWindows
+	// A latency counts as falling if it is below the lowest earlier one by this factor, which exceeds its usual noise.
+	fallingFactor = 0.8
+	// minBaseline is the shortest time from which a baseline is taken. Its median ignores two unusual seconds.
+	minBaseline = 5 * time.Second
+	// A baseline needs this many requests per second. Cairn's own writes need more, because the nodes make some
+	// themselves, and each of them waits for a disk.
+	minRequestRate = 2
+	minWriteRate   = 20
+	// A window is measured if measuredShare of its seconds have a sample. That is below a half, because every other
+	// heartbeat may repeat a reading. Traffic is steady if steadyShare of the seconds have a sample.
+	measuredShare = 0.33
+	steadyShare   = 0.75
+	// minSilence is the shortest time in which the absence of requests means anything: clients must reconnect after a
+	// hand-over, and the counters pass through two caches.
+	minSilence = 3 * time.Second
 	// A restarted node that leads at least manyLeaders ranges is expected to have traffic. If it leads fewer, all of
 	// them may be idle.
 	manyLeaders = 8
-	// maxControl limits the size of the control group, the nodes with which a batch is compared. They are stored in the
-	// rollout's record, and this many give a steady median.
-	maxControl = 15
 	// maxSamples limits the heartbeats of one node in a window. Older heartbeats are dropped.
 	maxSamples = 600
 	// maxBatch limits the nodes that change together.

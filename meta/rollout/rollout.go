@@ -19,6 +19,7 @@
 //	step.go     the transitions; start here
 //	batch.go    which nodes are next
 //	gates.go    the verdict on a batch
+//	traffic.go  the gate for latency and errors, with its measurements in window.go
 //	node.go     the node's side
 //	version.go  finalizing an upgrade
 //
@@ -100,6 +101,8 @@ type Survey interface {
 	Behind(node uint64) string
 	// Leaders returns the number of ranges and shards that a node leads.
 	Leaders(node uint64) uint64
+	// LeadersOf returns the number of a group's shards that a node leads. The empty name stands for Cairn's ranges.
+	LeadersOf(group string, node uint64) uint64
 	// Holders returns the nodes that have a copy of a shard of the group, sorted.
 	Holders(group string) []uint64
 	// ShardLeaders returns the nodes that lead a shard of any group, sorted.

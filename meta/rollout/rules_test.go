@@ -110,8 +110,13 @@ func (n *node) checkCanary(version string) {
 	if w.canary[version] == nil {
 		w.canary[version] = n
 	}
-	w.require(w.flaws[version] == "" || w.canary[version] == n, "the bad %s has reached %s and %s",
-		version, w.canary[version], n)
+	w.require(w.flaws[version] == "" || w.canary[version] == n || w.hidesOnStandbys(version),
+		"the bad %s has reached %s and %s", version, w.canary[version], n)
+}
+
+// hidesOnStandbys reports whether the cluster has standbys, on which the flaw of a version harms no client.
+func (w *world) hidesOnStandbys(version string) bool {
+	return len(w.primaries) > 0 && slices.Contains([]string{"slow", "errors", "locked"}, w.flaws[version])
 }
 
 // checkAdmitted checks that finalizing has not locked a node out. It exempts a node that a rollback has reported as
@@ -139,7 +144,8 @@ func (w *world) checkDecision(c *rollout.Change) {
 	old, r := w.sys.Operations[c.Op.OpId-1], c.Op.Rollout
 	if r.Failure != old.Rollout.Failure &&
 		(strings.Contains(r.Failure, "latency") || strings.Contains(r.Failure, "requests")) {
-		w.require(w.flaws[goal(r)] != "", "false alarm: %s", r.Failure)
+		hasOtherCause := w.slowdown != 1 || w.load == 0 // only stories set these
+		w.require(w.flaws[goal(r)] != "" || hasOtherCause, "false alarm: %s", r.Failure)
 	}
 	for _, id := range except(r.Unreverted, old.Rollout.Unreverted) {
 		w.require(w.node(id).troubledAt >= w.changed[old.OpId], "%s is healthy, and the rollback gives it up",
@@ -172,7 +178,8 @@ func (w *world) onCommit(old, op *metapb.Operation) {
 	w.steps++
 	r, version := op.Rollout, goal(op.Rollout)
 	if w.lossy && len(old.Rollout.Batch) == 0 && len(r.Batch) > 0 &&
-		(r.Batch[0].Latency == 0 || w.flaws[w.node(op.Nodes[0]).has[binary]] != "") {
+		(len(r.Baselines) == 0 || !r.Baselines[0].Steady || r.Baselines[0].NodeId == 0 ||
+			w.flaws[w.node(op.Nodes[0]).has[binary]] != "") {
 		// The canary had no requests, or still has a bad binary, so the gates have nothing to compare with.
 		delete(w.flaws, version)
 	}
@@ -180,13 +187,15 @@ func (w *world) onCommit(old, op *metapb.Operation) {
 	for _, id := range except(old.Nodes, op.Nodes) {
 		switch n := w.node(id); {
 		case !r.Reverting && slices.Contains(r.Passed, id):
-			w.require(w.flaws[version] == "", "the bad %s has passed on %s", version, n)
+			w.require(w.flaws[version] == "" || w.hidesOnStandbys(version) && n.isStandby(),
+				"the bad %s has passed on %s", version, n)
 			n.judged[version] = true
 		case r.Reverting && overdue:
 			n.planned, n.abandoned, n.judged[version] = false, true, true
 		}
 	}
 	if op.State == metapb.OperationState_OPERATION_STATE_DONE {
+		w.require(!w.hidesOnStandbys(version), "the bad %s has reached all nodes", version)
 		w.trusted[version] = true
 	}
 }

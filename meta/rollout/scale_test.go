@@ -20,7 +20,7 @@ func TestWritesOfThousandNodes(t *testing.T) {
 	if got := len(rollout.Plan(w.sys, op, w.survey(true))); got != batches {
 		t.Errorf("got a plan of %d batches, want %d", got, batches)
 	}
-	w.run(10 * time.Second)
+	w.run(13 * time.Second)
 	before := w.sys.Revision
 	w.run(30 * time.Second)
 	if w.steps != 3 || w.sys.Revision != before {

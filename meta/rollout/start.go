@@ -3,6 +3,7 @@ package rollout
 import (
 	"cmp"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -117,6 +118,11 @@ func (s *State) checkGoal(r *metapb.Rollout) error {
 // Cancel starts the rollback of a rollout. The operation ends only when the rollback is complete. Like Pause and
 // Resume, Cancel returns nil if there is nothing to change.
 func Cancel(op *metapb.Operation, nowMicros int64) *metapb.Operation {
+	if op.Rollout.Alarm != nil { // the rollout must not try again
+		return operation.Changed(op, nowMicros, func(op *metapb.Operation) {
+			op.State, op.Rollout.Alarm = running, nil
+		})
+	}
 	if op.Rollout.Reverting {
 		return Resume(op, nowMicros)
 	}
@@ -172,7 +178,10 @@ func revert(op *metapb.Operation) {
 }
 
 func releaseBatch(op *metapb.Operation) {
-	op.Nodes, op.Rollout.Batch, op.Rollout.Control, op.Rollout.Phase = nil, nil, nil, noBatch
+	op.Nodes, op.Rollout.Batch, op.Rollout.Phase = nil, nil, noBatch
+	op.Rollout.Baselines = slices.DeleteFunc(op.Rollout.Baselines, func(b *metapb.TrafficLevel) bool {
+		return b.NodeId != allNodes
+	})
 }
 
 // documentAfterRollout returns a document after a successful rollout.

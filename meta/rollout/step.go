@@ -47,6 +47,7 @@ type step struct {
 	nowMicros int64
 	holders   []uint64 // set by reserve: the nodes with shards of the document's group
 	primaries []uint64 // set by reserve: the nodes that lead shards
+	groups    []string // set by reserve: see judgedGroups
 }
 
 func (s *step) next() *Change {
@@ -69,6 +70,7 @@ func (s *step) reserve() *Change {
 	scope := s.state.scope(s.rollout)
 	left := without(scope, s.rollout.Passed)
 	s.holders, s.primaries = s.survey.Holders(s.rollout.Document), s.survey.ShardLeaders()
+	s.groups = s.judgedGroups()
 	if s.rollout.Reverting {
 		left = s.toRevert()
 	}
@@ -92,6 +94,9 @@ func (s *step) reserve() *Change {
 	if len(candidates) == 0 && len(left) > 0 && 2*len(filter(members, s.isUp)) < len(members) {
 		// The silent nodes are probably running. Ending now would give all of them the new settings at once.
 		return s.wait("most nodes send no heartbeats")
+	}
+	if s.rollout.Alarm != nil && len(left)+len(s.rollout.Unreverted) == 0 {
+		return s.judgeRollback()
 	}
 	if len(candidates) == 0 {
 		return s.end(left)
@@ -169,7 +174,8 @@ func (s *step) canaryRating(id uint64) (rating int) {
 	if !has(s.primaries, id) {
 		rating += 2
 	}
-	if latency(s.heartbeats[id].GetLoad()) > 0 {
+	isBusy := func(group string) bool { return s.now < s.meters[source{group, id}].busyUntil }
+	if slices.ContainsFunc(s.groups, isBusy) {
 		rating++
 	}
 	return rating
@@ -195,22 +201,21 @@ func (s *step) startApplying() *Change {
 	if i := slices.IndexFunc(s.record.Nodes, s.silent); i >= 0 && !s.rollout.Reverting {
 		return s.waitForNode(s.record.Nodes[i], unreported)
 	}
+	if s.needsLongerBaseline() {
+		return s.wait("%s reserved; measuring the traffic before the change", operation.FormatNodes(s.record.Nodes))
+	}
 	var batch []*metapb.BatchNode
-	control, median := s.chooseControl()
 	for _, id := range s.record.Nodes {
-		b := &metapb.BatchNode{
+		batch = append(batch, &metapb.BatchNode{
 			NodeId:      id,
 			Incarnation: s.state.member(id).GetIncarnation(),
 			Leaders:     s.survey.Leaders(id),
 			Problem:     s.currentReport(s.volatile, id).GetProblem(),
-		}
-		if own := s.volatile.window.trafficOf(id); own.requests >= minRequests {
-			b.Latency, b.Errors = own.relativeTo(median)
-		}
-		batch = append(batch, b)
+		})
 	}
+	baselines := s.takeBaselines()
 	return s.change("changing "+operation.FormatNodes(s.record.Nodes), func(op *metapb.Operation) {
-		op.Rollout.Phase, op.Rollout.Batch, op.Rollout.Control = applying, batch, control
+		op.Rollout.Phase, op.Rollout.Batch, op.Rollout.Baselines = applying, batch, baselines
 	})
 }
 
@@ -389,6 +394,9 @@ func (s *step) restartBlocked(b *metapb.BatchNode) bool {
 func (s *step) end(down []uint64) *Change {
 	state, outcome := done, fmt.Sprintf("%d of %d nodes changed",
 		len(s.rollout.Passed), len(s.rollout.Passed)+len(down))
+	if s.rollout.Retried != "" {
+		outcome += " in the second attempt"
+	}
 	if s.rollout.Reverting {
 		state, outcome = cancelled, "cancelled"
 		if s.rollout.Failure != "" {

@@ -106,6 +106,16 @@ func (w *world) act(verb, rest string) error {
 		w.binaries = append(w.binaries, first)
 	case "load": // FACTOR
 		w.load = float64(id)
+	case "slowdown": // FACTOR
+		w.slowdown = float64(id)
+	case "warm-up": // DURATION
+		w.warmUp = duration
+	case "primary": // NODE
+		w.primaries = []uint64{id}
+	case "unmeasured":
+		w.unmeasured = true
+	case "no-storages":
+		w.ownWrites = true
 	case "check": // passes, fails or hangs
 		w.check = map[string]*metapb.CheckResult{
 			"passes": {Answered: true},

@@ -33,16 +33,20 @@ type world struct {
 
 	ranges    [][]uint64 // voters
 	holders   []uint64   // nodes with shards of the documents' groups
-	primaries []uint64   // nodes that lead shards
+	primaries []uint64   // nodes that lead shards; if there are any, only they have clients
 	stopping  []uint64   // as the scheduler knows them
 	move      *move
 
 	// flaws has the defect of each bad version: slow, errors, shunned (by clients), refused (by the database or
-	// launcher), half (partly applied), or sick.
-	flaws    map[string]string
-	binaries []string // installed on all nodes
-	load     float64  // factor of all latencies; 0: no requests
-	check    *metapb.CheckResult
+	// launcher), half (partly applied), sick, locked (no request ends), or dragging (it slows down the primaries).
+	flaws      map[string]string
+	binaries   []string      // installed on all nodes
+	load       float64       // factor of the rate of requests, which hardly affects their latency
+	slowdown   float64       // factor of all latencies, which no version has caused
+	warmUp     time.Duration // after each start, the latency halves in this time until it is normal
+	unmeasured bool          // the storages report no traffic
+	ownWrites  bool          // the nodes have no storages, and the clients write to Cairn
+	check      *metapb.CheckResult
 
 	rules
 }
@@ -65,6 +69,7 @@ func newWorld(seed uint64, nodes int) *world {
 		flaws:    map[string]string{},
 		binaries: []string{firstBinary},
 		load:     1,
+		slowdown: 1,
 		rules:    newRules(),
 	}
 	for _, name := range documents {
@@ -294,6 +299,13 @@ func (s *survey) Leaders(id uint64) uint64 {
 	return 10
 }
 
+func (s *survey) LeadersOf(_ string, id uint64) uint64 {
+	if s.ranges == nil || len(s.primaries) > 0 && !slices.Contains(s.primaries, id) {
+		return 0
+	}
+	return s.Leaders(id)
+}
+
 func (s *survey) Holders(string) []uint64 { return s.holders }
 
 func (s *survey) ShardLeaders() []uint64 { return s.primaries }
@@ -344,6 +356,8 @@ type node struct {
 	restart          *metapb.RestartTarget // accepted; it is carried out at stopAt
 	failure          *metapb.RestartFailure
 	muted            bool // its heartbeats are lost
+	traffic          *metapb.Traffic
+	startedAt        base.Instant
 
 	startAt, stopAt, caughtUpAt, pausedUntil base.Instant
 
@@ -385,6 +399,7 @@ func (n *node) update(f func(*metapb.NodeRecord)) {
 func (n *node) start() {
 	n.checkAdmitted()
 	n.incarnation++
+	n.traffic, n.startedAt = &metapb.Traffic{Series: n.incarnation}, n.world.now
 	n.core, n.report, n.has = rollout.NewNode(base.Incarnation(n.incarnation)),
 		&metapb.NodeReport{}, map[string]string{binary: n.has[binary]}
 	n.caughtUpAt = max(n.caughtUpAt, n.world.in(3))
@@ -437,24 +452,57 @@ func (n *node) heartbeat() *metapb.HeartbeatRequest {
 	n.seq++
 	r := &metapb.NodeReport{Revision: n.report.Revision, Documents: n.report.Documents, Checks: n.report.Checks,
 		CanRestart: true, Binaries: n.world.binaries, Restarting: n.core.Restarting(), RestartFailure: n.failure}
-	micros := n.world.load * math.Pow(3, float64(n.id%3)) * 2000 // the zones have different machines
+	if n.hasFlaw("sick") {
+		r.Problem = "out of memory"
+	}
+	n.serveClients()
+	load := &metapb.NodeLoad{Storages: []*metapb.StorageVitals{{Group: "db", Traffic: proto.CloneOf(n.traffic)}}}
+	if n.world.unmeasured {
+		load.Storages[0].Traffic = nil
+	} else if n.world.ownWrites {
+		load = &metapb.NodeLoad{Writes: load.Storages[0].Traffic}
+	}
+	return &metapb.HeartbeatRequest{NodeId: n.id, Incarnation: n.incarnation, Seq: n.seq, Report: r, Load: load}
+}
+
+func (n *node) isStandby() bool {
+	return len(n.world.primaries) > 0 && !slices.Contains(n.world.primaries, n.id)
+}
+
+func (n *node) hasFlaw(flaw string) bool {
 	for _, version := range n.has {
-		switch n.world.flaws[version] {
-		case "slow":
-			micros *= 5
-		case "shunned":
-			micros = 0
-		case "errors":
-			r.ErrorRate = 0.2
-		case "sick":
-			r.Problem = "out of memory"
+		if n.world.flaws[version] == flaw {
+			return true
 		}
 	}
-	if !n.well() {
-		micros = 0
+	return false
+}
+
+// serveClients counts the requests of one second.
+func (n *node) serveClients() {
+	w := n.world
+	n.traffic.InFlight = 0
+	if !n.well() || n.hasFlaw("shunned") || n.isStandby() {
+		return
 	}
-	return &metapb.HeartbeatRequest{NodeId: n.id, Incarnation: n.incarnation, Seq: n.seq, Report: r,
-		Load: &metapb.NodeLoad{HasDatabase: true, DatabaseMicros: int64(micros), RequestsPerSecond: 500}}
+	if n.hasFlaw("locked") {
+		n.traffic.InFlight = 8
+		return
+	}
+	requests := 50 * w.load
+	micros := w.slowdown * math.Pow(w.load, 0.1) * float64(5000+1000*(n.id%3)) // the zones have different machines
+	if n.hasFlaw("slow") ||
+		len(w.primaries) > 0 && slices.ContainsFunc(w.nodes, func(o *node) bool { return o.hasFlaw("dragging") }) {
+		micros *= 5
+	}
+	if w.warmUp > 0 {
+		micros *= max(1, 256/math.Exp2(float64(w.now.Sub(n.startedAt))/float64(w.warmUp)))
+	}
+	if n.hasFlaw("errors") {
+		n.traffic.Errors += uint64(requests / 5)
+	}
+	n.traffic.Requests += uint64(requests)
+	n.traffic.Micros += uint64(requests * micros)
 }
 
 // onAnswer does what node/configsync does.

@@ -91,9 +91,8 @@ type Delivery struct {
 	wg     sync.WaitGroup
 
 	// Only the goroutine of run uses these fields. The keys of the maps are indexes into cfg.Receivers.
-	lastAccepted     map[int]shard.Config       // the configuration that each receiver has accepted last
-	lastVerification map[int]shard.Verification // each receiver's last result of Verify
-	secrets          rollout.Secrets            // the secrets of all receivers at the last inspection
+	lastAccepted map[int]shard.Config // the configuration that each receiver has accepted last
+	secrets      rollout.Secrets      // the secrets of all receivers at the last inspection
 
 	mu             sync.Mutex
 	core           *rollout.Node
@@ -106,15 +105,14 @@ type Delivery struct {
 // New returns a Delivery. Start runs it.
 func New(cfg Config) *Delivery {
 	d := &Delivery{
-		cfg:              cfg,
-		wake:             make(chan struct{}, 1),
-		ready:            make(chan struct{}),
-		lastVerification: map[int]shard.Verification{},
-		core:             rollout.NewNode(cfg.Incarnation),
-		lastAccepted:     map[int]shard.Config{},
-		report:           &metapb.NodeReport{},
-		documents:        map[string]*version{},
-		changed:          make(chan struct{}),
+		cfg:          cfg,
+		wake:         make(chan struct{}, 1),
+		ready:        make(chan struct{}),
+		core:         rollout.NewNode(cfg.Incarnation),
+		lastAccepted: map[int]shard.Config{},
+		report:       &metapb.NodeReport{},
+		documents:    map[string]*version{},
+		changed:      make(chan struct{}),
 	}
 	for _, r := range cfg.Receivers {
 		if f, ok := r.Configurable.(*File); ok {

@@ -291,17 +291,15 @@ func TestReportsHideSecrets(t *testing.T) {
 	})
 }
 
-func TestReportHasCommonFeaturesAndErrorRate(t *testing.T) {
+func TestReportHasCommonFeatures(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startNode(t, t.TempDir(), "x: 1")
 		n.firstDB.set(func() {
-			n.firstDB.verdict = shard.Verification{Features: []string{"f", "g"}, Requests: 1000, Errors: 500}
+			n.firstDB.verdict = shard.Verification{Features: []string{"f", "g"}}
 		})
 		n.secondDB.set(func() { n.secondDB.verdict.Features = []string{"g", "h"} })
-		n.tell(1, 0)
-		n.firstDB.set(func() { n.firstDB.verdict.Requests, n.firstDB.verdict.Errors = 1100, 510 })
-		if s := n.tell(1, 0); fmt.Sprint(s.Features) != "[g]" || n.Report().ErrorRate != 0.1 {
-			t.Errorf("got %v, want the feature g, and an error rate of 0.1", n.Report())
+		if s := n.tell(1, 0); fmt.Sprint(s.Features) != "[g]" {
+			t.Errorf("got %v, want the feature g", n.Report())
 		}
 	})
 }

@@ -109,12 +109,6 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 		d.handOver(r, t, v.Number, got.HandOver)
 	}
 	report.Problem = cmp.Or(report.Problem, got.Problem)
-	if last, ok := d.lastVerification[i]; ok && got.Requests > last.Requests && got.Errors >= last.Errors {
-		report.ErrorRate = max(report.ErrorRate,
-			min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))
-	}
-	assert.Debug(0 <= report.ErrorRate && report.ErrorRate <= 1, "an error rate is not a fraction")
-	d.lastVerification[i] = got
 }
 
 // check runs a health check that the operator has named for a rollout. The result counts as answered if a program

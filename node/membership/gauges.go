@@ -93,6 +93,8 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 		g.normal.learn(float64(put.Microseconds()), elapsed)
 	}
 	l.PutNormalMicros = int64(g.normal.micros)
+	l.Writes = &metapb.Traffic{}
+	l.Writes.Requests, l.Writes.Micros = g.cfg.Puts.Sum()
 	g.readSizes(now)
 	l.Bytes, l.DiskUsed, l.DiskBytes = g.bytes, g.disk.Used, g.disk.Total
 	return l

@@ -309,6 +309,16 @@ func (s *rolloutSurvey) Leaders(node uint64) (n uint64) {
 	return n
 }
 
+// LeadersOf implements rollout.Survey.
+func (s *rolloutSurvey) LeadersOf(group string, node uint64) (n uint64) {
+	for i := range s.ranges {
+		if r := &s.ranges[i]; r.leader == node && r.Shard.GetGroup() == group {
+			n++
+		}
+	}
+	return n
+}
+
 // ShardLeaders implements rollout.Survey.
 func (s *rolloutSurvey) ShardLeaders() []uint64 {
 	nodes := map[uint64]bool{}

@@ -134,7 +134,6 @@ func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 	for _, m := range s.monitors {
 		m.mu.Lock()
 		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.pauseReason)
-		l.HasDatabase, l.DatabaseMicros = true, max(l.DatabaseMicros, m.latency.Microseconds())
 		m.mu.Unlock()
 	}
 }

@@ -38,6 +38,7 @@ type managedCopy struct {
 	data     *datadir.Dir
 	view     tasks.Guarded[view]
 	warnings *health.Warnings
+	traffic  *health.Traffic // of the whole storage
 	disks    disk.Watch
 	router   *routing.Router
 	// runningLeads counts the calls of Storage.Lead that have not returned. The first lease arrives only after them.
@@ -109,6 +110,7 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		name:    fmt.Sprintf("%s/%d", cfg.Group, id),
 		calls:   tasks.NewCalls(),
 		store:   store,
+		traffic: &s.traffic,
 		logFile: filepath.Join(dir, "server.log"),
 	}
 	m.launcher = s.newLauncher(&process.Launcher{LogFile: m.logFile, PIDFile: filepath.Join(dir, "server.pid")})
@@ -406,6 +408,9 @@ func (m *managedCopy) observe(ctx context.Context) (o Observation, err error) {
 	}
 	if before := m.view.Load().seen; o.Fault != before.Fault || !o.Conditions.SameKinds(before.Conditions) {
 		defer m.notify()
+	}
+	if o.Traffic != nil {
+		m.traffic.Record(m.id, *o.Traffic, o.Primary)
 	}
 	m.view.Update(func(v *view) {
 		v.ledger.observe(o)

@@ -81,6 +81,9 @@ type Observation struct {
 	Conditions shard.Conditions
 	Requests   uint64
 	Upstream   shard.UpstreamStatus
+	// Traffic has the server's counters, without the requests of the driver. Its Series may stay 0. The kit adds up
+	// their increase while the server is a primary. Without them, Cairn cannot see harm to the clients.
+	Traffic *shard.Traffic
 }
 
 // Server tells a driver where its server runs.

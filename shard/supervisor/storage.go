@@ -26,6 +26,7 @@ type Storage struct {
 	log         *slog.Logger
 	newLauncher func(*process.Launcher) launcher
 	machine     health.Machine
+	traffic     health.Traffic
 
 	mu     sync.Mutex
 	copies map[shard.ID]*managedCopy

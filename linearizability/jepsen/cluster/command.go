@@ -46,8 +46,9 @@ type commandError struct {
 	output string // the standard error
 }
 
-// QuickRollout are the flags that make a rollout take seconds.
-const QuickRollout = "--bake 3s --settle 1s --deadline 1m"
+// QuickRollout are the flags that make a rollout take seconds. The gate then judges single seconds, on a machine that
+// all nodes and chores share, so its limit leaves room for noise.
+const QuickRollout = "--bake 3s --settle 1s --deadline 1m --max-slowdown 10"
 
 func (e *commandError) Error() string {
 	return fmt.Sprintf("cairn %s: exit code %d: %s", e.line, e.code, strings.TrimSpace(e.output))

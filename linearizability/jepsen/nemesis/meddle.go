@@ -245,8 +245,8 @@ func restartAll(ctx context.Context, c *cluster.Cluster, r *base.Rand) (string, 
 		ctx, cancel := c.WithTimeout(context.WithoutCancel(ctx), cluster.ChoreTimeout)
 		defer cancel()
 		got, err := c.WatchOperation(ctx, op.ID, cluster.OperationEnded)
-		// The load of a chore can make one node slower than the others. The rollout's health gate is then right to stop
-		// the restart.
+		// The load of a chore can slow the clients down for long. The rollout's gate is then right to stop the
+		// restart.
 		slowedByChore := c.ChoresStarted.Load() > earlierChores && strings.Contains(got.GetOutcome(), "former latency")
 		done := got.GetState() == metapb.OperationState_OPERATION_STATE_DONE
 		if err == nil && !done && !slowedByChore && c.IsOnlyNemesis() {

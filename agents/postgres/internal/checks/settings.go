@@ -166,6 +166,9 @@ func (w *Watcher) InspectSettings(
 	if err != nil {
 		return false, err
 	}
+	if err := w.recordTraffic(ctx, conn); err != nil {
+		return false, err
+	}
 	hasModule, weakened := rows[0].HasModule, rows[0].Weakened
 	if weakened != "" {
 		w.local.Warnings().Setf(local.TopicSettings, "%s, so a failover may lose acknowledged commits", weakened)

@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
 // Machine is what all copies on a node have in common. It knows none of them.
@@ -19,7 +20,8 @@ type Machine struct {
 	Settings  *conf.LiveSettings
 	Installed *server.Installations
 	Account   *session.Account
-	DiskBytes uint64 // size of the file system with the WAL; set before any server starts
+	DiskBytes uint64         // size of the file system with the WAL; set before any server starts
+	Traffic   health.Traffic // of the clients of all primaries
 
 	copyRate    atomic.Int64 // bytes per second; 0: new clones wait
 	hasCopyRate atomic.Bool  // the node has set copyRate
