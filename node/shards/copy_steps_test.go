@@ -37,7 +37,7 @@ func TestLeadWaitsWhileCopyProgresses(t *testing.T) {
 // The step Lead grants the right to serve when it ends, which may be after the replica was destroyed.
 func TestOutdatedCopyStopsServing(t *testing.T) {
 	h := &host{ctx: t.Context()}
-	c := newLocalCopy(h, newRegistry(h, nil /* reporter */, &metapb.ShardCopy{KeyspaceId: 100})
+	c := newLocalCopy(h, newRegistry(h, nil /* newCopy */), &metapb.ShardCopy{KeyspaceId: 100})
 	c.group = &localGroup{}
 	c.removed = true
 	c.setServing(&servingRight{epoch: 1, term: 1})
