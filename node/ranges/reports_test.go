@@ -194,8 +194,12 @@ func TestSubscriberLearnsConditions(t *testing.T) {
 				r.SetConditions(id, nil)
 				delete(want, uint64(id))
 			},
-			"lead":               func(t *rapid.T) { r.OnReplicaChanged(stateChange(draw(t), base.FirstFreeID, 1, raftgroup.Leader)) },
-			"follow":             func(t *rapid.T) { r.OnReplicaChanged(stateChange(draw(t), base.FirstFreeID, 1, raftgroup.Follower)) },
+			"lead": func(t *rapid.T) {
+				r.OnReplicaChanged(stateChange(draw(t), base.FirstFreeID, 1, raftgroup.Leader))
+			},
+			"follow": func(t *rapid.T) {
+				r.OnReplicaChanged(stateChange(draw(t), base.FirstFreeID, 1, raftgroup.Follower))
+			},
 			"restart subscriber": func(*rapid.T) { a.version = 0 },
 			"update": func(t *rapid.T) {
 				a.update(r)

@@ -71,7 +71,7 @@ func (h *handOver) checkAll(ctx context.Context) (since time.Time) {
 	since = recently()
 	st, _ := c.host.store.State(c.id)
 	if d := c.descriptor(); d != nil && st.Role == raftgroup.Leader {
-		h.successors.refresh(ctx, d, since, true /* toLead */, func(r *metapb.Replica) bool { return r.Kind == desc.Copy })
+		h.successors.refresh(ctx, d, since, true /* toLead */, isCopy)
 	}
 	return since
 }

@@ -162,7 +162,7 @@ const (
 	// statusTimeout limits a question to the storage about its copies, which it should answer from memory.
 	statusTimeout = 2 * time.Second
 	// vitalsInterval is the interval at which a node reads the vitals of a storage. It equals that of heartbeats, which
-	// carry them. A storage counts as down after vitalsFailures failed calls in a row, which a short pause cannot cause.
+	// carry them. A storage counts as down after vitalsFailures failed calls in a row. A short pause causes fewer.
 	vitalsInterval = time.Second
 	vitalsFailures = 3
 	// progressTimeout is how long work on a copy counts as progressing after it has last advanced. Databases report

@@ -80,7 +80,7 @@ func (su *successors) check(ctx context.Context, d *metapb.RangeDescriptor, to b
 		return ""
 	}
 	if su.reported(desc.Replica(d, to), since) == "" {
-		su.refresh(ctx, d, since, false /* toLead */, func(r *metapb.Replica) bool { return r.Kind == desc.Copy })
+		su.refresh(ctx, d, since, false /* toLead */, isCopy)
 	}
 	return su.known(d, since)[to]
 }
@@ -107,6 +107,8 @@ func (su *successors) refresh(
 	}
 	calls.Wait()
 }
+
+func isCopy(r *metapb.Replica) bool { return r.Kind == desc.Copy }
 
 // ask asks another copy for its conditions, and records the answer. It returns nil if the copy does not answer, which
 // counts as an obstacle.
