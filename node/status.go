@@ -321,6 +321,7 @@ func (n *Node) readMetrics() *server.MetricsSnapshot {
 	out.GroupShards = m.groupShards(n.ctx)
 	counts := m.problems.Scrape()
 	out.Problems = counts.Problems
+	out.Promises = counts.Promises
 	out.Drills = counts.Drills
 	r.Member = out
 	return r

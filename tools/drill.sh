@@ -92,7 +92,7 @@ fault_link() { ip -n "drill-$1" route add blackhole "$(address "$2")"; }
 fault_majority() { for m in "${machines[@]}"; do [ "$m" = "$1" ] || crash "$m" cairn; done; }
 fault_quota() {
 	stop "$1" cairn && sed -i 's/$/ --quota-backend-bytes 134217728/' "$dir/$1/cairn.flags" && start "$1" cairn && await check
-	on "$1" cairn policy set --keyspace default replicas=4 >/dev/null
+	on "$1" cairn policy set --keyspace default replicas=4 --yes >/dev/null
 	for key in $(seq 200); do head -c 750000 /dev/urandom | base64 -w0 | on "$1" etcdctl put "old/$key" >/dev/null 2>&1 || break; done
 }
 

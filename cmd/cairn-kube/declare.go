@@ -108,7 +108,7 @@ func (p *provisioning) attempt(ctx context.Context, provisioner *provision.Provi
 		return refusal{err}
 	}
 	if !db.exists() {
-		_, err := provisioner.Apply(ctx, file, provision.ApplyOptions{})
+		_, err := provisioner.Apply(ctx, file, provision.ApplyOptions{MayWeaken: p.AcceptWeakerPromise})
 		return err
 	}
 	secrets := map[string]string{}
@@ -121,6 +121,7 @@ func (p *provisioning) attempt(ctx context.Context, provisioner *provision.Provi
 		Secrets:       secrets,
 		HasRepository: p.Backup != "",
 		Restore:       restore,
+		MayWeaken:     p.AcceptWeakerPromise,
 		Reached: func(stage provision.Stage) error {
 			p.isCreated.Store(true)
 			p.isApplied.Store(stage == provision.Applied)

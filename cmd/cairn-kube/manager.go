@@ -149,7 +149,15 @@ func (m *manager) scaleIn(ctx context.Context, s *snapshot) error {
 		}
 	}
 	op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_DECOMMISSION, Nodes: surplus}
-	_, err = m.node.StartOperation(ctx, &clusterpb.StartOperationRequest{Operation: op})
+	preview, err := m.node.StartOperation(ctx, &clusterpb.StartOperationRequest{Operation: op, DryRun: true})
+	if weakened := preview.GetWeakened(); len(weakened) > 0 && !s.state.AcceptWeakerPromise {
+		s.state.ScaleIn.Phase = decide.Failed
+		s.state.ScaleIn.Reason = s.withNames(weakened[0].What) + ": confirm with the value acceptWeakerPromise"
+		return nil
+	}
+	if err == nil {
+		_, err = m.node.StartOperation(ctx, &clusterpb.StartOperationRequest{Operation: op})
+	}
 	if status.Code(err) == codes.FailedPrecondition {
 		s.state.ScaleIn.Phase = decide.Failed
 		s.state.ScaleIn.Reason = s.withNames(status.Convert(err).Message())

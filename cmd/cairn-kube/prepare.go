@@ -240,6 +240,7 @@ func (p *preparation) setReplicas(ctx context.Context, replicas int) error {
 	s.Replicas = replicas
 	s.Volumes = p.volumeNames()
 	s.Database = p.db.Name
+	s.AcceptWeakerPromise = p.AcceptWeakerPromise
 	s.ScaleIn = decide.Outcome{}
 	return p.writeState(ctx, s)
 }

@@ -54,6 +54,8 @@ type values struct {
 	Replicas int               `yaml:"replicas"`
 	Volumes  map[string]string `yaml:"volumes"` // the size of each claim template
 
+	AcceptWeakerPromise bool `yaml:"acceptWeakerPromise"`
+
 	Declaration string `yaml:"declaration"` // the value cluster
 
 	App            string         `yaml:"app"`    // the application's user; see profile.Values

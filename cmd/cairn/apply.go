@@ -53,6 +53,7 @@ func newApply(e cli.Env) *cobra.Command {
 	_ = c.MarkFlagRequired("file") // the flag was just defined
 	confirmed := c.Flags().StringArray("yes-delete-all-of", nil,
 		"confirm that the database `NAME`, which is declared absent, may be deleted; can be repeated")
+	yes := addYesFlag(c)
 	limit := c.Flags().Duration("timeout", 0, "stop after this `DURATION`; a rollout continues (default: no limit)")
 	dry, gates := dryRunFlag(c), addGateFlags(c)
 	var file *declaration.File
@@ -72,7 +73,7 @@ func newApply(e cli.Env) *cobra.Command {
 		defer cancel()
 		cfg := provisionConfig(ctx, e, conn)
 		cfg.Gates, cfg.Show = policy, out.changeTable
-		options := provision.ApplyOptions{DryRun: *dry, DeleteAllOf: *confirmed}
+		options := provision.ApplyOptions{DryRun: *dry, DeleteAllOf: *confirmed, MayWeaken: *yes}
 		changes, err := provision.New(cfg).Apply(cli.WithoutNotices(ctx), file, options)
 		if err != nil {
 			return withExitCode(err)

@@ -273,6 +273,7 @@ func TestStatusGolden(t *testing.T) {
 		Cause:    "n2 answers, but its state is joining",
 		Next:     "if it has just started, ask again; otherwise see cairn node ls, and read its log",
 	}}}
+	f.status.Diagnosis.Promises = samplePromises()
 	address := serveFake(t, f, nil)
 	for _, c := range []struct{ args, file string }{
 		{"status --ranges -o json", "status.json"},
@@ -293,7 +294,7 @@ func TestStatusGolden(t *testing.T) {
 	matrix, _, _ := cairn(t, nil, "node", "matrix", "--host", address)
 	golden(t, "support-silent.txt", matrix)
 	f.status = &clusterpb.StatusResponse{Diagnosis: &clusterpb.Diagnosis{}}
-	const empty = "{\n  \"nodes\": [],\n  \"ranges\": []\n}\n"
+	const empty = "{\n  \"promises_kept\": false,\n  \"nodes\": [],\n  \"ranges\": []\n}\n"
 	if stdout, _, _ := cairn(t, nil, "status", "-o", "json", "--host", address); stdout != empty {
 		t.Errorf("empty status: got %q, want %q", stdout, empty)
 	}

@@ -61,7 +61,7 @@ func newNodeChange(e cli.Env, verb string, change clusterpb.NodeChange, short, l
 	cli.CompleteArgs(c, e, listNodes)
 	dry := dryRunFlag(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{Change: change, DryRun: *dry}, out)
+		return changeNodes(ctx, e, cl, args, &clusterpb.ChangeNodeRequest{Change: change, DryRun: *dry}, out)
 	}
 	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
@@ -70,7 +70,8 @@ func newNodeChange(e cli.Env, verb string, change clusterpb.NodeChange, short, l
 // changeNodes changes the nodes one by one. If a change is rejected, it still prints the nodes that were changed
 // before.
 func changeNodes(
-	ctx context.Context, cl clusterpb.ClusterClient, args []string, req *clusterpb.ChangeNodeRequest, out printer,
+	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, args []string, req *clusterpb.ChangeNodeRequest,
+	out printer,
 ) error {
 	ids, err := out.nodes.ParseAll(args)
 	if err != nil {
@@ -86,6 +87,7 @@ func changeNodes(
 			}
 			return err
 		}
+		out.warnOfWeakenings(e, resp.Weakened)
 		recs = append(recs, resp.Record)
 	}
 	return out.changedNodes(recs)
@@ -110,6 +112,7 @@ without the node, because such a range can recover only if its nodes return.`,
 		"remove the node even if it is alive, as when its disk was stolen, "+
 			"or has the only copy of a shard that is in sync; its ranges still need a quorum without it")
 	confirmed := c.Flags().String("yes-it-is-dead", "", "repeat the `NODE` to confirm: this cannot be undone")
+	guard := addWeakeningGuard(c, e)
 	cli.CompleteFlag(c, "yes-it-is-dead", cli.Completer(e, listNodes))
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		id, err := out.nodes.Parse(args[0])
@@ -121,11 +124,19 @@ without the node, because such a range can recover only if its nodes return.`,
 			return cli.UsageErrorf("this permanently removes %s: confirm with --yes-it-is-dead %[1]s",
 				out.nodes.Name(id))
 		}
-		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{
-			Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE,
-			DryRun: *dry,
-			Force:  *force,
-		}, out)
+		const remove = clusterpb.NodeChange_NODE_CHANGE_REMOVE
+		err = guard.check(out, *dry, func() ([]*clusterpb.Weakening, error) {
+			req := &clusterpb.ChangeNodeRequest{NodeId: id, Change: remove, DryRun: true, Force: *force}
+			resp, err := cl.ChangeNode(ctx, req)
+			return resp.GetWeakened(), err
+		})
+		if err != nil {
+			return err
+		}
+		ctx, cancel := context.WithTimeout(c.Context(), cli.ChangeTimeout) // the operator may have taken a while
+		defer cancel()
+		req := &clusterpb.ChangeNodeRequest{Change: remove, DryRun: *dry, Force: *force}
+		return changeNodes(ctx, e, cl, args, req, out)
 	}
 	runWithClient(c, e, cli.ChangeTimeout, action)
 	return c
@@ -141,6 +152,9 @@ func newNodeOperation(e cli.Env, verb string, kind metapb.OperationKind, short, 
 	}
 	cli.CompleteArgs(c, e, listNodes)
 	w := addWaitFlags(c)
+	if kind == metapb.OperationKind_OPERATION_KIND_DECOMMISSION { // a drained node keeps its working copies
+		w.guard = addWeakeningGuard(c, e)
+	}
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		ids, err := out.nodes.ParseAll(args)
 		if err != nil {

@@ -164,7 +164,7 @@ the current nodes cannot satisfy is rejected. If they can satisfy it only in par
 	}
 	scope := addPolicyScope(c, e, "change the policy of")
 	c.ValidArgsFunction = completePolicyKeys
-	dry := dryRunFlag(c)
+	dry, guard := dryRunFlag(c), addWeakeningGuard(c, e)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		args, err := scope.takeArgument(args)
 		if err != nil {
@@ -177,11 +177,25 @@ the current nodes cannot satisfy is rejected. If they can satisfy it only in par
 		if err != nil {
 			return err
 		}
+		err = guard.check(out, *dry, func() ([]*clusterpb.Weakening, error) {
+			if proto.Equal(before.Placement, req.Policy.Placement) {
+				return nil, nil
+			}
+			req.DryRun = true
+			resp, err := cl.SetPolicy(ctx, req)
+			return resp.GetWeakened(), err
+		})
+		if err != nil {
+			return err
+		}
+		ctx, cancel := context.WithTimeout(c.Context(), cli.ChangeTimeout) // the operator may have taken a while
+		defer cancel()
 		req.DryRun = *dry
 		resp, err := cl.SetPolicy(ctx, req)
 		if err != nil {
 			return err
 		}
+		out.warnOfWeakenings(e, resp.Weakened)
 		for _, w := range resp.Warnings {
 			fmt.Fprintf(e.Err, "warning: %s\n", w)
 		}

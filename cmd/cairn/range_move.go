@@ -85,6 +85,7 @@ constraints (cairn policy set).`,
 	resolve := s.adapt(c, e)
 	to := c.Flags().StringSlice("to", nil, "target `NODES`, such as n1,n2,n4 (required)")
 	w := addWaitFlags(c)
+	w.guard = addWeakeningGuard(c, e)
 	leader := c.Flags().String("leader", "", "the target `NODE` that becomes the leader (default: any)")
 	requireNodes(c, e, "to")
 	cli.CompleteFlag(c, "leader", cli.Completer(e, listNodes))

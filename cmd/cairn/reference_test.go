@@ -217,6 +217,7 @@ func exitCodeReference(root *cobra.Command) string {
 var metricSections = []struct{ title, pattern string }{
 	{"This node", `^cairn_(build|node|certificates?|clock|cpu|memory|timer|log|events)_`},
 	{"The cluster", `^cairn_(nodes|health|heartbeats|peer|failovers|leases|problems|last_drill)`},
+	{"Promises", `^cairn_promise_`},
 	{"Shards of your database", `^cairn_shard_`},
 	{"Requests and client leases", `^cairn_(keyspace|put|requests|responses?|client)_|^grpc_`},
 	{"Watches", `^cairn_watch`},
@@ -238,6 +239,7 @@ func metricReference(t *testing.T) string {
 			Peers:       []server.Peer{{}},
 			Groups:      []server.Group{{FollowerLag: map[base.NodeID]int64{2: 0}}},
 			Problems:    map[clusterpb.ProblemKind]int{},
+			Promises:    []*clusterpb.Promise{{}},
 			Drills:      []diagnosis.LastDrill{{Result: &metapb.DrillResult{}}},
 			GroupShards: map[string]uint32{"orders": 1},
 		},

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"strconv"
@@ -14,7 +15,9 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
+	"github.com/cairndb/cairn/internal/await"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/shardstatus"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/membership"
 )
@@ -22,9 +25,11 @@ import (
 func newStatus(e cli.Env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "status",
-		Short: "Show the cluster's nodes and ranges",
-		Long: `Show the cluster's nodes and shard groups, and with --ranges its ranges, as the node at --host sees
-them now. It queries all other nodes. The last lines name each problem that it finds, and the next step.
+		Short: "Show whether the cluster keeps its promises, and its nodes",
+		Long: `Show whether each shard group and keyspace keeps its promise: that all shards have the working copies
+that the policy asks for, and survive the loss that the policy survive names. During a repair, it shows what is
+missing, the progress and the time left. The nodes and shard groups follow, and with --ranges the ranges, as the node at
+--host sees them now. It queries all other nodes. The last lines name each problem that it finds, and the next step.
 
   STATE      state of the node in the cluster's records, as in cairn node ls
   REACHABLE  whether the node responded just now, and if not, why
@@ -38,40 +43,74 @@ them now. It queries all other nodes. The last lines name each problem that it f
              (learner), (incoming), (outgoing): the replica is being added or removed
              (witness), (observer), (out), (joining): see cairn shard show --help`,
 		Example: `  cairn status
+  cairn status --check
+  cairn status --wait --timeout 10m
   cairn status --ranges --host 10.0.0.2:7400 --certs alice
   cairn status --ranges -o json | jq '.ranges[].leader.node'`,
 		Args: cobra.NoArgs,
 	}
-	cli.DescribeExit(c, cli.ExitOK, "The status was printed, even if it names problems.")
+	cli.DescribeExit(c, cli.ExitOK, "The status was printed. With --check or --wait, all promises are kept.")
+	cli.DescribeExit(c, exitNotKept, "With --check or --wait: a promise is not kept, or not known to be.")
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
+	check := c.Flags().Bool("check", false, "exit with code 3 unless all promises are kept")
+	wait := c.Flags().Bool("wait", false, "first wait until all promises are kept, and show the progress")
+	limit := c.Flags().Duration("timeout", 0, "with --wait, stop waiting after this `DURATION` (default: no limit)")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		kept := make(chan []keptView, 1)
-		go func() { kept <- requestKept(ctx, cl) }()
-		resp, err := requestDiagnosis(ctx, cl, *ranges)
-		if err != nil {
-			return err
+		if *limit != 0 && !*wait {
+			return cli.UsageErrorf("--timeout needs --wait")
 		}
-		v := toStatusView(resp)
-		v.Problems = toProblemViews(resp.Diagnosis.Problems)
-		v.Kept = <-kept
-		if out.JSON {
-			return out.Encode(v)
+		if *wait {
+			err := newShardWait(e, cl, out).Kept(cli.WithoutNotices(ctx), "" /* name: all */, *limit)
+			if _, stopped := errors.AsType[*await.NotKeptError](err); err != nil && !stopped {
+				return err
+			}
 		}
-		out.nodes = cli.StatusNames(resp)
-		if err := out.status(v, *ranges); err != nil {
-			return err
+		ctx, cancel := context.WithTimeout(ctx, cli.StatusTimeout)
+		defer cancel()
+		kept, err := showStatus(ctx, cl, out, *ranges)
+		if err == nil && !kept && (*check || *wait) {
+			return cli.ExitErrorf(exitNotKept, "not all promises are kept")
 		}
-		if err := out.kept(v.Kept); err != nil {
-			return err
-		}
-		return out.problems(v.Problems)
+		return err
 	}
-	runWithClient(c, e, cli.StatusTimeout, action)
+	runWithClient(c, e, cli.WaitTimeout, action)
 	return c
+}
+
+// showStatus prints the status, and reports whether all promises are kept.
+func showStatus(ctx context.Context, cl clusterpb.ClusterClient, out printer, ranges bool) (kept bool, _ error) {
+	keptData := make(chan []keptView, 1)
+	go func() { keptData <- requestKept(ctx, cl) }()
+	resp, err := requestDiagnosis(ctx, cl, ranges)
+	if err != nil {
+		return false, err
+	}
+	out.nodes = cli.StatusNames(resp)
+	v := toStatusView(resp)
+	v.PromisesKept = shardstatus.AllKept(resp.Diagnosis.Promises)
+	v.Promises = out.toPromiseViews(resp.Diagnosis.Promises)
+	v.Problems = toProblemViews(resp.Diagnosis.Problems)
+	v.Kept = <-keptData
+	if out.JSON {
+		return v.PromisesKept, out.Encode(v)
+	}
+	if err := out.promises(resp.Diagnosis.Promises); err != nil {
+		return false, err
+	}
+	if err := out.status(v, ranges); err != nil {
+		return false, err
+	}
+	if err := out.kept(v.Kept); err != nil {
+		return false, err
+	}
+	return v.PromisesKept, out.problems(v.Problems)
 }
 
 // statusView is the output of cairn status. Scripts rely on its JSON: fields may only be added.
 type statusView struct {
+	PromisesKept bool          `json:"promises_kept"` // the verdict of --check
+	Promises     []promiseView `json:"promises,omitempty"`
+
 	Nodes  []nodeView  `json:"nodes"`
 	Ranges []rangeView `json:"ranges"` // empty without --ranges
 

@@ -48,6 +48,6 @@ func (p printer) problems(problems []problemView) error {
 		fmt.Fprintf(&b, "%d more: list all problems with -o json\n", more)
 	}
 	_, err := fmt.Fprint(p.Writer, "\n",
-		cmp.Or(b.String(), "No problems found with nodes, links, disks, clocks, databases or alarms.\n"))
+		cmp.Or(b.String(), "No problems found with copies, nodes, links, disks, clocks, databases or alarms.\n"))
 	return err
 }

@@ -33,6 +33,7 @@ const pollInterval = 500 * time.Millisecond
 type waitFlags struct {
 	dryRun, wait *bool
 	limit        *time.Duration
+	guard        *weakeningGuard // nil if the operation cannot weaken a promise
 }
 
 // addWaitAndTimeout adds the flags --wait and --timeout, and describes the exit codes of a wait.
@@ -54,12 +55,23 @@ func addWaitFlags(c *cobra.Command) waitFlags {
 func (w waitFlags) start(
 	ctx context.Context, e cli.Env, cl clusterpb.ClusterClient, op *metapb.Operation, out printer,
 ) error {
-	reqCtx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
-	defer cancel()
-	resp, err := cl.StartOperation(reqCtx, &clusterpb.StartOperationRequest{Operation: op, DryRun: *w.dryRun})
+	request := func(dryRun bool) (*clusterpb.StartOperationResponse, error) {
+		ctx, cancel := context.WithTimeout(ctx, cli.ChangeTimeout)
+		defer cancel()
+		return cl.StartOperation(ctx, &clusterpb.StartOperationRequest{Operation: op, DryRun: dryRun})
+	}
+	err := w.guard.check(out, *w.dryRun, func() ([]*clusterpb.Weakening, error) {
+		resp, err := request(true /* dryRun */)
+		return resp.GetWeakened(), err
+	})
 	if err != nil {
 		return err
 	}
+	resp, err := request(*w.dryRun)
+	if err != nil {
+		return err
+	}
+	out.warnOfWeakenings(e, resp.Weakened)
 	return w.follow(ctx, e, cl, resp, out)
 }
 

@@ -1,5 +1,7 @@
 # The number of pods. The policy of the group, below, sets how many of them have a copy of the database.
 replicas: 3
+# Allow an upgrade whose fewer pods or new policy weaken a promise, such as surviving the loss of a zone.
+acceptWeakerPromise: false
 
 image:
   registry: ghcr.io/cairndb

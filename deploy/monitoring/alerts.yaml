@@ -121,6 +121,23 @@ groups:
         annotations:
           summary: "No node reports the problems of the cluster. Check that all nodes are scraped, and run cairn status."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/reference/problems.md#where-problems-appear
+  - name: cairn-promises
+    rules:
+      - alert: CairnShardsUnavailable
+        expr: max by (job, keyspace) (cairn_promise_shards{verdict="unavailable"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} shards or ranges of {{ $labels.keyspace }} accept no writes. cairn status names the cause."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/copies.md#a-promise-is-not-kept
+      - alert: CairnPromiseNotKept
+        # By default, the repair of a lost node starts after 5 minutes.
+        expr: min by (job, keyspace) (cairn_promise_kept) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.keyspace }} lacks working copies, or would not survive a loss that it should. See cairn status."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/copies.md#a-promise-is-not-kept
   - name: cairn-leaders
     rules:
       - alert: CairnNoLeader

@@ -19,6 +19,11 @@ tests:
       - {series: 'cairn_log_lines_dropped_total{job="cairn-bad"}', values: 0+5x40}
       - {series: 'cairn_problems{job="cairn-ok", kind="rollout_failed"}', values: 0x40}
       - {series: 'cairn_problems{job="cairn-bad", kind="rollout_failed"}', values: 1x40}
+      - {series: 'cairn_promise_kept{job="cairn-ok", keyspace="orders"}', values: 1x22 0x8 1x10}
+      - {series: 'cairn_promise_kept{job="cairn-bad", keyspace="orders"}', values: 0x40}
+      - {series: 'cairn_promise_shards{job="cairn-ok", keyspace="orders", verdict="unavailable"}', values: 0x40}
+      - {series: 'cairn_promise_shards{job="cairn-ok", keyspace="orders", verdict="keeping"}', values: 6x40}
+      - {series: 'cairn_promise_shards{job="cairn-bad", keyspace="orders", verdict="unavailable"}', values: 6x40}
       - {series: 'cairn_replicas_diverged{job="cairn-ok"}', values: 0x40}
       - {series: 'cairn_replicas_diverged{job="cairn-bad"}', values: 1x40}
       - {series: 'cairn_peer_connections_damaged_total{job="cairn-ok"}', values: 3x40}
@@ -149,6 +154,8 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnMovesStuck"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnSnapshotsFailing"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnProblem"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnPromiseNotKept"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnShardsUnavailable"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnReplicaDiffers"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnDataDamagedInTransit"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnRequestsFailing"}', value: 1}

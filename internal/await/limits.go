@@ -13,6 +13,8 @@ const (
 	// shardInterval is the interval at which a wait asks whether shards serve. It is short compared with the promotion
 	// of a database server.
 	shardInterval = 50 * time.Millisecond
+	// promiseInterval is the interval at which a wait asks for the promises. Each request reaches all nodes.
+	promiseInterval = 500 * time.Millisecond
 	// backupInterval is the interval at which a wait asks for the progress of a backup, which takes seconds at least.
 	backupInterval = 500 * time.Millisecond
 	// maxBackupRequestPause limits the time between two requests for the same backup while the status of its shard does

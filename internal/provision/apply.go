@@ -26,6 +26,7 @@ type Change struct {
 type ApplyOptions struct {
 	DryRun      bool     // only find the differences
 	DeleteAllOf []string // the objects with data that the user has confirmed to delete, if they are declared absent
+	MayWeaken   bool     // the user has confirmed policies that weaken a promise
 }
 
 // step carries out some changes. It can be repeated.

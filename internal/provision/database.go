@@ -41,6 +41,9 @@ type Database struct {
 	// Restore is nil for a database that starts empty. It has no effect once the database exists.
 	Restore *Restore
 
+	// MayWeaken is that of ApplyOptions.
+	MayWeaken bool
+
 	// Reached, if it is set, is called after each stage. The next stage waits for it, and an error stops the call.
 	Reached func(Stage) error
 }
@@ -84,7 +87,7 @@ func (p *Provisioner) Provision(ctx context.Context, db Database) (changed bool,
 	if err := db.Reached(Created); err != nil {
 		return false, err
 	}
-	changes, err := p.Apply(ctx, db.File, ApplyOptions{})
+	changes, err := p.Apply(ctx, db.File, ApplyOptions{MayWeaken: db.MayWeaken})
 	if err != nil {
 		return false, err
 	}

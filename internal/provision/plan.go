@@ -113,6 +113,13 @@ func (a *applier) planPolicy(
 	for _, w := range resp.GetWarnings() {
 		a.warnf("%s", w)
 	}
+	for _, w := range resp.GetWeakened() {
+		if a.MayWeaken || a.DryRun {
+			a.warnf("%s", w.What)
+		} else {
+			a.problemf(path, "%s: confirm with cairn apply --yes, or the chart's value acceptWeakerPromise", w.What)
+		}
+	}
 	s.run = func(ctx context.Context) error {
 		_, err := a.cluster.SetPolicy(ctx, req)
 		return err

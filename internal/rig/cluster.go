@@ -107,7 +107,7 @@ func (c *Cluster) Command(input string, args ...string) *exec.Cmd {
 	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
 	c.T.Cleanup(cancel)
 	c.history.onCommand(args)
-	cmd := exec.CommandContext(ctx, c.Tool("cairn"), slices.Concat(args, []string{"--host", c.host()})...)
+	cmd := exec.CommandContext(ctx, c.Tool("cairn"), slices.Concat(Confirmed(args), []string{"--host", c.host()})...)
 	cmd.Stdin = strings.NewReader(input)
 	return cmd
 }

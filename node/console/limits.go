@@ -64,3 +64,7 @@ const (
 	// writeTimeout ends the stream of a browser that does not read.
 	writeTimeout = time.Minute
 )
+
+// maxPromises limits the promises in a view, so that they do not crowd out the rest of the overview. Those that are not
+// kept come first.
+const maxPromises = 20

@@ -134,6 +134,7 @@ func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 		x.addRanges(r, markIfDue(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
 		x.addOperations(r, s.cfg.Targets().GetRollouts())
 	}
+	x.addPromises()
 	cluster.Problems = x.addProblems(s.records)
 	x.view["cluster"] = cluster
 	return x

@@ -27,6 +27,7 @@ type survey struct {
 
 	databases map[string]databaseEntry // by group, if its storage has declared its terms
 
+	promises       []*clusterpb.Promise
 	problems       []*clusterpb.Problem
 	inferredBefore []*clusterpb.Problem // sample.inferred at the start of the survey, which supersedes them
 	explanations   inspect.Explanations // for the next survey
@@ -43,6 +44,7 @@ func newSurvey(r *inspect.Result, after map[uint64]uint64) *survey {
 		hot:          map[uint64]bool{},
 		databases:    map[string]databaseEntry{},
 		stuck:        r.Cluster.Stuck,
+		promises:     r.Cluster.Status.GetDiagnosis().GetPromises(),
 		problems:     r.Cluster.Status.GetDiagnosis().GetProblems(),
 		explanations: r.Explanations,
 	}

@@ -22,6 +22,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/rig"
 	_ "github.com/cairndb/cairn/node" // invalidates cached test results when the node's code changes
 )
 
@@ -344,7 +345,7 @@ func eventually(t *testing.T, limit time.Duration, f func() error) {
 func run(limit time.Duration, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, binary, args...)
+	cmd := exec.CommandContext(ctx, binary, rig.Confirmed(args)...)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	if err := cmd.Run(); err != nil {

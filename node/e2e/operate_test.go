@@ -18,6 +18,7 @@ import (
 	_ "google.golang.org/grpc/health" // enables healthCheckConfig
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // opState is the output of `cairn op show -o json`.
@@ -35,7 +36,7 @@ type opState struct {
 func cairnAt(p *proc, args ...string) (string, int) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, binary, append(args, "--host", p.addr)...)
+	cmd := exec.CommandContext(ctx, binary, append(rig.Confirmed(args), "--host", p.addr)...)
 	out, _ := cmd.CombinedOutput() // its exit code says what went wrong
 	return string(out), cmd.ProcessState.ExitCode()
 }

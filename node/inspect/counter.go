@@ -28,6 +28,7 @@ type Counter struct {
 // Counts is what an inspection contributes to the metrics.
 type Counts struct {
 	Problems map[clusterpb.ProblemKind]int
+	Promises []*clusterpb.Promise
 	Drills   []diagnosis.LastDrill
 	taken    time.Time
 }
@@ -79,7 +80,12 @@ func (c *Counter) run() {
 		for _, p := range r.Cluster.Status.Diagnosis.Problems {
 			byKind[p.Kind]++
 		}
-		c.last.Store(&Counts{Problems: byKind, Drills: r.Cluster.Records.LastDrills(), taken: time.Now()})
+		c.last.Store(&Counts{
+			Problems: byKind,
+			Promises: r.Cluster.Status.Diagnosis.Promises,
+			Drills:   r.Cluster.Records.LastDrills(),
+			taken:    time.Now(),
+		})
 		pause := countInterval + time.Duration(len(r.Nodes))*countPerNode +
 			time.Duration(len(r.Cluster.Records.Ranges))*countPerRange
 		select {

@@ -83,6 +83,7 @@ type Member struct {
 	Peers              []Peer
 
 	Problems map[clusterpb.ProblemKind]int // of the whole cluster; nil: this node has not counted them
+	Promises []*clusterpb.Promise          // set together with Problems
 	Drills   []diagnosis.LastDrill         // set together with Problems
 
 	Decided, Done, GivenUp, Held uint64 // this node's placement decisions, by outcome
@@ -166,6 +167,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		s.load(m.Load)
 		s.cluster(m)
 		s.problems(m.Problems)
+		s.promises(m.Promises)
 		s.drills(m.Drills)
 		s.watches(m)
 		s.shardGroups(m)

@@ -381,7 +381,7 @@ func (s *scene) move(from *machine) {
 		nodes = append(nodes, s.cairn.nodeName(m))
 	}
 	s.must(s.cairn.command(s.ctx, s.leader, s.cfg.MaxOutage,
-		"shard", "move", Group+"/0", "--to", strings.Join(nodes, ",")))
+		"shard", "move", Group+"/0", "--to", strings.Join(nodes, ","), "--yes"))
 	s.undo = slices.Insert(s.undo, 0, func() error {
 		return await(s.ctx, recoveryTimeout, func(ctx context.Context) error {
 			if err := s.startMachines(); err != nil {

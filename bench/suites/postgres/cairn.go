@@ -68,7 +68,7 @@ func (m *cairnManager) start(ctx context.Context) (err error) {
 			}
 		}
 		for _, name := range metadataKeyspaces() {
-			commands = append(commands, []string{"policy", "set", "--keyspace", name, "constraints=+role=metadata:3"})
+			commands = append(commands, []string{"policy", "set", name, "constraints=+role=metadata:3", "--yes"})
 		}
 	}
 	for _, args := range commands {

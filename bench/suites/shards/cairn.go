@@ -141,7 +141,7 @@ func (m *cairnManager) decommission(ctx context.Context, out *report.Block) erro
 	node := m.db.busiest()
 	err := m.db.underLoad(ctx, nil, out, func() error {
 		defer m.db.kill(node)
-		return m.cli(ctx, "node", "decommission", nodeName(node), "--wait")
+		return m.cli(ctx, "node", "decommission", nodeName(node), "--wait", "--yes")
 	})
 	if err != nil {
 		return err

@@ -149,6 +149,9 @@ wal: {{ . }}
 {{/* The values of cairn-kube. See the type values in cmd/cairn-kube. */}}
 {{- define "cairn.values" -}}
 replicas: {{ .Values.replicas }}
+{{- if .Values.acceptWeakerPromise }}
+acceptWeakerPromise: true
+{{- end }}
 volumes:
   {{- include "cairn.volumes" . | nindent 2 }}
 declaration: |

@@ -17,6 +17,7 @@ import (
 
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/rig"
 )
 
 // The harness runs the command cairn as an operator would. No fault may make a command hang.
@@ -79,7 +80,7 @@ func RequireCurrent(ctx context.Context) context.Context {
 // and a path select the standard input.
 func (c *Cluster) Command(ctx context.Context, args ...string) (string, error) {
 	var out, errOut bytes.Buffer
-	cmd := exec.CommandContext(ctx, c.binary, args...)
+	cmd := exec.CommandContext(ctx, c.binary, rig.Confirmed(args)...)
 	if i := slices.Index(cmd.Args, "<"); i >= 0 {
 		in, err := os.Open(cmd.Args[i+1])
 		if err != nil {

@@ -37,6 +37,8 @@ type State struct {
 
 	// Admission is why no pod may join now. It is empty if none waits.
 	Admission string `yaml:"admission,omitempty"`
+	// AcceptWeakerPromise allows a scale-in to Replicas that weakens a promise.
+	AcceptWeakerPromise bool `yaml:"acceptWeakerPromise,omitempty"`
 	// ScaleIn is about the value of Replicas.
 	ScaleIn Outcome `yaml:"scaleIn,omitempty"`
 	// Rollout is about a revision of the StatefulSet.

@@ -47,6 +47,8 @@ export interface Cluster {
   documents: Document[]
   /** problems has the worst first. If there are very many, info.problems counts more. */
   problems: Problem[]
+  /** promises has those that are not kept first. It is empty for moments at which no page was open. */
+  promises: Entries['promise'][]
 }
 
 const collator = new Intl.Collator('en', { numeric: true })
@@ -94,7 +96,7 @@ export function pileOf(range: Range, node?: Node): Pile {
 function build(entries: Map<string, unknown>, stopped: Set<number>): Cluster {
   const c: Cluster = {
     info: entries.get('cluster') as Entries['cluster'],
-    nodes: [], node: new Map(), range: new Map(), shards: [], ranges: [], troubled: [], operations: [], documents: [], problems: [],
+    nodes: [], node: new Map(), range: new Map(), shards: [], ranges: [], troubled: [], operations: [], documents: [], problems: [], promises: [],
   }
   const ranges: [number, Entries['range']][] = []
   for (const [key, entry] of entries) {
@@ -104,6 +106,7 @@ function build(entries: Map<string, unknown>, stopped: Set<number>): Cluster {
     if (kind === 'range') ranges.push([Number(id), entry as Entries['range']])
     if (kind === 'node') c.node.set(Number(id), newNode(Number(id), entry as Entries['node'], stopped.has(Number(id))))
     if (kind === 'problem') c.problems[Number(id)] = entry as Problem
+    if (kind === 'promise') c.promises[Number(id)] = entry as Entries['promise']
     if (kind === 'document') c.documents.push({ ...(entry as Entries['document']), name: id })
     if (kind === 'operation') {
       const op = entry as Entries['operation']

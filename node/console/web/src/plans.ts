@@ -4,7 +4,17 @@ import type { Node, Operation, Range } from './cluster'
 import { quote } from './format'
 import type { Plan } from './parts/Action'
 
-const start = (operation: object) => async (dry_run: boolean) => (await call<{ steps: string[] }>('operations', { operation, dry_run })).steps
+interface Weakened {
+  weakened?: { what: string }[]
+}
+
+/** warnings lets the dialog say which promises a change would weaken, before the operator confirms it. */
+const warnings = ({ weakened = [] }: Weakened) => weakened.map(({ what }) => `This weakens a promise: ${what}.`)
+
+const start = (operation: object) => async (dry_run: boolean) => {
+  const answer = await call<Weakened & { steps: string[] }>('operations', { operation, dry_run })
+  return [...warnings(answer), ...answer.steps]
+}
 const change = (path: string, change: string) => async (dry_run: boolean) => (await call(`${path}/change`, { change, dry_run }), [])
 
 export const drain = (node: Node): Plan => ({
@@ -102,6 +112,9 @@ export function dropConstraint(range: Range, constraint: string, { scope, policy
   return {
     label: 'Drop the constraint', question: `Drop the constraint ${constraint}?`, confirm: 'Drop it', admin: true, text: `This changes the placement of ${owner}.`,
     command: `cairn policy set${flag} ${quote(`constraints=${policy.placement.constraints.map(format).join() || 'default'}`)}`,
-    run: async dry_run => (await call<{ warnings: string[] }>('policy', { ...scope, policy, dry_run }, 'PUT')).warnings,
+    async run(dry_run) {
+      const answer = await call<Weakened & { warnings: string[] }>('policy', { ...scope, policy, dry_run }, 'PUT')
+      return [...warnings(answer), ...answer.warnings]
+    },
   }
 }

@@ -1,8 +1,8 @@
 import { useMemo } from 'preact/hooks'
 import { cluster, mainKind, noun, type Kind } from '../cluster'
 import { capital, count, number, word } from '../format'
-import { Command, Item, Page } from '../parts/common'
-import { isOrAre, verb } from '../parts/text'
+import { Bar, Command, Item, Page } from '../parts/common'
+import { isOrAre, Linked, verb } from '../parts/text'
 import { Picture } from '../picture/Picture'
 import { shownRows } from '../picture/rows'
 import { ProblemItem } from '../problems'
@@ -36,6 +36,7 @@ export function Overview() {
   const known = total > 0 || (info?.surveyed && info.problems === 0)
   return (
     <Page title="Overview" headline={`${servedText(mainKind())}. ${known ? needs : ''}`.trim()} command="cairn status">
+      <Promises />
       {total + active.length > 0 && (
         <div class="two lead">
           {total > 0 && (
@@ -58,6 +59,24 @@ export function Overview() {
       {databases.length > MOST_DATABASES && <p class="foot"><a href={href('shards')}>{count(databases.length - MOST_DATABASES, 'more shard')}</a></p>}
       <div class="two lead"><Story title="Recent events" about={e => e.kind !== 'called' /* audited calls would crowd out their results */} /><Load /></div>
     </Page>
+  )
+}
+
+/** Promises has the first lines of cairn status. */
+function Promises() {
+  const { promises } = cluster()
+  if (promises.length === 0) return null
+  return (
+    <section class="promises" aria-label="Promises">
+      <ul class="items">
+        {promises.map(({ summary, details = [], kept, unavailable, rebuilt = 0, missing = 0 }) => (
+          <Item mark={kept ? 'copy' : unavailable ? 'dead' : 'stuck'} title={summary}>
+            {missing > 0 && <Bar part={rebuilt / (rebuilt + missing)} />}
+            {details.map(line => <p><Linked text={capital(line)} /></p>)}
+          </Item>
+        ))}
+      </ul>
+    </section>
   )
 }
 
