@@ -65,8 +65,9 @@ type Node struct {
 	// Weight is the node's share of replicas and bytes, relative to other nodes, and depends on its disk. It defaults
 	// to 1. LeadWeight is its share of leaders and their load, and depends on its CPU. It defaults to Weight.
 	Weight, LeadWeight float64
-	// DiskBytes is the size of the disk, DiskUsed the part in use. 0 if unknown.
-	DiskBytes, DiskUsed int64
+	// Pools has the node's volumes and memory. A use without a pool is not measured, and limits nothing. The Snapshot
+	// does not copy the slice, so the caller must not change it.
+	Pools []Pool `json:",omitzero"`
 	// Faults has the faults of the node's storages, by shard group. Each applies to all of that group's copies on the
 	// node. The Snapshot does not copy the map, so the caller must not change it.
 	Faults map[string]Fault `json:",omitzero"`
@@ -125,6 +126,9 @@ type Range struct {
 	Leader     base.NodeID // 0 if unknown
 	Bytes      int64
 	Load       float64 // requests per second that the leader serves
+	// Needs is the space that another copy of a shard takes. If it is empty, a copy takes Bytes for UseData. The
+	// Snapshot does not copy the slice.
+	Needs []Need `json:",omitzero"`
 	// MinCopies is the smallest size of the shard's in-sync set, or 0 if the range has no such set.
 	MinCopies int `json:",omitzero"`
 	// CopyTime is the database's estimate of the time to build another copy of a shard. 0 if there is none.

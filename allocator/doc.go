@@ -21,6 +21,7 @@ package allocator
 //	policy.go              defaults and validation
 //	snapshot.go ranges.go  nodes and ranges, dense and incremental
 //	inflight.go            decisions in flight; the buckets
+//	pools*.go              volumes and memory: what fits, now and after a stop
 //	reason.go              why a goal is not served, or a node is not eligible
 //	topology.go            classes of nodes; constraints and diversity as one cost
 //	domains.go             which nodes are known to be in separate zones
@@ -63,8 +64,8 @@ package allocator
 // over the whole snapshot, by at least minGain. The property tests in laws_test.go check both claims.
 // goal_balance_spans.go has the argument for the shards of partitioned groups.
 //
-// A node whose disk is almost full sheds replicas even if that raises the imbalance. It receives no replicas meanwhile,
-// so shedding terminates too.
+// A node with an almost full pool sheds replicas even if that raises the imbalance. That pool receives no replicas
+// meanwhile, so shedding terminates too.
 //
 // Four rules prevent moves that would soon be undone. Balancing starts when a node deviates by Policy.Imbalance, and
 // continues down to a quarter of that value. After balancing has moved a range, it leaves the range alone until it has

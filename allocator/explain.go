@@ -177,8 +177,8 @@ func (p *pass) advice(v *view, why reason) []string {
 				a = append(a, fmt.Sprintf("uncordon %s", n.ID))
 			case n.Draining:
 				a = append(a, fmt.Sprintf("end the drain of %s", n.ID))
-			case n.wouldBeFull(v.entry.bytes):
-				a = append(a, fmt.Sprintf("free disk space on %s", n.ID))
+			case p.snap.fullPool(v, Copy, slot(i)) != nil:
+				a = append(a, fmt.Sprintf("make room on %s, which %s", n.ID, p.snap.lackOfRoom(v, Copy, slot(i))))
 			}
 		}
 		if why != reasonNoNode {

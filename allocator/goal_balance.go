@@ -299,7 +299,7 @@ func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float6
 			if at == none {
 				break
 			}
-			if v.holds(at) || s.nodes[at].wouldBeFull(bytes) ||
+			if v.holds(at) || s.fullPool(v, kind, at) != nil ||
 				!dests.withLeader && p.needlessReturn(v.entry, at) {
 				continue
 			}

@@ -210,7 +210,8 @@ func (b *spanBalancer) copyTarget(from slot, v *view, size int64) slot {
 		case b.gain(from, to, size) <= 0,
 			b.measure == spanLoad && loadGap < max(copyGap*a.spanLevel(spanLoad), minExcessLoad*loadUnit):
 			return none
-		case !n.eligible || n.Overloaded != "" || v.holds(to) || n.wouldBeFull(v.bytesOn(from)):
+		case !n.eligible || n.Overloaded != "" || v.holds(to) ||
+			s.fullPool(v, v.voters.kindOf(from), to) != nil:
 		case v.entry.leader == from && (loadGap < breakEven || !b.mayTakeLeader(v, from, to) || mayBeDistant(a, n)):
 		case s.costOf(v, v.voters.moved(from, to)).compare(s.costOf(v, v.voters)) <= 0:
 			return to

@@ -2,30 +2,38 @@ package allocator
 
 import "fmt"
 
-// A node whose disk is almost full sheds replicas before any other balancing, even if it holds less than its share. The
-// node stops receiving replicas at DiskFull, and starts shedding them at the higher diskShedding. The gap between the
-// two thresholds keeps a shed replica from being moved straight back.
-//
-// Disks report freed space late. So the planner estimates the usage from the node's last report and the replicas that
-// have arrived or left since.
+// A node with an almost full pool sheds replicas before any other balancing, even if it holds less than its share. It
+// sheds only replicas that take space from that pool. pools.go has the thresholds.
 
-// diskShedding is the share of a disk above which its node sheds replicas.
-const diskShedding = 0.97
+// overfullPools returns the number of pools from which the node sheds replicas.
+func (n *node) overfullPools() (count int) {
+	for i := range n.pools {
+		if n.State == Active && n.pools[i].isOverfull() {
+			count++
+		}
+	}
+	return count
+}
 
-// projectedDiskUsed returns the disk usage once all decisions in flight have completed.
-func (n *node) projectedDiskUsed() int64 { return n.DiskUsed + n.sum[dimBytes] - n.bytesAtReport }
-
-// isShedding reports whether the node sheds replicas.
-func (n *node) isShedding() bool {
-	return n.DiskBytes > 0 && n.State == Active && float64(n.projectedDiskUsed()) > diskShedding*float64(n.DiskBytes)
+// poolToRelieve returns an almost full pool in which the range's voter on a node takes space, or nil.
+func (s *Snapshot) poolToRelieve(v *view, at slot) *pool {
+	n := &s.nodes[at]
+	for i := range n.pools {
+		if p := &n.pools[i]; n.State == Active && p.isOverfull() {
+			if bytes, _ := p.Share(s.demandOf(v.row, v.voters.kindOf(at))); bytes > 0 {
+				return p
+			}
+		}
+	}
+	return nil
 }
 
 func hasVoterOnFullDisk(s *Snapshot, v *view) bool {
-	if v.entry.bytes == 0 || v.extra.hasRequestedVoters || s.policy.NoBalance {
+	if v.entry.bytes == 0 && len(s.needs) == 0 || v.extra.hasRequestedVoters || s.policy.NoBalance {
 		return false
 	}
 	for _, n := range v.voters.slice() {
-		if s.nodes[n].isShedding() && v.bytesOn(n) > 0 {
+		if s.poolToRelieve(v, n) != nil {
 			return true
 		}
 	}
@@ -35,13 +43,13 @@ func hasVoterOnFullDisk(s *Snapshot, v *view) bool {
 func planShedding(p *pass, v *view) (*proposal, reason) {
 	currentCost, blockedBy := p.snap.costOf(v, v.voters), reasonNoNode
 	for _, out := range v.voters.slice() {
-		n := &p.snap.nodes[out]
-		if !n.isShedding() || v.bytesOn(out) == 0 {
+		full := p.snap.poolToRelieve(v, out)
+		if full == nil {
 			continue
 		}
 		q := p.newSearch(v, GoalBalance, out)
-		change, why := p.replaceVoterBy(&q, out, fmt.Sprintf("the disk of %s is almost full (%d of %d bytes)",
-			n.ID, n.projectedDiskUsed(), n.DiskBytes))
+		change, why := p.replaceVoterBy(&q, out, fmt.Sprintf("%s is short of %s (%s of %s are taken)",
+			p.snap.idOf(out), full.Describe(), formatBytes(full.remaining()), formatBytes(full.Capacity)))
 		if change != nil && p.snap.costOf(v, change.voters).compare(currentCost) <= 0 {
 			return change, reasonNone
 		}

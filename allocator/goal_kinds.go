@@ -54,7 +54,7 @@ func (p *pass) makeCopyInPlace(v *view) *proposal {
 	}
 	for _, at := range candidates {
 		n, kind, voters := &s.nodes[at], v.replicaOn(at).kind, v.voters.without(at).with(at)
-		fits := n.eligible && v.extra.refused[n.ID] == "" && !n.wouldBeFull(v.entry.bytes-v.entry.bytesAs(kind))
+		fits := n.eligible && v.extra.refused[n.ID] == "" && (kind == Observer || s.fullPool(v, Copy, at) == nil)
 		if fits && v.rules.classes[n.class].admits[Copy] {
 			return &proposal{
 				goal:   GoalFactor,

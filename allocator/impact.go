@@ -60,10 +60,10 @@ func (f *findings) addAbout(keyspace base.KeyspaceID, id base.RangeID, what, nex
 
 // impact is the effect of losing a set of nodes.
 type impact struct {
-	snap     *Snapshot
-	nodes    map[slot]bool
-	bytes    int64 // the amount of data that would have to be copied to other nodes
-	findings findings
+	snap      *Snapshot
+	nodes     map[slot]bool
+	displaced []displaced
+	findings  findings
 }
 
 func (s *Snapshot) impactOf(nodes []base.NodeID) *impact {
@@ -120,7 +120,7 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 			a.checkConstraints(v, spare)
 		}
 		if a.canRelocate(v) {
-			a.bytes += a.bytesToMove(v)
+			a.displace(v)
 		}
 	})
 	a.checkSpace("stop fewer nodes at once, or free disk space first")
@@ -135,17 +135,6 @@ func (a *impact) remainingUnfitVoters(v *view) (n int) {
 		}
 	}
 	return n
-}
-
-// bytesToMove returns the size of the range's voters and observers on the nodes.
-func (a *impact) bytesToMove(v *view) (bytes int64) {
-	members := v.votersAndObservers()
-	for i, n := range members.slice() {
-		if a.nodes[n] {
-			bytes += v.entry.bytesAs(members.kinds[i])
-		}
-	}
-	return bytes
 }
 
 // holdsOnlyObservers reports whether all of the range's replicas on the nodes are observers.
@@ -309,26 +298,6 @@ func (a *impact) canMeetConstraints(v *view, spare []int) bool {
 	return fits()
 }
 
-// checkSpace adds a finding if the remaining nodes lack the disk space for the data that would be copied.
-func (a *impact) checkSpace(next string) {
-	var free int64
-	for i := range a.snap.nodes {
-		n := &a.snap.nodes[i]
-		if !n.eligible || a.nodes[slot(i)] {
-			continue
-		}
-		if n.DiskBytes == 0 {
-			return // disk size unknown
-		}
-		free += max(0, int64(DiskFull*float64(n.DiskBytes))-n.DiskUsed-n.incoming)
-	}
-	if a.bytes > free {
-		a.findings.add(0, /* rangeID */
-			fmt.Sprintf("the other nodes would have to take %d bytes, and have space for %d", a.bytes, free),
-			next)
-	}
-}
-
 // CanDecommission returns the objections to moving everything off the nodes: too few other nodes or too little space,
 // constraints that could not be met, and ranges without a quorum, which cannot change their voters.
 func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
@@ -352,7 +321,7 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 			a.checkObservers(v)
 		}
 		if a.holdsOnlyObservers(v) {
-			a.bytes += a.bytesToMove(v)
+			a.displace(v)
 			return
 		}
 		usableNodes := free
@@ -379,7 +348,7 @@ func CanDecommission(s *Snapshot, nodes []base.NodeID) []Finding {
 			return
 		}
 		a.checkConstraints(v, spare)
-		a.bytes += a.bytesToMove(v)
+		a.displace(v)
 	})
 	a.checkSpace("add nodes or disks, or remove fewer nodes at once")
 	return a.findings.list

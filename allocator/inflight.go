@@ -20,7 +20,7 @@ func (s *Snapshot) Begin(d Decision) {
 	e := &s.entries[at]
 	x := s.effectOf(e, &d)
 	s.dequeue(at)
-	s.begin(at, inFlight{decision: d, effect: x})
+	s.begin(at, inFlight{decision: d, effect: x, unreported: e.newcomers(&x)})
 	if d.Goal == GoalBalance {
 		s.balanceMoves++
 		e.lastBalanceMove, e.movedFrom = s.balanceMoves, x.removes.slots[0]
@@ -63,7 +63,11 @@ func (s *Snapshot) effectOf(e *entry, d *Decision) effect {
 		x.adds.add(s.slotOf(id))
 	}
 	for _, id := range d.Removes {
-		x.removes.add(s.slotOf(id))
+		at, kind := s.slotOf(id), Copy
+		if r := e.replicaOn(at); r != nil {
+			kind = r.kind
+		}
+		x.removes.addAs(at, kind)
 	}
 	if d.Voters == nil {
 		for _, r := range e.replicas[:e.numReplicas] {
@@ -90,6 +94,7 @@ func (s *Snapshot) recentlyBalanced(e *entry) bool {
 // the loads of the nodes are computed from its stored replicas again.
 func (s *Snapshot) End(id base.RangeID) {
 	if at, ok := s.byRange[id]; ok && s.entries[at].flags&isInFlight != 0 {
+		s.settle(at)
 		s.end(at)
 		s.markDirty(at)
 	}
@@ -136,7 +141,6 @@ func (s *Snapshot) countMoves(u *inFlight, sign int) {
 	s.moves += sign * max(x.adds.size, x.removes.size)
 	for _, n := range x.adds.slice() {
 		s.nodes[n].moves += sign
-		s.nodes[n].incoming += int64(sign) * u.decision.BytesFor(s.idOf(n))
 	}
 	for _, n := range x.removes.slice() {
 		s.nodes[n].moves += sign

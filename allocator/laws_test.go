@@ -177,9 +177,9 @@ func (w *world) changeNode() {
 	if rapid.IntRange(0, 6).Draw(w.t, "overloaded") == 0 {
 		n.Overloaded = "writes take long"
 	}
-	n.DiskBytes, n.DiskUsed = 0, 0
+	n.Pools = nil
 	if rapid.IntRange(0, 4).Draw(w.t, "disk") == 0 {
-		n.DiskBytes, n.DiskUsed = 1000, int64(rapid.IntRange(0, 1000).Draw(w.t, "used"))
+		n.Pools = []allocator.Pool{allocator.StorePool(int64(rapid.IntRange(0, 1000).Draw(w.t, "used")), 1000)}
 	}
 	w.setNode(n)
 }
@@ -296,7 +296,7 @@ func (w *world) check(d allocator.Decision) {
 		n := w.nodes[id]
 		i := slices.IndexFunc(r.Replicas, func(x allocator.Replica) bool { return x.Node == id })
 		learner := i >= 0 && r.Replicas[i].Role == allocator.Learner && d.Goal == allocator.GoalJoint
-		full := n.DiskBytes > 0 && float64(n.DiskUsed+r.Bytes) > 0.9*float64(n.DiskBytes)
+		full := len(n.Pools) > 0 && n.Pools[0].Used+r.Bytes > 900
 		overloaded := n.Overloaded != "" && (d.Goal == allocator.GoalDrain || d.Goal > allocator.GoalFactor)
 		if n.State != allocator.Active || n.Cordoned || n.Draining ||
 			!learner && (full || overloaded) || i >= 0 && !learner {
@@ -566,7 +566,7 @@ func (w *world) checkBest(r allocator.Range) {
 			n := w.nodes[id]
 			if n.State != allocator.Active || n.Cordoned || n.Draining || n.Slow != "" ||
 				n.Overloaded != "" || slices.Contains(voters, id) ||
-				n.DiskBytes > 0 { // its free space depends on later arrivals
+				len(n.Pools) > 0 { // its free space depends on later arrivals
 				continue
 			}
 			other := slices.Clone(voters)

@@ -26,3 +26,7 @@ const (
 	// otherPeers is the part of Policy.ScatterWidth that a new group leaves to the ranges outside the group.
 	otherPeers = 2
 )
+
+// A pool that gains 1/roomGainDivisor of its capacity makes balancing look at its node again. Smaller changes are
+// constant, and each retry visits the ranges of many nodes.
+const roomGainDivisor = 20

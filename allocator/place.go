@@ -111,7 +111,7 @@ func (p *pass) nodeRejection(q *search, at slot) reason {
 		return reasonDraining
 	case n.Slow != "":
 		return reasonSlow
-	case n.wouldBeFull(q.bytes()) && !takesOver:
+	case !takesOver && p.snap.fullPool(q.view, q.kind, at) != nil:
 		return reasonFull
 	case q.view.extra.refused[n.ID] != "" && q.kind != Witness:
 		return reasonRefused
@@ -130,14 +130,7 @@ func (p *pass) inFailingZone(class int32) bool {
 	return ok && p.guard.zones[prefix] != nil
 }
 
-func (v *view) holds(n slot) bool {
-	for i := range v.entry.numReplicas {
-		if v.entry.replicas[i].node == n {
-			return true
-		}
-	}
-	return false
-}
+func (v *view) holds(n slot) bool { return v.entry.replicaOn(n) != nil }
 
 // seatsOf returns the nodes' seats, in buf. A node without a record has the class without locality and attributes.
 func (s *Snapshot) seatsOf(nodes *set, buf []seat) []seat {
@@ -393,6 +386,8 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 		switch {
 		case rejection == reasonConstraints:
 			c.RejectReason = "would violate " + s.violatedConstraints(q.view, voters)
+		case rejection == reasonFull:
+			c.RejectReason = s.lackOfRoom(q.view, q.kind, slot(i))
 		case rejection == reasonRefused:
 			c.RejectReason = rejection.String() + ": " + q.view.extra.refused[n.ID]
 		case rejection != reasonNone:

@@ -52,6 +52,7 @@ func (s *Snapshot) Put(r Range) {
 	}
 	s.lagging += e.lagCount()
 	s.putExtra(at, &r)
+	s.putNeeds(at, r.Needs)
 	s.updateNodeSums(at, +1)
 	s.markDirty(at)
 }
@@ -169,6 +170,7 @@ func (s *Snapshot) Delete(id base.RangeID) {
 	s.lagging -= s.entries[at].lagCount()
 	delete(s.byRange, id)
 	delete(s.extra, at)
+	delete(s.needs, at)
 	s.entries[at].flags &= isDirty
 	s.freeRows = append(s.freeRows, at)
 }
@@ -186,6 +188,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		Converted:  e.converted,
 		Generation: e.generation,
 		Bytes:      e.bytes,
+		Needs:      s.needs[at],
 		MinCopies:  int(e.minCopies),
 		Load:       float64(e.load) / loadUnit,
 	}
@@ -238,6 +241,7 @@ func (s *Snapshot) updateNodeSums(at row, sign int64) {
 			s.nodes[n].countReplica(e, u.effect.voters.kinds[i], sign)
 		}
 		leader = u.effect.leader
+		s.countTransfers(at, &u, sign)
 	} else {
 		for _, r := range e.replicas[:e.numReplicas] {
 			s.nodes[r.node].countReplica(e, r.kind, sign)

@@ -92,7 +92,7 @@ func (r reason) clause() string {
 		reasonCordoned:             "is cordoned",
 		reasonDraining:             "is draining",
 		reasonSlow:                 "is slow",
-		reasonFull:                 "has too little disk space",
+		reasonFull:                 "has too little room",
 		reasonRefused:              "refused the copy",
 		reasonNodeBusy:             "takes part in as many moves as the policy allows",
 		reasonNodeOverloaded:       "is overloaded",

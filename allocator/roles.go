@@ -27,10 +27,8 @@ func (v *view) bytesOn(n slot) int64 { return v.entry.bytesAs(v.voters.kindOf(n)
 
 // replicaOn returns the replica on a node, or the zero value.
 func (v *view) replicaOn(n slot) replicaRef {
-	for _, r := range v.entry.replicas[:v.entry.numReplicas] {
-		if r.node == n {
-			return r
-		}
+	if r := v.entry.replicaOn(n); r != nil {
+		return *r
 	}
 	return replicaRef{}
 }

@@ -47,7 +47,7 @@ func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 	f.byNode(listAlways, reasonCordoned, "uncordoned", "is not cordoned")
 	f.byNode(listIfExcluding, reasonDraining, "undrained", "is not draining")
 	f.byNode(listAlways, reasonSlow, "fast", "is not slow")
-	f.byNode(listAlways, reasonFull, "space", "has enough disk space")
+	f.byNode(listAlways, reasonFull, "space", "has enough room")
 	f.byNode(listIfExcluding, reasonRefused, "accepted", "has not refused the copy")
 	f.byClass()
 	from = q.replacedVoter()

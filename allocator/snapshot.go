@@ -23,6 +23,7 @@ type Snapshot struct {
 	freeRows    []row
 	byRange     map[base.RangeID]row
 	extra       map[row]extra
+	needs       map[row][]Need // of the shards that report any
 	inFlight    map[row]inFlight
 	policy      Policy
 	rules       []rules // the first is the default
@@ -77,25 +78,24 @@ type sums [dims]int64
 // node is a node and what it holds.
 type node struct {
 	Node
-	hasRecord     bool // a record exists; otherwise the node is only listed in descriptors
-	class         int32
-	prefixes      []int32 // class.prefixes of the node's class
-	held          []row   // the ranges that have a replica on the node
-	dirty         bool    // the node has changed, and held[classified:] is not classified yet
-	classified    int32
-	sum           sums                  // totals by dimension, including decisions in flight
-	voters        int64                 // the part of sum[dimReplicas] that votes, or is about to
-	shardCopies   int64                 // the part of sum[dimReplicas] that has the data of a database's shards
-	shardsLed     int64                 // the part of sum[dimLeaders] that is a database's shards
-	spans         [spanMeasures]spanSum // the partitioned shards, which shardCopies and shardsLed leave out
-	incoming      int64                 // bytes that are being copied to it
-	bytesAtReport int64                 // bytes of its ranges when it last reported its disk usage
-	moves         int                   // replicas that are arriving or leaving
-	shedding      bool                  // its disk is almost full
-	overdue       int                   // number of placements whose FailedAfter has passed while the node is suspect
-	slowTooLong   bool                  // slow for longer than the policy allows
-	healthy       bool                  // the node gives no cause for a repair or a drain
-	eligible      bool                  // the node could take a replica, ignoring short-lived limits
+	hasRecord   bool // a record exists; otherwise the node is only listed in descriptors
+	class       int32
+	prefixes    []int32 // class.prefixes of the node's class
+	held        []row   // the ranges that have a replica on the node
+	dirty       bool    // the node has changed, and held[classified:] is not classified yet
+	classified  int32
+	sum         sums                  // totals by dimension, including decisions in flight
+	voters      int64                 // the part of sum[dimReplicas] that votes, or is about to
+	shardCopies int64                 // the part of sum[dimReplicas] that has the data of a database's shards
+	shardsLed   int64                 // the part of sum[dimLeaders] that is a database's shards
+	spans       [spanMeasures]spanSum // the partitioned shards, which shardCopies and shardsLed leave out
+	pools       []pool                // Pools, with the planner's corrections
+	moves       int                   // replicas that are arriving or leaving
+	shedding    int                   // number of pools that are almost full
+	overdue     int                   // number of placements whose FailedAfter has passed while the node is suspect
+	slowTooLong bool                  // slow for longer than the policy allows
+	healthy     bool                  // the node gives no cause for a repair or a drain
+	eligible    bool                  // the node could take a replica, ignoring short-lived limits
 }
 
 // replicaRef is a replica of a range. heldIndex is the range's position in node.held.
@@ -167,6 +167,8 @@ type inFlight struct {
 	decision  Decision
 	effect    effect
 	uncertain bool
+	// unreported has the nodes that receive data, and have not reported their pools since the decision began.
+	unreported set
 }
 
 // effect is the state of a range after a decision.
@@ -185,6 +187,7 @@ func NewSnapshot() *Snapshot {
 		byID:         map[base.NodeID]slot{},
 		byRange:      map[base.RangeID]row{},
 		extra:        map[row]extra{},
+		needs:        map[row][]Need{},
 		inFlight:     map[row]inFlight{},
 		spreadCache:  map[spreadKey]bool{},
 	}
@@ -196,6 +199,7 @@ func NewSnapshot() *Snapshot {
 // ranges again.
 func (s *Snapshot) SetPolicy(p Policy) {
 	p.EnsureDefaults()
+	s.countAllTransfers(-1) // the policy names the group of each range
 	s.policy = p
 	s.rules = append(s.rules[:0], newRules(p.Default))
 	s.ruleOf = map[base.KeyspaceID]int32{}
@@ -218,6 +222,7 @@ func (s *Snapshot) SetPolicy(p Policy) {
 			s.rules[e.rules].ranges++
 		}
 	}
+	s.countAllTransfers(+1)
 	for i := range s.nodes {
 		s.refresh(slot(i))
 	}
@@ -248,14 +253,12 @@ func (s *Snapshot) SetNode(n Node) {
 	class := s.class(n.Locality, n.Attributes)
 	classChanged := !stored.hasRecord || stored.class != class
 	before, inBalancePool := stored.Node, stored.inBalancePool()
-	if !stored.hasRecord || before.DiskUsed != n.DiskUsed || before.DiskBytes != n.DiskBytes {
-		stored.bytesAtReport = stored.sum[dimBytes]
-	}
 	if classChanged {
 		s.leaveClass(at)
 	}
 	tiersMayChange := classChanged || (before.State == Left) != (n.State == Left)
 	stored.Node, stored.hasRecord, stored.class, stored.prefixes = n, true, class, s.classes[class].prefixes
+	gainedRoom := s.adoptPools(at)
 	if classChanged {
 		c := &s.classes[class]
 		i, _ := slices.BinarySearch(c.nodes, at)
@@ -272,7 +275,7 @@ func (s *Snapshot) SetNode(n Node) {
 		s.version++
 	}
 	if classChanged || before.Weight != n.Weight || before.LeadWeight != n.LeadWeight ||
-		!inBalancePool && stored.inBalancePool() ||
+		!inBalancePool && stored.inBalancePool() || gainedRoom ||
 		before.ranksDiffer(&n) {
 		s.retryExhausted() // the node may have become a useful target
 	}
@@ -342,6 +345,7 @@ func (s *Snapshot) RemoveNode(id base.NodeID) {
 	n := &s.nodes[at]
 	s.updateTiers(n.domainLocality(), nil /* after */)
 	n.Node, n.hasRecord, n.class, n.prefixes = Node{ID: id, Weight: 1, LeadWeight: 1}, false, s.unknownClass(), nil
+	n.pools = nil
 	s.reserveObserverNodes()
 	s.refresh(at)
 	s.markNodeDirty(at)
@@ -418,11 +422,11 @@ func (s *Snapshot) refresh(at slot) bool {
 			}
 		}
 	}
-	eligible := n.hasRecord && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == "" && !n.reportedFull()
+	eligible := n.hasRecord && n.State == Active && !n.Cordoned && !n.Draining && n.Slow == "" && !n.hasFullStore()
 	healthy := n.hasRecord && n.State == Active && !n.Draining && n.Slow == ""
 	slowTooLong := n.Slow != "" && n.SlowFor >= s.policy.SlowAfter
 	changed := overdue != n.overdue || eligible != n.eligible || healthy != n.healthy ||
-		slowTooLong != n.slowTooLong || n.isShedding() != n.shedding
+		slowTooLong != n.slowTooLong || n.overfullPools() != n.shedding
 	if eligible != n.eligible {
 		delta := 1
 		if !eligible {
@@ -432,24 +436,8 @@ func (s *Snapshot) refresh(at slot) bool {
 		s.eligibleNodes += delta
 	}
 	n.overdue, n.eligible, n.healthy = overdue, eligible, healthy
-	n.slowTooLong, n.shedding = slowTooLong, n.isShedding()
+	n.slowTooLong, n.shedding = slowTooLong, n.overfullPools()
 	return changed
-}
-
-// DiskFull is the fraction of a disk above which its node receives no replica. Compactions and snapshots need the rest.
-// A node applies the same limit when it grants reservations. If its limit were lower, the planner would keep choosing a
-// node that refuses.
-const DiskFull = 0.9
-
-// wouldBeFull reports whether the disk would be full after receiving more bytes.
-func (n *node) wouldBeFull(more int64) bool {
-	return n.DiskBytes > 0 &&
-		float64(max(n.DiskUsed+n.incoming, n.projectedDiskUsed())+more) > DiskFull*float64(n.DiskBytes)
-}
-
-// reportedFull reports whether the disk was full according to the node's last report.
-func (n *node) reportedFull() bool {
-	return n.DiskBytes > 0 && float64(n.DiskUsed) > DiskFull*float64(n.DiskBytes)
 }
 
 // alive reports whether the node's replicas count for quorums.

@@ -19,10 +19,11 @@ type State struct {
 
 type nodeState struct {
 	Node
-	Known, Dirty, Shedding bool
-	Held                   []row
-	Classified             int32 `json:"Sorted"`
-	BytesAtReport          int64
+	Known, Dirty  bool
+	OverfullPools int `json:",omitzero"`
+	Held          []row
+	Classified    int32   `json:"Sorted"`
+	Settled       []int64 `json:",omitzero"` // by pool
 }
 
 type rangeState struct {
@@ -43,6 +44,7 @@ type inFlightState struct {
 	Leader                slot
 	Uncertain             bool
 	Kinds                 [base.MaxReplicas]Kind `json:",omitzero"` // of Voters
+	RemovedKinds          [base.MaxReplicas]Kind `json:",omitzero"` // of Removes
 }
 
 // memory is what the planner remembers between passes. Snapshot documents the fields.
@@ -110,8 +112,12 @@ func (s *Snapshot) State() *State {
 	}
 	for i := range s.nodes {
 		n := &s.nodes[i]
+		var settled []int64
+		for _, p := range n.pools {
+			settled = append(settled, p.settled)
+		}
 		st.Nodes = append(st.Nodes, nodeState{
-			n.Node, n.hasRecord, n.dirty, n.shedding, slices.Clone(n.held), n.classified, n.bytesAtReport,
+			n.Node, n.hasRecord, n.dirty, n.shedding, slices.Clone(n.held), n.classified, settled,
 		})
 	}
 	for i := range s.entries {
@@ -128,6 +134,7 @@ func (s *Snapshot) State() *State {
 		x := u.effect
 		st.Ranges[at].InFlight = &inFlightState{
 			u.decision, x.voters.slice(), x.adds.slice(), x.removes.slice(), x.leader, u.uncertain, x.voters.kinds,
+			x.removes.kinds,
 		}
 	}
 	return st
@@ -154,7 +161,10 @@ func (st *State) restore() *Snapshot {
 	for i, from := range st.Nodes {
 		n := &s.nodes[i]
 		n.dirty, n.held, n.classified = from.Dirty, from.Held, from.Classified
-		n.shedding, n.bytesAtReport = from.Shedding, from.BytesAtReport
+		n.shedding = from.OverfullPools
+		for j, bytes := range from.Settled {
+			n.pools[j].settled = bytes
+		}
 	}
 	for b, rows := range m.Pending {
 		for _, at := range rows {
@@ -183,11 +193,11 @@ func (r *rangeState) restore(s *Snapshot, at row) {
 	s.updateNodeSums(at, +1)
 	s.setReason(at, r.Goal, r.Reason)
 	if u := r.InFlight; u != nil {
-		voters := setOf(u.Voters)
-		voters.kinds = u.Kinds
+		voters, removes := setOf(u.Voters), setOf(u.Removes)
+		voters.kinds, removes.kinds = u.Kinds, u.RemovedKinds
 		s.begin(at, inFlight{
 			decision: u.Decision,
-			effect:   effect{voters, setOf(u.Adds), setOf(u.Removes), u.Leader},
+			effect:   effect{voters, setOf(u.Adds), removes, u.Leader},
 		})
 		if u.Uncertain {
 			s.MarkUncertain(r.ID)

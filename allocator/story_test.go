@@ -25,6 +25,7 @@ import (
 //	               r1 ks=100 n1* n2 n3 n4l bytes=10 load=5 behind=n2,n3 busy=merge wanted=n1,n2 lead=n2
 //	           The suffix * marks the leader, and l, i and o mark learners, incoming and outgoing voters.
 //	           witnesses=n3, observers=n4 and out=n2 add or mark replicas; min=1 gives the range an in-sync set.
+//	           pool=90/100:store,pg.data adds a pool with its uses; needs=data:5,wal:2 sets the needs of a shard.
 //	           r1..r9 and n1..n9 stand for several ranges or nodes with the same settings.
 //	rm         removes nodes and ranges
 //	decide [limit=9] [seed=1] [begin]    prints the decisions; with begin, they are then in progress
@@ -154,6 +155,8 @@ func placement(t *testing.T, words []string) (p allocator.Placement) {
 		switch k {
 		case "factor":
 			p.Replicas = int(number(t, v))
+		case "group":
+			p.Group = v
 		case "at-least":
 			p.AtLeast = int(number(t, v))
 		case "witnesses":
@@ -230,9 +233,8 @@ func node(t *testing.T, id base.NodeID, words []string) allocator.Node {
 			n.Weight = number(t, v)
 		case "lead-weight":
 			n.LeadWeight = number(t, v)
-		case "disk":
-			used, all, _ := strings.Cut(v, "/")
-			n.DiskUsed, n.DiskBytes = int64(number(t, used)), int64(number(t, all))
+		case "disk", "pool":
+			n.Pools = append(n.Pools, parsePool(t, v))
 		default:
 			if v == "" {
 				n.Attributes = append(n.Attributes, w)
@@ -271,6 +273,8 @@ func aRange(t *testing.T, id base.RangeID, words []string) allocator.Range {
 			r.Keyspace = base.KeyspaceID(number(t, v))
 		case k == "bytes":
 			r.Bytes = int64(number(t, v))
+		case k == "needs":
+			r.Needs = parseNeeds(t, v)
 		case k == "load":
 			r.Load = number(t, v)
 		case k == "behind":

@@ -49,7 +49,8 @@ const (
 type Pool struct {
 	// ID identifies the pool on its node. Pools with equal IDs are one pool, across uses, groups and Cairn's store.
 	ID string
-	// Capacity and Used are in bytes. Used includes what others take from the pool.
+	// Capacity and Used are in bytes. Used includes what others take from a disk; package pools measures one. For
+	// UseMemory, Used is instead what this storage has promised to its servers, and Cairn adds up the storages.
 	Capacity, Used int64
 }
 

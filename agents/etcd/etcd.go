@@ -23,6 +23,7 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/pools"
 	"github.com/cairndb/cairn/shard/supervisor/datadir"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 	"github.com/cairndb/cairn/shard/supervisor/process"
@@ -33,6 +34,7 @@ type Storage struct {
 	cfg       Config
 	log       *slog.Logger
 	machine   health.Machine
+	meter     pools.Meter
 	following sync.Mutex // serializes Follow, and remove
 	traffic   health.Traffic
 

@@ -26,3 +26,7 @@ const (
 	// minVoters is the lowest number of replicas that Cairn allows if the database elects its leaders.
 	minVoters = 3
 )
+
+// logBytes is the space for the log of a new member: the file that etcd writes, and the next one, which it allocates in
+// advance.
+const logBytes = 2 * 64_000_000

@@ -282,6 +282,7 @@ func (s *server) poll(ctx context.Context) error {
 	s.update(func(st *shard.Status) {
 		term := shard.Epoch(own.RaftTerm)
 		st.Election, st.Bytes = shard.Election{Term: term}, own.DbSize
+		st.Usage.Needs = needs(own.DbSize)
 		s.silentPolls = 0
 		s.state, s.answeredAt = stateOf(own, p.Self), time.Now()
 		s.found = nil

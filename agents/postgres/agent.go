@@ -40,6 +40,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/primary"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/pools"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
@@ -51,6 +52,7 @@ type Agent struct {
 	settings *conf.LiveSettings // the machine's
 	log      *slog.Logger
 	faults   health.Machine
+	meter    pools.Meter
 
 	stopDraining context.CancelFunc // ends drainSpools
 

@@ -50,6 +50,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		Acks:         []shard.Acks{shard.AcksAsync},
 		Guarantees:   shard.Guarantees{Fencing: shard.FencingModule, Volatile: true},
 		Capabilities: []shard.Capability{shard.Upstream, shard.Recovery},
+		InMemory:     true,
 		NewDriver:    a.newDriver,
 		Programs:     func() []string { return []string{m.cfg.program("valkey-server")} },
 		Connection:   a.connection,

@@ -149,6 +149,8 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		Cloning:      i["master_sync_in_progress"] == "1",
 		Acked:        i.acked(),
 		Bytes:        int64(i.number("used_memory_dataset")),
+		DiskBytes:    int64(i.number("aof_current_size")),
+		MemoryBytes:  i.promisedMemory(),
 		NeedsRestart: d.needsRestart.Load(),
 		Requests:     d.load.update(i),
 		Traffic:      i.traffic(),

@@ -24,6 +24,9 @@ const (
 	// maxBranches limits the leaders that a copy remembers. A copy that has missed more of them saves a snapshot before
 	// it follows, because it cannot tell whether it has diverged.
 	maxBranches = 64
+	// A fork gets 1/forkDivisor of the server's memory. It could copy every page, but few workloads change a quarter of
+	// them during one snapshot, and a higher share would refuse machines on which the server runs well.
+	forkDivisor = 4
 )
 
 // Limits of the answers to Sentinel's commands.

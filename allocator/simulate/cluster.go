@@ -226,10 +226,9 @@ func (c *cluster) reportNode(i int32) {
 		Draining:   n.Draining,
 		Slow:       n.slow,
 		Weight:     n.weight(),
-		DiskBytes:  n.Disk,
 	}
 	if n.Disk > 0 {
-		report.DiskUsed = n.bytes
+		report.Pools = []allocator.Pool{allocator.StorePool(n.bytes, n.Disk)}
 	}
 	if n.slow != "" {
 		report.SlowFor = c.now - n.slowSince

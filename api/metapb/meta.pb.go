@@ -1848,7 +1848,7 @@ type NodeRecord struct {
 	Cordoned        bool                   `protobuf:"varint,10,opt,name=cordoned,proto3" json:"cordoned,omitempty"`                    // gets no new replicas and no leadership
 	Draining        bool                   `protobuf:"varint,11,opt,name=draining,proto3" json:"draining,omitempty"`                    // must not lead any range
 	Attributes      []string               `protobuf:"bytes,12,rep,name=attributes,proto3" json:"attributes,omitempty"`                 // for constraints, such as ssd or gpu
-	DiskBytes       uint64                 `protobuf:"varint,13,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"` // capacity of its disk; 0: unknown
+	DiskBytes       uint64                 `protobuf:"varint,13,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"` // capacity of the disk of its store; 0: unknown
 	Cpus            uint32                 `protobuf:"varint,14,opt,name=cpus,proto3" json:"cpus,omitempty"`
 	Reason          string                 `protobuf:"bytes,15,opt,name=reason,proto3" json:"reason,omitempty"`                                             // reason for the state
 	SinceUnixMicros int64                  `protobuf:"varint,16,opt,name=since_unix_micros,json=sinceUnixMicros,proto3" json:"since_unix_micros,omitempty"` // time of the last change of the state, by the clock of the node that wrote it
@@ -2246,8 +2246,7 @@ type NodeLoad struct {
 	Replicas               uint64                 `protobuf:"varint,1,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	Leaders                uint64                 `protobuf:"varint,2,opt,name=leaders,proto3" json:"leaders,omitempty"`
 	Bytes                  uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                                                     // data of its replicas
-	DiskUsed               uint64                 `protobuf:"varint,4,opt,name=disk_used,json=diskUsed,proto3" json:"disk_used,omitempty"`                               // used space on its disk, including other files
-	DiskBytes              uint64                 `protobuf:"varint,5,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"`                            // capacity of its disk
+	Store                  *Pool                  `protobuf:"bytes,30,opt,name=store,proto3" json:"store,omitempty"`                                                     // the disk of its store; unset: unknown
 	RequestsPerSecond      float64                `protobuf:"fixed64,6,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"` // served by the leaders on the node
 	CpuPermille            uint32                 `protobuf:"varint,7,opt,name=cpu_permille,json=cpuPermille,proto3" json:"cpu_permille,omitempty"`                      // share of all cores used by the process
 	SyncMicros             int64                  `protobuf:"varint,8,opt,name=sync_micros,json=syncMicros,proto3" json:"sync_micros,omitempty"`                         // recent p99 latency of disk syncs
@@ -2315,18 +2314,11 @@ func (x *NodeLoad) GetBytes() uint64 {
 	return 0
 }
 
-func (x *NodeLoad) GetDiskUsed() uint64 {
+func (x *NodeLoad) GetStore() *Pool {
 	if x != nil {
-		return x.DiskUsed
+		return x.Store
 	}
-	return 0
-}
-
-func (x *NodeLoad) GetDiskBytes() uint64 {
-	if x != nil {
-		return x.DiskBytes
-	}
-	return 0
+	return nil
 }
 
 func (x *NodeLoad) GetRequestsPerSecond() float64 {
@@ -4952,14 +4944,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\aLineage\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\x06R\x03ids\x12\x16\n" +
-	"\x06stamps\x18\x03 \x03(\x04R\x06stamps\"\xa8\x05\n" +
+	"\x06stamps\x18\x03 \x03(\x04R\x06stamps\"\xa3\x05\n" +
 	"\bNodeLoad\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\x04R\breplicas\x12\x18\n" +
 	"\aleaders\x18\x02 \x01(\x04R\aleaders\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x1b\n" +
-	"\tdisk_used\x18\x04 \x01(\x04R\bdiskUsed\x12\x1d\n" +
-	"\n" +
-	"disk_bytes\x18\x05 \x01(\x04R\tdiskBytes\x12.\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12)\n" +
+	"\x05store\x18\x1e \x01(\v2\x13.cairn.meta.v1.PoolR\x05store\x12.\n" +
 	"\x13requests_per_second\x18\x06 \x01(\x01R\x11requestsPerSecond\x12!\n" +
 	"\fcpu_permille\x18\a \x01(\rR\vcpuPermille\x12\x1f\n" +
 	"\vsync_micros\x18\b \x01(\x03R\n" +
@@ -4975,7 +4965,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x19snapshot_bytes_per_second\x18\x0e \x01(\x04R\x16snapshotBytesPerSecond\x12%\n" +
 	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\x128\n" +
 	"\bstorages\x18\x12 \x03(\v2\x1c.cairn.meta.v1.StorageVitalsR\bstorages\x12.\n" +
-	"\x06writes\x18\x18 \x01(\v2\x16.cairn.meta.v1.TrafficR\x06writesJ\x04\b\x10\x10\x11J\x04\b\x11\x10\x12\"\x87\x03\n" +
+	"\x06writes\x18\x18 \x01(\v2\x16.cairn.meta.v1.TrafficR\x06writesJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06J\x04\b\x10\x10\x11J\x04\b\x11\x10\x12\"\x87\x03\n" +
 	"\x10HeartbeatRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +
@@ -5372,12 +5362,13 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	nil,                        // 54: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
 	(*ReplacementMark)(nil),    // 55: cairn.meta.v1.ReplacementMark
 	(*ShardLineage)(nil),       // 56: cairn.meta.v1.ShardLineage
-	(*StorageVitals)(nil),      // 57: cairn.meta.v1.StorageVitals
-	(*Traffic)(nil),            // 58: cairn.meta.v1.Traffic
-	(*NodeReport)(nil),         // 59: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 60: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 61: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 62: cairn.meta.v1.Replacement
+	(*Pool)(nil),               // 57: cairn.meta.v1.Pool
+	(*StorageVitals)(nil),      // 58: cairn.meta.v1.StorageVitals
+	(*Traffic)(nil),            // 59: cairn.meta.v1.Traffic
+	(*NodeReport)(nil),         // 60: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 61: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 62: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 63: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -5405,53 +5396,54 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	5,  // 22: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
 	26, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
 	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	57, // 25: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
-	58, // 26: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
-	28, // 27: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	30, // 28: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	59, // 29: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	31, // 30: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	24, // 31: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	33, // 32: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	60, // 33: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	28, // 34: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	30, // 35: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	31, // 36: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	6,  // 37: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	34, // 38: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 39: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	34, // 40: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 41: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 42: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	35, // 43: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	36, // 44: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	38, // 45: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	54, // 46: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	35, // 47: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	17, // 48: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
-	7,  // 49: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 50: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	61, // 51: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	62, // 52: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	14, // 53: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 54: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	41, // 55: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 56: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 57: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 58: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	11, // 59: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 60: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 61: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	45, // 62: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
-	49, // 63: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 64: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	24, // 65: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	53, // 66: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	67, // [67:67] is the sub-list for method output_type
-	67, // [67:67] is the sub-list for method input_type
-	67, // [67:67] is the sub-list for extension type_name
-	67, // [67:67] is the sub-list for extension extendee
-	0,  // [0:67] is the sub-list for field type_name
+	57, // 25: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
+	58, // 26: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
+	59, // 27: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
+	28, // 28: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	30, // 29: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	60, // 30: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	31, // 31: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	24, // 32: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	33, // 33: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	61, // 34: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	28, // 35: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	30, // 36: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	31, // 37: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	6,  // 38: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	34, // 39: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 40: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	34, // 41: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 42: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	34, // 43: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	35, // 44: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	36, // 45: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	38, // 46: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	54, // 47: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	35, // 48: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	17, // 49: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 50: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 51: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	62, // 52: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	63, // 53: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	14, // 54: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 55: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	41, // 56: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 57: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 58: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 59: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	11, // 60: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 61: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 62: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	45, // 63: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
+	49, // 64: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 65: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	24, // 66: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	53, // 67: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	68, // [68:68] is the sub-list for method output_type
+	68, // [68:68] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }

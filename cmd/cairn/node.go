@@ -27,7 +27,8 @@ func newNodeLs(e cli.Env) *cobra.Command {
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the nodes with their state and health",
 		Long: `List the nodes with their state and health, as determined by the leader of the keyspace sys. REASON
-explains the state. HEARTBEAT is the time since the node's last heartbeat; nodes send one per second.
+explains the state. HEARTBEAT is the time since the node's last heartbeat; nodes send one per second. DISK is the
+fullest disk of the node's store and databases; --pools lists them all.
 
 STATE:
   joining   admitted, but not started as a member yet
@@ -43,9 +44,11 @@ FLAGS:
   draining  hands over its leaders, and gets no new replicas or leaders
   slow      has a slower disk or CPU than the other nodes, as explained in REASON`,
 		Example: `  cairn node ls
+  cairn node ls --pools
   cairn node ls -o json | jq '.nodes[] | select(.state != "active") | .why'`,
 		Args: cobra.NoArgs,
 	}
+	pools := c.Flags().Bool("pools", false, "list each node's disks and memory, with the room for new copies")
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
 		resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{})
 		if err != nil {
@@ -55,7 +58,11 @@ FLAGS:
 		if !out.JSON {
 			out.nodes = cli.DirectoryOf(cli.RecordsOf(resp))
 		}
-		if err := out.Rows(v, v.table(out.nodes)); err != nil {
+		table := v.table
+		if *pools {
+			table = v.poolsTable
+		}
+		if err := out.Rows(v, table(out.nodes)); err != nil {
 			return err
 		}
 		if v.Cached {
@@ -110,11 +117,10 @@ type nodeInfoView struct {
 }
 
 type loadView struct {
-	Replicas               uint64  `json:"replicas"`
-	Leaders                uint64  `json:"leaders"`
-	Bytes                  uint64  `json:"bytes"`
-	DiskUsed               uint64  `json:"disk_used"`
-	DiskBytes              uint64  `json:"disk_bytes"`
+	Replicas uint64 `json:"replicas"`
+	Leaders  uint64 `json:"leaders"`
+	Bytes    uint64 `json:"bytes"`
+	poolsView
 	RequestsPerSecond      float64 `json:"requests_per_second"`
 	CPUPermille            uint32  `json:"cpu_permille"`
 	SyncMicros             int64   `json:"sync_micros"`
@@ -167,7 +173,7 @@ func toNodesView(resp *clusterpb.ListNodesResponse) *nodesView {
 		}
 		if l := h.GetLoad(); l != nil {
 			info.Load = &loadView{
-				l.Replicas, l.Leaders, l.Bytes, l.DiskUsed, l.DiskBytes, l.RequestsPerSecond,
+				l.Replicas, l.Leaders, l.Bytes, toPoolsView(l), l.RequestsPerSecond,
 				l.CpuPermille, l.SyncMicros, l.PutMicros,
 				l.PutNormalMicros, l.LateMicros, l.SnapshotsSending, l.SnapshotsReceiving, l.SnapshotBytesPerSecond,
 			}

@@ -44,10 +44,20 @@ func TestNodeLs(t *testing.T) {
 				Why:         "supported by 1 of 2 nodes that share ranges with it, not by n3; heartbeats arrive",
 				Slow:        "disk syncs take 210ms",
 				Load: &metapb.NodeLoad{
-					Replicas:   12,
-					Leaders:    4,
-					DiskUsed:   30 << 30,
-					DiskBytes:  120 << 30,
+					Replicas: 12,
+					Leaders:  4,
+					Store:    &metapb.Pool{Id: "disk 8:1", Used: 1 << 30, Capacity: 10 << 30},
+					Storages: []*metapb.StorageVitals{
+						{Group: "cache", Pools: map[string]*metapb.Pool{
+							"data":   {Id: "disk 8:16", Used: 30 << 30, Capacity: 120 << 30},
+							"memory": {Id: "memory", Used: 5 << 30, Capacity: 15 << 30},
+						}},
+						{Group: "pg", Pools: map[string]*metapb.Pool{
+							"data": {Id: "disk 8:16", Used: 30 << 30, Capacity: 120 << 30},
+							"wal":  {Id: "disk 8:1", Used: 1 << 30, Capacity: 10 << 30},
+						}},
+						{Group: "plain"},
+					},
 					SyncMicros: 210_000,
 				},
 			},
@@ -73,7 +83,9 @@ func TestNodeLs(t *testing.T) {
 		},
 	}}}
 	address := serve(t, f)
-	for _, c := range []struct{ args, file string }{{"node ls", "nodes.txt"}, {"node ls -o json", "nodes.json"}} {
+	for _, c := range []struct{ args, file string }{
+		{"node ls", "nodes.txt"}, {"node ls --pools", "nodes_pools.txt"}, {"node ls -o json", "nodes.json"},
+	} {
 		stdout, stderr, code := cairn(t, nil, append(strings.Fields(c.args), "--host", address)...)
 		if code != cli.ExitOK || stderr != "" {
 			t.Fatalf("%s: got exit code %d, stderr %q; want 0 and none", c.args, code, stderr)

@@ -227,13 +227,14 @@ var metricSections = []struct{ title, pattern string }{
 }
 
 func metricReference(t *testing.T) string {
+	pools := map[string]*metapb.Pool{"data": {Capacity: 1}, "memory": {Capacity: 1}}
 	// This reading has every optional part, so that the scrape has every metric.
 	reading := &server.MetricsSnapshot{
 		Calls:     []server.CallCount{{Kind: "unary"}},
 		Keyspaces: []server.KeyspaceCount{{}},
 		Expiries:  []authn.Expiry{{Kind: "node"}},
 		Member: &server.Member{
-			Load:        &metapb.NodeLoad{},
+			Load:        &metapb.NodeLoad{Storages: []*metapb.StorageVitals{{Pools: pools}}},
 			Quota:       1,
 			HasReport:   true,
 			Peers:       []server.Peer{{}},

@@ -76,7 +76,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full. Above 90% it accepts no replicas."
+          summary: "The disk for {{ $labels.purpose }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full. Above 90% it accepts no replicas."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/disk.md#the-disk-is-full-or-fails
       - alert: CairnResponsesTooLarge
         expr: increase(cairn_responses_refused_total[10m]) > 0

@@ -39,6 +39,7 @@ import (
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/pools"
 )
 
 // DB holds the copies of shards on one node. It implements shard.Storage, shard.Capable, shard.Throttler,
@@ -55,6 +56,7 @@ type DB struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 	index  index
+	meter  pools.Meter
 
 	requests trafficCounter
 

@@ -2611,9 +2611,12 @@ type ReserveRequest struct {
 	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
 	RangeId       uint64                 `protobuf:"varint,3,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	Bytes         uint64                 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	TimeoutMicros uint64                 `protobuf:"varint,5,opt,name=timeout_micros,json=timeoutMicros,proto3" json:"timeout_micros,omitempty"` // time until expiration
-	Release       bool                   `protobuf:"varint,6,opt,name=release,proto3" json:"release,omitempty"`                                  // release the reservation
-	Urgent        bool                   `protobuf:"varint,7,opt,name=urgent,proto3" json:"urgent,omitempty"`                                    // the range lacks a replica: takes precedence over rebalancing
+	TimeoutMicros uint64                 `protobuf:"varint,5,opt,name=timeout_micros,json=timeoutMicros,proto3" json:"timeout_micros,omitempty"`                                      // time until expiration
+	Release       bool                   `protobuf:"varint,6,opt,name=release,proto3" json:"release,omitempty"`                                                                       // release the reservation
+	Urgent        bool                   `protobuf:"varint,7,opt,name=urgent,proto3" json:"urgent,omitempty"`                                                                         // the range lacks a replica: takes precedence over rebalancing
+	Group         string                 `protobuf:"bytes,8,opt,name=group,proto3" json:"group,omitempty"`                                                                            // the shard group whose storage receives the data; empty: the store does
+	Needs         map[string]int64       `protobuf:"bytes,9,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // see RangeReport.needs
+	Started       bool                   `protobuf:"varint,10,opt,name=started,proto3" json:"started,omitempty"`                                                                      // the node already has the replica, so its data may be arriving
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2697,12 +2700,33 @@ func (x *ReserveRequest) GetUrgent() bool {
 	return false
 }
 
+func (x *ReserveRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ReserveRequest) GetNeeds() map[string]int64 {
+	if x != nil {
+		return x.Needs
+	}
+	return nil
+}
+
+func (x *ReserveRequest) GetStarted() bool {
+	if x != nil {
+		return x.Started
+	}
+	return false
+}
+
 type ReserveResponse struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	Granted          bool                   `protobuf:"varint,1,opt,name=granted,proto3" json:"granted,omitempty"`
 	Refused          string                 `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"` // reason for refusing
 	RetryAfterMicros uint64                 `protobuf:"varint,3,opt,name=retry_after_micros,json=retryAfterMicros,proto3" json:"retry_after_micros,omitempty"`
-	Final            bool                   `protobuf:"varint,4,opt,name=final,proto3" json:"final,omitempty"` // the node's storage refuses the copy of this shard: choose another node
+	Final            bool                   `protobuf:"varint,4,opt,name=final,proto3" json:"final,omitempty"` // the node's storage refuses the copy of this shard, or the copy would fill a pool: choose another node
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2979,13 +3003,14 @@ type RangeReport struct {
 	Descriptor_       *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"`
 	Bytes             uint64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	RequestsPerSecond float64                 `protobuf:"fixed64,3,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
-	Behind            []uint64                `protobuf:"varint,4,rep,packed,name=behind,proto3" json:"behind,omitempty"`                     // nodes whose replica is down or has not caught up
-	Busy              string                  `protobuf:"bytes,5,opt,name=busy,proto3" json:"busy,omitempty"`                                 // reason why schedulers must leave the range alone, such as a merge in progress; empty: none
-	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`  // time to build another copy of a shard; 0: unknown
-	Declined          []uint64                `protobuf:"varint,7,rep,packed,name=declined,proto3" json:"declined,omitempty"`                 // nodes to which the leader would not hand over now, for example after their failover
-	BackingUp         bool                    `protobuf:"varint,8,opt,name=backing_up,json=backingUp,proto3" json:"backing_up,omitempty"`     // the leader is taking a backup of the shard, which a hand-over would end
-	Stuck             []uint64                `protobuf:"varint,15,rep,packed,name=stuck,proto3" json:"stuck,omitempty"`                      // those of `behind` whose copy of a shard makes no progress, although it reports no fault
-	NotServing        bool                    `protobuf:"varint,20,opt,name=not_serving,json=notServing,proto3" json:"not_serving,omitempty"` // the range has a leader, but its shard has no copy that leads and is ready
+	Behind            []uint64                `protobuf:"varint,4,rep,packed,name=behind,proto3" json:"behind,omitempty"`                                                                   // nodes whose replica is down or has not caught up
+	Busy              string                  `protobuf:"bytes,5,opt,name=busy,proto3" json:"busy,omitempty"`                                                                               // reason why schedulers must leave the range alone, such as a merge in progress; empty: none
+	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`                                                // time to build another copy of a shard; 0: unknown
+	Declined          []uint64                `protobuf:"varint,7,rep,packed,name=declined,proto3" json:"declined,omitempty"`                                                               // nodes to which the leader would not hand over now, for example after their failover
+	BackingUp         bool                    `protobuf:"varint,8,opt,name=backing_up,json=backingUp,proto3" json:"backing_up,omitempty"`                                                   // the leader is taking a backup of the shard, which a hand-over would end
+	Stuck             []uint64                `protobuf:"varint,15,rep,packed,name=stuck,proto3" json:"stuck,omitempty"`                                                                    // those of `behind` whose copy of a shard makes no progress, although it reports no fault
+	Needs             map[string]int64        `protobuf:"bytes,30,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // bytes that another copy of a shard takes, by use; empty: unknown, or negligible
+	NotServing        bool                    `protobuf:"varint,20,opt,name=not_serving,json=notServing,proto3" json:"not_serving,omitempty"`                                               // the range has a leader, but its shard has no copy that leads and is ready
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -3079,6 +3104,13 @@ func (x *RangeReport) GetBackingUp() bool {
 func (x *RangeReport) GetStuck() []uint64 {
 	if x != nil {
 		return x.Stuck
+	}
+	return nil
+}
+
+func (x *RangeReport) GetNeeds() map[string]int64 {
+	if x != nil {
+		return x.Needs
 	}
 	return nil
 }
@@ -4271,7 +4303,7 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"bytes_sent\x18\x06 \x01(\x04R\tbytesSent\x12\x1f\n" +
 	"\vbytes_total\x18\a \x01(\x04R\n" +
 	"bytesTotal\x12\x1c\n" +
-	"\twithdrawn\x18\b \x01(\bR\twithdrawn\"\xca\x01\n" +
+	"\twithdrawn\x18\b \x01(\bR\twithdrawn\"\xf5\x02\n" +
 	"\x0eReserveRequest\x12\x1c\n" +
 	"\tscheduler\x18\x01 \x01(\x04R\tscheduler\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x19\n" +
@@ -4279,7 +4311,15 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12%\n" +
 	"\x0etimeout_micros\x18\x05 \x01(\x04R\rtimeoutMicros\x12\x18\n" +
 	"\arelease\x18\x06 \x01(\bR\arelease\x12\x16\n" +
-	"\x06urgent\x18\a \x01(\bR\x06urgent\"\x89\x01\n" +
+	"\x06urgent\x18\a \x01(\bR\x06urgent\x12\x14\n" +
+	"\x05group\x18\b \x01(\tR\x05group\x12?\n" +
+	"\x05needs\x18\t \x03(\v2).cairn.range.v1.ReserveRequest.NeedsEntryR\x05needs\x12\x18\n" +
+	"\astarted\x18\n" +
+	" \x01(\bR\astarted\x1a8\n" +
+	"\n" +
+	"NeedsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x89\x01\n" +
 	"\x0fReserveResponse\x12\x18\n" +
 	"\agranted\x18\x01 \x01(\bR\agranted\x12\x18\n" +
 	"\arefused\x18\x02 \x01(\tR\arefused\x12,\n" +
@@ -4303,7 +4343,7 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x128\n" +
 	"\n" +
 	"conditions\x18\x02 \x03(\v2\x18.cairn.meta.v1.ConditionR\n" +
-	"conditions\"\xd2\x02\n" +
+	"conditions\"\xca\x03\n" +
 	"\vRangeReport\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -4317,9 +4357,14 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\bdeclined\x18\a \x03(\x04R\bdeclined\x12\x1d\n" +
 	"\n" +
 	"backing_up\x18\b \x01(\bR\tbackingUp\x12\x14\n" +
-	"\x05stuck\x18\x0f \x03(\x04R\x05stuck\x12\x1f\n" +
+	"\x05stuck\x18\x0f \x03(\x04R\x05stuck\x12<\n" +
+	"\x05needs\x18\x1e \x03(\v2&.cairn.range.v1.RangeReport.NeedsEntryR\x05needs\x12\x1f\n" +
 	"\vnot_serving\x18\x14 \x01(\bR\n" +
-	"notServing\"z\n" +
+	"notServing\x1a8\n" +
+	"\n" +
+	"NeedsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"z\n" +
 	"\bVerdicts\x124\n" +
 	"\x06totals\x18\x01 \x03(\v2\x1c.cairn.range.v1.VerdictTotalR\x06totals\x128\n" +
 	"\arepairs\x18\x02 \x03(\v2\x1e.cairn.range.v1.RepairProgressR\arepairs\"\x8c\x06\n" +
@@ -4471,7 +4516,7 @@ func file_internal_kvpb_range_proto_rawDescGZIP() []byte {
 }
 
 var file_internal_kvpb_range_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_internal_kvpb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_internal_kvpb_range_proto_goTypes = []any{
 	(FortificationKind)(0),         // 0: cairn.range.v1.FortificationKind
 	(RequestKind)(0),               // 1: cairn.range.v1.RequestKind
@@ -4523,12 +4568,14 @@ var file_internal_kvpb_range_proto_goTypes = []any{
 	(*QueryLeasesResponse)(nil),    // 47: cairn.range.v1.QueryLeasesResponse
 	(*LeaseAttachments)(nil),       // 48: cairn.range.v1.LeaseAttachments
 	(*KeptCopy)(nil),               // 49: cairn.range.v1.KeptCopy
-	(*metapb.NodeRecord)(nil),      // 50: cairn.meta.v1.NodeRecord
-	(*metapb.RangeDescriptor)(nil), // 51: cairn.meta.v1.RangeDescriptor
-	(*metapb.Condition)(nil),       // 52: cairn.meta.v1.Condition
-	(*LeaseRecord)(nil),            // 53: cairn.kv.v1.LeaseRecord
-	(*metapb.ShardCopy)(nil),       // 54: cairn.meta.v1.ShardCopy
-	(*metapb.ShardPosition)(nil),   // 55: cairn.meta.v1.ShardPosition
+	nil,                            // 50: cairn.range.v1.ReserveRequest.NeedsEntry
+	nil,                            // 51: cairn.range.v1.RangeReport.NeedsEntry
+	(*metapb.NodeRecord)(nil),      // 52: cairn.meta.v1.NodeRecord
+	(*metapb.RangeDescriptor)(nil), // 53: cairn.meta.v1.RangeDescriptor
+	(*metapb.Condition)(nil),       // 54: cairn.meta.v1.Condition
+	(*LeaseRecord)(nil),            // 55: cairn.kv.v1.LeaseRecord
+	(*metapb.ShardCopy)(nil),       // 56: cairn.meta.v1.ShardCopy
+	(*metapb.ShardPosition)(nil),   // 57: cairn.meta.v1.ShardPosition
 }
 var file_internal_kvpb_range_proto_depIdxs = []int32{
 	4,  // 0: cairn.range.v1.RaftFrame.messages:type_name -> cairn.range.v1.RaftMessage
@@ -4541,44 +4588,46 @@ var file_internal_kvpb_range_proto_depIdxs = []int32{
 	10, // 7: cairn.range.v1.Gossip.entries:type_name -> cairn.range.v1.GossipEntry
 	9,  // 8: cairn.range.v1.Gossip.digest:type_name -> cairn.range.v1.GossipVersion
 	9,  // 9: cairn.range.v1.GossipEntry.version:type_name -> cairn.range.v1.GossipVersion
-	50, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
+	52, // 10: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
 	14, // 11: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
 	1,  // 12: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
 	15, // 13: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	51, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	15, // 15: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
 	21, // 16: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
 	25, // 17: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
 	24, // 18: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
 	24, // 19: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
-	51, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	24, // 21: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
 	2,  // 22: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
-	51, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
 	27, // 24: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
 	29, // 25: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
 	30, // 26: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
 	31, // 27: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
 	32, // 28: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
 	28, // 29: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
-	51, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
-	51, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 32: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
-	39, // 33: cairn.range.v1.ReportResponse.copies:type_name -> cairn.range.v1.CopyReport
-	52, // 34: cairn.range.v1.CopyReport.conditions:type_name -> cairn.meta.v1.Condition
-	51, // 35: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 36: cairn.range.v1.Verdicts.totals:type_name -> cairn.range.v1.VerdictTotal
-	43, // 37: cairn.range.v1.Verdicts.repairs:type_name -> cairn.range.v1.RepairProgress
-	53, // 38: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	48, // 39: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
-	53, // 40: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
-	54, // 41: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
-	55, // 42: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
-	43, // [43:43] is the sub-list for method output_type
-	43, // [43:43] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	53, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
+	53, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 32: cairn.range.v1.ReserveRequest.needs:type_name -> cairn.range.v1.ReserveRequest.NeedsEntry
+	40, // 33: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
+	39, // 34: cairn.range.v1.ReportResponse.copies:type_name -> cairn.range.v1.CopyReport
+	54, // 35: cairn.range.v1.CopyReport.conditions:type_name -> cairn.meta.v1.Condition
+	53, // 36: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	51, // 37: cairn.range.v1.RangeReport.needs:type_name -> cairn.range.v1.RangeReport.NeedsEntry
+	42, // 38: cairn.range.v1.Verdicts.totals:type_name -> cairn.range.v1.VerdictTotal
+	43, // 39: cairn.range.v1.Verdicts.repairs:type_name -> cairn.range.v1.RepairProgress
+	55, // 40: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	48, // 41: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
+	55, // 42: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
+	56, // 43: cairn.range.v1.KeptCopy.claim:type_name -> cairn.meta.v1.ShardCopy
+	57, // 44: cairn.range.v1.KeptCopy.position:type_name -> cairn.meta.v1.ShardPosition
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_internal_kvpb_range_proto_init() }
@@ -4600,7 +4649,7 @@ func file_internal_kvpb_range_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_kvpb_range_proto_rawDesc), len(file_internal_kvpb_range_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   47,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -31,7 +31,17 @@ type Process struct {
 // OfProcess returns the limits of this process. Only Linux reports Machine and Cgroup.
 func OfProcess() Process {
 	root := os.DirFS("/")
-	return Process{Machine: machineLimit(root), Cgroup: cgroupLimit(root), Runtime: Limit(debug.SetMemoryLimit(-1))}
+	cgroup, _ := cgroupLimit(root)
+	return Process{Machine: machineLimit(root), Cgroup: cgroup, Runtime: Limit(debug.SetMemoryLimit(-1))}
+}
+
+// CgroupFile returns the file that has Process.Cgroup, or "" if that limit is not below the memory of the machine.
+func CgroupFile() string {
+	root := os.DirFS("/")
+	if limit, file := cgroupLimit(root); limit < machineLimit(root) {
+		return file
+	}
+	return ""
 }
 
 // Dedicated returns the limit of a node that has the process to itself. Without a configured limit, the node leaves
@@ -74,8 +84,8 @@ func machineLimit(root fs.FS) Limit {
 
 // cgroupLimit reads both versions of cgroups, at their conventional mount points. A container may see its own cgroup
 // there instead of the whole tree. The path of the cgroup then does not exist, and the walk upwards finds the limit.
-func cgroupLimit(root fs.FS) Limit {
-	limit := Unlimited
+func cgroupLimit(root fs.FS) (limit Limit, source string) {
+	limit = Unlimited
 	for line := range strings.Lines(readFile(root, "/proc/self/cgroup")) {
 		_, line, _ = strings.Cut(strings.TrimSpace(line), ":")
 		controllers, group, _ := strings.Cut(line, ":")
@@ -87,9 +97,10 @@ func cgroupLimit(root fs.FS) Limit {
 		}
 		for group = path.Join("/", group); ; group = path.Dir(group) {
 			for _, file := range files {
-				text := readFile(root, path.Join("/sys/fs/cgroup", controllers, group, file))
-				if bytes, err := strconv.ParseInt(text, 10, 64); err == nil { // "max" is no limit
-					limit = min(limit, Limit(bytes))
+				name := path.Join("/sys/fs/cgroup", controllers, group, file)
+				bytes, err := strconv.ParseInt(readFile(root, name), 10, 64) // "max" is no limit
+				if err == nil && Limit(bytes) <= limit {
+					limit, source = Limit(bytes), name
 				}
 			}
 			if group == "/" {
@@ -97,7 +108,7 @@ func cgroupLimit(root fs.FS) Limit {
 			}
 		}
 	}
-	return limit
+	return limit, source
 }
 
 // readFile returns the trimmed text of a file, or nothing if the file cannot be read.

@@ -24,7 +24,7 @@ func TestCgroupLimitIsLowestOfAncestors(t *testing.T) {
 		for file, text := range c.files {
 			root["sys/fs/cgroup/"+file] = &fstest.MapFile{Data: []byte(text + "\n")}
 		}
-		if got := cgroupLimit(root); got != c.want {
+		if got, _ := cgroupLimit(root); got != c.want {
 			t.Errorf("%s: got %d, want %d", name, got, c.want)
 		}
 	}

@@ -24,8 +24,13 @@ import (
 // ErrLocked is returned by TryLock if the lock is held through another open file.
 var ErrLocked = errors.New("already locked")
 
-// Disk is the size of a file system, in bytes.
-type Disk struct{ Used, Total uint64 }
+// Disk describes a file system.
+type Disk struct {
+	// ID has the number of the device, which is the same in all containers of a machine.
+	ID string
+	// Used and Total are in bytes. Like df, Total leaves out the free space that only root may use.
+	Used, Total uint64
+}
 
 // SyncDir makes the entries of a directory durable. It does nothing on Windows, which cannot sync a directory.
 func SyncDir(path string) error {

@@ -56,8 +56,13 @@ func DiskOf(path string) (Disk, error) {
 	if err := unix.Statfs(path, &stat); err != nil {
 		return Disk{}, err
 	}
-	block := uint64(stat.Bsize)
-	return Disk{Used: (stat.Blocks - stat.Bfree) * block, Total: stat.Blocks * block}, nil
+	var file unix.Stat_t
+	if err := unix.Stat(path, &file); err != nil {
+		return Disk{}, err
+	}
+	block, used, device := uint64(stat.Bsize), stat.Blocks-stat.Bfree, uint64(file.Dev)
+	id := fmt.Sprintf("disk %d:%d", unix.Major(device), unix.Minor(device))
+	return Disk{ID: id, Used: used * block, Total: (used + stat.Bavail) * block}, nil
 }
 
 // TryLock takes an exclusive lock on a file or directory, without waiting. Not every file system supports locks.

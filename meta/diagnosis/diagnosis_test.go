@@ -54,7 +54,7 @@ func healthyCluster() *Cluster {
 		})
 		c.Members.Nodes = append(c.Members.Nodes, &clusterpb.NodeInfo{
 			Record: record,
-			Health: &metapb.NodeHealth{Load: &metapb.NodeLoad{DiskUsed: 10, DiskBytes: 100}},
+			Health: &metapb.NodeHealth{Load: &metapb.NodeLoad{Store: &metapb.Pool{Used: 10, Capacity: 100}}},
 		})
 		for _, d := range c.Records.Ranges {
 			d.Replicas = append(d.Replicas, &metapb.Replica{NodeId: id, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
@@ -174,7 +174,7 @@ var faults = []struct {
 			{Kind: backup.Overdue, Cause: "missing"},
 		}
 	}},
-	{"a disk fills", func(c *Cluster) { c.health(2).Load.DiskUsed = 82 }},
+	{"a disk fills", func(c *Cluster) { c.health(2).Load.Store.Used = 82 }},
 	{"a node is slow", func(c *Cluster) { c.health(2).Slow = "disk syncs take 1s" }},
 	{"a node flaps", func(c *Cluster) {
 		c.health(2).Failovers = slices.Repeat([]*metapb.Failover{{Evidence: "n2 was silent"}}, 3)

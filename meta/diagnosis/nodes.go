@@ -132,11 +132,7 @@ func (c *checker) checkHealth() {
 		}
 		id := n.Record.NodeId
 		name := c.names.Node(id)
-		if l := n.Health.GetLoad(); l.GetDiskBytes() > 0 && l.DiskUsed*100/l.DiskBytes >= fullDiskPercent {
-			c.add(diskFull, onNodes(id),
-				fmt.Sprintf("the disk of %s was %d%% full at its last heartbeat", name, l.DiskUsed*100/l.DiskBytes),
-				"free space on it, before writes are refused")
-		}
+		c.checkPools(id, n.Health.GetLoad())
 		if problem, remedy := liveness.FrequentFailovers(n.Health); problem != "" {
 			c.add(frequentFailovers, onNodes(id), name+" "+c.names.Expand(problem), remedy)
 		}

@@ -1,7 +1,6 @@
 package scheduler
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -26,6 +25,7 @@ type rangeInfo struct {
 	// The last report of its leader. leader is 0 if unknown.
 	leader    base.NodeID
 	bytes     int64
+	needs     []allocator.Need
 	load      float64
 	behind    []base.NodeID
 	stuck     []base.NodeID
@@ -53,6 +53,10 @@ type node struct {
 	view   allocator.Node // as the planner knows it
 	// faults has the node's copies that have one, including those of ranges that this scheduler does not know yet.
 	faults map[base.RangeID]allocator.Fault
+
+	measured       *metapb.NodeLoad // has the last known pools of the store and of each storage
+	pools          []allocator.Pool // those of measured
+	poolsCurrentAt base.Instant     // when pools will include the moves that have ended; 0 if it does
 
 	slowSince       base.Instant // when it became slow; Never if it is not slow
 	distancesSince  base.Instant // when view.Distances last changed; 0 before the first step
@@ -148,6 +152,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 		return
 	}
 	out := PlannerRange(r.desc)
+	out.Needs = r.needs
 	out.Leader, out.Bytes, out.Load, out.CopyTime = r.leader, r.bytes, r.load, r.copyTime
 	out.Behind, out.Declined, out.Faults = r.behind, r.declined, s.copyFaults(r)
 	out.Busy, out.Refused = s.whyBusy(id, r), s.refusals[id].reasons
@@ -210,12 +215,18 @@ func (s *Scheduler) SetNodes(records []*metapb.NodeRecord, health []*metapb.Node
 		}
 		s.nodes[id].record, s.nodes[id].health = rec, nil
 	}
-	s.medianCapacity = medianCapacityOf(records)
 	for _, h := range health {
 		if n := s.nodes[base.NodeID(h.GetNodeId())]; n != nil {
 			n.health = h
 		}
 	}
+	var members []*node
+	for _, rec := range records {
+		n := s.nodes[base.NodeID(rec.GetNodeId())]
+		n.updatePools()
+		members = append(members, n)
+	}
+	s.medianCapacity = medianCapacityOf(members)
 	for _, id := range slices.Sorted(maps.Keys(s.nodes)) {
 		if !seen[id] {
 			s.clearLeadersOn(id)
@@ -224,6 +235,7 @@ func (s *Scheduler) SetNodes(records []*metapb.NodeRecord, health []*metapb.Node
 			continue
 		}
 		s.updateNode(id)
+		s.trustReportIfDue(id)
 	}
 }
 
@@ -247,10 +259,9 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		Suspected:  time.Duration(max(n.health.GetSuspectedMicros(), 0)) * time.Microsecond,
 		Slow:       n.health.GetSlow(),
 		Overloaded: s.busyThreshold.overloadReason(load),
-		Weight:     weight(n.record.DiskBytes, s.medianCapacity.disk),
+		Weight:     s.medianCapacity.weightOf(n),
 		LeadWeight: weight(uint64(n.record.Cpus), s.medianCapacity.cpus),
-		DiskBytes:  int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)),
-		DiskUsed:   int64(load.GetDiskUsed()),
+		Pools:      n.pools,
 		Unsteady:   liveness.IsUnsteady(n.health),
 		Faults:     StorageFaults(load),
 		Distances:  distances(n.view.Distances, n.health),
@@ -297,16 +308,14 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	}
 }
 
-// sameForPlanner reports whether the planner would treat two nodes alike. Disk usage changes constantly, so a
-// difference of up to 1 % of the disk is ignored.
+// sameForPlanner reports whether the planner would treat two nodes alike.
 func sameForPlanner(a, b allocator.Node) bool {
-	near := func(x, y, of int64) bool { return x-y <= of/100 && y-x <= of/100 }
 	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) &&
 		a.State == b.State && a.StateSince == b.StateSince && a.Cordoned == b.Cordoned &&
 		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor &&
 		a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
-		a.PersistentlyOverloaded == b.PersistentlyOverloaded && a.DiskBytes == b.DiskBytes &&
-		near(a.DiskUsed, b.DiskUsed, a.DiskBytes) && maps.Equal(a.Faults, b.Faults) &&
+		a.PersistentlyOverloaded == b.PersistentlyOverloaded && poolsAlike(a.Pools, b.Pools) &&
+		maps.Equal(a.Faults, b.Faults) &&
 		a.Unsteady == b.Unsteady && a.DistancesChanging == b.DistancesChanging && maps.Equal(a.Distances, b.Distances)
 }
 
@@ -453,6 +462,9 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *kvpb.RangeReport) {
 	r.stuck, r.declined = sortedNodeIDs(m.Stuck), sortedNodeIDs(m.Declined)
 	r.copyTime = time.Duration(m.CopyMicros) * time.Microsecond
 	r.backingUp = m.BackingUp
+	if len(m.Needs) > 0 || m.Bytes < needResolution { // a new leader reports the size before the needs
+		r.needs = NeedsOf(m.Needs)
+	}
 	// The descriptor in a report usually has only a generation, and no replicas.
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 {
 		s.setDescriptor(r, m.Descriptor_)

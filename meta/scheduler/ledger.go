@@ -120,6 +120,7 @@ func (s *Scheduler) removeEntry(e *entry) {
 	}
 	delete(s.ledger, e.id)
 	s.snap.End(e.id)
+	s.awaitReports(&e.decision)
 	s.planSoon()
 }
 
@@ -348,10 +349,15 @@ func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 			continue
 		}
 		a.markSent(s.now, reserveRenew)
-		s.send(Action{Node: n, Range: e.id, Seq: e.seq, Descriptor: r.desc, Reserve: &kvpb.ReserveRequest{
+		req := &kvpb.ReserveRequest{
 			Scheduler: uint64(s.cfg.Node), Seq: e.seq, RangeId: uint64(e.id), Bytes: uint64(e.decision.BytesFor(n)),
 			TimeoutMicros: uint64(ReserveTimeout / time.Microsecond), Urgent: urgent(e.decision.Goal),
-		}})
+		}
+		if r.desc.Shard != nil && e.decision.KindOn(n) != allocator.Witness {
+			req.Group, req.Needs = r.desc.Shard.Group, NeedsToProto(r.needs)
+			req.Started = desc.ReplicaOn(r.desc, n) != nil
+		}
+		s.send(Action{Node: n, Range: e.id, Seq: e.seq, Descriptor: r.desc, Reserve: req})
 	}
 }
 

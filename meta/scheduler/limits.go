@@ -111,3 +111,17 @@ const (
 // negligibleBytes is the size below which a range counts as empty. Among empty ranges, a few records would otherwise
 // make a node look overloaded, and keep the numbers of replicas uneven.
 const negligibleBytes = 4 << 10
+
+// Limits of the accounting for pools.
+const (
+	// A leader reports a need that has changed by needResolution bytes, and by 1/needDivisor. So the error is well
+	// below the margin of a pool, and a shard that is idle or almost empty causes no report.
+	needResolution = 64 << 10
+	needDivisor    = 50
+	// arrivalDelay is how long a node keeps counting a copy whose reservation has ended. It covers one reading of the
+	// storage's vitals and one of the node's gauges, each of which happens once a second.
+	arrivalDelay = 3 * time.Second
+	// poolReportDelay is the time after which a scheduler expects a move to show in the heartbeats of its nodes. A node
+	// measures its store every 10 s, and deletes a removed replica within seconds.
+	poolReportDelay = 30 * time.Second
+)

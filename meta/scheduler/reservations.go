@@ -20,8 +20,8 @@ type Capacity struct {
 	Moves int
 	// Snapshots is the number of snapshots that arrive now without a reservation.
 	Snapshots int
-	// DiskBytes is the size of the disk, DiskUsed the part in use. 0 if unknown.
-	DiskBytes, DiskUsed int64
+	// Pools has the node's volumes and memory, as far as they are measured.
+	Pools []allocator.Pool
 }
 
 // Reservations are the replicas that a node has promised to take. They keep several schedulers, which do not know of
@@ -33,6 +33,7 @@ type Capacity struct {
 type Reservations struct {
 	promises      map[reservation]promise
 	refusedUrgent map[reservation]base.Instant // refused urgent requests, and until when they take precedence
+	arrivals      map[base.RangeID]arrival
 }
 
 type reservation struct {
@@ -41,14 +42,22 @@ type reservation struct {
 }
 
 type promise struct {
-	seq   uint64
-	bytes int64
-	until base.Instant
+	seq    uint64
+	demand allocator.Demand
+	until  base.Instant
+
+	started      bool             // the copy may be arriving
+	lowest       map[string]int64 // the lowest usage of each pool since the promise was made, by ID
+	includesCopy bool             // lowest may include a part of the copy
 }
 
 // NewReservations returns an empty set.
 func NewReservations() *Reservations {
-	return &Reservations{promises: make(map[reservation]promise), refusedUrgent: make(map[reservation]base.Instant)}
+	return &Reservations{
+		promises:      make(map[reservation]promise),
+		refusedUrgent: make(map[reservation]base.Instant),
+		arrivals:      make(map[base.RangeID]arrival),
+	}
 }
 
 // Reserve answers a request.
@@ -60,16 +69,31 @@ func (r *Reservations) Reserve(m *kvpb.ReserveRequest, room Capacity, now base.I
 	case renewed && existing.seq > m.Seq:
 		return refuse("superseded by a newer decision of the same scheduler")
 	case m.Release:
+		if existing.demand.Group != "" {
+			r.arrivals[key.id] = arrival{existing.demand, now.Add(arrivalDelay)}
+		}
 		delete(r.promises, key)
 		delete(r.refusedUrgent, key)
 		return &kvpb.ReserveResponse{}
 	}
 	delete(r.promises, key)
-	why := r.whyNoRoom(key.id, int64(m.Bytes), m.Urgent, renewed, room)
+	h := existing
+	if !renewed {
+		h.lowest = map[string]int64{}
+	}
+	h.seq, h.demand, h.started = m.Seq, demandOf(m), m.Started
+	h.until = now.Add(change.Timeout(m.TimeoutMicros))
+	if danger := h.watch(room.Pools); danger != "" && (renewed || m.Started) {
+		r.promises[key] = h // the copy takes its space until it is removed
+		return &kvpb.ReserveResponse{Refused: danger, Final: true}
+	}
+	why := r.whyNoRoom(key.id, h.demand, m.Urgent, renewed || m.Started, room)
+	if why == "" || m.Started { // a refusal does not stop a copy that has started
+		r.promises[key] = h
+	}
 	switch {
 	case why == "":
 		delete(r.refusedUrgent, key)
-		r.promises[key] = promise{seq: m.Seq, bytes: int64(m.Bytes), until: now.Add(change.Timeout(m.TimeoutMicros))}
 		return &kvpb.ReserveResponse{Granted: true}
 	case m.Urgent && len(r.refusedUrgent) < maxRefusedUrgent:
 		r.refusedUrgent[key] = now.Add(3 * DecideRetry) // covers two retries and their network delay
@@ -79,16 +103,15 @@ func (r *Reservations) Reserve(m *kvpb.ReserveRequest, room Capacity, now base.I
 
 // whyNoRoom returns the reason why another replica is refused, or "". A promise that is renewed is never withdrawn in
 // favour of others.
-func (r *Reservations) whyNoRoom(id base.RangeID, bytes int64, urgent, renewed bool, room Capacity) string {
-	incomingBytes, load, ranges := bytes, moveCost(bytes), map[base.RangeID]bool{}
+func (r *Reservations) whyNoRoom(id base.RangeID, d allocator.Demand, urgent, renewed bool, room Capacity) string {
+	load, ranges := moveCost(d.Bytes), map[base.RangeID]bool{}
 	for k, h := range r.promises {
 		if k.id != id && !ranges[k.id] {
-			incomingBytes += h.bytes
-			load += moveCost(h.bytes)
+			load += moveCost(h.demand.Bytes)
 			ranges[k.id] = true
 		}
 	}
-	limit := max(room.Moves, 1)
+	limit, lack := max(room.Moves, 1), r.lackOfRoom(id, d, room.Pools)
 	switch n := len(ranges) + room.Snapshots; {
 	case room.RejectReason != "":
 		return room.RejectReason
@@ -96,9 +119,8 @@ func (r *Reservations) whyNoRoom(id base.RangeID, bytes int64, urgent, renewed b
 		return ""
 	case load+room.Snapshots*ReserveSmallShare > limit*ReserveSmallShare:
 		return fmt.Sprintf("is already receiving %d replicas; the limit is %d", n, limit)
-	case room.DiskBytes > 0 && float64(room.DiskUsed+incomingBytes) > allocator.DiskFull*float64(room.DiskBytes):
-		return fmt.Sprintf("has too little disk space: %d of %d MiB are used, and %d MiB are arriving",
-			room.DiskUsed>>20, room.DiskBytes>>20, incomingBytes>>20)
+	case lack != "":
+		return lack
 	case !urgent && len(r.refusedUrgent) > 0:
 		return "is reserved for ranges that lack a replica"
 	}
@@ -121,7 +143,7 @@ func (r *Reservations) Held(now base.Instant) (ranges int, bytes int64) {
 	for k, h := range r.promises {
 		if !ids[k.id] {
 			ids[k.id] = true
-			bytes += h.bytes
+			bytes += h.demand.Bytes
 		}
 	}
 	return len(ids), bytes
@@ -140,6 +162,7 @@ func (r *Reservations) Reserved(id base.RangeID, now base.Instant) bool {
 
 func (r *Reservations) expire(now base.Instant) {
 	maps.DeleteFunc(r.promises, func(_ reservation, h promise) bool { return now >= h.until })
+	maps.DeleteFunc(r.arrivals, func(_ base.RangeID, a arrival) bool { return now >= a.until })
 	maps.DeleteFunc(r.refusedUrgent, func(_ reservation, until base.Instant) bool { return now >= until })
 }
 

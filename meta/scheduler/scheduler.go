@@ -18,11 +18,12 @@
 //	known.go         the inputs: descriptors, nodes, policies, operations, reports
 //	policy.go        converts stored policies; when a node is overloaded
 //	weight.go        node weights from disks and cores
+//	pools.go         the nodes' volumes and memory, and the needs of shards
 //	shardload.go     holds back the loads of shards until they are steady
 //	explain.go       why a range is where it is
 //	ledger.go        decisions in flight: reserve, assign, finish
 //	withdraw.go      abandoned decisions
-//	reservations.go  the receiving node's side
+//	reservations.go  the receiving node's side; reservations_room.go checks its pools
 //	throttle.go      slows a node's snapshots; pacer.go pauses its copying of shards
 package scheduler
 

@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/datadriven"
 	"google.golang.org/protobuf/encoding/prototext"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
@@ -215,9 +216,11 @@ func TestReservations(t *testing.T) {
 			room = scheduler.Capacity{Moves: 2, RejectReason: c.Input}
 			c.MaybeScanArgs(t, "moves", &room.Moves)
 			c.MaybeScanArgs(t, "snapshots", &room.Snapshots)
-			c.MaybeScanArgs(t, "disk", &room.DiskBytes)
-			c.MaybeScanArgs(t, "used", &room.DiskUsed)
-			room.DiskBytes, room.DiskUsed = room.DiskBytes<<30, room.DiskUsed<<30
+			var disk, used int64
+			c.MaybeScanArgs(t, "used", &used)
+			if c.MaybeScanArgs(t, "disk", &disk) {
+				room.Pools = []allocator.Pool{allocator.StorePool(used<<30, disk<<30)}
+			}
 		case "wait":
 			var s int64
 			c.ScanArgs(t, "seconds", &s)

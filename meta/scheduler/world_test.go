@@ -255,7 +255,7 @@ func (w *world) carry(by int, d *scheduler.Scheduler, a scheduler.Action) {
 				return nil, false
 			}
 			m := h.promises.Reserve(a.Reserve,
-				scheduler.Capacity{RejectReason: h.rejectReason, Moves: 2, DiskBytes: 100 << 30}, w.now)
+				scheduler.Capacity{RejectReason: h.rejectReason, Moves: 2}, w.now)
 			return func() {
 				if w.watch.answer != nil {
 					w.watch.answer(by, a, m)

@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/scheduler"
 )
 
 // addNodes adds the members of the cluster. A node keeps the load figures of the previous view, unless refreshLoad is
@@ -127,8 +128,8 @@ func describeLoad(h *metapb.NodeHealth, down bool) loadEntry {
 	if down {
 		l.Evidence = h.Why
 	}
-	if size := h.Load.GetDiskBytes(); size > 0 {
-		l.DiskPercent = round(100 * float64(h.Load.DiskUsed) / float64(size))
+	if disk := scheduler.FullestDisk(scheduler.Pools(h.Load)); disk != nil {
+		l.DiskPercent = round(100 * float64(disk.Used) / float64(disk.Capacity))
 	}
 	var trips []int64
 	for _, p := range h.Hears {

@@ -96,7 +96,10 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	l.Writes = &metapb.Traffic{}
 	l.Writes.Requests, l.Writes.Micros = g.cfg.Puts.Sum()
 	g.readSizes(now)
-	l.Bytes, l.DiskUsed, l.DiskBytes = g.bytes, g.disk.Used, g.disk.Total
+	l.Bytes = g.bytes
+	if g.disk.Total > 0 {
+		l.Store = &metapb.Pool{Id: g.disk.ID, Capacity: int64(g.disk.Total), Used: int64(g.disk.Used)}
+	}
 	return l
 }
 

@@ -260,7 +260,7 @@ func (d *moveDriver) rangeSize(ctx context.Context, rd *metapb.RangeDescriptor) 
 	for i, r := range rd.Replicas {
 		nodes[i] = r.NodeId
 	}
-	return d.surveyor.sizes(ctx, nodes, index)[rd.RangeId]
+	return d.surveyor.sizes(ctx, nodes, index)[rd.RangeId].bytes
 }
 
 // delayReason returns the scheduler's reason for not moving a range.

@@ -41,6 +41,7 @@ type rangeState struct {
 	leader uint64 // 0 if unknown
 	rate   float64
 	bytes  int64
+	needs  []allocator.Need
 	up     []base.NodeID // nodes whose replicas have answered
 	behind []base.NodeID
 	unfit  []base.NodeID // copies of a shard that could not take over
@@ -182,7 +183,7 @@ func leadsFromStatus(st *clusterpb.NodeStatusResponse) operation.Leads {
 }
 
 // addStatus adds the nodes' reports. A range of unknown size gets the mean size.
-func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64) {
+func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]size) {
 	for _, n := range st.GetNodes() {
 		if !n.Reachable {
 			c.unreachable[n.Node.GetNodeId()] = n.Error
@@ -195,8 +196,8 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64
 	mean := c.meanBytes()
 	for i := range c.ranges {
 		r := &c.ranges[i]
-		if bytes, ok := sizes[r.RangeId]; ok {
-			r.bytes = bytes
+		if size, ok := sizes[r.RangeId]; ok {
+			r.bytes, r.needs = size.bytes, size.needs
 		} else {
 			r.bytes = mean
 		}
@@ -272,6 +273,7 @@ func (c *cluster) descriptors() (all []*metapb.RangeDescriptor) {
 
 func (r *rangeState) forPlanner() allocator.Range {
 	out := scheduler.PlannerRange(r.RangeDescriptor)
+	out.Needs = r.needs
 	out.Leader, out.Bytes, out.Load, out.Behind = base.NodeID(r.leader), r.bytes, r.rate, r.behind
 	out.Faults = map[base.NodeID]allocator.Fault{}
 	for _, n := range r.unfit {

@@ -50,7 +50,7 @@ func (a *admission) reserve(req *kvpb.ReserveRequest) *kvpb.ReserveResponse {
 func (p *Placement) capacity() capacity {
 	r := capacity{incoming: p.store.Receiving()}
 	load := p.members.Load()
-	r.DiskBytes, r.DiskUsed = int64(load.GetDiskBytes()), int64(load.GetDiskUsed())
+	r.Pools = scheduler.Pools(load)
 	p.mu.Lock()
 	r.Moves = p.sysState.policy.MovesPerNode
 	policies := p.sysState.policies

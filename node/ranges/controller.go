@@ -27,6 +27,7 @@ import (
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -269,9 +270,10 @@ func (c *Controller) OnApplied(a store.Applied) {
 func (c *Controller) OnShardChanged(id base.RangeID) { c.enqueue(id) }
 
 // OnShardSized implements shards.Observer.
-func (c *Controller) OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration) {
+func (c *Controller) OnShardSized(id base.RangeID, bytes int64, usage shard.Usage) {
 	c.reports.SetSize(id, bytes)
-	c.reports.SetCopyTime(id, copyTime)
+	c.reports.SetCopyTime(id, usage.CopyTime)
+	c.reports.SetNeeds(id, bytes, usage.Needs)
 }
 
 // OnConditionsChanged implements shards.Observer.

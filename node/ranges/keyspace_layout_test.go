@@ -72,8 +72,11 @@ func TestLayoutPrefersUsableNodes(t *testing.T) {
 
 func TestLayoutAvoidsFullDisksAndDeadDatabases(t *testing.T) {
 	dead := []*metapb.Condition{{Kind: "exited", Effect: metapb.Effect_EFFECT_DOWN}}
+	full := &metapb.Pool{Capacity: 100, Used: 99}
+	data := map[string]*metapb.Pool{"data": full}
 	for name, load := range map[string]*metapb.NodeLoad{
-		"full disk":     {DiskBytes: 100, DiskUsed: 99},
+		"full disk":     {Store: full},
+		"full database": {Storages: []*metapb.StorageVitals{{Group: "orders", Pools: data}}},
 		"dead database": {Storages: []*metapb.StorageVitals{{Group: "orders", Conditions: dead}}},
 	} {
 		facts := layoutFacts{up: parseNodes("a a b c"), health: []*metapb.NodeHealth{{NodeId: 1, Load: load}}}

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
@@ -60,6 +61,7 @@ type ledRange struct {
 	bytes      int64 // unknownSize until the first request
 	resolution int64 // see scheduler.SizeResolution
 	copyTime   time.Duration
+	needs      []allocator.Need
 	rate       float64
 	replicas   ReplicaStates
 	backingUp  bool
@@ -368,6 +370,7 @@ func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *kvpb.Rang
 		Stuck:             nodeNumbers(l.replicas.Stuck),
 		Declined:          nodeNumbers(l.replicas.Declined),
 		Busy:              l.replicas.Busy,
+		Needs:             scheduler.NeedsToProto(l.needs),
 		BackingUp:         l.backingUp,
 		CopyMicros:        l.copyTime.Microseconds(),
 	}

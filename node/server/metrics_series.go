@@ -287,9 +287,7 @@ func (s *sink) load(l *metapb.NodeLoad) {
 	s.gauge("cairn_requests_per_second",
 		"Recent request rate of the ranges that this node leads.",
 		l.RequestsPerSecond)
-	s.gauge("cairn_disk_bytes", "Size of the file system of the store.", float64(l.DiskBytes))
-	s.gauge("cairn_disk_used_bytes", "Used space on the file system of the store, including other files.",
-		float64(l.DiskUsed))
+	s.pools(l)
 	s.gauge("cairn_cpu_ratio", "Share of all CPU cores used by this process.", float64(l.CpuPermille)/1000)
 	s.gauge("cairn_timer_late_seconds",
 		"Maximum delay of timers in the last seconds. A high value means that the process is overloaded or was paused.",

@@ -197,7 +197,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	if l, ok := c.host.store.Lease(c.id); ok && !first && st.Usage.Requests > old.Usage.Requests {
 		l.CountRequests(c.id, st.Usage.Requests-old.Usage.Requests)
 	}
-	c.host.observer.OnShardSized(c.id, st.Bytes, st.Usage.CopyTime)
+	c.host.observer.OnShardSized(c.id, st.Bytes, st.Usage)
 	if !slices.Equal(caughtUp(&old), caughtUp(&st)) || obstacleOf(st.Conditions) != obstacleOf(old.Conditions) {
 		c.host.observer.OnShardChanged(c.id)
 	}

@@ -28,7 +28,7 @@ type Observer interface {
 	OnConditionsChanged(base.RangeID, []*metapb.Condition)
 	// OnShardChanged is called when the result of ChangeBlockers may have changed.
 	OnShardChanged(base.RangeID)
-	OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration)
+	OnShardSized(id base.RangeID, bytes int64, usage shard.Usage)
 	// OnShardBackingUp is called when a backup starts or ends.
 	OnShardBackingUp(id base.RangeID, running bool)
 }

@@ -66,6 +66,11 @@ type Observation struct {
 
 	// The remaining fields are optional.
 
+	// DiskBytes is the space that another copy would take on its disk, if that is more than Bytes.
+	DiskBytes int64
+	// MemoryBytes is the memory that the server may come to use, with room for a fork, if that is more than Bytes. It
+	// counts only with Options.InMemory.
+	MemoryBytes int64
 	// Cloning reports that the server receives all data.
 	Cloning bool
 	// PositionLost reports that the server has loaded a recent file that records no position. The kit then uses the
@@ -114,6 +119,9 @@ type Options struct {
 	// Guarantees must have a level of fencing. With shard.FencingWatchdog, the kit detaches a primary as soon as its
 	// lease is late, and kills it if that fails. At the higher levels, the server reads the lease file.
 	Guarantees shard.Guarantees
+	// InMemory means that the servers keep their data in memory. Cairn then places a copy only where its memory fits.
+	// The kit reports the disks in any case.
+	InMemory bool
 	// Capabilities may list shard.Upstream, and shard.Recovery if Follow sets records aside.
 	Capabilities []shard.Capability
 	// NewDriver returns the driver for a server. It must not talk to that server, which may not run yet.

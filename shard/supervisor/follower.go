@@ -85,6 +85,11 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 	if o.Upstream.Running != before.seen.Upstream.Running {
 		m.notify()
 	}
+	if o.Cloning && before.ledger.New {
+		if err := m.stopIfDiskFills(ctx, before); err != nil {
+			return false, err
+		}
+	}
 	leaderAt, err := before.driver.Follow(ctx, before.assignment, o.Position)
 	if err != nil {
 		return false, err

@@ -47,3 +47,7 @@ const (
 	// neverKill is the limit of process.Process.Stop for a server that must not be killed.
 	neverKill = time.Duration(1<<63 - 1)
 )
+
+// A server is promised at most its machine's memory less 1/memorySlackDivisor, because machines of one type differ a
+// little.
+const memorySlackDivisor = 20

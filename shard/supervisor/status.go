@@ -39,7 +39,7 @@ func (m *managedCopy) status() shard.Status {
 		Conditions: m.conditions(v),
 		Guarantees: m.opts.Guarantees,
 		Divergence: shard.Divergence{SetAside: v.ledger.SetAside, Reconciled: m.data.Reconciled()},
-		Usage:      shard.Usage{Requests: v.seen.Requests},
+		Usage:      shard.Usage{Requests: v.seen.Requests, Needs: m.needs(v)},
 		Upstream:   v.seen.Upstream,
 	}
 	if v.assignment.Mode.Upstream != "" && (v.seenAt.IsZero() || !v.running()) { // it has not been asked yet

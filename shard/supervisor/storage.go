@@ -11,6 +11,7 @@ import (
 	"sync"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/pools"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 	"github.com/cairndb/cairn/shard/supervisor/process"
 )
@@ -27,6 +28,7 @@ type Storage struct {
 	newLauncher func(*process.Launcher) launcher
 	machine     health.Machine
 	traffic     health.Traffic
+	meter       pools.Meter
 
 	mu     sync.Mutex
 	copies map[shard.ID]*managedCopy

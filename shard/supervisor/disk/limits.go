@@ -11,4 +11,8 @@ const (
 	// may well write lowDiskBytes of log between two checkpoints.
 	lowDiskBytes   = 1 << 30
 	lowDiskDivisor = 10
+	// Between two looks at the free space, Guard pauses for one millisecond per freeBytesPerMillisecond that are free,
+	// and at most for maxGuardInterval. At 5 GB/s, a program writes a tenth of the free space in that time.
+	freeBytesPerMillisecond = 50_000_000
+	maxGuardInterval        = 20 * time.Millisecond
 )

@@ -3,10 +3,12 @@ package checks
 import (
 	"cmp"
 	"context"
+	"path/filepath"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/process"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
@@ -18,8 +20,14 @@ func (w *Watcher) measure(ctx context.Context) {
 	for interval := tasks.Tick; ; interval = tasks.NextPause(interval, tasks.Tick, measureInterval) {
 		hadData := w.local.State().HasData()
 		bytes, unreadable, full := int64(0), "", ""
-		for _, dir := range append([]string{w.local.Server().RealPath()}, w.local.Server().TablespaceDirs()...) {
+		needs := map[shard.Use]int64{shard.UseWAL: w.local.WALNeed()}
+		for i, dir := range append([]string{w.local.Server().RealPath()}, w.local.Server().TablespaceDirs()...) {
 			n, path := server.WalkFiles(ctx, dir)
+			if i == 0 {
+				needs[shard.UseData] = n
+			} else {
+				needs[local.TablespaceUse(filepath.Dir(dir))] = n
+			}
 			bytes += n
 			unreadable = cmp.Or(unreadable, path)
 			full = cmp.Or(full, server.CheckDisk(dir))
@@ -28,7 +36,7 @@ func (w *Watcher) measure(ctx context.Context) {
 			return
 		}
 		w.local.Observe(func(o *local.Observation) {
-			o.Bytes = bytes
+			o.Bytes, o.Usage.Needs = bytes, needs
 			o.Usage.CopyTime = w.local.Machine().CloneTime(bytes)
 		})
 		w.local.Warnings().Set(local.TopicDisk, cmp.Or(full, server.CheckDisk(w.local.Server().Path("pg_wal"))))

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -25,6 +26,8 @@ type Machine struct {
 
 	copyRate    atomic.Int64 // bytes per second; 0: new clones wait
 	hasCopyRate atomic.Bool  // the node has set copyRate
+
+	wantedTablespaces sync.Map // the local directory, by the location on the leader
 }
 
 // NewMachine does no I/O. The caller completes the settings, the account and DiskBytes.

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
@@ -53,14 +54,17 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 	next.Bin = version.Bin
 	r.FollowArchive(ctx)
 	origin := durable.FromLeader
-	switch {
-	case r.cloneBackup(ctx, next, tablespaces):
-		origin = durable.FromBackup
-	case r.cloneStandby(ctx, next, tablespaces, rate):
-		origin = durable.FromStandby
-	default:
-		err = r.clonePrimary(ctx, next, tablespaces, rate)
-	}
+	err = r.guardDisks(ctx, tablespaces, func(ctx context.Context) error {
+		switch {
+		case r.cloneBackup(ctx, next, tablespaces):
+			origin = durable.FromBackup
+		case r.cloneStandby(ctx, next, tablespaces, rate):
+			origin = durable.FromStandby
+		default:
+			return r.clonePrimary(ctx, next, tablespaces, rate)
+		}
+		return nil
+	})
 	if err := r.onCloneEnded(ctx, err); err != nil {
 		return errors.Join(err, r.local.Dirs().RemoveNewData())
 	}
@@ -112,14 +116,15 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 	}
 	places[uint64(outside.Dev)] = dir
 	for device, place := range places {
-		var disk syscall.Statfs_t
-		if err := syscall.Statfs(filepath.Dir(place), &disk); err != nil {
+		var volume syscall.Statfs_t
+		if err := syscall.Statfs(filepath.Dir(place), &volume); err != nil {
 			return tasks.Refuse("cannot clone into %s: %w", place, err)
 		}
-		if free := int64(disk.Bavail) * int64(disk.Bsize); free < needed[device] {
+		need := needed[device] + int64(disk.CloneReserve(volume.Blocks*uint64(volume.Bsize)))
+		if free := int64(volume.Bavail) * int64(volume.Bsize); free < need {
 			return tasks.Refuse(
 				"a clone needs %d MiB beside %s, and %d MiB are free: make room, or move that directory to another disk",
-				needed[device]>>20, place, free>>20)
+				need>>20, place, free>>20)
 		}
 	}
 	return nil
@@ -172,6 +177,7 @@ func (r *Rebuilder) placeTablespaces(ctx context.Context) ([]local.Tablespace, e
 				t.Local = l.Location
 			}
 		}
+		r.local.Machine().WantTablespace(*t)
 		if err := r.local.Dirs().CheckPlace("tablespace "+t.Name, t.Local, t.VersionDir); err != nil {
 			return nil, err
 		}

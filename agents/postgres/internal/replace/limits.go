@@ -8,10 +8,6 @@ import (
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// Between two looks at the free space, a restore pauses for one millisecond per freeBytesPerMillisecond that are
-	// free, and at most for maxDiskWatchInterval. At 5 GB/s, it writes a tenth of the free space in that time.
-	freeBytesPerMillisecond = 50_000_000
-	maxDiskWatchInterval    = 20 * time.Millisecond
 	// planTimeout limits the choice of a backup and a timeline, which reads dozens of small files from the repository.
 	planTimeout = 2 * time.Minute
 	// flushArchiveTimeout is how long a restore waits for the primary's archiver. A broken archiver must not prevent a
