@@ -131,6 +131,10 @@ type Range struct {
 	Needs []Need `json:",omitzero"`
 	// MinCopies is the smallest size of the shard's in-sync set, or 0 if the range has no such set.
 	MinCopies int `json:",omitzero"`
+	// Mode, Paused and Service matter only for the verdict. No other copy takes over from the leader of a paused shard.
+	Mode    Mode    `json:",omitzero"`
+	Paused  bool    `json:",omitzero"`
+	Service Service `json:",omitzero"`
 	// CopyTime is the database's estimate of the time to build another copy of a shard. 0 if there is none.
 	CopyTime time.Duration
 	// Refused lists the nodes whose storage has refused a copy, with their reasons.
@@ -194,6 +198,12 @@ type Placement struct {
 	Dataless bool
 	// FailedAfter is how long a node is suspect before its replicas of this keyspace are replaced.
 	FailedAfter time.Duration
+
+	// Survive is the loss that the ranges must survive: SurviveNone, SurviveNode or the key of a tier. If it is empty,
+	// they must survive what the nodes allow, and at least Reached (promise.go).
+	Survive, Reached string `json:",omitzero"`
+	// MinCopies is the value that the shards get as Range.MinCopies, or 0.
+	MinCopies int `json:",omitzero"`
 
 	// Witnesses and Observers are in addition to Replicas. Constraints does not apply to them.
 	Witnesses, Observers                    int          `json:",omitzero"`

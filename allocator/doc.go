@@ -36,6 +36,8 @@ package allocator
 //	target_load.go         each node's fair share, and the imbalance
 //	imbalance.go           when balancing starts and stops
 //	explain.go sieve.go    why a range is where it is
+//	verdict.go lineup.go   whether a range keeps its promise; totals.go has the sums
+//	promise.go             what a range must survive
 //	impact.go forecast.go  what would happen if nodes stopped, or the policy changed
 //	shortfall.go           whether the nodes can meet a placement
 //	state.go               a copy of a snapshot, to replay a pass

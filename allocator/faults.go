@@ -30,7 +30,7 @@ type Fault struct {
 // fault is.
 func (f Fault) worse(other Fault) Fault {
 	progressing := f.Progressing || other.Progressing
-	if other.Effect > f.Effect || f.Reason == "" {
+	if other.Effect > f.Effect || other.Effect == f.Effect && f.Reason == "" {
 		f = other
 	}
 	f.Progressing = progressing

@@ -10,7 +10,7 @@ import (
 // Outcome is what becomes of a range once the planner has nothing left to do.
 type Outcome struct {
 	Before, After Range
-	Unavailable   bool   // the range has no quorum, no copy in sync, or fewer copies than a write needs
+	Unavailable   bool   // the range accepts no writes
 	Blocked       string // why the range is unavailable, or a necessary change impossible; otherwise empty
 }
 
@@ -46,7 +46,8 @@ func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished 
 	for _, id := range slices.Sorted(maps.Keys(s.byRange)) {
 		var v view
 		s.fillView(s.byRange[id], &v)
-		o := Outcome{Blocked: s.whyUnavailable(&v)}
+		l := s.lineupOf(&v, false /* lenient */)
+		o := Outcome{Blocked: l.outageWithout(0 /* lost */).String()}
 		o.Unavailable = o.Blocked != ""
 		isNecessary := v.entry.goal <= GoalConstraint || v.entry.goal == GoalObserver
 		if !o.Unavailable && v.entry.reason != reasonNone && isNecessary {
@@ -79,19 +80,6 @@ func (s *Snapshot) assumeLeadersFollowPolicy() {
 			s.markDirty(row(i))
 		}
 	}
-}
-
-// whyUnavailable returns why a range accepts no writes, or "".
-func (s *Snapshot) whyUnavailable(v *view) string {
-	switch {
-	case s.lacksCopyInSync(v):
-		return "no copy in sync"
-	case v.caughtUp.size < quorum(v.voters.size):
-		return "no quorum"
-	case s.lacksMinCopies(v):
-		return "fewer copies than min_copies"
-	}
-	return ""
 }
 
 // carryOut updates the snapshot as if the decision had been executed.

@@ -39,11 +39,11 @@ func checkScatter(t *testing.T, ranges base.RangeID) {
 			widest = max(widest, len(counts.peersOf(at)))
 		}
 		t.Logf("%s: risk %.1f %%, at most %d peers, %d moves for balance in %d passes",
-			step, 100*s.Risk(), widest, s.balanceMoves-before, passes)
-		return s.Risk()
+			step, 100*risk(s), widest, s.balanceMoves-before, passes)
+		return risk(s)
 	}
-	if risk := settle("grown without a limit"); risk < 0.2 {
-		t.Errorf("got a risk of %.2f without a limit, want more than 0.2", risk)
+	if wide := settle("grown without a limit"); wide < 0.2 {
+		t.Errorf("got a risk of %.2f without a limit, want more than 0.2", wide)
 	}
 	s.SetPolicy(Policy{ScatterWidth: width})
 	narrowed := settle("narrowed")
@@ -80,4 +80,25 @@ func TestLoadDoesNotMoveToNodesOfUnknownDistance(t *testing.T) {
 	if s.balanceMoves > 0 || s.Holding(3).Leaders > 0 {
 		t.Errorf("got %d moved replicas, and %d leaders on a far node, want none", s.balanceMoves, s.Holding(3).Leaders)
 	}
+}
+
+// risk returns the share of the pairs of live nodes whose loss stops some range.
+func risk(s *Snapshot) float64 {
+	fatal, alive := map[[2]slot]bool{}, 0
+	for id, at := range s.byRange {
+		replicas := s.entries[at].replicas[:s.entries[at].numReplicas]
+		for i, a := range replicas {
+			for _, b := range replicas[:i] {
+				if Judge(s, id, s.idOf(a.node), s.idOf(b.node)).Outage != NoOutage {
+					fatal[[2]slot{min(a.node, b.node), max(a.node, b.node)}] = true
+				}
+			}
+		}
+	}
+	for i := range s.nodes {
+		if s.nodes[i].alive() {
+			alive++
+		}
+	}
+	return float64(len(fatal)) / float64(alive*(alive-1)/2)
 }

@@ -15,8 +15,8 @@ import (
 type Finding struct {
 	Range base.RangeID // the first range concerned; 0 if it concerns none in particular
 	Count int          // number of ranges concerned
-	// Quorum is set if ranges would lose their quorum and stop.
-	Quorum bool
+	// Outage is set if the ranges would accept no writes.
+	Outage Outage
 	What   string // describes the problem
 	Next   string // suggests the operator's next step
 	// Keyspace is set if What describes a keyspace. What then lacks its subject, as in "needs 3 nodes", and Describe
@@ -94,25 +94,14 @@ func (a *impact) forEachRange(f func(v *view)) {
 	}
 }
 
-// SafeToStop returns the objections to stopping all of these nodes at once for a while: ranges that would lose their
-// quorum, constraints that the remaining nodes could not meet, and too little disk space should the nodes not return.
+// SafeToStop returns the objections to stopping all of these nodes at once for a while: ranges that would stop,
+// constraints that the remaining nodes could not meet, and too little disk space should the nodes not return.
 func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 	a := s.impactOf(nodes)
 	spare := a.spareNodesByClass()
 	a.forEachRange(func(v *view) {
-		caughtUp, need := a.remainingVoters(v)
-		if caughtUp < need {
-			a.findings.add(v.entry.id,
-				fmt.Sprintf("a range would keep %d of %d voters alive and up to date, and needs %d",
-					caughtUp, v.voters.size, need),
-				a.suggestFewer(v))
-			a.findings.list[a.findings.last].Quorum = true
-			return
-		}
-		if unfit := a.remainingUnfitVoters(v); a.nodes[v.entry.leader] && caughtUp-unfit < need {
-			a.findings.add(v.entry.id, "a shard would lose its leader, and too few of its other copies could take over",
-				"correct the problems that cairn status names")
-			a.findings.list[a.findings.last].Quorum = true
+		lost := v.membersOn(func(n slot) bool { return a.nodes[n] })
+		if lost == 0 || a.wouldStop(v, lost) { // nothing depends on an observer
 			return
 		}
 		// Stopping a node can break only a constraint that asks for a certain number of replicas.
@@ -127,14 +116,64 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 	return a.findings.list
 }
 
-// remainingUnfitVoters returns how many of the remaining up-to-date voters could not become the shard's leader.
-func (a *impact) remainingUnfitVoters(v *view) (n int) {
-	for _, m := range v.caughtUp.slice() {
-		if a.snap.hasFault(v, m, Degraded) && !a.nodes[m] {
-			n++
+// wouldStop adds a finding if the range would accept no writes without some of its replicas.
+func (a *impact) wouldStop(v *view, lost members) bool {
+	l := a.snap.lineupForHandOver(v)
+	outage := l.outageWithout(lost)
+	if outage == NoOutage || l.outage() != NoOutage && lost&l.running == 0 && l.isMajority(l.current&^lost) {
+		return false // a node whose database is down may stop, for example to repair that database
+	}
+	running := l.running & l.current &^ lost
+	what := "a shard would lose its leader, and too few of its other copies could take over"
+	next := "correct the problems that cairn status names, or relax the policy never_lead"
+	switch outage {
+	case NoCopyInSync:
+		what = "a shard would lose its last copy that is in sync"
+		next = "keep one of its copies running, and wait until cairn shard show lists that copy as in sync"
+	case NoQuorum:
+		voters := l.weakerHalf(l.current &^ lost)
+		what = fmt.Sprintf("a range would keep %d of %d voters alive and up to date, and needs %d",
+			(l.current & voters &^ lost).count(), voters.count(), quorum(voters.count()))
+		next = a.suggestFewer(v)
+	case BelowMinCopies:
+		n := (running & l.awaited).count()
+		what = fmt.Sprintf("a shard would keep %d of its copies in sync, and its writes wait for min_copies=%d",
+			n, l.minCopies)
+		next = fmt.Sprintf("wait until more copies are in sync, or run cairn policy set --keyspace %s min_copies=%d",
+			v.rules.Group, n)
+	case NoMajority:
+		voters := l.weakerHalf(running)
+		what = fmt.Sprintf("a shard would keep %d of %d copies of its database running, and needs %d",
+			(running & voters).count(), voters.count(), quorum(voters.count()))
+		next = "correct the problems that cairn status names"
+	default:
+		if v.entry.paused {
+			what, next = "a paused shard would lose its leader", "end the pause with cairn shard resume"
 		}
 	}
-	return n
+	a.findings.add(v.entry.id, what, next)
+	a.findings.list[a.findings.last].Outage = outage
+	return true
+}
+
+// lineupForHandOver is the lineup for a planned change of the leader, which chooses only copies without a fault.
+func (s *Snapshot) lineupForHandOver(v *view) lineup {
+	l := s.lineupOf(v, false /* lenient */)
+	l.mayLead &^= v.membersOn(func(n slot) bool { return s.cannotTakeOver(v, n) })
+	return l
+}
+
+// Successors returns the nodes, other than the given ones, whose replicas could lead a range.
+func Successors(s *Snapshot, id base.RangeID, without []base.NodeID) (nodes []base.NodeID) {
+	var v view
+	s.fillView(s.byRange[id], &v)
+	l := s.lineupForHandOver(&v)
+	for i, r := range v.entry.replicas[:v.entry.numReplicas] {
+		if (l.fit&l.mayLead&l.newVoters|l.leader)>>i&1 != 0 && !slices.Contains(without, s.idOf(r.node)) {
+			nodes = append(nodes, s.idOf(r.node))
+		}
+	}
+	return nodes
 }
 
 // holdsOnlyObservers reports whether all of the range's replicas on the nodes are observers.
@@ -170,35 +209,6 @@ func (a *impact) canRelocate(v *view) bool {
 		}
 	}
 	return false
-}
-
-// remainingVoters returns how many up-to-date voters would remain, and how many a quorum needs. For a joint
-// configuration, it returns the numbers of the old or the new voters, whichever have the smaller margin.
-func (a *impact) remainingVoters(v *view) (caughtUp, need int) {
-	for _, n := range v.caughtUp.slice() {
-		if !a.nodes[n] {
-			caughtUp++
-		}
-	}
-	need = quorum(v.voters.size)
-	if !v.joint {
-		return caughtUp, need
-	}
-	oldVoters, oldCaughtUp := 0, 0
-	for i := range v.entry.numReplicas {
-		x := &v.entry.replicas[i]
-		if x.role != Voter && x.role != Outgoing {
-			continue
-		}
-		oldVoters++
-		if v.entry.behind&(1<<i) == 0 && a.snap.nodes[x.node].alive() && !a.nodes[x.node] {
-			oldCaughtUp++
-		}
-	}
-	if oldCaughtUp-quorum(oldVoters) < caughtUp-need {
-		return oldCaughtUp, quorum(oldVoters)
-	}
-	return caughtUp, need
 }
 
 // suggestFewer returns advice on how many of the range's nodes could be stopped at once.

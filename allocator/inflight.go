@@ -198,6 +198,7 @@ func (s *Snapshot) setReason(at row, g Goal, why reason) {
 		s.blocked[e.goal][e.reason].ids ^= e.id
 	}
 	e.goal, e.reason = g, why
+	s.tally.markRange(at)
 	if why != reasonNone {
 		s.blocked[g][why].count++
 		s.blocked[g][why].ids ^= e.id

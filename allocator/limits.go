@@ -30,3 +30,10 @@ const (
 // A pool that gains 1/roomGainDivisor of its capacity makes balancing look at its node again. Smaller changes are
 // constant, and each retry visits the ranges of many nodes.
 const roomGainDivisor = 20
+
+// MaxExamples limits the ranges that a Total names, because one fault may affect all of them. MaxStuckExamples replaces
+// it for ranges that cannot move, which the console marks one by one.
+const (
+	MaxExamples      = 16
+	MaxStuckExamples = 1024
+)

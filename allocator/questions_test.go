@@ -56,7 +56,7 @@ func TestSafeToStopKeepsQuorums(t *testing.T) {
 		}
 		told := 0
 		for _, f := range allocator.SafeToStop(w.snap[0], away) {
-			if f.Quorum {
+			if f.Outage != allocator.NoOutage {
 				told += f.Count
 			}
 			if f.What == "" || f.Next == "" {

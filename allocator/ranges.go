@@ -36,6 +36,7 @@ func (s *Snapshot) Put(r Range) {
 	e.id, e.keyspace, e.converted, e.generation = r.ID, r.Keyspace, r.Converted, r.Generation
 	e.bytes, e.load = max(0, r.Bytes), max(0, int64(r.Load*loadUnit))
 	e.partitioned, e.permanent = r.Partitioned, r.Permanent
+	e.mode, e.paused, e.service = r.Mode, r.Paused, r.Service
 	e.copySeconds = uint32(min(max(0, r.CopyTime/time.Second), math.MaxUint32))
 	e.rules = s.rulesFor(e)
 	s.rules[e.rules].ranges++
@@ -55,6 +56,7 @@ func (s *Snapshot) Put(r Range) {
 	s.putNeeds(at, r.Needs)
 	s.updateNodeSums(at, +1)
 	s.markDirty(at)
+	s.tally.markRange(at)
 }
 
 // lagCount returns what the range adds to Snapshot.lagging: 1 if a replica other than an observer is behind.
@@ -173,6 +175,7 @@ func (s *Snapshot) Delete(id base.RangeID) {
 	delete(s.needs, at)
 	s.entries[at].flags &= isDirty
 	s.freeRows = append(s.freeRows, at)
+	s.tally.markRange(at)
 }
 
 // Range returns a copy of what is known of a range.
@@ -193,6 +196,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		Load:       float64(e.load) / loadUnit,
 	}
 	r.Partitioned, r.Permanent = e.partitioned, e.permanent
+	r.Mode, r.Paused, r.Service = e.mode, e.paused, e.service
 	r.Leader, r.CopyTime = s.idOf(e.leader), time.Duration(e.copySeconds)*time.Second
 	for i := range e.numReplicas {
 		x := e.replicas[i]

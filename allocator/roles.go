@@ -78,17 +78,6 @@ func (s *Snapshot) lacksCopyInSync(v *view) bool {
 	return v.hasInSyncSet() && s.copiesInSync(v).size == 0
 }
 
-// lacksMinCopies reports whether a shard accepts no writes, because fewer copies are alive than a write needs.
-func (s *Snapshot) lacksMinCopies(v *view) bool {
-	alive := 0
-	for _, r := range v.entry.replicas[:v.entry.numReplicas] {
-		if r.kind == Copy && s.nodes[r.node].alive() {
-			alive++
-		}
-	}
-	return alive < int(v.entry.minCopies)
-}
-
 // mayGiveUp reports whether the data on a node may be deleted without a new copy. A copy that is in sync stays until
 // all other copies are in sync too.
 func (s *Snapshot) mayGiveUp(v *view, n slot) bool {

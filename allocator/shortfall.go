@@ -121,7 +121,12 @@ func (s *Snapshot) bestSeats(r *rules, room []int, stay []seat, kinds []Kind) []
 			chosen = append(chosen, take(chosen, k))
 		}
 	}
+	var previous []seat
 	for range len(chosen) * len(chosen) {
+		if slices.Equal(previous, chosen) {
+			break
+		}
+		previous = slices.Clone(chosen)
 		for i := len(stay); i < len(chosen); i++ {
 			room[chosen[i].class]++
 			chosen[i] = take(slices.Delete(slices.Clone(chosen), i, i+1), chosen[i].kind)

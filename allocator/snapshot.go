@@ -29,6 +29,8 @@ type Snapshot struct {
 	rules       []rules // the first is the default
 	ruleOf      map[base.KeyspaceID]int32
 	ruleOfRange map[base.RangeID]int32
+	promises    promises
+	tally       tally
 	dirtySet
 	effort   effort
 	resumeAt [numBuckets]int                     // where the next pass resumes in each bucket
@@ -137,6 +139,9 @@ type entry struct {
 	partitioned     bool
 	permanent       bool
 	converted       bool
+	paused          bool
+	mode            Mode
+	service         Service
 	bucket          uint8 // 0 if the range is in no bucket
 	goal            Goal  // the goal that is blocked, if reason is set
 	reason          reason
@@ -201,6 +206,7 @@ func (s *Snapshot) SetPolicy(p Policy) {
 	p.EnsureDefaults()
 	s.countAllTransfers(-1) // the policy names the group of each range
 	s.policy = p
+	s.forgetPromises()
 	s.rules = append(s.rules[:0], newRules(p.Default))
 	s.ruleOf = map[base.KeyspaceID]int32{}
 	for _, k := range slices.Sorted(maps.Keys(p.Keyspaces)) {
@@ -243,6 +249,7 @@ func (s *Snapshot) SetNode(n Node) {
 	s.quietAt = 0
 	at := s.slotOf(n.ID)
 	stored := &s.nodes[at]
+	defer s.noteNodeChange(at, *stored)
 	n.Locality, n.Attributes = slices.Clone(n.Locality), slices.Clone(n.Attributes)
 	if n.Weight <= 0 {
 		n.Weight = 1
@@ -341,6 +348,7 @@ func (s *Snapshot) RemoveNode(id base.NodeID) {
 	if !ok || !s.nodes[at].hasRecord {
 		return
 	}
+	s.forgetPromises()
 	s.leaveClass(at)
 	n := &s.nodes[at]
 	s.updateTiers(n.domainLocality(), nil /* after */)

@@ -239,7 +239,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 		Shortages: m.router.Shortages(),
 		Logger:    log,
 	})
-	m.inspector = n.newInspector(m, cluster)
+	m.inspector = n.newInspector(m)
 	m.problems = inspect.NewCounter(m.inspector)
 	m.console = n.newConsole(m)
 	m.maintenance, err = maintenance.New(maintenance.Config{

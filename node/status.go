@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/etcdapi"
@@ -221,14 +222,14 @@ func (s nodeStatus) NodeStatus(
 
 // newInspector connects the inspector to the parts that it reads. It may be used only after these parts were provided
 // to the server.
-func (n *Node) newInspector(m *member, cluster operations.Cluster) *inspect.Inspector {
+func (n *Node) newInspector(m *member) *inspect.Inspector {
 	return inspect.New(inspect.Config{
 		ClusterID: n.disk.Identity().ClusterId,
 		Self:      n.server.Cluster(),
 		Members:   m.members,
 		Router:    m.router,
 		Dial:      n.dialMembers(),
-		Explain:   cluster.Explain,
+		Verdicts:  func(ctx context.Context) (*kvpb.Verdicts, error) { return inspect.AskSchedulers(ctx, m.router) },
 		RoundTrip: m.store.RoundTrip,
 		Timeout:   operations.StatusTimeout,
 		Fanout:    operations.StatusFanout,

@@ -131,14 +131,12 @@ type WhatIfResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        []*RangeForecast       `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"` // those that would change, stop or be blocked: the latter two first, and at most 10,000
 	Nodes         []*NodeForecast        `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Unavailable   uint64                 `protobuf:"varint,3,opt,name=unavailable,proto3" json:"unavailable,omitempty"` // number of ranges without a quorum
+	Unavailable   uint64                 `protobuf:"varint,3,opt,name=unavailable,proto3" json:"unavailable,omitempty"` // number of ranges that would accept no writes
 	Blocked       uint64                 `protobuf:"varint,4,opt,name=blocked,proto3" json:"blocked,omitempty"`         // number of other ranges that need a change that the planner cannot make
 	Moves         uint64                 `protobuf:"varint,5,opt,name=moves,proto3" json:"moves,omitempty"`             // number of replicas that would be copied
 	Bytes         uint64                 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`             // their size
 	Incomplete    bool                   `protobuf:"varint,7,opt,name=incomplete,proto3" json:"incomplete,omitempty"`   // the planner ran out of time, and would make further changes
 	Explanation   *metapb.Explanation    `protobuf:"bytes,8,opt,name=explanation,proto3" json:"explanation,omitempty"`
-	RiskBefore    float64                `protobuf:"fixed64,9,opt,name=risk_before,json=riskBefore,proto3" json:"risk_before,omitempty"` // probability that the failure of two random nodes takes the quorum of some range
-	RiskAfter     float64                `protobuf:"fixed64,10,opt,name=risk_after,json=riskAfter,proto3" json:"risk_after,omitempty"`
 	Promises      []*Promise             `protobuf:"bytes,11,rep,name=promises,proto3" json:"promises,omitempty"` // afterwards, as in Diagnosis
 	Weakened      []*Weakening           `protobuf:"bytes,12,rep,name=weakened,proto3" json:"weakened,omitempty"` // compared with the outcome without the assumptions
 	unknownFields protoimpl.UnknownFields
@@ -231,20 +229,6 @@ func (x *WhatIfResponse) GetExplanation() *metapb.Explanation {
 	return nil
 }
 
-func (x *WhatIfResponse) GetRiskBefore() float64 {
-	if x != nil {
-		return x.RiskBefore
-	}
-	return 0
-}
-
-func (x *WhatIfResponse) GetRiskAfter() float64 {
-	if x != nil {
-		return x.RiskAfter
-	}
-	return 0
-}
-
 func (x *WhatIfResponse) GetPromises() []*Promise {
 	if x != nil {
 		return x.Promises
@@ -267,7 +251,7 @@ type RangeForecast struct {
 	Adds          []uint64               `protobuf:"varint,4,rep,packed,name=adds,proto3" json:"adds,omitempty"`        // nodes that would gain a replica
 	Removes       []uint64               `protobuf:"varint,5,rep,packed,name=removes,proto3" json:"removes,omitempty"`  // nodes that would lose theirs
 	Leader        uint64                 `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`           // afterwards; 0: the voters would elect one
-	Unavailable   bool                   `protobuf:"varint,7,opt,name=unavailable,proto3" json:"unavailable,omitempty"` // it would have no quorum
+	Unavailable   bool                   `protobuf:"varint,7,opt,name=unavailable,proto3" json:"unavailable,omitempty"` // it would accept no writes
 	Blocked       string                 `protobuf:"bytes,8,opt,name=blocked,proto3" json:"blocked,omitempty"`          // why the planner cannot make a change that it needs
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -554,7 +538,7 @@ const file_api_clusterpb_diagnose_proto_rawDesc = "" +
 	"\x05shard\x18\x06 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x19\n" +
 	"\brange_id\x18\a \x01(\x04R\arangeId\x12\x1b\n" +
 	"\tfrom_node\x18\b \x01(\x04R\bfromNodeB\b\n" +
-	"\x06_shard\"\xf5\x03\n" +
+	"\x06_shard\"\xc1\x03\n" +
 	"\x0eWhatIfResponse\x127\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x1f.cairn.cluster.v1.RangeForecastR\x06ranges\x124\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1e.cairn.cluster.v1.NodeForecastR\x05nodes\x12 \n" +
@@ -565,14 +549,11 @@ const file_api_clusterpb_diagnose_proto_rawDesc = "" +
 	"\n" +
 	"incomplete\x18\a \x01(\bR\n" +
 	"incomplete\x12<\n" +
-	"\vexplanation\x18\b \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\x12\x1f\n" +
-	"\vrisk_before\x18\t \x01(\x01R\n" +
-	"riskBefore\x12\x1d\n" +
-	"\n" +
-	"risk_after\x18\n" +
-	" \x01(\x01R\triskAfter\x125\n" +
+	"\vexplanation\x18\b \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\x125\n" +
 	"\bpromises\x18\v \x03(\v2\x19.cairn.cluster.v1.PromiseR\bpromises\x127\n" +
-	"\bweakened\x18\f \x03(\v2\x1b.cairn.cluster.v1.WeakeningR\bweakened\"\xed\x01\n" +
+	"\bweakened\x18\f \x03(\v2\x1b.cairn.cluster.v1.WeakeningR\bweakenedJ\x04\b\t\x10\n" +
+	"J\x04\b\n" +
+	"\x10\v\"\xed\x01\n" +
 	"\rRangeForecast\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x19\n" +

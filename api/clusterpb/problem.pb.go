@@ -59,6 +59,9 @@ const (
 	ProblemKind_PROBLEM_KIND_SETTINGS_DIFFER     ProblemKind = 29
 	ProblemKind_PROBLEM_KIND_DRILL_FAILED        ProblemKind = 30
 	ProblemKind_PROBLEM_KIND_LOCALITIES_DIFFER   ProblemKind = 40
+	ProblemKind_PROBLEM_KIND_COPIES_MISSING      ProblemKind = 31
+	ProblemKind_PROBLEM_KIND_PROMISE_BROKEN      ProblemKind = 32
+	ProblemKind_PROBLEM_KIND_CONSTRAINT_VIOLATED ProblemKind = 33
 )
 
 // Enum value maps for ProblemKind.
@@ -96,6 +99,9 @@ var (
 		29: "PROBLEM_KIND_SETTINGS_DIFFER",
 		30: "PROBLEM_KIND_DRILL_FAILED",
 		40: "PROBLEM_KIND_LOCALITIES_DIFFER",
+		31: "PROBLEM_KIND_COPIES_MISSING",
+		32: "PROBLEM_KIND_PROMISE_BROKEN",
+		33: "PROBLEM_KIND_CONSTRAINT_VIOLATED",
 	}
 	ProblemKind_value = map[string]int32{
 		"PROBLEM_KIND_UNSPECIFIED":         0,
@@ -130,6 +136,9 @@ var (
 		"PROBLEM_KIND_SETTINGS_DIFFER":     29,
 		"PROBLEM_KIND_DRILL_FAILED":        30,
 		"PROBLEM_KIND_LOCALITIES_DIFFER":   40,
+		"PROBLEM_KIND_COPIES_MISSING":      31,
+		"PROBLEM_KIND_PROMISE_BROKEN":      32,
+		"PROBLEM_KIND_CONSTRAINT_VIOLATED": 33,
 	}
 )
 
@@ -386,7 +395,7 @@ const file_api_clusterpb_problem_proto_rawDesc = "" +
 	"\x06shards\x18\x03 \x03(\rR\x06shards\x12\x16\n" +
 	"\x06ranges\x18\x04 \x03(\x04R\x06ranges\x12\x1c\n" +
 	"\toperation\x18\x05 \x01(\x04R\toperation\x12\x1a\n" +
-	"\bdocument\x18\x06 \x01(\tR\bdocument*\x84\b\n" +
+	"\bdocument\x18\x06 \x01(\tR\bdocument*\xec\b\n" +
 	"\vProblemKind\x12\x1c\n" +
 	"\x18PROBLEM_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16PROBLEM_KIND_UNCHECKED\x10\x01\x12\x1a\n" +
@@ -420,7 +429,10 @@ const file_api_clusterpb_problem_proto_rawDesc = "" +
 	"\x1bPROBLEM_KIND_ROLLOUT_FAILED\x10\x1c\x12 \n" +
 	"\x1cPROBLEM_KIND_SETTINGS_DIFFER\x10\x1d\x12\x1d\n" +
 	"\x19PROBLEM_KIND_DRILL_FAILED\x10\x1e\x12\"\n" +
-	"\x1ePROBLEM_KIND_LOCALITIES_DIFFER\x10(B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\x1ePROBLEM_KIND_LOCALITIES_DIFFER\x10(\x12\x1f\n" +
+	"\x1bPROBLEM_KIND_COPIES_MISSING\x10\x1f\x12\x1f\n" +
+	"\x1bPROBLEM_KIND_PROMISE_BROKEN\x10 \x12$\n" +
+	" PROBLEM_KIND_CONSTRAINT_VIOLATED\x10!B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_problem_proto_rawDescOnce sync.Once

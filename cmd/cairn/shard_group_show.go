@@ -12,7 +12,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -116,19 +115,16 @@ func currentAcks(rec *metapb.KeyspaceRecord, list *clusterpb.ListShardsResponse)
 }
 
 func toGroupStatusView(g *clusterpb.ShardGroupStatus) groupStatusView {
-	totals := diagnosis.TotalsOf(g)
-	v := groupStatusView{
-		Name:       g.GetRecord().GetName(),
-		Shards:     totals.Shards,
-		Leaderless: totals.Leaderless,
-		Following:  totals.Following,
-		OutOfSync:  totals.OutOfSync,
-		Alone:      totals.Alone,
-		Blocked:    totals.Blocked,
-		SharedZone: totals.SharedZone,
-		Agents:     []agentView{},
-	}
+	v := groupStatusView{Name: g.GetRecord().GetName(), Shards: g.GetShards(), Agents: []agentView{}}
+	v.Leaderless = v.Shards
 	for _, a := range g.GetAgents() {
+		// The nodes answer at different times, so two may claim to lead the same shard. Do not count below zero.
+		v.Leaderless -= min(v.Leaderless, a.Leaders+a.Following)
+		v.Following += a.Following
+		v.OutOfSync += a.OutOfSync
+		v.Alone += a.Alone
+		v.Blocked += a.Blocked
+		v.SharedZone += a.SharedZone
 		v.Agents = append(v.Agents, agentView{
 			Node:     a.NodeId,
 			Endpoint: a.Endpoint,

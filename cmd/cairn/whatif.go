@@ -27,11 +27,10 @@ type whatIfView struct {
 	Moves       uint64 `json:"moves"`
 	Bytes       uint64 `json:"bytes"`
 	Incomplete  bool   `json:"incomplete"`
-	// Risk is the probability that two random node failures make some range unavailable, before and after the
-	// change.
-	Risk   [2]float64          `json:"risk"`
-	Nodes  []nodeForecastView  `json:"nodes"`
-	Ranges []rangeForecastView `json:"ranges"`
+	// Weakened has a sentence for each promise that the assumptions would weaken.
+	Weakened []string            `json:"weakened"`
+	Nodes    []nodeForecastView  `json:"nodes"`
+	Ranges   []rangeForecastView `json:"ranges"`
 }
 
 type nodeForecastView struct {
@@ -139,11 +138,10 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would be unavailable, and %d would be blocked\n",
 		cli.Plural(int(v.Moves), "replica", "replicas"), base.FormatBytes(v.Bytes),
 		cli.Plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
-	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
-	if v.Unavailable == 0 { // otherwise the outage needs no further failure
-		fmt.Fprintf(&b,
-			"Two random node failures would make a range unavailable in %.0f%% of the cases (now: %.0f%%)\n",
-			100*resp.RiskAfter, 100*resp.RiskBefore)
+	v.Weakened = []string{}
+	for _, w := range resp.Weakened {
+		v.Weakened = append(v.Weakened, w.What)
+		fmt.Fprintf(&b, "Weaker promise: %s\n", w.What)
 	}
 	for i, r := range resp.Ranges { // ranges with a problem come first
 		v.Ranges = append(v.Ranges, rangeForecastView{

@@ -3199,7 +3199,7 @@ type VerdictTotal struct {
 	SurvivesRank      uint32                 `protobuf:"varint,19,opt,name=survives_rank,json=survivesRank,proto3" json:"survives_rank,omitempty"`
 	DependsOn         string                 `protobuf:"bytes,20,opt,name=depends_on,json=dependsOn,proto3" json:"depends_on,omitempty"`
 	Violated          string                 `protobuf:"bytes,21,opt,name=violated,proto3" json:"violated,omitempty"`
-	Need              uint32                 `protobuf:"varint,22,opt,name=need,proto3" json:"need,omitempty"`
+	Motive            uint32                 `protobuf:"varint,22,opt,name=motive,proto3" json:"motive,omitempty"`
 	OutOfSync         bool                   `protobuf:"varint,23,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`
 	Alone             bool                   `protobuf:"varint,24,opt,name=alone,proto3" json:"alone,omitempty"`
 	WitnessSharesZone bool                   `protobuf:"varint,25,opt,name=witness_shares_zone,json=witnessSharesZone,proto3" json:"witness_shares_zone,omitempty"`
@@ -3385,9 +3385,9 @@ func (x *VerdictTotal) GetViolated() string {
 	return ""
 }
 
-func (x *VerdictTotal) GetNeed() uint32 {
+func (x *VerdictTotal) GetMotive() uint32 {
 	if x != nil {
-		return x.Need
+		return x.Motive
 	}
 	return 0
 }
@@ -4367,7 +4367,7 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"z\n" +
 	"\bVerdicts\x124\n" +
 	"\x06totals\x18\x01 \x03(\v2\x1c.cairn.range.v1.VerdictTotalR\x06totals\x128\n" +
-	"\arepairs\x18\x02 \x03(\v2\x1e.cairn.range.v1.RepairProgressR\arepairs\"\x8c\x06\n" +
+	"\arepairs\x18\x02 \x03(\v2\x1e.cairn.range.v1.RepairProgressR\arepairs\"\x90\x06\n" +
 	"\fVerdictTotal\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +
@@ -4393,8 +4393,8 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\rsurvives_rank\x18\x13 \x01(\rR\fsurvivesRank\x12\x1d\n" +
 	"\n" +
 	"depends_on\x18\x14 \x01(\tR\tdependsOn\x12\x1a\n" +
-	"\bviolated\x18\x15 \x01(\tR\bviolated\x12\x12\n" +
-	"\x04need\x18\x16 \x01(\rR\x04need\x12\x1e\n" +
+	"\bviolated\x18\x15 \x01(\tR\bviolated\x12\x16\n" +
+	"\x06motive\x18\x16 \x01(\rR\x06motive\x12\x1e\n" +
 	"\vout_of_sync\x18\x17 \x01(\bR\toutOfSync\x12\x14\n" +
 	"\x05alone\x18\x18 \x01(\bR\x05alone\x12.\n" +
 	"\x13witness_shares_zone\x18\x19 \x01(\bR\x11witnessSharesZone\x12\x16\n" +

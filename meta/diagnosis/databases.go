@@ -2,7 +2,6 @@ package diagnosis
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -11,31 +10,9 @@ import (
 
 // This file has the rules about shard groups, and the databases that store them.
 
-// GroupTotals has the numbers of a group's shards that are in each state. See clusterpb.AgentStatus.
-type GroupTotals struct {
-	Shards, Leaderless, Following         uint32
-	OutOfSync, Alone, Blocked, SharedZone uint32
-}
-
-// TotalsOf adds up what the nodes report about a shard group.
-func TotalsOf(g *clusterpb.ShardGroupStatus) GroupTotals {
-	t := GroupTotals{Shards: g.GetShards(), Leaderless: g.GetShards()}
-	for _, a := range g.GetAgents() {
-		// The nodes answer at different times, so two may claim to lead the same shard. Do not count below zero.
-		t.Leaderless -= min(t.Leaderless, a.Leaders+a.Following)
-		t.Following += a.Following
-		t.OutOfSync += a.OutOfSync
-		t.Alone += a.Alone
-		t.Blocked += a.Blocked
-		t.SharedZone += a.SharedZone
-	}
-	return t
-}
-
 func (c *checker) checkDatabases() {
 	isDetached := map[uint64]bool{}
 	for _, g := range c.cluster.Status.ShardGroups {
-		c.checkShards(g)
 		group := g.Record.GetName()
 		var detached []uint64
 		for _, a := range g.Agents {
@@ -65,38 +42,6 @@ func (c *checker) checkDatabases() {
 				"read the warnings of its copies (cairn shard show), or the log of the database")
 		}
 	}
-}
-
-// checkShards reports the shards of a group that have no leader, or are less safe than their number of voters suggests.
-// The nodes only count these shards, so the subjects come from the index.
-func (c *checker) checkShards(g *clusterpb.ShardGroupStatus) {
-	group, t := g.Record.GetName(), TotalsOf(g)
-	add := func(kind clusterpb.ProblemKind, n uint32, cause, next string) {
-		if n > 0 {
-			_, shards := classifyShards(c.cluster, g.Record)
-			c.add(kind, &clusterpb.ProblemSubjects{Keyspace: group, Shards: shards[kind]},
-				fmt.Sprintf("%s for %d of %d shards of %s", cause, n, t.Shards, group), next)
-		}
-	}
-	inspect := "cairn shard ls " + group + " marks the copies that are out"
-	add(noLeader, t.Leaderless, "no reachable leader", c.howToFindLeaders(g))
-	add(writesBlocked, t.Blocked, "writes wait, because fewer than min_copies copies answer",
-		"start the missing copies, or accept fewer: cairn policy set --keyspace "+group+" min_copies=1")
-	add(singleCopy, t.Alone, "only one copy is in sync",
-		"do not stop that copy, because no other can take over. "+inspect)
-	add(copyOutOfSync, t.OutOfSync-min(t.OutOfSync, t.Alone), "a copy is not in sync", inspect)
-	add(witnessSharesZone, t.SharedZone, "a witness shares its zone with a copy",
-		"one failure could stop both. Start a node in a zone without a copy, and check witness_constraints")
-}
-
-func (c *checker) howToFindLeaders(g *clusterpb.ShardGroupStatus) string {
-	heardBy := c.reporters(true /* support */)
-	for _, a := range slices.Backward(g.Agents) {
-		if others := heardBy[a.NodeId]; !c.reachable[a.NodeId] && len(others) > 0 {
-			return fmt.Sprintf("%s may lead them: ask %s with --host", c.names.Node(a.NodeId), c.names.Node(others[0]))
-		}
-	}
-	return "cairn shard ls " + g.Record.GetName() + ", then cairn shard show for one of them"
 }
 
 // checkBackups reports the problems of one node's backups and archives.

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 )
 
 // Cluster is what one node has found out about its cluster. It is not a consistent snapshot.
@@ -27,20 +28,23 @@ type Cluster struct {
 	Members *clusterpb.ListNodesResponse
 	// Records is empty if the records were not read.
 	Records Records
-	// Stuck has an entry for each misplaced range that a scheduler has explained: why it cannot move, or "" if it can.
-	Stuck map[uint64]string
+	// Verdicts is from the schedulers, or from JudgeReplicas. A range without a verdict counts as unknown.
+	Verdicts *kvpb.Verdicts
 	// Gaps lists what should have been read, but could not be.
 	Gaps []Gap
+
+	inferred bool // see Infer
 }
 
 // Records is what the cluster stores about itself, in `sys` and in the index.
 type Records struct {
+	Read       bool // false if the records could not be read
 	Keyspaces  []*metapb.KeyspaceRecord
 	Policies   []*metapb.PolicyRecord
 	Operations []*metapb.Operation
 	Documents  []*metapb.Document
 	Drills     []*metapb.DrillRecord
-	Ranges     []*metapb.RangeDescriptor // without the ranges of dropped keyspaces
+	Ranges     []*metapb.RangeDescriptor // without the ranges of dropped keyspaces; empty unless the index was read
 }
 
 // Gap is a part of the cluster that could not be checked.
@@ -59,13 +63,21 @@ type checker struct {
 	cluster   *Cluster
 	names     Names
 	reachable map[uint64]bool
+	scopes    []scope
 	problems  []*clusterpb.Problem
 }
 
-// Problems returns the problems of a cluster, the worst first. It does not modify the cluster.
+// Problems returns the problems of a cluster: the broken promises first, and then their possible causes. It does not
+// modify the cluster.
 func Problems(cluster *Cluster) []*clusterpb.Problem {
 	c := &checker{cluster: cluster, names: namesOf(cluster), reachable: reachableNodes(cluster.Status)}
+	c.scopes = scopesOf(cluster)
 	c.checkQuorum()
+	for _, check := range []func(scope){c.checkOutages, c.checkRedundancy, c.checkInSyncSets, c.checkAccounted} {
+		for _, s := range c.scopes {
+			check(s)
+		}
+	}
 	c.checkAlarms()
 	c.checkNodes()
 	c.checkWarnings()
@@ -75,7 +87,9 @@ func Problems(cluster *Cluster) []*clusterpb.Problem {
 	c.checkClocks()
 	c.checkLocalities()
 	c.checkCopies()
-	c.checkPlacement()
+	for _, s := range c.scopes {
+		c.checkStuck(s)
+	}
 	c.checkRollouts()
 	c.checkSettings()
 	c.checkDrills()

@@ -10,9 +10,13 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/backup"
 	"github.com/cairndb/cairn/meta/shards/drill"
@@ -20,19 +24,24 @@ import (
 
 var rewrite = flag.Bool("rewrite", false, "rewrite the golden file")
 
-// healthyCluster has the nodes db1 to db3, a range on all of them, and the group orders with a shard that db1 leads.
+// healthyCluster has the nodes db1 to db3, which hold the first ranges and the shard orders/0. db1 leads them all.
 func healthyCluster() *Cluster {
 	orders := &metapb.KeyspaceRecord{
 		Name:       "orders",
 		KeyspaceId: uint64(base.KeyspaceID(9).AsManaged()),
 		ShardGroup: &metapb.ShardGroup{Shards: 1},
+		First:      &metapb.RangeDescriptor{RangeId: 100},
 	}
 	group := &clusterpb.ShardGroupStatus{Record: orders, Shards: 1}
 	c := &Cluster{
 		Status:  &clusterpb.StatusResponse{ShardGroups: []*clusterpb.ShardGroupStatus{group}},
 		Members: &clusterpb.ListNodesResponse{ToldBy: 1},
 		Records: Records{
+			Read:      true,
 			Keyspaces: []*metapb.KeyspaceRecord{orders},
+			Policies: []*metapb.PolicyRecord{
+				{KeyspaceId: orders.KeyspaceId, ShardGroup: "orders", Placement: &metapb.PlacementPolicy{}},
+			},
 			Documents: []*metapb.Document{{Name: "app"}},
 			Ranges: []*metapb.RangeDescriptor{{RangeId: 4, KeyspaceId: 4}, {
 				RangeId:     100,
@@ -43,9 +52,13 @@ func healthyCluster() *Cluster {
 			}},
 		},
 	}
+	for id := range uint64(3) {
+		c.Records.Ranges = append(c.Records.Ranges, &metapb.RangeDescriptor{RangeId: id + 1, KeyspaceId: id + 1})
+	}
 	for i, name := range []string{"db1", "db2", "db3"} {
 		id := uint64(i + 1)
 		record := &metapb.NodeRecord{NodeId: id, Name: name, State: metapb.NodeState_NODE_STATE_ACTIVE}
+		record.Agents = []*metapb.StorageAgent{{Group: "orders"}}
 		c.Status.Nodes = append(c.Status.Nodes, &clusterpb.NodeEntry{
 			Node:       record,
 			Reachable:  true,
@@ -68,6 +81,54 @@ func healthyCluster() *Cluster {
 func (c *Cluster) node(id int) *clusterpb.NodeEntry    { return c.Status.Nodes[id-1] }
 func (c *Cluster) health(id int) *metapb.NodeHealth    { return c.Members.Nodes[id-1].Health }
 func (c *Cluster) agent(id int) *clusterpb.AgentStatus { return c.Status.ShardGroups[0].Agents[id-1] }
+
+func (c *Cluster) shard() *metapb.RangeDescriptor { return c.Records.Ranges[1] }
+
+// judge derives the verdicts from the reports that the reachable nodes would give, unless the cluster has verdicts.
+func (c *Cluster) judge() {
+	if c.Verdicts != nil {
+		return
+	}
+	for _, d := range c.Records.Ranges {
+		e := &clusterpb.RangeEntry{Descriptor_: d, LeaderNode: 1}
+		for _, r := range d.Replicas {
+			reachable := c.node(int(r.NodeId)).Reachable
+			e.Replicas = append(e.Replicas, &clusterpb.ReplicaEntry{Node: r.NodeId, Reachable: reachable})
+		}
+		c.Ranges = append(c.Ranges, e)
+	}
+	c.Verdicts = JudgeReplicas(c)
+}
+
+// stick makes a scheduler report that a range cannot move.
+func (c *Cluster) stick(id uint64, reason string) {
+	c.judge()
+	for _, t := range c.Verdicts.Totals {
+		if t.Ranges[0] == id {
+			t.Stuck = reason
+		}
+	}
+}
+
+// useInSyncSet gives the shard an in-sync set. Each word describes the replica on the next node.
+func (c *Cluster) useInSyncSet(replicas string) {
+	c.shard().Shard.Acks = metapb.ShardAcks_SHARD_ACKS_IN_SYNC
+	for i, word := range strings.Fields(replicas) {
+		switch r := c.shard().Replicas[i]; word {
+		case "in":
+			r.Sync = desc.InSync
+		case "witness":
+			r.Kind = desc.Witness
+			c.Records.Policies[0].Placement = &metapb.PlacementPolicy{Replicas: 2, Witnesses: 1}
+		}
+	}
+}
+
+func (c *Cluster) placeInZones(zones ...string) {
+	for i, zone := range zones {
+		c.node(i + 1).Node.Locality = []*metapb.LocalityTier{{Key: "zone", Value: zone}}
+	}
+}
 
 func (c *Cluster) stop(ids ...int) {
 	for _, id := range ids {
@@ -92,14 +153,15 @@ func (c *Cluster) rollOut(state metapb.OperationState, failure string) {
 // askForObserver asks for an observer of orders on a node with the attribute reports.
 func (c *Cluster) askForObserver() {
 	reports := &metapb.Constraint{Kind: metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED, Value: "reports"}
-	c.Records.Policies = []*metapb.PolicyRecord{{
-		KeyspaceId: c.Records.Keyspaces[0].KeyspaceId,
-		Placement:  &metapb.PlacementPolicy{Observers: 1, ObserverConstraints: []*metapb.Constraint{reports}},
-	}}
+	c.Records.Policies[0].Placement = &metapb.PlacementPolicy{
+		Observers:           1,
+		ObserverConstraints: []*metapb.Constraint{reports},
+	}
 }
 
 func (c *Cluster) infer(down ...uint64) {
-	*c = *Infer(c.Members, c.Records, func(id uint64) bool { return slices.Contains(down, id) })
+	inferred, _ := Infer(c.Members, c.Records, func(id uint64) bool { return slices.Contains(down, id) })
+	*c = *inferred
 }
 
 // faults are applied to a healthy cluster, one at a time. testdata/problems.txt has the resulting problems.
@@ -123,10 +185,6 @@ var faults = []struct {
 		c.Ranges = []*clusterpb.RangeEntry{{Descriptor_: c.Records.Ranges[0], LeaderNode: 3}}
 		c.Records = Records{}
 		c.Gaps = []Gap{{Unchecked: "rollouts", Reason: "n3 does not answer"}}
-	}},
-	{"a range has a reachable leader, whatever the index says", func(c *Cluster) {
-		c.stop(3, 2)
-		c.Ranges = []*clusterpb.RangeEntry{{Descriptor_: c.Records.Ranges[0], LeaderNode: 1}}
 	}},
 	{"a rack has lost power", func(c *Cluster) {
 		c.stop(3, 2, 1)
@@ -161,10 +219,32 @@ var faults = []struct {
 		c.node(1).Report = &metapb.NodeReport{Problem: "not attached"}
 	}},
 	{"a database is unhealthy", func(c *Cluster) { c.node(2).Report = &metapb.NodeReport{Problem: "read-only"} }},
-	{"writes wait", func(c *Cluster) { c.agent(1).Blocked = 1 }},
-	{"a copy lags", func(c *Cluster) { c.agent(1).OutOfSync = 1 }},
-	{"the only other copy lags", func(c *Cluster) { c.agent(1).OutOfSync, c.agent(1).Alone = 1, 1 }},
-	{"a witness is misplaced", func(c *Cluster) { c.agent(1).SharedZone = 1 }},
+	{"two databases are detached", func(c *Cluster) { c.agent(2).Problem, c.agent(3).Problem = "gone", "gone" }},
+	{"writes wait", func(c *Cluster) {
+		c.useInSyncSet("in in witness")
+		c.shard().Shard.MinCopies = 2
+		c.agent(2).Problem = "detached"
+	}},
+	{"a copy lags", func(c *Cluster) { c.useInSyncSet("in in out") }},
+	{"the only other copy lags", func(c *Cluster) { c.useInSyncSet("in out witness") }},
+	{"a witness is misplaced", func(c *Cluster) {
+		c.useInSyncSet("in in witness")
+		c.placeInZones("a", "b", "a")
+	}},
+	{"a copy was never added", func(c *Cluster) { c.Records.Policies[0].Placement.Replicas = 5 }},
+	{"a zone is gone", func(c *Cluster) {
+		c.placeInZones("a", "b", "a")
+		promises := map[uint64]string{c.shard().KeyspaceId: "zone"}
+		c.Records.Policies = append(c.Records.Policies, &metapb.PolicyRecord{DefaultPromises: promises})
+	}},
+	{"the zones are unknown", func(c *Cluster) { c.Records.Policies[0].Placement.Survive = "zone" }},
+	{"a shard is paused", func(c *Cluster) { c.shard().Shard.Paused = true }},
+	{"a constraint is violated", func(c *Cluster) {
+		ssd := &metapb.Constraint{Kind: metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED, Value: "ssd", Replicas: 1}
+		c.Records.Policies[0].Placement.Constraints = []*metapb.Constraint{ssd}
+	}},
+	{"a shard is missing in the index", func(c *Cluster) { c.Records.Keyspaces[0].ShardGroup.Shards = 2 }},
+	{"no scheduler has a verdict", func(c *Cluster) { c.Verdicts = &kvpb.Verdicts{} }},
 	{"a shard is hot", func(c *Cluster) { c.agent(1).HotShards = []uint32{0} }},
 	{"backups fail", func(c *Cluster) {
 		c.agent(1).BackupProblems = []*clusterpb.BackupProblem{
@@ -183,11 +263,13 @@ var faults = []struct {
 	{"a revision is ahead", func(c *Cluster) {
 		c.Status.Ahead = []*clusterpb.KeyspaceAhead{{Keyspace: "app", Ranges: 2, RangeId: 7, LeadMicros: 36e8}}
 	}},
-	{"a range waits for its turn to move", func(c *Cluster) { c.Stuck = map[uint64]string{4: ""} }},
-	{"ranges are stuck", func(c *Cluster) { c.Stuck = map[uint64]string{4: "no node", 100: "r100 cannot leave n3"} }},
+	{"ranges are stuck", func(c *Cluster) {
+		c.stick(4, "no node")
+		c.stick(100, "r100 cannot leave n3")
+	}},
 	{"an observer has no node", func(c *Cluster) {
 		c.askForObserver()
-		c.Stuck = map[uint64]string{100: "no node"}
+		c.stick(100, "no node")
 	}},
 	{"a rollout has failed", func(c *Cluster) {
 		c.rollOut(metapb.OperationState_OPERATION_STATE_PAUSED, "n2 refuses")
@@ -230,6 +312,11 @@ func TestProblemsOfEachFault(t *testing.T) {
 	for _, fault := range faults {
 		c := healthyCluster()
 		fault.apply(c)
+		c.judge()
+		isBroken := func(p *clusterpb.Promise) bool { return !p.Kept }
+		if !c.inferred && len(Problems(c)) == 0 && slices.ContainsFunc(Promises(c), isBroken) {
+			t.Errorf("%s: got no problems, although a promise is broken: %v", fault.name, Promises(c))
+		}
 		section := "# " + fault.name + "\n"
 		for _, p := range Problems(c) {
 			found[p.Kind] = true
@@ -256,7 +343,7 @@ func TestProblemsOfEachFault(t *testing.T) {
 	}
 }
 
-func TestShardWithoutSuitableObserverIsMisplaced(t *testing.T) {
+func TestShardWithoutSuitableObserverHasToMove(t *testing.T) {
 	const active, failed = metapb.NodeState_NODE_STATE_ACTIVE, metapb.NodeState_NODE_STATE_FAILED
 	for _, tc := range []struct {
 		name     string
@@ -270,15 +357,34 @@ func TestShardWithoutSuitableObserverIsMisplaced(t *testing.T) {
 	} {
 		c := healthyCluster()
 		c.askForObserver()
-		d := c.Records.Ranges[1]
-		if tc.observer != nil {
+		if d := c.shard(); tc.observer != nil {
+			tc.observer.Agents = c.node(1).Node.Agents
 			c.Members.Nodes = append(c.Members.Nodes, &clusterpb.NodeInfo{Record: tc.observer})
 			d.Replicas = append(d.Replicas,
 				&metapb.Replica{NodeId: 4, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER, Kind: desc.Observer})
 		}
-		if got := NewPlacement(c.Members, c.Records).Misplaced(d, 1 /* leader */); got != tc.want {
-			t.Errorf("Misplaced with %s: got %t, want %t", tc.name, got, tc.want)
+		_, judge := Infer(c.Members, c.Records, func(uint64) bool { return false })
+		if got := judge(100).Motive; (got == allocator.MotiveObserver) != tc.want {
+			t.Errorf("%s: got the motive %d, want an observer: %t", tc.name, got, tc.want)
 		}
+	}
+}
+
+func TestRepairHasProgressAndTimeLeft(t *testing.T) {
+	c := healthyCluster()
+	id := c.shard().KeyspaceId
+	c.Verdicts = &kvpb.Verdicts{
+		Totals: []*kvpb.VerdictTotal{{KeyspaceId: id, Count: 6, Working: 2, Wanted: 3, MissingBytes: 600}},
+		Repairs: []*kvpb.RepairProgress{
+			{KeyspaceId: id, CopiesInFlight: 2, CopiesDone: 1, BytesInFlight: 100, BytesDone: 100, ElapsedMicros: 10},
+			{KeyspaceId: id, CopiesDone: 3, BytesDone: 300, ElapsedMicros: 20},
+		},
+	}
+	want := &clusterpb.Repair{
+		CopiesMissing: 6, CopiesInFlight: 2, CopiesDone: 4, BytesLeft: 500, BytesDone: 500, LeftMicros: 30,
+	}
+	if got := Promises(c)[4].Repair; !proto.Equal(got, want) {
+		t.Errorf("got {%v}, want {%v}", got, want)
 	}
 }
 

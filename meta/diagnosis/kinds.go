@@ -43,6 +43,10 @@ const (
 	rolloutFailed     = clusterpb.ProblemKind_PROBLEM_KIND_ROLLOUT_FAILED
 	settingsDiffer    = clusterpb.ProblemKind_PROBLEM_KIND_SETTINGS_DIFFER
 	drillFailed       = clusterpb.ProblemKind_PROBLEM_KIND_DRILL_FAILED
+
+	copiesMissing      = clusterpb.ProblemKind_PROBLEM_KIND_COPIES_MISSING
+	promiseBroken      = clusterpb.ProblemKind_PROBLEM_KIND_PROMISE_BROKEN
+	constraintViolated = clusterpb.ProblemKind_PROBLEM_KIND_CONSTRAINT_VIOLATED
 )
 
 // Kinds returns all kinds of problems.

@@ -8,4 +8,6 @@ const (
 	silentRackNodes = 3
 	// maxSubjects limits the shards and the ranges that a problem lists, because one fault may affect all of them.
 	maxSubjects = 16
+	// maxNamed limits the keyspaces, domains or constraints that the text of a problem names.
+	maxNamed = 5
 )

@@ -83,6 +83,12 @@ func namesOf(cluster *Cluster) Names {
 					return d.Shard.Group, desc.ShardNumber(d)
 				}
 			}
+			for _, k := range cluster.Records.Keyspaces { // the index is rarely read
+				number := rangeID - k.First.GetRangeId()
+				if k.First != nil && number < uint64(k.ShardGroup.GetShards()) && !desc.PartitionedGroup(k.ShardGroup) {
+					return k.Name, uint32(number)
+				}
+			}
 			return "", 0
 		},
 	}

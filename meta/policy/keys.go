@@ -119,6 +119,7 @@ func placementKeys() []Key {
 		).withDetails("Three replicas survive the loss of one node, and five the loss of two. Cairn's own keyspaces " +
 			"(root, meta and sys) have five replicas by default, or three in a cluster of fewer than " +
 			"five nodes. Witnesses and observers are not counted."),
+		surviveKey(),
 		constraintsKey("constraints", "which nodes must, must not, or should hold replicas",
 			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).Constraints },
 		).withDetails("Each constraint starts with + (required), - (forbidden) or ~ (preferred), and names a " +
@@ -129,6 +130,16 @@ func placementKeys() []Key {
 		).withDetails("The first entry that matches the node of a voting replica applies. By default, Cairn prefers " +
 			"nodes that are near a majority of the replicas."),
 	}
+}
+
+func surviveKey() Key {
+	k := tierKey("survive", "the loss that every range must survive (default: the most that the nodes have allowed)",
+		func(p *metapb.PolicyRecord) *string { return &ensurePlacement(p).Survive })
+	k.Takes, k.PerKeyspace = "none, node, or the key of a locality tier such as zone", true
+	return k.withDetails("This is the promise that cairn status checks. It does not change the placement, because " +
+		"Cairn always spreads replicas as widely as it can. The default rises when you add nodes or zones, but does " +
+		"not fall when they are lost or removed. Cairn's own keyspaces (root, meta and sys) owe the strongest " +
+		"promise of any other keyspace or shard group.")
 }
 
 func failureKeys() []Key {
@@ -172,7 +183,7 @@ func movementKeys() []Key {
 			8, 10_000, clusterWide,
 			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).ScatterWidth },
 		).withDetails("A lower value means less traffic between nodes, and a lower risk that two failures cost a " +
-			"range its quorum. Run cairn what-if to see the current risk."),
+			"range its quorum."),
 		onOffKey("balance", "whether Cairn moves replicas to balance the nodes",
 			func(p *metapb.PolicyRecord) *bool { return &ensureCluster(p).NoBalance },
 		).withDetails("Cairn replaces the replicas of failed nodes even if this is off."),

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -29,6 +30,7 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 	full := scheduler.Policies([]*metapb.PolicyRecord{p})
 	c := p.Cluster
 	p.Placement.Replicas = uint32(full.Default.Replicas)
+	p.Placement.Survive = cmp.Or(p.Placement.Survive, p.DefaultPromises[uint64(wholeCluster)])
 	p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(nil, stored, 0 /* least */)))
 	c.ScatterWidth = uint32(full.ScatterWidth)
 	c.FailedAfterMillis = millis(full.Default.FailedAfter)
@@ -135,6 +137,9 @@ func Check(p *metapb.PolicyRecord) error {
 		}
 	}
 	pl := p.GetPlacement()
+	if strings.ContainsAny(pl.GetSurvive(), " =,:") {
+		return malformed("survive="+pl.Survive+": it is not the key of a tier", "see cairn policy set --help")
+	}
 	return cmp.Or(
 		checkConstraints(pl.GetConstraints(), "replicas", pl.GetReplicas()),
 		checkConstraints(pl.GetWitnessConstraints(), "witnesses", pl.GetWitnesses()),
@@ -181,3 +186,13 @@ func checkConstraints(constraints []*metapb.Constraint, countKey string, count u
 
 // Constraints converts stored constraints to those of the planner.
 func Constraints(cs []*metapb.Constraint) []allocator.Constraint { return constraintsFromProto(cs) }
+
+// Promised returns the value of survive for a keyspace that does not set it: the cluster's value, or else the stored
+// default. It is empty while the nodes have allowed no promise.
+func Promised(all []*metapb.PolicyRecord, ks base.KeyspaceID) string {
+	cluster := Of(all, wholeCluster)
+	if ks > base.KeyspaceSys && Of(all, ks) == nil {
+		ks = wholeCluster
+	}
+	return cmp.Or(cluster.GetPlacement().GetSurvive(), cluster.GetDefaultPromises()[uint64(ks)])
+}

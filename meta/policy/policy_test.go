@@ -76,7 +76,7 @@ func TestSettingOneKeyKeepsOtherDefaults(t *testing.T) {
 func TestSetRejectsInvalidValues(t *testing.T) {
 	for a, says := range map[string]string{
 		"replicas":                        "not KEY=VALUE",
-		"x=1":                             "valid keys: replicas, constraints",
+		"x=1":                             "valid keys: replicas, survive, constraints",
 		"replicas=0":                      "greater than 0",
 		"replicas=6":                      "from 1 to 5",
 		"replicas=x":                      "not a number",

@@ -34,6 +34,8 @@ type rangeInfo struct {
 	backingUp bool
 	copyTime  time.Duration
 
+	service serviceState
+
 	reportedLoad     float64      // requests per second in the last report
 	reporter         base.NodeID  // the node that reported it
 	provisionalUntil base.Instant // until then the report may be too low, because the leader is new
@@ -91,7 +93,7 @@ func (s *Scheduler) Update(m *metapb.RangeDescriptor) {
 	case id == 0 || r != nil && m.Generation <= r.desc.Generation:
 		return
 	case r == nil:
-		r = &rangeInfo{}
+		r = &rangeInfo{service: serviceState{hasWorked: s.started && isCutFromAnother(m)}}
 		s.ranges[id] = r
 		// Ask for full reports: the leader may have reported the range before the index listed it.
 		for _, rep := range m.Replicas {
@@ -160,6 +162,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	if op := s.relocations[id]; op != nil {
 		out.Wanted, out.WantedLeader = sortedNodeIDs(op.Voters), base.NodeID(op.Leader)
 	}
+	out.Service = s.updateService(r, &out)
 	s.snap.Put(out)
 }
 
@@ -461,7 +464,7 @@ func (s *Scheduler) updateRange(reporter base.NodeID, m *kvpb.RangeReport) {
 	r.reportedLoad, r.behind, r.busy = m.RequestsPerSecond, sortedNodeIDs(m.Behind), m.Busy
 	r.stuck, r.declined = sortedNodeIDs(m.Stuck), sortedNodeIDs(m.Declined)
 	r.copyTime = time.Duration(m.CopyMicros) * time.Microsecond
-	r.backingUp = m.BackingUp
+	r.backingUp, r.service.notServing = m.BackingUp, m.NotServing
 	if len(m.Needs) > 0 || m.Bytes < needResolution { // a new leader reports the size before the needs
 		r.needs = NeedsOf(m.Needs)
 	}

@@ -200,6 +200,7 @@ func (s *Scheduler) advance(e *entry) {
 	}
 	isLed := e.decision.Leader == 0 || r.leader == e.decision.Leader
 	if achieved(r.desc, &e.decision) && (e.leaderDone || isLed && len(e.filledInPlace) == 0) {
+		s.countRepair(e)
 		s.end(e, Done, Describe(&e.decision))
 		return
 	}

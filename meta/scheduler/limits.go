@@ -100,6 +100,13 @@ const (
 	// because it is sent within milliseconds.
 	ReserveSmallBytes = 1 << 20
 	ReserveSmallShare = 4
+	// settleTime is how long a range that has worked may look troubled before its verdict shows that. A hand-over takes
+	// a second or two. Its new leader then polls its followers every two seconds, and reports as often.
+	settleTime = 8 * time.Second
+	// repairPause is the time without a new copy after which the next one belongs to another repair.
+	repairPause = time.Minute
+	// maxExplainedPerTotal limits the ranges with one verdict that are explained until one turns out to be stuck.
+	maxExplainedPerTotal = 4
 	// reportBlockedAfter is how long a necessary change may be delayed before the scheduler logs the reason. Most
 	// changes that only wait for their turn start sooner.
 	reportBlockedAfter = 30 * time.Second

@@ -59,6 +59,11 @@ func Policies(records []*metapb.PolicyRecord, ranges ...*metapb.RangeDescriptor)
 		}
 		p.Keyspaces[id] = withAgent(placement, r.ShardGroup)
 	}
+	p.Default.Reached = cluster.GetDefaultPromises()[0]
+	for id, placement := range p.Keyspaces {
+		placement.Reached = cluster.GetDefaultPromises()[uint64(id)]
+		p.Keyspaces[id] = placement
+	}
 	p.EnsureDefaults()
 	observeKeyspaces(&p)
 	override := func(group *metapb.PolicyRecord, id uint64, own *metapb.PlacementPolicy) {
@@ -137,6 +142,7 @@ func millis(n uint64) time.Duration { return time.Duration(n) * time.Millisecond
 
 func overridePlacement(p *allocator.Placement, m *metapb.PlacementPolicy) {
 	override(&p.Replicas, int(m.GetReplicas()))
+	override(&p.Survive, m.GetSurvive())
 	if cs := constraints(m.GetConstraints()); cs != nil {
 		p.Constraints = cs
 	}

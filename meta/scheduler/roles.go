@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/change"
@@ -25,8 +26,14 @@ func PlannerRange(d *metapb.RangeDescriptor) allocator.Range {
 	if desc.Partitioned(d) {
 		out.Partitioned, out.Permanent = true, d.Sticky || len(d.Start) == 0
 	}
-	if desc.HasInSyncSet(d) {
+	out.Paused = d.Shard.GetPaused()
+	switch desc.ModeOf(d) {
+	case desc.ModeInSync:
 		out.MinCopies = max(1, int(d.Shard.MinCopies))
+	case desc.ModeAsync:
+		out.Mode = allocator.ModeAsync
+	case desc.ModeDataless:
+		out.Mode = allocator.ModeDataless
 	}
 	for _, r := range d.Replicas {
 		out.Replicas = append(out.Replicas, allocator.Replica{
@@ -36,6 +43,35 @@ func PlannerRange(d *metapb.RangeDescriptor) allocator.Range {
 			Sync:       plannerSync(d, r),
 			NeverLeads: r.NeverLeads,
 		})
+	}
+	return out
+}
+
+// ReportedRange returns the state of a range according to the reports of its replicas. report may be nil. A replica
+// that has not answered is behind. If the leader reports no progress, all others count as caught up.
+func ReportedRange(d *metapb.RangeDescriptor, report *clusterpb.RangeEntry) allocator.Range {
+	out := PlannerRange(d)
+	out.Leader, out.Load = base.NodeID(report.GetLeaderNode()), report.GetRate()
+	var highestMatch uint64
+	for _, p := range report.GetReplicas() {
+		highestMatch = max(highestMatch, p.Match)
+	}
+	for _, r := range d.Replicas {
+		p := &clusterpb.ReplicaEntry{}
+		for _, candidate := range report.GetReplicas() {
+			if candidate.Node == r.NodeId {
+				p = candidate
+			}
+		}
+		if !p.Reachable || p.Copying || highestMatch > p.Match+change.CaughtUpEntries {
+			out.Behind = append(out.Behind, base.NodeID(r.NodeId))
+		}
+		if f := FaultOf(p.Conditions); f != (allocator.Fault{}) {
+			if out.Faults == nil {
+				out.Faults = map[base.NodeID]allocator.Fault{}
+			}
+			out.Faults[base.NodeID(r.NodeId)] = f
+		}
 	}
 	return out
 }
@@ -59,7 +95,7 @@ func goalOf(dec *allocator.Decision) change.Goal {
 func setRoles(p *allocator.Placement, r *metapb.PolicyRecord) {
 	m := r.GetPlacement()
 	p.NeverLead = constraints(m.GetNeverLead())
-	p.Witnesses = int(m.GetWitnesses())
+	p.Witnesses, p.MinCopies = int(m.GetWitnesses()), int(m.GetMinCopies())
 	if p.Witnesses > 0 {
 		p.WitnessConstraints = constraints(m.WitnessConstraints)
 	}

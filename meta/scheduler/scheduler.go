@@ -21,6 +21,7 @@
 //	pools.go         the nodes' volumes and memory, and the needs of shards
 //	shardload.go     holds back the loads of shards until they are steady
 //	explain.go       why a range is where it is
+//	verdicts.go      whether the ranges keep their promises
 //	ledger.go        decisions in flight: reserve, assign, finish
 //	withdraw.go      abandoned decisions
 //	reservations.go  the receiving node's side; reservations_room.go checks its pools
@@ -126,6 +127,8 @@ type Scheduler struct {
 	shardLoads   shardLoads
 	refusals     map[base.RangeID]refusals
 	pendingLoads []pendingLoad // ordered by time
+	settling     []settling    // likewise
+	repairs      map[base.KeyspaceID]repair
 
 	policy         allocator.Policy
 	policyRecords  []*metapb.PolicyRecord
@@ -139,6 +142,7 @@ type Scheduler struct {
 	seq              uint64
 	haveNodes        bool         // SetNodes was called
 	started          bool         // Step was called
+	startedAt        base.Instant // the time of that first call
 	hasPlanned       bool         // a first pass was made
 	due              bool         // Step has something to do
 	nextPass         base.Instant // time of the next pass
@@ -167,6 +171,7 @@ func New(cfg Config) *Scheduler {
 		pauses:      make(map[base.RangeID]pause),
 		relocations: make(map[base.RangeID]*metapb.Operation),
 		stopping:    make(map[base.NodeID]uint64),
+		repairs:     make(map[base.KeyspaceID]repair),
 		blocked:     make(map[allocator.Goal]blockedGoal),
 	}
 	s.SetPolicies(nil)

@@ -15,9 +15,10 @@ import (
 func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	s.now, s.due = now, false
 	if !s.started {
-		s.started, s.nextPass = true, now.Add(DecideGrace)
+		s.started, s.startedAt, s.nextPass = true, now, now.Add(DecideGrace)
 	}
 	s.requestReports()
+	s.endSettling()
 	s.applyPendingLoads()
 	s.applyShardLoads()
 	if !s.hasPlanned && s.isClusterNew() && s.allReported() {

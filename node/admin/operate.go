@@ -28,7 +28,11 @@ func (s *Cluster) StartOperation(
 ) (*clusterpb.StartOperationResponse, error) {
 	m := s.node.Parts().Operations
 	op, steps, err := m.Begin(ctx, req.Operation, req.DryRun)
-	return &clusterpb.StartOperationResponse{Operation: op, Steps: steps}, err
+	resp := &clusterpb.StartOperationResponse{Operation: op, Steps: steps}
+	if err == nil && req.DryRun {
+		resp.Weakened, err = m.WeakenedByOperation(ctx, op)
+	}
+	return resp, err
 }
 
 // ReplaceShardData starts a restore or an upgrade.
@@ -98,7 +102,11 @@ func (s *Cluster) ChangeNode(
 ) (*clusterpb.ChangeNodeResponse, error) {
 	m := s.node.Parts().Operations
 	rec, err := m.ChangeNode(ctx, req)
-	return &clusterpb.ChangeNodeResponse{Record: rec}, err
+	resp := &clusterpb.ChangeNodeResponse{Record: rec}
+	if err == nil && req.DryRun && req.Change == clusterpb.NodeChange_NODE_CHANGE_REMOVE {
+		resp.Weakened, err = m.WeakenedByRemoval(ctx, req.NodeId)
+	}
+	return resp, err
 }
 
 // GetPolicy returns the stored and the effective policy.
@@ -119,7 +127,11 @@ func (s *Cluster) SetPolicy(
 	}
 	m := s.node.Parts().Operations
 	p, warnings, err := m.SetPolicy(ctx, req)
-	return &clusterpb.SetPolicyResponse{Policy: p, Warnings: warnings}, err
+	resp := &clusterpb.SetPolicyResponse{Policy: p, Warnings: warnings}
+	if err == nil && req.DryRun {
+		resp.Weakened, err = m.WeakenedByPolicy(ctx, req)
+	}
+	return resp, err
 }
 
 // SafeToStop reports whether nodes can be stopped at the same time.

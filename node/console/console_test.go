@@ -21,6 +21,8 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/node/inspect"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/raftgroup"
@@ -82,9 +84,19 @@ func (w *world) NodeStatus(context.Context, *clusterpb.NodeStatusRequest) (*clus
 	return &clusterpb.NodeStatusResponse{Events: events}, nil
 }
 
+// verdicts reports that each of the first keyspaces has a range that keeps its promise.
+func (*world) verdicts(context.Context) (*kvpb.Verdicts, error) {
+	all := &kvpb.Verdicts{}
+	for k := base.KeyspaceRoot; k <= base.KeyspaceDefault; k++ {
+		all.Totals = append(all.Totals, &kvpb.VerdictTotal{KeyspaceId: uint64(k), Count: 1})
+	}
+	return all, nil
+}
+
 func (w *world) start(dir string) *Console {
 	inspector := inspect.New(inspect.Config{
 		Self: w, Members: w, Router: w, RoundTrip: func() time.Duration { return 0 }, Timeout: time.Second, Fanout: 1,
+		Verdicts: w.verdicts,
 	})
 	c := New(Config{
 		Node: 1, Path: filepath.Join(dir, "console"), Store: w, Logger: slog.New(slog.DiscardHandler),
@@ -277,11 +289,12 @@ func TestOldSurveyHidesNoNewOutage(t *testing.T) {
 		survey:  &survey{problems: []*clusterpb.Problem{warning}},
 		view:    view{},
 	}
-	if got := s.addProblems(nil /* records */); got != 2 {
+	inferred, _ := diagnosis.Infer(s.members, diagnosis.Records{}, func(uint64) bool { return true })
+	if got := s.addProblems(inferred); got != 2 {
 		t.Errorf("node down since the survey: got %d problems, want 2", got)
 	}
 	s.survey.inferredBefore = s.inferred
-	if got := s.addProblems(nil /* records */); got != 1 {
+	if got := s.addProblems(inferred); got != 1 {
 		t.Errorf("node that has answered a later survey: got %d problems, want 1", got)
 	}
 }

@@ -1,7 +1,6 @@
 package console
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 
@@ -9,16 +8,13 @@ import (
 	"github.com/cairndb/cairn/meta/diagnosis"
 )
 
-// addProblems adds the problems to the view, and returns their number. records may be nil.
+// addProblems adds the problems to the view, and returns their number.
 //
 // The problems are those of the last survey, as cairn status would have listed them. Before them come the problems
 // that have appeared in heartbeats and records since that survey began, so that an old survey hides no new outage.
 // Without a survey these are all that is known, and give the history its problems for the time when no page was open.
-func (s *sample) addProblems(records *diagnosis.Records) int {
-	isDown := func(node uint64) bool { return s.nodes[node].Down }
-	cluster := diagnosis.Infer(s.members, *cmp.Or(records, &diagnosis.Records{}), isDown)
-	cluster.Stuck = s.stuck
-	s.inferred = diagnosis.Problems(cluster)
+func (s *sample) addProblems(inferred *diagnosis.Cluster) int {
+	s.inferred = diagnosis.Problems(inferred)
 
 	covered := map[string]bool{}
 	for _, p := range slices.Concat(s.survey.problems, s.survey.inferredBefore) {

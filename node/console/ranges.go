@@ -15,10 +15,14 @@ import (
 )
 
 // addKeyspaces adds the keyspaces, and returns their names by id.
-func (s *sample) addKeyspaces(r *diagnosis.Records, placement *diagnosis.Placement) map[uint64]string {
+func (s *sample) addKeyspaces(r *diagnosis.Records) map[uint64]string {
 	all := map[uint64]string{}
 	add := func(id base.KeyspaceID, name string, group *metapb.ShardGroup) {
-		entry := keyspaceEntry{Constraints: formatConstraints(placement.Constraints(uint64(id)))}
+		constraints := policy.Of(r.Policies, id).GetPlacement().GetConstraints()
+		if len(constraints) == 0 {
+			constraints = policy.Of(r.Policies, 0 /* ks: the whole cluster */).GetPlacement().GetConstraints()
+		}
+		entry := keyspaceEntry{Constraints: formatConstraints(constraints)}
 		shards := group.GetShards()
 		if desc.PartitionedGroup(group) { // its record has only the initial number of shards
 			entry.Partition, shards = enumName("SHARD_PARTITION_", group.Partition), uint32(len(r.Ranges))
@@ -54,9 +58,8 @@ func (s *sample) addDrills(r *diagnosis.Records) {
 
 // addRanges adds keyspaces and their ranges. A range keeps the usage figures of the previous view, unless refreshUsage
 // is set.
-func (s *sample) addRanges(r *diagnosis.Records, refreshUsage bool) {
-	placement := diagnosis.NewPlacement(s.members, *r)
-	keyspaces := s.addKeyspaces(r, placement)
+func (s *sample) addRanges(r *diagnosis.Records, judge func(base.RangeID) allocator.Verdict, refreshUsage bool) {
+	keyspaces := s.addKeyspaces(r)
 	s.addDrills(r)
 	var nodes []*metapb.NodeRecord
 	for _, n := range s.members.Nodes {
@@ -64,19 +67,17 @@ func (s *sample) addRanges(r *diagnosis.Records, refreshUsage bool) {
 	}
 	for _, d := range r.Ranges {
 		e := s.describeRange(d, keyspaces[d.KeyspaceId])
-		if own := placement.OwnConstraints(d); len(own) > 0 {
+		group := policy.Of(r.Policies, base.KeyspaceID(d.KeyspaceId))
+		if own := desc.OwnPlacement(group, d).GetConstraints(); len(own) > 0 {
 			e.Constraints = formatConstraints(own)
 		}
-		e.Violates = placement.Violated(d)
+		verdict := judge(base.RangeID(d.RangeId))
+		e.Violates = verdict.Violated
 		_, e.SharedZone = policy.MisplacedWitness(d, nodes)
-		if placement.Misplaced(d, e.Leader) {
+		e.Stuck = s.survey.stuck[d.RangeId]
+		if s.survey.nodes == nil && verdict.Motive != allocator.NoMotive { // only a survey finds out whether it is stuck
 			before, _ := s.previous[key("range", d.RangeId)].(rangeEntry)
-			if reason, explained := s.survey.stuck[d.RangeId]; explained {
-				e.Stuck = reason
-			} else {
-				e.Stuck = before.Stuck
-			}
-			s.stuck[d.RangeId] = e.Stuck
+			e.Stuck = before.Stuck
 		}
 		s.view[key("range", d.RangeId)] = e
 		if u, ok := s.survey.usage[d.RangeId]; ok {

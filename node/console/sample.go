@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -28,7 +29,6 @@ type sample struct {
 
 	view           view
 	nodes          map[uint64]nodeEntry
-	stuck          map[uint64]string    // by misplaced range: why it cannot move, or ""
 	inferred       []*clusterpb.Problem // from heartbeats and records alone
 	maxGroupShards uint32
 }
@@ -114,7 +114,6 @@ func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 		survey:   s.survey,
 		view:     make(view, len(s.last.view)),
 		nodes:    map[uint64]nodeEntry{},
-		stuck:    map[uint64]string{},
 		leaderOf: func(id base.RangeID) base.NodeID {
 			st, _ := s.cfg.Store.State(id)
 			return st.LeaderNode
@@ -128,14 +127,16 @@ func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 		Partial:    s.records == nil,
 		Surveyed:   s.survey.nodes != nil,
 	}
+	isDown := func(node uint64) bool { return x.nodes[node].Down }
+	inferred, judge := diagnosis.Infer(x.members, *cmp.Or(s.records, &diagnosis.Records{}), isDown)
 	if r := s.records; r != nil {
 		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.Policies, 0 /* ks: the whole cluster */)).
 			Cluster.FailedAfterMillis
-		x.addRanges(r, markIfDue(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
+		x.addRanges(r, judge, markIfDue(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
 		x.addOperations(r, s.cfg.Targets().GetRollouts())
 	}
 	x.addPromises()
-	cluster.Problems = x.addProblems(s.records)
+	cluster.Problems = x.addProblems(inferred)
 	x.view["cluster"] = cluster
 	return x
 }
@@ -208,7 +209,6 @@ func (s *sampler) nextSurveyRequest() inspect.Request {
 		Problems: true,
 		Replicas: s.rangeCount <= maxSurveyedRanges,
 		Events:   &clusterpb.ListEventsRequest{Filter: since, After: s.cursors, Limit: maxEvents},
-		Previous: s.survey.explanations,
 	}
 	if q.Replicas {
 		q.Shards = s.last.maxGroupShards

@@ -20,7 +20,7 @@ type survey struct {
 	leaders map[uint64]uint64                        // by range: the leader's node
 	usage   map[uint64]usageEntry                    // by range
 	hot     map[uint64]bool                          // by range: splits cannot spread the load of its shard
-	stuck   map[uint64]string                        // by explained range: why it cannot move, or ""
+	stuck   map[uint64]string                        // by range: why it cannot move
 	events  []event
 	omitted uint64            // number of events that were left out
 	next    map[uint64]uint64 // by node: the position of the last event that was read
@@ -30,23 +30,21 @@ type survey struct {
 	promises       []*clusterpb.Promise
 	problems       []*clusterpb.Problem
 	inferredBefore []*clusterpb.Problem // sample.inferred at the start of the survey, which supersedes them
-	explanations   inspect.Explanations // for the next survey
 }
 
 // newSurvey indexes the result of an inspection, which has read the events after the given positions.
 func newSurvey(r *inspect.Result, after map[uint64]uint64) *survey {
 	s := &survey{
-		nodes:        map[uint64]*clusterpb.NodeStatusResponse{},
-		agents:       map[uint64][]*clusterpb.AgentStatus{},
-		serving:      map[uint64]uint64{},
-		leaders:      map[uint64]uint64{},
-		usage:        map[uint64]usageEntry{},
-		hot:          map[uint64]bool{},
-		databases:    map[string]databaseEntry{},
-		stuck:        r.Cluster.Stuck,
-		promises:     r.Cluster.Status.GetDiagnosis().GetPromises(),
-		problems:     r.Cluster.Status.GetDiagnosis().GetProblems(),
-		explanations: r.Explanations,
+		nodes:     map[uint64]*clusterpb.NodeStatusResponse{},
+		agents:    map[uint64][]*clusterpb.AgentStatus{},
+		serving:   map[uint64]uint64{},
+		leaders:   map[uint64]uint64{},
+		usage:     map[uint64]usageEntry{},
+		hot:       map[uint64]bool{},
+		databases: map[string]databaseEntry{},
+		stuck:     map[uint64]string{},
+		problems:  r.Cluster.Status.GetDiagnosis().GetProblems(),
+		promises:  r.Cluster.Status.GetDiagnosis().GetPromises(),
 	}
 	for _, a := range r.Nodes {
 		if a.Err == nil {
@@ -57,6 +55,11 @@ func newSurvey(r *inspect.Result, after map[uint64]uint64) *survey {
 		if id := e.Descriptor_.RangeId; s.nodes[e.LeaderNode] != nil {
 			s.leaders[id] = e.LeaderNode
 			s.usage[id] = usageEntry{Rate: round(e.Rate)}
+		}
+	}
+	for _, t := range r.Cluster.Verdicts.GetTotals() {
+		for _, id := range t.Ranges {
+			s.stuck[id] = t.Stuck
 		}
 	}
 	s.mergeCopies(r.Databases)

@@ -70,7 +70,10 @@ var machineFaults = []problemCase[*sites]{
 		m.ReportFreeSpace(1 << 20)
 		return func() { m.ReportFreeSpace(0) }
 	}},
-	{map[string]string{"database_detached": "orders is not attached on db3"}, func(c *sites) func() {
+	{map[string]string{
+		"copies_missing":    "only 2 of 3 copies work for 1 of 1 shards of orders",
+		"database_detached": "orders is not attached on db3",
+	}, func(c *sites) func() {
 		c.agents[2].kill()
 		return c.agents[2].start
 	}},
@@ -145,10 +148,17 @@ var operatorFaults = []problemCase[*sites]{
 		c.wantOutput("exit 0", "config rollout orders --on-failure pause"+quick)
 		return func() { c.wantOutput("exit 0", "op cancel 1") }
 	}},
-	{map[string]string{"cannot_move": "orders/0 cannot move to meet the constraint -zone=z9"}, func(c *sites) func() {
+	{map[string]string{
+		"constraint_violated": "the constraint -zone=z9 is violated for 1 of 1 shards of orders",
+		"cannot_move":         "orders/0 cannot move to meet the constraint -zone=z9",
+	}, func(c *sites) func() {
 		c.wantOutput("exit 0", "policy set --keyspace orders constraints=-zone=z9")
 		c.procs[2].restartInZone("z9")
 		return func() { c.wantOutput("exit 0", "policy set --keyspace orders constraints=default") }
+	}},
+	{map[string]string{"promise_broken": "the loss of zone=z0 would stop 1 of 1 shards"}, func(c *sites) func() {
+		c.procs[2].restartInZone("z0")
+		return func() { c.procs[2].restartInZone("z2") }
 	}},
 	{map[string]string{"cannot_move": "orders/0 cannot place an observer"}, func(c *sites) func() {
 		c.wantOutput("exit 0", "policy set --keyspace orders observers=1")

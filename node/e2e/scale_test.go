@@ -3,7 +3,6 @@ package e2e
 import (
 	"flag"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 )
@@ -62,8 +61,6 @@ func TestTrafficPerNodeIsBounded(t *testing.T) {
 	check("writes to the network/s", segments, 120)
 	check("bytes/s", bytes, 6000)
 	check("connections", connections, 200)
-	_, risk, _ := strings.Cut(c.cairn("what-if"), "Two random")
-	t.Log("Two random" + risk)
 }
 
 // 24 nodes with 480 shards share the cores of this machine, first alone, and then with three hogs for each process.

@@ -53,9 +53,14 @@ func (in *Inspector) Ask(
 }
 
 func (in *Inspector) askAll(ctx context.Context, questions ...question) {
+	in.askAllBut(ctx, func(uint64) bool { return false }, questions...)
+}
+
+// askAllBut leaves out the other nodes for which skip returns true.
+func (in *Inspector) askAllBut(ctx context.Context, skip func(node uint64) bool, questions ...question) {
 	own := in.cfg.Self.OwnRecord()
 	nodes := slices.DeleteFunc(slices.Clone(in.cfg.Members.Nodes()), func(n *metapb.NodeRecord) bool {
-		return n.NodeId == own.NodeId
+		return n.NodeId == own.NodeId || skip(n.NodeId)
 	})
 	nodes = append(nodes, own)
 	slices.SortFunc(nodes, func(a, b *metapb.NodeRecord) int { return cmp.Compare(a.NodeId, b.NodeId) })

@@ -63,7 +63,6 @@ func (c *Counter) Scrape() Counts {
 }
 
 func (c *Counter) run() {
-	var previous Explanations
 	for {
 		select {
 		case <-c.wanted:
@@ -74,8 +73,7 @@ func (c *Counter) run() {
 			c.last.Store(nil)
 			continue
 		}
-		r := c.inspector.Inspect(c.ctx, Request{Problems: true, Previous: previous})
-		previous = r.Explanations
+		r := c.inspector.Inspect(c.ctx, Request{Problems: true})
 		byKind := map[clusterpb.ProblemKind]int{}
 		for _, p := range r.Cluster.Status.Diagnosis.Problems {
 			byKind[p.Kind]++
@@ -86,8 +84,10 @@ func (c *Counter) run() {
 			Drills:   r.Cluster.Records.LastDrills(),
 			taken:    time.Now(),
 		})
-		pause := countInterval + time.Duration(len(r.Nodes))*countPerNode +
-			time.Duration(len(r.Cluster.Records.Ranges))*countPerRange
+		pause := countInterval + time.Duration(len(r.Nodes))*countPerNode
+		for _, p := range r.Cluster.Status.Diagnosis.Promises { // each node visits its copies
+			pause += time.Duration(p.Shards) * countPerRange
+		}
 		select {
 		case <-time.After(pause):
 		case <-c.ctx.Done():

@@ -1,4 +1,4 @@
-// Package inspect finds out the state of the whole cluster. It asks the nodes, reads the records and the index, and
+// Package inspect finds out the state of the whole cluster. It asks the nodes, the schedulers and `sys`, and
 // assembles one diagnosis.Cluster, from which meta/diagnosis derives the problems.
 //
 // The caller says how much to read. Nothing here needs a quorum, and an inspection never fails: its result says what
@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/router"
@@ -31,10 +32,8 @@ type Config struct {
 	Router    Router
 	// Dial connects to another node.
 	Dial membership.Dialer
-	// Explain asks the scheduler of a range to explain the range's placement.
-	Explain func(
-		ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID,
-	) (*metapb.Explanation, base.NodeID, error)
+	// Verdicts asks the schedulers for their verdicts. See AskSchedulers.
+	Verdicts func(context.Context) (*kvpb.Verdicts, error)
 	// RoundTrip returns the usual round trip to other nodes.
 	RoundTrip func() time.Duration
 	// Timeout limits the wait for a node's response to a status request, and Fanout the nodes that are asked at once.
@@ -69,7 +68,7 @@ type Request struct {
 	Ranges bool
 	// ShardGroups adds the shard groups to the status.
 	ShardGroups bool
-	// Problems adds the diagnosis to the status. It implies ShardGroups, and reads the records and the index.
+	// Problems adds the diagnosis to the status. It implies ShardGroups, and reads the records.
 	Problems bool
 
 	// Replicas fills Cluster.Ranges. Unlike Ranges, it does not change which nodes count as reachable.
@@ -80,8 +79,6 @@ type Request struct {
 	Events *clusterpb.ListEventsRequest
 	// Records saves reading the records, if the caller has just done so. It may be nil.
 	Records *diagnosis.Records
-	// Previous is from the caller's last Result, if it inspects repeatedly.
-	Previous Explanations
 }
 
 // Result is the outcome of an inspection.
@@ -89,7 +86,6 @@ type Result struct {
 	Cluster diagnosis.Cluster
 	// Nodes has the answers of the nodes about themselves, and Databases those about their agents and copies.
 	Nodes, Databases []Answer
-	Explanations     Explanations
 }
 
 // Inspector inspects the cluster from one node. It has no state, and is safe for concurrent use.
@@ -106,18 +102,20 @@ func (in *Inspector) Inspect(ctx context.Context, req Request) *Result {
 	if req.Problems {
 		req.ShardGroups = true
 		req.Shards = max(req.Shards, inspectedShards)
-		req.Replicas = req.Replicas || diagnosis.QuorumInDoubt(in.Members())
+		req.Replicas = req.Replicas || diagnosis.SchedulersInDoubt(in.Members(), nil /* status */)
 		reading.Go(func() {
 			in.cfg.Members.WantAllHealth(base.HeartbeatTimeout)
 			r.Cluster.Members = in.Members()
-			r.Cluster.Records, r.Explanations, r.Cluster.Gaps = in.readPlacement(ctx, req, r.Cluster.Members)
+			in.readVerdicts(ctx, req, &r.Cluster)
 		})
 	}
 	in.collectStatus(ctx, req, r)
 	reading.Wait()
-	if req.Problems {
-		r.Cluster.Stuck = r.Explanations.stuck
-		r.Cluster.Status.Diagnosis = &clusterpb.Diagnosis{Problems: diagnosis.Problems(&r.Cluster)}
+	if c := &r.Cluster; req.Problems {
+		if c.Verdicts == nil || diagnosis.SchedulersInDoubt(c.Members, c.Status) {
+			in.judgeReplicas(ctx, req, c)
+		}
+		c.Status.Diagnosis = &clusterpb.Diagnosis{Problems: diagnosis.Problems(c), Promises: diagnosis.Promises(c)}
 	}
 	return r
 }

@@ -2,15 +2,12 @@ package inspect
 
 import (
 	"context"
-	"errors"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -88,8 +85,8 @@ func TestScrapesNeitherWaitNorMultiplyRequests(t *testing.T) {
 		}
 		time.Sleep(countInterval)
 		got := c.Scrape().Problems
-		if got[clusterpb.ProblemKind_PROBLEM_KIND_UNCHECKED] != 1 || n.asked.Load() != 1 {
-			t.Errorf("got %v after %d requests, want the unread records as a problem after one", got, n.asked.Load())
+		if got[clusterpb.ProblemKind_PROBLEM_KIND_UNCHECKED] != 1 || n.asked.Load() != 2 { // the status and the replicas
+			t.Errorf("got %v after %d requests, want the unread records as a problem after two", got, n.asked.Load())
 		}
 		time.Sleep(time.Hour)
 		if got := c.Scrape().Problems; got != nil {
@@ -108,35 +105,5 @@ func TestFewNodesCountProblems(t *testing.T) {
 		if got := NewCounter(n.inspector()).isResponsible(); got != want {
 			t.Errorf("leader %s, replica of sys: %t: got %t, want %t", n.sysLeader, n.hasSys, got, want)
 		}
-	}
-}
-
-func TestRepeatedInspectionsExplainAllRanges(t *testing.T) {
-	in := (&lonelyNode{}).inspector()
-	var failure error
-	in.cfg.Explain = func(
-		context.Context, *metapb.RangeDescriptor, base.NodeID,
-	) (*metapb.Explanation, base.NodeID, error) {
-		return &metapb.Explanation{Stuck: true, Reason: "no node"}, 1, failure
-	}
-	var misplaced []*metapb.RangeDescriptor
-	for id := range uint64(maxExplained + 10) {
-		misplaced = append(misplaced, &metapb.RangeDescriptor{RangeId: id})
-	}
-	var x Explanations
-	for _, want := range []int{maxExplained, len(misplaced)} {
-		var err error
-		x, err = in.explain(t.Context(), misplaced, x)
-		if len(x.stuck) != want || (err == nil) != (want == len(misplaced)) {
-			t.Errorf("got %d explanations, %v; want %d, and an error if some are missing", len(x.stuck), err, want)
-		}
-	}
-	failure = status.Error(codes.NotFound, "merged")
-	if _, err := in.explain(t.Context(), misplaced[:1], Explanations{}); err != nil {
-		t.Errorf("range that is gone: got %v, want no error", err)
-	}
-	failure = errors.New("no scheduler")
-	if x, err := in.explain(t.Context(), misplaced[:1], x); len(x.stuck) != 1 || !errors.Is(err, failure) {
-		t.Errorf("got %v, %v; want only the range that is still misplaced, and %v", x.stuck, err, failure)
 	}
 }

@@ -16,19 +16,10 @@ const (
 	MaxLocalRanges = 5000
 	// indexPage is the number of index entries that one request reads: about 500 kB.
 	indexPage int64 = 5000 // varies in [8, 5000]
-	// readTimeout limits a read of records or of an index page, and all explanations of an inspection, so that a lost
+	// readTimeout limits a read of records or of an index page, and the wait for the schedulers, so that a lost
 	// quorum does not delay the result. readRoundTrips extends it for a node that is far from the replicas.
 	readTimeout    = 2 * time.Second
 	readRoundTrips = 8
-	// placementTimeout limits the reads and the explanations together, so that cairn status, which waits for 10 s, gets
-	// its answer.
-	placementTimeout = 7 * time.Second
-	// maxExplained limits the new ranges that one inspection asks the schedulers about. It covers the decommission of a
-	// node in most clusters. maxRefreshed limits those that it asks about again: the others get their turn in later
-	// inspections (see Request.Previous). explainFanout limits the requests at a time, which delay a scheduler's work.
-	maxExplained  = 1024
-	maxRefreshed  = 64
-	explainFanout = 16
 
 	// countInterval is the least time between two inspections for the metric, plus countPerNode and countPerRange, so
 	// that their share of a core and of the network stays about the same at every size.

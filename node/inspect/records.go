@@ -32,12 +32,16 @@ type recordReader struct {
 // ReadRecords reads what the cluster stores about itself. All reads are serializable: they use a local replica if there
 // is one, and then need no quorum.
 func (in *Inspector) ReadRecords(ctx context.Context) (*diagnosis.Records, error) {
-	return recordReader{Router: in.cfg.Router, timeout: in.readTimeout()}.read(ctx)
+	return in.reader().read(ctx)
 }
 
 // ReadLocalRecords is like ReadRecords, but sends nothing to other nodes, and gives up above MaxLocalRanges ranges.
 func (in *Inspector) ReadLocalRecords(ctx context.Context) (*diagnosis.Records, error) {
 	return recordReader{Router: in.cfg.Router, timeout: readTimeout, local: true}.read(ctx)
+}
+
+func (in *Inspector) reader() recordReader {
+	return recordReader{Router: in.cfg.Router, timeout: in.readTimeout()}
 }
 
 func (in *Inspector) readTimeout() time.Duration {
@@ -49,9 +53,17 @@ func (r recordReader) read(ctx context.Context) (*diagnosis.Records, error) {
 	if err := r.readSys(ctx, out); err != nil {
 		return nil, err
 	}
+	if err := r.readRanges(ctx, out); err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// readRanges adds the descriptors in the index to the records of `sys`.
+func (r recordReader) readRanges(ctx context.Context, out *diagnosis.Records) error {
 	root := r.Where(base.KeyspaceRoot, nil).Range
 	if root == nil {
-		return nil, errors.New("the node does not know where the range index starts")
+		return errors.New("the node does not know where the range index starts")
 	}
 	out.Ranges = append(out.Ranges, root)
 	// Each index range is read separately. A read over several ranges would have to agree on one revision, which needs
@@ -61,7 +73,7 @@ func (r recordReader) read(ctx context.Context) (*diagnosis.Records, error) {
 			break
 		}
 		if err := r.readIndex(ctx, out.Ranges[i], out); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	exists := map[uint64]bool{}
@@ -71,7 +83,7 @@ func (r recordReader) read(ctx context.Context) (*diagnosis.Records, error) {
 	out.Ranges = slices.DeleteFunc(out.Ranges, func(d *metapb.RangeDescriptor) bool {
 		return base.KeyspaceID(d.KeyspaceId) > base.KeyspaceDefault && !exists[d.KeyspaceId] // its keyspace was dropped
 	})
-	return out, nil
+	return nil
 }
 
 func (r recordReader) readSys(ctx context.Context, out *diagnosis.Records) (err error) {
@@ -98,6 +110,7 @@ func (r recordReader) readSys(ctx context.Context, out *diagnosis.Records) (err 
 		return err
 	}
 	out.Documents, err = sysrecords.Documents(ctx, sys)
+	out.Read = err == nil
 	return err
 }
 

@@ -93,9 +93,12 @@ func (c *cluster) formatFinding(f allocator.Finding) string {
 
 // checkDrain requires that each range keeps a voter that can lead it.
 func (c *cluster) checkDrain(op *metapb.Operation) error {
+	s, drained := c.snapshot(), nodeIDs(op.Nodes)
+	mayLead := func(n base.NodeID) bool { return c.mayLead(uint64(n)) }
 	for i := range c.ranges {
 		r := &c.ranges[i]
-		hasDrainedVoter, hasSuccessor := false, false
+		hasDrainedVoter := false
+		hasSuccessor := slices.ContainsFunc(allocator.Successors(s, base.RangeID(r.RangeId), drained), mayLead)
 		var excluded []string
 		for _, p := range r.Replicas {
 			switch {
@@ -104,14 +107,16 @@ func (c *cluster) checkDrain(op *metapb.Operation) error {
 				hasDrainedVoter = true
 			case whyCannotLead(r.RangeDescriptor, p) != "":
 				excluded = append(excluded, fmt.Sprint(base.NodeID(p.NodeId), " ", whyCannotLead(r.RangeDescriptor, p)))
-			case c.mayLead(p.NodeId) && !r.isUnfitSuccessor(p.NodeId, op.Nodes):
-				hasSuccessor = true
 			}
 		}
 		if hasDrainedVoter && !hasSuccessor && len(excluded) > 0 {
 			return refuse(fmt.Sprintf("no other copy of %s could take over: %s",
 				base.RangeID(r.RangeId), strings.Join(excluded, "; ")),
 				"drain fewer nodes at once, or wait until a copy that may lead is up and in sync")
+		}
+		if hasDrainedVoter && !hasSuccessor && r.Shard.GetPaused() {
+			return refuse(desc.ShardName(r.RangeDescriptor)+" is paused, so no other copy could take over",
+				"end the pause with cairn shard resume")
 		}
 		if hasDrainedVoter && !hasSuccessor && len(r.unfit) > 0 {
 			return refuse(fmt.Sprintf("no other copy of %s/%d could take over",
@@ -126,12 +131,6 @@ func (c *cluster) checkDrain(op *metapb.Operation) error {
 		}
 	}
 	return nil
-}
-
-// isUnfitSuccessor reports whether the range's leader is on a drained node, and the given node could not take over from
-// it.
-func (r *rangeState) isUnfitSuccessor(node uint64, drained []uint64) bool {
-	return slices.Contains(drained, r.leader) && slices.Contains(r.unfit, base.NodeID(node))
 }
 
 // mayLead reports whether a node can take leadership.
@@ -259,10 +258,7 @@ func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnin
 
 // policyWith returns the effective policy if p replaced the stored record of its keyspace.
 func (c *cluster) policyWith(p *metapb.PolicyRecord) allocator.Policy {
-	others := slices.DeleteFunc(slices.Clone(c.policies), func(o *metapb.PolicyRecord) bool {
-		return o.KeyspaceId == p.KeyspaceId
-	})
-	return scheduler.Policies(append(others, p), c.descriptors()...)
+	return scheduler.Policies(replacePolicy(c.policies, p), c.descriptors()...)
 }
 
 // localities lists the localities and attributes of the nodes, with the number of nodes for each.

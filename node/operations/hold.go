@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
@@ -100,7 +101,7 @@ func (m *Manager) checkStopOnce(
 // safeToStop checks whether nodes can stop together. nodes consists of the requested nodes and those already on hold.
 func (c *cluster) safeToStop(nodes, requested []uint64) *clusterpb.SafeToStopResponse {
 	assert.Debug(len(requested) > 0 && len(nodes) >= len(requested), "the check of a stop leaves out requested nodes")
-	findings := c.stopFindings(nodes)
+	findings := allocator.SafeToStop(c.snapshot(), nodeIDs(nodes))
 	resp := &clusterpb.SafeToStopResponse{Safe: len(findings) == 0, Ranges: uint64(len(c.ranges))}
 	keyspace := make(map[uint64]string, len(c.ranges))
 	for i := range c.ranges {

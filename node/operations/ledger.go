@@ -14,7 +14,6 @@ import (
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
-	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
@@ -79,9 +78,8 @@ func (l *ledger) readRecords(ctx context.Context) (*records, error) {
 	if err != nil {
 		return nil, err
 	}
-	policies, err := sysrecords.Policies(ctx, c)
-	r.version, r.policy = base.ClusterVersion(string(version.Value)),
-		policy.Of(policies, 0 /* ks: the whole cluster */).GetCluster()
+	r.version = base.ClusterVersion(string(version.Value))
+	r.policies, err = sysrecords.Policies(ctx, c)
 	return r, err
 }
 

@@ -6,6 +6,9 @@ import "time"
 const (
 	// forecastTime limits the planning time for one what-if request, because any user with read access may send one.
 	forecastTime = 2 * time.Second
+	// promiseInterval is the least time between two derivations of the default promises, which take some milliseconds
+	// for each policy in a large cluster.
+	promiseInterval = time.Second
 	// forecastRanges limits the ranges in a what-if response, to keep it below gRPC's limit of 4 MiB.
 	forecastRanges = 10_000
 	// transferPoll is the interval at which a leadership transfer requested by an operator is checked. A transfer takes

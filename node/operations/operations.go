@@ -91,6 +91,7 @@ func (m *Manager) Start() {
 	m.wg.Go(func() { m.loop("moves", m.moves.Step) })
 	m.wg.Go(func() { m.loop("rollouts", m.rollouts.Step) })
 	m.wg.Go(func() { m.loop("dispatch", m.dispatch) })
+	m.wg.Go(func() { m.loop("promises", (&promiseKeeper{cfg: &m.cfg, ledger: m.ledger}).Step) })
 }
 
 // Stop stops the loops.

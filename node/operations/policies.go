@@ -70,7 +70,7 @@ func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord,
 	updated := proto.CloneOf(p)
 	updated.KeyspaceId = uint64(s.keyspace)
 	updated.Generation, updated.ShardGroup, updated.Shards = old.Generation, old.ShardGroup, old.Shards
-	updated.Dataless = old.Dataless
+	updated.Dataless, updated.DefaultPromises = old.Dataless, old.DefaultPromises
 	err := cmp.Or(policy.Check(updated), policy.CheckGroup(updated.Placement, s.group))
 	if err != nil || s.shard == nil {
 		return updated, err
@@ -109,7 +109,8 @@ func (m *Manager) Policy(
 	if s.group.GetPartition() != metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED {
 		policy.FillSplitDefaults(effective.Placement)
 	}
-	if s.shard == nil {
+	if s.shard == nil { // the default for a single shard depends on its constraints, and is not stored
+		effective.Placement.Survive = cmp.Or(effective.Placement.Survive, policy.Promised(all, s.keyspace))
 		return stored, effective, nil
 	}
 	if s.partitioned != nil {
@@ -130,16 +131,9 @@ func (m *Manager) SetPolicy(
 	if err != nil {
 		return nil, nil, err
 	}
-	key := sysrecords.PolicyKey(s.keyspace)
 	err = m.ledger.transact(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
-		kv, err := sysrecords.Get(ctx, m.cfg.Cluster, key)
-		if err != nil {
-			return false, err
-		}
-		old := &metapb.PolicyRecord{KeyspaceId: uint64(s.keyspace)}
-		if err := sysrecords.Decode(kv, old); err != nil {
-			return false, err
-		}
+		old := s.stored(r.policies)
+		var err error
 		if updated, err = s.replace(old, req.Policy); err != nil || proto.Equal(updated, old) {
 			// An identical stored policy is a success: an earlier attempt with an ambiguous result may have written it.
 			return false, err
@@ -153,7 +147,7 @@ func (m *Manager) SetPolicy(
 				Instead: "check it with cairn policy show, and set it again",
 			}
 		}
-		if err := checkNeverLead(updated, r.nodes); err != nil {
+		if err := cmp.Or(checkNeverLead(updated, r.nodes), checkPromise(r.nodes, r.policies, updated)); err != nil {
 			return false, err
 		}
 		if needsSurvey(old, updated) {
@@ -168,8 +162,7 @@ func (m *Manager) SetPolicy(
 		updated.Generation = old.Generation + 1
 		assert.Debug(updated.KeyspaceId == uint64(s.keyspace) && updated.ShardGroup == old.ShardGroup,
 			"a policy is stored for another keyspace")
-		t.IfModRevision(key, kv.ModRevision)
-		t.PutMessage(key, updated)
+		r.addPolicy(t, updated)
 		return !req.DryRun, nil
 	})
 	if err != nil {
@@ -194,8 +187,8 @@ func (m *Manager) SetPolicy(
 // operator changes to end an outage need no survey, which would fail while the index has no leader.
 func needsSurvey(a, b *metapb.PolicyRecord) bool {
 	differs := func(k policy.Key) bool {
-		return k.Name != "failover_after" && k.Name != "never_lead" && k.Name != "min_copies" && !k.PartitionedOnly &&
-			k.Get(a) != k.Get(b)
+		endsOutage := slices.Contains([]string{"failover_after", "never_lead", "min_copies", "survive"}, k.Name)
+		return !endsOutage && !k.PartitionedOnly && k.Get(a) != k.Get(b)
 	}
 	equal := func(x, y *metapb.ShardPolicy) bool { return proto.Equal(x, y) }
 	return slices.ContainsFunc(policy.Keys(), differs) || !slices.EqualFunc(a.Shards, b.Shards, equal)

@@ -29,7 +29,7 @@ type records struct {
 	readRevision int64 // the revision of `sys` at which all records were read
 	documents    []*metapb.Document
 	version      base.Version
-	policy       *metapb.ClusterPolicy
+	policies     []*metapb.PolicyRecord
 }
 
 func (r *records) rolloutState() *rollout.State {
@@ -39,7 +39,7 @@ func (r *records) rolloutState() *rollout.State {
 		Operations:    r.ops,
 		Nodes:         r.nodes,
 		Documents:     r.documents,
-		FinalizeAfter: time.Duration(r.policy.GetFinalizeAfterMillis()) * time.Millisecond,
+		FinalizeAfter: time.Duration(clusterRecord(r.policies).Cluster.GetFinalizeAfterMillis()) * time.Millisecond,
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
@@ -256,13 +257,12 @@ func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 	})
 	for i := 0; i < len(c.ranges) && !stop; i++ {
 		r := &c.ranges[i]
-		// A change of settings needs no successor: it never hands over to a copy that cannot take over.
-		r.leader, r.unfit = 0, nil
 		// Otherwise a shard whose writes need all its copies could never get new settings.
 		r.minCopies = min(r.minCopies, len(desc.NodesOfKind(r.RangeDescriptor, desc.Copy))-1)
 	}
-	for _, f := range c.stopFindings(nodes) {
-		if f.Quorum {
+	for _, f := range allocator.SafeToStop(c.snapshot(), nodeIDs(nodes)) {
+		// A change of settings needs no successor: it never hands over to a copy that cannot take over.
+		if f.Outage != allocator.NoOutage && (stop || f.Outage != allocator.NoSuccessor) {
 			return c.formatFinding(f) + c.describeMissingVoters(nodes, f.Range)
 		}
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/scheduler"
@@ -30,6 +29,7 @@ type cluster struct {
 	unreachable map[uint64]string // nodes that do not respond, with the reason
 	health      map[uint64]*metapb.NodeHealth
 	onHold      []uint64
+	keyspaces   []*metapb.KeyspaceRecord
 	names       map[base.KeyspaceID]string
 	ranges      []rangeState
 	policies    []*metapb.PolicyRecord
@@ -44,7 +44,8 @@ type rangeState struct {
 	needs  []allocator.Need
 	up     []base.NodeID // nodes whose replicas have answered
 	behind []base.NodeID
-	unfit  []base.NodeID // copies of a shard that could not take over
+	unfit  []base.NodeID // copies of a shard to which its leader would not hand over
+	faults map[base.NodeID]allocator.Fault
 
 	minCopies int // number of copies that must stay in sync when nodes stop
 }
@@ -115,11 +116,11 @@ func (s surveyor) sample(ctx context.Context, r *records) (*cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	all, err := sysrecords.Keyspaces(ctx, s.cfg.Cluster)
+	c.keyspaces, err = sysrecords.Keyspaces(ctx, s.cfg.Cluster)
 	if err != nil {
 		return nil, err
 	}
-	for _, k := range all {
+	for _, k := range c.keyspaces {
 		c.names[base.KeyspaceID(k.KeyspaceId)] = k.Name
 	}
 	err = s.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
@@ -207,33 +208,17 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]size)
 		}
 		r.minCopies = int(r.Shard.GetMinCopies())
 		r.leader, r.rate = e.GetLeaderNode(), e.GetRate()
-		var highestMatch uint64
+		reported := scheduler.ReportedRange(r.RangeDescriptor, e)
+		r.behind, r.faults = reported.Behind, reported.Faults
 		for _, p := range e.GetReplicas() {
 			if p.Reachable {
 				r.up = append(r.up, base.NodeID(p.Node))
 			}
-			highestMatch = max(highestMatch, p.Match)
 			if p.Unfit {
 				r.unfit = append(r.unfit, base.NodeID(p.Node))
 			}
 		}
-		for _, p := range r.Replicas {
-			if c.isBehind(p.NodeId, e, highestMatch) {
-				r.behind = append(r.behind, base.NodeID(p.NodeId))
-			}
-		}
 	}
-}
-
-// isBehind reports whether a node's replica is unreachable or not caught up. If the leader does not report progress,
-// every reachable replica counts as caught up.
-func (c *cluster) isBehind(node uint64, e *clusterpb.RangeEntry, highestMatch uint64) bool {
-	if _, ok := c.unreachable[node]; ok || e == nil {
-		return true
-	}
-	i := slices.IndexFunc(e.Replicas, func(p *clusterpb.ReplicaEntry) bool { return p.Node == node })
-	return i < 0 || !e.Replicas[i].Reachable || e.Replicas[i].Copying ||
-		highestMatch > e.Replicas[i].Match+change.CaughtUpEntries
 }
 
 // meanBytes returns the mean size of a replica according to the nodes, or 0 if unknown.
@@ -274,11 +259,11 @@ func (c *cluster) descriptors() (all []*metapb.RangeDescriptor) {
 func (r *rangeState) forPlanner() allocator.Range {
 	out := scheduler.PlannerRange(r.RangeDescriptor)
 	out.Needs = r.needs
-	out.Leader, out.Bytes, out.Load, out.Behind = base.NodeID(r.leader), r.bytes, r.rate, r.behind
-	out.Faults = map[base.NodeID]allocator.Fault{}
-	for _, n := range r.unfit {
-		out.Faults[n] = allocator.Fault{Effect: allocator.Unfit, Reason: "it could not take over"}
+	if out.MinCopies > 0 {
+		out.MinCopies = max(1, r.minCopies)
 	}
+	out.Leader, out.Bytes, out.Load, out.Behind = base.NodeID(r.leader), r.bytes, r.rate, r.behind
+	out.Faults, out.Declined = r.faults, r.unfit
 	return out
 }
 

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -16,12 +15,26 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/diagnosis"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
+
+// assumptions are those of a what-if request, or of the dry run of a command.
+type assumptions struct {
+	*clusterpb.WhatIfRequest
+	policy     *metapb.PolicyRecord // replaces a whole record; takes precedence over the request's placement
+	removed    uint64               // a node that is removed, or 0
+	relocation *metapb.Operation
+	noBalance  bool
+}
 
 // WhatIf runs the planner on a copy of the cluster in which the request's assumptions hold. Concurrent requests run one
 // at a time.
 func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*clusterpb.WhatIfResponse, error) {
+	return m.whatIf(ctx, assumptions{WhatIfRequest: req})
+}
+
+func (m *Manager) whatIf(ctx context.Context, req assumptions) (*clusterpb.WhatIfResponse, error) {
 	select {
 	case m.forecasting <- struct{}{}:
 		defer func() { <-m.forecasting }()
@@ -41,15 +54,20 @@ func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*cl
 	if err != nil {
 		return nil, err
 	}
+	// The promises must not fall with the assumed nodes, even if the leader of `sys` has not stored them yet.
+	c.policies = replacePolicy(c.policies, withDefaultPromises(c.nodes, c.policies, c.policies))
 	policy, err := m.assumedPolicy(ctx, c, req)
 	if err != nil {
 		return nil, err
 	}
 	s := c.assume(req, policy, r.ops)
 	if req.RangeId == 0 {
-		deadline := time.Now().Add(forecastTime)
-		resp := c.forecast(s, func() bool { return ctx.Err() == nil && time.Now().Before(deadline) })
-		resp.RiskBefore = c.assume(&clusterpb.WhatIfRequest{}, policy, r.ops).Risk()
+		resp := c.forecast(s, forecastLimit(ctx))
+		present := assumptions{WhatIfRequest: &clusterpb.WhatIfRequest{}, noBalance: true}
+		baseline := c.assume(present, scheduler.Policies(c.policies, c.descriptors()...), r.ops)
+		allocator.Forecast(baseline, forecastLimit(ctx))
+		after := c.judged(s)
+		resp.Promises, resp.Weakened = diagnosis.Promises(after), diagnosis.Weakened(c.judged(baseline), after)
 		return resp, nil
 	}
 	i := slices.IndexFunc(c.ranges, func(r rangeState) bool { return r.RangeId == req.RangeId })
@@ -63,22 +81,25 @@ func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*cl
 
 // assumedPolicy returns the effective policy with the request's placement. Unlike SetPolicy, it accepts a placement
 // that the nodes cannot satisfy.
-func (m *Manager) assumedPolicy(
-	ctx context.Context, c *cluster, req *clusterpb.WhatIfRequest,
-) (allocator.Policy, error) {
-	if req.Placement == nil {
+func (m *Manager) assumedPolicy(ctx context.Context, c *cluster, req assumptions) (allocator.Policy, error) {
+	updated := req.policy
+	if updated == nil && req.Placement == nil {
 		return scheduler.Policies(c.policies, c.descriptors()...), nil
 	}
-	scope, err := m.scope(ctx, req.Keyspace, req.Shard)
-	if err != nil {
-		return allocator.Policy{}, err
+	if updated == nil {
+		scope, err := m.scope(ctx, req.Keyspace, req.Shard)
+		if err != nil {
+			return allocator.Policy{}, err
+		}
+		old := scope.stored(c.policies)
+		updated, err = scope.replace(old, &metapb.PolicyRecord{Placement: req.Placement, Cluster: old.Cluster})
+		if err != nil {
+			return allocator.Policy{}, err
+		}
 	}
-	old := scope.stored(c.policies)
-	updated, err := scope.replace(old, &metapb.PolicyRecord{Placement: req.Placement, Cluster: old.Cluster})
-	if err != nil {
-		return allocator.Policy{}, err
-	}
-	policy := c.policyWith(updated)
+	policies := replacePolicy(c.policies, updated)
+	policies = replacePolicy(policies, withDefaultPromises(c.nodes, c.policies, policies))
+	policy := scheduler.Policies(policies, c.descriptors()...)
 	if err := policy.Validate(); err != nil {
 		if invalid, ok := errors.AsType[*allocator.KeyspaceError](err); ok {
 			err = fmt.Errorf("keyspace %s: %w", c.keyspaceName(invalid.Keyspace), invalid.Err)
@@ -93,15 +114,16 @@ func (m *Manager) assumedPolicy(
 }
 
 // assume returns the cluster as the planner would see it if the request's assumptions held.
-func (c *cluster) assume(
-	req *clusterpb.WhatIfRequest, policy allocator.Policy, ops []*metapb.Operation,
-) *allocator.Snapshot {
+func (c *cluster) assume(req assumptions, policy allocator.Policy, ops []*metapb.Operation) *allocator.Snapshot {
 	s := allocator.NewSnapshot()
+	policy.NoBalance = policy.NoBalance || req.noBalance
 	s.SetPolicy(policy)
 	for _, n := range scheduler.PlannerNodes(c.nodes, slices.Collect(maps.Values(c.health)), ops) {
 		id := uint64(n.ID)
 		n.Overloaded, n.Draining = "", n.Draining || slices.Contains(req.Drained, id) // an overload only delays moves
-		if slices.Contains(req.Stopped, id) {
+		if id == req.removed {
+			n.State = allocator.Left
+		} else if slices.Contains(req.Stopped, id) {
 			n.State = allocator.Failed
 		} else if slices.Contains(req.Decommissioned, id) && n.State == allocator.Active {
 			n.State = allocator.Leaving
@@ -111,8 +133,11 @@ func (c *cluster) assume(
 	for i := range c.ranges {
 		from := &c.ranges[i]
 		r := from.forPlanner()
-		if slices.Contains(req.Stopped, from.leader) {
+		if slices.Contains(req.Stopped, from.leader) || from.leader == req.removed {
 			r.Leader = 0
+		}
+		if op := req.relocation; op.GetRangeId() == from.RangeId && len(op.Voters) > 0 {
+			r.Wanted = nodeIDs(op.Voters)
 		}
 		if r.MinCopies > 0 && req.Placement != nil && req.Shard == nil && req.Keyspace == from.Shard.Group {
 			r.MinCopies = max(1, int(req.Placement.MinCopies))
@@ -130,7 +155,7 @@ func (c *cluster) assume(
 
 func (c *cluster) forecast(s *allocator.Snapshot, keepGoing func() bool) *clusterpb.WhatIfResponse {
 	outcomes, finished := allocator.Forecast(s, keepGoing)
-	resp := &clusterpb.WhatIfResponse{Incomplete: !finished, RiskAfter: s.Risk()}
+	resp := &clusterpb.WhatIfResponse{Incomplete: !finished}
 	descriptors := map[base.RangeID]*metapb.RangeDescriptor{}
 	replicas, leaders := map[uint64]uint64{}, map[uint64]uint64{}
 	for _, r := range c.ranges {

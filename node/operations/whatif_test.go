@@ -145,7 +145,7 @@ func TestForecastKnowsConvertedRanges(t *testing.T) {
 	for number := range metapb.Conversion_name {
 		d := &metapb.RangeDescriptor{RangeId: 100, Conversion: metapb.Conversion(number)}
 		c := &cluster{ranges: []rangeState{{RangeDescriptor: d}}}
-		r, _ := c.assume(&clusterpb.WhatIfRequest{}, allocator.Policy{}, nil).Range(100)
+		r, _ := c.assume(assumptions{WhatIfRequest: &clusterpb.WhatIfRequest{}}, allocator.Policy{}, nil).Range(100)
 		if want := d.Conversion == metapb.Conversion_CONVERSION_FINISHED; r.Converted != want {
 			t.Errorf("%s: got Converted %t, want %t", d.Conversion, r.Converted, want)
 		}

@@ -46,11 +46,13 @@ type ReplicaStates struct {
 	Stuck    []base.NodeID // those of Behind whose copy makes no progress
 	Declined []base.NodeID // nodes to which the leader would not hand over now
 	Busy     string        // why the scheduler should leave the range alone now, or ""
+	// NotServing is set if the range stands for a shard whose leader is not known to be ready.
+	NotServing bool
 }
 
 func (s ReplicaStates) equal(other ReplicaStates) bool {
 	return slices.Equal(s.Behind, other.Behind) && slices.Equal(s.Stuck, other.Stuck) &&
-		slices.Equal(s.Declined, other.Declined) && s.Busy == other.Busy
+		slices.Equal(s.Declined, other.Declined) && s.Busy == other.Busy && s.NotServing == other.NotServing
 }
 
 // ledRange is the latest report on a range that this node leads.
@@ -107,6 +109,7 @@ func (r *Reports) OnReplicaChanged(c raftgroup.StateChange) {
 	case c.Descriptor == nil:
 	case !wasLeader:
 		l = ledRange{bytes: unknownSize, resolution: scheduler.SizeResolution(c.Descriptor)}
+		l.replicas.NotServing = c.Descriptor.Shard != nil // until the first visit
 		fallthrough
 	case l.generation != base.Generation(c.Descriptor.Generation):
 		if wasLeader && l.bytes != unknownSize {
@@ -372,6 +375,7 @@ func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *kvpb.Rang
 		Busy:              l.replicas.Busy,
 		Needs:             scheduler.NeedsToProto(l.needs),
 		BackingUp:         l.backingUp,
+		NotServing:        l.replicas.NotServing,
 		CopyMicros:        l.copyTime.Microseconds(),
 	}
 }

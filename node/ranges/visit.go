@@ -190,8 +190,10 @@ func (c *Controller) reportReplicas(st *raftgroup.Status, seen change.Observed, 
 	if d.Shard != nil {
 		states.Stuck = c.shards.Stuck(d, seen.Lagging)
 	}
-	// No event reports that the leader stops declining a node, so such a range is polled too.
-	c.setLagging(st.Range, len(states.Behind)+len(states.Declined) > 0)
+	states.NotServing = seen.Blocked != "" && seen.Blocked != desc.ShardPaused
+	// No event reports that the leader stops declining a node, or that its storage answers again. So these ranges are
+	// polled too.
+	c.setLagging(st.Range, len(states.Behind)+len(states.Declined) > 0 || states.NotServing)
 	c.reports.SetReplicaStates(st.Range, states)
 }
 

@@ -47,6 +47,9 @@ func Policies(ctx context.Context, r Reader) ([]*metapb.PolicyRecord, error) {
 	return readAll[metapb.PolicyRecord](ctx, r, policyPrefix)
 }
 
+// PolicySpan returns the span of all policies.
+func PolicySpan() (start, end []byte) { return span(policyPrefix) }
+
 // PolicyKey returns the key of a keyspace's policy. Keyspace 0 stands for the cluster.
 func PolicyKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(policyPrefix), uint64(ks))

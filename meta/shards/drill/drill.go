@@ -8,11 +8,13 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
@@ -169,6 +171,9 @@ func (f Facts) planSwitchover(c Copies) *metapb.DrillResult {
 		Conclude(r, Skipped, "%s", f.CannotLead[c.Leader])
 	case follower == 0:
 		Conclude(r, Skipped, "%s", f.CannotLead[c.CaughtUp[0]])
+	case outageWithout(st.Descriptor_, c.Leader, follower) != allocator.NoOutage:
+		Conclude(r, Skipped, "the shard would stop if %s did not return after the hand-over: %s",
+			c.Leader, outageWithout(st.Descriptor_, c.Leader, follower))
 	case len(f.Losses) > 0:
 		losses := strings.Join(slices.Compact(slices.Sorted(slices.Values(f.Losses))), "; ")
 		Conclude(r, Skipped, "a hand-over would discard %s: to allow that, add --accept-data-loss", losses)
@@ -177,6 +182,17 @@ func (f Facts) planSwitchover(c Copies) *metapb.DrillResult {
 		Conclude(r, Planned, "hand over from %s to %s and back", c.Leader, follower)
 	}
 	return r
+}
+
+// outageWithout judges a shard whose copies have all caught up, after its leader has handed over and was lost.
+func outageWithout(d *metapb.RangeDescriptor, leader, successor base.NodeID) allocator.Outage {
+	s, r := allocator.NewSnapshot(), scheduler.PlannerRange(d)
+	for _, p := range r.Replicas {
+		s.SetNode(allocator.Node{ID: p.Node, State: allocator.Active})
+	}
+	r.Leader = successor
+	s.Put(r)
+	return allocator.Judge(s, r.ID, leader).Outage
 }
 
 // planRestore keeps the load of a restore away from the leader, unless the shard has no other copy.

@@ -53,14 +53,19 @@ func TestPlanRunsOnlyWhatIsSafe(t *testing.T) {
 		{"a follower is behind", "skipped skipped", func(f *facts) { f.leader.Followers[1].CaughtUp = false }},
 		{"a follower has stalled", "skipped skipped", func(f *facts) { f.leader.Followers[1].Stalled = true }},
 		{"a node is silent", "skipped skipped", func(f *facts) { f.Copies = f.Copies[:2] }},
-		{"a witness", "n3 n3", func(f *facts) { f.Descriptor_.Replicas[1].Kind = desc.Witness }},
+		{"a witness", "n3 n3", func(f *facts) {
+			f.Descriptor_.Shard.Acks = metapb.ShardAcks_SHARD_ACKS_IN_SYNC
+			f.Descriptor_.Replicas[1].Kind = desc.Witness
+		}},
+		{"two copies", "skipped n2", func(f *facts) { f.Descriptor_.Replicas = f.Descriptor_.Replicas[:2] }},
 		{"a silent witness", "skipped skipped", func(f *facts) {
 			f.Descriptor_.Replicas[2].Kind = desc.Witness
 			f.Copies = f.Copies[:2]
 		}},
 		{"a silent observer", "n2 n2", func(f *facts) {
-			f.Descriptor_.Replicas[2].Kind = desc.Observer
-			f.Copies = f.Copies[:2]
+			f.Descriptor_.Replicas = append(f.Descriptor_.Replicas, &metapb.Replica{
+				ReplicaId: 4, NodeId: 4, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER, Kind: desc.Observer,
+			})
 		}},
 		{"one copy", "inapplicable n1", func(f *facts) { f.Descriptor_.Replicas = f.Descriptor_.Replicas[:1] }},
 		{"no repository", "n2 inapplicable", func(f *facts) { f.leader.Archive = nil }},
