@@ -14,6 +14,15 @@ const (
 	statusTimeout = time.Second
 	// maxSilentPolls is the number of such time-outs in a row that cause a warning. A start takes less time.
 	maxSilentPolls = 4
+	// maxIdlePolls is the number of time-outs in a row after which the agent restarts a server that is suspended or
+	// deadlocked: about half a minute.
+	maxIdlePolls = 24
+	// progressBytes is the least that a silent server must read or write between two polls to count as loading. Raft's
+	// own messages are much smaller.
+	progressBytes = 64 << 10
+	// A copy stays down after maxExits servers in a row have each exited within stableAfter.
+	maxExits    = 2
+	stableAfter = 10 * time.Second
 	// requestTimeout limits a request that needs a quorum. etcd drops proposals silently during an election, or during
 	// another change of members.
 	requestTimeout = 3 * time.Second

@@ -2,6 +2,7 @@ package etcd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -62,6 +63,7 @@ type server struct {
 	exit        string           // why etcd last exited
 	failure     string           // exit, until the next Follow
 	found       shard.Conditions // by the last poll
+	outage      outage
 	notify      func()
 }
 
@@ -170,6 +172,7 @@ func (s *server) run(ctx context.Context, flags []string) {
 			s.log.Warn("etcd has stopped", "reason", err)
 			s.exit = fmt.Sprint("etcd has stopped: ", err)
 			s.failure = s.exit
+			s.outage.onExit(s.exit)
 		}
 	})
 }
@@ -209,7 +212,10 @@ func (s *server) supervise(ctx context.Context, flags []string) error {
 	if err != nil {
 		return err
 	}
-	s.update(func(*shard.Status) { s.state, s.answeredAt = health.StateConnecting, time.Now() })
+	s.update(func(*shard.Status) {
+		s.state, s.answeredAt = health.StateConnecting, time.Now()
+		s.outage.onStart(time.Now())
+	})
 	s.requests = trafficReader{}
 	running, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
@@ -217,7 +223,7 @@ func (s *server) supervise(ctx context.Context, flags []string) error {
 	defer wg.Wait()
 	wg.Go(func() {
 		for ; running.Err() == nil; pause(running, pollInterval) {
-			if err := s.poll(running); err != nil {
+			if err := s.poll(running, p); err != nil {
 				stop(err)
 			}
 		}
@@ -253,20 +259,11 @@ func (s *server) command(flags []string) *exec.Cmd {
 
 // poll reads the status of etcd. On the leader it also continues the change of members. It returns an error if etcd
 // must stop.
-func (s *server) poll(ctx context.Context) error {
+func (s *server) poll(ctx context.Context, etcd *process.Process) error {
 	p := s.currentPlacement()
 	own, err := statusOf(ctx, p.Self)
 	if err != nil {
-		s.update(func(st *shard.Status) {
-			st.Election.Leader, st.Followers = 0, nil
-			s.state = health.StateConnecting
-			s.silentPolls++
-			if s.silentPolls >= maxSilentPolls {
-				warning := "etcd runs, but does not answer: check its disk, and " + s.path("etcd.log")
-				s.found = shard.Conditions{{Kind: "unresponsive", Effect: shard.Unfit, Text: warning}}
-			}
-		})
-		return nil
+		return s.onSilence(etcd)
 	}
 	if !s.hasData() { // etcd would continue to acknowledge writes to deleted files
 		return errDataLost
@@ -284,6 +281,7 @@ func (s *server) poll(ctx context.Context) error {
 		st.Election, st.Bytes = shard.Election{Term: term}, own.DbSize
 		st.Usage.Needs = needs(own.DbSize)
 		s.silentPolls = 0
+		s.outage.onAnswer(time.Now())
 		s.state, s.answeredAt = stateOf(own, p.Self), time.Now()
 		s.found = nil
 		for _, text := range own.Errors { // such as the alarm NOSPACE, during which all members refuse writes
@@ -416,7 +414,9 @@ func (s *server) notifyCairn() {
 }
 
 // conditions returns those of the server, without the router's warnings. s.mu is held.
-func (s *server) conditions() shard.Conditions { return append(shard.Failed(s.failure), s.found...) }
+func (s *server) conditions() shard.Conditions {
+	return append(shard.Failed(cmp.Or(s.failure, s.outage.reason)), s.found...)
+}
 
 // save replaces the stored placement atomically and durably.
 func (s *server) save() error {

@@ -111,6 +111,9 @@ func Check(ctx context.Context, cfg Config) error {
 	if err != nil {
 		return err
 	}
+	for _, m := range a.allCopies() {
+		m.stopWatching()
+	}
 	return a.inspectMachine(ctx)
 }
 
@@ -176,6 +179,7 @@ func (a *Agent) Close(ctx context.Context) error {
 		wg.Go(func() {
 			errs[i] = m.local.Calls().RunExclusive(ctx, func() error { return m.close(ctx) })
 			m.router.Close()
+			m.stopWatching()
 			m.local.Disks().Stop()
 		})
 	}
@@ -301,6 +305,23 @@ func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, 
 		}
 	}
 	return all, nil
+}
+
+// Check implements shard.Checker.
+func (a *Agent) Check(ctx context.Context, id shard.ID) (shard.Conditions, error) {
+	m, err := a.copyOf(id)
+	if err != nil {
+		return nil, err
+	}
+	var found shard.Conditions
+	err = m.local.Disks().AbandonAfter(ctx, 0 /* limit */, func(ctx context.Context) (err error) {
+		found, err = m.watcher.Check(ctx)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return append(found, a.faults.Conditions()...), nil
 }
 
 // AdvanceStamps implements shard.Stamper. The agent decides itself what to do about a disk that hangs (see

@@ -26,13 +26,17 @@ type managedCopy struct {
 	promoter *primary.Promoter
 	replacer *replace.Replacer
 	verifier *replace.Verifier
+
+	stopWatching context.CancelFunc // ends checks.Watcher.WatchOutages
 }
 
-// manage connects the parts of a copy, and starts its router.
+// manage connects the parts of a copy, and starts its router and its watch for outages.
 func manage(in *local.Instance) *managedCopy {
 	k := archive.NewKeeper(in)
 	w := checks.NewWatcher(in, k)
 	r := replace.New(in, k)
+	ctx, cancel := context.WithCancel(context.Background())
+	go w.WatchOutages(ctx)
 	return &managedCopy{
 		local:    in,
 		router:   routing.Start(routingOf(in)),
@@ -42,6 +46,8 @@ func manage(in *local.Instance) *managedCopy {
 		promoter: primary.NewPromoter(in, k, w),
 		replacer: r,
 		verifier: replace.NewVerifier(r),
+
+		stopWatching: cancel,
 	}
 }
 

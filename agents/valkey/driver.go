@@ -137,7 +137,7 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		return supervisor.Observation{}, err
 	}
 	if i["loading"] != "0" {
-		return supervisor.Observation{}, errors.New("the server loads its data")
+		return supervisor.Observation{}, i.loadingError()
 	}
 	position, known := d.record.Load().History.positionOf(i)
 	unplaced := !known && i.hasKeys()
@@ -155,6 +155,7 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		Requests:     d.load.update(i),
 		Traffic:      i.traffic(),
 	}
+	o.Progress = i.progress()
 	d.follower.observe(i, unplaced, &o)
 	if err := d.trackJournal(ctx, i); err != nil {
 		o.Conditions = o.Conditions.With("journal", shard.Notice, err.Error())
@@ -187,6 +188,11 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 func (d *driver) Detach(ctx context.Context) error {
 	d.follower.source = source{}
 	_, err := d.local.do(ctx, "REPLICAOF", "127.0.0.1", 0)
+	if isReply(err) {
+		if i, _ := d.local.info(ctx, "persistence"); i["loading"] == "1" { // without an answer, err stays
+			return i.loadingError()
+		}
+	}
 	return err
 }
 

@@ -40,6 +40,7 @@ type managedCopy struct {
 	warnings *health.Warnings
 	traffic  *health.Traffic // of the whole storage
 	disks    disk.Watch
+	notified tasks.Guarded[shard.Conditions] // as of the latest call of notifyOfChanges
 	router   *routing.Router
 	// runningLeads counts the calls of Storage.Lead that have not returned. The first lease arrives only after them.
 	runningLeads atomic.Int32
@@ -60,6 +61,8 @@ type view struct {
 	seen        Observation
 	seenAt      time.Time // when the request for seen was sent; zero if process has never answered
 	silentSince time.Time // when the first request was sent that process has not answered
+
+	outage outage
 
 	role       role
 	assignment shard.Copy // of the latest Lead, Confirm or Follow
@@ -196,7 +199,7 @@ func (m *managedCopy) fence(ctx context.Context, e shard.Epoch) (shard.Held, err
 		m.answered, m.answer = e, held
 	}
 	if v.ledger.Led != e { // a late call must not hide the failure of this epoch's leader
-		m.view.Update(func(v *view) { v.failure = "" })
+		m.view.Update(func(v *view) { v.failure, v.outage = "", outage{} })
 	}
 	return held, err
 }
@@ -228,10 +231,14 @@ func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) 
 		v.role = r
 		v.assignment = c
 		v.failure = ""
+		if r == leading {
+			v.outage = outage{}
+		}
 	})
 	m.calls.StartTask(c.Epoch, func(ctx context.Context) error {
 		go func() {
 			for tasks.Wait(ctx, tasks.UpkeepInterval) == nil {
+				m.notifyOfChanges() // silence becomes a condition without an event
 				m.warnings.Set(topicSpace, disk.CheckSpace(m.server.Dir))
 				if err := m.save(); err != nil {
 					m.warnings.Setf(topicState, "cannot store the state of the copy: %v", err)
@@ -254,6 +261,7 @@ func (m *managedCopy) endRole() {
 	m.view.Update(func(v *view) {
 		v.role = fenced
 		v.followers = nil
+		v.outage.isStuck = false
 		v.generation = 0
 		v.leaderAt = shard.Position{}
 		v.leaderSeenAt = time.Time{}
@@ -380,6 +388,7 @@ func (m *managedCopy) attach(p serverProcess, driver Driver) {
 		v.seen = Observation{}
 		v.seenAt = time.Time{}
 		v.silentSince = time.Time{}
+		v.outage.onStart(time.Now())
 	})
 }
 
@@ -406,9 +415,7 @@ func (m *managedCopy) observe(ctx context.Context) (o Observation, err error) {
 	if err != nil {
 		return o, err
 	}
-	if before := m.view.Load().seen; o.Fault != before.Fault || !o.Conditions.SameKinds(before.Conditions) {
-		defer m.notify()
-	}
+	defer m.notifyOfChanges()
 	if o.Traffic != nil {
 		m.traffic.Record(m.id, *o.Traffic, o.Primary)
 	}
@@ -431,7 +438,13 @@ func (m *managedCopy) ask(request func() error) error {
 	})
 	err := request()
 	if err == nil {
-		m.view.Update(func(v *view) { v.silentSince = time.Time{} })
+		m.view.Update(func(v *view) {
+			v.silentSince = time.Time{}
+			v.outage.onAnswer(time.Now())
+		})
+	} else if loading, ok := errors.AsType[LoadingError](err); ok {
+		m.view.Update(func(v *view) { v.outage.onLoading(loading.Progress) })
+		m.notifyOfChanges()
 	}
 	return err
 }

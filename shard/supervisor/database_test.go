@@ -222,7 +222,11 @@ func (d *driver) call(ctx context.Context, request func(*server) error) error {
 			return false, errDown
 		case s.suspended || s.busy:
 			return false, nil
+		case time.Now().Before(s.readyAt) && m.reportsLoading:
+			done := m.loadTime - time.Until(s.readyAt)
+			return false, LoadingError{Progress{Done: int64(done), Total: int64(m.loadTime)}}
 		case time.Now().Before(s.readyAt):
+			s.work++
 			return false, errors.New("the server loads its data")
 		}
 		m.world.replicate()

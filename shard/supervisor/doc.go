@@ -25,6 +25,8 @@
 //   - A copy is reported as rolled back if its files were deleted or replaced, or if it is volatile and has crashed.
 //   - The failure of a primary is reported before it is cleaned up, so a disk that hangs cannot delay a failover.
 //   - A server that may have the only copy of some writes is neither killed nor deleted, unless it cannot fence itself.
+//   - A follower whose server does not start, keeps crashing or hangs is restarted, and is down until a server works.
+//     So that a slow server is not taken for a dead one, report [Observation.Progress] and [LoadingError].
 //   - Status never waits for the server or its disk.
 //
 // # Making a program

@@ -19,7 +19,8 @@ type Driver interface {
 	// no writes, and must replicate from no other server, until Lead or Follow is called. orderly reports that the
 	// previous server has exited with the status 0 after SIGTERM, or that there was none.
 	Command(orderly bool) (*exec.Cmd, error)
-	// Observe asks the server for its state. It must fail while the server starts, or loads its data.
+	// Observe asks the server for its state. It must fail while the server starts, or loads its data. If it can
+	// tell how far the server is, it returns a LoadingError, and so does Detach.
 	Observe(context.Context) (Observation, error)
 	// Detach ends writes and replication, so that the position of the server no longer changes. A former primary must
 	// continue to send its log to the replicas that are connected.
@@ -73,6 +74,9 @@ type Observation struct {
 	MemoryBytes int64
 	// Cloning reports that the server receives all data.
 	Cloning bool
+	// Progress is that of the clone, or else that of the work which will end Fault. Without it, Cairn may replace a
+	// copy whose work takes longer than the policy replace_after.
+	Progress Progress
 	// PositionLost reports that the server has loaded a recent file that records no position. The kit then uses the
 	// last position that it has stored, and takes the copy for rolled back.
 	PositionLost bool
@@ -90,6 +94,16 @@ type Observation struct {
 	// their increase while the server is a primary. Without them, Cairn cannot see harm to the clients.
 	Traffic *shard.Traffic
 }
+
+// Progress is how far some work is, in any unit. Total is 0 if it is unknown.
+type Progress struct{ Done, Total int64 }
+
+// LoadingError reports that the server cannot answer yet, because it loads or recovers its data. Neither the kit nor
+// Cairn gives up on such a server while Done grows.
+type LoadingError struct{ Progress }
+
+// Error implements error.
+func (LoadingError) Error() string { return "the server loads its data" }
 
 // Server tells a driver where its server runs.
 type Server struct {

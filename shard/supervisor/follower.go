@@ -2,6 +2,7 @@ package supervisor
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/cairndb/cairn/shard"
@@ -29,17 +30,20 @@ func (m *managedCopy) follow(ctx context.Context, c shard.Copy) error {
 	return nil
 }
 
-// follower is the task of a copy that follows. It restarts a server that has exited, but never kills one that hangs,
-// because no client waits for it, and it may have the last copy of some writes.
+// follower is the task of a copy that follows. It restarts a server that has exited. It asks one that hangs to exit,
+// but never kills it, because no client waits for it, and it may have the last copy of some writes.
 type follower struct {
 	copy *managedCopy
 	// goal is the first position that the leader has reported since the server's data has last changed unexpectedly.
 	goal         *shard.Position
-	failedStarts int // servers in a row that have exited without an answer
+	failedStarts int           // servers in a row that have exited without an answer
+	counted      serverProcess // the latest server whose exit was counted
+	hang         hangWatch
 }
 
 func (f *follower) run(ctx context.Context) error {
 	m := f.copy
+	busyAt := time.Now() // when the server last streamed, received a clone, or loaded its data
 	for healthyAt := time.Now(); ; {
 		streaming, err := f.step(ctx)
 		if tasks.IsRefusal(err) {
@@ -48,6 +52,12 @@ func (f *follower) run(ctx context.Context) error {
 		if err != nil {
 			m.view.Update(func(v *view) { v.leaderSeenAt = time.Time{} })
 		}
+		m.view.Update(func(v *view) {
+			if streaming || v.seen.Cloning || v.outage.loading.Done > 0 || v.assignment.Mode.Upstream != "" {
+				busyAt = time.Now()
+			}
+			v.outage.isStuck = time.Since(busyAt) > hungFactor*m.cfg.UnresponsiveAfter
+		})
 		pause := followInterval
 		switch {
 		case ctx.Err() != nil:
@@ -77,8 +87,10 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 	before := m.view.Load()
 	o, err := f.observe(ctx)
 	if err != nil {
+		f.hang.onSilence(ctx, m)
 		return false, err
 	}
+	f.hang = hangWatch{}
 	if !before.ledger.RolledBack && m.view.Load().ledger.RolledBack {
 		f.goal = nil
 	}
@@ -133,17 +145,27 @@ func (f *follower) ensureRunning(ctx context.Context) error {
 		return nil
 	}
 	f.goal = nil
-	if v.process != nil && !v.ledger.Orderly && !v.ledger.Paused {
+	if v.process != nil && v.process != f.counted && !v.ledger.Orderly && !v.ledger.Paused {
 		m.log.Warn("restarting the server", "reason", m.exitError())
+		f.counted = v.process
 		f.failedStarts++
 		if !v.seenAt.IsZero() {
 			f.failedStarts = 0
+			cause := v.process.Err()
+			m.view.Update(func(v *view) { v.outage.onCrash(time.Now(), cause) })
 		}
 	}
+	var err error
 	if f.failedStarts > maxFailedStarts {
-		return tasks.Refuse("the server does not start: %w", v.process.Err())
+		err = tasks.Refuse("the server does not start: %w", v.process.Err())
+	} else {
+		err = m.ensureRunning(ctx)
 	}
-	return m.ensureRunning(ctx)
+	if err != nil && ctx.Err() == nil && !errors.Is(err, errPaused) {
+		m.view.Update(func(v *view) { v.outage.reason = err.Error() })
+	}
+	m.notifyOfChanges()
+	return err
 }
 
 func (f *follower) observe(ctx context.Context) (Observation, error) {

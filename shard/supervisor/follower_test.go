@@ -23,7 +23,7 @@ func TestFollowerRestartsServerButNeverKillsIt(t *testing.T) {
 		}
 		g.wantState(g.b, health.StateStandby)
 		g.b.set(func() { g.b.server.suspended = true })
-		elapse(time.Minute)
+		elapse((hungFactor - 1) * defaultUnresponsiveAfter)
 		g.wantState(g.b, health.StateUnresponsive)
 		g.elect(g.a, g.b, g.c)
 		g.want(g.kills(g.b) == 0, "the server was killed")

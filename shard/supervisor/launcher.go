@@ -3,6 +3,7 @@ package supervisor
 import (
 	"context"
 	"os/exec"
+	"syscall"
 	"time"
 
 	"github.com/cairndb/cairn/shard/supervisor/process"
@@ -27,6 +28,7 @@ type serverProcess interface {
 	Succeeded() bool
 	State() process.State
 	Stop(ctx context.Context, limit time.Duration) error
+	Signal(syscall.Signal)
 	Kill()
 }
 

@@ -42,6 +42,11 @@ const (
 	minSilence = time.Second
 	// maxFailedStarts is the number of servers in a row that may exit before Cairn hears of it.
 	maxFailedStarts = 3
+	// stableAfter is how long a server must run before its exit no longer counts as part of a crash loop.
+	stableAfter = 10 * time.Second
+	// hungFactor multiplies unresponsive_after for a follower that is silent, or does not replicate. No client waits
+	// for a follower, so the kit gives it much more time than a leader before it intervenes.
+	hungFactor = 6
 	// shutdownTimeout is how long an agent that exits waits for its servers, which may have to save all their data.
 	shutdownTimeout = 10 * time.Minute
 	// neverKill is the limit of process.Process.Stop for a server that must not be killed.

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -79,6 +80,8 @@ type conditions struct {
 	isCut               bool // the server reaches no other
 	saveFails           bool
 	startFails          bool
+	isMissing           bool // the program cannot be run
+	reportsLoading      bool // the driver returns a LoadingError
 	promotionFails      bool // after it has taken effect
 	losesPosition       bool // the next server reports Observation.PositionLost
 	refuses             bool // to follow
@@ -375,6 +378,9 @@ func (a *agentRun) Start(context.Context, *exec.Cmd) (serverProcess, error) {
 	stored := m.stored()
 	m.require(!m.server.runs(), "a second server was started")
 	m.require(stored.Exists && !stored.Orderly, "a start precedes its record: got %+v", stored)
+	if m.isMissing {
+		return nil, errors.New("no such program")
+	}
 	log, err := readEntries(m.dataDir())
 	m.starts++
 	m.server = &server{
@@ -414,6 +420,12 @@ func (h handle) State() process.State {
 		s.work++
 	}
 	return process.State{State: "S", Work: s.work}
+}
+
+func (h handle) Signal(sig syscall.Signal) {
+	if sig == syscall.SIGCONT && !h.agent.isDead() {
+		h.agent.machine.set(func() { h.server.suspended = false })
+	}
 }
 
 func (h handle) Kill() {

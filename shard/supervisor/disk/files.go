@@ -56,6 +56,18 @@ func CopyFile(from, to string) error {
 	return SyncDir(dir)
 }
 
+// CheckWrite writes a block to the disk of a directory, and syncs it. The file has no name meanwhile, so that neither a
+// backup nor a crash can keep it.
+func CheckWrite(dir string) error {
+	f, err := os.CreateTemp(dir, ".cairn-check")
+	if err != nil {
+		return err
+	}
+	removeErr := RemoveFile(f.Name())
+	_, err = f.Write(make([]byte, checkBytes))
+	return errors.Join(removeErr, err, f.Sync(), f.Close())
+}
+
 // SyncDir makes the entries of a directory durable. Call it after you have created, renamed or removed a file.
 func SyncDir(dir string) error { return platform.SyncDir(dir) }
 

@@ -7,6 +7,8 @@ const (
 	// ProbeInterval is the pause between two test writes to a disk. Each costs a commit of the file system's journal,
 	// and the pause adds to a failover.
 	ProbeInterval = time.Second
+	// checkBytes is the size of the write of CheckWrite. A smaller file could fit into its inode on a full disk.
+	checkBytes = 4096
 	// A disk is almost full if free < min(lowDiskBytes, size/lowDiskDivisor). A database
 	// may well write lowDiskBytes of log between two checkpoints.
 	lowDiskBytes   = 1 << 30

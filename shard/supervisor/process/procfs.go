@@ -47,6 +47,14 @@ func ReadState(pid int) State {
 	return p
 }
 
+// ReadIO returns the bytes that a process has read and written so far, or 0 if that is unknown.
+func ReadIO(pid int) int64 {
+	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid)) // fails if the process has exited
+	var read, written int64
+	_, _ = fmt.Sscanf(string(text), "rchar: %d\nwchar: %d", &read, &written)
+	return read + written
+}
+
 // IsSuspended reports whether a signal or a debugger has suspended the process.
 func (p State) IsSuspended() bool { return p.State == "T" || p.State == "t" }
 

@@ -27,6 +27,11 @@ const (
 	peerProbeInterval = 10 * time.Second
 	// passwordExpiryWarning is how long before its expiry the password causes a warning: longer than a weekend.
 	passwordExpiryWarning = 7 * 24 * time.Hour
+	// stuckAfter is how long a standby may neither stream nor make progress before it counts as unfit. By then, the
+	// agent has restarted it.
+	stuckAfter = 30 * time.Second
+	// measureShare limits the time that the agent spends on measuring a clone to 1/measureShare.
+	measureShare = 10
 	// maxPathBytes is the limit of Linux for a path.
 	maxPathBytes = 4096
 )

@@ -47,7 +47,7 @@ type inspector struct {
 	unreachable   bool // the last probe of the standbys has failed
 }
 
-// inspectRegularly runs until ctx ends. It also tells Cairn when the result changes.
+// inspectRegularly runs until ctx ends.
 func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 	i := &inspector{local: w.local, archive: w.archive, watcher: w, copy: c}
 	i.session.Open = w.local.Dialer().ConnectWithLockTimeout
@@ -57,7 +57,7 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 		go w.serveTablespaceChecks(ctx)
 	}
 	checkedAt := time.Now()
-	for last := w.local.Status().Conditions; tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil; {
+	for tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil {
 		w.checkExpiry()
 		var err error
 		if w.local.State().Phase == durable.Whole {
@@ -70,10 +70,6 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 			w.local.Warnings().Setf(local.TopicUnchecked,
 				"the agent cannot check whether a failover would work: %v", err)
 		}
-		if now := w.local.Status().Conditions; !now.SameKinds(last) {
-			last = now
-			c.Notify()
-		}
 	}
 }
 
@@ -84,24 +80,33 @@ func (i *inspector) inspect(task context.Context) error {
 	if err != nil {
 		return err
 	}
-	var found []string
-	for _, check := range i.checks() {
-		obstacle, err := check(ctx, conn)
-		if err != nil {
-			return err
-		} else if obstacle != "" {
-			found = append(found, obstacle)
-		}
+	obstacle, err := i.findObstacles(ctx, conn)
+	if err != nil {
+		return err
 	}
 	if task.Err() != nil { // the copy may have been dropped
 		return task.Err()
 	}
-	i.setObstacle(strings.Join(found, "; "))
-	if len(found) == 0 {
+	i.setObstacle(obstacle)
+	if obstacle == "" {
 		i.probeStandbys(ctx)
 	}
 	return errors.Join(i.repeatReload(ctx, conn), i.archive.ObserveArchiver(ctx, conn), i.checkSubscriptions(ctx, conn),
 		i.local.Dirs().RecordLinkedTablespaces())
+}
+
+// findObstacles returns all reasons why the copy could not take over, or "".
+func (i *inspector) findObstacles(ctx context.Context, conn *pgx.Conn) (string, error) {
+	var found []string
+	for _, check := range i.checks() {
+		obstacle, err := check(ctx, conn)
+		if err != nil {
+			return "", err
+		} else if obstacle != "" {
+			found = append(found, obstacle)
+		}
+	}
+	return strings.Join(found, "; "), nil
 }
 
 // obstacleCheck returns why the copy could not take over, or "".

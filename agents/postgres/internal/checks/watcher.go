@@ -23,6 +23,7 @@ type Watcher struct {
 	load            loadMeter
 	observerReplays sync.Map    // by node: the LSN that probeObserver has last read
 	replayPaused    atomic.Bool // an administrator had paused the replay at the last check
+	follows         atomic.Bool // a task follows one of Cairn's leaders
 }
 
 // NewWatcher returns the watcher of a copy. No check runs before StartTask.
@@ -35,7 +36,9 @@ func NewWatcher(in *local.Instance, k *archive.Keeper) *Watcher {
 func (w *Watcher) StartTask(c shard.Copy, f func(context.Context) error) {
 	w.local.Observe(func(o *local.Observation) { o.Failure = "" })
 	run := func(ctx context.Context) error {
+		w.follows.Store(c.Leader.Replica != c.Replica && c.Mode.Upstream == "")
 		failure := w.runWithChecks(ctx, c, f)
+		w.follows.Store(failure != nil && w.follows.Load()) // Cairn will call Follow again
 		w.local.Observe(func(o *local.Observation) {
 			o.Activity = ""
 			o.Streaming = false

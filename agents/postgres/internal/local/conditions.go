@@ -57,9 +57,18 @@ func (in *Instance) Notify() {
 	}
 }
 
-// conditions returns shard.Status.Conditions. It reads only memory.
+// Conditions returns shard.Status.Conditions. It reads only memory.
+func (in *Instance) Conditions() shard.Conditions { return in.conditions(in.State(), in.Observed()) }
+
 func (in *Instance) conditions(s durable.State, o Observation) shard.Conditions {
-	all := shard.Failed(o.Failure).With("disk-hung", shard.Unfit, in.disks.Warning())
+	all := shard.Failed(o.Failure)
+	isStandby := !s.IsPrimary() && in.Leadership() == nil && !s.Released
+	outage := o.Outage.conditions(o.Streaming, s.Paused, in.machine.Cfg.UnresponsiveAfter)
+	// A failure comes and goes with each Follow. If its text replaced that of the outage, each would cause an event.
+	if isStandby && (o.Failure == "" || outage.Worst().Effect == shard.Down) {
+		all = outage
+	}
+	all = all.With("disk-hung", shard.Unfit, in.disks.Warning())
 	all = all.With("disk-full", shard.Degraded, o.Impairment)
 	mayLead := !in.IsObserver() // no failover involves an observer
 	if o.Logins.RefusesAll {
@@ -76,6 +85,9 @@ func (in *Instance) conditions(s durable.State, o Observation) shard.Conditions 
 		case TopicObstacle:
 			c.Effect = shard.Unfit
 		case TopicProblem: // it comes before the other notices
+			if isStandby && o.Outage.IsStuck && !o.Streaming {
+				c.Effect = shard.Unfit
+			}
 		default:
 			// On a primary, TopicSlots reports slots that are already lost, which is no risk for the next failover.
 			losesSlots := t == TopicSlots && !s.IsPrimary() && s.Phase == durable.Whole

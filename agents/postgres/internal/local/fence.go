@@ -30,6 +30,7 @@ func (in *Instance) Fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 	in.Observe(func(o *Observation) {
 		held.Async.Heard = o.Held.Async.Heard
 		o.Failure = ""
+		o.Outage = Outage{}
 		o.Held.Position = held.Position
 	})
 	held.Candidacy.Stamp, err = in.currentStamp()

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
+	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
@@ -89,13 +90,21 @@ func (in *Instance) ObserveLocalReplay() {
 	if time.Since(in.Observed().HealthyAt) < StuckAfter { // listing the processes would slow down a failover
 		return
 	}
-	m := recoveringTitle.FindStringSubmatch(in.server.StartupProcess().Title)
+	segment := RecoveringSegment(in.server.StartupProcess())
 	in.Observe(func(o *Observation) {
-		if m != nil && m[1] > o.ReplayedSegment {
+		if segment > o.ReplayedSegment {
 			o.HealthyAt = time.Now()
-			o.ReplayedSegment = m[1]
+			o.ReplayedSegment = segment
 		}
 	})
+}
+
+// RecoveringSegment returns the name of the WAL segment that a startup process replays, or "".
+func RecoveringSegment(startup server.Process) string {
+	if m := recoveringTitle.FindStringSubmatch(startup.Title); m != nil {
+		return m[1]
+	}
+	return ""
 }
 
 // WatchDisks starts the tests of the copy's disks. Only the first call has an effect.

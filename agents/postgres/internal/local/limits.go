@@ -28,6 +28,10 @@ const (
 	StuckAfter = 2 * time.Second
 	// startInterval is the minimum time between two starts of a server that fails at once.
 	startInterval = time.Second
+	// A standby is down after its server was found stopped maxExits times in a row, until a server streams or has run
+	// for StableAfter. The first exit may be an accident, and the second may come before the cause was removed.
+	maxExits    = 3
+	StableAfter = 10 * time.Second
 	// slowCloneRate is the bytes per second that a clone is assumed to reach, including the sync of its files and the
 	// replay of the WAL that was written meanwhile. It is low, because Cairn discards a clone that seems overdue.
 	slowCloneRate = 16 << 20

@@ -2,6 +2,7 @@ package local
 
 import (
 	"log/slog"
+	"sync/atomic"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -61,6 +62,9 @@ func (in *Instance) Calls() *tasks.Calls { return in.calls }
 
 // Disks returns the tests that WatchDisks starts.
 func (in *Instance) Disks() *disk.Watch { return &in.disks }
+
+// VerifiedBytes returns the counter of the bytes that the agent has verified after clones and rewinds.
+func (in *Instance) VerifiedBytes() *atomic.Int64 { return &in.verified }
 
 // Warnings returns the warnings that Status reports.
 func (in *Instance) Warnings() *health.Warnings { return in.warnings }

@@ -1,6 +1,7 @@
 package local
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,6 +22,23 @@ func (in *Instance) EnsureRunning(ctx context.Context) error {
 	if in.server.Running() {
 		return nil
 	}
+	previous := in.lastStart
+	var exit error
+	if !previous.IsZero() {
+		exit = in.server.ExitError(server.StartFailure)
+	}
+	err := in.startStandby(ctx)
+	in.Observe(func(o *Observation) {
+		o.Streaming = false
+		o.Outage.IsLeftStopped = errors.Is(err, ErrPaused)
+		if cause := cmp.Or(err, exit); cause != nil && ctx.Err() == nil && !o.Outage.IsLeftStopped {
+			o.Outage.onExit(cause, exit != nil && o.HealthyAt.After(previous) && in.lastStart != previous)
+		}
+	})
+	return err
+}
+
+func (in *Instance) startStandby(ctx context.Context) error {
 	if time.Since(in.lastStart) < startInterval {
 		return tasks.AsRefusal(in.server.ExitError(server.StartFailure))
 	}
@@ -106,7 +124,10 @@ func (in *Instance) Start(ctx context.Context, options ...string) error {
 	in.log.Info("starting the server", "options", options)
 	in.lastStart = time.Now()
 	in.killed = false
-	in.Observe(func(o *Observation) { o.Starts++ })
+	in.Observe(func(o *Observation) {
+		o.Starts++
+		o.Outage.onStart(in.lastStart)
+	})
 	if err := in.server.Start(ctx, append(in.ConfigOption(), options...)); err != nil {
 		return tasks.AsRefusal(err)
 	}

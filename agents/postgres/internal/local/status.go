@@ -21,6 +21,8 @@ type Observation struct {
 	Failure    string // why the task has ended; the next successful Fence, Follow or Lead clears it
 	Impairment string // why a primary asks for a hand-over
 
+	Outage Outage
+
 	Logins      LoginResult
 	SetAsideDir string // the directory that Divergence.SetAside names
 

@@ -122,6 +122,12 @@ func (d *Directories) NewData() server.Server {
 	return d.server.At(d.server.RealPath() + NewSuffix)
 }
 
+// NewDirs returns the directories to which a clone writes.
+func (d *Directories) NewDirs() []string {
+	isOther := func(dir string) bool { return !strings.HasSuffix(dir, NewSuffix) }
+	return append(slices.DeleteFunc(slices.Clone(d.recorder.state().OwnedDirs()), isOther), d.NewData().Data)
+}
+
 // RemoveOldData deletes the data that a clone or an upgrade has replaced.
 func (d *Directories) RemoveOldData() error { return d.RemoveSibling(datadir.OldSuffix) }
 

@@ -19,6 +19,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
@@ -39,6 +40,8 @@ type Checker struct {
 	modifiedSince time.Time
 	// needsWholePages makes the incomplete page that a full disk can leave count as damage.
 	needsWholePages bool
+	// read counts the bytes that were read. It may be nil.
+	read *atomic.Int64
 }
 
 // Page names a page in a data directory.
@@ -90,6 +93,12 @@ func (c Checker) BeforeReplay(start, end uint64) Checker {
 // ModifiedSince returns a checker that skips the files which were last modified before a time.
 func (c Checker) ModifiedSince(t time.Time) Checker {
 	c.modifiedSince = t
+	return c
+}
+
+// Counting returns a checker that adds the bytes that it reads to a counter.
+func (c Checker) Counting(read *atomic.Int64) Checker {
+	c.read = read
 	return c
 }
 
@@ -200,6 +209,9 @@ func (c Checker) checkFile(ctx context.Context, buffer *bufio.Reader, file strin
 			return nil, nil
 		} else if err != nil && !errors.Is(err, io.ErrUnexpectedEOF) {
 			return nil, err
+		}
+		if c.read != nil {
+			c.read.Add(int64(n))
 		}
 		intact := isIntact(page[:n], c.pageBytes, uint32(segment)*c.pagesPerFile+index) || c.isRewritten(page[:n])
 		if intact && (n == c.pageBytes || !c.needsWholePages) {

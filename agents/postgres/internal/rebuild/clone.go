@@ -99,6 +99,7 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 	if err != nil {
 		return err
 	}
+	r.local.Observe(func(o *local.Observation) { o.Outage.CloneBytes = total })
 	// Add up the needed bytes by device. The total is first charged to the device of the data directory, and the size
 	// of each tablespace is then moved to the device of its location.
 	needed, places := map[uint64]int64{uint64(outside.Dev): total}, map[uint64]string{}

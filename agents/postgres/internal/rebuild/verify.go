@@ -35,7 +35,7 @@ func (r *Rebuilder) verifyClone(ctx context.Context, clone server.Server) error 
 	if err := errors.Join(err, conn.Close(query)); err != nil {
 		return err
 	}
-	damage, err := findDamage(ctx, clone, end, time.Time{})
+	damage, err := r.findDamage(ctx, clone, end, time.Time{})
 	if len(damage) > 0 {
 		return fmt.Errorf("the source of the clone is damaged (%s): repair it, or make an intact copy the primary",
 			damage)
@@ -52,11 +52,13 @@ func (r *Rebuilder) findRewoundDamage(ctx context.Context, began time.Time) (pag
 	if err != nil {
 		return nil, err
 	}
-	return findDamage(ctx, r.local.Server(), end.Offset, began)
+	return r.findDamage(ctx, r.local.Server(), end.Offset, began)
 }
 
 // findDamage verifies the files that were copied since a time, from a server that had no WAL beyond the LSN end.
-func findDamage(ctx context.Context, copied server.Server, end uint64, since time.Time) (pages.Damage, error) {
+func (r *Rebuilder) findDamage(
+	ctx context.Context, copied server.Server, end uint64, since time.Time,
+) (pages.Damage, error) {
 	checker, err := pages.NewChecker(ctx, copied)
 	if errors.Is(err, pages.ErrNoChecksums) {
 		return nil, nil
@@ -68,6 +70,7 @@ func findDamage(ctx context.Context, copied server.Server, end uint64, since tim
 	if start == nil {
 		return nil, errors.Join(fmt.Errorf("%s has no valid backup_label", copied.Data), err)
 	}
+	checker = checker.Counting(r.local.VerifiedBytes())
 	return checker.BeforeReplay(wal.ParseLSN(string(start[1])), end).ModifiedSince(since).CheckAll(ctx)
 }
 

@@ -93,6 +93,25 @@ func ProcessesIn(dir string) (all []Process) {
 	return all
 }
 
+// ToolIO returns, by pid, the bytes that each of PostgreSQL's client programs on the data directory has read and
+// written.
+func (s Server) ToolIO() map[int]int64 {
+	moved := map[int]int64{}
+	entries, _ := os.ReadDir("/proc") // always readable on Linux
+	for _, e := range entries {
+		pid, err := strconv.Atoi(e.Name())
+		if err != nil {
+			continue
+		}
+		if p := ReadProcess(pid); strings.Contains(p.Title+"\x00", "\x00"+s.Data+"\x00") {
+			if program, _, _ := strings.Cut(p.Title, "\x00"); strings.HasPrefix(filepath.Base(program), "pg_") {
+				moved[pid] = process.ReadIO(pid)
+			}
+		}
+	}
+	return moved
+}
+
 // StartupProcess returns the process that replays WAL, or the zero process.
 func (s Server) StartupProcess() Process { return s.findProcess(startupTitle) }
 

@@ -1,0 +1,113 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/process"
+)
+
+// outage is what the agent knows about a server that restarts do not cure. Unlike a failure, it outlasts Follow.
+type outage struct {
+	reason    string    // why the copy is Down, or ""
+	exits     int       // of the servers in a row that have not worked for stableAfter
+	startedAt time.Time // of the present server
+
+	// These fields describe the polls that the present server has not answered.
+	work      uint64 // process.State.Work at the last one
+	idlePolls int    // those in a row between which the process has done no work
+	moved     int64  // process.ReadIO at the last one
+	loaded    int64  // the bytes that it has moved in steps of at least progressBytes
+}
+
+var errHung = errors.New("it did not answer, and did no work")
+
+// Check implements shard.Checker. It asks the member for its status as a client would, and syncs a write.
+func (s *Storage) Check(ctx context.Context, id shard.ID) (shard.Conditions, error) {
+	srv, err := s.server(id)
+	if err != nil {
+		return nil, err
+	}
+	found := slices.Concat(srv.currentStatus().Conditions, s.machine.Conditions())
+	if _, err := statusOf(ctx, srv.currentPlacement().Self); err != nil {
+		found = found.With("unreachable", shard.Unfit, "etcd does not answer at its address: "+err.Error())
+	}
+	written := make(chan error, 1)
+	go func() { written <- disk.CheckWrite(srv.path("data")) }()
+	select {
+	case err = <-written:
+	case <-ctx.Done():
+		err = ctx.Err()
+	}
+	if err != nil {
+		found = found.With("write", shard.Unfit, "a test write has failed: "+err.Error())
+	}
+	return found, nil
+}
+
+// onSilence records a poll that etcd has not answered. It returns an error if etcd must be restarted. A member is also
+// silent while it replays its log or receives a snapshot, and while it waits for a quorum after a start.
+func (s *server) onSilence(etcd *process.Process) (err error) {
+	state, moved := etcd.State(), process.ReadIO(etcd.PID())
+	s.update(func(st *shard.Status) {
+		st.Election.Leader, st.Followers = 0, nil
+		s.state = health.StateConnecting
+		s.silentPolls++
+		advances := s.outage.onSilence(state, moved)
+		switch {
+		case s.silentPolls < maxSilentPolls:
+		case advances:
+			s.found = shard.Conditions{
+				{Kind: "loading", Effect: shard.Unfit, Text: "etcd loads its data", Done: s.outage.loaded},
+			}
+		default:
+			s.found = shard.Conditions{{
+				Kind:   "unresponsive",
+				Effect: shard.Unfit,
+				Text:   "etcd runs, but does not answer",
+				Remedy: "check its disk, and " + s.path("etcd.log"),
+			}}
+		}
+		if s.outage.idlePolls >= maxIdlePolls {
+			err = errHung
+		}
+	})
+	return err
+}
+
+func (o *outage) onStart(now time.Time) {
+	*o = outage{reason: o.reason, exits: o.exits, startedAt: now}
+}
+
+func (o *outage) onExit(reason string) {
+	o.exits++
+	if o.exits >= maxExits {
+		o.reason = reason
+	}
+}
+
+func (o *outage) onAnswer(now time.Time) {
+	if now.Sub(o.startedAt) >= stableAfter {
+		o.reason, o.exits = "", 0
+	}
+	o.idlePolls, o.moved, o.loaded = 0, 0, 0
+}
+
+// onSilence reports whether the process moves data. Its state is unknown on other systems than Linux.
+func (o *outage) onSilence(p process.State, moved int64) (advances bool) {
+	o.idlePolls++
+	if p.Work != o.work || p.IsActive() || p.State == "" {
+		o.idlePolls = 0
+	}
+	advances = o.moved > 0 && moved-o.moved >= progressBytes
+	if advances {
+		o.loaded += moved - o.moved
+	}
+	o.work, o.moved = p.Work, moved
+	return advances
+}
