@@ -24,7 +24,10 @@ func (m *Machine) Mount(name string, mib int64) *Volume {
 	if _, err := Output(exec.Command("mount", "-t", "tmpfs", "-o", options, "tmpfs", dir)); err != nil {
 		c.Skip("SKIPPED: needs the right to mount:", err)
 	}
-	c.Cleanup(func() { c.Must(exec.Command("umount", "--lazy", dir).Run()) })
+	c.Cleanup(func() {
+		m.killAll() // after the unmount, the directory of a server no longer shows to which machine it belongs
+		c.Must(exec.Command("umount", "--lazy", dir).Run())
+	})
 	return m.Volume(name)
 }
 
