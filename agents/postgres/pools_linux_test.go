@@ -5,7 +5,6 @@ package postgres_test
 import (
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -14,12 +13,6 @@ import (
 )
 
 // These tests give the store, the data, the WAL and the tablespaces of each machine separate volumes.
-
-func (m *machine) mountForServer(name string, mib int64) *rig.Volume {
-	volume := m.Mount(name, mib)
-	m.cluster.Must(exec.Command("chown", superuser(), m.Path(name)).Run())
-	return volume
-}
 
 // startOnVolumes returns four machines, of which three have a copy of shard 0.
 func startOnVolumes(t *testing.T, storeMiB int64, createFlags ...string) *cluster {

@@ -19,14 +19,12 @@ func (m *machine) freeMiB() int64 {
 	return int64(disk.Bavail) * int64(disk.Bsize) >> 20
 }
 
-func (m *machine) mountSmallDisk() {
-	c, disk := m.cluster, m.ownDir("pg")
-	if _, err := rig.Output(exec.Command("mount", "-t", "tmpfs", "-o", "size=2g,mode=700", "tmpfs", disk)); err != nil {
-		c.Skip("SKIPPED: needs the right to mount:", err)
-	}
-	c.Cleanup(func() { c.Must(exec.Command("umount", "--lazy", disk).Run()) })
-	c.Must(exec.Command("chown", superuser(), disk).Run())
+func (m *machine) mountForServer(name string, mib int64) {
+	m.Mount(name, mib)
+	m.cluster.Must(exec.Command("chown", superuser(), m.Path(name)).Run())
 }
+
+func (m *machine) mountSmallDisk() { m.mountForServer("pg", 2048) }
 
 // leaveFree shrinks the disk of mountSmallDisk, once. Unlike a large file, this takes no memory.
 func (m *machine) leaveFree(mib int64) {

@@ -102,22 +102,43 @@ func TestRepairCountsPromisedMemory(t *testing.T) {
 	c.AwaitOutput("node ls --pools", "95% of 525 MiB")
 }
 
-// Something else takes the room after the transfer has started.
+// The room disappears after the transfer has started. If the copy can no longer fit at all, the node knows that at
+// once. If other files take the room, the agent ends the transfer when little is left.
 func TestTransferEndsBeforeDiskIsFull(t *testing.T) {
-	c, replica, spare := startOnVolumes(t, 1024 /* storeMiB */)
-	c.awaitPrimary().agent("cli", "--", "config", "set", "rdb-key-save-delay", "5000")
-	replica.Kill()
-	data := spare.Volume("valkey")
-	c.Await("the transfer", func() error {
-		if used, _ := data.Usage(); used < 5 {
-			return fmt.Errorf("%d MiB are used", used)
-		}
-		return nil
-	})
-	data.Resize(90)
-	c.AwaitOutput("shard why valkey/0", "no node can take a replica")
-	if log := spare.Read("valkey/0/server.log"); strings.Contains(log, "No space left") {
-		t.Errorf("the transfer has filled the disk:\n%s", log)
+	t.Parallel()
+	for name, test := range map[string]struct {
+		sizeMiB, ballastMiB int64
+		reason              string
+	}{
+		"smaller disk": {90, 0, "it would use up the disk space for valkey data"},
+		"other files":  {400, 310, "would fill the disk"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, replica, spare := startOnVolumes(t, 1024 /* storeMiB */)
+			c.awaitPrimary().agent("cli", "--", "config", "set", "rdb-key-save-delay", "10000")
+			replica.Kill()
+			data := spare.Volume("valkey")
+			c.Await("the transfer", func() error {
+				if used, _ := data.Usage(); used < 5 {
+					return fmt.Errorf("%d MiB are used", used)
+				}
+				return nil
+			})
+			data.Resize(test.sizeMiB)
+			spare.Write("valkey/ballast", string(make([]byte, test.ballastMiB<<20)))
+			c.Await("the end of the transfer", func() error {
+				why, _ := c.Try("shard", "why", "valkey/0")
+				logs := spare.Read("valkey/agent.log")
+				for _, m := range c.machines {
+					logs += m.Read("cairn.log")
+				}
+				if strings.Contains(spare.Read("valkey/0/server.log"), "No space left") {
+					t.Fatal("the transfer has filled the disk")
+				} else if !strings.Contains(logs, test.reason) {
+					return fmt.Errorf("no log has %q", test.reason)
+				}
+				return rig.Contains(why, "no node can take a replica")
+			})
+		})
 	}
-	c.Must(rig.Contains(spare.Read("valkey/agent.log"), "would fill the disk"))
 }

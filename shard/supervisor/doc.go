@@ -28,6 +28,7 @@
 //   - A follower whose server does not start, keeps crashing or hangs is restarted, and is down until a server works.
 //     So that a slow server is not taken for a dead one, report [Observation.Progress] and [LoadingError].
 //   - Status never waits for the server or its disk.
+//   - Cairn knows the room on the disk of the data, and with [Options.InMemory] also in memory.
 //
 // # Making a program
 //
