@@ -37,7 +37,7 @@ type Node struct {
 	State      NodeState
 	Cordoned   bool // receives nothing new
 	Draining   bool // leads nothing and receives nothing new, but keeps its replicas
-	// Suspected is how long the node has been suspect. 0 if it is not.
+	// Suspected is how long the node has been suspect, plus the debt of its earlier absences. 0 if it is not suspect.
 	Suspected time.Duration
 	// StateSince is when a Suspect or Failed node entered that state, as the time since an epoch that all nodes share.
 	StateSince time.Duration `json:",omitzero"`
@@ -71,6 +71,8 @@ type Node struct {
 	// Faults has the faults of the node's storages, by shard group. Each applies to all of that group's copies on the
 	// node. The Snapshot does not copy the map, so the caller must not change it.
 	Faults map[string]Fault `json:",omitzero"`
+	// Debts has the debts of the node's storages, by shard group. The caller must not change this map either.
+	Debts map[string]Debt `json:",omitzero"`
 }
 
 // Role is the role of a replica.
@@ -146,6 +148,8 @@ type Range struct {
 	// Declined lists the nodes to which the leader would not hand over now, for example because they have just lost
 	// their leaders in a failover. Their copies may work. Balancing does not move such a range.
 	Declined []base.NodeID `json:",omitzero"`
+	// Debts has the debts of single copies, by node. Those of whole storages are in Node.Debts.
+	Debts map[base.NodeID]Debt `json:",omitzero"`
 	// BackingUp reports that the leader is taking a backup, which a hand-over would end. Balancing and the preferences
 	// for leaders wait for the backup. Repairs, drains and requested moves do not.
 	BackingUp bool `json:",omitzero"`
@@ -196,7 +200,7 @@ type Placement struct {
 	Group string `json:",omitzero"`
 	// Dataless is set if the replicas have no data to copy.
 	Dataless bool
-	// FailedAfter is how long a node is suspect before its replicas of this keyspace are replaced.
+	// FailedAfter is how long a node is suspect, or a copy does not work, before the replica is replaced.
 	FailedAfter time.Duration
 
 	// Survive is the loss that the ranges must survive: SurviveNone, SurviveNode or the key of a tier. If it is empty,
@@ -229,7 +233,7 @@ type Policy struct {
 	// limit.
 	ScatterWidth int `json:",omitzero"`
 	// FailedShare is the fraction of all nodes that may be suspect or failed at once. Above FailedShare/2, their
-	// replicas are replaced slowly, and above FailedShare not at all (guard.go).
+	// replicas are replaced slowly, and above FailedShare only as far as trials succeed (guard.go).
 	//
 	// FailedTier names a locality tier, such as "zone". If more than FailedShare/2 of the nodes in one zone fail, their
 	// replicas are also replaced slowly, because the cause is usually a network fault. To turn this rule off, name a
@@ -251,7 +255,7 @@ const (
 	GoalJoint           // leave a joint configuration, promote or remove a leftover learner
 	GoalQuorum          // repair ranges with two or more voters down and no margin left
 	GoalRequested       // do what an operation requested
-	GoalReplace         // replace replicas on nodes that failed or left
+	GoalReplace         // replace replicas on nodes that failed or left, and copies that do not work
 	GoalDrain           // empty nodes that leave or stay slow, move leaders off draining ones
 	GoalFactor          // have the number of replicas that the policy wants
 	GoalConstraint      // meet the policy's constraints
@@ -289,6 +293,12 @@ type Decision struct {
 	// Witnesses lists those of Voters that are witnesses, and Observers the observers after the change. Both are
 	// ascending, and count only if Voters is set.
 	Witnesses, Observers []base.NodeID `json:",omitzero"`
+	// Repairs is the node whose failed replica the decision replaces, or 0. The guard limits such decisions. If InPlace
+	// is set, the replicas stay: that node sets its data aside, and copies the leader again. Adds then lists it.
+	Repairs base.NodeID `json:",omitzero"`
+	InPlace bool        `json:",omitzero"`
+	// NeedsFit is set if the old copy still replicates. It then stays until the new copy could take over.
+	NeedsFit bool `json:",omitzero"`
 }
 
 // BlockedGoal describes a goal that the planner cannot serve now, and gives the reason.
@@ -297,5 +307,5 @@ type BlockedGoal struct {
 	Goal   Goal
 	Reason string
 	Count  int  // number of ranges that are blocked for this reason
-	Guard  bool // replacements are stopped because too many nodes have failed at once (guard.go)
+	Guard  bool // replacements wait for a trial, because too many nodes have failed at once (guard.go)
 }

@@ -144,6 +144,20 @@ func (p *pass) classifyRechecks(limit int) (n int) {
 	return n
 }
 
+// bucketFor returns the bucket in which a range waits for a goal. Repairs are ordered by their verdict: a range that
+// lacks several working copies shares the buckets of GoalQuorum, and one that survives no further loss is urgent.
+func (s *Snapshot) bucketFor(v *view, g Goal) uint8 {
+	urgent := v.entry.keyspace <= base.KeyspaceSys || v.caughtUp.size <= quorum(v.voters.size)
+	if g != GoalReplace {
+		return bucketOf(g, urgent)
+	}
+	r := s.redundancy(v)
+	if r.wanted-r.working >= 2 {
+		g = GoalQuorum
+	}
+	return bucketOf(g, urgent || r.survives.Rank <= survivesNothing.Rank)
+}
+
 // classify puts the range into the bucket of the first goal that wants to change it.
 func (p *pass) classify(at row) {
 	s := p.snap
@@ -162,8 +176,7 @@ func (p *pass) classify(at row) {
 			continue
 		}
 		if p.goals[i].wants(s, &v) {
-			urgent := e.keyspace <= base.KeyspaceSys || v.caughtUp.size <= quorum(v.voters.size)
-			s.enqueue(at, bucketOf(p.goals[i].goal, urgent))
+			s.enqueue(at, s.bucketFor(&v, p.goals[i].goal))
 			e.flags &^= isMovable
 			return
 		}

@@ -31,7 +31,8 @@ package allocator
 //	pass.go                one call of Decide; whether a change keeps a quorum at every step
 //	place.go               choosing a node
 //	replace_several.go     choosing nodes for several voters at once
-//	guard.go               limits when many nodes fail together
+//	debt.go repair.go      copies that do not work; replacing or rebuilding them
+//	guard*.go trials.go    limits when many nodes fail together, or new copies fail
 //	goal_*.go              the goals; goalsByPriority in pass.go has their order
 //	target_load.go         each node's fair share, and the imbalance
 //	imbalance.go           when balancing starts and stops

@@ -44,12 +44,19 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 	p.explaining = true
 	var v view
 	s.fillView(at, &v)
+	p.explained = &v
 	if v.extra.busy != "" {
 		x.Obstacle = "the range is busy: " + v.extra.busy
 		x.Why = waitingBecause + x.Obstacle
+	} else {
+		p.explain(&v, &x)
+	}
+	if faults := s.describeFaults(&v); faults != "" && x.Why != "" {
+		x.Why = faults + "; " + x.Why
+	}
+	if v.extra.busy != "" {
 		return x
 	}
-	p.explain(&v, &x)
 	if violated := s.violatedConstraints(&v, v.voters); violated != "" && x.Decision.Goal == GoalNone {
 		x.Advice = append(x.Advice,
 			fmt.Sprintf(
@@ -111,6 +118,9 @@ func (p *pass) explain(v *view, x *Explanation) {
 		x.Why, x.Obstacle = x.Withheld[0].Reason, firstObstacle
 	}
 	if x.Why == "" {
+		x.Why = p.snap.whyNotAtRest(v)
+	}
+	if x.Why == "" {
 		x.Why = p.whyNotBalanced(v)
 	}
 }
@@ -152,7 +162,7 @@ func (p *pass) defaultSearch(v *view) *search {
 	out, most := none, 0.0
 	for _, n := range v.voters.slice() {
 		x := p.targetLoad.pressure(&p.snap.nodes[n], dimReplicas)
-		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
+		if p.snap.isLost(v, n) || p.snap.isStuck(v, n) {
 			x += 1e9 // a lost voter outweighs any load
 		}
 		if out == none || x > most {
@@ -166,7 +176,7 @@ func (p *pass) defaultSearch(v *view) *search {
 func (p *pass) advice(v *view, why reason) []string {
 	switch why {
 	case reasonNoNode, reasonConstraints, reasonZoneFailure:
-		a := []string{"add a node that can take it"}
+		a := append([]string{"add a node that can take it"}, p.snap.rebuildAdvice(v)...)
 		for i := range p.snap.nodes {
 			n := &p.snap.nodes[i]
 			if v.holds(slot(i)) || !n.hasRecord || n.State != Active {
@@ -175,6 +185,8 @@ func (p *pass) advice(v *view, why reason) []string {
 			switch {
 			case n.Cordoned:
 				a = append(a, fmt.Sprintf("uncordon %s", n.ID))
+			case p.snap.storageRejection(v, slot(i)) == reasonStorageFault:
+				a = append(a, fmt.Sprintf("repair the storage on %s", n.ID))
 			case n.Draining:
 				a = append(a, fmt.Sprintf("end the drain of %s", n.ID))
 			case p.snap.fullPool(v, Copy, slot(i)) != nil:
@@ -187,6 +199,10 @@ func (p *pass) advice(v *view, why reason) []string {
 		return a[:min(len(a), maxAdvice)]
 	case reasonManyFailures:
 		return []string{"restart the nodes, or remove those that are lost for good", "raise failed_share in the policy"}
+	case reasonNewCopyFailed, reasonReturning, reasonPostponed:
+		return []string{"wait, or choose a node for the replica yourself: cairn shard move, or cairn range move"}
+	case reasonNoSource:
+		return []string{"repair the leader's copy, or enough other copies for a failover (see cairn shard show)"}
 	case reasonQuorumLost:
 		var gone []string
 		for _, n := range v.voters.slice() {

@@ -26,9 +26,9 @@ type Fault struct {
 	Progressing bool `json:",omitzero"`
 }
 
-// worse returns the fault with the greater effect, or f if the effects are equal. The result is progressing if either
+// Worse returns the fault with the greater effect, or f if the effects are equal. The result is progressing if either
 // fault is.
-func (f Fault) worse(other Fault) Fault {
+func (f Fault) Worse(other Fault) Fault {
 	progressing := f.Progressing || other.Progressing
 	if other.Effect > f.Effect || other.Effect == f.Effect && f.Reason == "" {
 		f = other
@@ -44,7 +44,7 @@ func (s *Snapshot) faultOf(v *view, at slot) Fault {
 	if len(n.Faults) == 0 && len(v.extra.faults) == 0 {
 		return Fault{}
 	}
-	return n.Faults[v.rules.Group].worse(v.extra.faults[n.ID])
+	return n.Faults[v.rules.Group].Worse(v.extra.faults[n.ID])
 }
 
 // hasFault reports whether the range's replica on a node has a fault with at least the given effect. It is false for

@@ -30,6 +30,7 @@ func (o *Outcome) BytesCopied() (bytes int64) {
 // quorum, ordered by ID.
 func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished bool) {
 	s.assumeLeadersFollowPolicy()
+	s.trialsSucceed = true
 	before := map[base.RangeID]Range{}
 	for seed := uint64(0); !finished && keepGoing(); seed++ {
 		quiet := s.Quiet()
@@ -94,6 +95,10 @@ func (s *Snapshot) carryOut(d Decision) {
 			}
 		}
 		r.Replicas = after
+	}
+	if d.InPlace {
+		delete(r.Faults, d.Repairs)
+		delete(r.Debts, d.Repairs)
 	}
 	if d.Leader != 0 {
 		r.Leader = d.Leader

@@ -300,6 +300,7 @@ func (p *pass) bestTarget(dests *destinations, from slot, v *view) (slot, float6
 				break
 			}
 			if v.holds(at) || s.fullPool(v, kind, at) != nil ||
+				kind != Witness && s.storageRejection(v, at) != reasonNone ||
 				!dests.withLeader && p.needlessReturn(v.entry, at) {
 				continue
 			}

@@ -212,6 +212,7 @@ func (b *spanBalancer) copyTarget(from slot, v *view, size int64) slot {
 			return none
 		case !n.eligible || n.Overloaded != "" || v.holds(to) ||
 			s.fullPool(v, v.voters.kindOf(from), to) != nil:
+		case v.voters.kindOf(from) != Witness && s.storageRejection(v, to) != reasonNone:
 		case v.entry.leader == from && (loadGap < breakEven || !b.mayTakeLeader(v, from, to) || mayBeDistant(a, n)):
 		case s.costOf(v, v.voters.moved(from, to)).compare(s.costOf(v, v.voters)) <= 0:
 			return to

@@ -129,7 +129,7 @@ func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 		}
 		cost := p.snap.costOf(v, v.voters.without(n))
 		delta := -p.targetLoad.deltaRemove(&p.snap.nodes[n], v.bytesOn(n))
-		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
+		if p.snap.isLost(v, n) || p.snap.isStuck(v, n) {
 			cost.violations -= MaxConstraints * len(v.voters.slots) // a lost voter outweighs all constraints
 		}
 		if c := cost.compare(bestCost); best == none || c < 0 || c == 0 && delta > bestDelta {

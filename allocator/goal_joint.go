@@ -75,7 +75,7 @@ func (p *pass) withinPace(change *proposal, slow bool) (*proposal, reason) {
 func (p *pass) promoteLearner(v *view, learner slot) *proposal {
 	n := &p.snap.nodes[learner]
 	if !n.hasRecord || n.State != Active || n.Draining || n.Cordoned || n.Slow != "" ||
-		v.voters.has(learner) || v.extra.refused[n.ID] != "" {
+		v.voters.has(learner) || v.extra.refused[n.ID] != "" || p.snap.isStuck(v, learner) {
 		return nil
 	}
 	change := &proposal{goal: GoalJoint, leader: none, adds: set{}.with(learner)}
@@ -101,7 +101,7 @@ func (p *pass) promoteLearner(v *view, learner slot) *proposal {
 }
 
 // voterToReplace returns the voter that the learner should replace, or none. If an operation has requested the
-// learner's node, this is a voter that the request omits. Without a request, it is a lost or leaving voter.
+// learner's node, this is a voter that the request omits. Without a request, it is a lost, broken or leaving voter.
 func (p *pass) voterToReplace(v *view, learner slot) slot {
 	sameKind := v.voters.ofKind(v.learners.kindOf(learner))
 	if v.extra.hasRequestedVoters {
@@ -113,7 +113,7 @@ func (p *pass) voterToReplace(v *view, learner slot) slot {
 		return none
 	}
 	for _, n := range sameKind.slice() {
-		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
+		if p.snap.isLost(v, n) || p.snap.isStuck(v, n) { // a new scheduler does not know the debt
 			return n
 		}
 	}

@@ -55,7 +55,7 @@ func (p *pass) makeCopyInPlace(v *view) *proposal {
 	for _, at := range candidates {
 		n, kind, voters := &s.nodes[at], v.replicaOn(at).kind, v.voters.without(at).with(at)
 		fits := n.eligible && v.extra.refused[n.ID] == "" && (kind == Observer || s.fullPool(v, Copy, at) == nil)
-		if fits && v.rules.classes[n.class].admits[Copy] {
+		if fits && s.storageRejection(v, at) != reasonStorageFault && v.rules.classes[n.class].admits[Copy] {
 			return &proposal{
 				goal:   GoalFactor,
 				voters: voters,

@@ -99,7 +99,7 @@ func (n *node) hasDistantPeer() bool {
 
 // mayTakeLeader reports whether balancing may move a range's leader to a node.
 func (p *pass) mayTakeLeader(v *view, from, to slot) bool {
-	return p.mayLead(v, to) && !p.snap.nodes[to].Unsteady &&
+	return p.mayLead(v, to) && !p.snap.hasFailedRecently(v, to) && !p.snap.cannotTakeOver(v, to) &&
 		p.snap.leaderRank(v, to) <= p.snap.leaderRank(v, from)
 }
 
@@ -121,7 +121,7 @@ func (p *pass) bestLeader(v *view, candidates, added set, excluded slot) slot {
 			continue
 		}
 		rank, delta := p.snap.leaderRank(v, n), p.targetLoad.deltaAddLeader(&p.snap.nodes[n], v.entry.load)
-		if p.snap.nodes[n].Unsteady {
+		if p.snap.hasFailedRecently(v, n) {
 			rank += MaxConstraints + 2 // worse than the rank of any steady node
 		}
 		if best == none || rank < bestRank || rank == bestRank && delta < bestDelta {
@@ -153,7 +153,7 @@ func needsBetterLeader(s *Snapshot, v *view) bool {
 		return false
 	}
 	for _, n := range v.caughtUp.slice() {
-		if s.cannotTakeOver(v, n) || s.nodes[n].Unsteady || !s.canLead(v, n) ||
+		if s.cannotTakeOver(v, n) || s.hasFailedRecently(v, n) || !s.canLead(v, n) ||
 			len(v.rules.Leaders) == 0 && !s.isSurelyNearer(v, l, n) {
 			continue
 		}
@@ -178,7 +178,7 @@ func planLeader(p *pass, v *view) (*proposal, reason) {
 		change.reason = fmt.Sprintf("never_lead excludes %s: transferring to %s", n.ID, p.snap.idOf(to))
 	case n.Slow != "":
 		change.reason = fmt.Sprintf("%s is slow (%s): transferring to %s", n.ID, n.Slow, p.snap.idOf(to))
-	case p.snap.nodes[to].Unsteady || p.snap.leaderRank(v, to) >= p.snap.leaderRank(v, l):
+	case p.snap.hasFailedRecently(v, to) || p.snap.leaderRank(v, to) >= p.snap.leaderRank(v, l):
 		return nil, reasonNoLeader
 	case len(v.rules.Leaders) > 0:
 		change.reason = fmt.Sprintf("the placement prefers another leader: transferring to %s", p.snap.idOf(to))

@@ -74,8 +74,8 @@ func (s *Snapshot) isMisplacedObserver(v *view, n slot) bool {
 // whyObserverMustMove returns the reason why a node cannot keep its observer, or "".
 func (s *Snapshot) whyObserverMustMove(v *view, at slot) string {
 	switch n := &s.nodes[at]; {
-	case n.lost(v.rules.FailedAfter):
-		return s.lostReason(at)
+	case s.isLost(v, at):
+		return s.lostReason(v, at)
 	case n.State == Leaving:
 		return fmt.Sprintf("%s is leaving", n.ID)
 	case v.extra.refused[n.ID] != "":
@@ -141,13 +141,19 @@ func (s *Snapshot) witnessNeeds(v *view, n slot) bool {
 func (p *pass) vacateObserver(o, v *view, out slot, cause string) (*proposal, reason) {
 	n, q := &p.snap.nodes[out], p.newSearch(o, GoalObserver, out)
 	q.lastResort = n.State == Leaving
-	if n.lost(v.rules.FailedAfter) && n.mayReturn() {
-		if p.guard.forObservers.stop {
-			return nil, reasonManyFailures
+	if p.snap.isLost(v, out) && n.mayReturn() {
+		if !p.snap.hasSource(v, out) {
+			return nil, reasonNoSource
 		}
-		q.slow = p.guard.forObservers.slow
+		if why := p.guardRejection(v, GoalObserver); why != reasonNone {
+			return nil, why
+		}
+		q.slow = p.outage(p.snap.scopeOf(v.row, GoalObserver)).slow
 	}
 	change, why := p.placeObserver(&q, v, out, cause)
+	if why.meansNoTarget() && p.snap.whyNoRebuild(v, out) == "" {
+		return p.rebuild(v, GoalObserver, out, cause)
+	}
 	if why.isPermanent() && (!n.mayReturn() || n.State == Leaving && v.rules.VotersObserve) {
 		return p.removeObserver(v, out, cause+", and no other node is suitable")
 	}

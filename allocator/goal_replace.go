@@ -3,7 +3,8 @@ package allocator
 import "fmt"
 
 // GoalReplace replaces lost voters: those on nodes that have failed, have left, have no record, or have been suspect
-// for the placement's FailedAfter. The guard against mass failures (guard.go) may slow or stop it.
+// for the placement's FailedAfter, and copies whose debt is overdue (debt.go). The guard against mass failures
+// (guard.go) may delay it.
 //
 // If no node can take a replica, lost voters are removed without a replacement in two cases. Several voters are removed
 // if that makes the range safer: five voters of which two are lost tolerate no further failure, but the remaining three
@@ -13,16 +14,18 @@ import "fmt"
 // lostVoter returns the range's first lost voter, or none.
 func (s *Snapshot) lostVoter(v *view) slot {
 	for _, n := range v.voters.slice() {
-		if s.nodes[n].lost(v.rules.FailedAfter) {
+		if s.isLost(v, n) {
 			return n
 		}
 	}
 	return none
 }
 
-func (s *Snapshot) lostReason(at slot) string {
+func (s *Snapshot) lostReason(v *view, at slot) string {
 	n := &s.nodes[at]
 	switch {
+	case !n.lost(v.rules.FailedAfter):
+		return fmt.Sprintf("%s, and has not worked for %s", s.describeFault(v, at), v.rules.FailedAfter)
 	case !n.hasRecord:
 		return fmt.Sprintf("%s has no record", n.ID)
 	case n.State == Left:
@@ -35,7 +38,8 @@ func (s *Snapshot) lostReason(at slot) string {
 
 func hasFailingVoter(s *Snapshot, v *view) bool {
 	for _, n := range v.voters.slice() {
-		if x := &s.nodes[n]; !x.hasRecord || x.State == Suspect || x.State == Failed || x.State == Left {
+		if x := &s.nodes[n]; !x.hasRecord || x.State == Suspect || x.State == Failed || x.State == Left ||
+			s.isOverdue(v, n) {
 			return true
 		}
 	}
@@ -43,24 +47,31 @@ func hasFailingVoter(s *Snapshot, v *view) bool {
 }
 
 func planReplace(p *pass, v *view) (change *proposal, blockedBy reason) {
+	v = p.snap.repairView(v)
 	lost := set{}
 	for _, n := range v.voters.slice() {
-		if p.snap.nodes[n].lost(v.rules.FailedAfter) {
+		if p.snap.isLost(v, n) {
 			lost.add(n)
 		}
 	}
 	if lost.size == 0 {
 		return nil, reasonSuspect
 	}
-	guarded := false // the guard expects a lost voter to return, so the range must not shrink
+	guarded := false // a lost voter may well return, so the range must not shrink
 	for _, out := range lost.slice() {
-		_, _, guardReason := p.replacementPace(out)
-		guarded = guarded || guardReason != reasonNone
-		if guardReason == reasonNone && v.isSurplus(out) {
+		n, cause := &p.snap.nodes[out], p.snap.lostReason(v, out)
+		isWide := n.mayReturn() && p.outage(p.snap.scopeOf(v.row, GoalReplace)).stop
+		guarded = guarded || isWide || n.alive()
+		switch {
+		case !v.isSurplus(out):
+			change, blockedBy = p.repairVoter(v, GoalReplace, out, cause)
+		case isWide:
+			blockedBy = reasonManyFailures
+		case !p.snap.hasSource(v, out):
+			blockedBy = reasonNoSource
+		default:
 			change, blockedBy = p.removeVoter(v, GoalReplace, out,
-				p.snap.lostReason(out)+", and there are more voters than wanted: removing it")
-		} else {
-			change, blockedBy = p.replaceVoter(v, GoalReplace, out, p.snap.lostReason(out))
+				cause+", and there are more voters than wanted: removing it")
 		}
 		if change != nil {
 			return change, reasonNone
@@ -72,7 +83,7 @@ func planReplace(p *pass, v *view) (change *proposal, blockedBy reason) {
 	if out := lost.slots[0]; blockedBy == reasonNoNode && lost.size == 1 &&
 		p.snap.nodes[out].State == Left && v.mayShrink() {
 		return p.removeVoter(v, GoalReplace, out, fmt.Sprintf("%s, no node can take its replica, and %d voters suffice",
-			p.snap.lostReason(out), v.voters.size-1))
+			p.snap.lostReason(v, out), v.voters.size-1))
 	}
 	return nil, blockedBy
 }

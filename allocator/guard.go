@@ -11,14 +11,17 @@ import (
 // The guard against mass failures
 //
 // If a few nodes fail, their replicas are replaced. If many fail together, the cause is probably the network, the power
-// supply or the failure detector. Replacing their replicas would then do harm: the copying loads the remaining nodes,
-// and is wasted when the failed nodes return. So if the fraction of failing nodes exceeds Policy.FailedShare/2,
-// replacements may use only a quarter of the concurrent moves. Above Policy.FailedShare they stop, until nodes return
-// or are removed. The guard never applies to a single failed node, or to a node that has left the cluster. A failed
-// node that holds no replica any more does not count.
+// supply, the failure detector or a new version of the database. Replacing their replicas would then do harm: the
+// copying loads the remaining nodes, and is wasted when the failed nodes return.
+//
+// So the guard counts, for each shard group, the failing nodes and storages that still hold its replicas
+// (guard_group.go). If their fraction exceeds Policy.FailedShare/2, replacements may use only a quarter of the
+// concurrent moves. Above Policy.FailedShare they start as trials (trials.go), and no replica is removed without a
+// successor. The guard never applies to a single failed node, or to a node that has left the cluster. Balancing stops
+// if more than Policy.FailedShare of all nodes fail.
 //
 // The same limits apply to the nodes of each zone (or whichever tier Policy.FailedTier names), but there they only slow
-// replacements and never stop them. If a zone fails, its replicas are still replaced, slowly, if other zones can take
+// replacements. If a zone fails, its replicas are still replaced, slowly, if other zones can take
 // them without putting more replicas of a range into the same zone. With five zones and three replicas they can. With
 // three zones they cannot: a second copy in one of the other two zones would not survive another zone's loss either,
 // would use a third more disk, and would move back later. So nothing is copied then, and Decide reports a BlockedGoal.
@@ -28,11 +31,11 @@ import (
 
 // guard limits replacements in a pass.
 type guard struct {
-	failures                     // for voters: without the nodes that only observe
-	forObservers failures        // among all nodes
-	tier         int             // index of the FailedTier
-	zones        map[int32]*zone // the zones over a limit, by locality prefix (class.prefixes)
-	tooManySlow  bool            // so many nodes are slow that moving their replicas would not help
+	failures                      // of all groups, without the nodes that only observe
+	outages     map[scope]*outage // see pass.outage
+	tier        int               // index of the FailedTier
+	zones       map[int32]*zone   // the zones over a limit, by locality prefix (class.prefixes)
+	tooManySlow bool              // so many nodes are slow that moving their replicas would not help
 }
 
 // failures counts the failing nodes among some nodes, and holds the consequence for replacements.
@@ -58,24 +61,19 @@ func (n *node) failing() bool {
 }
 
 func (s *Snapshot) newGuard() (g guard) {
-	g.tier, g.zones = -1, map[int32]*zone{}
+	g.tier, g.zones, g.outages = -1, map[int32]*zone{}, map[scope]*outage{}
 	slow := 0
 	for i := range s.nodes {
 		n := &s.nodes[i]
-		if !n.isMember() || n.failing() && len(n.held) == 0 {
+		if !n.isMember() || n.failing() && len(n.held) == 0 || s.onlyObserves(n) {
 			continue
 		}
-		g.forObservers.count(n)
-		if s.onlyObserves(n) {
-			continue
-		}
-		g.count(n)
+		g.count(n.failing())
 		if n.hasRecord && n.Slow != "" {
 			slow++
 		}
 	}
 	g.evaluate(&s.policy)
-	g.forObservers.evaluate(&s.policy)
 	if g.failing > 0 {
 		s.findFailingZones(&g)
 	}
@@ -128,9 +126,9 @@ func (s *Snapshot) onlyObserves(n *node) bool {
 	return n.voters == 0 && slices.ContainsFunc(s.rules, func(r rules) bool { return r.classes[n.class].forObservers })
 }
 
-func (f *failures) count(n *node) {
+func (f *failures) count(fails bool) {
 	f.total++
-	if n.failing() {
+	if fails {
 		f.failing++
 	}
 }
@@ -181,10 +179,10 @@ func (p *pass) reasonText(g Goal, why reason) string { return why.prefix() + p.o
 func (p *pass) obstacle(g Goal, why reason) string {
 	limited := why == reasonMoveLimit || why == reasonTargetsBusy || why == reasonSourceBusy
 	switch {
-	case why == reasonManyFailures && g == GoalObserver:
-		return why.clause() + ": " + p.guard.forObservers.text
-	case why == reasonManyFailures:
+	case why == reasonManyFailures && g == GoalBalance:
 		return why.clause() + ": " + p.guard.text
+	case why.isGuard():
+		return strings.TrimSuffix(why.clause()+": "+p.guardText(g, why), ": ")
 	case why == reasonZoneFailure:
 		return why.clause() + ": " + p.guard.zonesText()
 	case limited && g == GoalReplace && p.guard.slow:
@@ -203,18 +201,18 @@ func (g *guard) zonesText() string {
 	return strings.Join(names, ", ")
 }
 
-// replacementPace applies the guard to a lost node. It returns the node's zone if that zone is failing, and whether the
-// node's voters must be replaced slowly. If they must not be replaced at all, it returns the reason.
-func (p *pass) replacementPace(at slot) (z *zone, slow bool, blockedBy reason) {
+// replacementPace applies the guard to the lost replica on a node. It returns the node's zone if that zone is failing,
+// and whether the replica must be replaced slowly. If it must not be replaced now, it returns the reason.
+func (p *pass) replacementPace(v *view, g Goal, at slot) (z *zone, slow bool, blockedBy reason) {
 	n := &p.snap.nodes[at]
 	if !n.mayReturn() {
 		return nil, false, reasonNone
 	}
-	if p.guard.stop {
-		return nil, false, reasonManyFailures
+	if why := p.guardRejection(v, g); why != reasonNone {
+		return nil, false, why
 	}
-	if _, prefix, ok := p.snap.failureZone(n); ok {
+	if _, prefix, ok := p.snap.failureZone(n); ok && n.failing() {
 		z = p.guard.zones[prefix]
 	}
-	return z, p.guard.slow || z != nil, reasonNone
+	return z, p.outage(p.snap.scopeOf(v.row, g)).slow || z != nil, reasonNone
 }

@@ -80,6 +80,9 @@ func (p *pass) measureImbalance(level int) *imbalance {
 // blocked for a lasting reason.
 func (s *Snapshot) hasPendingRepairs() bool {
 	waiting := 0
+	for _, count := range s.parked[GoalQuorum : GoalFactor+1] { // the loop below subtracts them
+		waiting += count
+	}
 	for g := GoalQuorum; g <= GoalFactor; g++ {
 		waiting += len(s.pending[bucketOf(g, true /* urgent */)]) + len(s.pending[bucketOf(g, false /* urgent */)])
 		for why, t := range s.blocked[g] {

@@ -95,6 +95,7 @@ func (s *Snapshot) recentlyBalanced(e *entry) bool {
 func (s *Snapshot) End(id base.RangeID) {
 	if at, ok := s.byRange[id]; ok && s.entries[at].flags&isInFlight != 0 {
 		s.settle(at)
+		s.retryParked = s.retryParked || s.inFlight[at].effect.adds.size+s.inFlight[at].effect.removes.size > 0
 		s.end(at)
 		s.markDirty(at)
 	}
@@ -192,6 +193,10 @@ func (s *Snapshot) setReason(at row, g Goal, why reason) {
 	e := &s.entries[at]
 	if e.goal == g && e.reason == why {
 		return
+	}
+	if e.bucket == parkedBucket {
+		s.parked[e.goal]--
+		s.parked[g]++
 	}
 	if e.reason != reasonNone {
 		s.blocked[e.goal][e.reason].count--

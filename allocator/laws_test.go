@@ -262,6 +262,7 @@ func (w *world) decide() []allocator.Decision {
 		}
 		last, seen[d.Range] = d.Goal, true
 		w.check(d)
+		w.under[d.Range] = d
 	}
 	for _, h := range held {
 		if h.Reason == "" || h.Goal == allocator.GoalNone {
@@ -269,7 +270,6 @@ func (w *world) decide() []allocator.Decision {
 		}
 	}
 	for _, d := range got {
-		w.under[d.Range] = d
 		w.each(func(s *allocator.Snapshot) { s.Begin(d) })
 	}
 	w.checkLimits(got)
@@ -318,44 +318,6 @@ func (w *world) check(d allocator.Decision) {
 		(!slices.Contains(voters, d.Leader) || n.State != allocator.Active || n.Draining || n.Cordoned) {
 		w.t.Fatalf("%+v: leader on a node that must not lead: %+v", d, n)
 	}
-}
-
-// checkGuard verifies that no replica is replaced on failed nodes while more nodes fail at once than the policy allows.
-func (w *world) checkGuard(d allocator.Decision) {
-	if d.Goal != allocator.GoalReplace && d.Goal != allocator.GoalQuorum {
-		return
-	}
-	failing, in := 0, 0
-	for _, n := range w.nodes {
-		fails := n.State == allocator.Suspect || n.State == allocator.Failed
-		if fails && !w.holdsReplica(n.ID) {
-			continue
-		}
-		if n.State != allocator.Left {
-			in++
-		}
-		if fails {
-			failing++
-		}
-	}
-	for _, id := range d.Removes {
-		n, known := w.nodes[id]
-		if !known || n.State == allocator.Left || failing < 2 {
-			continue // a missing node counts as failed for the planner, but not here, so this check is weaker
-		}
-		if unknown := len(w.removed); float64(failing)/float64(in+unknown) > w.policy.FailedShare {
-			w.t.Fatalf("%+v: replaces a replica while %d of %d nodes fail at once", d, failing, in)
-		}
-	}
-}
-
-func (w *world) holdsReplica(id base.NodeID) bool {
-	for _, r := range w.ranges {
-		if slices.ContainsFunc(r.Replicas, func(x allocator.Replica) bool { return x.Node == id }) {
-			return true
-		}
-	}
-	return false
 }
 
 // checkSteps simulates the decision as a sequence of single replica swaps in random order. It checks the quorum of each

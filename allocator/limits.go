@@ -1,6 +1,10 @@
 package allocator
 
-import "github.com/cairndb/cairn/internal/base"
+import (
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+)
 
 // These limits end a pass within 50 ms even with a million ranges, so that the scheduler stays responsive.
 const (
@@ -36,4 +40,20 @@ const roomGainDivisor = 20
 const (
 	MaxExamples      = 16
 	MaxStuckExamples = 1024
+)
+
+// These times govern trial replacements (trials.go).
+const (
+	// TrialPeriod is how long a new copy must work before it counts as a success. A database that cannot run on a node
+	// usually fails within seconds.
+	TrialPeriod = time.Minute
+	// trialGrace is how long a fault of a new copy may be an outdated report. Nodes report every two seconds.
+	trialGrace = 5 * time.Second
+	// firstTrialDelay is the delay after the first failure. It is short, because often only that one target is broken.
+	firstTrialDelay = 15 * time.Second
+	// maxTrialDelay limits the doubling, so that repairs resume within an hour after their obstacle has gone.
+	maxTrialDelay = time.Hour
+	// forgetTrialsAfter is how long the failures of a range count after its delay has ended. It leaves time to copy a
+	// large shard again.
+	forgetTrialsAfter = 24 * time.Hour
 )

@@ -38,6 +38,7 @@ type proposal struct {
 	voters        set // empty: unchanged
 	adds, removes set
 	leader        slot // none: unchanged, or any voter
+	inPlace       bool // see Decision.InPlace
 	reason        string
 	scores        []Score
 }
@@ -64,6 +65,7 @@ type pass struct {
 	tentative  []row         // ranges whose decisions are rolled back at the end of the pass
 	visits     int
 	explaining bool        // the pass runs for Explain, and scores every node
+	explained  *view       // for Explain: the range
 	searches   []search    // for Explain: all searches so far
 	waitReason reason      // for Explain: what the last blocked search waits for
 	classes    []candidate // the result of rankClasses
@@ -77,6 +79,7 @@ type pass struct {
 // ties, so that several schedulers choose different nodes.
 func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	p := newPass(s, seed, limit)
+	s.unpark()
 	p.classifyDirty()
 	for b := range s.pending {
 		// Balancing starts from nodes, so it has no bucket. Replicas are balanced just before the first bucket of
@@ -118,10 +121,10 @@ func newPass(s *Snapshot, seed uint64, limit int) *pass {
 func (p *pass) serve(bucket int) {
 	s := p.snap
 	list := s.pending[bucket]
-	if len(list) == 0 {
+	if len(list) == 0 || bucket == parkedBucket {
 		return
 	}
-	var stale []row
+	var stale, parked []row
 	from, seen := s.resumeAt[bucket]%len(list), 0
 	maxVisits := p.visits + max((s.effort.visits-p.visits)/2, s.effort.visits/minBudgetDivisor)
 	for ; seen < len(list) && len(p.decisions) < p.limit && p.visits < maxVisits; seen++ {
@@ -141,6 +144,8 @@ func (p *pass) serve(bucket int) {
 			s.setReason(at, g, why)
 			if why == reasonNone {
 				stale = append(stale, at) // nothing left to do
+			} else if s.mayPark(&v, g, why) {
+				parked = append(parked, at)
 			}
 			continue
 		}
@@ -150,6 +155,9 @@ func (p *pass) serve(bucket int) {
 	s.resumeAt[bucket] = from + seen
 	if seen == len(list) {
 		s.resumeAt[bucket] = 0
+	}
+	for _, at := range parked {
+		s.park(at)
 	}
 	for _, at := range stale {
 		p.classify(at)
@@ -196,6 +204,9 @@ func (g *goal) applies(s *Snapshot, v *view, waiting bool) bool {
 func (p *pass) accept(v *view, change *proposal) {
 	s := p.snap
 	d := s.decision(v, change)
+	if d.Repairs != 0 {
+		p.outage(s.scopeOf(v.row, d.Goal)).running++
+	}
 	p.decisions = append(p.decisions, d)
 	p.tentative = append(p.tentative, v.row)
 	s.setReason(v.row, GoalNone, reasonNone)
@@ -226,6 +237,7 @@ func (s *Snapshot) decision(v *view, change *proposal) Decision {
 	if change.removes.size > 0 {
 		d.Removes = s.ids(change.removes.slice())
 	}
+	s.markRepair(v, change, &d)
 	return d
 }
 
@@ -260,6 +272,9 @@ func (s *Snapshot) fillView(at row, v *view) {
 		}
 		n := &s.nodes[x.node]
 		caughtUp := e.behind&(1<<i) == 0 && n.alive()
+		if (e.flags&hasExtra != 0 || len(n.Faults)+len(n.Debts) > 0) && s.isDoubtful(v, x.node) {
+			v.steady, caughtUp = false, caughtUp && (v.rules.Dataless || !s.hasFault(v, x.node, Down))
+		}
 		v.steady = v.steady && x.role == Voter && n.healthy && caughtUp && x.sync == SyncComplete &&
 			(x.kind == Copy || x.node != e.leader)
 		switch x.role {

@@ -98,6 +98,10 @@ func (p *pass) movesLeft(slow bool) int {
 func (p *pass) nodeRejection(q *search, at slot) reason {
 	n := &p.snap.nodes[at]
 	takesOver := q.kind == Copy && p.snap.isMisplacedObserver(q.view, at)
+	storage := reasonNone
+	if q.kind != Witness && len(n.Faults)+len(n.Debts) > 0 {
+		storage = p.snap.storageRejection(q.view, at)
+	}
 	switch {
 	case !n.hasRecord:
 		return reasonUnknown
@@ -115,10 +119,14 @@ func (p *pass) nodeRejection(q *search, at slot) reason {
 		return reasonFull
 	case q.view.extra.refused[n.ID] != "" && q.kind != Witness:
 		return reasonRefused
+	case storage == reasonStorageFault:
+		return storage
 	case q.zone != nil && p.explaining && p.inFailingZone(n.class): // otherwise rankClasses has excluded it
 		return reasonInFailingZone
 	case n.Overloaded != "" && (!q.allowOverloaded || q.lastResort && !n.PersistentlyOverloaded):
 		return reasonNodeOverloaded
+	case storage == reasonStorageInDebt && (!q.allowOverloaded || q.lastResort) && q.goal != GoalRequested:
+		return storage
 	case !q.allowBusy && n.moves >= p.movesPerNode(q.slow)*q.view.rules.replicasPerMove():
 		return reasonNodeBusy
 	}
@@ -276,7 +284,7 @@ func (p *pass) findTargetIn(q *search, group []candidate) (best place, waiting r
 				switch {
 				case why == reasonNodeBusy:
 					waiting = reasonTargetsBusy
-				case why == reasonNodeOverloaded && waiting == reasonNone:
+				case why.isTransient() && waiting == reasonNone:
 					waiting = reasonOverloaded
 				}
 				continue
@@ -390,6 +398,8 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 			c.RejectReason = s.lackOfRoom(q.view, q.kind, slot(i))
 		case rejection == reasonRefused:
 			c.RejectReason = rejection.String() + ": " + q.view.extra.refused[n.ID]
+		case rejection == reasonStorageFault:
+			c.RejectReason = rejection.String() + ": " + n.Faults[q.view.rules.Group].Reason
 		case rejection != reasonNone:
 			c.RejectReason = rejection.String()
 		}
@@ -409,15 +419,14 @@ func (p *pass) replaceVoter(v *view, g Goal, out slot, cause string) (*proposal,
 	q.lastResort = g == GoalDrain && p.snap.nodes[out].State == Leaving && p.snap.nodes[out].moves == 0
 	if g == GoalReplace || g == GoalQuorum {
 		var blockedBy reason
-		q.zone, q.slow, blockedBy = p.replacementPace(out)
+		q.zone, q.slow, blockedBy = p.replacementPace(v, g, out)
 		if blockedBy != reasonNone {
 			return nil, blockedBy
 		}
 		q.slow = q.slow && g == GoalReplace
 	}
 	change, why := p.replaceVoterBy(&q, out, cause)
-	foundNoNode := why == reasonNoNode || why == reasonConstraints || why == reasonZoneFailure
-	if !foundNoNode || g == GoalQuorum { // GoalQuorum moves no healthy voter; GoalReplace comes next
+	if !why.meansNoTarget() || g == GoalQuorum { // GoalQuorum moves no healthy voter; GoalReplace comes next
 		return change, why
 	}
 	if several, blockedBy := p.replaceSeveral(&q, out, cause); several != nil || blockedBy != reasonNone {

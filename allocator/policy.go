@@ -18,7 +18,7 @@ const (
 	defaultMovesPerNode = 2
 	defaultMoves        = 64
 	defaultImbalance    = 0.05
-	// Just below a third, so that the loss of one zone in three stops replacements (guard.go).
+	// Just below a third, so that the loss of one zone in three limits replacements to trials (guard.go).
 	defaultFailedShare = 0.3
 	defaultFailedTier  = "zone"
 	defaultSlowAfter   = 10 * time.Minute

@@ -29,6 +29,7 @@ func (p *pool) isOverfull() bool { return p.remaining() > p.threshold(sheddingSh
 // TrustReport tells the planner that a node's latest report includes all decisions that have ended, even if the usage
 // has not changed. Otherwise the planner would keep expecting data that takes less space than announced.
 func (s *Snapshot) TrustReport(id base.NodeID) {
+	s.retryParked = true
 	at, ok := s.byID[id]
 	if !ok {
 		return

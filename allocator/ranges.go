@@ -19,6 +19,7 @@ func (s *Snapshot) Put(r Range) {
 		s.byRange[r.ID] = at
 	} else {
 		s.updateNodeSums(at, -1)
+		s.countHoldings(at, -1)
 		s.rules[s.entries[at].rules].ranges--
 		s.lagging -= s.entries[at].lagCount()
 	}
@@ -54,6 +55,7 @@ func (s *Snapshot) Put(r Range) {
 	s.lagging += e.lagCount()
 	s.putExtra(at, &r)
 	s.putNeeds(at, r.Needs)
+	s.countHoldings(at, +1)
 	s.updateNodeSums(at, +1)
 	s.markDirty(at)
 	s.tally.markRange(at)
@@ -83,7 +85,7 @@ func (s *Snapshot) newRow() row {
 func (s *Snapshot) putExtra(at row, r *Range) {
 	e := &s.entries[at]
 	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 && len(r.Refused) == 0 && len(r.Faults) == 0 &&
-		len(r.Declined) == 0 && !r.BackingUp && !r.Unmeasured {
+		len(r.Debts) == 0 && len(r.Declined) == 0 && !r.BackingUp && !r.Unmeasured {
 		if e.flags&hasExtra != 0 {
 			delete(s.extra, at)
 			e.flags &^= hasExtra
@@ -95,7 +97,7 @@ func (s *Snapshot) putExtra(at row, r *Range) {
 	for _, id := range r.Wanted {
 		x.requested = append(x.requested, s.slotOf(id))
 	}
-	x.faults, x.declined = maps.Clone(r.Faults), slices.Clone(r.Declined)
+	x.faults, x.debts, x.declined = maps.Clone(r.Faults), maps.Clone(r.Debts), slices.Clone(r.Declined)
 	slices.Sort(x.requested)
 	x.requested = slices.Compact(x.requested)
 	if r.WantedLeader != 0 {
@@ -166,6 +168,7 @@ func (s *Snapshot) Delete(id base.RangeID) {
 	}
 	s.End(id)
 	s.updateNodeSums(at, -1)
+	s.countHoldings(at, -1)
 	s.dequeue(at)
 	s.removeReplicas(at)
 	s.rules[s.entries[at].rules].ranges--
@@ -212,7 +215,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		if x.hasRequestedVoters {
 			r.Wanted = s.ids(x.requested)
 		}
-		r.Faults, r.Declined = maps.Clone(x.faults), slices.Clone(x.declined)
+		r.Faults, r.Debts, r.Declined = maps.Clone(x.faults), maps.Clone(x.debts), slices.Clone(x.declined)
 	}
 	return r, true
 }

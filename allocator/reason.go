@@ -34,6 +34,8 @@ const (
 	reasonSlow
 	reasonFull
 	reasonRefused
+	reasonStorageFault
+	reasonStorageInDebt
 	reasonNodeBusy
 	reasonNodeOverloaded
 	reasonInFailingZone
@@ -43,6 +45,11 @@ const (
 	reasonNoCopyInSync
 	reasonNotInSync
 	reasonObserverBehind
+	// Reasons that concern repairs.
+	reasonNoSource
+	reasonNewCopyFailed
+	reasonReturning
+	reasonPostponed
 	numReasons
 )
 
@@ -69,14 +76,14 @@ func (r reason) clause() string {
 		reasonMoveLimit:            "the policy's limit of concurrent moves is reached",
 		reasonTargetsBusy:          "all suitable nodes receive as many replicas at once as the policy allows",
 		reasonSourceBusy:           "the node sends as many replicas at once as the policy allows",
-		reasonOverloaded:           "all suitable nodes are overloaded",
+		reasonOverloaded:           "all suitable nodes are overloaded, or have failed recently",
 		reasonNoNode:               "no node can take a replica",
 		reasonConstraints:          "constraints exclude every node that could take a replica",
 		reasonQuorumLost:           "the range has no quorum of live, up-to-date voters; nothing can change until some return",
 		reasonUnsafe:               "a step of the change would leave the range without a quorum of up-to-date voters",
 		reasonSuspect:              "a node is suspect, but not yet for as long as the policy requires",
 		reasonBehind:               "a voter has not caught up",
-		reasonManyFailures:         "too many nodes fail at once, which suggests a network fault",
+		reasonManyFailures:         "too many nodes fail at once, which suggests a shared cause",
 		reasonZoneFailure:          "a whole zone fails, and the other zones cannot take its replicas without sharing a zone",
 		reasonNoLeader:             "no other voter can lead",
 		reasonManySlow:             "too many nodes are slow at once",
@@ -94,6 +101,12 @@ func (r reason) clause() string {
 		reasonSlow:                 "is slow",
 		reasonFull:                 "has too little room",
 		reasonRefused:              "refused the copy",
+		reasonStorageFault:         "has a storage that does not work",
+		reasonStorageInDebt:        "has a storage that has failed recently",
+		reasonNoSource:             "the shard has no working leader from which to copy",
+		reasonNewCopyFailed:        "a new copy has failed",
+		reasonReturning:            "the nodes of a wide outage are returning",
+		reasonPostponed:            "the repair of the range is postponed",
 		reasonNodeBusy:             "takes part in as many moves as the policy allows",
 		reasonNodeOverloaded:       "is overloaded",
 		reasonInFailingZone:        "is in a failing zone",
@@ -107,13 +120,15 @@ func (r reason) clause() string {
 }
 
 // isTransient reports whether the reason is short-lived, so that waiting is better than taking a worse place.
-func (r reason) isTransient() bool { return r == reasonNodeBusy || r == reasonNodeOverloaded }
+func (r reason) isTransient() bool {
+	return r == reasonNodeBusy || r == reasonNodeOverloaded || r == reasonStorageInDebt
+}
 
 // isPermanent reports whether only an operator or a change of the nodes can remove the reason.
 func (r reason) isPermanent() bool {
 	switch r {
 	case reasonNoNode, reasonConstraints, reasonUnmet, reasonNoSpace, reasonNoLeader,
-		reasonRequestedUnavailable, reasonRequestedConstraints:
+		reasonRequestedUnavailable, reasonRequestedConstraints, reasonNoSource:
 		return true
 	}
 	return false

@@ -49,6 +49,7 @@ func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 	f.byNode(listAlways, reasonSlow, "fast", "is not slow")
 	f.byNode(listAlways, reasonFull, "space", "has enough room")
 	f.byNode(listIfExcluding, reasonRefused, "accepted", "has not refused the copy")
+	f.byNode(listIfExcluding, reasonStorageFault, "storage", "has a storage that works")
 	f.byClass()
 	from = q.replacedVoter()
 	if balancing {
@@ -57,6 +58,7 @@ func (p *pass) sieve(v *view, decided *Decision, from slot) Sieve {
 		f.byDiversity(f.cost(slices.MinFunc(f.remaining, func(a, b slot) int { return f.cost(a).compare(f.cost(b)) })))
 	}
 	f.byNode(listIfExcluding, reasonNodeOverloaded, "calm", "is not overloaded")
+	f.byNode(listIfExcluding, reasonStorageInDebt, "proven", "has a storage that has not failed recently")
 	f.byNode(listIfExcluding, reasonNodeBusy, "turn", "takes part in fewer moves than the policy allows")
 	return Sieve{From: p.snap.idOf(from), Rules: f.rules}
 }
@@ -82,7 +84,8 @@ func (p *pass) searchFor(v *view, decided *Decision, from slot) (q *search, bala
 		return new(p.newSearch(v.observerView(), GoalObserver, from)), false
 	}
 	stays := func(n slot) bool {
-		return p.snap.nodes[n].hasRecord && p.snap.nodes[n].State == Active && !p.snap.nodes[n].slowTooLong
+		return p.snap.nodes[n].hasRecord && p.snap.nodes[n].State == Active && !p.snap.nodes[n].slowTooLong &&
+			!p.snap.isStuck(v, n)
 	}
 	if i := slices.IndexFunc(v.voters.slice(), func(n slot) bool { return !stays(n) }); from == none && i >= 0 {
 		from = v.voters.slots[i]

@@ -31,6 +31,7 @@ type Snapshot struct {
 	ruleOfRange map[base.RangeID]int32
 	promises    promises
 	tally       tally
+	repairState
 	dirtySet
 	effort   effort
 	resumeAt [numBuckets]int                     // where the next pass resumes in each bucket
@@ -98,6 +99,9 @@ type node struct {
 	slowTooLong bool                  // slow for longer than the policy allows
 	healthy     bool                  // the node gives no cause for a repair or a drain
 	eligible    bool                  // the node could take a replica, ignoring short-lived limits
+
+	holdings    map[base.KeyspaceID]holding // see countHoldings
+	stuckCopies int32                       // the sum of holding.stuck
 }
 
 // replicaRef is a replica of a range. heldIndex is the range's position in node.held.
@@ -155,6 +159,7 @@ type extra struct {
 	requested          []slot
 	faults             map[base.NodeID]Fault
 	declined           []base.NodeID
+	debts              map[base.NodeID]Debt
 	unmeasured         bool
 	backingUp          bool
 	hasRequestedVoters bool // an operation has chosen the voters
@@ -194,6 +199,7 @@ func NewSnapshot() *Snapshot {
 		extra:        map[row]extra{},
 		needs:        map[row][]Need{},
 		inFlight:     map[row]inFlight{},
+		repairState:  repairState{postponed: map[base.RangeID]string{}},
 		spreadCache:  map[spreadKey]bool{},
 	}
 	s.SetPolicy(DefaultPolicy())
@@ -246,7 +252,7 @@ func (s *Snapshot) Policy() Policy { return s.policy }
 
 // SetNode adds or updates a node. It copies the slices.
 func (s *Snapshot) SetNode(n Node) {
-	s.quietAt = 0
+	s.quietAt, s.retryParked = 0, true
 	at := s.slotOf(n.ID)
 	stored := &s.nodes[at]
 	defer s.noteNodeChange(at, *stored)
@@ -324,7 +330,8 @@ func (n *Node) differs(updated *Node) bool {
 // ranksDiffer reports whether the change may make the node a better or a worse place for leaders.
 func (n *Node) ranksDiffer(updated *Node) bool {
 	return n.Unsteady != updated.Unsteady || n.DistancesChanging != updated.DistancesChanging ||
-		!maps.Equal(n.Distances, updated.Distances) || faultsDiffer(n.Faults, updated.Faults)
+		!maps.Equal(n.Distances, updated.Distances) || faultsDiffer(n.Faults, updated.Faults) ||
+		!maps.Equal(n.Debts, updated.Debts)
 }
 
 // class returns the class of nodes with this locality and these attributes. If the class is new, it is added to the
@@ -350,6 +357,7 @@ func (s *Snapshot) RemoveNode(id base.NodeID) {
 	}
 	s.forgetPromises()
 	s.leaveClass(at)
+	s.retryParked = true
 	n := &s.nodes[at]
 	s.updateTiers(n.domainLocality(), nil /* after */)
 	n.Node, n.hasRecord, n.class, n.prefixes = Node{ID: id, Weight: 1, LeadWeight: 1}, false, s.unknownClass(), nil

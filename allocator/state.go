@@ -2,6 +2,7 @@ package allocator
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -61,7 +62,10 @@ type memory struct {
 	LeastProximities         [base.MaxReplicas + 1]int64
 	BalanceMoves             uint32 `json:"Balanced"`
 	BalanceRound             uint16
-	Levels                   [levels]levelState `json:"Leveling"`
+	Levels                   [levels]levelState      `json:"Leveling"`
+	Allowances               []allowance             `json:",omitzero"`
+	Postponed                map[base.RangeID]string `json:",omitempty"`
+	RetryParked              bool                    `json:",omitzero"`
 }
 
 // Pass is a call of Decide, with its input and its result.
@@ -103,6 +107,9 @@ func (s *Snapshot) State() *State {
 		BalanceMoves:     s.balanceMoves,
 		BalanceRound:     s.balanceRound,
 		Levels:           cloneLevels(s.levels),
+		Allowances:       s.allowances,
+		Postponed:        maps.Clone(s.postponed),
+		RetryParked:      s.retryParked,
 	}}
 	for _, c := range s.classes {
 		st.Memory.Classes = append(st.Memory.Classes, Node{Locality: c.locality, Attributes: c.attributes})
@@ -171,12 +178,16 @@ func (st *State) restore() *Snapshot {
 			s.enqueue(at, uint8(b))
 		}
 	}
+	for _, at := range s.pending[parkedBucket] {
+		s.parked[s.entries[at].goal]++
+	}
 	s.dirtySet = dirtySet{allDirty: m.AllDirty, dirty: slices.Clone(m.Dirty), dirtyNodes: slices.Clone(m.DirtyNodes)}
 	s.recheck.next, s.recheck.end = m.Recheck[0], m.Recheck[1]
 	s.effort, s.resumeAt = effort{m.Sorts, m.Visits}, m.ResumeAt
 	s.topoKey, s.leastProximities = m.TopoKey, m.LeastProximities
 	s.balanceMoves, s.balanceRound, s.replicaArrived = m.BalanceMoves, m.BalanceRound, m.ReplicaArrived
 	s.levels = cloneLevels(m.Levels)
+	s.allowances, s.postponed, s.retryParked = m.Allowances, m.Postponed, m.RetryParked
 	return s
 }
 

@@ -26,6 +26,8 @@ import (
 //	           The suffix * marks the leader, and l, i and o mark learners, incoming and outgoing voters.
 //	           witnesses=n3, observers=n4 and out=n2 add or mark replicas; min=1 gives the range an in-sync set.
 //	           pool=90/100:store,pg.data adds a pool with its uses; needs=data:5,wal:2 sets the needs of a shard.
+//	           storage=down,overdue gives a node's storage of the group orders a fault and a debt, and
+//	           copy=n3:unfit,debt does so for one copy (see setFault).
 //	           r1..r9 and n1..n9 stand for several ranges or nodes with the same settings.
 //	rm         removes nodes and ranges
 //	decide [limit=9] [seed=1] [begin]    prints the decisions; with begin, they are then in progress
@@ -221,6 +223,9 @@ func node(t *testing.T, id base.NodeID, words []string) allocator.Node {
 				t.Fatal(err)
 			}
 			*map[string]*time.Duration{"for": &n.Suspected, "slow-for": &n.SlowFor, "since": &n.StateSince}[k] = d
+		case "storage":
+			n.Faults, n.Debts = map[string]allocator.Fault{}, map[string]allocator.Debt{}
+			setFault(n.Faults, n.Debts, "orders", v)
 		case "cordoned":
 			n.Cordoned = true
 		case "draining":
@@ -287,6 +292,12 @@ func aRange(t *testing.T, id base.RangeID, words []string) allocator.Range {
 			mark(v, func(x *allocator.Replica) { x.Role, x.Kind = allocator.Learner, allocator.Observer })
 		case k == "out":
 			mark(v, func(x *allocator.Replica) { x.Sync = allocator.SyncOut })
+		case k == "copy":
+			if r.Faults == nil {
+				r.Faults, r.Debts = map[base.NodeID]allocator.Fault{}, map[base.NodeID]allocator.Debt{}
+			}
+			on, state, _ := strings.Cut(v, ":")
+			setFault(r.Faults, r.Debts, nodeID(t, on), state)
 		case k == "busy":
 			r.Busy = v
 		case k == "wanted":
@@ -308,6 +319,23 @@ func aRange(t *testing.T, id base.RangeID, words []string) allocator.Range {
 		}
 	}
 	return r
+}
+
+// setFault adds the fault and the debt that a list of words describes.
+func setFault[K comparable](faults map[K]allocator.Fault, debts map[K]allocator.Debt, k K, words string) {
+	for w := range strings.SplitSeq(words, ",") {
+		switch w {
+		case "down", "unfit", "cloning":
+			faults[k] = allocator.Fault{Effect: allocator.Unfit, Reason: w, Progressing: w == "cloning"}
+			if w == "down" {
+				faults[k] = allocator.Fault{Effect: allocator.Down, Reason: "it has exited"}
+			}
+		case "debt", "overdue":
+			debts[k] = allocator.Debt{Overdue: w == "overdue"}
+		case "rebuilt":
+			debts[k] = allocator.Debt{Overdue: true, NoRebuild: "it was rebuilt already"}
+		}
+	}
 }
 
 func goalName(g allocator.Goal) string {
@@ -336,6 +364,12 @@ func (s *story) decision(d allocator.Decision) {
 	fmt.Fprintf(&s.out, "%s @%d %s:", d.Range, d.Generation, goalName(d.Goal))
 	if d.Voters != nil {
 		fmt.Fprintf(&s.out, " %v +%v -%v", d.Voters, d.Adds, d.Removes)
+	}
+	if d.InPlace {
+		fmt.Fprintf(&s.out, " rebuild on %s", d.Repairs)
+	}
+	if d.NeedsFit {
+		s.out.WriteString(" once the new copy is fit")
 	}
 	if d.Witnesses != nil {
 		fmt.Fprintf(&s.out, " witnesses %v", d.Witnesses)

@@ -70,6 +70,7 @@ type Planner func(s *allocator.Snapshot, seed uint64, limit int) ([]allocator.De
 // scheduler is one planner with its view of the cluster.
 type scheduler struct {
 	snapshot *allocator.Snapshot
+	trials   *allocator.Trials
 	blocked  []allocator.BlockedGoal
 }
 
@@ -131,7 +132,8 @@ func newCluster(s *Scenario, planner Planner) *cluster {
 		c.policy.Keyspaces[id] = p
 	}
 	for range s.Schedulers {
-		c.schedulers = append(c.schedulers, scheduler{snapshot: allocator.NewSnapshot()})
+		snapshot := allocator.NewSnapshot()
+		c.schedulers = append(c.schedulers, scheduler{snapshot: snapshot, trials: allocator.NewTrials(snapshot)})
 	}
 	for _, k := range c.keyspaces {
 		c.policy.Keyspaces[k.ID] = k.Placement
@@ -235,6 +237,10 @@ func (c *cluster) reportNode(i int32) {
 	}
 	if n.State == allocator.Suspect || n.State == allocator.Failed {
 		report.Suspected = c.now - n.diedAt - c.scenario.Suspect
+		report.StateSince = n.diedAt + c.scenario.Suspect
+	}
+	if n.State == allocator.Failed {
+		report.StateSince += c.policy.Default.FailedAfter
 	}
 	for d := range c.schedulers {
 		c.schedulers[d].snapshot.SetNode(report)

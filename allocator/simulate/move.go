@@ -13,6 +13,7 @@ import (
 // move is a membership change of a range in progress. The range's leader copies the new replicas. When all are
 // complete, the voters change in one step.
 type move struct {
+	decision  allocator.Decision
 	group     int32
 	leader    int32 // the leader afterwards; -1: any voter
 	voters    []int32
@@ -50,6 +51,7 @@ func (c *cluster) startDecision(d int32, x *allocator.Decision) error {
 		}
 	}
 	c.schedulers[d].snapshot.Begin(*x)
+	c.schedulers[d].trials.OnBegun(x)
 	g.moving, c.lastActive = true, c.now
 	for _, n := range m.adds {
 		c.nodes[n].incoming++
@@ -61,7 +63,7 @@ func (c *cluster) startDecision(d int32, x *allocator.Decision) error {
 // validateDecision validates a decision that changes voters, and converts it to a move.
 func (c *cluster) validateDecision(i int32, x *allocator.Decision) (*move, error) {
 	g := &c.groups[i]
-	m := &move{group: i, leader: -1}
+	m := &move{decision: *x, group: i, leader: -1}
 	for k, id := range x.Voters {
 		n, known := c.nodeIndex[id]
 		switch {
@@ -195,6 +197,7 @@ func (c *cluster) cancelMovesTo(n int32) {
 func (c *cluster) completeMove(m *move) {
 	c.releaseMove(m)
 	g := &c.groups[m.group]
+	c.schedulers[g.scheduler].trials.OnDone(&m.decision, base.Instant(c.now))
 	p := c.phases
 	for _, n := range m.adds {
 		at := replicaPlace{m.group, n}

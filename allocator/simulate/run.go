@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // convergeRounds is the maximum number of planner runs before the simulation starts; their decisions take effect at
@@ -135,9 +136,13 @@ func (c *cluster) runPlanners() error {
 	for d := range c.schedulers {
 		c.plannerRuns++
 		snap := c.schedulers[d].snapshot
+		c.schedulers[d].trials.Update(base.Instant(c.now))
 		unseen := snap.Unprocessed()
 		decisions, withheld := c.planner(snap, c.scenario.Seed+c.plannerRuns, c.scenario.Limit)
 		c.schedulers[d].blocked = withheld
+		if len(withheld) > 0 && c.schedulers[d].trials.IsRunning() {
+			c.lastActive = c.now
+		}
 		if left := snap.Unprocessed(); left > 0 && left < unseen {
 			c.lastActive = c.now // the planner examined only part of the changes
 		}

@@ -3126,7 +3126,7 @@ func (x *PlacementPolicy) GetMaxShards() uint32 {
 type ClusterPolicy struct {
 	state                  protoimpl.MessageState `protogen:"open.v1"`
 	FailedAfterMillis      uint64                 `protobuf:"varint,1,opt,name=failed_after_millis,json=failedAfterMillis,proto3" json:"failed_after_millis,omitempty"`                  // time after which the replicas of a suspect node are replaced
-	FailedSharePermille    uint32                 `protobuf:"varint,3,opt,name=failed_share_permille,json=failedSharePermille,proto3" json:"failed_share_permille,omitempty"`            // if more than this share of the nodes fails at once, nothing is replaced; above half of it, slowly
+	FailedSharePermille    uint32                 `protobuf:"varint,3,opt,name=failed_share_permille,json=failedSharePermille,proto3" json:"failed_share_permille,omitempty"`            // if more than this share of the nodes fails at once, replacements start as trials; above half of it, slowly
 	FailedTier             string                 `protobuf:"bytes,4,opt,name=failed_tier,json=failedTier,proto3" json:"failed_tier,omitempty"`                                          // locality tier for which failed_share_permille also applies to each value; empty: zone
 	MovesPerNode           uint32                 `protobuf:"varint,5,opt,name=moves_per_node,json=movesPerNode,proto3" json:"moves_per_node,omitempty"`                                 // replicas that one node gains or loses at once
 	Moves                  uint32                 `protobuf:"varint,6,opt,name=moves,proto3" json:"moves,omitempty"`                                                                     // replicas that one scheduler moves at once

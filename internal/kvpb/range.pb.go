@@ -2390,8 +2390,9 @@ type Assignment struct {
 	// Withdraws this assignment and all older ones of the scheduler, including those that arrive later. timeout_micros is then 0.
 	Withdraw bool `protobuf:"varint,9,opt,name=withdraw,proto3" json:"withdraw,omitempty"`
 	// The next two fields count only if `voters` is set. Both are ascending.
-	Witnesses     []uint64 `protobuf:"varint,10,rep,packed,name=witnesses,proto3" json:"witnesses,omitempty"` // those of `voters` that get a witness
-	Observers     []uint64 `protobuf:"varint,11,rep,packed,name=observers,proto3" json:"observers,omitempty"` // target nodes of the observers
+	Witnesses     []uint64 `protobuf:"varint,10,rep,packed,name=witnesses,proto3" json:"witnesses,omitempty"`        // those of `voters` that get a witness
+	Observers     []uint64 `protobuf:"varint,11,rep,packed,name=observers,proto3" json:"observers,omitempty"`        // target nodes of the observers
+	NeedsFit      bool     `protobuf:"varint,12,opt,name=needs_fit,json=needsFit,proto3" json:"needs_fit,omitempty"` // a new copy replaces a voter only if it could take over
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2501,6 +2502,13 @@ func (x *Assignment) GetObservers() []uint64 {
 		return x.Observers
 	}
 	return nil
+}
+
+func (x *Assignment) GetNeedsFit() bool {
+	if x != nil {
+		return x.NeedsFit
+	}
+	return false
 }
 
 // AssignResponse is the progress of an assignment.
@@ -4276,7 +4284,7 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\vSnapshotAck\x12\x18\n" +
 	"\acredits\x18\x01 \x01(\x04R\acredits\"$\n" +
 	"\fSnapshotDone\x12\x14\n" +
-	"\x05error\x18\x01 \x01(\tR\x05error\"\xc9\x02\n" +
+	"\x05error\x18\x01 \x01(\tR\x05error\"\xe6\x02\n" +
 	"\n" +
 	"Assignment\x12\x1c\n" +
 	"\tscheduler\x18\x01 \x01(\x04R\tscheduler\x12\x10\n" +
@@ -4290,7 +4298,8 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\bwithdraw\x18\t \x01(\bR\bwithdraw\x12\x1c\n" +
 	"\twitnesses\x18\n" +
 	" \x03(\x04R\twitnesses\x12\x1c\n" +
-	"\tobservers\x18\v \x03(\x04R\tobservers\"\x8c\x02\n" +
+	"\tobservers\x18\v \x03(\x04R\tobservers\x12\x1b\n" +
+	"\tneeds_fit\x18\f \x01(\bR\bneedsFit\"\x8c\x02\n" +
 	"\x0eAssignResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x18\n" +
 	"\arefused\x18\x02 \x01(\tR\arefused\x12\x14\n" +

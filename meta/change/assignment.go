@@ -82,6 +82,7 @@ func (a *Assignment) Assign(m *kvpb.Assignment, d *metapb.RangeDescriptor, now b
 		Witnesses: sortedNodes(m.Witnesses),
 		Observers: sortedNodes(m.Observers),
 		Leader:    base.NodeID(m.Leader),
+		NeedsFit:  m.NeedsFit,
 	}
 	a.goal.Awaited = a.goal.FilledInPlace(d)
 	return ""

@@ -190,6 +190,9 @@ func (s *state) promote() (Step, bool) {
 		if !s.awaitsPromotion(r) || !s.caughtUp(r) && !s.mayReplaceWhileJoining(r, out) {
 			continue
 		}
+		if why := s.observed.Obstacles[id(r)]; why != "" && s.goal.NeedsFit && out != nil && s.alive(out) {
+			return wait("the new copy on %s could not take over either: %s", node(r), why), true
+		}
 		if out != nil && (!s.alive(out) || s.voterCount() >= len(s.goal.Voters)) {
 			if why := s.whyDataMustStay(out); why != "" && r.Kind == desc.Witness {
 				return wait("%s", why), true

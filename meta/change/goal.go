@@ -17,6 +17,8 @@ type Goal struct {
 	// Awaited lists replicas that must catch up before the goal is reached, although no promotion waits for them.
 	Awaited []base.NodeID
 	Leader  base.NodeID // the wanted leader; 0 if any voter may lead
+	// NeedsFit keeps a voter until its successor could take over as the leader.
+	NeedsFit bool
 }
 
 // VotersOn returns the goal of having voters on exactly these nodes.

@@ -145,15 +145,19 @@ func surviveKey() Key {
 func failureKeys() []Key {
 	return []Key{
 		failoverAfterKey(),
-		durationKey("replace_after", "how long a node stays suspect before its replicas are replaced",
+		durationKey("replace_after", "how long a node or a copy may fail before it is replaced",
 			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).FailedAfterMillis },
 		).withDetails("Choose a time longer than a reboot takes, so that a reboot copies no data. This key does not " +
 			"delay the failover of leaders. Cairn's own keyspaces (root, meta and sys) are small and the cluster " +
-			"depends on them, so their replicas are replaced after at most 30s."),
-		percentKey("failed_share", "the share of failed nodes above which Cairn stops replacing replicas", 10, 1000,
+			"depends on them, so their replicas are replaced after at most 30s. The key also applies to a copy of a " +
+			"shard that is down or unfit on a live node, unless it makes progress. Failures add up: the time for " +
+			"which a node or a copy works is subtracted from the time for which it has failed."),
+		percentKey("failed_share", "the share of failed nodes above which repairs start as trials", 10, 1000,
 			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).FailedSharePermille },
 		).withDetails("A failure of many nodes is often temporary, and copying all their data could overload the " +
-			"others. Above half of this share, Cairn replaces replicas slowly."),
+			"others. Cairn counts, for each shard group, the failing nodes and databases that still hold replicas. " +
+			"Above half of this share, it replaces replicas slowly. Above this share, it starts with one replica, " +
+			"and doubles their number whenever a new one has worked for a minute."),
 		tierKey("failed_tier", "the locality tier within which failed_share also applies",
 			func(p *metapb.PolicyRecord) *string { return &ensureCluster(p).FailedTier },
 		).withDetails("With the value zone, Cairn also counts the failed nodes of each zone separately. With the " +

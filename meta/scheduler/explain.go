@@ -32,6 +32,9 @@ func (s *Scheduler) Explain(id base.RangeID, from base.NodeID) *metapb.Explanati
 		return nil
 	}
 	out := Explain(s.snap, r.desc, from)
+	if debts := s.describeDebts(r); debts != "" {
+		out.Reason += "; " + debts
+	}
 	if !s.Ready() {
 		out.Advice = append(out.Advice,
 			"ask again in a few seconds: the scheduler of this range has just started and lacks some facts")

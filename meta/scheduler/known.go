@@ -40,6 +40,9 @@ type rangeInfo struct {
 	reporter         base.NodeID  // the node that reported it
 	provisionalUntil base.Instant // until then the report may be too low, because the leader is new
 	unmeasured       bool         // see allocator.Range.Unmeasured
+
+	debts     map[base.NodeID]*debt // of single copies
+	wasPaused bool                  // when the planner was last updated
 }
 
 // pendingLoad records when the load reported by a range's new leader can be trusted.
@@ -68,6 +71,11 @@ type node struct {
 	incarnation     uint64
 	missedReports   int // unanswered requests in a row
 	leads           map[base.RangeID]struct{}
+
+	storageDebts     map[string]*debt // by group
+	reportsOnStorage bool             // see Scheduler.reportsOnStorage
+	absences         debt
+	earlierAbsences  time.Duration // the amount of absences when the present absence began
 }
 
 // pause is a time for which a range is left alone.
@@ -163,6 +171,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 		out.Wanted, out.WantedLeader = sortedNodeIDs(op.Voters), base.NodeID(op.Leader)
 	}
 	out.Service = s.updateService(r, &out)
+	s.addCopyDebts(r, &out)
 	s.snap.Put(out)
 }
 
@@ -294,6 +303,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 			v.State, v.Suspected = allocator.Suspect, 0
 		}
 	}
+	s.addNodeDebts(n, &v)
 	if n.slowSince != base.Never {
 		v.SlowFor = s.now.Sub(n.slowSince)
 	}
@@ -318,7 +328,7 @@ func sameForPlanner(a, b allocator.Node) bool {
 		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor &&
 		a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
 		a.PersistentlyOverloaded == b.PersistentlyOverloaded && poolsAlike(a.Pools, b.Pools) &&
-		maps.Equal(a.Faults, b.Faults) &&
+		maps.Equal(a.Faults, b.Faults) && maps.Equal(a.Debts, b.Debts) &&
 		a.Unsteady == b.Unsteady && a.DistancesChanging == b.DistancesChanging && maps.Equal(a.Distances, b.Distances)
 }
 
@@ -373,6 +383,7 @@ func (s *Scheduler) SetPolicies(records []*metapb.PolicyRecord) {
 	s.policy, s.busyThreshold = Policies(records, shards...), busyThresholdOf(records)
 	s.policyRecords, s.policyOutdated = records, false
 	s.snap.SetPolicy(s.policy)
+	s.nextDebtChange = 0 // replace_after may have changed
 	for _, id := range slices.Sorted(maps.Keys(s.nodes)) {
 		s.updateNode(id)
 	}

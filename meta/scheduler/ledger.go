@@ -43,6 +43,9 @@ type entry struct {
 	choseUnsteady bool
 	// filledInPlace lists the nodes for which only the leader can tell that their data has arrived.
 	filledInPlace []base.NodeID
+
+	rebuild    request // sent to the node that rebuilds its copy in place
+	isSetAside bool    // that node has set the old data aside
 }
 
 // request is a message that is renewed periodically.
@@ -83,7 +86,7 @@ func (s *Scheduler) addEntry(dec allocator.Decision) *entry {
 	for _, n := range dec.Adds {
 		// A shard needs a reservation even if its learner exists: the database may still be copying, and may yet refuse
 		// the copy.
-		if desc.ReplicaOn(r.desc, n) == nil || r.desc.Shard != nil {
+		if (desc.ReplicaOn(r.desc, n) == nil || r.desc.Shard != nil) && !dec.InPlace {
 			e.reservations[n] = &request{}
 		}
 	}
@@ -92,12 +95,16 @@ func (s *Scheduler) addEntry(dec allocator.Decision) *entry {
 	}
 	s.ledger[dec.Range] = e
 	s.snap.Begin(dec)
+	s.trials.OnBegun(&dec)
 	s.emitEvent(e, Decided, Describe(&dec))
 	return e
 }
 
 // end removes an entry and releases its reservations.
 func (s *Scheduler) end(e *entry, kind EventKind, what string) {
+	if kind == Done {
+		s.trials.OnDone(&e.decision, s.now)
+	}
 	s.removeEntry(e)
 	s.emitEvent(e, kind, what)
 }
@@ -148,6 +155,9 @@ func (s *Scheduler) emitEvent(e *entry, kind EventKind, what string) {
 
 // Describe returns the change that a decision makes, for operators.
 func Describe(dec *allocator.Decision) string {
+	if dec.InPlace {
+		return fmt.Sprintf("rebuild the copy on %s", dec.Repairs)
+	}
 	var parts []string
 	add := func(what string, nodes []base.NodeID) {
 		if len(nodes) > 0 {
@@ -198,6 +208,13 @@ func (s *Scheduler) advance(e *entry) {
 	if r.desc.Generation != e.seenGeneration {
 		e.seenGeneration, e.progressAt = r.desc.Generation, s.now
 	}
+	if slices.ContainsFunc(e.decision.Adds, func(n base.NodeID) bool { return s.faultOf(r, n).Progressing }) {
+		e.progressAt = s.now
+	}
+	if e.decision.InPlace {
+		s.advanceRebuild(e, r)
+		return
+	}
 	isLed := e.decision.Leader == 0 || r.leader == e.decision.Leader
 	if achieved(r.desc, &e.decision) && (e.leaderDone || isLed && len(e.filledInPlace) == 0) {
 		s.countRepair(e)
@@ -215,6 +232,10 @@ func (s *Scheduler) advance(e *entry) {
 	}
 	if why := s.whyInfeasible(e, r); why != "" {
 		s.abandon(e, why, e.backoffAfterFailure())
+		return
+	}
+	if why := s.whyStalled(e, r); why != "" {
+		s.abandonFailed(e, why, e.backoffAfterFailure())
 		return
 	}
 	s.reserve(e, r)
@@ -235,6 +256,7 @@ func (s *Scheduler) advance(e *entry) {
 			Reason:             e.decision.Reason,
 			TimeoutMicros:      uint64(change.AssignTimeout / time.Microsecond),
 			OpId:               e.operationID,
+			NeedsFit:           e.decision.NeedsFit,
 		}})
 	}
 }
@@ -267,10 +289,15 @@ func (s *Scheduler) whyInfeasible(e *entry, r *rangeInfo) string {
 		(n == nil || n.view.State != allocator.Active || n.view.Draining) {
 		return fmt.Sprintf("%s must not lead any more", e.decision.Leader)
 	}
-	switch patience := NoProgressTimeout + 2*r.copyTime; {
-	case e.assignment.lastSent == 0 && s.now.Sub(e.since) >= maxReserveWait:
+	if e.assignment.lastSent == 0 && s.now.Sub(e.since) >= maxReserveWait {
 		return s.missingReservation(e, r)
-	case s.now.Sub(e.progressAt) >= patience:
+	}
+	return ""
+}
+
+// whyStalled describes a decision that has made no progress for too long, or returns "".
+func (s *Scheduler) whyStalled(e *entry, r *rangeInfo) string {
+	if patience := NoProgressTimeout + 2*r.copyTime; s.now.Sub(e.progressAt) >= patience {
 		return fmt.Sprintf("no progress for %s: %s", patience, s.waitReason(e))
 	}
 	return ""
@@ -317,13 +344,17 @@ func (s *Scheduler) whyObsolete(e *entry, r *rangeInfo) string {
 			return fmt.Sprintf("operation %d may stop %s", op, id)
 		}
 	}
-	if len(e.decision.Removes) == 0 || desc.Joint(r.desc) {
+	if len(e.decision.Removes) == 0 || desc.Joint(r.desc) ||
+		len(e.decision.Adds) == 0 && s.faultOf(r, e.decision.Removes[0]).Effect >= allocator.Unfit {
 		return ""
 	}
 	for _, id := range e.decision.Removes {
 		if n := s.nodes[id]; n == nil || !n.mayKeepReplicas(e.decision.Goal) || !isVoter(r.desc, id) {
 			return ""
 		}
+	}
+	if e.decision.Repairs != 0 && !s.hasRecovered(r, e.decision.Repairs) {
+		return ""
 	}
 	if e.decision.Goal == allocator.GoalDrain {
 		return fmt.Sprintf("%s is no longer leaving or slow", formatNodes(e.decision.Removes))
@@ -444,7 +475,7 @@ func (s *Scheduler) onRefused(e *entry, n base.NodeID, reason string) {
 	s.refusals[e.id] = refusals{s.now.Add(refusalTTL), reasons}
 	s.updatePlanner(e.id)
 	if e.abandoned == nil {
-		s.abandon(e, fmt.Sprintf("%s refused the copy: %s", n, reason), 0 /* backoff */)
+		s.abandonFailed(e, fmt.Sprintf("%s refused the copy: %s", n, reason), 0 /* backoff */)
 	}
 }
 

@@ -20,6 +20,8 @@ func (s *Scheduler) decide() ([]allocator.Decision, []allocator.BlockedGoal) {
 	if s.policyOutdated {
 		s.SetPolicies(s.policyRecords)
 	}
+	s.applyDebts()
+	s.trials.Update(s.now)
 	p := allocator.Pass{Seed: s.rand.Uint64(), Limit: s.policy.Moves}
 	if ranges := s.snap.Len(); s.cfg.KeepPasses && !s.snap.Quiet() &&
 		s.now >= s.nextRecordAt && ranges <= maxRecordedRanges {

@@ -153,7 +153,8 @@ func (e *entry) isFilling(d *metapb.RangeDescriptor) bool {
 func (s *Scheduler) yieldToVoterWork() {
 	for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
 		e := s.ledger[id]
-		canWait := e.decision.Goal == allocator.GoalObserver || e.isFilling(s.ranges[id].desc)
+		canWait := e.decision.Goal == allocator.GoalObserver && !e.decision.InPlace || e.isSetAside ||
+			e.isFilling(s.ranges[id].desc)
 		if e.abandoned == nil && canWait && allocator.HasVoterWork(s.snap, id) {
 			s.abandon(e, "another change is more urgent", 0 /* backoff */)
 		}

@@ -23,6 +23,8 @@
 //	explain.go       why a range is where it is
 //	verdicts.go      whether the ranges keep their promises
 //	ledger.go        decisions in flight: reserve, assign, finish
+//	debt.go          for how long copies, storages and nodes have failed
+//	rebuild.go       decisions to rebuild a copy in place
 //	withdraw.go      abandoned decisions
 //	reservations.go  the receiving node's side; reservations_room.go checks its pools
 //	throttle.go      slows a node's snapshots; pacer.go pauses its copying of shards
@@ -51,12 +53,12 @@ type Config struct {
 	KeepPasses bool
 }
 
-// Action is a message to send. Exactly one of Reserve, Assign and Report is set.
+// Action is a message to send. Exactly one of Reserve, Assign, Report and Rebuild is set.
 type Action struct {
 	// Node is the receiver. For Assign it is only a hint: the presumed leader, or 0. node/placement finds the leader
 	// through the router instead.
 	Node  base.NodeID
-	Range base.RangeID // for Reserve and Assign
+	Range base.RangeID // not for Report
 	Seq   uint64       // identifies the decision
 	// Descriptor is the range as known here. It tells where an assignment can be sent.
 	Descriptor *metapb.RangeDescriptor
@@ -64,6 +66,7 @@ type Action struct {
 	Reserve *kvpb.ReserveRequest // answered through OnReserved, unless Release is set
 	Assign  *kvpb.Assignment     // answered through OnAssigned
 	Report  *kvpb.ReportRequest  // answered through OnReport
+	Rebuild *RebuildOrder        // answered through OnRebuilt
 }
 
 // EventKind is the kind of an Event.
@@ -130,6 +133,10 @@ type Scheduler struct {
 	settling     []settling    // likewise
 	repairs      map[base.KeyspaceID]repair
 
+	trials         *allocator.Trials
+	faultyRanges   map[base.RangeID]struct{} // includes all ranges in which a copy has a fault or a debt
+	nextDebtChange base.Instant              // when applyDebts has work
+
 	policy         allocator.Policy
 	policyRecords  []*metapb.PolicyRecord
 	policyOutdated bool // a new shard may have inherited a placement that policy lacks
@@ -174,6 +181,7 @@ func New(cfg Config) *Scheduler {
 		repairs:     make(map[base.KeyspaceID]repair),
 		blocked:     make(map[allocator.Goal]blockedGoal),
 	}
+	s.trials, s.faultyRanges = allocator.NewTrials(s.snap), make(map[base.RangeID]struct{})
 	s.SetPolicies(nil)
 	return s
 }

@@ -92,28 +92,10 @@ func (s *Scheduler) plan() {
 		s.idleSince = s.now
 	}
 	s.reportBlocked()
-	s.abandonOnMassFailure()
 	s.yieldToVoterWork()
 	for _, dec := range decisions {
 		if e := s.addEntry(dec); e != nil {
 			s.advance(e)
-		}
-	}
-}
-
-// abandonOnMassFailure abandons decisions that have not changed their range yet, if so many nodes have failed that the
-// planner would no longer make these decisions.
-func (s *Scheduler) abandonOnMassFailure() {
-	for _, w := range s.lastBlockedGoals {
-		if !w.Guard {
-			continue
-		}
-		for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
-			e := s.ledger[id]
-			if e.abandoned == nil && e.decision.Goal == w.Goal &&
-				s.ranges[id].desc.Generation == uint64(e.decision.Generation) {
-				s.abandon(e, w.Reason, failureBackoff)
-			}
 		}
 	}
 }
@@ -140,7 +122,11 @@ func (s *Scheduler) reportBlocked() {
 		h.why = w.Reason
 		if !h.reported && (w.Guard || s.now.Sub(h.since) >= reportBlockedAfter) {
 			h.reported = true
-			s.events = append(s.events, Event{Kind: Blocked, Goal: w.Goal, Range: w.Range, What: w.Reason})
+			event := Event{Kind: Blocked, Goal: w.Goal, Range: w.Range, What: w.Reason}
+			if r := s.ranges[w.Range]; r != nil {
+				event.Descriptor = r.desc
+			}
+			s.events = append(s.events, event)
 		}
 		blocked[w.Goal] = h
 	}
@@ -205,6 +191,9 @@ func (s *Scheduler) Wake() base.Instant {
 		if e.abandoned != nil {
 			at = min(at, e.abandoned.nextSend, e.assignment.lastSent.Add(withdrawTimeout))
 			continue
+		}
+		if e.decision.InPlace {
+			continue // the passes are frequent enough
 		}
 		if s.missingReservation(e, s.ranges[e.id]) == "" {
 			at = min(at, e.assignment.nextSend)

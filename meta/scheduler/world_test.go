@@ -42,6 +42,8 @@ type world struct {
 	stale      int  // delay of all information for the second scheduler, in half seconds
 	past       []map[base.RangeID]*metapb.RangeDescriptor
 	catchUp    time.Duration // time until a new learner has caught up
+
+	failedAfter time.Duration // time until a suspect node is failed
 }
 
 // watch is notified of actions and their effects.
@@ -60,6 +62,7 @@ type host struct {
 	promises     *scheduler.Reservations
 	rejectReason string
 	obstacle     string // why its copies cannot take over
+	copies       map[base.RangeID][]*metapb.Condition
 }
 
 type modelRange struct {
@@ -88,6 +91,8 @@ func newWorld(seed uint64, nodes int) *world {
 		nodes:   make(map[base.NodeID]*host),
 		ranges:  make(map[base.RangeID]*modelRange),
 		catchUp: 2 * time.Second,
+
+		failedAfter: 10 * time.Second,
 	}
 	for i := range nodes {
 		w.addNode(base.NodeID(i + 1))
@@ -172,9 +177,10 @@ func (w *world) judge() {
 		case h.down && s == metapb.NodeState_NODE_STATE_ACTIVE && w.now.Sub(h.suspected) > 3*time.Second:
 			h.record = proto.CloneOf(h.record)
 			h.record.State = metapb.NodeState_NODE_STATE_SUSPECT
-		case h.down && s == metapb.NodeState_NODE_STATE_SUSPECT && w.now.Sub(h.suspected) > 13*time.Second:
+		case h.down && s == metapb.NodeState_NODE_STATE_SUSPECT && w.now.Sub(h.suspected) > 3*time.Second+w.failedAfter:
 			h.record = proto.CloneOf(h.record)
-			h.record.State, h.record.Reason = metapb.NodeState_NODE_STATE_FAILED, "suspect for 10s"
+			h.record.State = metapb.NodeState_NODE_STATE_FAILED
+			h.record.Reason = fmt.Sprint("suspect for ", w.failedAfter)
 		case !h.down && h.suspected != 0:
 			h.suspected = 0
 			if s == metapb.NodeState_NODE_STATE_SUSPECT || s == metapb.NodeState_NODE_STATE_FAILED {
@@ -263,6 +269,14 @@ func (w *world) carry(by int, d *scheduler.Scheduler, a scheduler.Action) {
 				d.OnReserved(a.Range, a.Node, a.Seq, m, nil, w.now)
 			}, true
 		}
+	case a.Rebuild != nil:
+		ask = func() (func(), bool) {
+			refused := w.nodes[a.Node].rejectReason
+			if refused == "" {
+				fmt.Fprintf(&w.log, "%s sets %s aside\n", a.Node, a.Range)
+			}
+			return func() { d.OnRebuilt(a.Range, a.Seq, refused == "", refused, w.now) }, true
+		}
 	case a.Assign != nil:
 		ask = func() (func(), bool) {
 			r := w.ranges[a.Range]
@@ -323,7 +337,7 @@ func (w *world) send(f func()) {
 }
 
 func (w *world) report(id base.NodeID) *kvpb.ReportResponse {
-	m := &kvpb.ReportResponse{Version: 1, Incarnation: 1, All: true}
+	m := &kvpb.ReportResponse{Version: 1, Incarnation: 1, All: true, Copies: w.reportCopies(id)}
 	for _, rid := range slices.Sorted(maps.Keys(w.ranges)) {
 		r := w.ranges[rid]
 		if r.leader != id {
@@ -377,6 +391,10 @@ func (w *world) observe(r *modelRange) change.Observed {
 	for _, rep := range r.desc.Replicas {
 		if h := w.nodes[base.NodeID(rep.NodeId)]; h != nil && h.obstacle != "" {
 			seen.Obstacles[base.ReplicaID(rep.ReplicaId)] = h.obstacle
+		} else if h != nil && h.effectOn(base.RangeID(r.desc.RangeId)) == metapb.Effect_EFFECT_UNFIT {
+			seen.Obstacles[base.ReplicaID(rep.ReplicaId)] = "it is unfit"
+		} else if h != nil && h.effectOn(base.RangeID(r.desc.RangeId)) == metapb.Effect_EFFECT_DOWN {
+			seen.Lagging = append(seen.Lagging, base.ReplicaID(rep.ReplicaId))
 		}
 	}
 	return seen

@@ -15,3 +15,7 @@ const (
 	// size of the largest pass that a scheduler records.
 	maxPassBytes = 512 << 20
 )
+
+// rebuildTimeout limits one order to rebuild a copy. It covers the wait for a hung storage's status, and then the time
+// for which the node holds the request.
+const rebuildTimeout = 10 * time.Second

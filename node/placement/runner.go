@@ -206,6 +206,8 @@ func (r *runner) carryOut(a scheduler.Action) {
 	case a.Assign != nil:
 		resp, leader, err := r.assign(ctx, a.Descriptor, a.Assign)
 		respond = func(s *scheduler.Scheduler) { s.OnAssigned(a.Range, a.Seq, leader, resp, err, now()) }
+	case a.Rebuild != nil:
+		respond = r.rebuild(a)
 	case a.Report != nil:
 		resp, err := r.report(ctx, a.Node, a.Report)
 		respond = func(s *scheduler.Scheduler) { s.OnReport(a.Node, resp, err, now()) }
@@ -218,6 +220,19 @@ func (r *runner) carryOut(a scheduler.Action) {
 			respond(s)
 		})
 	})
+}
+
+// rebuild sends the order to rebuild a copy, and returns the function that passes the answer to the scheduler.
+func (r *runner) rebuild(a scheduler.Action) func(*scheduler.Scheduler) {
+	ctx, cancel := context.WithTimeout(r.ctx, rebuildTimeout)
+	defer cancel()
+	id := a.Seq ^ uint64(r.placement.cfg.Node)<<48 // the schedulers of two nodes may use the same sequence number
+	done, err := r.placement.shards.OrderRebuild(ctx, a.Descriptor, a.Node, id, a.Rebuild.Reason)
+	refused := ""
+	if err != nil {
+		refused = err.Error()
+	}
+	return func(s *scheduler.Scheduler) { s.OnRebuilt(a.Range, a.Seq, done, refused, r.placement.store.Now()) }
 }
 
 // assign gives an assignment to the leader of a range, or renews it. It returns the progress, and the node that leads

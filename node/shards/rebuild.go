@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/internal/nodepb"
 )
 
-// rebuilder sets a follower's copy aside when an operator asks for that. The next Follow finds the copy missing, and
+// rebuilder sets a follower's copy aside for an operator or a scheduler. The next Follow finds the copy missing, and
 // treats it like any lost copy. Setting aside is a step of the copy, because a Follow that had just seen the data would
 // create an empty copy without marking it as lost.
 type rebuilder struct {
@@ -19,9 +19,10 @@ type rebuilder struct {
 	latest *rebuildOrder // guarded by copy.mu
 }
 
-// rebuildOrder is an operator's request.
+// rebuildOrder is the request of an operator or a scheduler.
 type rebuildOrder struct {
 	id, epoch uint64
+	reason    string
 	started   bool // guarded by copy.mu
 	done      chan struct{}
 	err       error
@@ -36,7 +37,7 @@ func (rb *rebuilder) request(ctx context.Context, req *nodepb.RebuildRequest) (d
 	c.mu.Lock()
 	o := rb.latest
 	if o == nil || o.id != req.Id && o.isDone() {
-		o = &rebuildOrder{id: req.Id, epoch: req.Epoch, done: make(chan struct{})}
+		o = &rebuildOrder{id: req.Id, epoch: req.Epoch, reason: req.Reason, done: make(chan struct{})}
 		rb.latest = o
 	}
 	c.mu.Unlock()
@@ -75,7 +76,7 @@ func (rb *rebuilder) carryOut(ctx context.Context) (stopped bool) {
 			return errLeaderChanged
 		}
 		stopped = true
-		return c.setAside(ctx, c.shard, nil /* note */, "an operator has asked to rebuild it")
+		return c.setAside(ctx, c.shard, nil /* note */, o.reason)
 	})
 	return stopped
 }

@@ -36,6 +36,7 @@ func (s *Shards) RequestRebuild(ctx context.Context, st *clusterpb.ShardStatus, 
 	}
 	req := &nodepb.RebuildRequest{
 		Id: rand.Uint64(), RangeId: d.RangeId, Shard: st.Shard, Epoch: d.ShardLeader.GetEpoch(), DryRun: dryRun,
+		Reason: "an operator has asked to rebuild it",
 	}
 	for {
 		resp, err := nodepb.NewShardsClient(s.host.router.Conn(node)).Rebuild(ctx, req)
