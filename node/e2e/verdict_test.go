@@ -70,33 +70,33 @@ func (c *cluster) shardsWithAll(nodes ...*proc) (n uint32) {
 	return n
 }
 
+// Removing a dead node ends the problem of that node, but not the lack of its copies.
 func TestStatusShowsMissingCopies(t *testing.T) {
-	c := startSites(t, 5, 12, false /* agents */)
+	c := startSites(t, 4, 24, false /* agents */) // db1 and db4 are in one zone
 	c.awaitGreen()
-	c.wantOutput("exit 0", "policy set --keyspace orders replicas=3")
-	for _, p := range c.procs {
-		c.wantOutput("exit 0", "node cordon "+p.name)
-	}
-	c.wantOutput("exit 0", "policy set --keyspace orders replicas=5")
-	c.awaitOutput("only 3 of 5 copies work for 12 of 12 shards of orders", "status")
-	c.awaitPromise("24 missing copies", func(p *clusterpb.Promise) bool {
-		return p.CopiesWorking == 3 && p.LackingCopies.GetCount() == 12 && p.Repair.GetCopiesMissing() == 24
-	})
+	c.wantOutput("exit 0", "policy set moves=1 balance=off")
+	lost := c.procs[3]
+	missing := c.shardsWithAll(lost)
+	lost.kill()
+	c.awaitOutput("db4 .*suspect", "status")
+	c.wantOutput(fmt.Sprintf("only 2 of 3 copies work for %d of 24 shards of orders", missing), "status")
+	c.awaitOutput("exit 0", "node rm db4 --yes-it-is-dead db4")
 
-	for _, p := range c.procs {
-		c.wantOutput("exit 0", "node uncordon "+p.name)
-	}
 	sawProgress := false
 	c.eventually(2*time.Minute, func() error {
 		d, p := c.diagnose("orders")
-		sawProgress = sawProgress || p.Repair.GetCopiesDone() > 0 && p.Repair.LeftMicros > 0
+		r := p.GetRepair()
+		sawProgress = sawProgress || r.GetCopiesDone() > 0 && r.LeftMicros > 0 && r.CopiesMissing < missing
 		if len(d.Problems) > 0 {
 			return fmt.Errorf("got %v, want no problems", d.Problems)
 		}
 		return nil
 	})
-	if n := c.shardsWithAll(c.procs...); n != 12 || !sawProgress {
-		t.Errorf("got a green status with 5 copies of %d shards, and progress: %t; want 12, and progress", n, sawProgress)
+	if whole := c.shardsWithAll(c.procs[:3]...); whole != 24 {
+		t.Errorf("got no problems while %d of 24 shards lack a copy", 24-whole)
+	}
+	if !sawProgress {
+		t.Errorf("got no status with the progress of the repair of %d copies", missing)
 	}
 }
 
@@ -182,7 +182,7 @@ func TestStatusStaysGreenWhileShardsMoveSplitAndMerge(t *testing.T) {
 		"node drain db2 --wait", "node uncordon db2", "policy set --keyspace orders leaders=+zone=z2",
 		"node decommission db4 --wait",
 	} {
-		c.awaitOutput("exit 0", command)
+		c.cairn(strings.Fields(command)...)
 		<-time.After(3 * time.Second)
 	}
 	stop()
