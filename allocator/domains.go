@@ -204,21 +204,7 @@ func (may *sharers) forEachGroup(group, candidates, excluded uint16, visit func(
 	}
 }
 
-// forEachDomain visits each largest subset of the nodes that one domain of a tier could contain. Bit i of members
-// stands for nodes[i]. A node that lacks the tier is in several subsets.
-func (s *Snapshot) forEachDomain(tier int, nodes []slot, visit func(members uint16)) {
-	if len(nodes) == 0 {
-		return
-	}
-	var classes [len(sharers{})]int32
-	for i, n := range nodes {
-		classes[i] = s.nodes[n].class
-	}
-	may := s.sharersOf(tier, classes[:len(nodes)])
-	may.forEachGroup(0, 1<<len(nodes)-1, 0, visit)
-}
-
-// domainName names a subset that forEachDomain has visited, such as "zone=a".
+// domainName names a domain that may contain some nodes, such as "zone=a". Bit i of members stands for nodes[i].
 func (s *Snapshot) domainName(tier int, nodes []slot, members uint16) string {
 	for i, n := range nodes {
 		if prefix := s.classes[s.nodes[n].class].prefixes[tier]; members>>i&1 != 0 && prefix != unnamed {

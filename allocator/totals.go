@@ -10,8 +10,8 @@ import (
 // Totals of verdicts
 //
 // The tally groups the ranges by keyspace and verdict. A change of a range or of a node only marks it as outdated, in
-// constant time. Totals then judges the marked ranges. So idle ranges cost nothing, and neither does a cluster about
-// which nobody asks.
+// constant time. Totals then judges the marked ranges. So idle ranges cost nothing, and neither does a cluster whose
+// status is never requested.
 
 // Total counts the ranges of a keyspace that have the same verdict, and for which the planner is blocked alike.
 type Total struct {

@@ -142,7 +142,10 @@ func (x *trial) resumes(lost []base.NodeID) bool {
 // larger loss is never better, so it is always lost.
 func (x *trial) survives() string {
 	survives := SurviveNone
-	hasTiers := slices.ContainsFunc(slices.Collect(maps.Values(x.nodes)), func(n Node) bool { return n.Locality != nil })
+	hasTiers := false
+	for _, n := range x.nodes {
+		hasTiers = hasTiers || n.Locality != nil
+	}
 	for depth, name := range []string{SurviveNode, "zone", "region"} {
 		if depth > 0 && !hasTiers {
 			break
@@ -228,7 +231,7 @@ func TestTotalsMatchVerdictsAfterEachChange(t *testing.T) {
 				s.Put(drawRange(t, id.Draw(t, "range"), rapid.Permutation(ids).Draw(t, "nodes")[:3]))
 			},
 			"delete":  func(t *rapid.T) { s.Delete(id.Draw(t, "range")) },
-			"service": func(t *rapid.T) { s.SetService(id.Draw(t, "range"), Service(rapid.IntRange(0, 3).Draw(t, "to"))) },
+			"service": func(t *rapid.T) { s.SetService(id.Draw(t, "range"), Service(uniform(t, 4, "to"))) },
 			"policy": func(t *rapid.T) {
 				p := Placement{Group: "db", Survive: rapid.SampledFrom([]string{"", "node", "zone"}).Draw(t, "survive")}
 				s.SetPolicy(Policy{Keyspaces: map[base.KeyspaceID]Placement{judgedKeyspace: p}})

@@ -3436,7 +3436,7 @@ type RepairProgress struct {
 	CopiesDone     uint32                 `protobuf:"varint,3,opt,name=copies_done,json=copiesDone,proto3" json:"copies_done,omitempty"`
 	BytesInFlight  uint64                 `protobuf:"varint,4,opt,name=bytes_in_flight,json=bytesInFlight,proto3" json:"bytes_in_flight,omitempty"` // the part of the copies in flight that has arrived
 	BytesDone      uint64                 `protobuf:"varint,5,opt,name=bytes_done,json=bytesDone,proto3" json:"bytes_done,omitempty"`               // of the finished copies
-	ElapsedMicros  int64                  `protobuf:"varint,6,opt,name=elapsed_micros,json=elapsedMicros,proto3" json:"elapsed_micros,omitempty"`   // since the first of these copies was begun
+	ElapsedMicros  int64                  `protobuf:"varint,6,opt,name=elapsed_micros,json=elapsedMicros,proto3" json:"elapsed_micros,omitempty"`   // since the first of these copies was started
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }

@@ -11,8 +11,8 @@ import (
 
 // Infer returns the cluster as it follows from heartbeats and records alone, for a caller that must not ask the nodes.
 // isDown reports whether a node counts as unreachable. The result lacks what only the nodes know, such as warnings and
-// failed backups. So it can show that the cluster has problems, but not that it is well. judge returns the verdict on one
-// of its ranges.
+// failed backups. So it can show that the cluster has problems, but not that it is well. judge returns the verdict on
+// one of its ranges.
 func Infer(
 	members *clusterpb.ListNodesResponse, records Records, isDown func(node uint64) bool,
 ) (cluster *Cluster, judge func(base.RangeID) allocator.Verdict) {
@@ -33,6 +33,7 @@ func Infer(
 	}
 	cluster.inferred = true
 	snap, descriptors := cluster.snapshot()
-	cluster.Verdicts = scheduler.Verdicts(snap, func(id base.RangeID) *metapb.RangeDescriptor { return descriptors[id] })
+	descriptor := func(id base.RangeID) *metapb.RangeDescriptor { return descriptors[id] }
+	cluster.Verdicts = scheduler.Verdicts(snap, descriptor)
 	return cluster, func(id base.RangeID) allocator.Verdict { return allocator.Judge(snap, id) }
 }

@@ -124,7 +124,7 @@ func (cluster *Cluster) plannerNodes() []allocator.Node {
 		switch answers := reachable[uint64(n.ID)]; {
 		case !answers && !isDown && n.State != allocator.Left:
 			n.State = allocator.Suspect
-		case answers && isDown && cluster.Members.GetToldBy() == 0: // nobody could have updated the record
+		case answers && isDown && cluster.Members.GetToldBy() == 0: // no leader of `sys` updates the record
 			n.State = allocator.Active
 		}
 		for _, a := range detached[uint64(n.ID)] {

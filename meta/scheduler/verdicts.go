@@ -225,15 +225,17 @@ func (s *Scheduler) countRepair(e *entry) {
 	if copies == 0 {
 		return
 	}
-	maps.DeleteFunc(s.repairs, func(k base.KeyspaceID, r repair) bool { return k == e.keyspace && !r.includes(e.since) })
 	r := s.repairs[e.keyspace]
+	if !r.includes(e.since) {
+		r = repair{}
+	}
 	r.began, r.lastEnd = min(cmp.Or(r.began, e.since), e.since), s.now
 	r.copies += copies
 	r.bytes += uint64(copies) * uint64(e.decision.Bytes)
 	s.repairs[e.keyspace] = r
 }
 
-// includes reports whether a copy that was begun at this time continues the repair.
+// includes reports whether a copy that was started at this time continues the repair.
 func (r repair) includes(began base.Instant) bool { return began.Sub(r.lastEnd) < repairPause }
 
 func (s *Scheduler) repairProgress() (out []*kvpb.RepairProgress) {

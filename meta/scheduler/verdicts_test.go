@@ -51,7 +51,7 @@ func TestTroubleIsExcusedOnlyBrieflyAndOnlyAfterSuccess(t *testing.T) {
 	check(time.Second, "all is well", "kept")
 
 	report(nil)
-	check(time.Second, "a hand-over has begun", "kept")
+	check(time.Second, "a hand-over has started", "kept")
 	report(&kvpb.RangeReport{Behind: []uint64{2, 3}, NotServing: true})
 	check(settleTime-2*time.Second, "the new leader is not ready", "kept")
 	report(&kvpb.RangeReport{NotServing: true})

@@ -14,6 +14,9 @@ import (
 	"github.com/cairndb/cairn/meta/shards/drill"
 )
 
+// judge returns the verdict on a range.
+type judge func(base.RangeID) allocator.Verdict
+
 // addKeyspaces adds the keyspaces, and returns their names by id.
 func (s *sample) addKeyspaces(r *diagnosis.Records) map[uint64]string {
 	all := map[uint64]string{}
@@ -58,7 +61,7 @@ func (s *sample) addDrills(r *diagnosis.Records) {
 
 // addRanges adds keyspaces and their ranges. A range keeps the usage figures of the previous view, unless refreshUsage
 // is set.
-func (s *sample) addRanges(r *diagnosis.Records, judge func(base.RangeID) allocator.Verdict, refreshUsage bool) {
+func (s *sample) addRanges(r *diagnosis.Records, judge judge, refreshUsage bool) {
 	keyspaces := s.addKeyspaces(r)
 	s.addDrills(r)
 	var nodes []*metapb.NodeRecord

@@ -241,7 +241,8 @@ func TestDryRunsNameWeakenedPromises(t *testing.T) {
 		stored, err := cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: "orders"})
 		mustDo(t, err)
 		mustDo(t, policy.Set(stored.Stored, assignment))
-		resp, err := cl.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Keyspace: "orders", Policy: stored.Stored, DryRun: true})
+		req := &clusterpb.SetPolicyRequest{Keyspace: "orders", Policy: stored.Stored, DryRun: true}
+		resp, err := cl.SetPolicy(ctx, req)
 		check(assignment, want, resp.GetWeakened(), err)
 	}
 

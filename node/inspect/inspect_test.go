@@ -85,7 +85,7 @@ func TestScrapesNeitherWaitNorMultiplyRequests(t *testing.T) {
 		}
 		time.Sleep(countInterval)
 		got := c.Scrape().Problems
-		if got[clusterpb.ProblemKind_PROBLEM_KIND_UNCHECKED] != 1 || n.asked.Load() != 2 { // the status and the replicas
+		if got[clusterpb.ProblemKind_PROBLEM_KIND_UNCHECKED] != 1 || n.asked.Load() != 2 { // status and replicas
 			t.Errorf("got %v after %d requests, want the unread records as a problem after two", got, n.asked.Load())
 		}
 		time.Sleep(time.Hour)

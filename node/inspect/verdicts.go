@@ -3,6 +3,7 @@ package inspect
 import (
 	"context"
 	"slices"
+	"sync"
 
 	"google.golang.org/grpc/status"
 
@@ -66,13 +67,11 @@ func (in *Inspector) readVerdicts(ctx context.Context, req Request, c *diagnosis
 func (in *Inspector) judgeReplicas(ctx context.Context, req Request, c *diagnosis.Cluster) {
 	ctx, cancel := context.WithTimeout(ctx, in.readTimeout())
 	defer cancel()
-	indexRead := make(chan error, 1)
-	go func() {
-		if c.Records.Read && req.Records == nil {
-			indexRead <- in.reader().readRanges(ctx, &c.Records)
-		}
-		close(indexRead)
-	}()
+	var reading sync.WaitGroup
+	var indexErr error
+	if c.Records.Read && req.Records == nil {
+		reading.Go(func() { indexErr = in.reader().readRanges(ctx, &c.Records) })
+	}
 	if !req.Ranges && !req.Replicas {
 		var answers []Answer
 		isSilent := func(id uint64) bool {
@@ -83,11 +82,12 @@ func (in *Inspector) judgeReplicas(ctx context.Context, req Request, c *diagnosi
 		in.askAllBut(ctx, isSilent, question{&clusterpb.NodeStatusRequest{Ranges: true}, &answers})
 		c.Ranges = merge(in.cfg.ClusterID, answers).Ranges
 	}
-	if err := <-indexRead; err != nil {
+	reading.Wait()
+	if indexErr != nil {
 		c.Records.Ranges = nil
 		c.Gaps = append(c.Gaps, diagnosis.Gap{
 			Unchecked: "ranges without a reachable replica",
-			Reason:    status.Convert(err).Message(),
+			Reason:    status.Convert(indexErr).Message(),
 		})
 	}
 	c.Verdicts = diagnosis.JudgeReplicas(c)
