@@ -78,7 +78,7 @@ func (s *sample) addRanges(r *diagnosis.Records, judge judge, refreshUsage bool)
 		e.Violates = verdict.Violated
 		_, e.SharedZone = policy.MisplacedWitness(d, nodes)
 		e.Stuck = s.survey.stuck[d.RangeId]
-		if s.survey.nodes == nil && verdict.Motive != allocator.NoMotive { // only a survey finds out whether it is stuck
+		if s.survey.nodes == nil && verdict.Motive != allocator.NoMotive { // only a survey knows whether it is stuck
 			before, _ := s.previous[key("range", d.RangeId)].(rangeEntry)
 			e.Stuck = before.Stuck
 		}

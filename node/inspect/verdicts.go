@@ -56,7 +56,8 @@ func (in *Inspector) readVerdicts(ctx context.Context, req Request, c *diagnosis
 	ctx, cancel := context.WithTimeout(ctx, in.readTimeout())
 	defer cancel()
 	var err error
-	if c.Verdicts, err = in.cfg.Verdicts(ctx); err != nil {
+	c.Verdicts, err = in.cfg.Verdicts(ctx)
+	if err != nil {
 		reason := "no scheduler answers: " + status.Convert(err).Message()
 		c.Gaps = append(c.Gaps, diagnosis.Gap{Unchecked: "repairs and moves", Reason: reason})
 	}
