@@ -132,7 +132,7 @@ func TestTransferEndsBeforeDiskIsFull(t *testing.T) {
 				for _, m := range c.machines {
 					logs += m.Read("cairn.log")
 				}
-				if strings.Contains(spare.Read("valkey/0/server.log"), "No space left") {
+				if strings.Contains(spare.Read("valkey/0/server.log"), "Write error or short write") {
 					t.Fatal("the transfer has filled the disk")
 				} else if !strings.Contains(logs, test.reason) {
 					return fmt.Errorf("no log has %q", test.reason)
