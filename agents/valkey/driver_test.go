@@ -54,7 +54,9 @@ func TestObserveTranslatesInfo(t *testing.T) {
 		Acked:    map[string]uint64{"a:1": 140},
 		Bytes:    9,
 	}
-	s.want(reflect.DeepEqual(s.observe(), want), "got %+v, want %+v", s.observe(), want)
+	got := s.observe()
+	got.Traffic = nil // other tests check the counters
+	s.want(reflect.DeepEqual(got, want), "got %+v, want %+v", got, want)
 	s.set("rdb_last_bgsave_status:err")
 	s.want(s.observe().Fault == "" && len(s.observe().Conditions) == 1, "failed snapshot: got %+v", s.observe())
 	s.set("aof_enabled:1", "aof_last_write_status:err")
