@@ -163,7 +163,8 @@ func (s *step) whyFeaturesUnsupported() string {
 
 // canaryRating rates how suitable a node is as a canary; higher is better. A node that has no database, no shards or no
 // clients would pass even with a bad change. Among the nodes with shards, those that lead none come first, because
-// changing a primary may end its sessions.
+// changing a primary may end its sessions. The rollback after a failure starts with the primaries instead, because
+// their clients suffer until then.
 func (s *step) canaryRating(id uint64) (rating int) {
 	if doc := s.documentStatus(id); doc.GetSubscribed() || doc.GetHasFile() {
 		rating += 8
@@ -171,7 +172,7 @@ func (s *step) canaryRating(id uint64) (rating int) {
 	if has(s.holders, id) {
 		rating += 4
 	}
-	if !has(s.primaries, id) {
+	if undoesHarm := s.rollout.Failure != ""; has(s.primaries, id) == undoesHarm {
 		rating += 2
 	}
 	isBusy := func(group string) bool { return s.now < s.meters[source{group, id}].busyUntil }
