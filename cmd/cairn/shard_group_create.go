@@ -72,7 +72,7 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 	}
 	flags := addGroupFlags(c)
 	wait := c.Flags().Bool("wait", false,
-		"return only when every shard serves clients, and all its copies have caught up")
+		"return only when every shard serves clients, and the group keeps its promise")
 	dry := dryRunFlag(c)
 	action := func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		group, groupProblems := provision.NewGroup(flags)
@@ -100,7 +100,11 @@ func newShardGroupCreate(e cli.Env) *cobra.Command {
 				"would create shard group %s with %s\n", args[0], cli.Plural(int(group.Shards), "shard", "shards"))
 		}
 		if *wait {
-			if err := newShardWait(e, cl, out).Complete(cli.WithoutNotices(ctx), args[0]); err != nil {
+			w, ctx := newShardWait(e, cl, out), cli.WithoutNotices(ctx)
+			if err := w.Complete(ctx, args[0]); err != nil {
+				return err
+			}
+			if err := w.Kept(ctx, args[0], 0 /* limit */); err != nil {
 				return err
 			}
 		}

@@ -286,16 +286,22 @@ func TestOldSurveyHidesNoNewOutage(t *testing.T) {
 	s := &sample{
 		members: &clusterpb.ListNodesResponse{ToldBy: 1, Nodes: nodes},
 		nodes:   map[uint64]nodeEntry{2: {Down: true}},
-		survey:  &survey{problems: []*clusterpb.Problem{warning}},
+		survey:  &survey{problems: []*clusterpb.Problem{warning}, promises: []*clusterpb.Promise{{Kept: true}}},
 		view:    view{},
 	}
 	inferred, _ := diagnosis.Infer(s.members, diagnosis.Records{}, func(uint64) bool { return true })
 	if got := s.addProblems(inferred); got != 2 {
 		t.Errorf("node down since the survey: got %d problems, want 2", got)
 	}
+	if promise := s.view["promise/0"]; promise != nil {
+		t.Errorf("node down since the survey: got %v, want no promise that was kept before", promise)
+	}
 	s.survey.inferredBefore = s.inferred
 	if got := s.addProblems(inferred); got != 1 {
 		t.Errorf("node that has answered a later survey: got %d problems, want 1", got)
+	}
+	if s.view["promise/0"] == nil {
+		t.Error("node that has answered a later survey: got no promise, want that of the survey")
 	}
 }
 

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/meta/diagnosis"
 )
 
-// addProblems adds the problems to the view, and returns their number.
+// addProblems adds the problems and the promises to the view, and returns the number of problems.
 //
 // The problems are those of the last survey, as cairn status would have listed them. Before them come the problems
 // that have appeared in heartbeats and records since that survey began, so that an old survey hides no new outage.
@@ -22,6 +22,7 @@ func (s *sample) addProblems(inferred *diagnosis.Cluster) int {
 	}
 	isCovered := func(p *clusterpb.Problem) bool { return covered[identityOf(p)] }
 	problems := append(slices.DeleteFunc(slices.Clone(s.inferred), isCovered), s.survey.problems...)
+	s.addPromises(len(problems) > len(s.survey.problems))
 	for rank, p := range problems[:min(len(problems), maxProblems)] {
 		s.view[key("problem", uint64(rank))] = problemEntry{
 			Kind:      diagnosis.KindName(p.Kind),

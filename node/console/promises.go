@@ -1,6 +1,8 @@
 package console
 
 import (
+	"slices"
+
 	"github.com/cairndb/cairn/internal/shardstatus"
 )
 
@@ -16,9 +18,12 @@ type promiseEntry struct {
 	Missing uint32 `json:"missing,omitempty"`
 }
 
-// addPromises adds the promises of the last survey to the view.
-func (s *sample) addPromises() {
-	texts := shardstatus.DescribePromises(s.survey.promises)
+// addPromises adds the promises of the last survey to the view. If a problem has appeared since then, the survey no
+// longer shows that a promise is kept, so those promises are left out until the next survey.
+func (s *sample) addPromises(isOutdated bool) {
+	texts := slices.DeleteFunc(shardstatus.DescribePromises(s.survey.promises), func(t shardstatus.PromiseText) bool {
+		return isOutdated && t.Promise.Kept
+	})
 	for rank, text := range texts[:min(len(texts), maxPromises)] {
 		s.view[key("promise", uint64(rank))] = promiseEntry{
 			Summary:     text.Summary,

@@ -135,7 +135,6 @@ func (s *sampler) takeSample(ctx context.Context, open bool) *sample {
 		x.addRanges(r, judge, markIfDue(&s.rangesMeasured, x.now, time.Duration(s.rangeCount)*measurePerRange))
 		x.addOperations(r, s.cfg.Targets().GetRollouts())
 	}
-	x.addPromises()
 	cluster.Problems = x.addProblems(inferred)
 	x.view["cluster"] = cluster
 	return x

@@ -29,6 +29,11 @@ describe('a database on four nodes', () => {
     }
   })
 
+  it('begins with the promise', () => visit(browser, url, async page => {
+    const first = page.getByRole('region', { name: 'Promises' }).getByRole('listitem').first()
+    await first.getByText('orders: 6 shards, 3 working copies each; survives the loss of any zone').waitFor()
+  }))
+
   it('drains a node, shows the progress, and shows the time before', () => visit(browser, url, async page => {
     await headline(page, 'All 6 shards are served. Nothing needs you.')
     const leaders = name => page.getByRole('img', { name: new RegExp(`^${name}: \\d+ copies, [1-9]`) })
