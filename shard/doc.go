@@ -173,7 +173,7 @@
 //   - A [Configurable] storage receives its settings from Cairn's rollouts.
 //   - A [Monitored] storage reports its space, its traffic and the faults that all its copies share.
 //   - A [Checker] tests a copy before a hand-over to it.
-//   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and pause copying while it slows clients.
+//   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and slow it down while clients suffer.
 //   - A [Supervisor] runs a separate database server for each copy.
 //   - A [Replacer] restores a shard from a backup, or upgrades its data to a new format.
 //   - An [Archiver] takes backups, on a schedule and on request.

@@ -281,14 +281,15 @@ type Storage interface {
 	Status(ctx context.Context, ids ...ID) ([]Status, error)
 }
 
-// Throttler is an optional interface of a Storage. It lets Cairn limit the rate of copying, and pause copying while it
-// slows down the database's clients.
+// Throttler is an optional interface of a Storage. It lets Cairn limit copying to the policy snapshot_rate, and lower
+// the rate while Vitals.Traffic shows that the database's clients suffer.
 type Throttler interface {
-	// Latency returns a high percentile of the duration of client requests on this node since the previous call, or 0
-	// if there were none. Cairn calls it about once a second while shards are in use.
-	Latency(ctx context.Context) (time.Duration, error)
-	// LimitCopying limits the total rate at which this node sends and receives the existing data of new copies. 0
-	// pauses copying. The limit does not apply to the replication of new writes.
+	// LimitCopying limits the total rate at which this node transfers the existing data of new copies. The limit is
+	// above 0, may change every second, and applies to the transfers that are running. It does not apply to the
+	// replication of new writes. Cairn gives both ends of a transfer the lower of their rates, so pacing one suffices.
+	//
+	// Exceed the limit rather than let a transfer fail. Keep lowering Follower.BytesLeft meanwhile, or Cairn takes a
+	// slow transfer for one that has stalled.
 	LimitCopying(ctx context.Context, bytesPerSecond int64) error
 }
 

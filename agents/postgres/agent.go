@@ -350,13 +350,9 @@ func (a *Agent) AdvanceStamps(context.Context) (map[shard.ID]shard.Stamp, error)
 	return stamps, nil
 }
 
-// Latency implements shard.Throttler. PostgreSQL does not report the latency of its clients.
-func (a *Agent) Latency(context.Context) (time.Duration, error) { return 0, nil }
-
-// LimitCopying implements shard.Throttler. The limit applies to each clone that starts afterwards.
-func (a *Agent) LimitCopying(_ context.Context, bytesPerSecond int64) error {
-	a.machine.LimitCopying(bytesPerSecond)
-	return nil
+// LimitCopying implements shard.Throttler. The limit also applies to the clones that are running.
+func (a *Agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
+	return a.machine.Throttle.LimitCopying(ctx, bytesPerSecond)
 }
 
 // call runs f, serialized with all other calls for the copy. It fails if the copy was released, or has accepted an

@@ -22,12 +22,14 @@ import (
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 // Agent runs the Valkey servers of one node. Pass it to supervisor.Main. It is safe for concurrent use.
 type Agent struct {
 	*supervisor.Storage
+	throttle process.Throttle
 	machine  *machine
 	sentinel *sentinel
 	drivers  tasks.Guarded[map[shard.ID]*driver] // of the latest server of each shard
@@ -54,6 +56,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		NewDriver:    a.newDriver,
 		Programs:     func() []string { return []string{m.cfg.program("valkey-server")} },
 		Connection:   a.connection,
+		Sender:       &supervisor.Sender{Throttle: &a.throttle, Title: senderTitle},
 	}, log)
 	if err != nil {
 		return nil, errors.Join(err, listener.Close())

@@ -177,11 +177,18 @@ func (i info) hasKeys() bool {
 // all data, and those that have been silent for more than maxAckAge.
 func (i info) acked() map[string]uint64 {
 	all := map[string]uint64{}
-	for n := 0; i["slave"+strconv.Itoa(n)] != ""; n++ {
-		replica := parsePairs(i["slave"+strconv.Itoa(n)])
+	for _, replica := range i.replicas() {
 		if replica["state"] == "online" && replica.number("lag") <= maxAckAge {
 			all[net.JoinHostPort(replica["ip"], replica["port"])] = replica.number("offset")
 		}
+	}
+	return all
+}
+
+// replicas returns the fields of each replica that is connected.
+func (i info) replicas() (all []info) {
+	for n := 0; i["slave"+strconv.Itoa(n)] != ""; n++ {
+		all = append(all, parsePairs(i["slave"+strconv.Itoa(n)]))
 	}
 	return all
 }

@@ -156,6 +156,11 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 		Traffic:      i.traffic(),
 	}
 	o.Progress = i.progress()
+	o.Sending = i.sending(d.machine.settings.Load())
+	if len(o.Sending.Receivers) > 0 && d.machine.settings.Load().normal.parameters["repl-diskless-sync"] == "no" {
+		o.Conditions = o.Conditions.With("not-paced", shard.Notice,
+			"the server sends its data without regard to snapshot_rate, because repl-diskless-sync is no")
+	}
 	d.follower.observe(i, unplaced, &o)
 	if err := d.trackJournal(ctx, i); err != nil {
 		o.Conditions = o.Conditions.With("journal", shard.Notice, err.Error())

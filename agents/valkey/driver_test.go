@@ -53,6 +53,8 @@ func TestObserveTranslatesInfo(t *testing.T) {
 		Primary:  true,
 		Acked:    map[string]uint64{"a:1": 140},
 		Bytes:    9,
+		Traffic:  &shard.Traffic{},
+		Sending:  supervisor.Sending{Receivers: []string{"b:1"}, BufferBytes: unlimitedBufferBytes},
 	}
 	got := s.observe()
 	got.Traffic = nil // other tests check the counters
@@ -142,4 +144,16 @@ func TestPrimaryPutsMissedSettingsInForce(t *testing.T) {
 	s.must(s.verify(s.Context(), s.machine.settings.Load(), found))
 	got := slices.Sorted(maps.Keys(found))
 	s.want(slices.Equal(got, []string{"parameters.databases", "users.shop"}), "got the differences %v", got)
+}
+
+func TestLowerLimitOfReplicaBufferCounts(t *testing.T) {
+	for limits, want := range map[string]uint64{
+		"normal 0 0 0 slave 256 64 60 pubsub 32 8 60": 64,
+		"normal 1 1 1 replica 96 0 0":                 96,
+		"slave 0 0 0":                                 unlimitedBufferBytes,
+	} {
+		if got := replicaBufferBytes(limits); got != want {
+			t.Errorf("%s: got %d, want %d", limits, got, want)
+		}
+	}
 }

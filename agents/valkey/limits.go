@@ -21,6 +21,9 @@ const (
 	peerTimeout = 2 * time.Second
 	// maxAckAge is the number of seconds after which a replica counts as silent. It acknowledges once a second.
 	maxAckAge = 2
+	// unlimitedBufferBytes stands in for the output buffer of a replica if that has no limit. It is Valkey's default
+	// for the hard limit, and keeps a slow copy from filling the primary's memory.
+	unlimitedBufferBytes = 256 << 20
 	// maxBranches limits the leaders that a copy remembers. A copy that has missed more of them saves a snapshot before
 	// it follows, because it cannot tell whether it has diverged.
 	maxBranches = 64

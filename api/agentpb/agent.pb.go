@@ -2020,86 +2020,6 @@ func (x *WatchResponse) GetShards() []uint32 {
 	return nil
 }
 
-type LatencyRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *LatencyRequest) Reset() {
-	*x = LatencyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *LatencyRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*LatencyRequest) ProtoMessage() {}
-
-func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use LatencyRequest.ProtoReflect.Descriptor instead.
-func (*LatencyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
-}
-
-type LatencyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Micros        int64                  `protobuf:"varint,1,opt,name=micros,proto3" json:"micros,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *LatencyResponse) Reset() {
-	*x = LatencyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[33]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *LatencyResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*LatencyResponse) ProtoMessage() {}
-
-func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[33]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use LatencyResponse.ProtoReflect.Descriptor instead.
-func (*LatencyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
-}
-
-func (x *LatencyResponse) GetMicros() int64 {
-	if x != nil {
-		return x.Micros
-	}
-	return 0
-}
-
 type LimitCopyingRequest struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	BytesPerSecond int64                  `protobuf:"varint,1,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
@@ -2109,7 +2029,7 @@ type LimitCopyingRequest struct {
 
 func (x *LimitCopyingRequest) Reset() {
 	*x = LimitCopyingRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2121,7 +2041,7 @@ func (x *LimitCopyingRequest) String() string {
 func (*LimitCopyingRequest) ProtoMessage() {}
 
 func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2134,7 +2054,7 @@ func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingRequest.ProtoReflect.Descriptor instead.
 func (*LimitCopyingRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LimitCopyingRequest) GetBytesPerSecond() int64 {
@@ -2152,7 +2072,7 @@ type LimitCopyingResponse struct {
 
 func (x *LimitCopyingResponse) Reset() {
 	*x = LimitCopyingResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2164,7 +2084,7 @@ func (x *LimitCopyingResponse) String() string {
 func (*LimitCopyingResponse) ProtoMessage() {}
 
 func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2177,7 +2097,7 @@ func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingResponse.ProtoReflect.Descriptor instead.
 func (*LimitCopyingResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
 }
 
 type PrepareYieldRequest struct {
@@ -2191,7 +2111,7 @@ type PrepareYieldRequest struct {
 
 func (x *PrepareYieldRequest) Reset() {
 	*x = PrepareYieldRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2203,7 +2123,7 @@ func (x *PrepareYieldRequest) String() string {
 func (*PrepareYieldRequest) ProtoMessage() {}
 
 func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2216,7 +2136,7 @@ func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareYieldRequest.ProtoReflect.Descriptor instead.
 func (*PrepareYieldRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PrepareYieldRequest) GetShard() uint32 {
@@ -2248,7 +2168,7 @@ type PrepareYieldResponse struct {
 
 func (x *PrepareYieldResponse) Reset() {
 	*x = PrepareYieldResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2260,7 +2180,7 @@ func (x *PrepareYieldResponse) String() string {
 func (*PrepareYieldResponse) ProtoMessage() {}
 
 func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2273,7 +2193,7 @@ func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareYieldResponse.ProtoReflect.Descriptor instead.
 func (*PrepareYieldResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
 }
 
 type SetPausedRequest struct {
@@ -2286,7 +2206,7 @@ type SetPausedRequest struct {
 
 func (x *SetPausedRequest) Reset() {
 	*x = SetPausedRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2298,7 +2218,7 @@ func (x *SetPausedRequest) String() string {
 func (*SetPausedRequest) ProtoMessage() {}
 
 func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2311,7 +2231,7 @@ func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPausedRequest.ProtoReflect.Descriptor instead.
 func (*SetPausedRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SetPausedRequest) GetShard() uint32 {
@@ -2336,7 +2256,7 @@ type SetPausedResponse struct {
 
 func (x *SetPausedResponse) Reset() {
 	*x = SetPausedResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2348,7 +2268,7 @@ func (x *SetPausedResponse) String() string {
 func (*SetPausedResponse) ProtoMessage() {}
 
 func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2361,7 +2281,7 @@ func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPausedResponse.ProtoReflect.Descriptor instead.
 func (*SetPausedResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
 }
 
 type BackUpRequest struct {
@@ -2375,7 +2295,7 @@ type BackUpRequest struct {
 
 func (x *BackUpRequest) Reset() {
 	*x = BackUpRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2387,7 +2307,7 @@ func (x *BackUpRequest) String() string {
 func (*BackUpRequest) ProtoMessage() {}
 
 func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[40]
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2400,7 +2320,7 @@ func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpRequest.ProtoReflect.Descriptor instead.
 func (*BackUpRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *BackUpRequest) GetShard() uint32 {
@@ -2432,7 +2352,7 @@ type BackUpResponse struct {
 
 func (x *BackUpResponse) Reset() {
 	*x = BackUpResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2444,7 +2364,7 @@ func (x *BackUpResponse) String() string {
 func (*BackUpResponse) ProtoMessage() {}
 
 func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[41]
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2457,7 +2377,7 @@ func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpResponse.ProtoReflect.Descriptor instead.
 func (*BackUpResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
 }
 
 type ListBackupsRequest struct {
@@ -2469,7 +2389,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2481,7 +2401,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[42]
+	mi := &file_api_agentpb_agent_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2494,7 +2414,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListBackupsRequest) GetShard() uint32 {
@@ -2513,7 +2433,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2525,7 +2445,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[43]
+	mi := &file_api_agentpb_agent_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2538,7 +2458,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -2567,7 +2487,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2579,7 +2499,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[44]
+	mi := &file_api_agentpb_agent_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2592,7 +2512,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ReplaceRequest) GetId() uint64 {
@@ -2681,7 +2601,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2693,7 +2613,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[45]
+	mi := &file_api_agentpb_agent_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2706,7 +2626,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2726,7 +2646,7 @@ type DiscardRequest struct {
 
 func (x *DiscardRequest) Reset() {
 	*x = DiscardRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2738,7 +2658,7 @@ func (x *DiscardRequest) String() string {
 func (*DiscardRequest) ProtoMessage() {}
 
 func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[46]
+	mi := &file_api_agentpb_agent_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2751,7 +2671,7 @@ func (x *DiscardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardRequest.ProtoReflect.Descriptor instead.
 func (*DiscardRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DiscardRequest) GetShard() uint32 {
@@ -2776,7 +2696,7 @@ type DiscardResponse struct {
 
 func (x *DiscardResponse) Reset() {
 	*x = DiscardResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +2708,7 @@ func (x *DiscardResponse) String() string {
 func (*DiscardResponse) ProtoMessage() {}
 
 func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[47]
+	mi := &file_api_agentpb_agent_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +2721,7 @@ func (x *DiscardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscardResponse.ProtoReflect.Descriptor instead.
 func (*DiscardResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{45}
 }
 
 type SwitchRequest struct {
@@ -2816,7 +2736,7 @@ type SwitchRequest struct {
 
 func (x *SwitchRequest) Reset() {
 	*x = SwitchRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2828,7 +2748,7 @@ func (x *SwitchRequest) String() string {
 func (*SwitchRequest) ProtoMessage() {}
 
 func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[48]
+	mi := &file_api_agentpb_agent_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2841,7 +2761,7 @@ func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchRequest.ProtoReflect.Descriptor instead.
 func (*SwitchRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SwitchRequest) GetShard() uint32 {
@@ -2880,7 +2800,7 @@ type SwitchResponse struct {
 
 func (x *SwitchResponse) Reset() {
 	*x = SwitchResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2892,7 +2812,7 @@ func (x *SwitchResponse) String() string {
 func (*SwitchResponse) ProtoMessage() {}
 
 func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[49]
+	mi := &file_api_agentpb_agent_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2905,7 +2825,7 @@ func (x *SwitchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchResponse.ProtoReflect.Descriptor instead.
 func (*SwitchResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{47}
 }
 
 type SplitKeyRequest struct {
@@ -2918,7 +2838,7 @@ type SplitKeyRequest struct {
 
 func (x *SplitKeyRequest) Reset() {
 	*x = SplitKeyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2930,7 +2850,7 @@ func (x *SplitKeyRequest) String() string {
 func (*SplitKeyRequest) ProtoMessage() {}
 
 func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[50]
+	mi := &file_api_agentpb_agent_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2943,7 +2863,7 @@ func (x *SplitKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitKeyRequest.ProtoReflect.Descriptor instead.
 func (*SplitKeyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SplitKeyRequest) GetShard() uint32 {
@@ -2969,7 +2889,7 @@ type SplitKeyResponse struct {
 
 func (x *SplitKeyResponse) Reset() {
 	*x = SplitKeyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[51]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2981,7 +2901,7 @@ func (x *SplitKeyResponse) String() string {
 func (*SplitKeyResponse) ProtoMessage() {}
 
 func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[51]
+	mi := &file_api_agentpb_agent_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2994,7 +2914,7 @@ func (x *SplitKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitKeyResponse.ProtoReflect.Descriptor instead.
 func (*SplitKeyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SplitKeyResponse) GetKey() []byte {
@@ -3013,7 +2933,7 @@ type PrepareCutRequest struct {
 
 func (x *PrepareCutRequest) Reset() {
 	*x = PrepareCutRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[52]
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3025,7 +2945,7 @@ func (x *PrepareCutRequest) String() string {
 func (*PrepareCutRequest) ProtoMessage() {}
 
 func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[52]
+	mi := &file_api_agentpb_agent_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3038,7 +2958,7 @@ func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
 func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PrepareCutRequest) GetCut() *metapb.ShardCut {
@@ -3056,7 +2976,7 @@ type PrepareCutResponse struct {
 
 func (x *PrepareCutResponse) Reset() {
 	*x = PrepareCutResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3068,7 +2988,7 @@ func (x *PrepareCutResponse) String() string {
 func (*PrepareCutResponse) ProtoMessage() {}
 
 func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[53]
+	mi := &file_api_agentpb_agent_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3081,7 +3001,7 @@ func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
 func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{51}
 }
 
 type CutRequest struct {
@@ -3093,7 +3013,7 @@ type CutRequest struct {
 
 func (x *CutRequest) Reset() {
 	*x = CutRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3105,7 +3025,7 @@ func (x *CutRequest) String() string {
 func (*CutRequest) ProtoMessage() {}
 
 func (x *CutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[54]
+	mi := &file_api_agentpb_agent_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3118,7 +3038,7 @@ func (x *CutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutRequest.ProtoReflect.Descriptor instead.
 func (*CutRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *CutRequest) GetCut() *metapb.ShardCut {
@@ -3136,7 +3056,7 @@ type CutResponse struct {
 
 func (x *CutResponse) Reset() {
 	*x = CutResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3148,7 +3068,7 @@ func (x *CutResponse) String() string {
 func (*CutResponse) ProtoMessage() {}
 
 func (x *CutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[55]
+	mi := &file_api_agentpb_agent_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3161,7 +3081,7 @@ func (x *CutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutResponse.ProtoReflect.Descriptor instead.
 func (*CutResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{53}
 }
 
 type AdvanceStampsRequest struct {
@@ -3172,7 +3092,7 @@ type AdvanceStampsRequest struct {
 
 func (x *AdvanceStampsRequest) Reset() {
 	*x = AdvanceStampsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3184,7 +3104,7 @@ func (x *AdvanceStampsRequest) String() string {
 func (*AdvanceStampsRequest) ProtoMessage() {}
 
 func (x *AdvanceStampsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[56]
+	mi := &file_api_agentpb_agent_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3197,7 +3117,7 @@ func (x *AdvanceStampsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStampsRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceStampsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{54}
 }
 
 type AdvanceStampsResponse struct {
@@ -3209,7 +3129,7 @@ type AdvanceStampsResponse struct {
 
 func (x *AdvanceStampsResponse) Reset() {
 	*x = AdvanceStampsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3221,7 +3141,7 @@ func (x *AdvanceStampsResponse) String() string {
 func (*AdvanceStampsResponse) ProtoMessage() {}
 
 func (x *AdvanceStampsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[57]
+	mi := &file_api_agentpb_agent_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3234,7 +3154,7 @@ func (x *AdvanceStampsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStampsResponse.ProtoReflect.Descriptor instead.
 func (*AdvanceStampsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *AdvanceStampsResponse) GetStamps() map[uint32]uint64 {
@@ -3254,7 +3174,7 @@ type SetAsideRequest struct {
 
 func (x *SetAsideRequest) Reset() {
 	*x = SetAsideRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3266,7 +3186,7 @@ func (x *SetAsideRequest) String() string {
 func (*SetAsideRequest) ProtoMessage() {}
 
 func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[58]
+	mi := &file_api_agentpb_agent_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3279,7 +3199,7 @@ func (x *SetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideRequest.ProtoReflect.Descriptor instead.
 func (*SetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetAsideRequest) GetShard() uint32 {
@@ -3304,7 +3224,7 @@ type SetAsideResponse struct {
 
 func (x *SetAsideResponse) Reset() {
 	*x = SetAsideResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3316,7 +3236,7 @@ func (x *SetAsideResponse) String() string {
 func (*SetAsideResponse) ProtoMessage() {}
 
 func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[59]
+	mi := &file_api_agentpb_agent_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3329,7 +3249,7 @@ func (x *SetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideResponse.ProtoReflect.Descriptor instead.
 func (*SetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{57}
 }
 
 type ListKeptRequest struct {
@@ -3340,7 +3260,7 @@ type ListKeptRequest struct {
 
 func (x *ListKeptRequest) Reset() {
 	*x = ListKeptRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3352,7 +3272,7 @@ func (x *ListKeptRequest) String() string {
 func (*ListKeptRequest) ProtoMessage() {}
 
 func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[60]
+	mi := &file_api_agentpb_agent_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3365,7 +3285,7 @@ func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
 func (*ListKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{58}
 }
 
 type ListKeptResponse struct {
@@ -3377,7 +3297,7 @@ type ListKeptResponse struct {
 
 func (x *ListKeptResponse) Reset() {
 	*x = ListKeptResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3389,7 +3309,7 @@ func (x *ListKeptResponse) String() string {
 func (*ListKeptResponse) ProtoMessage() {}
 
 func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[61]
+	mi := &file_api_agentpb_agent_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3402,7 +3322,7 @@ func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
 func (*ListKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListKeptResponse) GetKept() []*metapb.KeptData {
@@ -3421,7 +3341,7 @@ type DeleteKeptRequest struct {
 
 func (x *DeleteKeptRequest) Reset() {
 	*x = DeleteKeptRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[62]
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3433,7 +3353,7 @@ func (x *DeleteKeptRequest) String() string {
 func (*DeleteKeptRequest) ProtoMessage() {}
 
 func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[62]
+	mi := &file_api_agentpb_agent_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3446,7 +3366,7 @@ func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
 func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *DeleteKeptRequest) GetName() string {
@@ -3464,7 +3384,7 @@ type DeleteKeptResponse struct {
 
 func (x *DeleteKeptResponse) Reset() {
 	*x = DeleteKeptResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[63]
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3476,7 +3396,7 @@ func (x *DeleteKeptResponse) String() string {
 func (*DeleteKeptResponse) ProtoMessage() {}
 
 func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[63]
+	mi := &file_api_agentpb_agent_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3489,7 +3409,7 @@ func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
 func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{61}
 }
 
 type SalvageRequest struct {
@@ -3502,7 +3422,7 @@ type SalvageRequest struct {
 
 func (x *SalvageRequest) Reset() {
 	*x = SalvageRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[64]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3514,7 +3434,7 @@ func (x *SalvageRequest) String() string {
 func (*SalvageRequest) ProtoMessage() {}
 
 func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[64]
+	mi := &file_api_agentpb_agent_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3527,7 +3447,7 @@ func (x *SalvageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SalvageRequest.ProtoReflect.Descriptor instead.
 func (*SalvageRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *SalvageRequest) GetTo() *metapb.ShardPart {
@@ -3555,7 +3475,7 @@ type KeptSpan struct {
 
 func (x *KeptSpan) Reset() {
 	*x = KeptSpan{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[65]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3567,7 +3487,7 @@ func (x *KeptSpan) String() string {
 func (*KeptSpan) ProtoMessage() {}
 
 func (x *KeptSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[65]
+	mi := &file_api_agentpb_agent_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3580,7 +3500,7 @@ func (x *KeptSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptSpan.ProtoReflect.Descriptor instead.
 func (*KeptSpan) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *KeptSpan) GetName() string {
@@ -3612,7 +3532,7 @@ type SalvageResponse struct {
 
 func (x *SalvageResponse) Reset() {
 	*x = SalvageResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[66]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3624,7 +3544,7 @@ func (x *SalvageResponse) String() string {
 func (*SalvageResponse) ProtoMessage() {}
 
 func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[66]
+	mi := &file_api_agentpb_agent_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3637,7 +3557,7 @@ func (x *SalvageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SalvageResponse.ProtoReflect.Descriptor instead.
 func (*SalvageResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{64}
 }
 
 type Config struct {
@@ -3651,7 +3571,7 @@ type Config struct {
 
 func (x *Config) Reset() {
 	*x = Config{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3663,7 +3583,7 @@ func (x *Config) String() string {
 func (*Config) ProtoMessage() {}
 
 func (x *Config) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[67]
+	mi := &file_api_agentpb_agent_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3676,7 +3596,7 @@ func (x *Config) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Config.ProtoReflect.Descriptor instead.
 func (*Config) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Config) GetVersion() uint64 {
@@ -3709,7 +3629,7 @@ type ConfigureRequest struct {
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3721,7 +3641,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[68]
+	mi := &file_api_agentpb_agent_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3734,7 +3654,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ConfigureRequest) GetConfig() *Config {
@@ -3752,7 +3672,7 @@ type ConfigureResponse struct {
 
 func (x *ConfigureResponse) Reset() {
 	*x = ConfigureResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3764,7 +3684,7 @@ func (x *ConfigureResponse) String() string {
 func (*ConfigureResponse) ProtoMessage() {}
 
 func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[69]
+	mi := &file_api_agentpb_agent_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3777,7 +3697,7 @@ func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureResponse.ProtoReflect.Descriptor instead.
 func (*ConfigureResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{67}
 }
 
 type VerifyRequest struct {
@@ -3789,7 +3709,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3801,7 +3721,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[70]
+	mi := &file_api_agentpb_agent_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3814,7 +3734,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *VerifyRequest) GetConfig() *Config {
@@ -3838,7 +3758,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3850,7 +3770,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[71]
+	mi := &file_api_agentpb_agent_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3863,7 +3783,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *VerifyResponse) GetDifferences() map[string]string {
@@ -3920,7 +3840,7 @@ type SetCredentialsRequest struct {
 
 func (x *SetCredentialsRequest) Reset() {
 	*x = SetCredentialsRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3932,7 +3852,7 @@ func (x *SetCredentialsRequest) String() string {
 func (*SetCredentialsRequest) ProtoMessage() {}
 
 func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[72]
+	mi := &file_api_agentpb_agent_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3945,7 +3865,7 @@ func (x *SetCredentialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetCredentialsRequest.ProtoReflect.Descriptor instead.
 func (*SetCredentialsRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *SetCredentialsRequest) GetChain() []byte {
@@ -3984,7 +3904,7 @@ type SetCredentialsResponse struct {
 
 func (x *SetCredentialsResponse) Reset() {
 	*x = SetCredentialsResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3996,7 +3916,7 @@ func (x *SetCredentialsResponse) String() string {
 func (*SetCredentialsResponse) ProtoMessage() {}
 
 func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[73]
+	mi := &file_api_agentpb_agent_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4009,7 +3929,7 @@ func (x *SetCredentialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetCredentialsResponse.ProtoReflect.Descriptor instead.
 func (*SetCredentialsResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{71}
 }
 
 type Objects struct {
@@ -4024,7 +3944,7 @@ type Objects struct {
 
 func (x *Objects) Reset() {
 	*x = Objects{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4036,7 +3956,7 @@ func (x *Objects) String() string {
 func (*Objects) ProtoMessage() {}
 
 func (x *Objects) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[74]
+	mi := &file_api_agentpb_agent_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4049,7 +3969,7 @@ func (x *Objects) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Objects.ProtoReflect.Descriptor instead.
 func (*Objects) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *Objects) GetSpec() []byte {
@@ -4092,7 +4012,7 @@ type ReviewRequest struct {
 
 func (x *ReviewRequest) Reset() {
 	*x = ReviewRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4104,7 +4024,7 @@ func (x *ReviewRequest) String() string {
 func (*ReviewRequest) ProtoMessage() {}
 
 func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[75]
+	mi := &file_api_agentpb_agent_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4117,7 +4037,7 @@ func (x *ReviewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewRequest.ProtoReflect.Descriptor instead.
 func (*ReviewRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ReviewRequest) GetSettings() []byte {
@@ -4157,7 +4077,7 @@ type ReviewResponse struct {
 
 func (x *ReviewResponse) Reset() {
 	*x = ReviewResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[76]
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4169,7 +4089,7 @@ func (x *ReviewResponse) String() string {
 func (*ReviewResponse) ProtoMessage() {}
 
 func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[76]
+	mi := &file_api_agentpb_agent_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4182,7 +4102,7 @@ func (x *ReviewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReviewResponse.ProtoReflect.Descriptor instead.
 func (*ReviewResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{76}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ReviewResponse) GetReview() *metapb.Review {
@@ -4202,7 +4122,7 @@ type DeclareRequest struct {
 
 func (x *DeclareRequest) Reset() {
 	*x = DeclareRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[77]
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4214,7 +4134,7 @@ func (x *DeclareRequest) String() string {
 func (*DeclareRequest) ProtoMessage() {}
 
 func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[77]
+	mi := &file_api_agentpb_agent_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4227,7 +4147,7 @@ func (x *DeclareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareRequest.ProtoReflect.Descriptor instead.
 func (*DeclareRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{77}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *DeclareRequest) GetShard() uint32 {
@@ -4253,7 +4173,7 @@ type DeclareResponse struct {
 
 func (x *DeclareResponse) Reset() {
 	*x = DeclareResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[78]
+	mi := &file_api_agentpb_agent_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4265,7 +4185,7 @@ func (x *DeclareResponse) String() string {
 func (*DeclareResponse) ProtoMessage() {}
 
 func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[78]
+	mi := &file_api_agentpb_agent_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4278,7 +4198,7 @@ func (x *DeclareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareResponse.ProtoReflect.Descriptor instead.
 func (*DeclareResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{78}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *DeclareResponse) GetResult() *metapb.Declared {
@@ -4297,7 +4217,7 @@ type DrillRequest struct {
 
 func (x *DrillRequest) Reset() {
 	*x = DrillRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[79]
+	mi := &file_api_agentpb_agent_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4309,7 +4229,7 @@ func (x *DrillRequest) String() string {
 func (*DrillRequest) ProtoMessage() {}
 
 func (x *DrillRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[79]
+	mi := &file_api_agentpb_agent_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4322,7 +4242,7 @@ func (x *DrillRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrillRequest.ProtoReflect.Descriptor instead.
 func (*DrillRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{79}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *DrillRequest) GetCall() *metapb.DrillCall {
@@ -4341,7 +4261,7 @@ type DrillResponse struct {
 
 func (x *DrillResponse) Reset() {
 	*x = DrillResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[80]
+	mi := &file_api_agentpb_agent_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4353,7 +4273,7 @@ func (x *DrillResponse) String() string {
 func (*DrillResponse) ProtoMessage() {}
 
 func (x *DrillResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[80]
+	mi := &file_api_agentpb_agent_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4366,7 +4286,7 @@ func (x *DrillResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrillResponse.ProtoReflect.Descriptor instead.
 func (*DrillResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{80}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *DrillResponse) GetAnswer() *metapb.DrillAnswer {
@@ -4540,10 +4460,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"conditions\"\x0e\n" +
 	"\fWatchRequest\"'\n" +
 	"\rWatchResponse\x12\x16\n" +
-	"\x06shards\x18\x01 \x03(\rR\x06shards\"\x10\n" +
-	"\x0eLatencyRequest\")\n" +
-	"\x0fLatencyResponse\x12\x16\n" +
-	"\x06micros\x18\x01 \x01(\x03R\x06micros\"?\n" +
+	"\x06shards\x18\x01 \x03(\rR\x06shards\"?\n" +
 	"\x13LimitCopyingRequest\x12(\n" +
 	"\x10bytes_per_second\x18\x01 \x01(\x03R\x0ebytesPerSecond\"\x16\n" +
 	"\x14LimitCopyingResponse\"i\n" +
@@ -4683,7 +4600,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\fDrillRequest\x12,\n" +
 	"\x04call\x18\x01 \x01(\v2\x18.cairn.meta.v1.DrillCallR\x04call\"C\n" +
 	"\rDrillResponse\x122\n" +
-	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer2\x88\x15\n" +
+	"\x06answer\x18\x01 \x01(\v2\x1a.cairn.meta.v1.DrillAnswerR\x06answer2\xbc\x14\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -4696,8 +4613,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06Status\x12\x1d.cairn.agent.v1.StatusRequest\x1a\x1e.cairn.agent.v1.StatusResponse\x12F\n" +
 	"\x05Watch\x12\x1c.cairn.agent.v1.WatchRequest\x1a\x1d.cairn.agent.v1.WatchResponse0\x01\x12G\n" +
 	"\x06Vitals\x12\x1d.cairn.agent.v1.VitalsRequest\x1a\x1e.cairn.agent.v1.VitalsResponse\x12D\n" +
-	"\x05Check\x12\x1c.cairn.agent.v1.CheckRequest\x1a\x1d.cairn.agent.v1.CheckResponse\x12J\n" +
-	"\aLatency\x12\x1e.cairn.agent.v1.LatencyRequest\x1a\x1f.cairn.agent.v1.LatencyResponse\x12Y\n" +
+	"\x05Check\x12\x1c.cairn.agent.v1.CheckRequest\x1a\x1d.cairn.agent.v1.CheckResponse\x12Y\n" +
 	"\fLimitCopying\x12#.cairn.agent.v1.LimitCopyingRequest\x1a$.cairn.agent.v1.LimitCopyingResponse\x12Y\n" +
 	"\fPrepareYield\x12#.cairn.agent.v1.PrepareYieldRequest\x1a$.cairn.agent.v1.PrepareYieldResponse\x12P\n" +
 	"\tSetPaused\x12 .cairn.agent.v1.SetPausedRequest\x1a!.cairn.agent.v1.SetPausedResponse\x12G\n" +
@@ -4735,7 +4651,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 88)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),              // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),             // 1: cairn.agent.v1.AttachResponse
@@ -4769,132 +4685,130 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*CheckResponse)(nil),              // 29: cairn.agent.v1.CheckResponse
 	(*WatchRequest)(nil),               // 30: cairn.agent.v1.WatchRequest
 	(*WatchResponse)(nil),              // 31: cairn.agent.v1.WatchResponse
-	(*LatencyRequest)(nil),             // 32: cairn.agent.v1.LatencyRequest
-	(*LatencyResponse)(nil),            // 33: cairn.agent.v1.LatencyResponse
-	(*LimitCopyingRequest)(nil),        // 34: cairn.agent.v1.LimitCopyingRequest
-	(*LimitCopyingResponse)(nil),       // 35: cairn.agent.v1.LimitCopyingResponse
-	(*PrepareYieldRequest)(nil),        // 36: cairn.agent.v1.PrepareYieldRequest
-	(*PrepareYieldResponse)(nil),       // 37: cairn.agent.v1.PrepareYieldResponse
-	(*SetPausedRequest)(nil),           // 38: cairn.agent.v1.SetPausedRequest
-	(*SetPausedResponse)(nil),          // 39: cairn.agent.v1.SetPausedResponse
-	(*BackUpRequest)(nil),              // 40: cairn.agent.v1.BackUpRequest
-	(*BackUpResponse)(nil),             // 41: cairn.agent.v1.BackUpResponse
-	(*ListBackupsRequest)(nil),         // 42: cairn.agent.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),        // 43: cairn.agent.v1.ListBackupsResponse
-	(*ReplaceRequest)(nil),             // 44: cairn.agent.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),            // 45: cairn.agent.v1.ReplaceResponse
-	(*DiscardRequest)(nil),             // 46: cairn.agent.v1.DiscardRequest
-	(*DiscardResponse)(nil),            // 47: cairn.agent.v1.DiscardResponse
-	(*SwitchRequest)(nil),              // 48: cairn.agent.v1.SwitchRequest
-	(*SwitchResponse)(nil),             // 49: cairn.agent.v1.SwitchResponse
-	(*SplitKeyRequest)(nil),            // 50: cairn.agent.v1.SplitKeyRequest
-	(*SplitKeyResponse)(nil),           // 51: cairn.agent.v1.SplitKeyResponse
-	(*PrepareCutRequest)(nil),          // 52: cairn.agent.v1.PrepareCutRequest
-	(*PrepareCutResponse)(nil),         // 53: cairn.agent.v1.PrepareCutResponse
-	(*CutRequest)(nil),                 // 54: cairn.agent.v1.CutRequest
-	(*CutResponse)(nil),                // 55: cairn.agent.v1.CutResponse
-	(*AdvanceStampsRequest)(nil),       // 56: cairn.agent.v1.AdvanceStampsRequest
-	(*AdvanceStampsResponse)(nil),      // 57: cairn.agent.v1.AdvanceStampsResponse
-	(*SetAsideRequest)(nil),            // 58: cairn.agent.v1.SetAsideRequest
-	(*SetAsideResponse)(nil),           // 59: cairn.agent.v1.SetAsideResponse
-	(*ListKeptRequest)(nil),            // 60: cairn.agent.v1.ListKeptRequest
-	(*ListKeptResponse)(nil),           // 61: cairn.agent.v1.ListKeptResponse
-	(*DeleteKeptRequest)(nil),          // 62: cairn.agent.v1.DeleteKeptRequest
-	(*DeleteKeptResponse)(nil),         // 63: cairn.agent.v1.DeleteKeptResponse
-	(*SalvageRequest)(nil),             // 64: cairn.agent.v1.SalvageRequest
-	(*KeptSpan)(nil),                   // 65: cairn.agent.v1.KeptSpan
-	(*SalvageResponse)(nil),            // 66: cairn.agent.v1.SalvageResponse
-	(*Config)(nil),                     // 67: cairn.agent.v1.Config
-	(*ConfigureRequest)(nil),           // 68: cairn.agent.v1.ConfigureRequest
-	(*ConfigureResponse)(nil),          // 69: cairn.agent.v1.ConfigureResponse
-	(*VerifyRequest)(nil),              // 70: cairn.agent.v1.VerifyRequest
-	(*VerifyResponse)(nil),             // 71: cairn.agent.v1.VerifyResponse
-	(*SetCredentialsRequest)(nil),      // 72: cairn.agent.v1.SetCredentialsRequest
-	(*SetCredentialsResponse)(nil),     // 73: cairn.agent.v1.SetCredentialsResponse
-	(*Objects)(nil),                    // 74: cairn.agent.v1.Objects
-	(*ReviewRequest)(nil),              // 75: cairn.agent.v1.ReviewRequest
-	(*ReviewResponse)(nil),             // 76: cairn.agent.v1.ReviewResponse
-	(*DeclareRequest)(nil),             // 77: cairn.agent.v1.DeclareRequest
-	(*DeclareResponse)(nil),            // 78: cairn.agent.v1.DeclareResponse
-	(*DrillRequest)(nil),               // 79: cairn.agent.v1.DrillRequest
-	(*DrillResponse)(nil),              // 80: cairn.agent.v1.DrillResponse
-	nil,                                // 81: cairn.agent.v1.CopyStatus.NeedsEntry
-	nil,                                // 82: cairn.agent.v1.ReplaceRequest.OptionsEntry
-	nil,                                // 83: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	nil,                                // 84: cairn.agent.v1.VerifyResponse.DifferencesEntry
-	nil,                                // 85: cairn.agent.v1.VerifyResponse.ComputedEntry
-	nil,                                // 86: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	nil,                                // 87: cairn.agent.v1.Objects.SecretsEntry
-	(metapb.ShardAcks)(0),              // 88: cairn.meta.v1.ShardAcks
-	(*metapb.StorageTerms)(nil),        // 89: cairn.meta.v1.StorageTerms
-	(metapb.ShardPartition)(0),         // 90: cairn.meta.v1.ShardPartition
-	(*metapb.ShardPosition)(nil),       // 91: cairn.meta.v1.ShardPosition
-	(*metapb.ShardArchive)(nil),        // 92: cairn.meta.v1.ShardArchive
-	(*metapb.ShardGuarantees)(nil),     // 93: cairn.meta.v1.ShardGuarantees
-	(*metapb.Condition)(nil),           // 94: cairn.meta.v1.Condition
-	(*metapb.StorageVitals)(nil),       // 95: cairn.meta.v1.StorageVitals
-	(*metapb.ShardBackup)(nil),         // 96: cairn.meta.v1.ShardBackup
-	(metapb.ReplacementStep)(0),        // 97: cairn.meta.v1.ReplacementStep
-	(*metapb.ReplacementProgress)(nil), // 98: cairn.meta.v1.ReplacementProgress
-	(*metapb.ShardCut)(nil),            // 99: cairn.meta.v1.ShardCut
-	(*metapb.KeptData)(nil),            // 100: cairn.meta.v1.KeptData
-	(*metapb.ShardPart)(nil),           // 101: cairn.meta.v1.ShardPart
-	(*metapb.Review)(nil),              // 102: cairn.meta.v1.Review
-	(*metapb.Declared)(nil),            // 103: cairn.meta.v1.Declared
-	(*metapb.DrillCall)(nil),           // 104: cairn.meta.v1.DrillCall
-	(*metapb.DrillAnswer)(nil),         // 105: cairn.meta.v1.DrillAnswer
+	(*LimitCopyingRequest)(nil),        // 32: cairn.agent.v1.LimitCopyingRequest
+	(*LimitCopyingResponse)(nil),       // 33: cairn.agent.v1.LimitCopyingResponse
+	(*PrepareYieldRequest)(nil),        // 34: cairn.agent.v1.PrepareYieldRequest
+	(*PrepareYieldResponse)(nil),       // 35: cairn.agent.v1.PrepareYieldResponse
+	(*SetPausedRequest)(nil),           // 36: cairn.agent.v1.SetPausedRequest
+	(*SetPausedResponse)(nil),          // 37: cairn.agent.v1.SetPausedResponse
+	(*BackUpRequest)(nil),              // 38: cairn.agent.v1.BackUpRequest
+	(*BackUpResponse)(nil),             // 39: cairn.agent.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),         // 40: cairn.agent.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),        // 41: cairn.agent.v1.ListBackupsResponse
+	(*ReplaceRequest)(nil),             // 42: cairn.agent.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),            // 43: cairn.agent.v1.ReplaceResponse
+	(*DiscardRequest)(nil),             // 44: cairn.agent.v1.DiscardRequest
+	(*DiscardResponse)(nil),            // 45: cairn.agent.v1.DiscardResponse
+	(*SwitchRequest)(nil),              // 46: cairn.agent.v1.SwitchRequest
+	(*SwitchResponse)(nil),             // 47: cairn.agent.v1.SwitchResponse
+	(*SplitKeyRequest)(nil),            // 48: cairn.agent.v1.SplitKeyRequest
+	(*SplitKeyResponse)(nil),           // 49: cairn.agent.v1.SplitKeyResponse
+	(*PrepareCutRequest)(nil),          // 50: cairn.agent.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),         // 51: cairn.agent.v1.PrepareCutResponse
+	(*CutRequest)(nil),                 // 52: cairn.agent.v1.CutRequest
+	(*CutResponse)(nil),                // 53: cairn.agent.v1.CutResponse
+	(*AdvanceStampsRequest)(nil),       // 54: cairn.agent.v1.AdvanceStampsRequest
+	(*AdvanceStampsResponse)(nil),      // 55: cairn.agent.v1.AdvanceStampsResponse
+	(*SetAsideRequest)(nil),            // 56: cairn.agent.v1.SetAsideRequest
+	(*SetAsideResponse)(nil),           // 57: cairn.agent.v1.SetAsideResponse
+	(*ListKeptRequest)(nil),            // 58: cairn.agent.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),           // 59: cairn.agent.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),          // 60: cairn.agent.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),         // 61: cairn.agent.v1.DeleteKeptResponse
+	(*SalvageRequest)(nil),             // 62: cairn.agent.v1.SalvageRequest
+	(*KeptSpan)(nil),                   // 63: cairn.agent.v1.KeptSpan
+	(*SalvageResponse)(nil),            // 64: cairn.agent.v1.SalvageResponse
+	(*Config)(nil),                     // 65: cairn.agent.v1.Config
+	(*ConfigureRequest)(nil),           // 66: cairn.agent.v1.ConfigureRequest
+	(*ConfigureResponse)(nil),          // 67: cairn.agent.v1.ConfigureResponse
+	(*VerifyRequest)(nil),              // 68: cairn.agent.v1.VerifyRequest
+	(*VerifyResponse)(nil),             // 69: cairn.agent.v1.VerifyResponse
+	(*SetCredentialsRequest)(nil),      // 70: cairn.agent.v1.SetCredentialsRequest
+	(*SetCredentialsResponse)(nil),     // 71: cairn.agent.v1.SetCredentialsResponse
+	(*Objects)(nil),                    // 72: cairn.agent.v1.Objects
+	(*ReviewRequest)(nil),              // 73: cairn.agent.v1.ReviewRequest
+	(*ReviewResponse)(nil),             // 74: cairn.agent.v1.ReviewResponse
+	(*DeclareRequest)(nil),             // 75: cairn.agent.v1.DeclareRequest
+	(*DeclareResponse)(nil),            // 76: cairn.agent.v1.DeclareResponse
+	(*DrillRequest)(nil),               // 77: cairn.agent.v1.DrillRequest
+	(*DrillResponse)(nil),              // 78: cairn.agent.v1.DrillResponse
+	nil,                                // 79: cairn.agent.v1.CopyStatus.NeedsEntry
+	nil,                                // 80: cairn.agent.v1.ReplaceRequest.OptionsEntry
+	nil,                                // 81: cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	nil,                                // 82: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	nil,                                // 83: cairn.agent.v1.VerifyResponse.ComputedEntry
+	nil,                                // 84: cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	nil,                                // 85: cairn.agent.v1.Objects.SecretsEntry
+	(metapb.ShardAcks)(0),              // 86: cairn.meta.v1.ShardAcks
+	(*metapb.StorageTerms)(nil),        // 87: cairn.meta.v1.StorageTerms
+	(metapb.ShardPartition)(0),         // 88: cairn.meta.v1.ShardPartition
+	(*metapb.ShardPosition)(nil),       // 89: cairn.meta.v1.ShardPosition
+	(*metapb.ShardArchive)(nil),        // 90: cairn.meta.v1.ShardArchive
+	(*metapb.ShardGuarantees)(nil),     // 91: cairn.meta.v1.ShardGuarantees
+	(*metapb.Condition)(nil),           // 92: cairn.meta.v1.Condition
+	(*metapb.StorageVitals)(nil),       // 93: cairn.meta.v1.StorageVitals
+	(*metapb.ShardBackup)(nil),         // 94: cairn.meta.v1.ShardBackup
+	(metapb.ReplacementStep)(0),        // 95: cairn.meta.v1.ReplacementStep
+	(*metapb.ReplacementProgress)(nil), // 96: cairn.meta.v1.ReplacementProgress
+	(*metapb.ShardCut)(nil),            // 97: cairn.meta.v1.ShardCut
+	(*metapb.KeptData)(nil),            // 98: cairn.meta.v1.KeptData
+	(*metapb.ShardPart)(nil),           // 99: cairn.meta.v1.ShardPart
+	(*metapb.Review)(nil),              // 100: cairn.meta.v1.Review
+	(*metapb.Declared)(nil),            // 101: cairn.meta.v1.Declared
+	(*metapb.DrillCall)(nil),           // 102: cairn.meta.v1.DrillCall
+	(*metapb.DrillAnswer)(nil),         // 103: cairn.meta.v1.DrillAnswer
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	2,   // 0: cairn.agent.v1.AttachResponse.description:type_name -> cairn.agent.v1.Description
-	88,  // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
-	89,  // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
+	86,  // 1: cairn.agent.v1.Description.acks:type_name -> cairn.meta.v1.ShardAcks
+	87,  // 2: cairn.agent.v1.Description.terms:type_name -> cairn.meta.v1.StorageTerms
 	4,   // 3: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	6,   // 4: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	7,   // 5: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	7,   // 6: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	90,  // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
-	91,  // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	91,  // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	88,  // 7: cairn.agent.v1.Copy.partition:type_name -> cairn.meta.v1.ShardPartition
+	89,  // 8: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	89,  // 9: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	9,   // 10: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	8,   // 11: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	8,   // 12: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	8,   // 13: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,   // 14: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	91,  // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	89,  // 15: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	24,  // 16: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	9,   // 17: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	25,  // 18: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	92,  // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
-	93,  // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
-	94,  // 21: cairn.agent.v1.CopyStatus.conditions:type_name -> cairn.meta.v1.Condition
-	81,  // 22: cairn.agent.v1.CopyStatus.needs:type_name -> cairn.agent.v1.CopyStatus.NeedsEntry
-	95,  // 23: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
-	94,  // 24: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
+	90,  // 19: cairn.agent.v1.CopyStatus.archive:type_name -> cairn.meta.v1.ShardArchive
+	91,  // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
+	92,  // 21: cairn.agent.v1.CopyStatus.conditions:type_name -> cairn.meta.v1.Condition
+	79,  // 22: cairn.agent.v1.CopyStatus.needs:type_name -> cairn.agent.v1.CopyStatus.NeedsEntry
+	93,  // 23: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
+	92,  // 24: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
 	7,   // 25: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	96,  // 26: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	82,  // 27: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	97,  // 28: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	94,  // 26: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	80,  // 27: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	95,  // 28: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
 	7,   // 29: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
 	7,   // 30: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	98,  // 31: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	99,  // 32: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	99,  // 33: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	83,  // 34: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	100, // 35: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	101, // 36: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
-	65,  // 37: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
-	67,  // 38: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	67,  // 39: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	84,  // 40: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	85,  // 41: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
-	86,  // 42: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	87,  // 43: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
-	74,  // 44: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	102, // 45: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
-	74,  // 46: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	103, // 47: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	104, // 48: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
-	105, // 49: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	96,  // 31: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	97,  // 32: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	97,  // 33: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	81,  // 34: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	98,  // 35: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	99,  // 36: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	63,  // 37: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
+	65,  // 38: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	65,  // 39: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	82,  // 40: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	83,  // 41: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
+	84,  // 42: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	85,  // 43: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	72,  // 44: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
+	100, // 45: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	72,  // 46: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
+	101, // 47: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	102, // 48: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	103, // 49: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
 	0,   // 50: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
 	3,   // 51: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
 	10,  // 52: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
@@ -4907,66 +4821,64 @@ var file_api_agentpb_agent_proto_depIdxs = []int32{
 	30,  // 59: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
 	26,  // 60: cairn.agent.v1.Agent.Vitals:input_type -> cairn.agent.v1.VitalsRequest
 	28,  // 61: cairn.agent.v1.Agent.Check:input_type -> cairn.agent.v1.CheckRequest
-	32,  // 62: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	34,  // 63: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	36,  // 64: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	38,  // 65: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	40,  // 66: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	42,  // 67: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	44,  // 68: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	46,  // 69: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	48,  // 70: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	50,  // 71: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	52,  // 72: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	54,  // 73: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	56,  // 74: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	58,  // 75: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	60,  // 76: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	62,  // 77: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	64,  // 78: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	68,  // 79: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	70,  // 80: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	72,  // 81: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	75,  // 82: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	77,  // 83: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	79,  // 84: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
-	1,   // 85: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	5,   // 86: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	11,  // 87: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	13,  // 88: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	15,  // 89: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	17,  // 90: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	19,  // 91: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	21,  // 92: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	23,  // 93: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	31,  // 94: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	27,  // 95: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
-	29,  // 96: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
-	33,  // 97: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	35,  // 98: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	37,  // 99: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	39,  // 100: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	41,  // 101: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	43,  // 102: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	45,  // 103: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	47,  // 104: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	49,  // 105: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	51,  // 106: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	53,  // 107: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	55,  // 108: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	57,  // 109: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	59,  // 110: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	61,  // 111: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	63,  // 112: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	66,  // 113: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	69,  // 114: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	71,  // 115: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	73,  // 116: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	76,  // 117: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	78,  // 118: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	80,  // 119: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
-	85,  // [85:120] is the sub-list for method output_type
-	50,  // [50:85] is the sub-list for method input_type
+	32,  // 62: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	34,  // 63: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	36,  // 64: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	38,  // 65: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	40,  // 66: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	42,  // 67: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	44,  // 68: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	46,  // 69: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	48,  // 70: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	50,  // 71: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	52,  // 72: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	54,  // 73: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	56,  // 74: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	58,  // 75: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	60,  // 76: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	62,  // 77: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	66,  // 78: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	68,  // 79: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	70,  // 80: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	73,  // 81: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	75,  // 82: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	77,  // 83: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	1,   // 84: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	5,   // 85: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	11,  // 86: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	13,  // 87: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	15,  // 88: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	17,  // 89: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	19,  // 90: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	21,  // 91: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	23,  // 92: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	31,  // 93: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	27,  // 94: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
+	29,  // 95: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
+	33,  // 96: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	35,  // 97: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	37,  // 98: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	39,  // 99: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	41,  // 100: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	43,  // 101: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	45,  // 102: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	47,  // 103: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	49,  // 104: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	51,  // 105: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	53,  // 106: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	55,  // 107: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	57,  // 108: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	59,  // 109: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	61,  // 110: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	64,  // 111: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	67,  // 112: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	69,  // 113: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	71,  // 114: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	74,  // 115: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	76,  // 116: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	78,  // 117: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	84,  // [84:118] is the sub-list for method output_type
+	50,  // [50:84] is the sub-list for method input_type
 	50,  // [50:50] is the sub-list for extension type_name
 	50,  // [50:50] is the sub-list for extension extendee
 	0,   // [0:50] is the sub-list for field type_name
@@ -4983,7 +4895,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   88,
+			NumMessages:   86,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

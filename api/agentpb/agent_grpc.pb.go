@@ -33,7 +33,6 @@ const (
 	Agent_Watch_FullMethodName          = "/cairn.agent.v1.Agent/Watch"
 	Agent_Vitals_FullMethodName         = "/cairn.agent.v1.Agent/Vitals"
 	Agent_Check_FullMethodName          = "/cairn.agent.v1.Agent/Check"
-	Agent_Latency_FullMethodName        = "/cairn.agent.v1.Agent/Latency"
 	Agent_LimitCopying_FullMethodName   = "/cairn.agent.v1.Agent/LimitCopying"
 	Agent_PrepareYield_FullMethodName   = "/cairn.agent.v1.Agent/PrepareYield"
 	Agent_SetPaused_FullMethodName      = "/cairn.agent.v1.Agent/SetPaused"
@@ -82,8 +81,7 @@ type AgentClient interface {
 	Vitals(ctx context.Context, in *VitalsRequest, opts ...grpc.CallOption) (*VitalsResponse, error)
 	// Check is the feature "check" (shard.Checker).
 	Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error)
-	// Latency and LimitCopying are the feature "throttle" (shard.Throttler).
-	Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error)
+	// LimitCopying is the feature "throttle" (shard.Throttler).
 	LimitCopying(ctx context.Context, in *LimitCopyingRequest, opts ...grpc.CallOption) (*LimitCopyingResponse, error)
 	// PrepareYield and SetPaused are the feature "supervise" (shard.Supervisor).
 	PrepareYield(ctx context.Context, in *PrepareYieldRequest, opts ...grpc.CallOption) (*PrepareYieldResponse, error)
@@ -250,16 +248,6 @@ func (c *agentClient) Check(ctx context.Context, in *CheckRequest, opts ...grpc.
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CheckResponse)
 	err := c.cc.Invoke(ctx, Agent_Check_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *agentClient) Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(LatencyResponse)
-	err := c.cc.Invoke(ctx, Agent_Latency_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -510,8 +498,7 @@ type AgentServer interface {
 	Vitals(context.Context, *VitalsRequest) (*VitalsResponse, error)
 	// Check is the feature "check" (shard.Checker).
 	Check(context.Context, *CheckRequest) (*CheckResponse, error)
-	// Latency and LimitCopying are the feature "throttle" (shard.Throttler).
-	Latency(context.Context, *LatencyRequest) (*LatencyResponse, error)
+	// LimitCopying is the feature "throttle" (shard.Throttler).
 	LimitCopying(context.Context, *LimitCopyingRequest) (*LimitCopyingResponse, error)
 	// PrepareYield and SetPaused are the feature "supervise" (shard.Supervisor).
 	PrepareYield(context.Context, *PrepareYieldRequest) (*PrepareYieldResponse, error)
@@ -590,9 +577,6 @@ func (UnimplementedAgentServer) Vitals(context.Context, *VitalsRequest) (*Vitals
 }
 func (UnimplementedAgentServer) Check(context.Context, *CheckRequest) (*CheckResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Check not implemented")
-}
-func (UnimplementedAgentServer) Latency(context.Context, *LatencyRequest) (*LatencyResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Latency not implemented")
 }
 func (UnimplementedAgentServer) LimitCopying(context.Context, *LimitCopyingRequest) (*LimitCopyingResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LimitCopying not implemented")
@@ -886,24 +870,6 @@ func _Agent_Check_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AgentServer).Check(ctx, req.(*CheckRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Agent_Latency_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(LatencyRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(AgentServer).Latency(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Agent_Latency_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AgentServer).Latency(ctx, req.(*LatencyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1354,10 +1320,6 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Check",
 			Handler:    _Agent_Check_Handler,
-		},
-		{
-			MethodName: "Latency",
-			Handler:    _Agent_Latency_Handler,
 		},
 		{
 			MethodName: "LimitCopying",

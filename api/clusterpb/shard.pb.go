@@ -341,6 +341,7 @@ type AgentStatus struct {
 	BackupProblems []*BackupProblem           `protobuf:"bytes,20,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"` // at most one of each kind
 	Warnings       []*Warning                 `protobuf:"bytes,21,rep,name=warnings,proto3" json:"warnings,omitempty"`                                   // about this node's copies; the last one may only count those that were left out
 	Storage        *metapb.StorageDescription `protobuf:"bytes,22,opt,name=storage,proto3" json:"storage,omitempty"`                                     // unset: the storage declares nothing, or its agent is not attached
+	Lacks          []string                   `protobuf:"bytes,60,rep,name=lacks,proto3" json:"lacks,omitempty"`                                         // the optional features, such as "backup", that the storage is known to lack (meta/policy.Feature)
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -490,6 +491,13 @@ func (x *AgentStatus) GetWarnings() []*Warning {
 func (x *AgentStatus) GetStorage() *metapb.StorageDescription {
 	if x != nil {
 		return x.Storage
+	}
+	return nil
+}
+
+func (x *AgentStatus) GetLacks() []string {
+	if x != nil {
+		return x.Lacks
 	}
 	return nil
 }
@@ -2940,7 +2948,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
 	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\x12\x16\n" +
-	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xba\x04\n" +
+	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xd0\x04\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
@@ -2961,7 +2969,8 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"sharedZone\x12H\n" +
 	"\x0fbackup_problems\x18\x14 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\x125\n" +
 	"\bwarnings\x18\x15 \x03(\v2\x19.cairn.cluster.v1.WarningR\bwarnings\x12;\n" +
-	"\astorage\x18\x16 \x01(\v2!.cairn.meta.v1.StorageDescriptionR\astorage\"a\n" +
+	"\astorage\x18\x16 \x01(\v2!.cairn.meta.v1.StorageDescriptionR\astorage\x12\x14\n" +
+	"\x05lacks\x18< \x03(\tR\x05lacks\"a\n" +
 	"\aWarning\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x14\n" +

@@ -2256,7 +2256,7 @@ type NodeLoad struct {
 	SnapshotsSending       uint32                 `protobuf:"varint,12,opt,name=snapshots_sending,json=snapshotsSending,proto3" json:"snapshots_sending,omitempty"`
 	SnapshotsReceiving     uint32                 `protobuf:"varint,13,opt,name=snapshots_receiving,json=snapshotsReceiving,proto3" json:"snapshots_receiving,omitempty"`
 	SnapshotBytesPerSecond uint64                 `protobuf:"varint,14,opt,name=snapshot_bytes_per_second,json=snapshotBytesPerSecond,proto3" json:"snapshot_bytes_per_second,omitempty"` // sent and received
-	CopyingPaused          string                 `protobuf:"bytes,15,opt,name=copying_paused,json=copyingPaused,proto3" json:"copying_paused,omitempty"`                                 // reason why the node has paused the copying of shards; empty: it has not
+	CopyingSlowed          string                 `protobuf:"bytes,15,opt,name=copying_slowed,json=copyingSlowed,proto3" json:"copying_slowed,omitempty"`                                 // how the database's clients suffer although shards are copied at the lowest rate; empty: they do not
 	Storages               []*StorageVitals       `protobuf:"bytes,18,rep,name=storages,proto3" json:"storages,omitempty"`                                                                // one for each shard group for which the node has a storage
 	Writes                 *Traffic               `protobuf:"bytes,24,opt,name=writes,proto3" json:"writes,omitempty"`                                                                    // to the ranges that the node leads
 	unknownFields          protoimpl.UnknownFields
@@ -2384,9 +2384,9 @@ func (x *NodeLoad) GetSnapshotBytesPerSecond() uint64 {
 	return 0
 }
 
-func (x *NodeLoad) GetCopyingPaused() string {
+func (x *NodeLoad) GetCopyingSlowed() string {
 	if x != nil {
-		return x.CopyingPaused
+		return x.CopyingSlowed
 	}
 	return ""
 }
@@ -4963,7 +4963,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x11snapshots_sending\x18\f \x01(\rR\x10snapshotsSending\x12/\n" +
 	"\x13snapshots_receiving\x18\r \x01(\rR\x12snapshotsReceiving\x129\n" +
 	"\x19snapshot_bytes_per_second\x18\x0e \x01(\x04R\x16snapshotBytesPerSecond\x12%\n" +
-	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\x128\n" +
+	"\x0ecopying_slowed\x18\x0f \x01(\tR\rcopyingSlowed\x128\n" +
 	"\bstorages\x18\x12 \x03(\v2\x1c.cairn.meta.v1.StorageVitalsR\bstorages\x12.\n" +
 	"\x06writes\x18\x18 \x01(\v2\x16.cairn.meta.v1.TrafficR\x06writesJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06J\x04\b\x10\x10\x11J\x04\b\x11\x10\x12\"\x87\x03\n" +
 	"\x10HeartbeatRequest\x12\x17\n" +

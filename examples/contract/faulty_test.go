@@ -32,9 +32,9 @@ type faults struct {
 	declared  shard.Description
 
 	// The following fields record Cairn's calls.
-	latest   shard.Copy
-	limit    int64
-	readings int // number of calls of Latency
+	latest  shard.Copy
+	limit   int64
+	traffic shard.Traffic // grows by 100 requests with each call of Vitals
 }
 
 // with changes the faults if change is not nil, and returns them.
@@ -120,8 +120,12 @@ func (f *faulty) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, e
 	return all, err
 }
 
-func (f *faulty) Latency(context.Context) (time.Duration, error) {
-	return f.with(func(f *faults) { f.readings++ }).latency, nil
+func (f *faulty) Vitals(context.Context) (shard.Vitals, error) {
+	now := f.with(func(f *faults) {
+		f.traffic.Requests += 100
+		f.traffic.Micros += 100 * uint64(f.latency.Microseconds())
+	})
+	return shard.Vitals{Traffic: &now.traffic}, nil
 }
 
 func (f *faulty) LimitCopying(_ context.Context, limit int64) error {

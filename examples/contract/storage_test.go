@@ -3,6 +3,7 @@ package contract_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -121,7 +122,7 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 	d.expect("first")
 }
 
-func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
+func TestCopyingShowsProgressAndYieldsToSlowClients(t *testing.T) {
 	d := newDatabase(t, 4, client.ShardGroupOptions{})
 	leader, followers, spares := d.roles()
 	for _, f := range d.storages {
@@ -137,19 +138,21 @@ func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
 			}
 		})
 	}
-	source := d.storages[leader]
-	inUseUntil := func(condition string, holds func(faults) bool) {
+	source, receiver := d.storages[leader], d.storages[spares[0]]
+	awaitLimit := func(mib int64) {
 		t.Helper()
-		d.await(condition, func() bool { d.expect("first"); return holds(source.with(nil)) })
+		d.await(fmt.Sprintf("both ends copy at %d MiB/s", mib), func() bool {
+			return source.with(nil).limit == mib<<20 && receiver.with(nil).limit == mib<<20
+		})
 	}
 	d.move(leader, followers[0], spares[0])
 	d.awaitWhy("sent 70 of 100 MiB")
-	source.with(func(f *faults) { f.readings = 0 })
-	inUseUntil("the normal latency is known", func(f faults) bool { return f.readings > 0 && f.limit > 0 })
-	source.with(func(f *faults) { f.latency = time.Second })
-	inUseUntil("copying pauses", func(f faults) bool { return f.limit == 0 })
-	source.with(func(f *faults) { f.latency = time.Millisecond })
-	inUseUntil("copying resumes", func(f faults) bool { return f.limit > 0 })
+	for _, end := range []*faulty{source, receiver} {
+		awaitLimit(64)
+		end.with(func(f *faults) { f.latency = time.Second })
+		awaitLimit(8)
+		end.with(func(f *faults) { f.latency = time.Millisecond })
+	}
 	for _, f := range d.storages {
 		f.with(func(f *faults) { f.report = nil })
 	}

@@ -39,8 +39,6 @@ const (
 	// minFreeBytes is the free disk space below which the node refuses new copies, and does not continue after it has
 	// found the disk full. It is enough to flush a memtable.
 	minFreeBytes uint64 = 64 << 20 // varies in [64 << 10, 64 << 20]
-	// maxSamples limits the request durations that are kept between two calls of Latency.
-	maxSamples = 4096 // varies in [16, 4096]
 	// maxLeaderWait is how long a request waits for a leader. It is longer than a hand-over takes on a fast network.
 	maxLeaderWait = 100 * time.Millisecond
 	// maxPause is how long a leader holds requests from the start of Yield or Lead. These calls wait for followers,

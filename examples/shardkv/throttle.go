@@ -2,7 +2,6 @@ package shardkv
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"time"
 
@@ -13,37 +12,20 @@ import (
 
 // throttle implements shard.Throttler.
 type throttle struct {
-	mu      sync.Mutex
-	samples []time.Duration
-	rate    int64     // bytes per second
-	next    time.Time // when the next part of a snapshot may be transferred
+	mu   sync.Mutex
+	rate int64     // bytes per second
+	next time.Time // when the next part of a snapshot may be transferred
 }
 
-// Latency returns the 90th percentile of the request durations since the previous call.
-func (t *throttle) Latency(context.Context) (p90 time.Duration, _ error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	slices.Sort(t.samples)
-	if len(t.samples) > 0 {
-		p90, t.samples = t.samples[len(t.samples)*9/10], t.samples[:0]
-	}
-	return p90, nil
-}
-
-// LimitCopying sets the rate at which snapshots for new copies are transferred. A rate of 0 pauses them.
+// LimitCopying sets the rate at which snapshots for new copies are transferred.
 func (t *throttle) LimitCopying(_ context.Context, bytesPerSecond int64) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if wait := time.Until(t.next); wait > 0 { // the last part is paid for at the new rate
+		t.next = time.Now().Add(time.Duration(float64(wait) * float64(t.rate) / float64(bytesPerSecond)))
+	}
 	t.rate = bytesPerSecond
 	return nil
-}
-
-func (t *throttle) recordLatency(start time.Time) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if len(t.samples) < maxSamples {
-		t.samples = append(t.samples, time.Since(start))
-	}
 }
 
 // awaitRateLimit waits until the rate limit allows a part of a snapshot, or ctx ends.
@@ -51,13 +33,11 @@ func (t *throttle) awaitRateLimit(ctx context.Context, part *kvpb.SnapshotRespon
 	for admitted := !part.Throttled; !admitted && ctx.Err() == nil; {
 		t.mu.Lock()
 		wait := time.Until(t.next)
-		if t.rate == 0 {
-			wait = retryPause
-		} else if wait <= 0 {
+		if wait <= 0 {
 			admitted, t.next = true, time.Now().Add(time.Duration(proto.Size(part))*time.Second/time.Duration(t.rate))
 		}
 		t.mu.Unlock()
-		sleep(ctx, wait)
+		sleep(ctx, min(wait, retryPause)) // the rate may rise
 	}
 }
 

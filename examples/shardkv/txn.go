@@ -51,7 +51,6 @@ func (d *DB) do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 		return nil, err
 	}
 	r.recordRequest(req.RoutingKey)
-	defer d.recordLatency(time.Now().Add(-delay))
 	resp := r.response(&kvpb.Route{Epoch: r.meta.Epoch, Endpoint: r.assignment.Leader.Endpoint})
 	if isWrite(req.Txn) {
 		resp.Result, err = r.propose(ctx, encode(req.Txn))

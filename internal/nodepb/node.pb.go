@@ -1113,6 +1113,110 @@ func (x *CheckCopyResponse) GetBytes() int64 {
 	return 0
 }
 
+type ReadCopyRateRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"` // of the caller
+	Receives      bool                   `protobuf:"varint,3,opt,name=receives,proto3" json:"receives,omitempty"`           // the caller receives a copy, so it shares the rate with the other receivers
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadCopyRateRequest) Reset() {
+	*x = ReadCopyRateRequest{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadCopyRateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadCopyRateRequest) ProtoMessage() {}
+
+func (x *ReadCopyRateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadCopyRateRequest.ProtoReflect.Descriptor instead.
+func (*ReadCopyRateRequest) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *ReadCopyRateRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ReadCopyRateRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *ReadCopyRateRequest) GetReceives() bool {
+	if x != nil {
+		return x.Receives
+	}
+	return false
+}
+
+type ReadCopyRateResponse struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	BytesPerSecond uint64                 `protobuf:"varint,1,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"` // 0: the storage has no limit
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ReadCopyRateResponse) Reset() {
+	*x = ReadCopyRateResponse{}
+	mi := &file_internal_nodepb_node_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadCopyRateResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadCopyRateResponse) ProtoMessage() {}
+
+func (x *ReadCopyRateResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_nodepb_node_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadCopyRateResponse.ProtoReflect.Descriptor instead.
+func (*ReadCopyRateResponse) Descriptor() ([]byte, []int) {
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ReadCopyRateResponse) GetBytesPerSecond() uint64 {
+	if x != nil {
+		return x.BytesPerSecond
+	}
+	return 0
+}
+
 type BackUpRequest struct {
 	state         protoimpl.MessageState        `protogen:"open.v1"`
 	RangeId       uint64                        `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -1123,7 +1227,7 @@ type BackUpRequest struct {
 
 func (x *BackUpRequest) Reset() {
 	*x = BackUpRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[23]
+	mi := &file_internal_nodepb_node_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1135,7 +1239,7 @@ func (x *BackUpRequest) String() string {
 func (*BackUpRequest) ProtoMessage() {}
 
 func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[23]
+	mi := &file_internal_nodepb_node_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1148,7 +1252,7 @@ func (x *BackUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpRequest.ProtoReflect.Descriptor instead.
 func (*BackUpRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{23}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *BackUpRequest) GetRangeId() uint64 {
@@ -1174,7 +1278,7 @@ type BackUpResponse struct {
 
 func (x *BackUpResponse) Reset() {
 	*x = BackUpResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[24]
+	mi := &file_internal_nodepb_node_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1186,7 +1290,7 @@ func (x *BackUpResponse) String() string {
 func (*BackUpResponse) ProtoMessage() {}
 
 func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[24]
+	mi := &file_internal_nodepb_node_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1199,7 +1303,7 @@ func (x *BackUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackUpResponse.ProtoReflect.Descriptor instead.
 func (*BackUpResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{24}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BackUpResponse) GetResponse() *clusterpb.BackUpShardResponse {
@@ -1218,7 +1322,7 @@ type ListBackupsRequest struct {
 
 func (x *ListBackupsRequest) Reset() {
 	*x = ListBackupsRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[25]
+	mi := &file_internal_nodepb_node_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1230,7 +1334,7 @@ func (x *ListBackupsRequest) String() string {
 func (*ListBackupsRequest) ProtoMessage() {}
 
 func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[25]
+	mi := &file_internal_nodepb_node_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1243,7 +1347,7 @@ func (x *ListBackupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsRequest.ProtoReflect.Descriptor instead.
 func (*ListBackupsRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{25}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListBackupsRequest) GetRangeId() uint64 {
@@ -1262,7 +1366,7 @@ type ListBackupsResponse struct {
 
 func (x *ListBackupsResponse) Reset() {
 	*x = ListBackupsResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[26]
+	mi := &file_internal_nodepb_node_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1274,7 +1378,7 @@ func (x *ListBackupsResponse) String() string {
 func (*ListBackupsResponse) ProtoMessage() {}
 
 func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[26]
+	mi := &file_internal_nodepb_node_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1287,7 +1391,7 @@ func (x *ListBackupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBackupsResponse.ProtoReflect.Descriptor instead.
 func (*ListBackupsResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{26}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListBackupsResponse) GetBackups() []*metapb.ShardBackup {
@@ -1311,7 +1415,7 @@ type RebuildRequest struct {
 
 func (x *RebuildRequest) Reset() {
 	*x = RebuildRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[27]
+	mi := &file_internal_nodepb_node_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1323,7 +1427,7 @@ func (x *RebuildRequest) String() string {
 func (*RebuildRequest) ProtoMessage() {}
 
 func (x *RebuildRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[27]
+	mi := &file_internal_nodepb_node_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1336,7 +1440,7 @@ func (x *RebuildRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebuildRequest.ProtoReflect.Descriptor instead.
 func (*RebuildRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{27}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RebuildRequest) GetId() uint64 {
@@ -1390,7 +1494,7 @@ type RebuildResponse struct {
 
 func (x *RebuildResponse) Reset() {
 	*x = RebuildResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[28]
+	mi := &file_internal_nodepb_node_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1402,7 +1506,7 @@ func (x *RebuildResponse) String() string {
 func (*RebuildResponse) ProtoMessage() {}
 
 func (x *RebuildResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[28]
+	mi := &file_internal_nodepb_node_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1415,7 +1519,7 @@ func (x *RebuildResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebuildResponse.ProtoReflect.Descriptor instead.
 func (*RebuildResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{28}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RebuildResponse) GetDone() bool {
@@ -1434,7 +1538,7 @@ type ListKeptRequest struct {
 
 func (x *ListKeptRequest) Reset() {
 	*x = ListKeptRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[29]
+	mi := &file_internal_nodepb_node_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1446,7 +1550,7 @@ func (x *ListKeptRequest) String() string {
 func (*ListKeptRequest) ProtoMessage() {}
 
 func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[29]
+	mi := &file_internal_nodepb_node_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1459,7 +1563,7 @@ func (x *ListKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptRequest.ProtoReflect.Descriptor instead.
 func (*ListKeptRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{29}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListKeptRequest) GetGroup() string {
@@ -1479,7 +1583,7 @@ type ListKeptResponse struct {
 
 func (x *ListKeptResponse) Reset() {
 	*x = ListKeptResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[30]
+	mi := &file_internal_nodepb_node_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1491,7 +1595,7 @@ func (x *ListKeptResponse) String() string {
 func (*ListKeptResponse) ProtoMessage() {}
 
 func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[30]
+	mi := &file_internal_nodepb_node_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1504,7 +1608,7 @@ func (x *ListKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeptResponse.ProtoReflect.Descriptor instead.
 func (*ListKeptResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{30}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListKeptResponse) GetKept() []*clusterpb.Kept {
@@ -1530,7 +1634,7 @@ type DeleteKeptRequest struct {
 
 func (x *DeleteKeptRequest) Reset() {
 	*x = DeleteKeptRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[31]
+	mi := &file_internal_nodepb_node_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1542,7 +1646,7 @@ func (x *DeleteKeptRequest) String() string {
 func (*DeleteKeptRequest) ProtoMessage() {}
 
 func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[31]
+	mi := &file_internal_nodepb_node_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1555,7 +1659,7 @@ func (x *DeleteKeptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptRequest.ProtoReflect.Descriptor instead.
 func (*DeleteKeptRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{31}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DeleteKeptRequest) GetKept() *clusterpb.Kept {
@@ -1573,7 +1677,7 @@ type DeleteKeptResponse struct {
 
 func (x *DeleteKeptResponse) Reset() {
 	*x = DeleteKeptResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[32]
+	mi := &file_internal_nodepb_node_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1585,7 +1689,7 @@ func (x *DeleteKeptResponse) String() string {
 func (*DeleteKeptResponse) ProtoMessage() {}
 
 func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[32]
+	mi := &file_internal_nodepb_node_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1598,7 +1702,7 @@ func (x *DeleteKeptResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteKeptResponse.ProtoReflect.Descriptor instead.
 func (*DeleteKeptResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{32}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{34}
 }
 
 type StartReshardRequest struct {
@@ -1614,7 +1718,7 @@ type StartReshardRequest struct {
 
 func (x *StartReshardRequest) Reset() {
 	*x = StartReshardRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	mi := &file_internal_nodepb_node_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1626,7 +1730,7 @@ func (x *StartReshardRequest) String() string {
 func (*StartReshardRequest) ProtoMessage() {}
 
 func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[33]
+	mi := &file_internal_nodepb_node_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1639,7 +1743,7 @@ func (x *StartReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartReshardRequest.ProtoReflect.Descriptor instead.
 func (*StartReshardRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{33}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *StartReshardRequest) GetId() uint64 {
@@ -1686,7 +1790,7 @@ type StartReshardResponse struct {
 
 func (x *StartReshardResponse) Reset() {
 	*x = StartReshardResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	mi := &file_internal_nodepb_node_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1698,7 +1802,7 @@ func (x *StartReshardResponse) String() string {
 func (*StartReshardResponse) ProtoMessage() {}
 
 func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[34]
+	mi := &file_internal_nodepb_node_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1711,7 +1815,7 @@ func (x *StartReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartReshardResponse.ProtoReflect.Descriptor instead.
 func (*StartReshardResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{34}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *StartReshardResponse) GetReshard() *clusterpb.Reshard {
@@ -1730,7 +1834,7 @@ type PollReshardRequest struct {
 
 func (x *PollReshardRequest) Reset() {
 	*x = PollReshardRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[35]
+	mi := &file_internal_nodepb_node_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1742,7 +1846,7 @@ func (x *PollReshardRequest) String() string {
 func (*PollReshardRequest) ProtoMessage() {}
 
 func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[35]
+	mi := &file_internal_nodepb_node_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1755,7 +1859,7 @@ func (x *PollReshardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollReshardRequest.ProtoReflect.Descriptor instead.
 func (*PollReshardRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{35}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PollReshardRequest) GetId() uint64 {
@@ -1774,7 +1878,7 @@ type PollReshardResponse struct {
 
 func (x *PollReshardResponse) Reset() {
 	*x = PollReshardResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[36]
+	mi := &file_internal_nodepb_node_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1786,7 +1890,7 @@ func (x *PollReshardResponse) String() string {
 func (*PollReshardResponse) ProtoMessage() {}
 
 func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[36]
+	mi := &file_internal_nodepb_node_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1799,7 +1903,7 @@ func (x *PollReshardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PollReshardResponse.ProtoReflect.Descriptor instead.
 func (*PollReshardResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{36}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PollReshardResponse) GetReshard() *clusterpb.Reshard {
@@ -1820,7 +1924,7 @@ type PrepareCutRequest struct {
 
 func (x *PrepareCutRequest) Reset() {
 	*x = PrepareCutRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[37]
+	mi := &file_internal_nodepb_node_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1832,7 +1936,7 @@ func (x *PrepareCutRequest) String() string {
 func (*PrepareCutRequest) ProtoMessage() {}
 
 func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[37]
+	mi := &file_internal_nodepb_node_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1845,7 +1949,7 @@ func (x *PrepareCutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutRequest.ProtoReflect.Descriptor instead.
 func (*PrepareCutRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{37}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PrepareCutRequest) GetId() uint64 {
@@ -1879,7 +1983,7 @@ type PrepareCutResponse struct {
 
 func (x *PrepareCutResponse) Reset() {
 	*x = PrepareCutResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[38]
+	mi := &file_internal_nodepb_node_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1891,7 +1995,7 @@ func (x *PrepareCutResponse) String() string {
 func (*PrepareCutResponse) ProtoMessage() {}
 
 func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[38]
+	mi := &file_internal_nodepb_node_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1904,7 +2008,7 @@ func (x *PrepareCutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareCutResponse.ProtoReflect.Descriptor instead.
 func (*PrepareCutResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{38}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PrepareCutResponse) GetDone() bool {
@@ -1933,7 +2037,7 @@ type LeaveSetRequest struct {
 
 func (x *LeaveSetRequest) Reset() {
 	*x = LeaveSetRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[39]
+	mi := &file_internal_nodepb_node_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1945,7 +2049,7 @@ func (x *LeaveSetRequest) String() string {
 func (*LeaveSetRequest) ProtoMessage() {}
 
 func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[39]
+	mi := &file_internal_nodepb_node_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1958,7 +2062,7 @@ func (x *LeaveSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetRequest.ProtoReflect.Descriptor instead.
 func (*LeaveSetRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{39}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LeaveSetRequest) GetRangeId() uint64 {
@@ -1997,7 +2101,7 @@ type LeaveSetResponse struct {
 
 func (x *LeaveSetResponse) Reset() {
 	*x = LeaveSetResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[40]
+	mi := &file_internal_nodepb_node_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2009,7 +2113,7 @@ func (x *LeaveSetResponse) String() string {
 func (*LeaveSetResponse) ProtoMessage() {}
 
 func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[40]
+	mi := &file_internal_nodepb_node_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2022,7 +2126,7 @@ func (x *LeaveSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveSetResponse.ProtoReflect.Descriptor instead.
 func (*LeaveSetResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{40}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{42}
 }
 
 type ProbeCopiesRequest struct {
@@ -2036,7 +2140,7 @@ type ProbeCopiesRequest struct {
 
 func (x *ProbeCopiesRequest) Reset() {
 	*x = ProbeCopiesRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[41]
+	mi := &file_internal_nodepb_node_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2048,7 +2152,7 @@ func (x *ProbeCopiesRequest) String() string {
 func (*ProbeCopiesRequest) ProtoMessage() {}
 
 func (x *ProbeCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[41]
+	mi := &file_internal_nodepb_node_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2061,7 +2165,7 @@ func (x *ProbeCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ProbeCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{41}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ProbeCopiesRequest) GetRangeId() uint64 {
@@ -2094,7 +2198,7 @@ type ProbeCopiesResponse struct {
 
 func (x *ProbeCopiesResponse) Reset() {
 	*x = ProbeCopiesResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[42]
+	mi := &file_internal_nodepb_node_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2210,7 @@ func (x *ProbeCopiesResponse) String() string {
 func (*ProbeCopiesResponse) ProtoMessage() {}
 
 func (x *ProbeCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[42]
+	mi := &file_internal_nodepb_node_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2223,7 @@ func (x *ProbeCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ProbeCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{42}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ProbeCopiesResponse) GetReached() []uint64 {
@@ -2141,7 +2245,7 @@ type OfferMergeRequest struct {
 
 func (x *OfferMergeRequest) Reset() {
 	*x = OfferMergeRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[43]
+	mi := &file_internal_nodepb_node_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2153,7 +2257,7 @@ func (x *OfferMergeRequest) String() string {
 func (*OfferMergeRequest) ProtoMessage() {}
 
 func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[43]
+	mi := &file_internal_nodepb_node_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2166,7 +2270,7 @@ func (x *OfferMergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeRequest.ProtoReflect.Descriptor instead.
 func (*OfferMergeRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{43}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *OfferMergeRequest) GetGroup() string {
@@ -2206,7 +2310,7 @@ type OfferMergeResponse struct {
 
 func (x *OfferMergeResponse) Reset() {
 	*x = OfferMergeResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[44]
+	mi := &file_internal_nodepb_node_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2218,7 +2322,7 @@ func (x *OfferMergeResponse) String() string {
 func (*OfferMergeResponse) ProtoMessage() {}
 
 func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[44]
+	mi := &file_internal_nodepb_node_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2231,7 +2335,7 @@ func (x *OfferMergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OfferMergeResponse.ProtoReflect.Descriptor instead.
 func (*OfferMergeResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{44}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *OfferMergeResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2251,7 +2355,7 @@ type RequireCapabilityRequest struct {
 
 func (x *RequireCapabilityRequest) Reset() {
 	*x = RequireCapabilityRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[45]
+	mi := &file_internal_nodepb_node_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2263,7 +2367,7 @@ func (x *RequireCapabilityRequest) String() string {
 func (*RequireCapabilityRequest) ProtoMessage() {}
 
 func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[45]
+	mi := &file_internal_nodepb_node_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2276,7 +2380,7 @@ func (x *RequireCapabilityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityRequest.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{45}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RequireCapabilityRequest) GetRangeId() uint64 {
@@ -2301,7 +2405,7 @@ type RequireCapabilityResponse struct {
 
 func (x *RequireCapabilityResponse) Reset() {
 	*x = RequireCapabilityResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[46]
+	mi := &file_internal_nodepb_node_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2313,7 +2417,7 @@ func (x *RequireCapabilityResponse) String() string {
 func (*RequireCapabilityResponse) ProtoMessage() {}
 
 func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[46]
+	mi := &file_internal_nodepb_node_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2326,7 +2430,7 @@ func (x *RequireCapabilityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireCapabilityResponse.ProtoReflect.Descriptor instead.
 func (*RequireCapabilityResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{46}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{48}
 }
 
 type ReadPositionRequest struct {
@@ -2339,7 +2443,7 @@ type ReadPositionRequest struct {
 
 func (x *ReadPositionRequest) Reset() {
 	*x = ReadPositionRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[47]
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2351,7 +2455,7 @@ func (x *ReadPositionRequest) String() string {
 func (*ReadPositionRequest) ProtoMessage() {}
 
 func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[47]
+	mi := &file_internal_nodepb_node_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2364,7 +2468,7 @@ func (x *ReadPositionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionRequest.ProtoReflect.Descriptor instead.
 func (*ReadPositionRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{47}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ReadPositionRequest) GetRangeId() uint64 {
@@ -2392,7 +2496,7 @@ type ReadPositionResponse struct {
 
 func (x *ReadPositionResponse) Reset() {
 	*x = ReadPositionResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[48]
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2404,7 +2508,7 @@ func (x *ReadPositionResponse) String() string {
 func (*ReadPositionResponse) ProtoMessage() {}
 
 func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[48]
+	mi := &file_internal_nodepb_node_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2417,7 +2521,7 @@ func (x *ReadPositionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadPositionResponse.ProtoReflect.Descriptor instead.
 func (*ReadPositionResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{48}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ReadPositionResponse) GetPosition() *metapb.ShardPosition {
@@ -2454,7 +2558,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[49]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2466,7 +2570,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[49]
+	mi := &file_internal_nodepb_node_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2479,7 +2583,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{49}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -2534,7 +2638,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	mi := &file_internal_nodepb_node_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2650,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[50]
+	mi := &file_internal_nodepb_node_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2663,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{50}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -2636,7 +2740,7 @@ type ReplaceRequest struct {
 
 func (x *ReplaceRequest) Reset() {
 	*x = ReplaceRequest{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[51]
+	mi := &file_internal_nodepb_node_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2648,7 +2752,7 @@ func (x *ReplaceRequest) String() string {
 func (*ReplaceRequest) ProtoMessage() {}
 
 func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[51]
+	mi := &file_internal_nodepb_node_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2661,7 +2765,7 @@ func (x *ReplaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceRequest) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{51}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ReplaceRequest) GetRangeId() uint64 {
@@ -2694,7 +2798,7 @@ type ReplaceResponse struct {
 
 func (x *ReplaceResponse) Reset() {
 	*x = ReplaceResponse{}
-	mi := &file_internal_nodepb_node_proto_msgTypes[52]
+	mi := &file_internal_nodepb_node_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2706,7 +2810,7 @@ func (x *ReplaceResponse) String() string {
 func (*ReplaceResponse) ProtoMessage() {}
 
 func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_nodepb_node_proto_msgTypes[52]
+	mi := &file_internal_nodepb_node_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2719,7 +2823,7 @@ func (x *ReplaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceResponse) Descriptor() ([]byte, []int) {
-	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{52}
+	return file_internal_nodepb_node_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ReplaceResponse) GetProgress() *metapb.ReplacementProgress {
@@ -2802,7 +2906,13 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"of_storage\x18\x01 \x03(\v2\x18.cairn.meta.v1.ConditionR\tofStorage\x121\n" +
 	"\aof_copy\x18\x02 \x03(\v2\x18.cairn.meta.v1.ConditionR\x06ofCopy\x128\n" +
 	"\bposition\x18\x03 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
-	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\"j\n" +
+	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\"`\n" +
+	"\x13ReadCopyRateRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1a\n" +
+	"\breceives\x18\x03 \x01(\bR\breceives\"@\n" +
+	"\x14ReadCopyRateResponse\x12(\n" +
+	"\x10bytes_per_second\x18\x01 \x01(\x04R\x0ebytesPerSecond\"j\n" +
 	"\rBackUpRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12>\n" +
 	"\arequest\x18\x02 \x01(\v2$.cairn.cluster.v1.BackUpShardRequestR\arequest\"S\n" +
@@ -2931,7 +3041,7 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\bReplicas\x12T\n" +
 	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
 	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b\x12j\n" +
-	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\x96\v\n" +
+	"\x10ReportDivergence\x12&.cairn.node.v1.ReportDivergenceRequest\x1a'.cairn.node.v1.ReportDivergenceResponse\"\x05\u0083\x1c\x01\b2\xf6\v\n" +
 	"\x06Shards\x12I\n" +
 	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\b\x12U\n" +
 	"\tCheckCopy\x12\x1f.cairn.node.v1.CheckCopyRequest\x1a .cairn.node.v1.CheckCopyResponse\"\x05\u0083\x1c\x01\b\x12L\n" +
@@ -2950,7 +3060,8 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"PrepareCut\x12 .cairn.node.v1.PrepareCutRequest\x1a!.cairn.node.v1.PrepareCutResponse\"\x05\u0083\x1c\x01\b\x12m\n" +
 	"\x11RequireCapability\x12'.cairn.node.v1.RequireCapabilityRequest\x1a(.cairn.node.v1.RequireCapabilityResponse\"\x05\u0083\x1c\x01\b\x12^\n" +
 	"\fReadPosition\x12\".cairn.node.v1.ReadPositionRequest\x1a#.cairn.node.v1.ReadPositionResponse\"\x05\u0083\x1c\x01\b\x12[\n" +
-	"\vProbeCopies\x12!.cairn.node.v1.ProbeCopiesRequest\x1a\".cairn.node.v1.ProbeCopiesResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
+	"\vProbeCopies\x12!.cairn.node.v1.ProbeCopiesRequest\x1a\".cairn.node.v1.ProbeCopiesResponse\"\x05\u0083\x1c\x01\b\x12^\n" +
+	"\fReadCopyRate\x12\".cairn.node.v1.ReadCopyRateRequest\x1a#.cairn.node.v1.ReadCopyRateResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
 	"\aReplace\x12\x1d.cairn.node.v1.ReplaceRequest\x1a\x1e.cairn.node.v1.ReplaceResponse\"\x05\u0083\x1c\x01\bB*Z(github.com/cairndb/cairn/internal/nodepbb\x06proto3"
 
 var (
@@ -2965,7 +3076,7 @@ func file_internal_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_internal_nodepb_node_proto_rawDescData
 }
 
-var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
 var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -2990,160 +3101,164 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*Divergences)(nil),                   // 20: cairn.node.v1.Divergences
 	(*CheckCopyRequest)(nil),              // 21: cairn.node.v1.CheckCopyRequest
 	(*CheckCopyResponse)(nil),             // 22: cairn.node.v1.CheckCopyResponse
-	(*BackUpRequest)(nil),                 // 23: cairn.node.v1.BackUpRequest
-	(*BackUpResponse)(nil),                // 24: cairn.node.v1.BackUpResponse
-	(*ListBackupsRequest)(nil),            // 25: cairn.node.v1.ListBackupsRequest
-	(*ListBackupsResponse)(nil),           // 26: cairn.node.v1.ListBackupsResponse
-	(*RebuildRequest)(nil),                // 27: cairn.node.v1.RebuildRequest
-	(*RebuildResponse)(nil),               // 28: cairn.node.v1.RebuildResponse
-	(*ListKeptRequest)(nil),               // 29: cairn.node.v1.ListKeptRequest
-	(*ListKeptResponse)(nil),              // 30: cairn.node.v1.ListKeptResponse
-	(*DeleteKeptRequest)(nil),             // 31: cairn.node.v1.DeleteKeptRequest
-	(*DeleteKeptResponse)(nil),            // 32: cairn.node.v1.DeleteKeptResponse
-	(*StartReshardRequest)(nil),           // 33: cairn.node.v1.StartReshardRequest
-	(*StartReshardResponse)(nil),          // 34: cairn.node.v1.StartReshardResponse
-	(*PollReshardRequest)(nil),            // 35: cairn.node.v1.PollReshardRequest
-	(*PollReshardResponse)(nil),           // 36: cairn.node.v1.PollReshardResponse
-	(*PrepareCutRequest)(nil),             // 37: cairn.node.v1.PrepareCutRequest
-	(*PrepareCutResponse)(nil),            // 38: cairn.node.v1.PrepareCutResponse
-	(*LeaveSetRequest)(nil),               // 39: cairn.node.v1.LeaveSetRequest
-	(*LeaveSetResponse)(nil),              // 40: cairn.node.v1.LeaveSetResponse
-	(*ProbeCopiesRequest)(nil),            // 41: cairn.node.v1.ProbeCopiesRequest
-	(*ProbeCopiesResponse)(nil),           // 42: cairn.node.v1.ProbeCopiesResponse
-	(*OfferMergeRequest)(nil),             // 43: cairn.node.v1.OfferMergeRequest
-	(*OfferMergeResponse)(nil),            // 44: cairn.node.v1.OfferMergeResponse
-	(*RequireCapabilityRequest)(nil),      // 45: cairn.node.v1.RequireCapabilityRequest
-	(*RequireCapabilityResponse)(nil),     // 46: cairn.node.v1.RequireCapabilityResponse
-	(*ReadPositionRequest)(nil),           // 47: cairn.node.v1.ReadPositionRequest
-	(*ReadPositionResponse)(nil),          // 48: cairn.node.v1.ReadPositionResponse
-	(*FenceRequest)(nil),                  // 49: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),                 // 50: cairn.node.v1.FenceResponse
-	(*ReplaceRequest)(nil),                // 51: cairn.node.v1.ReplaceRequest
-	(*ReplaceResponse)(nil),               // 52: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 53: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 54: cairn.meta.v1.RangeDescriptor
-	(*kvpb.Assignment)(nil),               // 55: cairn.range.v1.Assignment
-	(*kvpb.Verdicts)(nil),                 // 56: cairn.range.v1.Verdicts
-	(*metapb.Explanation)(nil),            // 57: cairn.meta.v1.Explanation
-	(*metapb.Condition)(nil),              // 58: cairn.meta.v1.Condition
-	(*metapb.ShardPosition)(nil),          // 59: cairn.meta.v1.ShardPosition
-	(*clusterpb.BackUpShardRequest)(nil),  // 60: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 61: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 62: cairn.meta.v1.ShardBackup
-	(*clusterpb.Kept)(nil),                // 63: cairn.cluster.v1.Kept
-	(*clusterpb.Reshard)(nil),             // 64: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 65: cairn.meta.v1.ShardCut
-	(*metapb.Replacement)(nil),            // 66: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 67: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 68: cairn.meta.v1.HeartbeatRequest
-	(*kvpb.ReportRequest)(nil),            // 69: cairn.range.v1.ReportRequest
-	(*kvpb.ReserveRequest)(nil),           // 70: cairn.range.v1.ReserveRequest
-	(*kvpb.QueryLeasesRequest)(nil),       // 71: cairn.range.v1.QueryLeasesRequest
-	(*kvpb.ChecksumRequest)(nil),          // 72: cairn.range.v1.ChecksumRequest
-	(*kvpb.ExportRequest)(nil),            // 73: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 74: cairn.meta.v1.HeartbeatResponse
-	(*kvpb.AssignResponse)(nil),           // 75: cairn.range.v1.AssignResponse
-	(*kvpb.ReportResponse)(nil),           // 76: cairn.range.v1.ReportResponse
-	(*kvpb.ReserveResponse)(nil),          // 77: cairn.range.v1.ReserveResponse
-	(*kvpb.QueryLeasesResponse)(nil),      // 78: cairn.range.v1.QueryLeasesResponse
-	(*kvpb.ChecksumResponse)(nil),         // 79: cairn.range.v1.ChecksumResponse
-	(*kvpb.ExportResponse)(nil),           // 80: cairn.archive.v1.ExportResponse
+	(*ReadCopyRateRequest)(nil),           // 23: cairn.node.v1.ReadCopyRateRequest
+	(*ReadCopyRateResponse)(nil),          // 24: cairn.node.v1.ReadCopyRateResponse
+	(*BackUpRequest)(nil),                 // 25: cairn.node.v1.BackUpRequest
+	(*BackUpResponse)(nil),                // 26: cairn.node.v1.BackUpResponse
+	(*ListBackupsRequest)(nil),            // 27: cairn.node.v1.ListBackupsRequest
+	(*ListBackupsResponse)(nil),           // 28: cairn.node.v1.ListBackupsResponse
+	(*RebuildRequest)(nil),                // 29: cairn.node.v1.RebuildRequest
+	(*RebuildResponse)(nil),               // 30: cairn.node.v1.RebuildResponse
+	(*ListKeptRequest)(nil),               // 31: cairn.node.v1.ListKeptRequest
+	(*ListKeptResponse)(nil),              // 32: cairn.node.v1.ListKeptResponse
+	(*DeleteKeptRequest)(nil),             // 33: cairn.node.v1.DeleteKeptRequest
+	(*DeleteKeptResponse)(nil),            // 34: cairn.node.v1.DeleteKeptResponse
+	(*StartReshardRequest)(nil),           // 35: cairn.node.v1.StartReshardRequest
+	(*StartReshardResponse)(nil),          // 36: cairn.node.v1.StartReshardResponse
+	(*PollReshardRequest)(nil),            // 37: cairn.node.v1.PollReshardRequest
+	(*PollReshardResponse)(nil),           // 38: cairn.node.v1.PollReshardResponse
+	(*PrepareCutRequest)(nil),             // 39: cairn.node.v1.PrepareCutRequest
+	(*PrepareCutResponse)(nil),            // 40: cairn.node.v1.PrepareCutResponse
+	(*LeaveSetRequest)(nil),               // 41: cairn.node.v1.LeaveSetRequest
+	(*LeaveSetResponse)(nil),              // 42: cairn.node.v1.LeaveSetResponse
+	(*ProbeCopiesRequest)(nil),            // 43: cairn.node.v1.ProbeCopiesRequest
+	(*ProbeCopiesResponse)(nil),           // 44: cairn.node.v1.ProbeCopiesResponse
+	(*OfferMergeRequest)(nil),             // 45: cairn.node.v1.OfferMergeRequest
+	(*OfferMergeResponse)(nil),            // 46: cairn.node.v1.OfferMergeResponse
+	(*RequireCapabilityRequest)(nil),      // 47: cairn.node.v1.RequireCapabilityRequest
+	(*RequireCapabilityResponse)(nil),     // 48: cairn.node.v1.RequireCapabilityResponse
+	(*ReadPositionRequest)(nil),           // 49: cairn.node.v1.ReadPositionRequest
+	(*ReadPositionResponse)(nil),          // 50: cairn.node.v1.ReadPositionResponse
+	(*FenceRequest)(nil),                  // 51: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),                 // 52: cairn.node.v1.FenceResponse
+	(*ReplaceRequest)(nil),                // 53: cairn.node.v1.ReplaceRequest
+	(*ReplaceResponse)(nil),               // 54: cairn.node.v1.ReplaceResponse
+	(*metapb.KeyspaceRecord)(nil),         // 55: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 56: cairn.meta.v1.RangeDescriptor
+	(*kvpb.Assignment)(nil),               // 57: cairn.range.v1.Assignment
+	(*kvpb.Verdicts)(nil),                 // 58: cairn.range.v1.Verdicts
+	(*metapb.Explanation)(nil),            // 59: cairn.meta.v1.Explanation
+	(*metapb.Condition)(nil),              // 60: cairn.meta.v1.Condition
+	(*metapb.ShardPosition)(nil),          // 61: cairn.meta.v1.ShardPosition
+	(*clusterpb.BackUpShardRequest)(nil),  // 62: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 63: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 64: cairn.meta.v1.ShardBackup
+	(*clusterpb.Kept)(nil),                // 65: cairn.cluster.v1.Kept
+	(*clusterpb.Reshard)(nil),             // 66: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 67: cairn.meta.v1.ShardCut
+	(*metapb.Replacement)(nil),            // 68: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 69: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 70: cairn.meta.v1.HeartbeatRequest
+	(*kvpb.ReportRequest)(nil),            // 71: cairn.range.v1.ReportRequest
+	(*kvpb.ReserveRequest)(nil),           // 72: cairn.range.v1.ReserveRequest
+	(*kvpb.QueryLeasesRequest)(nil),       // 73: cairn.range.v1.QueryLeasesRequest
+	(*kvpb.ChecksumRequest)(nil),          // 74: cairn.range.v1.ChecksumRequest
+	(*kvpb.ExportRequest)(nil),            // 75: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 76: cairn.meta.v1.HeartbeatResponse
+	(*kvpb.AssignResponse)(nil),           // 77: cairn.range.v1.AssignResponse
+	(*kvpb.ReportResponse)(nil),           // 78: cairn.range.v1.ReportResponse
+	(*kvpb.ReserveResponse)(nil),          // 79: cairn.range.v1.ReserveResponse
+	(*kvpb.QueryLeasesResponse)(nil),      // 80: cairn.range.v1.QueryLeasesResponse
+	(*kvpb.ChecksumResponse)(nil),         // 81: cairn.range.v1.ChecksumResponse
+	(*kvpb.ExportResponse)(nil),           // 82: cairn.archive.v1.ExportResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
-	53, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	54, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	54, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	55, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	56, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
-	54, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	57, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	55, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	56, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	56, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	57, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	58, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
+	56, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	19, // 7: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
-	54, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	56, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
 	19, // 9: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
-	58, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
-	58, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
-	59, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	60, // 13: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	61, // 14: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	62, // 15: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	63, // 16: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
-	63, // 17: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
-	54, // 18: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	64, // 19: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	64, // 20: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	65, // 21: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	54, // 22: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 23: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	59, // 24: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	59, // 25: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	66, // 26: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	67, // 27: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	60, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
+	60, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
+	61, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	62, // 13: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	63, // 14: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	64, // 15: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	65, // 16: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	65, // 17: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
+	56, // 18: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	66, // 19: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	66, // 20: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	67, // 21: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	56, // 22: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 23: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	61, // 24: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	61, // 25: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	68, // 26: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	69, // 27: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
 	0,  // 28: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	68, // 29: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	70, // 29: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
 	2,  // 30: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
 	4,  // 31: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
 	6,  // 32: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
 	8,  // 33: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
 	10, // 34: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
 	12, // 35: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	69, // 36: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	70, // 37: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	71, // 36: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	72, // 37: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
 	15, // 38: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
 	13, // 39: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
-	71, // 40: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	72, // 41: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	73, // 42: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	73, // 40: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	74, // 41: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	75, // 42: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
 	17, // 43: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	49, // 44: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	51, // 44: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
 	21, // 45: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
-	23, // 46: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	25, // 47: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	27, // 48: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
-	29, // 49: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
-	31, // 50: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
-	39, // 51: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	43, // 52: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	33, // 53: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	35, // 54: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	37, // 55: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	45, // 56: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	47, // 57: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	41, // 58: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
-	51, // 59: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 60: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	74, // 61: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 62: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 63: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 64: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 65: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 66: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	75, // 67: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	76, // 68: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	77, // 69: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	16, // 70: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	14, // 71: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
-	78, // 72: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	79, // 73: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	80, // 74: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	18, // 75: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	50, // 76: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	22, // 77: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
-	24, // 78: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	26, // 79: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	28, // 80: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
-	30, // 81: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
-	32, // 82: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
-	40, // 83: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	44, // 84: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	34, // 85: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	36, // 86: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	38, // 87: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	46, // 88: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	48, // 89: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	42, // 90: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
-	52, // 91: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	60, // [60:92] is the sub-list for method output_type
-	28, // [28:60] is the sub-list for method input_type
+	25, // 46: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	27, // 47: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	29, // 48: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
+	31, // 49: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
+	33, // 50: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
+	41, // 51: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	45, // 52: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	35, // 53: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	37, // 54: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	39, // 55: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	47, // 56: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	49, // 57: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	43, // 58: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	23, // 59: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
+	53, // 60: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 61: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	76, // 62: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 63: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 64: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 65: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 66: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 67: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	77, // 68: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	78, // 69: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	79, // 70: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	16, // 71: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	14, // 72: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
+	80, // 73: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	81, // 74: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	82, // 75: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	18, // 76: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	52, // 77: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	22, // 78: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
+	26, // 79: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	28, // 80: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	30, // 81: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
+	32, // 82: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
+	34, // 83: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
+	42, // 84: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	46, // 85: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	36, // 86: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	38, // 87: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	40, // 88: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	48, // 89: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	50, // 90: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	44, // 91: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	24, // 92: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
+	54, // 93: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	61, // [61:94] is the sub-list for method output_type
+	28, // [28:61] is the sub-list for method input_type
 	28, // [28:28] is the sub-list for extension type_name
 	28, // [28:28] is the sub-list for extension extendee
 	0,  // [0:28] is the sub-list for field type_name
@@ -3160,7 +3275,7 @@ func file_internal_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_nodepb_node_proto_rawDesc), len(file_internal_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   53,
+			NumMessages:   55,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -1012,6 +1012,7 @@ const (
 	Shards_RequireCapability_FullMethodName = "/cairn.node.v1.Shards/RequireCapability"
 	Shards_ReadPosition_FullMethodName      = "/cairn.node.v1.Shards/ReadPosition"
 	Shards_ProbeCopies_FullMethodName       = "/cairn.node.v1.Shards/ProbeCopies"
+	Shards_ReadCopyRate_FullMethodName      = "/cairn.node.v1.Shards/ReadCopyRate"
 	Shards_Replace_FullMethodName           = "/cairn.node.v1.Shards/Replace"
 )
 
@@ -1055,6 +1056,9 @@ type ShardsClient interface {
 	// ProbeCopies makes the node connect to the databases of a shard's copies. A leader calls it when its followers do
 	// not acknowledge writes.
 	ProbeCopies(ctx context.Context, in *ProbeCopiesRequest, opts ...grpc.CallOption) (*ProbeCopiesResponse, error)
+	// ReadCopyRate returns the rate of copying that the clients of the node's storage tolerate. A node calls it once a second
+	// while it exchanges a new copy with that node.
+	ReadCopyRate(ctx context.Context, in *ReadCopyRateRequest, opts ...grpc.CallOption) (*ReadCopyRateResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error)
 }
@@ -1217,6 +1221,16 @@ func (c *shardsClient) ProbeCopies(ctx context.Context, in *ProbeCopiesRequest, 
 	return out, nil
 }
 
+func (c *shardsClient) ReadCopyRate(ctx context.Context, in *ReadCopyRateRequest, opts ...grpc.CallOption) (*ReadCopyRateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReadCopyRateResponse)
+	err := c.cc.Invoke(ctx, Shards_ReadCopyRate_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *shardsClient) Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReplaceResponse)
@@ -1267,6 +1281,9 @@ type ShardsServer interface {
 	// ProbeCopies makes the node connect to the databases of a shard's copies. A leader calls it when its followers do
 	// not acknowledge writes.
 	ProbeCopies(context.Context, *ProbeCopiesRequest) (*ProbeCopiesResponse, error)
+	// ReadCopyRate returns the rate of copying that the clients of the node's storage tolerate. A node calls it once a second
+	// while it exchanges a new copy with that node.
+	ReadCopyRate(context.Context, *ReadCopyRateRequest) (*ReadCopyRateResponse, error)
 	// Replace asks the node's copy of a shard for a step of a restore or an upgrade (shard.Replacer).
 	Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error)
 	mustEmbedUnimplementedShardsServer()
@@ -1323,6 +1340,9 @@ func (UnimplementedShardsServer) ReadPosition(context.Context, *ReadPositionRequ
 }
 func (UnimplementedShardsServer) ProbeCopies(context.Context, *ProbeCopiesRequest) (*ProbeCopiesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ProbeCopies not implemented")
+}
+func (UnimplementedShardsServer) ReadCopyRate(context.Context, *ReadCopyRateRequest) (*ReadCopyRateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadCopyRate not implemented")
 }
 func (UnimplementedShardsServer) Replace(context.Context, *ReplaceRequest) (*ReplaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Replace not implemented")
@@ -1618,6 +1638,24 @@ func _Shards_ProbeCopies_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_ReadCopyRate_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReadCopyRateRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).ReadCopyRate(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_ReadCopyRate_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).ReadCopyRate(ctx, req.(*ReadCopyRateRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shards_Replace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReplaceRequest)
 	if err := dec(in); err != nil {
@@ -1702,6 +1740,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ProbeCopies",
 			Handler:    _Shards_ProbeCopies_Handler,
+		},
+		{
+			MethodName: "ReadCopyRate",
+			Handler:    _Shards_ReadCopyRate_Handler,
 		},
 		{
 			MethodName: "Replace",

@@ -5,6 +5,8 @@ import "time"
 const (
 	// Patience limits every wait. A passing test never reaches it.
 	Patience = 90 * time.Second
+	// rateWindow is the time over which the rate of a transfer is measured. It spans several pauses of a paced tool.
+	rateWindow = 4 * time.Second
 	// commandTimeout limits a command of cairn. A rollout waits for each machine in turn.
 	commandTimeout = 5 * Patience
 	// firstPause is the pause after the first attempt of a wait. It is short, because most waits are.

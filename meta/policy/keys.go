@@ -175,11 +175,14 @@ func movementKeys() []Key {
 		).withDetails("This limit applies in addition to moves_per_node."),
 		sizeKey("snapshot_rate", "how many bytes per second a node may send to create replicas elsewhere",
 			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).SnapshotBytesPerSecond },
-		).withDetails("While the transfers slow down its writes, a node lowers the rate, down to 8MiB."),
+		).withDetails("The limit applies separately to Cairn's own ranges and to each shard group, and a change " +
+			"reaches the transfers that are running. While they slow down the clients, a node lowers the rate, down " +
+			"to 8MiB. For a shard group, it goes down to an eighth of the limit if that is less, but not below 1MiB."),
 		percentKey("pause_latency", "the write latency, relative to normal, above which a node's moves pause",
 			1000, 100_000,
 			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).PauseLatencyPermille },
-		).withDetails("With 200%, moves wait while writes on the node take more than twice as long as usual."),
+		).withDetails("With 200%, new moves wait while writes on the node, or the requests of its database, take " +
+			"more than twice as long as usual. Running transfers slow down from half of that increase on, at 150%."),
 		percentKey("imbalance", "how far a node may deviate from the mean before Cairn rebalances", 5, 1000,
 			func(p *metapb.PolicyRecord) *uint32 { return &ensureCluster(p).ImbalancePermille },
 		).withDetails("A lower value spreads the replicas more evenly, but moves them more often."),

@@ -93,6 +93,22 @@ const (
 	// throttleMinRate is the lowest rate in bytes per second. At this rate, a range still moves well within
 	// NoProgressTimeout.
 	throttleMinRate = 8 << 20
+	// throttleMinStorageRate is the lowest value of the policy snapshot_rate. The rate of a storage falls to an eighth
+	// of that policy, within [throttleMinStorageRate, throttleMinRate].
+	throttleMinStorageRate = 1 << 20
+	// A storage is nearly idle below throttleRequests per interval, if they also take less than throttleBusy of the
+	// time. The mean latency of so few requests is mostly noise.
+	throttleRequests = 10
+	throttleBusy     = 0.1
+	// throttleWindow is the number of readings whose median is a storage's latency, so that one slow query has no
+	// effect.
+	throttleWindow = 3
+	// throttlePatience is the number of slow readings at the lowest rate after which their latency counts as normal. It
+	// gives the disk time to absorb what was copied, and limits the delay of a copy for which the clients are waiting.
+	throttlePatience = 10
+	// throttleOutdated is the factor by which the latency during a copy must be below the normal one to replace it.
+	// Copying makes no request faster, so the load has changed.
+	throttleOutdated = 4
 	// maxOverloadWait is how long a decommission waits for overloaded nodes: longer than the effect of earlier moves on
 	// their latency.
 	maxOverloadWait = time.Minute

@@ -197,5 +197,5 @@ func (s busyThreshold) overloadReason(load *metapb.NodeLoad) string {
 	case sync > overloadedSync:
 		return fmt.Sprintf("disk syncs take %s", sync)
 	}
-	return load.GetCopyingPaused()
+	return load.GetCopyingSlowed()
 }

@@ -23,7 +23,7 @@ func (a *agentCopies) OnAttaching() {
 
 // OnAttached implements agentclient.Copies.
 func (a *agentCopies) OnAttached() {
-	a.monitor.agentIsNew.Store(true)
+	a.monitor.rate.agentIsNew.Store(true)
 	a.wakeAll(false /* storageEnded */)
 }
 

@@ -41,12 +41,17 @@ const (
 	agentRestartTime = 20 * time.Second
 	// maxCopyWarnings limits the warnings about one group in a node's status, because all copies may share a fault.
 	maxCopyWarnings = 10 // varies in [1, 10]
-	// monitorInterval is the interval for reading the latency of a storage in use. The status of its active copies is
+	// monitorInterval is the interval at which a storage's rate of copying adapts. The status of its active copies is
 	// read every sweepTicks intervals, together with that of sweepCopies idle ones, so that the cost of idle shards
 	// does not depend on their number.
 	monitorInterval = time.Second
 	sweepTicks      = 5  // varies in [2, 5]
 	sweepCopies     = 64 // varies in [8, 64]
+	// peerRateTTL is how long another node's rate of copying applies. It outlasts two lost answers.
+	peerRateTTL = 3500 * time.Millisecond
+	// maxPacedShards limits the shards whose descriptors a node reads in each interval to find the other ends of its
+	// transfers. It is the highest value of the policy moves_per_node.
+	maxPacedShards = 64
 	// stampInterval is the interval at which active copies get a new stamp. It costs each storage one sync, and limits
 	// the age of a snapshot that is not recognized when it replaces a copy.
 	stampInterval = time.Second

@@ -1,20 +1,16 @@
 package shards
 
 import (
-	"cmp"
 	"context"
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/policy"
-	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
@@ -26,23 +22,18 @@ type monitor struct {
 	registry *registry
 	group    *localGroup
 	resizer  *resizer
+	rate     *copyRate
 	notified chan struct{} // wakes run; capacity 1
 
 	// Only the goroutine of run uses these fields.
 	listedAll bool         // the storage has listed all its copies
 	sweep     []*localCopy // the copies not yet read in the current round over all copies
-	pacer     scheduler.Pacer
-	limit     int64 // the limit for copying, in bytes per second, that the storage has accepted
 
 	load loadHistory
 
-	agentIsNew atomic.Bool // an agent has attached since the limit was last sent
-
-	mu          sync.Mutex
-	stale       map[shard.ID]bool  // copies to read
-	copying     map[shard.ID]int64 // sizes of the copies that send or receive existing data
-	pauseReason string             // reason why copying is paused
-	latency     time.Duration      // the storage's latency during the last second
+	mu      sync.Mutex
+	stale   map[shard.ID]bool // copies to read
+	copying map[shard.ID]bool // copies that send or receive existing data
 }
 
 // loadHistory is the recent load of one group's shards that this node has led.
@@ -61,9 +52,10 @@ func newMonitor(h *host, reg *registry, g *localGroup, z *resizer) *monitor {
 		registry: reg,
 		group:    g,
 		resizer:  z,
+		rate:     newCopyRate(h, reg, g),
 		notified: make(chan struct{}, 1),
 		stale:    make(map[shard.ID]bool),
-		copying:  make(map[shard.ID]int64),
+		copying:  make(map[shard.ID]bool),
 	}
 }
 
@@ -112,7 +104,7 @@ func (m *monitor) onTick(sweep bool) {
 	}
 	m.host.store.SetInUse(inUse)
 	m.markStale(m.resizer.onTick()...)
-	m.pace(len(active) > 0, m.readCopying())
+	m.rate.update(m.readCopying())
 	if !sweep {
 		return
 	}
@@ -133,8 +125,8 @@ func (m *monitor) onTick(sweep bool) {
 	m.markStale(active...)
 }
 
-// readCopying returns the sizes of the copies that still send or receive existing data.
-func (m *monitor) readCopying() map[uint32]int64 {
+// readCopying returns the copies that still send or receive existing data, in order.
+func (m *monitor) readCopying() []shard.ID {
 	m.mu.Lock()
 	for id := range m.copying {
 		m.stale[id] = true
@@ -143,44 +135,7 @@ func (m *monitor) readCopying() map[uint32]int64 {
 	m.readStale()
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	sizes := make(map[uint32]int64, len(m.copying))
-	for id, bytes := range m.copying {
-		sizes[uint32(id)] = bytes
-	}
-	return sizes
-}
-
-// pace sets the storage's limit for copying. While data is being copied, it sends the limit even if it is unchanged,
-// because a restarted storage would have forgotten it.
-func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
-	t, ok := m.group.Storage.(shard.Throttler)
-	if !ok {
-		return
-	}
-	ctx, cancel := context.WithTimeout(m.host.ctx, statusTimeout)
-	defer cancel()
-	var latency time.Duration
-	if inUse {
-		latency, _ = t.Latency(ctx) // after an error the latency is 0, and copying continues
-	}
-	policy := policy.Of(*m.host.policies.Load(), 0 /* ks: the whole cluster */).GetCluster()
-	reason := m.pacer.Observe(latency, copying, policy)
-	m.mu.Lock()
-	m.pauseReason, m.latency = reason, latency
-	m.mu.Unlock()
-	limit := int64(cmp.Or(policy.GetSnapshotBytesPerSecond(), base.SnapshotBytesPerSecond))
-	if reason != "" {
-		limit = 0
-		if m.limit != 0 {
-			m.host.logger.Info("copying paused", "group", m.group.Name, "reason", reason)
-		}
-	}
-	if m.agentIsNew.Swap(false) { // it may need the limit before it starts to copy
-		m.limit = -1
-	}
-	if (len(copying) > 0 || limit != m.limit) && t.LimitCopying(ctx, limit) == nil {
-		m.limit = limit
-	}
+	return slices.Sorted(maps.Keys(m.copying))
 }
 
 // reportUnclaimed reports the copies that no range of this node has claimed.
@@ -225,12 +180,12 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 	if err != nil {
 		return nil, err
 	}
-	copying := map[shard.ID]int64{}
+	copying := map[shard.ID]bool{}
 	for i := range all {
 		if c := m.registry.owner(shardName{m.group.Name, all[i].ID}); c != nil {
 			c.onStatus(all[i], requestedAt)
 			if c.isCopying(&all[i]) {
-				copying[c.shard] = all[i].Bytes
+				copying[c.shard] = true
 			}
 		}
 	}

@@ -132,9 +132,7 @@ func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 		l.Storages = append(l.Storages, g.vitals.latest())
 	}
 	for _, m := range s.monitors {
-		m.mu.Lock()
-		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.pauseReason)
-		m.mu.Unlock()
+		l.CopyingSlowed = cmp.Or(l.CopyingSlowed, m.rate.overloadReason())
 	}
 }
 

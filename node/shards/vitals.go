@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/periodic"
+	"github.com/cairndb/cairn/meta/traffic"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -118,6 +119,20 @@ func (r *vitalsReader) findings() (all shard.Conditions) {
 		return all.With("no-answer", shard.Down, "the storage does not report its status: "+reasonOf(r.statusErr))
 	}
 	return all
+}
+
+// traffic returns the counters of the storage's latest answer. They are zero if it has none.
+func (r *vitalsReader) traffic() traffic.Counters {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	t := r.reported.GetTraffic()
+	return traffic.Counters{
+		Series:   t.GetSeries(),
+		Requests: t.GetRequests(),
+		Errors:   t.GetErrors(),
+		Micros:   t.GetMicros(),
+		InFlight: t.GetInFlight(),
+	}
 }
 
 // progress remembers, for each kind of condition, when its work last advanced. Work that starts again does not advance

@@ -82,16 +82,6 @@ func (a *server) Check(ctx context.Context, req *agentpb.CheckRequest) (*agentpb
 	return &agentpb.CheckResponse{Conditions: agentwire.EncodeConditions(found)}, err
 }
 
-// Latency implements agentpb.AgentServer.
-func (a *server) Latency(ctx context.Context, req *agentpb.LatencyRequest) (*agentpb.LatencyResponse, error) {
-	t, ok := a.storage.(shard.Throttler)
-	if !ok {
-		return a.UnimplementedAgentServer.Latency(ctx, req)
-	}
-	d, err := t.Latency(ctx)
-	return &agentpb.LatencyResponse{Micros: d.Microseconds()}, err
-}
-
 // LimitCopying implements agentpb.AgentServer.
 func (a *server) LimitCopying(
 	ctx context.Context, req *agentpb.LimitCopyingRequest,

@@ -70,6 +70,7 @@ type view struct {
 	resigned   bool       // the copy has resigned because of seen.Fault, which still lasts
 
 	followers    []shard.Follower // of a leader
+	sentBytes    int64            // by the child of a leader that sends all data; see sender.go
 	generation   uint64           // of the members that a leader counted before it was last observed
 	leaderAt     shard.Position   // of a follower's leader
 	leaderSeenAt time.Time        // when the leader has last answered; zero if the latest request has failed
@@ -91,6 +92,7 @@ const (
 	topicState   health.Topic = "state-not-stored"
 	topicAddress health.Topic = "virtual-ip"
 	topicHook    health.Topic = "hook"
+	topicPacing  health.Topic = "not-paced"
 )
 
 var errPaused = errors.New("the server is stopped, and the shard is paused: run cairn shard resume")
@@ -164,6 +166,7 @@ func (m *managedCopy) resume() error {
 		return err
 	}
 	m.log.Info("found the server of a former agent", "pid", p.PID())
+	m.resumeSenders(p)
 	m.attach(p, driver)
 	m.calls.StartTask(0 /* epoch */, func(ctx context.Context) error {
 		asking, cancel := context.WithTimeout(ctx, detachTimeout)

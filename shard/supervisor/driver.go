@@ -93,6 +93,8 @@ type Observation struct {
 	// Traffic has the server's counters, without the requests of the driver. Its Series may stay 0. The kit adds up
 	// their increase while the server is a primary. Without them, Cairn cannot see harm to the clients.
 	Traffic *shard.Traffic
+	// Sending describes the replicas that receive all data from a primary. Set it if Options.Sender is set.
+	Sending Sending
 }
 
 // Progress is how far some work is, in any unit. Total is 0 if it is unknown.
@@ -146,4 +148,6 @@ type Options struct {
 	// Connection returns shard.Status.Connection for a leader. It must not block. By default, the kit expands
 	// the Connection of the profile for this server.
 	Connection func(shard.Copy) string
+	// Sender is optional. With it, the kit paces the child that a primary forks to send all its data.
+	Sender *Sender
 }

@@ -196,7 +196,9 @@ func (m *managedCopy) notLeading(e shard.Epoch) error {
 // runLeader is the task of a leader. It reports a failure before it cleans up, because the lease does the fencing, and
 // a server that hangs must not delay the failover.
 func (m *managedCopy) runLeader(ctx context.Context, c shard.Copy) error {
+	stopPacing := m.startPacing(ctx)
 	err := m.watchLeader(ctx, c)
+	stopPacing()
 	if ctx.Err() != nil {
 		if m.needsWatchdog() { // the call that has ended the task may fail before it detaches the server
 			m.stopServing(ctx)
@@ -258,6 +260,7 @@ func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error
 			return errLeaseEnded
 		}
 		followers := progress.update(time.Now(), c, o)
+		m.deductSent(c, o, followers)
 		m.publishFollowers(followers)
 		m.view.Update(func(v *view) { v.generation = counted.Generation })
 		if o.Fault != "" && canDoWithoutLeader(c, followers) {

@@ -40,6 +40,11 @@ const (
 	yieldWait = 2 * time.Second
 	// minSilence keeps a very short failover_after from replacing a primary that only waits for a fork or a sync.
 	minSilence = time.Second
+	// senderPoll is how often the kit looks for a child that sends all data, while a follower has not caught up. The
+	// child runs without a limit until then, and later pauses make up for that.
+	senderPoll = 20 * time.Millisecond
+	// sendingKnownFor is how long a sender is paced without a new observation of the log that piles up for it.
+	sendingKnownFor = 5 * time.Second
 	// maxFailedStarts is the number of servers in a row that may exit before Cairn hears of it.
 	maxFailedStarts = 3
 	// stableAfter is how long a server must run before its exit no longer counts as part of a crash loop.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"slices"
 	"strconv"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -86,15 +85,6 @@ func (a *Client) Check(ctx context.Context, id shard.ID) (shard.Conditions, erro
 	}
 	resp, err := a.client.Check(ctx, &agentpb.CheckRequest{Shard: uint32(id)})
 	return agentwire.DecodeConditions(resp.GetConditions()), err
-}
-
-// Latency implements shard.Throttler.
-func (a *Client) Latency(ctx context.Context) (time.Duration, error) {
-	if a.LacksFeature(agentwire.FeatureThrottle) {
-		return 0, errors.ErrUnsupported
-	}
-	resp, err := a.client.Latency(ctx, &agentpb.LatencyRequest{})
-	return time.Duration(resp.GetMicros()) * time.Microsecond, err
 }
 
 // LimitCopying implements shard.Throttler.

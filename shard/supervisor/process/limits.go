@@ -20,3 +20,24 @@ const (
 	exitLines = 3
 	exitBytes = 600
 )
+
+// Limits of a Throttle.
+const (
+	// maxPause keeps a pause below 2 s, even if the agent wakes up late. That is far below the time-outs of
+	// replication, of TCP and of object stores.
+	maxPause = 1500 * time.Millisecond
+	// minStepBytes is what a process may write between two pauses, whatever the limit. So no transfer starves, and a
+	// process that only waits or syncs is not suspended. It is large enough to reopen the window of a TCP connection.
+	minStepBytes = 256 << 10
+	// burstTime is the time for which unused credit is kept. It evens out the gaps between files.
+	burstTime = 250 * time.Millisecond
+	// maxDebtBytes limits the excess that later pauses make up for. It covers an agent that gets no CPU for a while.
+	maxDebtBytes = 256 << 20
+	// A process is observed at intervals from minPacePoll to maxPacePoll, on the assumption that it writes at most
+	// peakBytesPerMicrosecond, or 2 GB/s. One reading takes some tens of microseconds.
+	minPacePoll             = time.Millisecond
+	maxPacePoll             = 50 * time.Millisecond
+	peakBytesPerMicrosecond = 2000
+	// exitGrace is how long a process may take to exit after Linux has started to hide its counters.
+	exitGrace = time.Second
+)

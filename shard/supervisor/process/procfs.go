@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
@@ -68,6 +69,40 @@ func AwaitExit(ctx context.Context, pid int, isAlive func() bool) {
 		_ = tasks.Poll(ctx, func() (bool, error) { return !isAlive(), nil })
 	}
 }
+
+// Children returns the children of a process, or nothing if they are unknown.
+func Children(pid int) (all []int) {
+	lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // the pattern is valid
+	for _, name := range lists {
+		list, _ := os.ReadFile(name) // fails if the thread has exited
+		for field := range strings.FieldsSeq(string(list)) {
+			child, _ := strconv.Atoi(field) // the kernel writes numbers
+			all = append(all, child)
+		}
+	}
+	return all
+}
+
+// bytesWritten returns what a process has written to files, pipes and sockets. That includes the children for which it
+// has waited, and with descendants also those that still run.
+func bytesWritten(pid int, descendants bool) (written int64, _ error) {
+	counters, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
+	if err != nil {
+		return 0, err
+	}
+	var read int64
+	if _, err := fmt.Sscanf(string(counters), "rchar: %d\nwchar: %d", &read, &written); err != nil || !descendants {
+		return written, err
+	}
+	for _, child := range Children(pid) {
+		n, _ := bytesWritten(child, descendants) // it may have exited
+		written += n
+	}
+	return written, nil
+}
+
+// hasEnded reports whether a process is gone, or is a zombie.
+func hasEnded(pid int) bool { return syscall.Kill(pid, 0) != nil || ReadState(pid).State == "Z" }
 
 // identify returns a line that no other process of this machine has ever had: the pid, the time of the start, and the
 // id of the boot. It returns "" if the process has exited.

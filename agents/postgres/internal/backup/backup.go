@@ -43,8 +43,8 @@ type Reader interface {
 	// Tablespaces returns the locations that the tablespaces of a backup had, by OID.
 	Tablespaces(ctx context.Context, name string) (map[uint32]string, error)
 	// Restore writes a backup to an empty or missing directory. tablespaces must have an empty directory for each of
-	// the backup's Tablespaces. The result has a backup_label, but no signal file.
-	Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string) error
+	// the backup's Tablespaces. The result has a backup_label, but no signal file. runner runs the tool.
+	Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string, runner Runner) error
 	// History returns the history file of a timeline of the database Info.SystemID, or ErrNotFound. Unlike Fetch, it
 	// needs no data directory of that database.
 	History(ctx context.Context, timeline uint32) (string, error)

@@ -78,7 +78,8 @@ func TestRestoreCommandCannotOverwriteTablespaces(t *testing.T) {
 		t.Fatal(err)
 	}
 	tool := commandTool{commands: Commands{Restore: "touch $PGDATA/backup_label"}, server: Server{DataDir: data}}
-	if err := tool.Restore(t.Context(), "a", t.TempDir(), nil); !strings.Contains(fmt.Sprint(err), "tablespaces") {
+	err := tool.Restore(t.Context(), "a", t.TempDir(), nil /* tablespaces */, nil /* runner */)
+	if !strings.Contains(fmt.Sprint(err), "tablespaces") {
 		t.Errorf("got %v, want a refusal", err)
 	}
 }
@@ -87,7 +88,8 @@ func TestRestoreCommandCannotOverwriteTablespaces(t *testing.T) {
 func TestRestoredDataDoesNotShareWAL(t *testing.T) {
 	live, restored := t.TempDir(), t.TempDir()
 	tool := commandTool{commands: Commands{Restore: "touch $PGDATA/backup_label; ln -s " + live + " $PGDATA/pg_wal"}}
-	if err := tool.Restore(t.Context(), "a", restored, nil); !strings.Contains(fmt.Sprint(err), "symbolic link") {
+	err := tool.Restore(t.Context(), "a", restored, nil /* tablespaces */, nil /* runner */)
+	if !strings.Contains(fmt.Sprint(err), "symbolic link") {
 		t.Errorf("got %v, want a refusal", err)
 	}
 }
@@ -96,7 +98,7 @@ func TestRestoredDataDoesNotShareWAL(t *testing.T) {
 func TestEarlyMessagesAreNotOutput(t *testing.T) {
 	const warning = "P00   WARN: configuration file contains invalid option 'foo'"
 	var stderr bytes.Buffer
-	out, err := runWithStderr(t.Context(), &stderr, "info", "/", "printf", `%s\n`, warning, warning, "[]")
+	out, err := Runner(nil).run(t.Context(), &stderr, "info", "/", "printf", `%s\n`, warning, warning, "[]")
 	if err != nil || string(out) != "[]\n" || strings.Count(stderr.String(), warning) != 2 {
 		t.Errorf("got the output %q, the messages %q and %v, want the warnings among the messages", out, &stderr, err)
 	}

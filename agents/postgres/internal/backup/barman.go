@@ -196,11 +196,12 @@ func (t barmanTool) Tablespaces(ctx context.Context, name string) (map[uint32]st
 	return locations, err
 }
 
-func (t barmanTool) Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string) error {
+func (t barmanTool) Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string, r Runner) error {
 	b, err := t.find(ctx, name)
 	if err != nil {
 		return err
 	}
+	t.runner = r
 	var options []string
 	for _, s := range b.Tablespaces {
 		if strings.Contains(s.name, ":") { // Barman would ignore the option, and write to the original location
@@ -231,7 +232,7 @@ func (t barmanTool) find(ctx context.Context, name string) (barmanBackup, error)
 func (t barmanTool) list(ctx context.Context) ([]barmanBackup, error) {
 	const title = "barman-cloud-backup-list"
 	var stderr bytes.Buffer
-	out, err := runWithStderr(ctx, &stderr, title, "/", "/bin/sh", "-c", t.command("backup-list", "--format=json"))
+	out, err := Runner(nil).run(ctx, &stderr, title, "/", "/bin/sh", "-c", t.command("backup-list", "--format=json"))
 	if err != nil {
 		return nil, err
 	}

@@ -36,6 +36,7 @@ type Commands struct {
 type commandTool struct {
 	commands Commands
 	server   Server
+	runner   Runner // set during Restore
 }
 
 // PushOnly returns the archive that an archive_command writes to. Its Fetch returns errors.ErrUnsupported.
@@ -144,10 +145,11 @@ func (t commandTool) Tablespaces(context.Context, string) (map[uint32]string, er
 	return map[uint32]string{}, nil
 }
 
-func (t commandTool) Restore(ctx context.Context, name, dir string, _ map[uint32]string) error {
+func (t commandTool) Restore(ctx context.Context, name, dir string, _ map[uint32]string, r Runner) error {
 	if _, err := t.Tablespaces(ctx, name); err != nil {
 		return err
 	}
+	t.runner = r
 	return t.restoreWith(ctx, t.commands.Restore, name, dir)
 }
 
@@ -192,7 +194,8 @@ func (t commandTool) run(ctx context.Context, key, command, dir string, variable
 	if command == "" {
 		return nil, fmt.Errorf("%w: there is no %s command", errors.ErrUnsupported, key)
 	}
-	return run(ctx, "the "+key+" command", dir, "/bin/sh", "-c", t.exports(variables...)+command)
+	script := t.exports(variables...) + command
+	return t.runner.run(ctx, new(bytes.Buffer), "the "+key+" command", dir, "/bin/sh", "-c", script)
 }
 
 // exports returns the start of a shell command that sets variables, and those that name the shard.

@@ -21,6 +21,7 @@ type pgBackRest struct {
 	options map[string]string
 	dir     string
 	server  Server
+	runner  Runner // set during Restore
 }
 
 // stanzaInfo is the output of "pgbackrest info".
@@ -238,7 +239,8 @@ func (p pgBackRest) Tablespaces(ctx context.Context, name string) (map[uint32]st
 	return locations, err
 }
 
-func (p pgBackRest) Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string) error {
+func (p pgBackRest) Restore(ctx context.Context, name, dir string, tablespaces map[uint32]string, r Runner) error {
+	p.runner = r
 	// With delta or links from the operator's file, the restore could overwrite the files of the running server.
 	args := []string{
 		"--set=" + name, "--pg1-path=" + dir, "--type=none", "--no-delta", "--no-link-all", "--reset-link-map",
@@ -276,7 +278,7 @@ func (p pgBackRest) install() error {
 func (p pgBackRest) readInfo(ctx context.Context, args ...string) (stanzaInfo, error) {
 	var stderr bytes.Buffer
 	args = append(slices.Concat(logOptions, args), "--output=json")
-	out, err := runWithStderr(ctx, &stderr, "pgbackrest info", "/", p.argv("info", args...)...)
+	out, err := Runner(nil).run(ctx, &stderr, "pgbackrest info", "/", p.argv("info", args...)...)
 	if err != nil {
 		return stanzaInfo{}, err
 	}
@@ -304,7 +306,7 @@ func (p pgBackRest) readBackup(ctx context.Context, name string) (stanzaBackup, 
 
 func (p pgBackRest) run(ctx context.Context, command string, args ...string) ([]byte, error) {
 	args = slices.Concat(logOptions, args)
-	return run(ctx, "pgbackrest "+command, "/", p.argv(command, args...)...)
+	return p.runner.run(ctx, new(bytes.Buffer), "pgbackrest "+command, "/", p.argv(command, args...)...)
 }
 
 func (p pgBackRest) argv(command string, args ...string) []string {

@@ -30,17 +30,25 @@ var (
 	quotedCredentials = regexp.MustCompile(`<(AWSAccessKeyId|Token-\d+|CanonicalRequest\w*)>[^<]*</[\w-]+>`)
 )
 
+// Runner runs a tool to its end, for example at a limited rate. nil stands for exec.Cmd.Run.
+type Runner func(*exec.Cmd) error
+
 // run runs a program, and returns its standard output. An error starts with title, and never has the arguments, which
 // may be secret.
 func run(ctx context.Context, title, dir string, argv ...string) ([]byte, error) {
-	return runWithStderr(ctx, new(bytes.Buffer), title, dir, argv...)
+	return Runner(nil).run(ctx, new(bytes.Buffer), title, dir, argv...)
 }
 
-// runWithStderr is like run, and leaves the program's messages in a buffer.
-func runWithStderr(ctx context.Context, stderr *bytes.Buffer, title, dir string, argv ...string) ([]byte, error) {
+// run is like the function run, and leaves the program's messages in a buffer.
+func (r Runner) run(ctx context.Context, stderr *bytes.Buffer, title, dir string, argv ...string) ([]byte, error) {
+	if r == nil {
+		r = (*exec.Cmd).Run
+	}
+	var stdout bytes.Buffer
 	cmd := process.Command(ctx, argv[0], argv[1:]...)
-	cmd.Dir, cmd.Stderr, cmd.WaitDelay = dir, stderr, outputWait
-	out, err := cmd.Output()
+	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = dir, &stdout, stderr, outputWait
+	err := r(cmd)
+	out := stdout.Bytes()
 	messages := earlyMessages.Find(out)
 	stderr.Write(messages)
 	switch {

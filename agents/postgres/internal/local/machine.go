@@ -1,11 +1,9 @@
 package local
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
@@ -13,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/health"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
 // Machine is what all copies on a node have in common. It knows none of them.
@@ -21,11 +20,9 @@ type Machine struct {
 	Settings  *conf.LiveSettings
 	Installed *server.Installations
 	Account   *session.Account
-	DiskBytes uint64         // size of the file system with the WAL; set before any server starts
-	Traffic   health.Traffic // of the clients of all primaries
-
-	copyRate    atomic.Int64 // bytes per second; 0: new clones wait
-	hasCopyRate atomic.Bool  // the node has set copyRate
+	DiskBytes uint64           // size of the file system with the WAL; set before any server starts
+	Traffic   health.Traffic   // of the clients of all primaries
+	Throttle  process.Throttle // paces all clones
 
 	wantedTablespaces sync.Map // the local directory, by the location on the leader
 }
@@ -33,14 +30,12 @@ type Machine struct {
 // NewMachine does no I/O. The caller completes the settings, the account and DiskBytes.
 func NewMachine(cfg conf.Config) *Machine {
 	programs := server.ProgramsConfig{BinDir: cfg.BinDir, Module: cfg.Module, Directory: cfg.Directory}
-	m := &Machine{
+	return &Machine{
 		Cfg:       &cfg,
 		Settings:  &conf.LiveSettings{},
 		Installed: server.NewInstallations(programs),
 		Account:   &session.Account{},
 	}
-	m.copyRate.Store(1 << 30)
-	return m
 }
 
 // CheckLogin returns an error if agents and standbys would have no means to log in with some settings. The error wraps
@@ -56,21 +51,9 @@ func (m *Machine) CheckLogin(s *conf.Settings) error {
 	return nil
 }
 
-// LimitCopying sets the rate of the clones that start afterwards.
-func (m *Machine) LimitCopying(bytesPerSecond int64) {
-	m.copyRate.Store(bytesPerSecond)
-	m.hasCopyRate.Store(true)
-}
-
-// CopyLimit returns the rate of a new clone, which has to wait if that is 0. known is false until the node has set it.
-func (m *Machine) CopyLimit() (bytesPerSecond int64, known bool) {
-	known = m.hasCopyRate.Load()
-	return m.copyRate.Load(), known
-}
-
 // CloneTime returns shard.Usage.CopyTime. A move needs it, because the primary sees no progress while the new copy
-// restores a backup, syncs its files, or replays its local WAL.
+// syncs its files, or replays its local WAL.
 func (m *Machine) CloneTime(bytes int64) time.Duration {
-	rate := min(cmp.Or(m.copyRate.Load(), slowCloneRate), slowCloneRate)
-	return time.Duration(bytes/rate) * time.Second
+	rate, _ := m.Throttle.Limit()
+	return time.Duration(bytes/min(rate, slowCloneRate)) * time.Second
 }

@@ -161,7 +161,9 @@ func (r *Rebuilder) restoreBackup(
 		return err
 	}
 	err = whileGrowing(ctx, append(slices.Collect(maps.Values(locations)), to.Data), func(ctx context.Context) error {
-		return r.local.Repository().Restore(ctx, b.Name, to.Data, locations)
+		return r.paceRestore(ctx, b, func(run backup.Runner) error {
+			return r.local.Repository().Restore(ctx, b.Name, to.Data, locations, run)
+		})
 	})
 	if err != nil {
 		return err

@@ -3,7 +3,6 @@ package rebuild
 import (
 	"context"
 	"errors"
-	"fmt"
 	"path/filepath"
 	"strconv"
 	"syscall"
@@ -19,6 +18,8 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
+const sqlDatabaseBytes = "select sum(pg_database_size(oid))::int8 from pg_database"
+
 // Clone copies the leader's data from a backup, from another standby, or else from the leader itself. The copy's
 // present data stays in use until that has succeeded, and the new pages are verified.
 func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
@@ -32,8 +33,6 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 		return err
 	case r.local.State().Paused:
 		return local.ErrPaused
-	case rate == 0:
-		return errors.New("copying is paused")
 	case !r.local.Server().Running():
 		if err := r.local.CheckPort(); err != nil {
 			return err
@@ -58,10 +57,10 @@ func (r *Rebuilder) Clone(ctx context.Context, reason string) error {
 		switch {
 		case r.cloneBackup(ctx, next, tablespaces):
 			origin = durable.FromBackup
-		case r.cloneStandby(ctx, next, tablespaces, rate):
+		case r.cloneStandby(ctx, next, tablespaces):
 			origin = durable.FromStandby
 		default:
-			return r.clonePrimary(ctx, next, tablespaces, rate)
+			return r.clonePrimary(ctx, next, tablespaces)
 		}
 		return nil
 	})
@@ -95,7 +94,7 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 		return tasks.Refuse("cannot clone into %s, which is a mount point: use a directory below it", dir)
 	}
 	var total int64
-	err := r.leader.Session.Conn.QueryRow(ctx, "select sum(pg_database_size(oid))::int8 from pg_database").Scan(&total)
+	err := r.leader.Session.Conn.QueryRow(ctx, sqlDatabaseBytes).Scan(&total)
 	if err != nil {
 		return err
 	}
@@ -126,14 +125,16 @@ func (r *Rebuilder) checkSpace(ctx context.Context, tablespaces []local.Tablespa
 			return tasks.Refuse(
 				"a clone needs %d MiB beside %s, and %d MiB are free: make room, or move that directory to another disk",
 				need>>20, place, free>>20)
+		} else if place == dir {
+			r.spareBytes = free - need
 		}
 	}
 	return nil
 }
 
-func (r *Rebuilder) clonePrimary(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) error {
+func (r *Rebuilder) clonePrimary(ctx context.Context, to server.Server, all []local.Tablespace) error {
 	r.leader.advanceOwnSlot(ctx)
-	if err := r.baseBackup(ctx, r.copy.Leader.Endpoint, to, all, rate, "--slot", r.leader.Slot()); err != nil {
+	if err := r.baseBackup(ctx, r.copy.Leader.Endpoint, to, all, "--slot", r.leader.Slot()); err != nil {
 		return err
 	}
 	if err := r.verifyClone(ctx, to); err != nil {
@@ -144,27 +145,17 @@ func (r *Rebuilder) clonePrimary(ctx context.Context, to server.Server, all []lo
 
 // baseBackup copies the server at an endpoint with pg_basebackup.
 func (r *Rebuilder) baseBackup(
-	ctx context.Context, from string, to server.Server, all []local.Tablespace, bytesPerSecond int64, options ...string,
+	ctx context.Context, from string, to server.Server, all []local.Tablespace, options ...string,
 ) error {
 	args, err := r.local.Dirs().StageTablespaces(all)
 	if err != nil {
 		return err
 	}
 	args = append(args, "--pgdata", to.Data, "--dbname", r.leader.toolConninfo(from), "--no-password",
-		"--checkpoint=fast", "--no-manifest", "--wal-method=stream",
-		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
-	return r.leader.RunTool(ctx, to, "pg_basebackup", append(args, options...)...)
-}
-
-// awaitCopyRate returns the limit for a clone, in bytes per second. An agent that has just started waits for its node
-// to send the limit, because pg_basebackup keeps the rate with which it has started.
-func (r *Rebuilder) awaitCopyRate(ctx context.Context) (rate int64, _ error) {
-	err := tasks.Poll(ctx, func() (bool, error) {
-		var known bool
-		rate, known = r.local.Machine().CopyLimit()
-		return known || time.Since(r.started) > copyRateWait, nil
+		"--checkpoint=fast", "--no-manifest", "--wal-method=stream")
+	return r.paceBaseBackup(ctx, to, func(paced server.Server) error {
+		return r.leader.RunTool(ctx, paced, "pg_basebackup", append(args, options...)...)
 	})
-	return rate, err
 }
 
 // placeTablespaces returns the leader's tablespaces, or refuses if this machine has no place for one of them.

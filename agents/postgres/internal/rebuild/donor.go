@@ -31,19 +31,19 @@ type donation struct {
 
 // cloneStandby fills a new data directory from another standby, and reports whether it has done so. It copies only once
 // until the copy is whole, so the caller falls back to the leader whatever is wrong with the standby.
-func (r *Rebuilder) cloneStandby(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) bool {
+func (r *Rebuilder) cloneStandby(ctx context.Context, to server.Server, all []local.Tablespace) bool {
 	hasTried := r.clones.usedDonor || r.local.State().Origin == durable.FromStandby
 	if r.copy.Mode.Upstream != "" || !r.leader.Source.Managed || hasTried {
 		return false
 	}
-	err := r.copyDonor(ctx, to, all, rate)
+	err := r.copyDonor(ctx, to, all)
 	if err != nil {
 		r.local.Log().Info("not cloning from a standby", "reason", errors.Join(err, r.local.Dirs().RemoveNewData()))
 	}
 	return err == nil
 }
 
-func (r *Rebuilder) copyDonor(ctx context.Context, to server.Server, all []local.Tablespace, rate int64) (err error) {
+func (r *Rebuilder) copyDonor(ctx context.Context, to server.Server, all []local.Tablespace) (err error) {
 	d := donation{copy: r.copy}
 	d.copy.Members = r.local.LatestCopy().Members
 	d.primary, err = r.leader.Session.Open(ctx)
@@ -68,7 +68,7 @@ func (r *Rebuilder) copyDonor(ctx context.Context, to server.Server, all []local
 	r.clones.usedDonor = true
 	upkeep := func() error { return d.upkeep(ctx) }
 	err = tasks.RunWatched(ctx, tasks.UpkeepInterval, upkeep, func(ctx context.Context) error {
-		return r.baseBackup(ctx, d.donor.Endpoint, to, all, rate) // with a temporary slot on the donor
+		return r.baseBackup(ctx, d.donor.Endpoint, to, all) // with a temporary slot on the donor
 	})
 	if err != nil {
 		return err

@@ -25,6 +25,7 @@ type Rebuilder struct {
 
 	rebuiltAt   time.Time // when a clone or a rewind has last replaced the data
 	fetched     fetchProgress
+	spareBytes  int64  // what will be free on the data disk when the next clone has copied its files
 	lastSpooled string // the newest segment that this task has put in the spool
 }
 

@@ -31,6 +31,8 @@ type Server struct {
 	Bin       string         // directory of the programs that are used otherwise
 	Data      string
 	LogFile   string // file for the output of the processes
+	// Runner runs the tools, for example at a limited rate. nil stands for exec.Cmd.Run.
+	Runner func(*exec.Cmd) error
 }
 
 // ErrNotRunning means that the data directory has no postmaster.
@@ -248,16 +250,19 @@ func (s Server) Run(ctx context.Context, program string, args ...string) (string
 // RunIn is run with a working directory.
 func (s Server) RunIn(ctx context.Context, dir, program string, args ...string) (string, error) {
 	cmd := process.Command(ctx, s.program(program), args...)
-	var stderr bytes.Buffer
+	var stdout, stderr bytes.Buffer
 	cmd.Dir = dir
 	cmd.Env = environment()
-	cmd.Stderr = &stderr
+	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	cmd.WaitDelay = outputWait
-	out, err := cmd.Output()
-	if err != nil {
-		return string(out), &programError{program, err, strings.Join(strings.Fields(stderr.String()), " ")}
+	run := s.Runner
+	if run == nil {
+		run = (*exec.Cmd).Run
 	}
-	return string(out), nil
+	if err := run(cmd); err != nil {
+		return stdout.String(), &programError{program, err, strings.Join(strings.Fields(stderr.String()), " ")}
+	}
+	return stdout.String(), nil
 }
 
 // ControlData returns the fields of pg_control, by the names that pg_controldata prints.

@@ -1,0 +1,168 @@
+package shards
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/scheduler"
+	"github.com/cairndb/cairn/meta/traffic"
+	"github.com/cairndb/cairn/shard"
+)
+
+// copyRate sets the rate at which one storage copies data to new copies. Each node finds a rate that its clients
+// tolerate. A storage may pace a transfer at either end, so its limit is the lowest of its node's rate and the rates of
+// the nodes at the other ends. A source divides its rate among the nodes that receive from it.
+type copyRate struct {
+	host     *host
+	registry *registry
+	group    *localGroup
+
+	// Only the goroutine of the monitor uses these fields.
+	meter    traffic.Meter
+	throttle scheduler.Throttle
+	limit    int64 // that the storage has accepted
+
+	agentIsNew atomic.Bool // an agent has attached since the limit was last sent
+
+	mu         sync.Mutex
+	own        uint64 // the rate of throttle, in bytes per second; 0 if the storage has none
+	overloaded string // see scheduler.Throttle.Overloaded
+	// These maps have the recent requests of other nodes, and the recent answers to this node's requests.
+	askers  map[base.NodeID]peerRate
+	answers map[base.NodeID]peerRate
+}
+
+// peerRate is a request or an answer of another node. It counts for peerRateTTL.
+type peerRate struct {
+	at             time.Time
+	receives       bool   // of a request
+	bytesPerSecond uint64 // of an answer
+}
+
+func newCopyRate(h *host, reg *registry, g *localGroup) *copyRate {
+	return &copyRate{
+		host:     h,
+		registry: reg,
+		group:    g,
+		askers:   map[base.NodeID]peerRate{},
+		answers:  map[base.NodeID]peerRate{},
+	}
+}
+
+// ReadCopyRate implements nodepb.ShardsServer.
+func (s *Shards) ReadCopyRate(
+	_ context.Context, req *nodepb.ReadCopyRateRequest,
+) (*nodepb.ReadCopyRateResponse, error) {
+	for g, m := range s.monitors {
+		if g.Name == req.Group {
+			return &nodepb.ReadCopyRateResponse{BytesPerSecond: m.rate.answer(req)}, nil
+		}
+	}
+	return nil, fmt.Errorf("the node has no storage for the group %s", req.Group)
+}
+
+// update sets the storage's limit, once a second. copying has the local copies that send or receive existing data.
+// While there are any, update sends the limit even if it is unchanged, because a restarted storage has forgotten it.
+func (r *copyRate) update(copying []shard.ID) {
+	storage, ok := r.group.Storage.(shard.Throttler)
+	if !ok {
+		return
+	}
+	sample, _ := r.meter.Observe(r.host.store.Now(), r.group.vitals.traffic())
+	cluster := policy.Of(*r.host.policies.Load(), 0 /* ks: the whole cluster */).GetCluster()
+	r.askPeers(copying)
+
+	r.mu.Lock()
+	isOutdated := func(_ base.NodeID, p peerRate) bool { return time.Since(p.at) > peerRateTTL }
+	maps.DeleteFunc(r.askers, isOutdated)
+	maps.DeleteFunc(r.answers, isOutdated)
+	r.own = r.throttle.ObserveClients(sample, len(copying)+len(r.askers) > 0, cluster)
+	wasOverloaded := r.overloaded != ""
+	r.overloaded = r.throttle.Overloaded()
+	limit := r.own
+	for _, p := range r.answers {
+		limit = min(limit, p.bytesPerSecond)
+	}
+	r.mu.Unlock()
+
+	if reason := r.throttle.Overloaded(); reason != "" && !wasOverloaded {
+		r.host.logger.Info("copying at the lowest rate", "group", r.group.Name, "reason", reason)
+	}
+	if r.agentIsNew.Swap(false) { // it may need the limit before it starts to copy
+		r.limit = 0
+	}
+	ctx, cancel := context.WithTimeout(r.host.ctx, statusTimeout)
+	defer cancel()
+	if (len(copying) > 0 || int64(limit) != r.limit) && storage.LimitCopying(ctx, int64(limit)) == nil {
+		r.limit = int64(limit)
+	}
+}
+
+// overloadReason returns why the node should start no further copy, or "".
+func (r *copyRate) overloadReason() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.overloaded
+}
+
+// askPeers asks the nodes at the other ends of the transfers for their rates. It does not wait for the answers. A
+// receiver asks all nodes with a copy, because only its storage knows which of them it reads.
+func (r *copyRate) askPeers(copying []shard.ID) {
+	receivesFrom := map[base.NodeID]bool{}
+	for _, id := range copying[:min(len(copying), maxPacedShards)] {
+		c := r.registry.owner(shardName{r.group.Name, id})
+		if c == nil {
+			continue
+		}
+		st := c.latestStatus()
+		receives := len(st.Followers) == 0
+		for _, replica := range c.descriptor().GetReplicas() {
+			node := base.NodeID(replica.NodeId)
+			if node != r.host.node && replica.Kind != desc.Witness && !follower(&st, replica).CaughtUp {
+				receivesFrom[node] = receivesFrom[node] || receives
+			}
+		}
+	}
+	for _, node := range slices.Sorted(maps.Keys(receivesFrom)) {
+		r.host.spawn(func() { r.ask(node, receivesFrom[node]) })
+	}
+}
+
+func (r *copyRate) ask(node base.NodeID, receives bool) {
+	req := &nodepb.ReadCopyRateRequest{Group: r.group.Name, NodeId: uint64(r.host.node), Receives: receives}
+	ctx, cancel := context.WithTimeout(r.host.ctx, statusTimeout)
+	defer cancel()
+	// A node that is down has no clients that could suffer.
+	resp, _ := nodepb.NewShardsClient(r.host.router.Conn(node)).ReadCopyRate(ctx, req)
+	if resp.GetBytesPerSecond() > 0 {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.answers[node] = peerRate{at: time.Now(), bytesPerSecond: resp.BytesPerSecond}
+	}
+}
+
+// answer returns the rate that another node may use, and notes that this node takes part in a transfer.
+func (r *copyRate) answer(req *nodepb.ReadCopyRateRequest) (bytesPerSecond uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.askers[base.NodeID(req.NodeId)] = peerRate{at: time.Now(), receives: req.Receives}
+	if !req.Receives {
+		return r.own
+	}
+	var receivers uint64
+	for _, p := range r.askers {
+		if p.receives {
+			receivers++
+		}
+	}
+	return r.own / receivers
+}
