@@ -130,6 +130,8 @@ func (s *story) policy(t *testing.T, c *datadriven.TestData) {
 			p.MovesPerNode = int(number(t, a.Vals[0]))
 		case "share":
 			p.FailedShare = number(t, a.Vals[0])
+		case "imbalance":
+			p.Imbalance = number(t, a.Vals[0])
 		case "tier":
 			p.FailedTier = a.Vals[0]
 		}

@@ -53,7 +53,6 @@ func TestObserveTranslatesInfo(t *testing.T) {
 		Primary:  true,
 		Acked:    map[string]uint64{"a:1": 140},
 		Bytes:    9,
-		Traffic:  &shard.Traffic{},
 		Sending:  supervisor.Sending{Receivers: []string{"b:1"}, BufferBytes: unlimitedBufferBytes},
 	}
 	got := s.observe()

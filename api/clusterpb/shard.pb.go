@@ -334,16 +334,17 @@ type AgentStatus struct {
 	HotShards []uint32               `protobuf:"varint,40,rep,packed,name=hot_shards,json=hotShards,proto3" json:"hot_shards,omitempty"` // the shards that this node leads and that are hot (see CopyStatus), in ascending order
 	Following uint32                 `protobuf:"varint,15,opt,name=following,proto3" json:"following,omitempty"`                         // shards that follow a foreign primary, and whose range this node leads
 	// The next four fields count shards whose range this node leads, so their sums over all nodes count each shard once.
-	OutOfSync      uint32                     `protobuf:"varint,10,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`             // a voting copy is not in sync
-	Alone          uint32                     `protobuf:"varint,11,opt,name=alone,proto3" json:"alone,omitempty"`                                        // only one copy is in sync
-	Blocked        uint32                     `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                                    // writes wait, because fewer than min_copies copies acknowledge them
-	SharedZone     uint32                     `protobuf:"varint,13,opt,name=shared_zone,json=sharedZone,proto3" json:"shared_zone,omitempty"`            // a witness is in the zone of a copy
-	BackupProblems []*BackupProblem           `protobuf:"bytes,20,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"` // at most one of each kind
-	Warnings       []*Warning                 `protobuf:"bytes,21,rep,name=warnings,proto3" json:"warnings,omitempty"`                                   // about this node's copies; the last one may only count those that were left out
-	Storage        *metapb.StorageDescription `protobuf:"bytes,22,opt,name=storage,proto3" json:"storage,omitempty"`                                     // unset: the storage declares nothing, or its agent is not attached
-	Lacks          []string                   `protobuf:"bytes,60,rep,name=lacks,proto3" json:"lacks,omitempty"`                                         // the optional features, such as "backup", that the storage is known to lack (meta/policy.Feature)
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	OutOfSync       uint32                     `protobuf:"varint,10,opt,name=out_of_sync,json=outOfSync,proto3" json:"out_of_sync,omitempty"`                // a voting copy is not in sync
+	Alone           uint32                     `protobuf:"varint,11,opt,name=alone,proto3" json:"alone,omitempty"`                                           // only one copy is in sync
+	Blocked         uint32                     `protobuf:"varint,12,opt,name=blocked,proto3" json:"blocked,omitempty"`                                       // writes wait, because fewer than min_copies copies acknowledge them
+	SharedZone      uint32                     `protobuf:"varint,13,opt,name=shared_zone,json=sharedZone,proto3" json:"shared_zone,omitempty"`               // a witness is in the zone of a copy
+	BackupProblems  []*BackupProblem           `protobuf:"bytes,20,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"`    // at most one of each kind
+	Warnings        []*Warning                 `protobuf:"bytes,21,rep,name=warnings,proto3" json:"warnings,omitempty"`                                      // about this node's copies; the last one may only count those that were left out
+	Storage         *metapb.StorageDescription `protobuf:"bytes,22,opt,name=storage,proto3" json:"storage,omitempty"`                                        // unset: the storage declares nothing, or its agent is not attached
+	Lacks           []string                   `protobuf:"bytes,60,rep,name=lacks,proto3" json:"lacks,omitempty"`                                            // the optional features, such as "backup", that the storage is known to lack (meta/policy.Feature)
+	IgnoredPolicies []string                   `protobuf:"bytes,61,rep,name=ignored_policies,json=ignoredPolicies,proto3" json:"ignored_policies,omitempty"` // a sentence for each policy that is set, and that the storage cannot obey
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AgentStatus) Reset() {
@@ -498,6 +499,13 @@ func (x *AgentStatus) GetStorage() *metapb.StorageDescription {
 func (x *AgentStatus) GetLacks() []string {
 	if x != nil {
 		return x.Lacks
+	}
+	return nil
+}
+
+func (x *AgentStatus) GetIgnoredPolicies() []string {
+	if x != nil {
+		return x.IgnoredPolicies
 	}
 	return nil
 }
@@ -2948,7 +2956,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x10ShardGroupStatus\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\x06record\x125\n" +
 	"\x06agents\x18\x02 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\x12\x16\n" +
-	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xd0\x04\n" +
+	"\x06shards\x18\x03 \x01(\rR\x06shards\"\xfb\x04\n" +
 	"\vAgentStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1a\n" +
@@ -2970,7 +2978,8 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x0fbackup_problems\x18\x14 \x03(\v2\x1f.cairn.cluster.v1.BackupProblemR\x0ebackupProblems\x125\n" +
 	"\bwarnings\x18\x15 \x03(\v2\x19.cairn.cluster.v1.WarningR\bwarnings\x12;\n" +
 	"\astorage\x18\x16 \x01(\v2!.cairn.meta.v1.StorageDescriptionR\astorage\x12\x14\n" +
-	"\x05lacks\x18< \x03(\tR\x05lacks\"a\n" +
+	"\x05lacks\x18< \x03(\tR\x05lacks\x12)\n" +
+	"\x10ignored_policies\x18= \x03(\tR\x0fignoredPolicies\"a\n" +
 	"\aWarning\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x14\n" +

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -22,6 +23,8 @@ type groupStatusView struct {
 	Leaderless uint32            `json:"leaderless"`
 	Agents     []agentView       `json:"agents"`
 	Settings   map[string]string `json:"settings,omitempty"` // only in cairn shard-group show
+	// IgnoredPolicies has a sentence for each policy that is set, and that a storage of the group cannot obey.
+	IgnoredPolicies []string `json:"ignored_policies,omitempty"`
 
 	// Numbers of shards, as in clusterpb.AgentStatus.
 	Following  uint32 `json:"following,omitempty"`
@@ -134,7 +137,10 @@ func toGroupStatusView(g *clusterpb.ShardGroupStatus) groupStatusView {
 			Bytes:    a.Bytes,
 			QPS:      a.Rate,
 		})
+		v.IgnoredPolicies = append(v.IgnoredPolicies, a.IgnoredPolicies...)
 	}
+	slices.Sort(v.IgnoredPolicies)
+	v.IgnoredPolicies = slices.Compact(v.IgnoredPolicies)
 	if v.Following > 0 {
 		v.Upstream = g.Record.ShardGroup.Upstream
 	}
@@ -163,4 +169,17 @@ func (p printer) groupRows(groups []groupStatusView) [][]string {
 		})
 	}
 	return rows
+}
+
+// ignoredPolicies prints the policies that a group does not obey. They are no problems, because other groups may need
+// them.
+func (p printer) ignoredPolicies(groups []groupStatusView) error {
+	for _, g := range groups {
+		for _, sentence := range g.IgnoredPolicies {
+			if _, err := fmt.Fprintf(p.Writer, "note: %s\n", sentence); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }

@@ -254,6 +254,9 @@ func (p printer) status(v *statusView, ranges bool) error {
 	if err := p.Rows(nil, append(rows, p.groupRows(v.ShardGroups)...)); err != nil {
 		return err
 	}
+	if err := p.ignoredPolicies(v.ShardGroups); err != nil {
+		return err
+	}
 	if err := p.insecureNodes(v); err != nil || !ranges {
 		return err
 	}

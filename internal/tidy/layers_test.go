@@ -34,6 +34,7 @@ var layers = []struct {
 	{layer: 3, packages: []string{"client"}, sees: []string{"internal", "api", "meta/route", "shard"}},
 	{layer: 3, packages: []string{"linearizability", "linearizability/growth"}, sees: []string{"internal", "api"}},
 	{layer: 3, packages: []string{"node/recorder"}},
+	{layer: 3, packages: []string{"internal/policytable"}, sees: []string{"meta"}},
 	{layer: 3, packages: []string{"internal/shardstatus"}, sees: []string{"api", "internal/base", "meta"}},
 	{layer: 4, packages: []string{"internal/await"}, sees: []string{"api", "internal", "meta"}},
 	{layer: 8, packages: []string{"internal/provision"}},
@@ -65,7 +66,7 @@ var layers = []struct {
 	{
 		layer:    5,
 		packages: []string{"internal/rig"},
-		sees:     []string{"api", "internal/dial", "internal/platform", "node/events"},
+		sees:     []string{"api", "internal/dial", "internal/platform", "internal/policytable", "node/events"},
 	},
 	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"api", "shard", "internal", "examples/shardkv"}},
 	{

@@ -34,7 +34,7 @@ func NeverLeads(p *metapb.PlacementPolicy, n *metapb.NodeRecord) bool {
 	})
 }
 
-// CheckGroup returns a *base.Refused if a placement asks for roles that a group with these settings cannot have.
+// CheckGroup returns a *base.Refused if a placement has a key that a group with these settings would not obey.
 func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 	mode := desc.GroupMode(g)
 	hasInSyncSet := p.GetWitnesses() > 0 || mode == desc.ModeInSync
@@ -43,17 +43,29 @@ func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 			"create a group with --partition key or --partition hash")
 	}
 	switch key := firstSetKey(p, roleKeys(), backupKeys()); {
+	case mode == desc.ModeSelfElecting && p != nil && p.FailoverAfterMillis != nil:
+		return malformed("failover_after does not apply to a database that elects its own leaders",
+			"configure that in the database, and reset the key with failover_after=default")
+	case mode == desc.ModeSelfElecting && p.GetReplicas() > 0 && p.GetReplicas() < minSelfElectingReplicas:
+		return malformed(fmt.Sprintf("a database that elects its own leaders needs at least %d replicas to keep its "+
+			"quorum during a move", minSelfElectingReplicas), "set replicas higher")
+	case mode == desc.ModeDataless && p.GetSplitBytes() != 0 && p.GetSplitBytes() != noLimit:
+		return malformed("split_size does not apply to a group without data",
+			"use split_load, and reset the key with split_size=default")
 	case key == "":
 	case mode == desc.ModeSelfElecting:
 		return malformed(key+" does not apply to a database that elects its own leaders",
 			"configure that in the database")
 	case mode == desc.ModeDataless && backup.IsScheduled(p):
-		return malformed("a group without data has no backups", "leave the schedule out")
+		return malformed(key+" does not apply: a group without data has no backups", "leave the schedule out")
 	case mode == desc.ModeDataless && key != "never_lead":
 		return malformed(key+" does not apply to a group without data", "leave it out")
 	case mode == desc.ModeAsync && p.Witnesses > 0:
 		return malformed("an asynchronous group cannot have witnesses, because no follower is known to have all writes",
 			"use three copies, or a group without --replication async")
+	case mode == desc.ModeAsync && len(p.WitnessConstraints) > 0:
+		return malformed("witness_constraints does not apply, because an asynchronous group cannot have witnesses",
+			"reset it with witness_constraints=default")
 	case p.MinCopies > 0 && !hasInSyncSet:
 		return malformed("min_copies applies only to a group with witnesses or --replication in-sync",
 			"leave it out, or reset it with min_copies=default")

@@ -30,6 +30,10 @@ func TestRolesAreValidated(t *testing.T) {
 		{"observers=1", &metapb.ShardGroup{Dataless: true}, "without data"},
 		{"observers=1 observer_constraints=+region=us:2", nil, "more than observers=1"},
 		{"witness_constraints=+zone=a,-zone=a", nil, "required and forbidden"},
+		{"failover_after=5s", selfElecting, "elects its own leaders"},
+		{"replicas=2", selfElecting, "at least 3 replicas"},
+		{"witness_constraints=+zone=a", async, "asynchronous"},
+		{"split_size=1MiB", &metapb.ShardGroup{Dataless: true, Partition: 1}, "without data"},
 		{"never_lead=~zone=a", nil, "no preference"},
 	} {
 		p := record(t, strings.Fields(c.keys)...)

@@ -49,10 +49,19 @@ func (s *step) judgeBatch() *Change {
 		return s.wait("baking %s, %d of %d windows passed: %s", nodes, passed, goodWindows, s.trafficVerdict())
 	}
 	verdict := fmt.Sprintf("%s passed: %s", nodes, s.trafficVerdict())
+	if s.rollout.Kind == config && !slices.ContainsFunc(s.record.Nodes, s.hasReceiver) {
+		verdict += "; not known to be in force, because no storage or file there takes the document"
+	}
 	return s.change(verdict, func(op *metapb.Operation) {
 		op.Rollout.Passed, op.Rollout.Verdict = union(op.Rollout.Passed, op.Nodes), verdict
 		releaseBatch(op)
 	})
+}
+
+// hasReceiver reports whether a node can read the rollout's document back from a storage or a file.
+func (s *step) hasReceiver(id uint64) bool {
+	doc := s.documentStatus(id)
+	return doc.GetSubscribed() || doc.GetHasFile()
 }
 
 // healthProblem returns why a node cannot pass now, or "". If known is true, the node has failed. Otherwise its health

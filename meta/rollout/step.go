@@ -166,7 +166,7 @@ func (s *step) whyFeaturesUnsupported() string {
 // changing a primary may end its sessions. The rollback after a failure starts with the primaries instead, because
 // their clients suffer until then.
 func (s *step) canaryRating(id uint64) (rating int) {
-	if doc := s.documentStatus(id); doc.GetSubscribed() || doc.GetHasFile() {
+	if s.hasReceiver(id) {
 		rating += 8
 	}
 	if has(s.holders, id) {

@@ -114,6 +114,8 @@ func (w *world) act(verb, rest string) error {
 		w.primaries = []uint64{id}
 	case "unmeasured":
 		w.unmeasured = true
+	case "no-receivers":
+		w.noReceivers = true
 	case "no-storages":
 		w.ownWrites = true
 	case "check": // passes, fails or hangs

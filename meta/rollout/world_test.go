@@ -20,6 +20,8 @@ import (
 // scheduler that moves the voters of ranges, and databases whose latency depends on their version. rules_test.go has
 // its invariants.
 type world struct {
+	noReceivers bool // no storage takes a document
+
 	rand     *rand.Rand
 	now      base.Instant
 	wallStep time.Duration // error of the wall clock
@@ -524,7 +526,7 @@ func (n *node) onAnswer(m message) {
 			n.core.OnFailed(t, "unknown setting", true)
 		}
 		status := n.core.Status(t)
-		status.Subscribed, status.Features = true, n.features
+		status.Subscribed, status.Features = !w.noReceivers, n.features
 		if w.flaws[n.has[t.Name]] == "half" {
 			status.Differences = []string{"cache=1GB"}
 		}

@@ -122,12 +122,13 @@ func (s *Cluster) GetPolicy(
 func (s *Cluster) SetPolicy(
 	ctx context.Context, req *clusterpb.SetPolicyRequest,
 ) (*clusterpb.SetPolicyResponse, error) {
-	if err := s.checkFirstWitness(ctx, req); err != nil {
+	ignored, err := s.checkStorages(ctx, req)
+	if err != nil {
 		return nil, err
 	}
 	m := s.node.Parts().Operations
 	p, warnings, err := m.SetPolicy(ctx, req)
-	resp := &clusterpb.SetPolicyResponse{Policy: p, Warnings: warnings}
+	resp := &clusterpb.SetPolicyResponse{Policy: p, Warnings: append(warnings, ignored...)}
 	if err == nil && req.DryRun {
 		resp.Weakened, err = m.WeakenedByPolicy(ctx, req)
 	}

@@ -61,10 +61,6 @@ func checkGroup(req *clusterpb.CreateKeyspaceRequest) error {
 			"omit --shards, and add shards with cairn shard split --key")
 	case g.Upstream != "" && (mode == desc.ModeSelfElecting || mode == desc.ModeDataless):
 		return invalid("a %s group cannot follow a foreign primary: omit --follow", mode)
-	case mode == desc.ModeSelfElecting && cmp.Or(p.GetReplicas(), defaultReplicas) < defaultReplicas:
-		return invalid(
-			"a database that elects its own leaders needs at least %d replicas to keep its quorum during a move",
-			defaultReplicas)
 	case g.Witnesses > 0 && mode != desc.ModeInSync:
 		return invalid("a witness cannot acknowledge writes, so a group with witnesses needs --replication in-sync")
 	}

@@ -87,9 +87,6 @@ func NewKeyspaces(cfg KeyspacesConfig) *Keyspaces {
 	return &Keyspaces{cfg: cfg, names: openNameCache(cfg.NamesFile, cfg.Logger)}
 }
 
-// defaultReplicas is the usual number of replicas, and the least that keeps a quorum when one fails.
-const defaultReplicas = 3
-
 // Create creates a keyspace, and returns when it is usable. It resumes an earlier attempt with the same name. A dry run
 // returns no record.
 func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*metapb.KeyspaceRecord, error) {

@@ -657,3 +657,5 @@ func TestDropDeletesEntryThatIsPublishedMeanwhile(t *testing.T) {
 		t.Errorf("got %d index entries, want none", n)
 	}
 }
+
+const defaultReplicas = 3

@@ -23,7 +23,8 @@ func (s *Shards) Inspect(
 			continue
 		}
 		a := &clusterpb.AgentStatus{NodeId: uint64(s.host.node), Group: g.Name, Endpoint: g.Endpoint}
-		a.Storage = g.description()
+		a.Storage, a.Lacks = g.description(), g.lacks()
+		a.IgnoredPolicies = s.host.ignoredPolicies(g.Name, a.Lacks)
 		requested, err := readStatus(ctx, g, selected)
 		if err != nil {
 			a.Problem = reasonOf(err)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"strings"
 	"sync"
 	"time"
 
@@ -81,7 +82,11 @@ func (t *Cutter) setLimits(ctx context.Context, r *base.Rand, limits string) err
 	if t.limits == limits {
 		return nil
 	}
-	_, err := t.cluster.RunCLI(context.WithoutCancel(ctx), r, "policy set --keyspace %s %s", t.group, limits)
+	keys := limits
+	if t.Owners { // they have no size
+		_, keys, _ = strings.Cut(limits, " ")
+	}
+	_, err := t.cluster.RunCLI(context.WithoutCancel(ctx), r, "policy set --keyspace %s %s", t.group, keys)
 	t.limits = limits
 	if err != nil {
 		t.limits = ""
