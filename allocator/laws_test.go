@@ -286,12 +286,16 @@ func (w *world) check(d allocator.Decision) {
 		w.t.Fatalf("decision for generation %d, but the range is at %d: %+v", d.Generation, r.Generation, d)
 	case d.Reason == "":
 		w.t.Fatalf("decision without a reason: %+v", d)
-	case d.Voters == nil && d.Leader == 0:
+	case d.Voters == nil && d.Leader == 0 && !d.InPlace:
 		w.t.Fatalf("decision without a change: %+v", d)
 	case !slices.IsSorted(d.Voters) || len(slices.Compact(slices.Clone(d.Voters))) != len(d.Voters):
 		w.t.Fatalf("voters not sorted, or two on one node: %+v", d)
 	}
 	w.checkGuard(d)
+	w.checkFaults(r, d)
+	if d.InPlace {
+		return
+	}
 	for _, id := range d.Adds {
 		n := w.nodes[id]
 		i := slices.IndexFunc(r.Replicas, func(x allocator.Replica) bool { return x.Node == id })
@@ -463,6 +467,9 @@ func (w *world) finish(id base.RangeID, done bool) {
 		}
 		if d.Leader != 0 {
 			r.Leader = d.Leader
+		}
+		if slices.ContainsFunc(d.Adds, func(n base.NodeID) bool { return r.Debts[n].Overdue }) {
+			r.Faults, r.Debts = nil, nil // the copy is new
 		}
 		w.put(r)
 	}

@@ -116,7 +116,8 @@ func (s *story) repairVerb(t *testing.T, c *datadriven.TestData) (out string) {
 		out = strings.Join(append([]string{x.Reason}, x.Advice...), "\nadvice: ") + "\n"
 	default:
 		s.shown = map[base.RangeID]string{}
-		if out = s.verb(t, c); c.Cmd != "underway" {
+		out = s.verb(t, c)
+		if c.Cmd != "underway" {
 			return ""
 		}
 	}
