@@ -34,7 +34,7 @@ func TestRefusedLoginsAreReported(t *testing.T) {
 	for path, m := range map[string]*machine{"/primary": p, "/replica": c.others(p)[0]} {
 		undo := m.refuseLogins()
 		m.awaitUnresponsive(path)
-		c.awaitProblem("pg/0 on "+m.Name+": the server refuses every login", "pg_filenode.map")
+		c.awaitProblem("pg/0 on "+m.Name, "the server refuses every login", "pg_filenode.map")
 		m.awaitAlert(1)
 		undo()
 		c.Await("a passing "+path, func() error { return m.check(path) })

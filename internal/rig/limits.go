@@ -31,3 +31,6 @@ const (
 	// supportDuration makes leases long, so that a busy host causes no failover.
 	supportDuration = "1s"
 )
+
+// shortReplaceAfter is longer than the restart of a small server, and much shorter than Patience.
+const shortReplaceAfter = 5 * time.Second
