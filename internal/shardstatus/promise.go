@@ -1,10 +1,13 @@
 package shardstatus
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
@@ -28,43 +31,66 @@ func AllKept(promises []*clusterpb.Promise) bool {
 	return len(promises) > 0 && !slices.ContainsFunc(promises, func(p *clusterpb.Promise) bool { return !p.Kept })
 }
 
-// DescribePromises returns the promises that are not kept, then the other shard groups, and then the other keyspaces.
-// Keyspaces that keep the same promise share an entry.
+// DescribePromises returns the promises that are not kept, and then the others. Within both parts, shard groups come
+// before keyspaces. Keyspaces in the same state share an entry.
 func DescribePromises(promises []*clusterpb.Promise) (texts []PromiseText) {
-	var broken, groups, sums []*clusterpb.Promise
-	names := map[*clusterpb.Promise][]string{}
+	var sums []*clusterpb.Promise
+	var names [][]string
+	byState := map[string]int{} // index into sums and names
 	for _, p := range promises {
-		switch {
-		case !p.Kept && p.ShardGroup:
-			firstKeyspace := slices.IndexFunc(broken, func(q *clusterpb.Promise) bool { return !q.ShardGroup })
-			if firstKeyspace < 0 {
-				firstKeyspace = len(broken)
-			}
-			broken = slices.Insert(broken, firstKeyspace, p)
-		case !p.Kept:
-			broken = append(broken, p)
-		case p.ShardGroup:
-			groups = append(groups, p)
-		default:
-			i := slices.IndexFunc(sums, func(sum *clusterpb.Promise) bool {
-				return sum.CopiesWorking == p.CopiesWorking && sum.Survives == p.Survives
-			})
-			if i < 0 {
-				i = len(sums)
-				sum := &clusterpb.Promise{Kept: true, CopiesWorking: p.CopiesWorking, Survives: p.Survives}
-				sums = append(sums, sum)
-			}
-			sums[i].Shards += p.Shards
-			names[sums[i]] = append(names[sums[i]], p.Keyspace)
+		state := stateOf(p)
+		i, seen := byState[state]
+		if seen {
+			addKeyspace(sums[i], p)
+			names[i] = append(names[i], p.Keyspace)
+			continue
 		}
+		byState[state] = len(sums)
+		sums, names = append(sums, proto.CloneOf(p)), append(names, []string{p.Keyspace})
 	}
-	for _, sum := range sums {
-		sum.Keyspace = examples(names[sum], len(names[sum]), shownExamples+1) // a new cluster has four keyspaces
+	for i, sum := range sums {
+		sum.Keyspace = examples(names[i], len(names[i]), shownExamples+1) // a new cluster has four keyspaces
+		texts = append(texts, PromiseText{sum, PromiseSummary(sum), PromiseDetails(sum)})
 	}
-	for _, p := range slices.Concat(broken, groups, sums) {
-		texts = append(texts, PromiseText{p, PromiseSummary(p), PromiseDetails(p)})
+	rank := func(t PromiseText) (n int) {
+		if t.Promise.Kept {
+			n += 2
+		}
+		if !t.Promise.ShardGroup {
+			n++
+		}
+		return n
 	}
+	slices.SortStableFunc(texts, func(a, b PromiseText) int { return cmp.Compare(rank(a), rank(b)) })
 	return texts
+}
+
+// stateOf returns a text that is equal for keyspaces that can share an entry: those that keep the same promise, and
+// those whose only trouble is that all their ranges lack copies.
+func stateOf(p *clusterpb.Promise) string {
+	if p.ShardGroup || !p.Kept && (p.LackingCopies.GetCount() < p.Shards || p.Violating != nil) {
+		return p.Keyspace
+	}
+	return fmt.Sprintln(p.Kept, p.CopiesWorking, p.CopiesWanted, p.Promised, p.Survives, p.Repair.GetWaiting())
+}
+
+// addKeyspace adds a promise to a sum of promises in the same state.
+func addKeyspace(sum, p *clusterpb.Promise) {
+	sum.Shards += p.Shards
+	sum.Keeping += p.Keeping
+	if lacking := sum.LackingCopies; lacking != nil {
+		lacking.Count += p.LackingCopies.GetCount()
+		lacking.Details = append(lacking.Details, p.LackingCopies.GetDetails()...)
+		slices.Sort(lacking.Details)
+		lacking.Details = slices.Compact(lacking.Details)
+	}
+	if r := sum.Repair; r != nil {
+		r.CopiesMissing += p.Repair.GetCopiesMissing()
+		r.CopiesInFlight += p.Repair.GetCopiesInFlight()
+		r.CopiesDone += p.Repair.GetCopiesDone()
+		r.BytesLeft += p.Repair.GetBytesLeft()
+		r.LeftMicros = max(r.LeftMicros, p.Repair.GetLeftMicros())
+	}
 }
 
 // PromiseSummary returns one line, such as "orders: 256 shards, 3 working copies each; survives the loss of any zone".
@@ -157,7 +183,7 @@ func describeRepair(p *clusterpb.Promise) string {
 	case r.CopiesInFlight > 0:
 		text += ", time left not known yet"
 	}
-	if r.Waiting != "" {
+	if r.Waiting != "" && r.CopiesInFlight == 0 { // otherwise the other copies just wait for their turn
 		text += "; " + r.Waiting
 	}
 	return text
