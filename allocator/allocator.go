@@ -148,6 +148,8 @@ type Range struct {
 	// Declined lists the nodes to which the leader would not hand over now, for example because they have just lost
 	// their leaders in a failover. Their copies may work. Balancing does not move such a range.
 	Declined []base.NodeID `json:",omitzero"`
+	// Upstream is set if all copies follow a foreign primary. The copy of Leader is then an ordinary standby.
+	Upstream bool `json:",omitzero"`
 	// Debts has the debts of single copies, by node. Those of whole storages are in Node.Debts.
 	Debts map[base.NodeID]Debt `json:",omitzero"`
 	// BackingUp reports that the leader is taking a backup, which a hand-over would end. Balancing and the preferences

@@ -201,6 +201,8 @@ func (p *pass) advice(v *view, why reason) []string {
 		return []string{"restart the nodes, or remove those that are lost for good", "raise failed_share in the policy"}
 	case reasonNewCopyFailed, reasonReturning, reasonPostponed:
 		return []string{"wait, or choose a node for the replica yourself: cairn shard move, or cairn range move"}
+	case reasonLeaderNeeded:
+		return []string{"correct the fault of the leader, or those of the other copies (see cairn shard show)"}
 	case reasonNoSource:
 		return []string{"repair the leader's copy, or enough other copies for a failover (see cairn shard show)"}
 	case reasonQuorumLost:

@@ -24,16 +24,17 @@ type Fault struct {
 	Reason string // describes the condition with that effect
 	// Progressing reports that work on the copy advances, such as a clone or a crash recovery.
 	Progressing bool `json:",omitzero"`
+	Corrupt     bool `json:",omitzero"` // the data is known to be damaged
 }
 
-// Worse returns the fault with the greater effect, or f if the effects are equal. The result is progressing if either
-// fault is.
+// Worse returns the fault with the greater effect, or f if the effects are equal. The result is progressing or
+// corrupt if either fault is.
 func (f Fault) Worse(other Fault) Fault {
-	progressing := f.Progressing || other.Progressing
+	progressing, corrupt := f.Progressing || other.Progressing, f.Corrupt || other.Corrupt
 	if other.Effect > f.Effect || other.Effect == f.Effect && f.Reason == "" {
 		f = other
 	}
-	f.Progressing = progressing
+	f.Progressing, f.Corrupt = progressing, corrupt
 	return f
 }
 
@@ -66,6 +67,6 @@ func (s *Snapshot) cannotTakeOver(v *view, at slot) bool {
 // faultsDiffer reports whether a change of a node's faults can change a decision.
 func faultsDiffer(before, after map[string]Fault) bool {
 	return !maps.EqualFunc(before, after, func(a, b Fault) bool {
-		return a.Effect == b.Effect && a.Progressing == b.Progressing
+		return a.Effect == b.Effect && a.Progressing == b.Progressing && a.Corrupt == b.Corrupt
 	})
 }

@@ -113,7 +113,8 @@ func (p *pass) voterToReplace(v *view, learner slot) slot {
 		return none
 	}
 	for _, n := range sameKind.slice() {
-		if p.snap.isLost(v, n) || p.snap.isStuck(v, n) { // a new scheduler does not know the debt
+		isBroken := p.snap.isLost(v, n) || p.snap.isStuck(v, n) // a new scheduler does not know the debt
+		if isBroken && !p.snap.isIrreplaceableLeader(v, n) {
 			return n
 		}
 	}

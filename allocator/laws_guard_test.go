@@ -76,7 +76,7 @@ func (w *world) checkFaults(r allocator.Range, d allocator.Decision) {
 		}
 	}
 	if d.InPlace && (!r.Debts[d.Repairs].Overdue && !w.nodes[d.Repairs].Debts[""].Overdue || r.Leader == d.Repairs ||
-		r.Leader == 0 || effectOn(r.Leader) >= allocator.Unfit) {
+		r.Leader == 0 || effectOn(r.Leader) == allocator.Down) {
 		w.t.Fatalf("%+v: rebuilds a copy of %+v", d, r)
 	}
 	_, storageInDebt := w.nodes[d.Leader].Debts[""]

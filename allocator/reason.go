@@ -47,6 +47,7 @@ const (
 	reasonObserverBehind
 	// Reasons that concern repairs.
 	reasonNoSource
+	reasonLeaderNeeded
 	reasonNewCopyFailed
 	reasonReturning
 	reasonPostponed
@@ -104,6 +105,7 @@ func (r reason) clause() string {
 		reasonStorageFault:         "has a storage that does not work",
 		reasonStorageInDebt:        "has a storage that has failed recently",
 		reasonNoSource:             "the shard has no working leader from which to copy",
+		reasonLeaderNeeded:         "the leader is unfit, but too few other copies work for a hand-over",
 		reasonNewCopyFailed:        "a new copy has failed",
 		reasonReturning:            "the nodes of a wide outage are returning",
 		reasonPostponed:            "the repair of the range is postponed",
@@ -128,7 +130,7 @@ func (r reason) isTransient() bool {
 func (r reason) isPermanent() bool {
 	switch r {
 	case reasonNoNode, reasonConstraints, reasonUnmet, reasonNoSpace, reasonNoLeader,
-		reasonRequestedUnavailable, reasonRequestedConstraints, reasonNoSource:
+		reasonRequestedUnavailable, reasonRequestedConstraints, reasonNoSource, reasonLeaderNeeded:
 		return true
 	}
 	return false

@@ -27,6 +27,9 @@ func (p *pass) repairVoter(v *view, g Goal, out slot, cause string) (*proposal, 
 	if !p.snap.hasSource(v, out) {
 		return nil, reasonNoSource
 	}
+	if p.snap.isIrreplaceableLeader(v, out) {
+		return nil, reasonLeaderNeeded
+	}
 	change, why := p.replaceVoter(v, g, out, cause)
 	if g == GoalReplace && why.meansNoTarget() && p.snap.whyNoRebuild(v, out) == "" {
 		return p.rebuild(v, g, out, cause)
@@ -41,27 +44,68 @@ func (r reason) meansNoTarget() bool {
 
 // hasSource reports whether the leader can provide the data for the successor of the replica on out. The replica of a
 // lost node is replaced even if the leader is unknown. A copy on a live node is replaced only if the leader is known to
-// work, because a leader that others cannot follow may be the cause of the fault.
+// be a good source, because a leader that others cannot follow may be the cause of the fault.
 func (s *Snapshot) hasSource(v *view, out slot) bool {
 	leader := v.entry.leader
 	switch {
 	case v.rules.Dataless:
 		return true
+	case v.entry.upstream:
+		return s.nodes[out].lost(v.rules.FailedAfter) || s.workingCopies(v, out) > 0
 	case s.nodes[out].lost(v.rules.FailedAfter):
 		return leader == none || !s.nodes[leader].alive() || !s.hasFault(v, leader, Down)
 	case leader == none || !s.nodes[leader].alive():
 		return false
-	case leader == out:
-		return !s.hasFault(v, leader, Down)
 	}
-	return !s.hasFault(v, leader, Unfit)
+	isFollowed := false
+	for i, r := range v.entry.replicas[:v.entry.numReplicas] {
+		isFollowed = isFollowed || r.node != leader && r.kind != Witness && s.replicates(v, i)
+	}
+	return s.faultOf(v, leader).IsGoodSource(isFollowed || leader == out)
+}
+
+// IsGoodSource reports whether others can copy a leader with this fault. An unfit leader must prove that: isFollowed is
+// set if another copy has caught up with it.
+func (f Fault) IsGoodSource(isFollowed bool) bool {
+	return !f.Corrupt && (f.Effect < Unfit || f.Effect == Unfit && isFollowed)
+}
+
+// replicates reports whether the replica with index i has caught up, and is not down.
+func (s *Snapshot) replicates(v *view, i int) bool {
+	n := v.entry.replicas[i].node
+	return v.entry.behind&(1<<i) == 0 && s.nodes[n].alive() && !s.hasFault(v, n, Down)
+}
+
+// workingCopies counts the voting copies that work, except for the one on a node.
+func (s *Snapshot) workingCopies(v *view, except slot) (n int) {
+	for i, r := range v.entry.replicas[:v.entry.numReplicas] {
+		if r.node != except && r.kind == Copy && v.voters.has(r.node) && s.replicates(v, i) &&
+			!s.hasFault(v, r.node, Unfit) {
+			n++
+		}
+	}
+	return n
+}
+
+// isIrreplaceableLeader reports whether the copy on a live node leads, and would refuse to hand over, because too few
+// other copies could follow a successor (leadership.Obstacles). Its replacement would be copied in vain.
+func (s *Snapshot) isIrreplaceableLeader(v *view, at slot) bool {
+	if at != v.entry.leader || !s.nodes[at].alive() || v.entry.upstream || v.rules.Dataless {
+		return false
+	}
+	if v.hasInSyncSet() {
+		return s.workingCopies(v, at) < int(v.entry.minCopies)
+	}
+	return s.workingCopies(v, at) < quorum(v.voters.size)
 }
 
 // whyNoRebuild returns why the overdue copy on a node cannot be rebuilt in place, or "".
 func (s *Snapshot) whyNoRebuild(v *view, at slot) string {
 	n := &s.nodes[at]
 	debt, _ := s.debtOf(v, at)
-	isVital := v.caughtUp.has(at) && !s.hasFault(v, at, Down) &&
+	i := slices.IndexFunc(v.entry.replicas[:v.entry.numReplicas], func(r replicaRef) bool { return r.node == at })
+	replicates := s.replicates(v, i)
+	isVital := replicates && v.voters.has(at) &&
 		(v.caughtUp.size <= quorum(v.voters.size) || v.isNeededForMinCopies(at))
 	lacksRoom := func(p pool) bool { // the old server gives its memory back
 		return !p.Promised && !p.fits(s.demandOf(v.row, Copy), p.reserved())
@@ -75,6 +119,10 @@ func (s *Snapshot) whyNoRebuild(v *view, at slot) string {
 		return "the fault concerns the whole storage"
 	case debt.NoRebuild != "":
 		return debt.NoRebuild
+	case v.entry.upstream:
+		return "the shard follows a foreign primary"
+	case replicates && !s.faultOf(v, at).Corrupt:
+		return "it has caught up, and its data is not known to be damaged"
 	case at == v.entry.leader:
 		return "it leads the shard"
 	case n.Cordoned || n.Draining:
@@ -152,7 +200,7 @@ const parkedBucket = 1
 // mayPark reports whether a blocked range can wait in parkedBucket.
 func (s *Snapshot) mayPark(v *view, g Goal, why reason) bool {
 	isLasting := why.meansNoTarget() || why.isGuard() || why == reasonNoSource || why == reasonQuorumLost ||
-		why == reasonNoCopyInSync
+		why == reasonNoCopyInSync || why == reasonLeaderNeeded
 	return isLasting && (g == GoalQuorum || g == GoalReplace || g == GoalObserver) &&
 		slices.ContainsFunc(v.entry.replicas[:v.entry.numReplicas], func(r replicaRef) bool {
 			return s.hasFault(v, r.node, Unfit)

@@ -144,6 +144,7 @@ type entry struct {
 	permanent       bool
 	converted       bool
 	paused          bool
+	upstream        bool
 	mode            Mode
 	service         Service
 	bucket          uint8 // 0 if the range is in no bucket

@@ -294,6 +294,8 @@ func aRange(t *testing.T, id base.RangeID, words []string) allocator.Range {
 			mark(v, func(x *allocator.Replica) { x.Role, x.Kind = allocator.Learner, allocator.Observer })
 		case k == "out":
 			mark(v, func(x *allocator.Replica) { x.Sync = allocator.SyncOut })
+		case k == "upstream":
+			r.Upstream = true
 		case k == "copy":
 			if r.Faults == nil {
 				r.Faults, r.Debts = map[base.NodeID]allocator.Fault{}, map[base.NodeID]allocator.Debt{}
@@ -332,6 +334,8 @@ func setFault[K comparable](faults map[K]allocator.Fault, debts map[K]allocator.
 			if w == "down" {
 				faults[k] = allocator.Fault{Effect: allocator.Down, Reason: "it has exited"}
 			}
+		case "corrupt":
+			faults[k] = allocator.Fault{Effect: allocator.Unfit, Reason: w, Corrupt: true}
 		case "debt", "overdue":
 			debts[k] = allocator.Debt{Overdue: w == "overdue"}
 		case "rebuilt":

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 )
@@ -209,12 +210,20 @@ func (s *Scheduler) trendOfCopy(r *rangeInfo, out *allocator.Range, id base.Node
 	case n == nil || !n.reportsOnStorage || r.desc.Shard.GetPaused() || desc.ReplicaOn(r.desc, id) == nil,
 		n.view.Faults[r.desc.Shard.GetGroup()].Effect >= allocator.Unfit,
 		own == shrinks && slices.Contains(r.behind, id),
-		own == grows && r.leader == unknownLeader,
-		own == grows && r.leader != id && s.faultOf(r, r.leader).Effect >= allocator.Unfit,
-		own == grows && r.leader == id && out.Faults[id].Effect == allocator.Down:
+		own == grows && !out.Upstream && !s.hasGoodSource(r, id):
 		return frozen
 	}
 	return own
+}
+
+// hasGoodSource reports whether the copy on a node has a leader that it could follow, or is that leader and runs.
+func (s *Scheduler) hasGoodSource(r *rangeInfo, id base.NodeID) bool {
+	isFollowed := slices.ContainsFunc(r.desc.Replicas, func(x *metapb.Replica) bool {
+		on := base.NodeID(x.NodeId)
+		return on != r.leader && x.Kind != desc.Witness && !slices.Contains(r.behind, on) &&
+			s.faultOf(r, on).Effect < allocator.Down
+	})
+	return r.leader != unknownLeader && s.faultOf(r, r.leader).IsGoodSource(isFollowed || r.leader == id)
 }
 
 // faultOf returns the worse of the faults of a copy and of its storage.

@@ -14,7 +14,7 @@ import (
 // FaultOf summarizes the conditions of a copy or a storage for the planner. Notices count only for their progress.
 func FaultOf(conditions []*metapb.Condition) (f allocator.Fault) {
 	for _, c := range conditions {
-		f.Progressing = f.Progressing || c.GetProgressing()
+		f.Progressing, f.Corrupt = f.Progressing || c.GetProgressing(), f.Corrupt || c.GetCorrupt()
 		if effect := allocator.Effect(min(uint32(c.GetEffect()), uint32(allocator.Down))); effect > f.Effect {
 			f.Effect, f.Reason = effect, cmp.Or(c.Text, c.Kind, effect.String())
 		}

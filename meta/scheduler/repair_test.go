@@ -26,6 +26,7 @@ import (
 //	copy node= shard= is=      set the state of one copy, or of all present and future copies if shard is omitted
 //	flap node= down= up= times=  let a storage fail repeatedly; with the argument machine, the whole node
 //	pause-shard, resume-shard  change the first shard
+//	follow                     let it follow a foreign primary
 //	hold node=, release        put a node on hold
 //	layout                     print the nodes of the shards
 //	reason shard=              print the reason of an explanation
@@ -93,11 +94,12 @@ func (s *story) repairVerb(t *testing.T, c *datadriven.TestData) (out string) {
 			}
 			w.run(duration(state))
 		}
-	case "pause-shard", "resume-shard":
+	case "pause-shard", "resume-shard", "follow":
 		r := w.ranges[firstShard]
 		r.desc = clone(r.desc)
 		r.desc.Generation++
 		r.desc.Shard.Paused = c.Cmd == "pause-shard"
+		r.desc.Shard.Upstream = map[string]string{"follow": "old:5432"}[c.Cmd]
 	case "hold":
 		w.ops = []*metapb.Operation{{
 			OpId:  1,

@@ -26,7 +26,7 @@ func PlannerRange(d *metapb.RangeDescriptor) allocator.Range {
 	if desc.Partitioned(d) {
 		out.Partitioned, out.Permanent = true, d.Sticky || len(d.Start) == 0
 	}
-	out.Paused = d.Shard.GetPaused()
+	out.Paused, out.Upstream = d.Shard.GetPaused(), d.Shard.GetUpstream() != ""
 	switch desc.ModeOf(d) {
 	case desc.ModeInSync:
 		out.MinCopies = max(1, int(d.Shard.MinCopies))
