@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/pages"
@@ -35,7 +36,7 @@ func (r *Rebuilder) verifyClone(ctx context.Context, clone server.Server) error 
 	if err := errors.Join(err, conn.Close(query)); err != nil {
 		return err
 	}
-	damage, err := r.findDamage(ctx, clone, end, time.Time{})
+	damage, err := findDamage(ctx, clone, end, time.Time{}, r.local.VerifiedBytes())
 	if len(damage) > 0 {
 		return fmt.Errorf("the source of the clone is damaged (%s): repair it, or make an intact copy the primary",
 			damage)
@@ -52,12 +53,13 @@ func (r *Rebuilder) findRewoundDamage(ctx context.Context, began time.Time) (pag
 	if err != nil {
 		return nil, err
 	}
-	return r.findDamage(ctx, r.local.Server(), end.Offset, began)
+	return findDamage(ctx, r.local.Server(), end.Offset, began, r.local.VerifiedBytes())
 }
 
-// findDamage verifies the files that were copied since a time, from a server that had no WAL beyond the LSN end.
-func (r *Rebuilder) findDamage(
-	ctx context.Context, copied server.Server, end uint64, since time.Time,
+// findDamage verifies the files that were copied since a time, from a server that had no WAL beyond the LSN end. It
+// adds the bytes that it reads to verified.
+func findDamage(
+	ctx context.Context, copied server.Server, end uint64, since time.Time, verified *atomic.Int64,
 ) (pages.Damage, error) {
 	checker, err := pages.NewChecker(ctx, copied)
 	if errors.Is(err, pages.ErrNoChecksums) {
@@ -70,7 +72,7 @@ func (r *Rebuilder) findDamage(
 	if start == nil {
 		return nil, errors.Join(fmt.Errorf("%s has no valid backup_label", copied.Data), err)
 	}
-	checker = checker.Counting(r.local.VerifiedBytes())
+	checker = checker.Counting(verified)
 	return checker.BeforeReplay(wal.ParseLSN(string(start[1])), end).ModifiedSince(since).CheckAll(ctx)
 }
 

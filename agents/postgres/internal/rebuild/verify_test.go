@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -30,15 +31,18 @@ func TestDamageIsFoundInCopiedFiles(t *testing.T) {
 		if err := os.WriteFile(clone.Path("backup_label"), []byte(c.label), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		damage, err := findDamage(t.Context(), clone, 0xA00000, time.Time{})
+		find := func(since time.Time) (pages.Damage, error) {
+			return findDamage(t.Context(), clone, 0xA00000, since, new(atomic.Int64))
+		}
+		damage, err := find(time.Time{})
 		if got := fmt.Sprint([]pages.Page(damage), err); !strings.Contains(got, c.want) {
 			t.Errorf("%s: got %s, want %q", c.name, got, c.want)
 		}
-		if damage, _ := findDamage(t.Context(), clone, 0xA00000, time.Now().Add(time.Hour)); len(damage) > 0 {
+		if damage, _ := find(time.Now().Add(time.Hour)); len(damage) > 0 {
 			t.Errorf("%s, in a file that was not copied: got %v", c.name, damage)
 		}
 		pagestest.DisableChecksums(t, clone.Data)
-		if damage, err := findDamage(t.Context(), clone, 0xA00000, time.Time{}); err != nil || len(damage) > 0 {
+		if damage, err := find(time.Time{}); err != nil || len(damage) > 0 {
 			t.Errorf("%s, without checksums: got %v and the error %v", c.name, damage, err)
 		}
 	}
