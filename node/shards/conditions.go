@@ -1,6 +1,7 @@
 package shards
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"time"
@@ -22,6 +23,9 @@ type conditions struct {
 	current  []*metapb.Condition // those that can affect a decision; replaced, and never modified
 	progress progress
 	polling  bool // a call of poll is scheduled
+
+	checked   shard.Conditions // what the latest Check has found, beyond the conditions of the status
+	checkedAt time.Time
 }
 
 // update brings the conditions up to date. Only a new kind or effect, or progress that stops or resumes, reaches the
@@ -38,10 +42,10 @@ func (cs *conditions) update() {
 	if !slices.EqualFunc(previous, cs.current, same) {
 		c.host.observer.OnConditionsChanged(c.id, cs.current)
 	}
-	// A storage does not notify of progress, and no event ends a refusal.
-	if !cs.polling && (refusal != "" || slices.ContainsFunc(cs.current, isWork)) {
+	// A storage does not notify of progress, and no event ends a refusal or a finding of Check.
+	if !cs.polling && (refusal != "" || len(cs.checked) > 0 || slices.ContainsFunc(cs.current, isWork)) {
 		cs.polling = true
-		time.AfterFunc(vitalsInterval, cs.poll)
+		time.AfterFunc(vitalsInterval, func() { c.host.spawn(cs.poll) })
 	}
 }
 
@@ -49,9 +53,10 @@ func (cs *conditions) update() {
 func (cs *conditions) collect(refusal string) shard.Conditions {
 	c := cs.copy
 	if c.removed || c.retired {
+		cs.checked = nil
 		return nil
 	}
-	all := c.status.Conditions
+	all := append(slices.Clip(c.status.Conditions), cs.checked...)
 	if refusal != "" {
 		all = append(slices.Clip(all), shard.Condition{
 			Kind:   "refused",
@@ -84,9 +89,7 @@ func (cs *conditions) refusal() string {
 
 func (cs *conditions) poll() {
 	c := cs.copy
-	if c.host.ctx.Err() != nil {
-		return
-	}
+	cs.recheckIfDue()
 	if c.group != nil {
 		c.group.monitor.notify(c.shard)
 	}
@@ -94,6 +97,41 @@ func (cs *conditions) poll() {
 	defer c.mu.Unlock()
 	cs.polling = false
 	cs.update()
+}
+
+// check calls the storage's Check. What it finds remains a condition of the copy until a later Check passes, so that
+// the status and the planner know why hand-overs fail. An error is not kept, because the storage may be restarting.
+func (cs *conditions) check(ctx context.Context) (shard.Conditions, error) {
+	c := cs.copy
+	checker, ok := c.group.Storage.(shard.Checker)
+	if !ok {
+		return nil, nil
+	}
+	found, err := checker.Check(ctx, c.shard)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	cs.checked, cs.checkedAt = nil, time.Now()
+	for _, f := range found {
+		isInStatus := slices.ContainsFunc(c.status.Conditions, func(s shard.Condition) bool { return s.Kind == f.Kind })
+		if err == nil && f.Effect > shard.Notice && !f.IsWork() && !isInStatus {
+			cs.checked = append(cs.checked, f)
+		}
+	}
+	cs.update()
+	return found, err
+}
+
+// recheckIfDue repeats a Check that has found a fault.
+func (cs *conditions) recheckIfDue() {
+	c := cs.copy
+	c.mu.Lock()
+	due := len(cs.checked) > 0 && time.Since(cs.checkedAt) >= recheckInterval
+	c.mu.Unlock()
+	if due {
+		ctx, cancel := context.WithTimeout(c.host.ctx, checkTimeout)
+		defer cancel()
+		_, _ = cs.check(ctx) // check records the result
+	}
 }
 
 // latest returns the conditions that can affect a decision. The caller must not modify them.

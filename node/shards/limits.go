@@ -82,6 +82,8 @@ const (
 	// has recovered waits at most that long for the leadership.
 	checkTimeout = 3 * time.Second
 	findingTTL   = time.Second
+	// recheckInterval is the interval at which a node repeats a Check that has found a fault. Each syncs a write.
+	recheckInterval = 5 * time.Second
 	// A leader asks a follower that lags for its progress every lagInterval. The follower is stuck after stuckTimeout
 	// without progress, which allows for a reconnection, and for the start of a transfer.
 	lagInterval  = 10 * time.Second

@@ -244,8 +244,8 @@ func (c *localCopy) answerCheck(ctx context.Context, toLead bool) *nodepb.CheckC
 	}
 	var found shard.Conditions
 	_, err := c.group.monitor.read(ctx, c.shard)
-	if checker, ok := c.group.Storage.(shard.Checker); ok && toLead && err == nil {
-		found, err = checker.Check(ctx, c.shard)
+	if toLead && err == nil {
+		found, err = c.conditions.check(ctx)
 	}
 	if err != nil {
 		text := "its storage has failed a check: " + reasonOf(err)
