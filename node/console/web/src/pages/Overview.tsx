@@ -68,6 +68,7 @@ function Promises() {
   if (promises.length === 0) return null
   return (
     <section class="promises" aria-label="Promises">
+      <h2>Promises</h2>
       <ul class="items">
         {promises.map(({ summary, details = [], kept, unavailable, rebuilt = 0, missing = 0 }) => (
           <Item mark={kept ? 'copy' : unavailable ? 'dead' : 'stuck'} title={summary}>
