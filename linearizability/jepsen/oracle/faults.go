@@ -150,7 +150,7 @@ func (o *oracle) stallDatabase(i int) error {
 // trustStatus tests a green status by the loss of a domain.
 func (o *oracle) trustStatus(ctx context.Context) error {
 	cluster.Sleep(ctx, statusDelay-time.Since(o.lastFault))
-	if len(o.shards) == 0 || !o.askStatus(ctx).green {
+	if len(o.shards) == 0 || !o.askStatus(ctx).Green {
 		return nil
 	}
 	o.promised = true

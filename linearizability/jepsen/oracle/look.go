@@ -33,8 +33,8 @@ type shardState struct {
 // ownRange is a range of one of Cairn's keyspaces. These have no database, so the oracle takes their voters from
 // their descriptors, and adds the true zones and faults.
 type ownRange struct {
-	name   string
-	voters voters
+	name, keyspace string
+	voters         voters
 }
 
 const markerPrefix = "marker/"
@@ -119,7 +119,7 @@ func (o *oracle) readDescriptors(st *clusterpb.StatusResponse) {
 	}
 	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
 		for _, d := range cluster.DescriptorsOf(st, ks) {
-			r := ownRange{fmt.Sprintf("range %d of %s", d.RangeId, ks), o.votersOf(d)}
+			r := ownRange{fmt.Sprintf("range %d of %s", d.RangeId, ks), ks.String(), o.votersOf(d)}
 			o.own = append(slices.DeleteFunc(o.own, func(old ownRange) bool { return old.name == r.name }), r)
 		}
 	}

@@ -190,10 +190,17 @@ func (o *oracle) judge(ctx context.Context, s *status) {
 		return
 	}
 	o.totals["statuses of a broken promise"]++
-	if s.green {
-		name := o.longestBroken()
-		o.violate(lawGreen, "%s, although the promise of %s has been broken for %s",
-			s, name, s.asked.Sub(o.brokenSince[name]).Round(time.Second))
+	check := func(keyspace, name string) {
+		if since, broken := o.brokenSince[name]; broken && s.asked.Sub(since) >= statusDelay && s.vouchesFor(keyspace) {
+			o.violate(lawGreen, "the promise of %s has been broken for %s, but %s",
+				name, s.asked.Sub(since).Round(time.Second), s)
+		}
+	}
+	for _, shard := range o.shards {
+		check(cluster.GroupName, shard.name())
+	}
+	for _, r := range o.own {
+		check(r.keyspace, r.name)
 	}
 }
 
@@ -253,9 +260,9 @@ func (o *oracle) unmet(d demand, s *status) (law, why string) {
 		return lawRepaired, name + " is not repaired"
 	}
 	switch {
-	case d.green && (s == nil || !s.green):
+	case d.green && (s == nil || !s.Green):
 		return lawTurns, "every promise is kept"
-	case o.isOverdue(time.Now()) && (s == nil || len(s.causes) == 0):
+	case o.isOverdue(time.Now()) && !o.explains(s):
 		return lawExplained, "the promise of " + o.longestBroken() + " cannot be kept"
 	}
 	return "", ""

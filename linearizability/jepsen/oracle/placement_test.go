@@ -44,7 +44,7 @@ func TestDemandHasOnlyPossibleRepairs(t *testing.T) {
 		{"no quorum of Cairn's ranges", "a! b c a b!", 0b10101, true, false},
 	} {
 		o := newOracle(c.zones)
-		o.own = []ownRange{{"root", voters{c.own, c.own}}}
+		o.own = []ownRange{{voters: voters{c.own, c.own}}}
 		o.shards = []*shardState{{serves: c.serves, copies: firstThree & o.where(machine.isSound)}}
 		if got := o.demand().green; got != c.want {
 			t.Errorf("%s: a healthy placement is demanded: %t, want %t", c.name, got, c.want)
