@@ -28,6 +28,11 @@ const (
 	loadClients = 4
 	maxLoadStep = 15 * time.Second
 
+	// statusDelay is how long a status may stay green after a promise was broken.
+	statusDelay = 15 * time.Second
+	// replicationTime is how long a working copy may take to show an acknowledged write on a busy host.
+	replicationTime = 2 * time.Second
+
 	// supportDuration makes leases long, so that a busy host causes no failover.
 	supportDuration = "1s"
 )
