@@ -253,6 +253,7 @@ type view struct {
 	outgoing         set
 	caughtUp         set // the voters that are alive and up to date
 	caughtUpOutgoing int // number of outgoing voters that are alive and up to date
+	forgone          int // see forgoneVoters
 	joint            bool
 	steady           bool // all replicas but the observers are healthy voters, and extra is empty
 }
@@ -260,7 +261,7 @@ type view struct {
 func (s *Snapshot) fillView(at row, v *view) {
 	e := &s.entries[at]
 	*v = view{row: at, entry: e, rules: &s.rules[e.rules], steady: e.flags&hasExtra == 0}
-	v.extra.requestedLeader = none
+	v.extra.requestedLeader, v.forgone = none, s.forgoneVoters(e.keyspace, v.rules)
 	if !v.steady {
 		v.extra = s.extra[at]
 	}

@@ -44,6 +44,7 @@ func stronger(a, b Survival) Survival {
 type promises struct {
 	staying           int // number of nodes that are staying; 0 if not computed
 	allowed, promised map[*rules]Survival
+	forgone           map[*rules]int // see forgoneVoters; it also depends on which nodes have failed
 }
 
 // forgetPromises must be called when the policy changes, or when a node joins, leaves or changes its class.
@@ -133,7 +134,10 @@ func (s *Snapshot) ownPromise(r *rules) Survival {
 func (s *Snapshot) allowed(r *rules) Survival {
 	allowed, ok := s.promises.allowed[r]
 	if !ok {
-		allowed = s.bestSurvival(r, r.copies)
+		allowed = s.bestSurvival(r, r.copies, (*node).isStaying)
+		if !r.Dataless && r.fewestCopies() < r.copies { // see forgoneVoters
+			allowed = stronger(allowed, s.bestSurvival(r, r.fewestCopies(), (*node).isStaying))
+		}
 		if s.promises.allowed == nil {
 			s.promises.allowed = map[*rules]Survival{}
 		}
@@ -142,16 +146,16 @@ func (s *Snapshot) allowed(r *rules) Survival {
 	return allowed
 }
 
-// bestSurvival returns what the best set of voters with at most this many copies survives.
-func (s *Snapshot) bestSurvival(r *rules, copies int) Survival {
+// bestSurvival returns what the best set of voters with at most this many copies survives on the usable nodes.
+func (s *Snapshot) bestSurvival(r *rules, copies int, isUsable func(*node) bool) Survival {
 	room, forCopies := make([]int, len(s.classes)), 0
 	for i := range s.nodes {
 		n := &s.nodes[i]
 		admits := r.classes[n.class].admits
-		if n.isStaying() && (admits[Copy] || r.Witnesses > 0 && admits[Witness]) {
+		if isUsable(n) && (admits[Copy] || r.Witnesses > 0 && admits[Witness]) {
 			room[n.class]++
 		}
-		if n.isStaying() && admits[Copy] {
+		if isUsable(n) && admits[Copy] {
 			forCopies++
 		}
 	}

@@ -47,7 +47,7 @@ func (v *view) wanted(k Kind) int {
 	case converting:
 		return max(v.rules.copies, v.voters.size)
 	}
-	return v.rules.copies
+	return v.rules.copies - v.forgone
 }
 
 func (v *view) wantedVoters() int { return v.wanted(Copy) + v.wanted(Witness) }

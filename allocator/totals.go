@@ -75,6 +75,9 @@ func (t *tally) grow(rows int) {
 // noteNodeChange marks the verdicts that depend on a node's change. before is the node's former state.
 func (s *Snapshot) noteNodeChange(at slot, before node) {
 	n := &s.nodes[at]
+	if (n.State == Failed) != (before.State == Failed) {
+		s.promises.forgone = nil
+	}
 	switch {
 	case n.class != before.class || n.isStaying() != before.isStaying() || (n.State == Left) != (before.State == Left):
 		s.forgetPromises()

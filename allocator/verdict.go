@@ -155,7 +155,7 @@ func (s *Snapshot) wantedCopies(v *view) int {
 	if staying := s.stayingNodes(); staying < domainsToSurvive && !v.entry.keyspace.Managed() {
 		fewest = min(fewest, max(staying, 1))
 	}
-	return max(fewest, min(v.voters.ofKind(Copy).size, v.rules.copies))
+	return max(fewest, min(v.voters.ofKind(Copy).size, v.rules.copies-v.forgone))
 }
 
 func (s *Snapshot) describeWeakness(v *view, w weakness, promised Survival) string {

@@ -118,7 +118,8 @@ func placementKeys() []Key {
 			func(p *metapb.PolicyRecord) *uint32 { return &ensurePlacement(p).Replicas },
 		).withDetails("Three replicas survive the loss of one node, and five the loss of two. Cairn's own keyspaces " +
 			"(root, meta and sys) have five replicas by default, or three in a cluster of fewer than " +
-			"five nodes. Witnesses and observers are not counted."),
+			"five nodes, or if only three can keep the promise survive. " +
+			"Witnesses and observers are not counted."),
 		surviveKey(),
 		constraintsKey("constraints", "which nodes must, must not, or should hold replicas",
 			func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &ensurePlacement(p).Constraints },
