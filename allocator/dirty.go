@@ -85,6 +85,7 @@ func (s *Snapshot) nodesDirty() bool { return len(s.dirtyNodes) > 0 || s.recheck
 // classifyDirty classifies as many dirty ranges as one pass may.
 func (p *pass) classifyDirty() {
 	s := p.snap
+	s.recheckIfVotersChanged()
 	if s.allDirty {
 		for i := range s.entries {
 			p.classifyAndClear(row(i))

@@ -28,6 +28,18 @@ func (s *Snapshot) forgoneVoters(k base.KeyspaceID, r *rules) int {
 	return forgone
 }
 
+// recheckIfVotersChanged classifies all ranges again if Cairn's own ones now want another number of voters. The cause
+// can be a node on which they have no replica.
+func (s *Snapshot) recheckIfVotersChanged() {
+	for k := base.KeyspaceRoot; k <= base.KeyspaceSys; k++ {
+		if r := s.rulesOfKeyspace(k); r.ranges > 0 && s.forgoneVoters(k, r) != r.classifiedForgone {
+			r.classifiedForgone = s.forgoneVoters(k, r)
+			s.recheck.next, s.recheck.end = 0, row(len(s.entries))
+			s.tally.allOutdated = true
+		}
+	}
+}
+
 // canKeepPromise reports whether a number of voters can keep their promise on the nodes that have not failed. If no
 // node has failed, a cluster that is too small for that number simply has fewer voters: see targetVoters.
 func (s *Snapshot) canKeepPromise(r *rules, voters int) bool {
