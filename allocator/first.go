@@ -72,7 +72,8 @@ type firstNode struct {
 type firstCost struct {
 	excluded int // replicas on nodes that a constraint on all replicas excludes
 	down     int
-	refused  int // replicas on running nodes that the planner would refuse
+	cordoned int // an operator's order outweighs a report, which may be seconds old
+	refused  int // replicas on other running nodes that the planner would refuse
 	cost     cost
 }
 
@@ -100,6 +101,8 @@ func newFirstPlacer(s *Snapshot, keyspace base.KeyspaceID) *firstPlacer {
 			switch why := p.nodeRejection(&search{view: &v, kind: kind, allowOverloaded: true}, slot(at)); {
 			case why == reasonInactive:
 				c.down++
+			case why == reasonCordoned || why == reasonDraining:
+				c.cordoned++
 			case why != reasonNone, kind == Copy && s.hasFault(&v, slot(at), Unfit):
 				c.refused++
 			}
@@ -234,6 +237,7 @@ func (f *firstPlacer) rate(members *set) (total firstCost) {
 		c := f.nodes[at].drawbacks[members.kinds[i]]
 		total.excluded += c.excluded
 		total.down += c.down
+		total.cordoned += c.cordoned
 		total.refused += c.refused
 	}
 	var buf [16]seat
@@ -250,7 +254,8 @@ func (f *firstPlacer) compare(a, b firstCost) int {
 		x.drawbacks, y.drawbacks = 0, 0
 		order = x.compare(y)
 	}
-	return cmp.Or(order, cmp.Compare(a.down, b.down), cmp.Compare(a.refused, b.refused), a.cost.compare(b.cost))
+	return cmp.Or(order, cmp.Compare(a.down, b.down), cmp.Compare(a.cordoned, b.cordoned),
+		cmp.Compare(a.refused, b.refused), a.cost.compare(b.cost))
 }
 
 // sharing rates the ranges that a node already shares with the other members of a set. Lower is better.

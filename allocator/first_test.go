@@ -53,3 +53,15 @@ func TestFirstSetsLeaveLittleToThePlanner(t *testing.T) {
 		}
 	}
 }
+
+// The report of a node that has just started may still say that its agent is not attached.
+func TestFirstSetsPreferFaultyNodeToCordonedOne(t *testing.T) {
+	s := allocator.NewSnapshot()
+	s.SetPolicy(allocator.Policy{Default: allocator.Placement{Replicas: 1, Group: "orders"}})
+	s.SetNode(allocator.Node{ID: 1, State: allocator.Active, Cordoned: true})
+	down := map[string]allocator.Fault{"orders": {Effect: allocator.Down}}
+	s.SetNode(allocator.Node{ID: 2, State: allocator.Active, Faults: down})
+	if got := fmt.Sprint(allocator.FirstSets(s, base.FirstFreeID, 2)); strings.Contains(got, "n1") {
+		t.Errorf("got the sets %s, want none with the cordoned n1", got)
+	}
+}
