@@ -25,6 +25,7 @@ import (
 // them without putting more replicas of a range into the same zone. With five zones and three replicas they can. With
 // three zones they cannot: a second copy in one of the other two zones would not survive another zone's loss either,
 // would use a third more disk, and would move back later. So nothing is copied then, and Decide reports a BlockedGoal.
+// A node that has outlived the failed nodes of its zone is the last resort, because it keeps the zones as they were.
 //
 // Nodes that only observe do not count when voters are replaced. Otherwise the loss of a distant site, on which nothing
 // depends, would stop the repairs at the site that serves.

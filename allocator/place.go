@@ -23,6 +23,7 @@ type search struct {
 	maxViolations   int   // limit on the constraint violations of the result
 	costLimit       *cost // if set, the result must cost less than this
 	zone            *zone // the failing zone whose replica is replaced
+	intoFailingZone bool  // the surviving nodes of failing zones may take the replica
 	slow            bool  // the guard slows this replacement; unrelated to Node.Slow
 	lastResort      bool  // the source is leaving, so a PersistentlyOverloaded node is better than none
 	allowOverloaded bool  // an overloaded node is acceptable
@@ -121,7 +122,7 @@ func (p *pass) nodeRejection(q *search, at slot) reason {
 		return reasonRefused
 	case storage == reasonStorageFault:
 		return storage
-	case q.zone != nil && p.explaining && p.inFailingZone(n.class): // otherwise rankClasses has excluded it
+	case p.explaining && p.avoidsZoneOf(q, n.class): // otherwise rankClasses has excluded it
 		return reasonInFailingZone
 	case n.Overloaded != "" && (!q.allowOverloaded || q.lastResort && !n.PersistentlyOverloaded):
 		return reasonNodeOverloaded
@@ -133,7 +134,10 @@ func (p *pass) nodeRejection(q *search, at slot) reason {
 	return reasonNone
 }
 
-func (p *pass) inFailingZone(class int32) bool {
+func (p *pass) avoidsZoneOf(q *search, class int32) bool {
+	if q.zone == nil || q.intoFailingZone {
+		return false
+	}
 	_, prefix, ok := p.snap.failureZoneOfClass(class)
 	return ok && p.guard.zones[prefix] != nil
 }
@@ -250,7 +254,7 @@ func (p *pass) rankClasses(q *search) (constrained bool) {
 	var buf [16]seat
 	seats := s.seatsOf(&q.keep, buf[:])
 	for c := range s.classes {
-		if s.classes[c].eligible == 0 || q.zone != nil && p.inFailingZone(int32(c)) {
+		if s.classes[c].eligible == 0 || p.avoidsZoneOf(q, int32(c)) {
 			continue
 		}
 		newCost := s.cost(q.view.rules, append(seats, seat{int32(c), q.kind}))
@@ -426,6 +430,10 @@ func (p *pass) replaceVoter(v *view, g Goal, out slot, cause string) (*proposal,
 		q.slow = q.slow && g == GoalReplace
 	}
 	change, why := p.replaceVoterBy(&q, out, cause)
+	if why == reasonZoneFailure && p.snap.nodes[out].State == Failed {
+		q.intoFailingZone = true
+		change, why = p.replaceVoterBy(&q, out, cause)
+	}
 	if !why.meansNoTarget() || g == GoalQuorum { // GoalQuorum moves no healthy voter; GoalReplace comes next
 		return change, why
 	}
