@@ -15,7 +15,8 @@ import (
 // A domain is a set of nodes that can fail together, such as a zone. Two nodes are in separate domains of a tier only
 // if that is known: both name the tier, or a tier that contains it, and their values differ. Tiers are matched by key,
 // not by position. So region=eu,zone=a may share a zone with zone=a, but not with zone=b, and a node without a locality
-// may be in any zone.
+// may be in any zone. So may a node that shares no tier with the other nodes: its tiers are ignored, because no
+// placement could survive their loss, and one such node would lower the promise of the whole cluster.
 
 // Domains holds the locality tiers of a cluster. The zero value has none.
 type Domains struct {
@@ -140,6 +141,10 @@ func (d *Domains) orderTiers() (changed bool) {
 	var tiers []string
 	shapes := d.shapesByUse()
 	for _, shape := range shapes {
+		isKnown := func(key string) bool { return slices.Contains(tiers, key) }
+		if len(tiers) > 0 && !slices.ContainsFunc(strings.Split(shape, ","), isKnown) {
+			continue // nothing tells whether these tiers are inside or outside the others
+		}
 		before := len(tiers) // a new tier goes directly outside the tier that follows it in this shape
 		for _, key := range slices.Backward(strings.Split(shape, ",")[:min(maxTiers, strings.Count(shape, ",")+1)]) {
 			if i := slices.Index(tiers, key); i >= 0 {

@@ -67,3 +67,15 @@ func TestBalancingKeepsZonesApartIfTiersDiffer(t *testing.T) {
 		}
 	}
 }
+
+func TestUnrelatedTierDoesNotLowerPromise(t *testing.T) {
+	s := allocator.NewSnapshot()
+	s.SetPolicy(allocator.DefaultPolicy())
+	for i, tier := range []string{"zone", "zone", "zone", "rack"} {
+		locality := []allocator.Tier{{Key: tier, Value: fmt.Sprint(i)}}
+		s.SetNode(allocator.Node{ID: base.NodeID(i + 1), State: allocator.Active, Locality: locality})
+	}
+	if got := allocator.Promised(s, 0 /* keyspace: the default */).Name; got != "zone" {
+		t.Errorf("got the promise %q, want zone", got)
+	}
+}
