@@ -32,8 +32,8 @@ func (s *Snapshot) forgoneVoters(k base.KeyspaceID, r *rules) int {
 // can be a node on which they have no replica.
 func (s *Snapshot) recheckIfVotersChanged() {
 	for k := base.KeyspaceRoot; k <= base.KeyspaceSys; k++ {
-		if r := s.rulesOfKeyspace(k); r.ranges > 0 && s.forgoneVoters(k, r) != r.classifiedForgone {
-			r.classifiedForgone = s.forgoneVoters(k, r)
+		if r := s.rulesOfKeyspace(k); r.ranges > 0 && s.forgoneVoters(k, r) != s.classifiedForgone[k] {
+			s.classifiedForgone[k] = s.forgoneVoters(k, r)
 			s.recheck.next, s.recheck.end = 0, row(len(s.entries))
 			s.tally.allOutdated = true
 		}

@@ -39,21 +39,22 @@ type Snapshot struct {
 	blocked  [numGoals][numReasons]blockedRanges // the queued ranges that are blocked
 	// topoKey lets refreshTopology detect changes. For each class, it holds twice the number of eligible nodes, plus 1
 	// if the class has any node.
-	topoKey          []int32
-	leastProximities [base.MaxReplicas + 1]int64 // cached results of leastProximity
-	spreadCache      map[spreadKey]bool          // cached results of improvable
-	eligibleNodes    int                         // number of nodes with node.eligible set
-	moves            int                         // replica moves in flight
-	uncertain        int                         // abandoned decisions that may still take effect
-	balanceMoves     uint32                      // number of moves that balancing has started
-	version          uint64                      // counts changes of what nodes hold
-	quietAt          uint64                      // version + 1 after a pass without decisions (see Quiet)
-	levels           [levels]levelState
-	balanceRound     uint16  // the current round of pass.balance, counted from 1
-	lagging          int     // ranges with a replica that is down or behind
-	replicaArrived   bool    // a replica arrived somewhere in this balance round
-	hotLoad          int64   // a range above this load is hot
-	hotNodeLoad      float64 // a node is overloaded above this load, times its LeadWeight
+	topoKey           []int32
+	leastProximities  [base.MaxReplicas + 1]int64 // cached results of leastProximity
+	spreadCache       map[spreadKey]bool          // cached results of improvable
+	eligibleNodes     int                         // number of nodes with node.eligible set
+	moves             int                         // replica moves in flight
+	uncertain         int                         // abandoned decisions that may still take effect
+	balanceMoves      uint32                      // number of moves that balancing has started
+	version           uint64                      // counts changes of what nodes hold
+	classifiedForgone [base.KeyspaceSys + 1]int   // by keyspace; see recheckIfVotersChanged
+	quietAt           uint64                      // version + 1 after a pass without decisions (see Quiet)
+	levels            [levels]levelState
+	balanceRound      uint16  // the current round of pass.balance, counted from 1
+	lagging           int     // ranges with a replica that is down or behind
+	replicaArrived    bool    // a replica arrived somewhere in this balance round
+	hotLoad           int64   // a range above this load is hot
+	hotNodeLoad       float64 // a node is overloaded above this load, times its LeadWeight
 }
 
 type (

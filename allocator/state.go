@@ -55,7 +55,8 @@ type memory struct {
 	Dirty                    []row
 	DirtyNodes               []slot
 	Recheck                  [2]row
-	Sorts, Visits            int // Snapshot.effort
+	Forgone                  [base.KeyspaceSys + 1]int // Snapshot.classifiedForgone
+	Sorts, Visits            int                       // Snapshot.effort
 	ResumeAt                 [numBuckets]int
 	Pending                  [numBuckets][]row
 	TopoKey                  []int32
@@ -99,6 +100,7 @@ func (s *Snapshot) State() *State {
 		Dirty:            slices.Clone(s.dirty),
 		DirtyNodes:       slices.Clone(s.dirtyNodes),
 		Recheck:          [2]row{s.recheck.next, s.recheck.end},
+		Forgone:          s.classifiedForgone,
 		Sorts:            s.effort.classifications,
 		Visits:           s.effort.visits,
 		ResumeAt:         s.resumeAt,
@@ -183,6 +185,7 @@ func (st *State) restore() *Snapshot {
 	}
 	s.dirtySet = dirtySet{allDirty: m.AllDirty, dirty: slices.Clone(m.Dirty), dirtyNodes: slices.Clone(m.DirtyNodes)}
 	s.recheck.next, s.recheck.end = m.Recheck[0], m.Recheck[1]
+	s.classifiedForgone = m.Forgone
 	s.effort, s.resumeAt = effort{m.Sorts, m.Visits}, m.ResumeAt
 	s.topoKey, s.leastProximities = m.TopoKey, m.LeastProximities
 	s.balanceMoves, s.balanceRound, s.replicaArrived = m.BalanceMoves, m.BalanceRound, m.ReplicaArrived

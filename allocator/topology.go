@@ -193,7 +193,6 @@ type rules struct {
 	// reserveObserverNodes maintains these two fields.
 	reservesObserverNodes bool
 	copies                int // Replicas, or fewer if AtLeast allows it and the other nodes are reserved
-	classifiedForgone     int // the result of forgoneVoters with which the ranges were classified
 }
 
 // voterConstraint is a constraint on the voters of one kind.
