@@ -66,6 +66,7 @@ type DB struct {
 	copies      map[shard.ID]*replica
 	active      map[shard.ID]bool // the copies that need a new stamp
 	fetchQueues map[string]*queue // by a leader's endpoint: the local copies that have a fetch to send there
+	stampedAt   time.Time         // when advanceStamps last synced
 	lastKept    int64             // the latest result of uniqueTime
 }
 

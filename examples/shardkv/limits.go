@@ -39,6 +39,8 @@ const (
 	// minFreeBytes is the free disk space below which the node refuses new copies, and does not continue after it has
 	// found the disk full. It is enough to flush a memtable.
 	minFreeBytes uint64 = 64 << 20 // varies in [64 << 10, 64 << 20]
+	// idleSyncInterval is how often an idle database tests its disk. Cairn then reports a hung disk within 15 s.
+	idleSyncInterval = 3 * time.Second
 	// maxLeaderWait is how long a request waits for a leader. It is longer than a hand-over takes on a fast network.
 	maxLeaderWait = 100 * time.Millisecond
 	// maxPause is how long a leader holds requests from the start of Yield or Lead. These calls wait for followers,

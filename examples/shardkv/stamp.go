@@ -4,6 +4,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -24,13 +25,18 @@ func (r *replica) markActive() {
 	r.db.active[r.id] = true
 }
 
-// advanceStamps gives the active copies their next stamps. They share one sync.
+// advanceStamps gives the active copies their next stamps. They share one sync. An idle database syncs too, but less
+// often. Cairn notices a hung disk when this call does not return, and would otherwise count on copies that cannot write.
 func (d *DB) advanceStamps() map[shard.ID]shard.Stamp {
 	d.mu.Lock()
 	ids := slices.Collect(maps.Keys(d.active))
 	clear(d.active)
+	isDue := len(ids) > 0 || time.Since(d.stampedAt) >= idleSyncInterval
+	if isDue {
+		d.stampedAt = time.Now()
+	}
 	d.mu.Unlock()
-	if len(ids) == 0 {
+	if !isDue {
 		return nil
 	}
 	stamps := map[shard.ID]shard.Stamp{}
