@@ -89,6 +89,14 @@ func newKeyspacePolicy(
 	return id, scheduler.Policies(append(slices.Clip(stored), own))
 }
 
+// hasStorageFault reports whether the storage of a group has a fault on a running node.
+func (f layoutFacts) hasStorageFault(group string) bool {
+	return slices.ContainsFunc(f.health, func(h *metapb.NodeHealth) bool {
+		isUp := slices.Contains(idsOf(f.up), base.NodeID(h.NodeId))
+		return isUp && scheduler.StorageFaults(h.GetLoad())[group].Effect >= allocator.Unfit
+	})
+}
+
 // snapshot returns the nodes as the planner sees them, with the preferred ones first.
 func (f layoutFacts) snapshot(p allocator.Policy) *allocator.Snapshot {
 	all := slices.Concat(f.up, f.down)

@@ -29,13 +29,15 @@ func (m *Keyspaces) awaitLayout(ctx context.Context, req *clusterpb.CreateKeyspa
 	if err != nil {
 		return layout{}, err
 	}
-	for deadline := time.Now().Add(majorityWait); ; {
+	for began := time.Now(); ; {
 		facts := layoutFacts{policies: stored}
 		facts.up, facts.down = m.cfg.Nodes(ctx)
 		if m.cfg.Health != nil {
 			facts.health = m.cfg.Health()
 		}
-		if l, err := planLayout(req, facts); err == nil || time.Now().After(deadline) {
+		l, err := planLayout(req, facts)
+		mayImprove := facts.hasStorageFault(req.Name) && time.Since(began) < faultWait
+		if err == nil && !mayImprove || time.Since(began) > majorityWait {
 			return l, err
 		}
 		if err := pause(ctx); err != nil {

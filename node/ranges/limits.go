@@ -87,6 +87,9 @@ const (
 	// majorityWait is how long the creation of a keyspace waits for a majority of its nodes: long enough to connect to
 	// nodes that have just started.
 	majorityWait = 5 * time.Second
+	// faultWait is how long the creation of a group waits for the fault of a storage to end. The report of an agent
+	// that has just attached takes a heartbeat to reach the leader of `sys`, and another one to reach this node.
+	faultWait = 3 * time.Second
 	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. Concurrent drops share disk syncs.
 	dropsAtOnce = 64 // varies in [4, 64]
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was
