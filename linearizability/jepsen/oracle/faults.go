@@ -153,7 +153,7 @@ func (o *oracle) trustStatus(ctx context.Context) error {
 	if len(o.shards) == 0 || !o.askStatus(ctx).Green {
 		return nil
 	}
-	o.promised = true
+	o.expectSurvival(true)
 	o.totals["losses after a green status"]++
 	return o.stopMachines(cluster.OneOf(o.rand, o.domains()...))
 }
@@ -162,6 +162,7 @@ func (o *oracle) trustStatus(ctx context.Context) error {
 // first, because Cairn should refuse most of them.
 func (o *oracle) trustSafeToStop(ctx context.Context) error {
 	cluster.Sleep(ctx, statusDelay-time.Since(o.lastFault))
+	o.look(ctx) // a repair may have changed the voters meanwhile
 	one := func() set { return o.drawVictim(machine.isUp) }
 	for _, victims := range []set{one() | one(), cluster.OneOf(o.rand, o.zones()...) & o.where(machine.isUp), one()} {
 		var names []string
@@ -173,7 +174,7 @@ func (o *oracle) trustSafeToStop(ctx context.Context) error {
 		}
 		_, err := o.cluster.RunCLIAt(ctx, o.anyNode(), "node safe-to-stop %s", strings.Join(names, " "))
 		if err == nil {
-			o.promised = true
+			o.expectSurvival(true)
 			o.totals["losses after safe-to-stop"]++
 			return o.stopMachines(victims)
 		}
@@ -215,6 +216,9 @@ func (o *oracle) createGroup(ctx context.Context) error {
 		if err := o.fill(ctx, s); err != nil {
 			return err
 		}
+	}
+	if slices.ContainsFunc(o.machines, func(m machine) bool { return m.data != nil }) {
+		cluster.Sleep(ctx, statusDelay) // Cairn needs some time to learn the new sizes too
 	}
 	o.lastFault = time.Now()
 	return o.commandSmallMachines(ctx, "uncordon")

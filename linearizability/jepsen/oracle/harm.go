@@ -53,7 +53,8 @@ func (o *oracle) checkHarm() {
 // any of its old copies may hold the only record of a write.
 func (o *oracle) checkVotersStay(s *shardState, now voters) {
 	removed := s.voters.old & s.voters.new &^ now.new
-	if removed != 0 && !o.mustServe(s) && time.Since(s.lastServed) > stopTime && time.Since(o.lastFault) > stopTime {
+	wasStopped := o.describedAt.Sub(s.lastServed) > stopTime && o.describedAt.Sub(o.lastFault) > stopTime
+	if removed != 0 && wasStopped && !o.mustServe(s) {
 		o.violate(lawKept, "%s accepts no writes, but its voters have changed to %s", s.name(), now)
 	}
 }

@@ -20,6 +20,7 @@ type shardState struct {
 	id         shard.ID
 	serves     bool // the shard has acknowledged the latest marker
 	lastServed time.Time
+	promised   bool   // Cairn has promised that the shard survives the latest fault
 	copies     set    // the databases that hold the latest marker, and all earlier ones
 	voters     voters // according to the descriptor
 
@@ -45,7 +46,7 @@ func (s *shardState) name() string { return fmt.Sprint("shard ", s.id) }
 func (o *oracle) look(ctx context.Context) {
 	var all sync.WaitGroup
 	var st *clusterpb.StatusResponse
-	node := o.anyNode().Index
+	began, node := time.Now(), o.anyNode().Index
 	all.Go(func() { st, _ = o.cluster.Status(ctx, node) }) // without an answer, the previous descriptors stay
 	for _, s := range o.shards {
 		all.Go(func() { o.lookAt(ctx, s) })
@@ -53,6 +54,7 @@ func (o *oracle) look(ctx context.Context) {
 	all.Wait()
 	if st != nil {
 		o.readDescriptors(st)
+		o.describedAt = began
 	}
 	for _, s := range o.shards {
 		o.cluster.Logger.Info("oracle looked",

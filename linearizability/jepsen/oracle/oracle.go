@@ -44,16 +44,17 @@ type Totals map[string]int
 
 // oracle is the state of a run. Only the goroutine of Run uses it.
 type oracle struct {
-	cluster  *cluster.Cluster
-	layout   cluster.Layout
-	rand     *base.Rand
-	machines []machine
-	shards   []*shardState // empty until the group exists
-	own      []ownRange    // as of the latest look
-	harm     harm
+	cluster     *cluster.Cluster
+	layout      cluster.Layout
+	rand        *base.Rand
+	machines    []machine
+	shards      []*shardState // empty until the group exists
+	own         []ownRange    // as of the latest look
+	describedAt time.Time     // when the oracle last read the descriptors
+	harm        harm
 
 	lastFault   time.Time
-	promised    bool                 // Cairn has promised that the cluster survives the latest fault
+	promised    bool                 // Cairn has promised that its ranges survive the latest fault
 	brokenSince map[string]time.Time // by the name of a shard or a range whose promise is broken
 	violated    map[string]bool      // by law
 	totals      Totals
@@ -126,7 +127,7 @@ func (o *oracle) awaitFormation(ctx context.Context) {
 
 // run injects the faults of a step, and watches the cluster until it has settled.
 func (o *oracle) run(ctx context.Context, step Step) error {
-	o.promised = false
+	o.expectSurvival(false)
 	for _, f := range step.Faults {
 		if err := f.inject(o, ctx); err != nil {
 			return fmt.Errorf("%s: %w", f.Name, err)
@@ -145,6 +146,15 @@ func (o *oracle) run(ctx context.Context, step Step) error {
 	}
 	o.settle(ctx, step.Hurry)
 	return nil
+}
+
+// expectSurvival records whether Cairn has promised that the next fault stops nothing. No promise covers a shard or a
+// range that is down already.
+func (o *oracle) expectSurvival(promised bool) {
+	o.promised = promised && o.ownRangesHaveQuorums()
+	for _, s := range o.shards {
+		s.promised = promised && o.mustServe(s)
+	}
 }
 
 // settle watches the cluster until every repair that is possible has ended, and the status agrees.
@@ -242,7 +252,7 @@ func (o *oracle) unmet(d demand, s *status) (law, why string) {
 	for _, shard := range o.shards {
 		switch {
 		case shard.serves:
-		case o.promised:
+		case shard.promised:
 			return lawSurvives, shard.name() + " accepts no writes"
 		case o.mustServe(shard):
 			return lawServes, shard.name() + " accepts no writes"
@@ -272,7 +282,7 @@ func (o *oracle) unmet(d demand, s *status) (law, why string) {
 func (o *oracle) isOutageTooLong() bool {
 	return time.Since(o.lastFault) > failoverTime && (o.promised && !o.ownRangesHaveQuorums() ||
 		slices.ContainsFunc(o.shards, func(s *shardState) bool {
-			return (o.promised || o.mustServe(s)) && time.Since(s.lastServed) > failoverTime
+			return (s.promised || o.mustServe(s)) && time.Since(s.lastServed) > failoverTime
 		}))
 }
 
