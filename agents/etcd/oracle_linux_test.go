@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"syscall"
 	"testing"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -52,5 +53,5 @@ func TestOracleWithMoreDataThanStoreHolds(t *testing.T) {
 			})
 			return err == nil && found
 		},
-	})
+	}, syscall.SIGKILL) // a frozen member keeps etcd 3.4 from adding another one
 }

@@ -4,6 +4,7 @@ package postgres_test
 
 import (
 	"slices"
+	"syscall"
 	"testing"
 
 	"github.com/cairndb/cairn/internal/rig"
@@ -24,5 +25,5 @@ func TestOracleWithMoreDataThanStoreHolds(t *testing.T) {
 			found, err := query(m, "select v from t where v = '"+marker+"'")
 			return err == nil && found == marker
 		},
-	})
+	}, syscall.SIGSTOP)
 }

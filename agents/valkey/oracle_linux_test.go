@@ -4,6 +4,7 @@ package valkey_test
 
 import (
 	"slices"
+	"syscall"
 	"testing"
 
 	"github.com/gomodule/redigo/redis"
@@ -30,5 +31,5 @@ func TestOracleWithMoreDataThanStoreHolds(t *testing.T) {
 			found, err := redis.Bool(do(m, "EXISTS", marker))
 			return err == nil && found
 		},
-	})
+	}, syscall.SIGSTOP)
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"syscall"
 	"time"
 )
 
@@ -33,14 +34,17 @@ type oracleStatus struct {
 // ConsultOracle applies the main laws of docs/contributing/oracle.md to a real database. The cluster needs four
 // machines, one shard with three copies, and a short replace_after.
 //
-// First the database of one machine hangs, and the spare machine must replace it. Then the oracle believes the green
-// status, and kills a machine. No repair is possible now, so the shard must serve while the status reports the loss.
-func (c *Cluster) ConsultOracle(markers Markers) {
+// First the agent and the server of one machine get a signal, and the spare machine must replace them. Then the oracle
+// believes the green status, and kills a machine. No repair is possible now, so the shard must serve while the status
+// reports the loss.
+func (c *Cluster) ConsultOracle(markers Markers, sig syscall.Signal) {
 	c.Helper()
 	o := &oracle{Cluster: c, markers: markers, sound: slices.Clone(c.Machines)}
 	o.awaitGreen("a healthy shard")
-	c.Cleanup(o.chooseVictim().Suspend(Agent | Server))
-	o.awaitGreen("the replacement of the hung database")
+	victim := o.chooseVictim()
+	victim.Signal(Agent|Server, sig)
+	c.Cleanup(func() { victim.Signal(Agent|Server, syscall.SIGCONT) })
+	o.awaitGreen("the replacement of the database")
 	o.chooseVictim().Kill()
 	c.Await("a status that explains the lasting loss", func() error {
 		status, err := o.judge()
