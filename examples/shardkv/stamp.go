@@ -26,7 +26,8 @@ func (r *replica) markActive() {
 }
 
 // advanceStamps gives the active copies their next stamps. They share one sync. An idle database syncs too, but less
-// often. Cairn notices a hung disk when this call does not return, and would otherwise count on copies that cannot write.
+// often. Cairn notices a hung disk when this call does not return, and would otherwise count on copies that cannot
+// write.
 func (d *DB) advanceStamps() map[shard.ID]shard.Stamp {
 	d.mu.Lock()
 	ids := slices.Collect(maps.Keys(d.active))

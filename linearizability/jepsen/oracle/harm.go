@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"strings"
-	"time"
 
 	"github.com/cairndb/cairn/linearizability/jepsen/cluster"
 	"github.com/cairndb/cairn/linearizability/virtual"
