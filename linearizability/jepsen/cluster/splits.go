@@ -164,7 +164,7 @@ func (c *Cluster) addCutter(ctx context.Context) (err error) {
 		t.limits = lowLimits
 	}
 	err = c.RetryCommand(ctx, r, "policy set --keyspace %s %s merge_after=1s max_shards=%d",
-		t.group, t.limits, 2*t.usualShards())
+		t.group, t.keysOf(t.limits), 2*t.usualShards())
 	if err != nil || !t.Automatic {
 		return err
 	}

@@ -82,16 +82,20 @@ func (t *Cutter) setLimits(ctx context.Context, r *base.Rand, limits string) err
 	if t.limits == limits {
 		return nil
 	}
-	keys := limits
-	if t.Owners { // they have no size
-		_, keys, _ = strings.Cut(limits, " ")
-	}
-	_, err := t.cluster.RunCLI(context.WithoutCancel(ctx), r, "policy set --keyspace %s %s", t.group, keys)
+	_, err := t.cluster.RunCLI(context.WithoutCancel(ctx), r, "policy set --keyspace %s %s", t.group, t.keysOf(limits))
 	t.limits = limits
 	if err != nil {
 		t.limits = ""
 	}
 	return err
+}
+
+// keysOf returns those of the limits that apply to the group. Owners have no size, so Cairn refuses split_size.
+func (t *Cutter) keysOf(limits string) string {
+	if t.Owners {
+		_, limits, _ = strings.Cut(limits, " ")
+	}
+	return limits
 }
 
 // PauseOperators stops manual cuts until resume is called.
