@@ -134,6 +134,10 @@ func (c *Credentials) readState() (*clusterpb.NodeState, error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
+	// The file has no checksum. With one wrong bit, the node would present a bad certificate until its next start.
+	if again, err := os.ReadFile(c.statePath()); !bytes.Equal(raw, again) {
+		return nil, errors.Join(fmt.Errorf("two reads of %s differ: check the disk", c.statePath()), err)
+	}
 	if err := proto.Unmarshal(raw, state); err != nil {
 		return nil, &base.Corruption{Where: c.statePath(), Cause: err}
 	}
