@@ -217,3 +217,33 @@ func (p *pass) replacementPace(v *view, g Goal, at slot) (z *zone, slow bool, bl
 	}
 	return z, p.outage(p.snap.scopeOf(v.row, g)).slow || z != nil, reasonNone
 }
+
+// replaceDespiteZoneFailure relaxes the rule for failing zones, for a voter that the rule would never let go. It tries
+// the living nodes of the failing zones, and then a zone that has another voter, if the range then survives the loss of
+// any zone. That is possible only with five voters.
+func (p *pass) replaceDespiteZoneFailure(q search, out slot, cause string) (*proposal, reason) {
+	q.intoFailingZone = true
+	if change, why := p.replaceVoterBy(&q, out, cause); why != reasonZoneFailure {
+		return change, why
+	}
+	q.zone = nil
+	if change, _ := p.replaceVoterBy(&q, out, cause); change != nil && p.survivesAnyZone(change.voters) {
+		return change, reasonNone
+	}
+	return nil, reasonZoneFailure
+}
+
+// survivesAnyZone reports whether the voters on living nodes keep a quorum after the loss of any zone.
+func (p *pass) survivesAnyZone(voters set) bool {
+	var classes []int32
+	for _, n := range voters.slice() {
+		if p.snap.nodes[n].alive() {
+			classes = append(classes, p.snap.nodes[n].class)
+		}
+	}
+	survives, may := true, p.snap.sharersOf(p.guard.tier, classes)
+	may.forEachGroup(0, 1<<len(classes)-1, 0, func(zone uint16) {
+		survives = survives && len(classes)-members(zone).count() >= quorum(voters.size)
+	})
+	return survives
+}

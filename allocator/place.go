@@ -431,8 +431,7 @@ func (p *pass) replaceVoter(v *view, g Goal, out slot, cause string) (*proposal,
 	}
 	change, why := p.replaceVoterBy(&q, out, cause)
 	if why == reasonZoneFailure && p.snap.nodes[out].State == Failed {
-		q.intoFailingZone = true
-		change, why = p.replaceVoterBy(&q, out, cause)
+		change, why = p.replaceDespiteZoneFailure(q, out, cause)
 	}
 	if !why.meansNoTarget() || g == GoalQuorum { // GoalQuorum moves no healthy voter; GoalReplace comes next
 		return change, why
