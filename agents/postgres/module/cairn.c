@@ -578,6 +578,8 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 {
 	Node *statement = plan->utilityStmt;
 	bool commits = IsA(statement, TransactionStmt) && castNode(TransactionStmt, statement)->kind == TRANS_STMT_COMMIT;
+	/* A rollback can free the statement, so it must not be read after it has run. */
+	bool rolls_back = IsA(statement, TransactionStmt) && castNode(TransactionStmt, statement)->kind == TRANS_STMT_ROLLBACK;
 	int lock = -1;
 
 	if (!IsA(statement, TransactionStmt))
@@ -599,7 +601,7 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 	if (IsTransactionState()) /* otherwise the transaction has failed, and has been counted */
 	{
 		count_time();
-		transaction.rolls_back = IsA(statement, TransactionStmt) && castNode(TransactionStmt, statement)->kind == TRANS_STMT_ROLLBACK;
+		transaction.rolls_back = rolls_back;
 	}
 	/* The commit itself follows. postgres_fdw commits on the foreign server before on_transaction is called. */
 	if (commits && IsTransactionState())
