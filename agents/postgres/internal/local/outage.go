@@ -48,7 +48,11 @@ func (o *Outage) conditions(streams, paused bool, patience time.Duration) (all s
 	case o.Relapses >= maxExits:
 		return shard.Failed("the server keeps crashing: " + o.Cause)
 	case o.Exits >= maxExits && !streams && !o.Advanced:
-		return shard.Failed("restarts do not help: " + o.Cause)
+		all = shard.Failed("restarts do not help: " + o.Cause)
+		if o.Work.IsWork() { // the present start may succeed, so its progress must keep the copy from being replaced
+			all = append(all, o.Work)
+		}
+		return all
 	case o.Work.IsWork() && !streams:
 		return shard.Conditions{o.Work}
 	case o.HungFor > patience && !paused:
