@@ -15,22 +15,26 @@ func TestDeadFollowerStaysDownUntilItsServerWorks(t *testing.T) {
 	for name, c := range map[string]struct {
 		breaks func(*machine) // is repeated every second
 		text   string
+		spared time.Duration // the copy is down within a minute after this time
 	}{
 		"exits at once": {func(m *machine) {
 			m.set(func() { m.startFails = true })
 			m.crashServer()
-		}, "does not start"},
+		}, "does not start", 0},
 		"cannot be run": {func(m *machine) {
 			m.set(func() { m.isMissing = true })
 			m.crashServer()
-		}, "no such program"},
-		"crash loop": {func(m *machine) { m.crashServer() }, "keeps crashing"},
-		"deadlock":   {func(m *machine) { m.set(func() { m.server.busy = true }) }, "does not answer"},
+		}, "no such program", 0},
+		"crash loop": {func(m *machine) { m.crashServer() }, "keeps crashing", 0},
+		"endless loop": {func(m *machine) {
+			m.set(func() { m.server.busy = true })
+		}, "does not answer", busyFactor * defaultUnresponsiveAfter},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withGroup(t, []kind{durableWatchdog, volatileModule}, func(g *group) {
-				for seconds := 0; g.b.failure() == ""; seconds++ {
-					if seconds == 60 {
+				began := time.Now()
+				for g.b.failure() == "" {
+					if time.Since(began) >= c.spared+time.Minute {
 						g.Fatalf("the copy is not down: got %+v", g.b.status().Conditions)
 					}
 					notified := g.b.notified.Load()
@@ -38,6 +42,7 @@ func TestDeadFollowerStaysDownUntilItsServerWorks(t *testing.T) {
 					elapse(time.Second)
 					g.want(g.b.failure() == "" || g.b.notified.Load() > notified, "Cairn was not notified")
 				}
+				g.want(time.Since(began) >= c.spared, "the copy was down after only %s", time.Since(began))
 				for range 5 {
 					g.follow(g.b)
 					g.want(strings.Contains(g.b.failure(), c.text), "after Follow: got %q", g.b.failure())

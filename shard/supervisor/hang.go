@@ -36,10 +36,12 @@ func (h *hangWatch) onSilence(ctx context.Context, m *managedCopy) {
 		h.workAt = h.silent
 	}
 	h.lastAt, h.process = time.Now(), state
-	// A driver need not report progress, and a restart would make a long load start over.
-	mayLoad := (v.seenAt.IsZero() || v.seen.Cloning) && h.silent-h.workAt < hungFactor*period
+	// A driver need not report progress, and a restart would make a long load start over. A long command reaches all
+	// followers together, so a server that is merely busy gets more time too.
+	mayLoad := v.seenAt.IsZero() || v.seen.Cloning
+	isWorking := h.silent-h.workAt < hungFactor*period && (mayLoad || h.silent < busyFactor*period)
 	switch {
-	case h.silent < hungFactor*period, mayLoad:
+	case h.silent < hungFactor*period, isWorking:
 	case h.silent < (hungFactor+1)*period:
 		v.process.Signal(syscall.SIGCONT)
 	default:

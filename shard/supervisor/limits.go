@@ -52,6 +52,9 @@ const (
 	// hungFactor multiplies unresponsive_after for a follower that is silent, or does not replicate. No client waits
 	// for a follower, so the kit gives it much more time than a leader before it intervenes.
 	hungFactor = 6
+	// busyFactor takes the place of hungFactor while the silent server uses the CPU or the disk. With the default, it
+	// allows five minutes for one command, and still ends an endless loop.
+	busyFactor = 60
 	// shutdownTimeout is how long an agent that exits waits for its servers, which may have to save all their data.
 	shutdownTimeout = 10 * time.Minute
 	// neverKill is the limit of process.Process.Stop for a server that must not be killed.
