@@ -39,13 +39,16 @@ func (m *managedCopy) startPacing(ctx context.Context) (stop func()) {
 	lags := func(f shard.Follower) bool { return !f.CaughtUp }
 	var done sync.WaitGroup
 	done.Go(func() {
+		isUrgent := false // it outlasts a sender, because pacing may be why that transfer has failed
 		for before := m.view.Load(); ctx.Err() == nil; {
 			v, pause := m.view.Load(), tasks.Aligned(tasks.Tick)
 			if v.followers == nil || slices.ContainsFunc(v.followers, lags) {
 				pause = senderPoll
+			} else {
+				isUrgent = false
 			}
 			for _, pid := range m.senders(v.process) {
-				m.pace(ctx, pid, before.seen)
+				isUrgent = m.pace(ctx, pid, before.seen, isUrgent)
 			}
 			before = m.view.Load()
 			_ = tasks.Wait(ctx, pause)
@@ -59,9 +62,9 @@ func (m *managedCopy) startPacing(ctx context.Context) (stop func()) {
 }
 
 // pace returns when a sender has exited, or ctx ends. The server was observed as atFork before it forked the sender.
-func (m *managedCopy) pace(ctx context.Context, pid int, atFork Observation) {
+// An urgent sender runs at full speed. pace reports whether the sender was urgent, or has become so.
+func (m *managedCopy) pace(ctx context.Context, pid int, atFork Observation, isUrgent bool) bool {
 	defer m.view.Update(func(v *view) { v.sentBytes = 0 })
-	isUrgent := false
 	err := m.opts.Sender.Throttle.Pace(ctx, pid, process.Transfer{
 		Receivers:  len(atFork.Sending.Receivers),
 		OnProgress: func(written int64) { m.view.Update(func(v *view) { v.sentBytes = written }) },
@@ -79,6 +82,7 @@ func (m *managedCopy) pace(ctx context.Context, pid int, atFork Observation) {
 		m.warnings.Setf(topicPacing, "the server sends its data without regard to snapshot_rate: %v", err)
 		process.AwaitExit(ctx, pid, func() bool { return process.ReadState(pid).Title != "" })
 	}
+	return isUrgent
 }
 
 // deductSent lowers BytesLeft of the followers that receive all data, so that Cairn tells a slow copy from one that

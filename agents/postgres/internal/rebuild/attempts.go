@@ -22,6 +22,8 @@ type CloneAttempts struct {
 	cause      error  // why the next attempt has to wait
 	unreadable string // the primary's file at which the last attempt has failed
 	usedDonor  bool   // an attempt has copied a standby
+	filledDisk bool   // an attempt was cancelled for lack of room; a backup may be larger than the database
+	wasUrgent  bool   // WAL has piled up during an attempt, so the next attempts are not paced
 }
 
 var unreadableFile = regexp.MustCompile(`ERROR: could not open (?:file|directory) "(.+?)": Permission denied`)

@@ -112,7 +112,7 @@ func (r *Rebuilder) MayUseRepository(ctx context.Context) bool {
 // cloneBackup fills a new data directory from the last backup, and reports whether it has done so. It tries only once
 // until the copy is whole, so the caller falls back to the leader whatever is wrong with the backup.
 func (r *Rebuilder) cloneBackup(ctx context.Context, to server.Server, tablespaces []local.Tablespace) bool {
-	hasTried := r.local.State().Origin == durable.FromBackup
+	hasTried := r.local.State().Origin == durable.FromBackup || r.clones.filledDisk
 	if !r.local.Config().Backup.TakesBackups() || hasTried || !r.MayUseRepository(ctx) {
 		return false
 	}

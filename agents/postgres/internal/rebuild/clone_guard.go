@@ -26,6 +26,7 @@ func (r *Rebuilder) guardDisks(ctx context.Context, all []local.Tablespace, clon
 	err := clone(ctx)
 	cancel()
 	if dir := <-fullDir; dir != "" && err != nil {
+		r.clones.filledDisk = true
 		return tasks.Refuse("the clone would fill the disk of %s: make room", dir)
 	}
 	return err

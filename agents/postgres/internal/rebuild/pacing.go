@@ -36,6 +36,8 @@ func (r *Rebuilder) awaitCopyRate(ctx context.Context) (rate int64, _ error) {
 func (r *Rebuilder) paceBaseBackup(ctx context.Context, to server.Server, run func(server.Server) error) error {
 	room := r.roomForWAL()
 	var isUrgent atomic.Bool
+	isUrgent.Store(r.clones.wasUrgent)
+	defer func() { r.clones.wasUrgent = isUrgent.Load() }()
 	to.Runner = r.runner(process.Transfer{MayWait: func() bool { return !isUrgent.Load() }})
 	checkWAL := func() error {
 		if bytes := walBytes(to); bytes > room/2 && !isUrgent.Swap(true) {
