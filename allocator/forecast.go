@@ -30,6 +30,7 @@ func (o *Outcome) BytesCopied() (bytes int64) {
 // quorum, ordered by ID.
 func Forecast(s *Snapshot, keepGoing func() bool) (outcomes []Outcome, finished bool) {
 	s.assumeLeadersFollowPolicy()
+	s.assumeNewCopiesArrive()
 	s.trialsSucceed = true
 	before := map[base.RangeID]Range{}
 	for seed := uint64(0); !finished && keepGoing(); seed++ {
@@ -80,6 +81,29 @@ func (s *Snapshot) assumeLeadersFollowPolicy() {
 			e.minCopies = 1
 			s.markDirty(row(i))
 		}
+	}
+}
+
+// assumeNewCopiesArrive completes the copying that is under way. Otherwise a learner would become a voter that never
+// catches up, and a command that follows a move would seem to weaken a promise.
+func (s *Snapshot) assumeNewCopiesArrive() {
+	for _, id := range slices.Sorted(maps.Keys(s.byRange)) {
+		e := &s.entries[s.byRange[id]]
+		isArriving := func(x replicaRef) bool {
+			return (x.role == Learner || x.role == Incoming) && x.kind != Observer && s.nodes[x.node].alive()
+		}
+		if !slices.ContainsFunc(e.replicas[:e.numReplicas], isArriving) {
+			continue
+		}
+		r, _ := s.Range(id)
+		for i, x := range e.replicas[:e.numReplicas] {
+			if node := s.idOf(x.node); isArriving(x) {
+				r.Replicas[i].Sync = SyncComplete
+				r.Behind = slices.DeleteFunc(r.Behind, func(n base.NodeID) bool { return n == node })
+				delete(r.Faults, node)
+			}
+		}
+		s.Put(r)
 	}
 }
 
