@@ -111,11 +111,15 @@ func TestRollingRestartFailsNoBatchedWrite(t *testing.T) {
 func TestKilledLeaderLeavesBatchedWritesAmbiguous(t *testing.T) {
 	c := startCluster(t, 3)
 	c.waitReplicated(3)
-	leader := c.leader()
 	l := startLedger(t, c.goClient(), "kill/", 0 /* interval */)
 	l.awaitMore(l.batched)
-	leader.kill()
-	l.awaitMore(l.batched)
+	for try := 0; try < 3 && l.failed.Load() == 0; try++ { // the leadership may move just before the kill
+		leader := c.leader()
+		leader.kill()
+		l.awaitMore(l.batched)
+		leader.start()
+		c.waitReplicated(3)
+	}
 	l.check(true /* mayFail */)
 	if l.failed.Load() == 0 {
 		t.Error("no put was pending when the leader was killed")
