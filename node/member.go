@@ -335,6 +335,7 @@ func (n *Node) startMember(m *member) error {
 		Console:     m.console,
 		SyncVault:   m.vault.SyncReaders,
 		RoundTrip:   m.store.RoundTrip,
+		Distance:    m.store.Distance,
 		Bundle:      n.bundleFiles(m),
 		Warnings: []func() []*clusterpb.Warning{
 			m.maintenance.Divergences.Warnings,

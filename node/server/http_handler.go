@@ -41,7 +41,7 @@ type HTTPConfig struct {
 	Live func() error
 	// HasLeader reports whether the node knows a leader for the default keyspace.
 	HasLeader func() bool
-	// RoundTrip returns the usual round trip to other nodes. It may be nil.
+	// RoundTrip returns the time of a round trip to other nodes without any queue. It may be nil.
 	RoundTrip func() time.Duration
 	// Alarms returns the alarms that the node knows of.
 	Alarms func() []*pb.AlarmMember

@@ -225,7 +225,7 @@ func (s *Server) EnableHTTP(live func() error, metrics http.Handler) (h *HTTPHan
 			Address:   func() string { return s.node.Identity().Address },
 			IsMember:  func() bool { return s.node.Identity().ClusterID != 0 },
 			HasLeader: func() bool { return s.etcd.HasLeader(base.KeyspaceDefault, nil) },
-			RoundTrip: func() time.Duration { return s.node.RoundTrips(1) },
+			RoundTrip: s.node.Distance,
 			Alarms: func() []*pb.AlarmMember {
 				if n := s.node.Parts(); n != nil {
 					return n.Maintenance.Raised()

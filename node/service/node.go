@@ -60,6 +60,14 @@ func (n *Node) Provided() <-chan struct{} { return n.provided }
 // holds their calls back until then.
 func (n *Node) Parts() *Parts { return n.parts.Load() }
 
+// Distance returns the time of a round trip to other nodes without any queue; 0 if it is unknown.
+func (n *Node) Distance() time.Duration {
+	if p := n.Parts(); p != nil && p.Distance != nil {
+		return p.Distance()
+	}
+	return 0
+}
+
 // RoundTrips returns the time that a number of round trips to other nodes usually take; 0 if it is unknown.
 func (n *Node) RoundTrips(count time.Duration) time.Duration {
 	if p := n.Parts(); p != nil && p.RoundTrip != nil {

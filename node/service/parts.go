@@ -46,6 +46,8 @@ type Parts struct {
 	Warnings []func() []*clusterpb.Warning
 	// RoundTrip returns the usual round trip to other nodes. It may be nil.
 	RoundTrip func() time.Duration
+	// Distance is like RoundTrip, but leaves out queues and late answers. It may be nil.
+	Distance func() time.Duration
 	// Bundle calls add for each file of a debug bundle that only the node itself can produce. It omits records older
 	// than since, which is in Unix microseconds.
 	Bundle func(since int64, add func(name string, data []byte) error) error

@@ -93,3 +93,7 @@ func (s *Store) RoundTrips(node base.NodeID) histogram.Totals {
 
 // RoundTrip returns a moving average of the round trips to all peers. It is at most 300 ms, and takes no lock.
 func (s *Store) RoundTrip() time.Duration { return time.Duration(s.supports.roundTrip.Load()) }
+
+// Distance is like RoundTrip, but averages the shortest recent round trip to each peer. So the late answers that arrive
+// at the end of a partition do not raise it.
+func (s *Store) Distance() time.Duration { return time.Duration(s.supports.distance.Load()) }

@@ -31,6 +31,7 @@ type supports struct {
 	syncTook         atomic.Int64 // how long the last sync took
 	diskStalled      atomic.Bool  // the disk is stalled, so no support is requested
 	roundTrip        atomic.Int64 // see Store.RoundTrip
+	distance         atomic.Int64 // see Store.Distance
 	lenders          lenders
 	progress         progress
 	wake             chan struct{} // capacity 1; signals that the next pass may be due earlier
@@ -315,6 +316,7 @@ func (p *supports) onAnswer(from base.NodeID, a support.Answer) {
 		p.roundTrip.Add((int64(min(now.Sub(sent), maxRoundTrip)) - p.roundTrip.Load()) / 8) // as in TCP (RFC 6298)
 	}
 	fresh := p.requester.OnAnswer(now, from, a)
+	p.distance.Add((int64(min(p.requester.Distance(from), maxRoundTrip)) - p.distance.Load()) / 8)
 	token, until := p.requester.Support(from)
 	c, _ := p.cells.LoadOrStore(from, &supportCell{})
 	if old := c.(*supportCell).current.Load(); old == nil || old.token != token || old.until != until {
