@@ -1,7 +1,6 @@
 package allocator
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -140,12 +139,6 @@ func (s *Snapshot) redundancy(v *view) redundancy {
 	r := redundancy{outage: l.outage(), working: (l.fit & l.voters()).count(), wanted: s.wantedCopies(v)}
 	r.survives, _ = s.survival(&l)
 	return r
-}
-
-// compare orders the worse redundancy first.
-func (a redundancy) compare(b redundancy) int {
-	return cmp.Or(cmp.Compare(min(b.outage, 1), min(a.outage, 1)), cmp.Compare(a.survives.Rank, b.survives.Rank),
-		cmp.Compare(a.working-a.wanted, b.working-b.wanted))
 }
 
 // wantedCopies returns how many voting copies must work. A placement with AtLeast is content with the voters that it

@@ -54,7 +54,7 @@ func isUnmeasured(n *clusterpb.NodeInfo, group string) bool {
 
 // keyspaceVerdicts leaves out the verdicts on dropped keyspaces. It adds a total of unknown ranges to a keyspace that
 // has fewer verdicts than it is known to have ranges.
-func (cluster *Cluster) keyspaceVerdicts() (all []*keyspaceVerdicts) {
+func (c *Cluster) keyspaceVerdicts() (all []*keyspaceVerdicts) {
 	byID := map[uint64]*keyspaceVerdicts{}
 	add := func(id uint64) {
 		byID[id] = &keyspaceVerdicts{record: &metapb.KeyspaceRecord{KeyspaceId: id, Name: base.KeyspaceID(id).String()}}
@@ -62,23 +62,23 @@ func (cluster *Cluster) keyspaceVerdicts() (all []*keyspaceVerdicts) {
 	for id := base.KeyspaceRoot; id <= base.KeyspaceDefault; id++ {
 		add(uint64(id))
 	}
-	for _, g := range cluster.Status.GetShardGroups() {
-		if !cluster.Records.Read {
+	for _, g := range c.Status.GetShardGroups() {
+		if !c.Records.Read {
 			byID[g.Record.KeyspaceId] = &keyspaceVerdicts{record: g.Record}
 		}
 	}
-	for _, record := range cluster.Records.Keyspaces {
+	for _, record := range c.Records.Keyspaces {
 		byID[record.KeyspaceId] = &keyspaceVerdicts{record: record}
 	}
-	for _, t := range cluster.Verdicts.GetTotals() {
-		if byID[t.KeyspaceId] == nil && !cluster.Records.Read {
+	for _, t := range c.Verdicts.GetTotals() {
+		if byID[t.KeyspaceId] == nil && !c.Records.Read {
 			add(t.KeyspaceId)
 		}
 		if k := byID[t.KeyspaceId]; k != nil {
 			k.totals, k.ranges = append(k.totals, t), k.ranges+t.Count
 		}
 	}
-	for _, r := range cluster.Verdicts.GetRepairs() {
+	for _, r := range c.Verdicts.GetRepairs() {
 		if k := byID[r.KeyspaceId]; k != nil {
 			k.repairs = append(k.repairs, r)
 		}

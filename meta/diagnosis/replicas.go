@@ -48,17 +48,17 @@ func JudgeReplicas(cluster *Cluster) *kvpb.Verdicts {
 }
 
 // snapshot returns the cluster in the form that the planner takes, and the descriptors of its ranges.
-func (cluster *Cluster) snapshot() (*allocator.Snapshot, map[base.RangeID]*metapb.RangeDescriptor) {
+func (c *Cluster) snapshot() (*allocator.Snapshot, map[base.RangeID]*metapb.RangeDescriptor) {
 	descriptors, reports := map[base.RangeID]*metapb.RangeDescriptor{}, map[uint64]*clusterpb.RangeEntry{}
-	for _, d := range cluster.Records.Ranges {
+	for _, d := range c.Records.Ranges {
 		if base.RangeID(d.RangeId) != base.RangeRoot { // no index lists it, so d is from a cache that may be very old
 			descriptors[base.RangeID(d.RangeId)] = d
 		}
 	}
-	for _, e := range cluster.Ranges {
+	for _, e := range c.Ranges {
 		id := base.RangeID(e.Descriptor_.RangeId)
 		indexed := descriptors[id]
-		if indexed == nil && len(cluster.Records.Ranges) > 0 && id != base.RangeRoot && e.LeaderNode == 0 {
+		if indexed == nil && len(c.Records.Ranges) > 0 && id != base.RangeRoot && e.LeaderNode == 0 {
 			continue // a leftover replica of a range that was merged
 		}
 		reports[uint64(id)] = e
@@ -67,11 +67,11 @@ func (cluster *Cluster) snapshot() (*allocator.Snapshot, map[base.RangeID]*metap
 		}
 	}
 	snap := allocator.NewSnapshot()
-	snap.SetPolicy(scheduler.Policies(cluster.Records.Policies, slices.Collect(maps.Values(descriptors))...))
-	for _, n := range cluster.plannerNodes() {
+	snap.SetPolicy(scheduler.Policies(c.Records.Policies, slices.Collect(maps.Values(descriptors))...))
+	for _, n := range c.plannerNodes() {
 		snap.SetNode(n)
 	}
-	reachable := reachableNodes(cluster.Status)
+	reachable := reachableNodes(c.Status)
 	for _, id := range slices.Sorted(maps.Keys(descriptors)) {
 		d, report := descriptors[id], reports[uint64(id)]
 		r := scheduler.PlannerRange(d)
@@ -81,7 +81,7 @@ func (cluster *Cluster) snapshot() (*allocator.Snapshot, map[base.RangeID]*metap
 		switch leader := d.ShardLeader; {
 		case d.Shard != nil && d.Shard.Upstream == "" && !reachable[leader.GetNodeId()]:
 			r.Service = allocator.Leaderless
-		case cluster.inferred:
+		case c.inferred:
 			r.Leader = base.NodeID(leader.GetNodeId())
 		case report == nil:
 			r.Service = allocator.Unreported
@@ -100,31 +100,31 @@ func leadsShard(d *metapb.RangeDescriptor, node uint64) bool {
 }
 
 // plannerNodes returns the nodes as the planner takes them. What the inspection has seen overrides their records.
-func (cluster *Cluster) plannerNodes() []allocator.Node {
+func (c *Cluster) plannerNodes() []allocator.Node {
 	var records []*metapb.NodeRecord
-	for _, n := range cluster.Status.Nodes {
+	for _, n := range c.Status.Nodes {
 		records = append(records, n.Node)
 	}
 	var health []*metapb.NodeHealth
-	for _, n := range cluster.Members.GetNodes() {
+	for _, n := range c.Members.GetNodes() {
 		health = append(health, n.Health)
 	}
 	detached := map[uint64][]*clusterpb.AgentStatus{}
-	for _, g := range cluster.Status.ShardGroups {
+	for _, g := range c.Status.ShardGroups {
 		for _, a := range g.Agents {
 			if a.Problem != "" {
 				detached[a.NodeId] = append(detached[a.NodeId], a)
 			}
 		}
 	}
-	nodes, reachable := scheduler.PlannerNodes(records, health, nil /* ops */), reachableNodes(cluster.Status)
+	nodes, reachable := scheduler.PlannerNodes(records, health, nil /* ops */), reachableNodes(c.Status)
 	for i := range nodes {
 		n := &nodes[i]
 		isDown := n.State == allocator.Suspect || n.State == allocator.Failed
 		switch answers := reachable[uint64(n.ID)]; {
 		case !answers && !isDown && n.State != allocator.Left:
 			n.State = allocator.Suspect
-		case answers && isDown && cluster.Members.GetToldBy() == 0: // no leader of `sys` updates the record
+		case answers && isDown && c.Members.GetToldBy() == 0: // no leader of `sys` updates the record
 			n.State = allocator.Active
 		}
 		for _, a := range detached[uint64(n.ID)] {

@@ -164,7 +164,9 @@ func (o *oracle) trustSafeToStop(ctx context.Context) error {
 	cluster.Sleep(ctx, statusDelay-time.Since(o.lastFault))
 	o.look(ctx) // a repair may have changed the voters meanwhile
 	one := func() set { return o.drawVictim(machine.isUp) }
-	for _, victims := range []set{one() | one(), cluster.OneOf(o.rand, o.zones()...) & o.where(machine.isUp), one()} {
+	two := one()
+	two |= one()
+	for _, victims := range []set{two, cluster.OneOf(o.rand, o.zones()...) & o.where(machine.isUp), one()} {
 		var names []string
 		for _, i := range victims.indexes() {
 			names = append(names, fmt.Sprint("n", o.machines[i].id))
