@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"fmt"
 	"net/http"
 	"testing"
 	"time"
@@ -38,8 +39,14 @@ func TestTransactionOverDistantRangesNeedsOneAttempt(t *testing.T) {
 
 func TestDistantFailoverNeedsOneElection(t *testing.T) {
 	needMachines(t)
+	const minLed = 50
 	c := startSites(t, 3, 300, false)
 	c.wantOutput("exit 0", "policy set balance=off")
+	<-time.After(3 * time.Second) // for transfers that were decided before
+	// A node's share of the leaders depends on its CPUs, which are random. So each victim gets enough shards here.
+	for shard := range 2 * minLed {
+		c.awaitOutput("exit 0", fmt.Sprintf("shard transfer orders/%d --to %s", shard, c.procs[shard/minLed].name))
+	}
 	for i, roundTrip := range []time.Duration{150 * time.Millisecond, 300 * time.Millisecond} {
 		for _, p := range c.procs {
 			c.machines.setRoundTrip(p, roundTrip)
@@ -51,8 +58,8 @@ func TestDistantFailoverNeedsOneElection(t *testing.T) {
 		_, after := c.leaders(c.procs[i])
 		elections := int(after - before)
 		t.Logf("%s: %d elections in %d ranges", roundTrip, elections, led)
-		if led < 50 || elections > led*101/100 {
-			t.Errorf("want at least 50 ranges, and one election in 99 %% of them")
+		if led < minLed || elections > led*101/100 {
+			t.Errorf("want at least %d ranges, and one election in 99 %% of them", minLed)
 		}
 		c.procs[i].start()
 	}

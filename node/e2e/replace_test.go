@@ -45,7 +45,7 @@ func startReplacing(t *testing.T, witness bool) *replacing {
 		c.addNode("w1", "d")
 		c.copies = []*proc{c.addNode("db1", "a"), c.addNode("db2", "b"), c.addNode("db3", "c")}
 		c.createGroup("")
-		c.awaitOutput("exit 0", fmt.Sprintf("range move --range %s --to w1,db1,db2 --wait", base.RangeSys))
+		c.placeSys()
 	}
 	conn, err := grpc.NewClient(c.procs[0].addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	mustDo(t, err)
@@ -83,6 +83,14 @@ func (c *replacing) lead(p *proc) {
 	c.t.Helper()
 	c.awaitOutput("exit 0", "shard transfer orders/0 --to "+p.name)
 	c.awaitOutput(`led +`+p.name, "shard ls orders")
+}
+
+// placeSys moves the voters of `sys` to w1, db1 and db2, unless the cluster has no other node.
+func (c *replacing) placeSys() {
+	c.t.Helper()
+	if len(c.procs) > 3 {
+		c.awaitOutput("exit 0", fmt.Sprintf("range move --range %s --to w1,db1,db2 --wait", base.RangeSys))
+	}
 }
 
 // driveOn makes a node the leader of `sys`, which drives operations.
@@ -186,6 +194,7 @@ func (c *replacing) survivesFaults(kind string) {
 	} {
 		for j, fault := range replaceFaults {
 			victim := c.copies[(i+j+int(*seed))%2]
+			c.placeSys() // the absences of a victim add up, so Cairn may have replaced its voter
 			c.driveOn(victim)
 			c.newBackup(c.copies...)
 			op := c.runWithFault(kind, step, fault, victim)
