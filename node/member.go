@@ -196,6 +196,7 @@ func (n *Node) addManagementParts(m *member) (err error) {
 	m.ranges = ranges.New(ranges.Config{
 		Node:       self,
 		UnixMicros: micros,
+		Locality:   func(id base.NodeID) []*metapb.LocalityTier { return n.registry.Record(id).GetLocality() },
 		Health: func() []*metapb.NodeHealth {
 			m.members.WantAllHealth(base.HeartbeatTimeout)
 			health, _, _ := m.members.Health()

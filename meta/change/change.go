@@ -8,7 +8,8 @@
 // Order: leave a joint configuration; remove unwanted learners; add missing replicas one by one, each as a learner that
 // becomes a voter after it has caught up, in a swap if a voter has to go; remove the remaining unwanted voters;
 // add observers, and then remove those that they replace; transfer leadership. Leadership moves before the leader's
-// replica is removed, and inside the joint configuration if that replica is swapped out.
+// replica is removed, and inside the joint configuration if that replica is swapped out. A swap removes the nearest of
+// the unwanted voters, so that a range does not gather in one zone on its way between two sets that are well spread.
 //
 // If the live replicas form a quorum before a step, they also form a quorum after it; otherwise Next waits. A replica
 // that the goal includes is never removed, unless an earlier goal has started to swap it out. Outdated observations may
@@ -67,6 +68,8 @@ type Observed struct {
 	Obstacles map[base.ReplicaID]string
 	// Blocked is the reason why the range's replicas and leader cannot change now, or empty if they can.
 	Blocked string
+	// Locality returns the locality of a node, or nil if it is unknown. The function itself may be nil.
+	Locality func(base.NodeID) []*metapb.LocalityTier
 }
 
 // Observe extracts the observations from a leader's status.
@@ -186,7 +189,7 @@ func (s *state) removeLearner(r *metapb.Replica) Step {
 // if the range already has enough voters.
 func (s *state) promote() (Step, bool) {
 	for _, r := range s.desc.Replicas {
-		out := s.nextVoterToRemove(r.Kind)
+		out := s.nextVoterToRemove(r.Kind, node(r))
 		if !s.awaitsPromotion(r) || !s.caughtUp(r) && !s.mayReplaceWhileJoining(r, out) {
 			continue
 		}
@@ -218,8 +221,12 @@ func (s *state) addLearner() (Step, bool) {
 		return wait("%s has not caught up", node(pendingLearner)), true
 	}
 	var missing base.NodeID
-	copiesFirst := func(a, b base.NodeID) int { return cmp.Compare(s.goal.kindOn(a), s.goal.kindOn(b)) }
-	for _, n := range slices.SortedStableFunc(slices.Values(s.goal.Voters), copiesFirst) {
+	leader := node(desc.Replica(s.desc, s.observed.Leader))
+	order := func(a, b base.NodeID) int { // copies come first, and the one that would replace the leader is the last
+		return cmp.Or(cmp.Compare(s.goal.kindOn(a), s.goal.kindOn(b)),
+			cmp.Compare(s.sharedTiers(a, leader), s.sharedTiers(b, leader)))
+	}
+	for _, n := range slices.SortedStableFunc(slices.Values(s.goal.Voters), order) {
 		if desc.ReplicaOn(s.desc, n) != nil {
 			continue
 		}
@@ -239,7 +246,7 @@ func (s *state) addLearner() (Step, bool) {
 
 // removeVoter removes an unwanted voter, if a quorum of the remaining ones is up to date.
 func (s *state) removeVoter() (Step, bool) {
-	r := s.nextVoterToRemove(desc.Copy)
+	r := s.nextVoterToRemove(desc.Copy, 0 /* successor: none */)
 	if r == nil {
 		return Step{}, false
 	}
@@ -280,26 +287,41 @@ func (s *state) transferToWantedLeader() (Step, bool) {
 }
 
 // nextVoterToRemove returns the unwanted voter to remove next, or nil. Voters that are down come first, then those of
-// the given kind, of which the leader is the last.
-func (s *state) nextVoterToRemove(kind metapb.ReplicaKind) *metapb.Replica {
+// the given kind. Among these, the nearest to the successor come first, and otherwise the leader is the last.
+func (s *state) nextVoterToRemove(kind metapb.ReplicaKind, successor base.NodeID) *metapb.Replica {
 	var best *metapb.Replica
 	rank := func(r *metapb.Replica) int {
 		switch {
 		case !s.alive(r):
 			return 0
 		case r.Kind != kind:
-			return 3
-		case id(r) == s.observed.Leader:
 			return 2
 		}
 		return 1
 	}
+	precedes := func(a, b *metapb.Replica) bool {
+		order := cmp.Or(cmp.Compare(rank(a), rank(b)),
+			cmp.Compare(s.sharedTiers(node(b), successor), s.sharedTiers(node(a), successor)))
+		return order < 0 || order == 0 && b.Kind == kind && id(b) == s.observed.Leader
+	}
 	for _, r := range s.desc.Replicas {
-		if r.Role == voter && !s.wanted(r) && (best == nil || rank(r) < rank(best)) {
+		if r.Role == voter && !s.wanted(r) && (best == nil || precedes(r, best)) {
 			best = r
 		}
 	}
 	return best
+}
+
+// sharedTiers returns the number of locality tiers, from the outermost, in which two nodes agree.
+func (s *state) sharedTiers(a, b base.NodeID) (n int) {
+	if s.observed.Locality == nil {
+		return 0
+	}
+	x, y := s.observed.Locality(a), s.observed.Locality(b)
+	for n < min(len(x), len(y)) && x[n].Key == y[n].Key && x[n].Value == y[n].Value {
+		n++
+	}
+	return n
 }
 
 // moveLeader transfers leadership to another voter. It prefers the goal's leader, then the goal's voters, and then the

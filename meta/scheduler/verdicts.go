@@ -153,6 +153,10 @@ func (s *Scheduler) PollReports() {
 	}
 }
 
+// IsNew reports whether the scheduler may have started in the middle of a hand-over. It cannot excuse that, because it
+// has not seen the range work before.
+func (s *Scheduler) IsNew() bool { return !s.started || s.now < s.startedAt.Add(settleTime) }
+
 // isCutFromAnother reports whether a range that has just appeared in the index is the result of a split or a merge.
 func isCutFromAnother(d *metapb.RangeDescriptor) bool {
 	return d.Shard.GetOrigin() != nil || d.Shard == nil && len(d.Start) > 0

@@ -13,7 +13,8 @@ import (
 
 // Judge implements nodepb.SchedulerServer. It returns the verdicts on the ranges in an index range that this node
 // leads. The reports of the nodes may be seconds old. So if a promise is broken, Judge asks for new reports first, and
-// it waits briefly for those of a new scheduler or a new range.
+// it waits briefly for those of a new scheduler or a new range. A new scheduler also waits briefly for a broken promise
+// to be kept, because it excuses no hand-over, not even that of the root range which has started it.
 func (p *Placement) Judge(ctx context.Context, req *nodepb.JudgeRequest) (*nodepb.JudgeResponse, error) {
 	index := base.RangeID(req.IndexRangeId)
 	for poll := 0; ; poll++ {
@@ -29,7 +30,7 @@ func (p *Placement) Judge(ctx context.Context, req *nodepb.JudgeRequest) (*nodep
 		judge := func(s *scheduler.Scheduler) {
 			verdicts = s.Verdicts()
 			isFinal = poll == judgePolls || !slices.ContainsFunc(verdicts.Totals, func(t *kvpb.VerdictTotal) bool {
-				return t.Unknown || poll == 0 && !scheduler.VerdictOf(t).Kept()
+				return t.Unknown || (poll == 0 || s.IsNew()) && !scheduler.VerdictOf(t).Kept()
 			})
 			if !isFinal {
 				s.PollReports()

@@ -35,6 +35,8 @@ import (
 type Config struct {
 	Node       base.NodeID
 	UnixMicros func() int64 // wall clock
+	// Locality is that of change.Observed.
+	Locality func(base.NodeID) []*metapb.LocalityTier
 	// Health and NamesFile are those of KeyspacesConfig.
 	Health    func() []*metapb.NodeHealth
 	NamesFile string
@@ -103,6 +105,8 @@ type state struct {
 	lastStep            time.Time
 	failures            int              // consecutive visits that failed
 	quarantined         []base.ReplicaID // followers that were found in quarantine before a transfer
+	awaitsFollowers     bool             // a follower on a reachable node was behind at the last visit
+	rechecks            int              // early visits since awaitsFollowers was set
 	// loggedUnsplittable is set once the log has said that the range is hot, but that no split would help.
 	loggedUnsplittable bool
 

@@ -59,6 +59,10 @@ const (
 	// A small replica catches up within milliseconds, so a new cluster is fully replicated within a second.
 	stepInterval     = 25 * time.Millisecond
 	recentStepWindow = time.Second
+	// A new leader sees all followers as behind until they have answered, which takes one round trip. So a range with a
+	// reachable follower that is behind gets maxRechecks early visits. The pause starts at firstRecheck and doubles.
+	firstRecheck = 50 * time.Millisecond
+	maxRechecks  = 3
 	// laggingInterval is the interval for polling ranges with a lagging replica, and laggingBatch the number of them
 	// checked at once. The scheduler learns within seconds that a replica has caught up, and 10,000 ranges with an
 	// unavailable replica cost 100 checks per second.

@@ -66,6 +66,10 @@ func (c *Controller) nextVisitDelay(id base.RangeID, s *state, done bool, err er
 	switch {
 	case done:
 		s.lastStep = time.Time{}
+		if s.awaitsFollowers && s.rechecks < maxRechecks {
+			s.rechecks++
+			return firstRecheck << (s.rechecks - 1)
+		}
 		return noWork
 	case time.Since(s.lastStep) < recentStepWindow:
 		return stepInterval
@@ -153,7 +157,11 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 	}
 	// Take the step before publishing, because the step does not depend on any other range being available.
 	stepsDone, busy, err := c.step(ctx, s, &st, seen)
-	c.reportReplicas(&st, seen, busy)
+	behind := c.reportReplicas(&st, seen, busy)
+	s.awaitsFollowers = slices.ContainsFunc(behind, func(n base.NodeID) bool { return !slices.Contains(seen.Down, n) })
+	if !s.awaitsFollowers {
+		s.rechecks = 0
+	}
 	d := st.Descriptor
 	if !stepsDone {
 		if v := c.store.View(id); v != nil && v.Descriptor.Generation > d.Generation {
@@ -177,8 +185,8 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 	return done && stepsDone && busy == "", err // no event reports that a range is no longer busy
 }
 
-// reportReplicas passes the leader's view of the other replicas to the journal.
-func (c *Controller) reportReplicas(st *raftgroup.Status, seen change.Observed, busy string) {
+// reportReplicas passes the leader's view of the other replicas to the journal. It returns the nodes that are behind.
+func (c *Controller) reportReplicas(st *raftgroup.Status, seen change.Observed, busy string) []base.NodeID {
 	d := st.Descriptor
 	states := ReplicaStates{Behind: change.LaggingNodes(d, seen), Declined: change.DeclinedNodes(d, seen), Busy: busy}
 	for _, n := range c.recentlyFailedOver() {
@@ -195,10 +203,12 @@ func (c *Controller) reportReplicas(st *raftgroup.Status, seen change.Observed, 
 	// polled too.
 	c.setLagging(st.Range, len(states.Behind)+len(states.Declined) > 0 || states.NotServing)
 	c.reports.SetReplicaStates(st.Range, states)
+	return states.Behind
 }
 
 func (c *Controller) observe(ctx context.Context, st *raftgroup.Status) change.Observed {
 	seen := change.Observe(st, c.unreachable())
+	seen.Locality = c.cfg.Locality
 	if base.KeyspaceID(st.Descriptor.KeyspaceId).Managed() {
 		seen.Lagging, seen.Blocked = c.shards.ChangeBlockers(ctx, st)
 		seen.Obstacles = c.shards.Obstacles(st.Descriptor)
