@@ -65,9 +65,13 @@ func leaderLease(st *raftgroup.Status) *clusterpb.Lease {
 	return l
 }
 
-// SupportEntries returns the support promises between this node and those that share ranges with it.
+// SupportEntries returns the support promises between this node and those that share ranges with it. It leaves
+// out a new peer that has not asked for support yet, which would look like a broken link.
 func (s *Store) SupportEntries() (out []*clusterpb.SupportEntry) {
 	for _, x := range s.Supports() {
+		if x.New && !x.Promised {
+			continue
+		}
 		out = append(out, &clusterpb.SupportEntry{
 			Node:             uint64(x.Node),
 			LeftMicros:       x.Left.Microseconds(),

@@ -431,6 +431,7 @@ type SupportStatus struct {
 	Promised bool          // this node supports the peer
 	Trip     time.Duration // recent round trip of a request; 0 if unknown
 	Distance time.Duration // shortest recent round trip; 0 if unknown
+	New      bool          // the nodes have only just started to share a range
 }
 
 // SupportsLost returns the number of times that a peer's support for this node expired since the start.
@@ -447,6 +448,7 @@ func (s *Store) Supports() (out []SupportStatus) {
 		_, _, promised := p.supporter.Supports(n)
 		out = append(out, SupportStatus{
 			n, token, until.Sub(now), promised, p.requester.RoundTrip(n), p.requester.Distance(n),
+			p.requester.IsNew(now, n),
 		})
 	}
 	return out

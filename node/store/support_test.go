@@ -96,9 +96,15 @@ func TestSupportBetweenNodes(t *testing.T) {
 	if st := s.Supports(); !st[1].Promised || st[0].Promised {
 		t.Errorf("promises: got %+v, want one to n3", st)
 	}
+	if entries := s.SupportEntries(); len(entries) != 1 || entries[0].Node != 3 {
+		t.Errorf("got the entries %v, want none for the new peer n2, which has not asked yet", entries)
+	}
 	// Both nodes become silent.
 	*now = now.Add(time.Second)
 	h.Support()
+	if entries := s.SupportEntries(); len(entries) != 2 {
+		t.Errorf("after a second: got the entries %v, want both silent peers", entries)
+	}
 	if st := s.Supports(); st[0].Left > 0 || st[1].Promised || s.SupportsLost() != 1 {
 		t.Errorf("after a second: got %+v, %d lost; want no support and no promise, 1 lost", st, s.SupportsLost())
 	}

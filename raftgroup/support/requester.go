@@ -302,6 +302,13 @@ func (r *Requester) IsSilent(now base.Instant, node base.NodeID) bool {
 	return p != nil && now >= max(p.until, p.addedAt.Add(r.cfg.Duration))
 }
 
+// IsNew reports whether a node has been a peer for less than Config.IdleDuration. It may not know yet that it shares a
+// range with this node, because a new replica learns that from its snapshot.
+func (r *Requester) IsNew(now base.Instant, node base.NodeID) bool {
+	p := r.peers[node]
+	return p != nil && now < p.addedAt.Add(r.cfg.IdleDuration)
+}
+
 // Support returns the newest token of a peer, and the time on this node's clock until which the peer certainly supports
 // this node under that token. The token is zero if the peer has never supported this node.
 func (r *Requester) Support(from base.NodeID) (Token, base.Instant) {
