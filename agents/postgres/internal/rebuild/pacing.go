@@ -68,7 +68,7 @@ func (r *Rebuilder) roomForWAL() int64 {
 }
 
 // paceRestore calls restore with a runner that paces all processes of the backup tool. No WAL piles up for a restore,
-// because the archive has it. The primary is told the progress, so that a slow restore is not taken for a stalled one.
+// because the archive has it. It reports its progress to the primary, so that a slow restore does not seem stalled.
 func (r *Rebuilder) paceRestore(ctx context.Context, b backup.Backup, restore func(backup.Runner) error) error {
 	total := b.Bytes
 	if total == 0 {
