@@ -38,6 +38,7 @@ const (
 	Kind_KIND_IN_SYNC_CHANGED Kind = 9  // a copy has left or entered the in-sync set of the shard
 	Kind_KIND_BACKUP          Kind = 10 // a backup of the shard has started or ended
 	Kind_KIND_COPY_SET_ASIDE  Kind = 11 // the node has set its copy aside
+	Kind_KIND_COPY_STALE      Kind = 12 // a copy of an asynchronous shard lags by more than the policy max_loss, so it cannot lead
 	Kind_KIND_SHARD_SPLIT     Kind = 15
 	Kind_KIND_SHARD_MERGED    Kind = 16
 	Kind_KIND_ROLLOUT         Kind = 20 // a rollout took a step, or the node applied or refused a target
@@ -66,6 +67,7 @@ var (
 		9:  "KIND_IN_SYNC_CHANGED",
 		10: "KIND_BACKUP",
 		11: "KIND_COPY_SET_ASIDE",
+		12: "KIND_COPY_STALE",
 		15: "KIND_SHARD_SPLIT",
 		16: "KIND_SHARD_MERGED",
 		20: "KIND_ROLLOUT",
@@ -91,6 +93,7 @@ var (
 		"KIND_IN_SYNC_CHANGED": 9,
 		"KIND_BACKUP":          10,
 		"KIND_COPY_SET_ASIDE":  11,
+		"KIND_COPY_STALE":      12,
 		"KIND_SHARD_SPLIT":     15,
 		"KIND_SHARD_MERGED":    16,
 		"KIND_ROLLOUT":         20,
@@ -398,7 +401,7 @@ const file_api_clusterpb_event_proto_rawDesc = "" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x19\n" +
 	"\brange_id\x18\x06 \x01(\x04R\arangeIdB\b\n" +
-	"\x06_shard*\xef\x03\n" +
+	"\x06_shard*\x84\x04\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13KIND_LEADER_CHANGED\x10\x01\x12\x16\n" +
@@ -412,7 +415,8 @@ const file_api_clusterpb_event_proto_rawDesc = "" +
 	"\x14KIND_IN_SYNC_CHANGED\x10\t\x12\x0f\n" +
 	"\vKIND_BACKUP\x10\n" +
 	"\x12\x17\n" +
-	"\x13KIND_COPY_SET_ASIDE\x10\v\x12\x14\n" +
+	"\x13KIND_COPY_SET_ASIDE\x10\v\x12\x13\n" +
+	"\x0fKIND_COPY_STALE\x10\f\x12\x14\n" +
 	"\x10KIND_SHARD_SPLIT\x10\x0f\x12\x15\n" +
 	"\x11KIND_SHARD_MERGED\x10\x10\x12\x10\n" +
 	"\fKIND_ROLLOUT\x10\x14\x12\x12\n" +

@@ -975,6 +975,7 @@ type ShardSettings struct {
 	Dataless   bool                   `protobuf:"varint,8,opt,name=dataless,proto3" json:"dataless,omitempty"`                       // the shard has an owner, but no data (shard.Owner)
 	// Position of the most advanced copy when the shard stopped following its foreign primary, or when its lineage began. No copy below it may lead.
 	PromotedAt *ShardPosition `protobuf:"bytes,10,opt,name=promoted_at,json=promotedAt,proto3" json:"promoted_at,omitempty"`
+	Floor      *ShardFloor    `protobuf:"bytes,29,opt,name=floor,proto3" json:"floor,omitempty"` // only with SHARD_ACKS_ASYNC; unset until a voter has lagged by more than the policy max_loss
 	// Only for a dataless shard:
 	GroupShards uint32           `protobuf:"varint,12,opt,name=group_shards,json=groupShards,proto3" json:"group_shards,omitempty"` // number of shards in the group
 	EpochBase   uint64           `protobuf:"varint,13,opt,name=epoch_base,json=epochBase,proto3" json:"epoch_base,omitempty"`       // added to every epoch: see leadership.EpochBase
@@ -1092,6 +1093,13 @@ func (x *ShardSettings) GetPromotedAt() *ShardPosition {
 	return nil
 }
 
+func (x *ShardSettings) GetFloor() *ShardFloor {
+	if x != nil {
+		return x.Floor
+	}
+	return nil
+}
+
 func (x *ShardSettings) GetGroupShards() uint32 {
 	if x != nil {
 		return x.GroupShards
@@ -1169,6 +1177,76 @@ func (x *ShardSettings) GetUnsettled() bool {
 	return false
 }
 
+// ShardFloor is a position that a copy of an asynchronous shard must have reached in order to lead.
+type ShardFloor struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Position          *ShardPosition         `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
+	ReachedUnixMicros int64                  `protobuf:"varint,2,opt,name=reached_unix_micros,json=reachedUnixMicros,proto3" json:"reached_unix_micros,omitempty"` // when the leader had reached the position, by its clock; only for operators
+	// The descriptors from first_generation to last_generation differ only in their floor.
+	FirstGeneration uint64 `protobuf:"varint,3,opt,name=first_generation,json=firstGeneration,proto3" json:"first_generation,omitempty"`
+	LastGeneration  uint64 `protobuf:"varint,4,opt,name=last_generation,json=lastGeneration,proto3" json:"last_generation,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *ShardFloor) Reset() {
+	*x = ShardFloor{}
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardFloor) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardFloor) ProtoMessage() {}
+
+func (x *ShardFloor) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardFloor.ProtoReflect.Descriptor instead.
+func (*ShardFloor) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ShardFloor) GetPosition() *ShardPosition {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *ShardFloor) GetReachedUnixMicros() int64 {
+	if x != nil {
+		return x.ReachedUnixMicros
+	}
+	return 0
+}
+
+func (x *ShardFloor) GetFirstGeneration() uint64 {
+	if x != nil {
+		return x.FirstGeneration
+	}
+	return 0
+}
+
+func (x *ShardFloor) GetLastGeneration() uint64 {
+	if x != nil {
+		return x.LastGeneration
+	}
+	return 0
+}
+
 // ShardCut replaces one shard by two, or two by one. Both lists are ordered by key, and cover the same span.
 type ShardCut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1182,7 +1260,7 @@ type ShardCut struct {
 
 func (x *ShardCut) Reset() {
 	*x = ShardCut{}
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1194,7 +1272,7 @@ func (x *ShardCut) String() string {
 func (*ShardCut) ProtoMessage() {}
 
 func (x *ShardCut) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1207,7 +1285,7 @@ func (x *ShardCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCut.ProtoReflect.Descriptor instead.
 func (*ShardCut) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ShardCut) GetFrom() []*ShardPart {
@@ -1252,7 +1330,7 @@ type ShardPart struct {
 
 func (x *ShardPart) Reset() {
 	*x = ShardPart{}
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1264,7 +1342,7 @@ func (x *ShardPart) String() string {
 func (*ShardPart) ProtoMessage() {}
 
 func (x *ShardPart) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1277,7 +1355,7 @@ func (x *ShardPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPart.ProtoReflect.Descriptor instead.
 func (*ShardPart) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ShardPart) GetId() uint32 {
@@ -1339,7 +1417,7 @@ type ShardCopy struct {
 
 func (x *ShardCopy) Reset() {
 	*x = ShardCopy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1351,7 +1429,7 @@ func (x *ShardCopy) String() string {
 func (*ShardCopy) ProtoMessage() {}
 
 func (x *ShardCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1364,7 +1442,7 @@ func (x *ShardCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCopy.ProtoReflect.Descriptor instead.
 func (*ShardCopy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardCopy) GetRangeId() uint64 {
@@ -1480,7 +1558,7 @@ type KeptData struct {
 
 func (x *KeptData) Reset() {
 	*x = KeptData{}
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1492,7 +1570,7 @@ func (x *KeptData) String() string {
 func (*KeptData) ProtoMessage() {}
 
 func (x *KeptData) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1505,7 +1583,7 @@ func (x *KeptData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptData.ProtoReflect.Descriptor instead.
 func (*KeptData) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *KeptData) GetName() string {
@@ -1574,7 +1652,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1586,7 +1664,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1599,7 +1677,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ShardLeader) GetEpoch() uint64 {
@@ -1676,7 +1754,7 @@ type ShardPosition struct {
 
 func (x *ShardPosition) Reset() {
 	*x = ShardPosition{}
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1766,7 @@ func (x *ShardPosition) String() string {
 func (*ShardPosition) ProtoMessage() {}
 
 func (x *ShardPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1779,7 @@ func (x *ShardPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPosition.ProtoReflect.Descriptor instead.
 func (*ShardPosition) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ShardPosition) GetEpoch() uint64 {
@@ -1731,7 +1809,7 @@ type Frozen struct {
 
 func (x *Frozen) Reset() {
 	*x = Frozen{}
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1743,7 +1821,7 @@ func (x *Frozen) String() string {
 func (*Frozen) ProtoMessage() {}
 
 func (x *Frozen) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1756,7 +1834,7 @@ func (x *Frozen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Frozen.ProtoReflect.Descriptor instead.
 func (*Frozen) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Frozen) GetIntoRangeId() uint64 {
@@ -1791,7 +1869,7 @@ type LocalityTier struct {
 
 func (x *LocalityTier) Reset() {
 	*x = LocalityTier{}
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1803,7 +1881,7 @@ func (x *LocalityTier) String() string {
 func (*LocalityTier) ProtoMessage() {}
 
 func (x *LocalityTier) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1816,7 +1894,7 @@ func (x *LocalityTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalityTier.ProtoReflect.Descriptor instead.
 func (*LocalityTier) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LocalityTier) GetKey() string {
@@ -1865,7 +1943,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +1955,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +1968,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeRecord) GetNodeId() uint64 {
@@ -2065,7 +2143,7 @@ type StorageAgent struct {
 
 func (x *StorageAgent) Reset() {
 	*x = StorageAgent{}
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2077,7 +2155,7 @@ func (x *StorageAgent) String() string {
 func (*StorageAgent) ProtoMessage() {}
 
 func (x *StorageAgent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2090,7 +2168,7 @@ func (x *StorageAgent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageAgent.ProtoReflect.Descriptor instead.
 func (*StorageAgent) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StorageAgent) GetGroup() string {
@@ -2122,7 +2200,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2134,7 +2212,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2147,7 +2225,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Start) GetCount() uint64 {
@@ -2191,7 +2269,7 @@ type Lineage struct {
 
 func (x *Lineage) Reset() {
 	*x = Lineage{}
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2203,7 +2281,7 @@ func (x *Lineage) String() string {
 func (*Lineage) ProtoMessage() {}
 
 func (x *Lineage) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2216,7 +2294,7 @@ func (x *Lineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lineage.ProtoReflect.Descriptor instead.
 func (*Lineage) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Lineage) GetCount() uint64 {
@@ -2265,7 +2343,7 @@ type NodeLoad struct {
 
 func (x *NodeLoad) Reset() {
 	*x = NodeLoad{}
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2355,7 @@ func (x *NodeLoad) String() string {
 func (*NodeLoad) ProtoMessage() {}
 
 func (x *NodeLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2368,7 @@ func (x *NodeLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoad.ProtoReflect.Descriptor instead.
 func (*NodeLoad) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *NodeLoad) GetReplicas() uint64 {
@@ -2425,7 +2503,7 @@ type HeartbeatRequest struct {
 
 func (x *HeartbeatRequest) Reset() {
 	*x = HeartbeatRequest{}
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2437,7 +2515,7 @@ func (x *HeartbeatRequest) String() string {
 func (*HeartbeatRequest) ProtoMessage() {}
 
 func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2450,7 +2528,7 @@ func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *HeartbeatRequest) GetNodeId() uint64 {
@@ -2544,7 +2622,7 @@ type PeerReport struct {
 
 func (x *PeerReport) Reset() {
 	*x = PeerReport{}
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2556,7 +2634,7 @@ func (x *PeerReport) String() string {
 func (*PeerReport) ProtoMessage() {}
 
 func (x *PeerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2569,7 +2647,7 @@ func (x *PeerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReport.ProtoReflect.Descriptor instead.
 func (*PeerReport) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PeerReport) GetNodeId() uint64 {
@@ -2620,7 +2698,7 @@ type Failover struct {
 
 func (x *Failover) Reset() {
 	*x = Failover{}
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2632,7 +2710,7 @@ func (x *Failover) String() string {
 func (*Failover) ProtoMessage() {}
 
 func (x *Failover) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2645,7 +2723,7 @@ func (x *Failover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failover.ProtoReflect.Descriptor instead.
 func (*Failover) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Failover) GetNodeId() uint64 {
@@ -2690,7 +2768,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2702,7 +2780,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2715,7 +2793,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *HeartbeatResponse) GetOwn() *NodeRecord {
@@ -2772,7 +2850,7 @@ type NodeHealth struct {
 
 func (x *NodeHealth) Reset() {
 	*x = NodeHealth{}
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2784,7 +2862,7 @@ func (x *NodeHealth) String() string {
 func (*NodeHealth) ProtoMessage() {}
 
 func (x *NodeHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2797,7 +2875,7 @@ func (x *NodeHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHealth.ProtoReflect.Descriptor instead.
 func (*NodeHealth) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *NodeHealth) GetNodeId() uint64 {
@@ -2883,7 +2961,7 @@ type Constraint struct {
 
 func (x *Constraint) Reset() {
 	*x = Constraint{}
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2895,7 +2973,7 @@ func (x *Constraint) String() string {
 func (*Constraint) ProtoMessage() {}
 
 func (x *Constraint) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2908,7 +2986,7 @@ func (x *Constraint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Constraint.ProtoReflect.Descriptor instead.
 func (*Constraint) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Constraint) GetKind() ConstraintKind {
@@ -2947,7 +3025,7 @@ type PlacementPolicy struct {
 	Leaders             []*Constraint          `protobuf:"bytes,3,rep,name=leaders,proto3" json:"leaders,omitempty"`                                                             // preferences for leaders; the first one that any voter satisfies applies
 	FailoverAfterMillis *uint64                `protobuf:"varint,4,opt,name=failover_after_millis,json=failoverAfterMillis,proto3,oneof" json:"failover_after_millis,omitempty"` // how long the followers wait for a silent leader; 0 is a value here
 	Survive             string                 `protobuf:"bytes,18,opt,name=survive,proto3" json:"survive,omitempty"`                                                            // the loss that each range must survive: "none", "node", or a locality tier; empty: see PolicyRecord.default_promises
-	// The next eight fields apply only to shard groups, and have no default in the cluster's record.
+	// The next nine fields apply only to shard groups, and have no default in the cluster's record.
 	Witnesses           uint32        `protobuf:"varint,5,opt,name=witnesses,proto3" json:"witnesses,omitempty"` // voters without data, in addition to `replicas`
 	WitnessConstraints  []*Constraint `protobuf:"bytes,6,rep,name=witness_constraints,json=witnessConstraints,proto3" json:"witness_constraints,omitempty"`
 	MinCopies           uint32        `protobuf:"varint,7,opt,name=min_copies,json=minCopies,proto3" json:"min_copies,omitempty"` // see ShardSettings.min_copies
@@ -2956,6 +3034,7 @@ type PlacementPolicy struct {
 	NeverLead           []*Constraint `protobuf:"bytes,10,rep,name=never_lead,json=neverLead,proto3" json:"never_lead,omitempty"`                            // copies on nodes that satisfy one of these vote, but lead only to pass on their writes
 	FullBackups         string        `protobuf:"bytes,11,opt,name=full_backups,json=fullBackups,proto3" json:"full_backups,omitempty"`                      // a cron schedule, in UTC; empty: none
 	IncrementalBackups  string        `protobuf:"bytes,12,opt,name=incremental_backups,json=incrementalBackups,proto3" json:"incremental_backups,omitempty"` // likewise
+	MaxLossMillis       uint64        `protobuf:"varint,19,opt,name=max_loss_millis,json=maxLossMillis,proto3" json:"max_loss_millis,omitempty"`             // age of the oldest write that a failover of an asynchronous shard may lose; the highest uint64: unlimited
 	// These fields apply to partitioned groups, and the first two also to keyspaces and the cluster. The highest uint64 turns a limit off.
 	SplitBytes       uint64 `protobuf:"varint,13,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`                     // size above which a range or shard splits
 	SplitLoad        uint64 `protobuf:"varint,14,opt,name=split_load,json=splitLoad,proto3" json:"split_load,omitempty"`                        // requests per second above which a range or shard splits
@@ -2968,7 +3047,7 @@ type PlacementPolicy struct {
 
 func (x *PlacementPolicy) Reset() {
 	*x = PlacementPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2980,7 +3059,7 @@ func (x *PlacementPolicy) String() string {
 func (*PlacementPolicy) ProtoMessage() {}
 
 func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2993,7 +3072,7 @@ func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementPolicy.ProtoReflect.Descriptor instead.
 func (*PlacementPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PlacementPolicy) GetReplicas() uint32 {
@@ -3087,6 +3166,13 @@ func (x *PlacementPolicy) GetIncrementalBackups() string {
 	return ""
 }
 
+func (x *PlacementPolicy) GetMaxLossMillis() uint64 {
+	if x != nil {
+		return x.MaxLossMillis
+	}
+	return 0
+}
+
 func (x *PlacementPolicy) GetSplitBytes() uint64 {
 	if x != nil {
 		return x.SplitBytes
@@ -3142,7 +3228,7 @@ type ClusterPolicy struct {
 
 func (x *ClusterPolicy) Reset() {
 	*x = ClusterPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3154,7 +3240,7 @@ func (x *ClusterPolicy) String() string {
 func (*ClusterPolicy) ProtoMessage() {}
 
 func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3167,7 +3253,7 @@ func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterPolicy.ProtoReflect.Descriptor instead.
 func (*ClusterPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ClusterPolicy) GetFailedAfterMillis() uint64 {
@@ -3266,7 +3352,7 @@ type PolicyRecord struct {
 
 func (x *PolicyRecord) Reset() {
 	*x = PolicyRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3278,7 +3364,7 @@ func (x *PolicyRecord) String() string {
 func (*PolicyRecord) ProtoMessage() {}
 
 func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3291,7 +3377,7 @@ func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyRecord.ProtoReflect.Descriptor instead.
 func (*PolicyRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PolicyRecord) GetKeyspaceId() uint64 {
@@ -3365,7 +3451,7 @@ type ShardPolicy struct {
 
 func (x *ShardPolicy) Reset() {
 	*x = ShardPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3377,7 +3463,7 @@ func (x *ShardPolicy) String() string {
 func (*ShardPolicy) ProtoMessage() {}
 
 func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3390,7 +3476,7 @@ func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPolicy.ProtoReflect.Descriptor instead.
 func (*ShardPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ShardPolicy) GetShard() uint32 {
@@ -3453,7 +3539,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3465,7 +3551,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3478,7 +3564,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Operation) GetOpId() uint64 {
@@ -3655,7 +3741,7 @@ type Explanation struct {
 
 func (x *Explanation) Reset() {
 	*x = Explanation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3667,7 +3753,7 @@ func (x *Explanation) String() string {
 func (*Explanation) ProtoMessage() {}
 
 func (x *Explanation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3680,7 +3766,7 @@ func (x *Explanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Explanation.ProtoReflect.Descriptor instead.
 func (*Explanation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Explanation) GetRange() *RangeDescriptor {
@@ -3775,7 +3861,7 @@ type SieveRule struct {
 
 func (x *SieveRule) Reset() {
 	*x = SieveRule{}
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3787,7 +3873,7 @@ func (x *SieveRule) String() string {
 func (*SieveRule) ProtoMessage() {}
 
 func (x *SieveRule) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3800,7 +3886,7 @@ func (x *SieveRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SieveRule.ProtoReflect.Descriptor instead.
 func (*SieveRule) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SieveRule) GetName() string {
@@ -3846,7 +3932,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3858,7 +3944,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3871,7 +3957,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -3932,7 +4018,7 @@ type KeyspaceRecord struct {
 
 func (x *KeyspaceRecord) Reset() {
 	*x = KeyspaceRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3944,7 +4030,7 @@ func (x *KeyspaceRecord) String() string {
 func (*KeyspaceRecord) ProtoMessage() {}
 
 func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3957,7 +4043,7 @@ func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceRecord.ProtoReflect.Descriptor instead.
 func (*KeyspaceRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *KeyspaceRecord) GetKeyspaceId() uint64 {
@@ -4030,7 +4116,7 @@ type ShardGroup struct {
 
 func (x *ShardGroup) Reset() {
 	*x = ShardGroup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4042,7 +4128,7 @@ func (x *ShardGroup) String() string {
 func (*ShardGroup) ProtoMessage() {}
 
 func (x *ShardGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[31]
+	mi := &file_api_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4055,7 +4141,7 @@ func (x *ShardGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGroup.ProtoReflect.Descriptor instead.
 func (*ShardGroup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ShardGroup) GetShards() uint32 {
@@ -4145,7 +4231,7 @@ type ReplicaSet struct {
 
 func (x *ReplicaSet) Reset() {
 	*x = ReplicaSet{}
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4157,7 +4243,7 @@ func (x *ReplicaSet) String() string {
 func (*ReplicaSet) ProtoMessage() {}
 
 func (x *ReplicaSet) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[32]
+	mi := &file_api_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4170,7 +4256,7 @@ func (x *ReplicaSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaSet.ProtoReflect.Descriptor instead.
 func (*ReplicaSet) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ReplicaSet) GetNodes() []uint64 {
@@ -4196,7 +4282,7 @@ type ShardBackup struct {
 
 func (x *ShardBackup) Reset() {
 	*x = ShardBackup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4208,7 +4294,7 @@ func (x *ShardBackup) String() string {
 func (*ShardBackup) ProtoMessage() {}
 
 func (x *ShardBackup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[33]
+	mi := &file_api_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4221,7 +4307,7 @@ func (x *ShardBackup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardBackup.ProtoReflect.Descriptor instead.
 func (*ShardBackup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ShardBackup) GetName() string {
@@ -4287,7 +4373,7 @@ type ShardArchive struct {
 
 func (x *ShardArchive) Reset() {
 	*x = ShardArchive{}
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4299,7 +4385,7 @@ func (x *ShardArchive) String() string {
 func (*ShardArchive) ProtoMessage() {}
 
 func (x *ShardArchive) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[34]
+	mi := &file_api_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4312,7 +4398,7 @@ func (x *ShardArchive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardArchive.ProtoReflect.Descriptor instead.
 func (*ShardArchive) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ShardArchive) GetRepository() string {
@@ -4365,7 +4451,7 @@ type StorageDescription struct {
 
 func (x *StorageDescription) Reset() {
 	*x = StorageDescription{}
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4377,7 +4463,7 @@ func (x *StorageDescription) String() string {
 func (*StorageDescription) ProtoMessage() {}
 
 func (x *StorageDescription) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[35]
+	mi := &file_api_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4390,7 +4476,7 @@ func (x *StorageDescription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageDescription.ProtoReflect.Descriptor instead.
 func (*StorageDescription) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *StorageDescription) GetName() string {
@@ -4449,7 +4535,7 @@ type StorageTerms struct {
 
 func (x *StorageTerms) Reset() {
 	*x = StorageTerms{}
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4461,7 +4547,7 @@ func (x *StorageTerms) String() string {
 func (*StorageTerms) ProtoMessage() {}
 
 func (x *StorageTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[36]
+	mi := &file_api_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4474,7 +4560,7 @@ func (x *StorageTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageTerms.ProtoReflect.Descriptor instead.
 func (*StorageTerms) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *StorageTerms) GetLeader() string {
@@ -4523,7 +4609,7 @@ type ShardGuarantees struct {
 
 func (x *ShardGuarantees) Reset() {
 	*x = ShardGuarantees{}
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4535,7 +4621,7 @@ func (x *ShardGuarantees) String() string {
 func (*ShardGuarantees) ProtoMessage() {}
 
 func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[37]
+	mi := &file_api_metapb_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4548,7 +4634,7 @@ func (x *ShardGuarantees) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGuarantees.ProtoReflect.Descriptor instead.
 func (*ShardGuarantees) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{37}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ShardGuarantees) GetFencing() ShardFencing {
@@ -4581,7 +4667,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4593,7 +4679,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[38]
+	mi := &file_api_metapb_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4606,7 +4692,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{38}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -4669,7 +4755,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[39]
+	mi := &file_api_metapb_meta_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4681,7 +4767,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[39]
+	mi := &file_api_metapb_meta_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4694,7 +4780,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{39}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -4723,7 +4809,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[40]
+	mi := &file_api_metapb_meta_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4735,7 +4821,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[40]
+	mi := &file_api_metapb_meta_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4748,7 +4834,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{40}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -4806,7 +4892,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
 	"\n" +
 	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
-	"conversion\"\xa5\x06\n" +
+	"conversion\"\xd6\x06\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -4821,7 +4907,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\bdataless\x18\b \x01(\bR\bdataless\x12=\n" +
 	"\vpromoted_at\x18\n" +
 	" \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\n" +
-	"promotedAt\x12!\n" +
+	"promotedAt\x12/\n" +
+	"\x05floor\x18\x1d \x01(\v2\x19.cairn.meta.v1.ShardFloorR\x05floor\x12!\n" +
 	"\fgroup_shards\x18\f \x01(\rR\vgroupShards\x12\x1d\n" +
 	"\n" +
 	"epoch_base\x18\r \x01(\x04R\tepochBase\x12\x19\n" +
@@ -4834,7 +4921,13 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\vepoch_floor\x18\x18 \x01(\x04R\n" +
 	"epochFloor\x12/\n" +
 	"\x06origin\x18\x19 \x01(\v2\x17.cairn.meta.v1.ShardCutR\x06origin\x12\x1c\n" +
-	"\tunsettled\x18\x1a \x01(\bR\tunsettled\"\x9a\x01\n" +
+	"\tunsettled\x18\x1a \x01(\bR\tunsettled\"\xca\x01\n" +
+	"\n" +
+	"ShardFloor\x128\n" +
+	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12.\n" +
+	"\x13reached_unix_micros\x18\x02 \x01(\x03R\x11reachedUnixMicros\x12)\n" +
+	"\x10first_generation\x18\x03 \x01(\x04R\x0ffirstGeneration\x12'\n" +
+	"\x0flast_generation\x18\x04 \x01(\x04R\x0elastGeneration\"\x9a\x01\n" +
 	"\bShardCut\x12,\n" +
 	"\x04from\x18\x01 \x03(\v2\x18.cairn.meta.v1.ShardPartR\x04from\x12(\n" +
 	"\x02to\x18\x02 \x03(\v2\x18.cairn.meta.v1.ShardPartR\x02to\x12\x16\n" +
@@ -5018,7 +5111,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1d.cairn.meta.v1.ConstraintKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\tR\x05value\x12\x1a\n" +
-	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xc1\x06\n" +
+	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xe9\x06\n" +
 	"\x0fPlacementPolicy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12;\n" +
 	"\vconstraints\x18\x02 \x03(\v2\x19.cairn.meta.v1.ConstraintR\vconstraints\x123\n" +
@@ -5035,7 +5128,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"never_lead\x18\n" +
 	" \x03(\v2\x19.cairn.meta.v1.ConstraintR\tneverLead\x12!\n" +
 	"\ffull_backups\x18\v \x01(\tR\vfullBackups\x12/\n" +
-	"\x13incremental_backups\x18\f \x01(\tR\x12incrementalBackups\x12\x1f\n" +
+	"\x13incremental_backups\x18\f \x01(\tR\x12incrementalBackups\x12&\n" +
+	"\x0fmax_loss_millis\x18\x13 \x01(\x04R\rmaxLossMillis\x12\x1f\n" +
 	"\vsplit_bytes\x18\r \x01(\x04R\n" +
 	"splitBytes\x12\x1d\n" +
 	"\n" +
@@ -5303,7 +5397,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),           // 0: cairn.meta.v1.ReplicaRole
 	(ReplicaKind)(0),           // 1: cairn.meta.v1.ReplicaKind
@@ -5321,129 +5415,132 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*Replica)(nil),            // 13: cairn.meta.v1.Replica
 	(*RangeDescriptor)(nil),    // 14: cairn.meta.v1.RangeDescriptor
 	(*ShardSettings)(nil),      // 15: cairn.meta.v1.ShardSettings
-	(*ShardCut)(nil),           // 16: cairn.meta.v1.ShardCut
-	(*ShardPart)(nil),          // 17: cairn.meta.v1.ShardPart
-	(*ShardCopy)(nil),          // 18: cairn.meta.v1.ShardCopy
-	(*KeptData)(nil),           // 19: cairn.meta.v1.KeptData
-	(*ShardLeader)(nil),        // 20: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),      // 21: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),             // 22: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),       // 23: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),         // 24: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),       // 25: cairn.meta.v1.StorageAgent
-	(*Start)(nil),              // 26: cairn.meta.v1.Start
-	(*Lineage)(nil),            // 27: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),           // 28: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),   // 29: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),         // 30: cairn.meta.v1.PeerReport
-	(*Failover)(nil),           // 31: cairn.meta.v1.Failover
-	(*HeartbeatResponse)(nil),  // 32: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),         // 33: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),         // 34: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),    // 35: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),      // 36: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),       // 37: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),        // 38: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),          // 39: cairn.meta.v1.Operation
-	(*Explanation)(nil),        // 40: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),          // 41: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),          // 42: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),     // 43: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),         // 44: cairn.meta.v1.ShardGroup
-	(*ReplicaSet)(nil),         // 45: cairn.meta.v1.ReplicaSet
-	(*ShardBackup)(nil),        // 46: cairn.meta.v1.ShardBackup
-	(*ShardArchive)(nil),       // 47: cairn.meta.v1.ShardArchive
-	(*StorageDescription)(nil), // 48: cairn.meta.v1.StorageDescription
-	(*StorageTerms)(nil),       // 49: cairn.meta.v1.StorageTerms
-	(*ShardGuarantees)(nil),    // 50: cairn.meta.v1.ShardGuarantees
-	(*StoreIdentity)(nil),      // 51: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),        // 52: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),        // 53: cairn.meta.v1.NodeAddress
-	nil,                        // 54: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	(*ReplacementMark)(nil),    // 55: cairn.meta.v1.ReplacementMark
-	(*ShardLineage)(nil),       // 56: cairn.meta.v1.ShardLineage
-	(*Pool)(nil),               // 57: cairn.meta.v1.Pool
-	(*StorageVitals)(nil),      // 58: cairn.meta.v1.StorageVitals
-	(*Traffic)(nil),            // 59: cairn.meta.v1.Traffic
-	(*NodeReport)(nil),         // 60: cairn.meta.v1.NodeReport
-	(*Targets)(nil),            // 61: cairn.meta.v1.Targets
-	(*Rollout)(nil),            // 62: cairn.meta.v1.Rollout
-	(*Replacement)(nil),        // 63: cairn.meta.v1.Replacement
+	(*ShardFloor)(nil),         // 16: cairn.meta.v1.ShardFloor
+	(*ShardCut)(nil),           // 17: cairn.meta.v1.ShardCut
+	(*ShardPart)(nil),          // 18: cairn.meta.v1.ShardPart
+	(*ShardCopy)(nil),          // 19: cairn.meta.v1.ShardCopy
+	(*KeptData)(nil),           // 20: cairn.meta.v1.KeptData
+	(*ShardLeader)(nil),        // 21: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),      // 22: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),             // 23: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),       // 24: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),         // 25: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),       // 26: cairn.meta.v1.StorageAgent
+	(*Start)(nil),              // 27: cairn.meta.v1.Start
+	(*Lineage)(nil),            // 28: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),           // 29: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),   // 30: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),         // 31: cairn.meta.v1.PeerReport
+	(*Failover)(nil),           // 32: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil),  // 33: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),         // 34: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),         // 35: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),    // 36: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),      // 37: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),       // 38: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),        // 39: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),          // 40: cairn.meta.v1.Operation
+	(*Explanation)(nil),        // 41: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),          // 42: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),          // 43: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),     // 44: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),         // 45: cairn.meta.v1.ShardGroup
+	(*ReplicaSet)(nil),         // 46: cairn.meta.v1.ReplicaSet
+	(*ShardBackup)(nil),        // 47: cairn.meta.v1.ShardBackup
+	(*ShardArchive)(nil),       // 48: cairn.meta.v1.ShardArchive
+	(*StorageDescription)(nil), // 49: cairn.meta.v1.StorageDescription
+	(*StorageTerms)(nil),       // 50: cairn.meta.v1.StorageTerms
+	(*ShardGuarantees)(nil),    // 51: cairn.meta.v1.ShardGuarantees
+	(*StoreIdentity)(nil),      // 52: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),        // 53: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),        // 54: cairn.meta.v1.NodeAddress
+	nil,                        // 55: cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	(*ReplacementMark)(nil),    // 56: cairn.meta.v1.ReplacementMark
+	(*ShardLineage)(nil),       // 57: cairn.meta.v1.ShardLineage
+	(*Pool)(nil),               // 58: cairn.meta.v1.Pool
+	(*StorageVitals)(nil),      // 59: cairn.meta.v1.StorageVitals
+	(*Traffic)(nil),            // 60: cairn.meta.v1.Traffic
+	(*NodeReport)(nil),         // 61: cairn.meta.v1.NodeReport
+	(*Targets)(nil),            // 62: cairn.meta.v1.Targets
+	(*Rollout)(nil),            // 63: cairn.meta.v1.Rollout
+	(*Replacement)(nil),        // 64: cairn.meta.v1.Replacement
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
 	1,  // 1: cairn.meta.v1.Replica.kind:type_name -> cairn.meta.v1.ReplicaKind
 	2,  // 2: cairn.meta.v1.Replica.sync:type_name -> cairn.meta.v1.SyncState
 	13, // 3: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	22, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	20, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	23, // 4: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	21, // 5: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
 	15, // 6: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
 	3,  // 7: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
 	11, // 8: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
 	10, // 9: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	21, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
-	55, // 11: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	56, // 12: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
-	4,  // 13: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
-	16, // 14: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
-	17, // 15: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
-	17, // 16: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
-	21, // 17: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
-	55, // 18: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
-	21, // 19: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	21, // 20: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	23, // 21: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	5,  // 22: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	26, // 23: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	25, // 24: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	57, // 25: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
-	58, // 26: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
-	59, // 27: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
-	28, // 28: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	30, // 29: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	60, // 30: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	31, // 31: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
-	24, // 32: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	33, // 33: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	61, // 34: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	28, // 35: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	30, // 36: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	31, // 37: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
-	6,  // 38: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	34, // 39: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 40: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	34, // 41: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 42: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
-	34, // 43: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
-	35, // 44: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	36, // 45: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	38, // 46: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	54, // 47: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
-	35, // 48: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	17, // 49: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
-	7,  // 50: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	8,  // 51: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	62, // 52: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	63, // 53: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
-	14, // 54: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 55: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	41, // 56: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	9,  // 57: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	14, // 58: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 59: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	11, // 60: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	10, // 61: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	4,  // 62: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
-	45, // 63: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
-	49, // 64: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
-	12, // 65: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
-	24, // 66: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	53, // 67: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	68, // [68:68] is the sub-list for method output_type
-	68, // [68:68] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	22, // 10: cairn.meta.v1.ShardSettings.promoted_at:type_name -> cairn.meta.v1.ShardPosition
+	16, // 11: cairn.meta.v1.ShardSettings.floor:type_name -> cairn.meta.v1.ShardFloor
+	56, // 12: cairn.meta.v1.ShardSettings.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	57, // 13: cairn.meta.v1.ShardSettings.lineage:type_name -> cairn.meta.v1.ShardLineage
+	4,  // 14: cairn.meta.v1.ShardSettings.partition:type_name -> cairn.meta.v1.ShardPartition
+	17, // 15: cairn.meta.v1.ShardSettings.origin:type_name -> cairn.meta.v1.ShardCut
+	22, // 16: cairn.meta.v1.ShardFloor.position:type_name -> cairn.meta.v1.ShardPosition
+	18, // 17: cairn.meta.v1.ShardCut.from:type_name -> cairn.meta.v1.ShardPart
+	18, // 18: cairn.meta.v1.ShardCut.to:type_name -> cairn.meta.v1.ShardPart
+	22, // 19: cairn.meta.v1.ShardPart.position:type_name -> cairn.meta.v1.ShardPosition
+	56, // 20: cairn.meta.v1.ShardCopy.replacement:type_name -> cairn.meta.v1.ReplacementMark
+	22, // 21: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	22, // 22: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	24, // 23: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	5,  // 24: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	27, // 25: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	26, // 26: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	58, // 27: cairn.meta.v1.NodeLoad.store:type_name -> cairn.meta.v1.Pool
+	59, // 28: cairn.meta.v1.NodeLoad.storages:type_name -> cairn.meta.v1.StorageVitals
+	60, // 29: cairn.meta.v1.NodeLoad.writes:type_name -> cairn.meta.v1.Traffic
+	29, // 30: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	31, // 31: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	61, // 32: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	32, // 33: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	25, // 34: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	34, // 35: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	62, // 36: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	29, // 37: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	31, // 38: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	32, // 39: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	6,  // 40: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	35, // 41: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	35, // 42: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	35, // 43: cairn.meta.v1.PlacementPolicy.witness_constraints:type_name -> cairn.meta.v1.Constraint
+	35, // 44: cairn.meta.v1.PlacementPolicy.observer_constraints:type_name -> cairn.meta.v1.Constraint
+	35, // 45: cairn.meta.v1.PlacementPolicy.never_lead:type_name -> cairn.meta.v1.Constraint
+	36, // 46: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	37, // 47: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	39, // 48: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	55, // 49: cairn.meta.v1.PolicyRecord.default_promises:type_name -> cairn.meta.v1.PolicyRecord.DefaultPromisesEntry
+	36, // 50: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	18, // 51: cairn.meta.v1.ShardPolicy.span:type_name -> cairn.meta.v1.ShardPart
+	7,  // 52: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	8,  // 53: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	63, // 54: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	64, // 55: cairn.meta.v1.Operation.replacement:type_name -> cairn.meta.v1.Replacement
+	14, // 56: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	43, // 57: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	42, // 58: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	9,  // 59: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	14, // 60: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	45, // 61: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	11, // 62: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	10, // 63: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	4,  // 64: cairn.meta.v1.ShardGroup.partition:type_name -> cairn.meta.v1.ShardPartition
+	46, // 65: cairn.meta.v1.ShardGroup.first_sets:type_name -> cairn.meta.v1.ReplicaSet
+	50, // 66: cairn.meta.v1.StorageDescription.terms:type_name -> cairn.meta.v1.StorageTerms
+	12, // 67: cairn.meta.v1.ShardGuarantees.fencing:type_name -> cairn.meta.v1.ShardFencing
+	25, // 68: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	54, // 69: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	70, // [70:70] is the sub-list for method output_type
+	70, // [70:70] is the sub-list for method input_type
+	70, // [70:70] is the sub-list for extension type_name
+	70, // [70:70] is the sub-list for extension extendee
+	0,  // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -5454,14 +5551,14 @@ func file_api_metapb_meta_proto_init() {
 	file_api_metapb_replacement_proto_init()
 	file_api_metapb_rollout_proto_init()
 	file_api_metapb_vitals_proto_init()
-	file_api_metapb_meta_proto_msgTypes[22].OneofWrappers = []any{}
+	file_api_metapb_meta_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   42,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
