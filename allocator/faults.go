@@ -8,7 +8,7 @@ import (
 // Effect is what a fault means for a copy. A greater effect is worse.
 type Effect uint8
 
-// The effects correspond to metapb.Effect.
+// The effects correspond to metapb.Effect, except that a blocked copy counts as down.
 const (
 	Notice   Effect = iota // decides nothing
 	Degraded               // as the leader, the copy would fail some requests, or lose something

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"time"
 )
 
 // This file has the facts that a storage reports about its fitness. Cairn judges them, and every decision about
@@ -78,13 +79,16 @@ const (
 	Degraded
 	// Unfit means that the copy replicates, but could not take over.
 	Unfit
-	// Down means that the copy neither leads nor follows.
+	// Blocked means that the copy is alive and keeps its role, but serves no requests now. A server that does not
+	// answer and a disk that hangs are examples. Cairn decides whether and when it replaces such a leader.
+	Blocked
+	// Down means that the copy neither leads nor follows, because its server has exited or has lost its lease.
 	Down
 )
 
 // String returns the effect's name in lower case.
 func (e Effect) String() string {
-	return [...]string{"notice", "degraded", "unfit", "down"}[min(e, Down)]
+	return [...]string{"notice", "degraded", "unfit", "blocked", "down"}[min(e, Down)]
 }
 
 // Condition is something that is wrong with a copy or a storage, or that an operator should know.
@@ -98,12 +102,19 @@ type Condition struct {
 	// Done and Total are the progress of work that will end the condition, in any unit, or 0 if they are unknown. Cairn
 	// waits for a copy as long as Done keeps reaching new highs.
 	Done, Total int64
+	// Busy reports that a Blocked server, or its disk, is occupied with something that usually ends, such as a long
+	// command or a frozen file system. Cairn then waits BusyPatience before it considers a failover.
+	Busy bool
 	// Corrupt reports that data of the copy is known to be damaged. Cairn refuses to rebuild an intact copy from such a
 	// leader.
 	Corrupt bool
 	// Risk marks a Notice about harm that the next failover would do. It raises an alert, as every worse effect does.
 	Risk bool
 }
+
+// BusyPatience is how long Cairn at least waits for a leader that is Blocked and Busy. A storage should try its remedy,
+// such as ending the command, shortly before that time is over.
+const BusyPatience = 30 * time.Second
 
 // String returns the text, followed by the remedy if there is one.
 func (c Condition) String() string {

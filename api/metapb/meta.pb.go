@@ -1645,7 +1645,11 @@ type ShardLeader struct {
 	Endpoint string `protobuf:"bytes,8,opt,name=endpoint,proto3" json:"endpoint,omitempty"` // where the database's clients and its other nodes reach the leader
 	// The latest epoch, up to this one, whose leader may have lacked acknowledged writes when it was elected; 0: none. A copy that has not followed since may
 	// be the last one with such writes.
-	LossEpoch     uint64 `protobuf:"varint,9,opt,name=loss_epoch,json=lossEpoch,proto3" json:"loss_epoch,omitempty"`
+	LossEpoch uint64 `protobuf:"varint,9,opt,name=loss_epoch,json=lossEpoch,proto3" json:"loss_epoch,omitempty"`
+	// When the epoch began, by the clock of its leader. It is set only if the epoch began with a failover.
+	FailoverUnixMicros int64 `protobuf:"varint,10,opt,name=failover_unix_micros,json=failoverUnixMicros,proto3" json:"failover_unix_micros,omitempty"`
+	// The number of epochs in a row, directly before this one, that began with a failover and failed within ten minutes.
+	FailedEpochs  uint32 `protobuf:"varint,11,opt,name=failed_epochs,json=failedEpochs,proto3" json:"failed_epochs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1739,6 +1743,20 @@ func (x *ShardLeader) GetEndpoint() string {
 func (x *ShardLeader) GetLossEpoch() uint64 {
 	if x != nil {
 		return x.LossEpoch
+	}
+	return 0
+}
+
+func (x *ShardLeader) GetFailoverUnixMicros() int64 {
+	if x != nil {
+		return x.FailoverUnixMicros
+	}
+	return 0
+}
+
+func (x *ShardLeader) GetFailedEpochs() uint32 {
+	if x != nil {
+		return x.FailedEpochs
 	}
 	return 0
 }
@@ -4968,7 +4986,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\blocation\x18\x03 \x01(\tR\blocation\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x12\n" +
-	"\x04note\x18\x06 \x01(\fR\x04note\"\xb6\x02\n" +
+	"\x04note\x18\x06 \x01(\fR\x04note\"\x8d\x03\n" +
 	"\vShardLeader\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1d\n" +
 	"\n" +
@@ -4980,7 +4998,10 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\ahistory\x18\a \x01(\x04R\ahistory\x12\x1a\n" +
 	"\bendpoint\x18\b \x01(\tR\bendpoint\x12\x1d\n" +
 	"\n" +
-	"loss_epoch\x18\t \x01(\x04R\tlossEpoch\"=\n" +
+	"loss_epoch\x18\t \x01(\x04R\tlossEpoch\x120\n" +
+	"\x14failover_unix_micros\x18\n" +
+	" \x01(\x03R\x12failoverUnixMicros\x12#\n" +
+	"\rfailed_epochs\x18\v \x01(\rR\ffailedEpochs\"=\n" +
 	"\rShardPosition\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\"t\n" +

@@ -30,7 +30,8 @@ const (
 	Effect_EFFECT_UNSPECIFIED Effect = 0 // a notice, which decides nothing
 	Effect_EFFECT_DEGRADED    Effect = 1 // as the leader, the copy would fail some requests, or lose something
 	Effect_EFFECT_UNFIT       Effect = 2 // the copy replicates, but could not take over
-	Effect_EFFECT_DOWN        Effect = 3 // the copy neither leads nor follows
+	Effect_EFFECT_BLOCKED     Effect = 3 // the copy is alive and keeps its role, but serves no requests now
+	Effect_EFFECT_DOWN        Effect = 4 // the copy neither leads nor follows
 )
 
 // Enum value maps for Effect.
@@ -39,13 +40,15 @@ var (
 		0: "EFFECT_UNSPECIFIED",
 		1: "EFFECT_DEGRADED",
 		2: "EFFECT_UNFIT",
-		3: "EFFECT_DOWN",
+		3: "EFFECT_BLOCKED",
+		4: "EFFECT_DOWN",
 	}
 	Effect_value = map[string]int32{
 		"EFFECT_UNSPECIFIED": 0,
 		"EFFECT_DEGRADED":    1,
 		"EFFECT_UNFIT":       2,
-		"EFFECT_DOWN":        3,
+		"EFFECT_BLOCKED":     3,
+		"EFFECT_DOWN":        4,
 	}
 )
 
@@ -303,6 +306,7 @@ type Condition struct {
 	Progressing   bool                   `protobuf:"varint,7,opt,name=progressing,proto3" json:"progressing,omitempty"` // done has recently reached a new high; set by the node, and not by an agent
 	Corrupt       bool                   `protobuf:"varint,8,opt,name=corrupt,proto3" json:"corrupt,omitempty"`         // data of the copy is known to be damaged
 	Risk          bool                   `protobuf:"varint,9,opt,name=risk,proto3" json:"risk,omitempty"`               // a notice about harm that the next failover would do
+	Busy          bool                   `protobuf:"varint,10,opt,name=busy,proto3" json:"busy,omitempty"`              // the server or its disk is occupied with something that usually ends
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -400,6 +404,13 @@ func (x *Condition) GetRisk() bool {
 	return false
 }
 
+func (x *Condition) GetBusy() bool {
+	if x != nil {
+		return x.Busy
+	}
+	return false
+}
+
 var File_api_metapb_vitals_proto protoreflect.FileDescriptor
 
 const file_api_metapb_vitals_proto_rawDesc = "" +
@@ -426,7 +437,7 @@ const file_api_metapb_vitals_proto_rawDesc = "" +
 	"\brequests\x18\x02 \x01(\x04R\brequests\x12\x16\n" +
 	"\x06errors\x18\x03 \x01(\x04R\x06errors\x12\x16\n" +
 	"\x06micros\x18\x04 \x01(\x04R\x06micros\x12\x1b\n" +
-	"\tin_flight\x18\x05 \x01(\x04R\binFlight\"\xf4\x01\n" +
+	"\tin_flight\x18\x05 \x01(\x04R\binFlight\"\x88\x02\n" +
 	"\tCondition\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x16\n" +
@@ -436,12 +447,15 @@ const file_api_metapb_vitals_proto_rawDesc = "" +
 	"\x05total\x18\x06 \x01(\x03R\x05total\x12 \n" +
 	"\vprogressing\x18\a \x01(\bR\vprogressing\x12\x18\n" +
 	"\acorrupt\x18\b \x01(\bR\acorrupt\x12\x12\n" +
-	"\x04risk\x18\t \x01(\bR\x04risk*X\n" +
+	"\x04risk\x18\t \x01(\bR\x04risk\x12\x12\n" +
+	"\x04busy\x18\n" +
+	" \x01(\bR\x04busy*l\n" +
 	"\x06Effect\x12\x16\n" +
 	"\x12EFFECT_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fEFFECT_DEGRADED\x10\x01\x12\x10\n" +
-	"\fEFFECT_UNFIT\x10\x02\x12\x0f\n" +
-	"\vEFFECT_DOWN\x10\x03B%Z#github.com/cairndb/cairn/api/metapbb\x06proto3"
+	"\fEFFECT_UNFIT\x10\x02\x12\x12\n" +
+	"\x0eEFFECT_BLOCKED\x10\x03\x12\x0f\n" +
+	"\vEFFECT_DOWN\x10\x04B%Z#github.com/cairndb/cairn/api/metapbb\x06proto3"
 
 var (
 	file_api_metapb_vitals_proto_rawDescOnce sync.Once

@@ -62,6 +62,7 @@ func EncodeConditions(all shard.Conditions) []*metapb.Condition {
 			Total:   c.Total,
 			Corrupt: c.Corrupt,
 			Risk:    c.Risk,
+			Busy:    c.Busy,
 		}
 	})
 }
@@ -78,6 +79,7 @@ func DecodeConditions(all []*metapb.Condition) shard.Conditions {
 			Total:   c.GetTotal(),
 			Corrupt: c.GetCorrupt(),
 			Risk:    c.GetRisk(),
+			Busy:    c.GetBusy(),
 		}
 	})
 }

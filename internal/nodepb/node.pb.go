@@ -2632,6 +2632,7 @@ type FenceResponse struct {
 	RolledBack      bool                   `protobuf:"varint,7,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`                  // the copy may lack writes that it has acknowledged
 	NotServed       bool                   `protobuf:"varint,8,opt,name=not_served,json=notServed,proto3" json:"not_served,omitempty"`                     // the shard has been recovered, and the copy has neither served nor followed since
 	Crashed         bool                   `protobuf:"varint,9,opt,name=crashed,proto3" json:"crashed,omitempty"`                                          // see leadership.Held.Crashed
+	Effect          metapb.Effect          `protobuf:"varint,10,opt,name=effect,proto3,enum=cairn.meta.v1.Effect" json:"effect,omitempty"`                 // the worst effect of the copy's conditions
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2727,6 +2728,13 @@ func (x *FenceResponse) GetCrashed() bool {
 		return x.Crashed
 	}
 	return false
+}
+
+func (x *FenceResponse) GetEffect() metapb.Effect {
+	if x != nil {
+		return x.Effect
+	}
+	return metapb.Effect(0)
 }
 
 type ReplaceRequest struct {
@@ -3000,7 +3008,7 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
 	"\alineage\x18\x04 \x01(\x04R\alineage\x12\x14\n" +
-	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xcd\x02\n" +
+	"\x05shard\x18\x05 \x01(\rR\x05shard\"\xfc\x02\n" +
 	"\rFenceResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
@@ -3012,7 +3020,9 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"rolledBack\x12\x1d\n" +
 	"\n" +
 	"not_served\x18\b \x01(\bR\tnotServed\x12\x18\n" +
-	"\acrashed\x18\t \x01(\bR\acrashed\"\x88\x01\n" +
+	"\acrashed\x18\t \x01(\bR\acrashed\x12-\n" +
+	"\x06effect\x18\n" +
+	" \x01(\x0e2\x15.cairn.meta.v1.EffectR\x06effect\"\x88\x01\n" +
 	"\x0eReplaceRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
@@ -3146,21 +3156,22 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*clusterpb.Kept)(nil),                // 65: cairn.cluster.v1.Kept
 	(*clusterpb.Reshard)(nil),             // 66: cairn.cluster.v1.Reshard
 	(*metapb.ShardCut)(nil),               // 67: cairn.meta.v1.ShardCut
-	(*metapb.Replacement)(nil),            // 68: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 69: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 70: cairn.meta.v1.HeartbeatRequest
-	(*kvpb.ReportRequest)(nil),            // 71: cairn.range.v1.ReportRequest
-	(*kvpb.ReserveRequest)(nil),           // 72: cairn.range.v1.ReserveRequest
-	(*kvpb.QueryLeasesRequest)(nil),       // 73: cairn.range.v1.QueryLeasesRequest
-	(*kvpb.ChecksumRequest)(nil),          // 74: cairn.range.v1.ChecksumRequest
-	(*kvpb.ExportRequest)(nil),            // 75: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 76: cairn.meta.v1.HeartbeatResponse
-	(*kvpb.AssignResponse)(nil),           // 77: cairn.range.v1.AssignResponse
-	(*kvpb.ReportResponse)(nil),           // 78: cairn.range.v1.ReportResponse
-	(*kvpb.ReserveResponse)(nil),          // 79: cairn.range.v1.ReserveResponse
-	(*kvpb.QueryLeasesResponse)(nil),      // 80: cairn.range.v1.QueryLeasesResponse
-	(*kvpb.ChecksumResponse)(nil),         // 81: cairn.range.v1.ChecksumResponse
-	(*kvpb.ExportResponse)(nil),           // 82: cairn.archive.v1.ExportResponse
+	(metapb.Effect)(0),                    // 68: cairn.meta.v1.Effect
+	(*metapb.Replacement)(nil),            // 69: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 70: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 71: cairn.meta.v1.HeartbeatRequest
+	(*kvpb.ReportRequest)(nil),            // 72: cairn.range.v1.ReportRequest
+	(*kvpb.ReserveRequest)(nil),           // 73: cairn.range.v1.ReserveRequest
+	(*kvpb.QueryLeasesRequest)(nil),       // 74: cairn.range.v1.QueryLeasesRequest
+	(*kvpb.ChecksumRequest)(nil),          // 75: cairn.range.v1.ChecksumRequest
+	(*kvpb.ExportRequest)(nil),            // 76: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 77: cairn.meta.v1.HeartbeatResponse
+	(*kvpb.AssignResponse)(nil),           // 78: cairn.range.v1.AssignResponse
+	(*kvpb.ReportResponse)(nil),           // 79: cairn.range.v1.ReportResponse
+	(*kvpb.ReserveResponse)(nil),          // 80: cairn.range.v1.ReserveResponse
+	(*kvpb.QueryLeasesResponse)(nil),      // 81: cairn.range.v1.QueryLeasesResponse
+	(*kvpb.ChecksumResponse)(nil),         // 82: cairn.range.v1.ChecksumResponse
+	(*kvpb.ExportResponse)(nil),           // 83: cairn.archive.v1.ExportResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
 	55, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
@@ -3189,79 +3200,80 @@ var file_internal_nodepb_node_proto_depIdxs = []int32{
 	61, // 23: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	61, // 24: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	61, // 25: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	68, // 26: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	69, // 27: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 28: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	70, // 29: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 30: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 31: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 32: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 33: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 34: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 35: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	71, // 36: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	72, // 37: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	15, // 38: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	13, // 39: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
-	73, // 40: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	74, // 41: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	75, // 42: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	17, // 43: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	51, // 44: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	21, // 45: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
-	25, // 46: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	27, // 47: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	29, // 48: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
-	31, // 49: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
-	33, // 50: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
-	41, // 51: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	45, // 52: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	35, // 53: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	37, // 54: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	39, // 55: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	47, // 56: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	49, // 57: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	43, // 58: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
-	23, // 59: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
-	53, // 60: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 61: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	76, // 62: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 63: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 64: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 65: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 66: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 67: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	77, // 68: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	78, // 69: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	79, // 70: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	16, // 71: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	14, // 72: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
-	80, // 73: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	81, // 74: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	82, // 75: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	18, // 76: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	52, // 77: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	22, // 78: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
-	26, // 79: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	28, // 80: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	30, // 81: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
-	32, // 82: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
-	34, // 83: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
-	42, // 84: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	46, // 85: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	36, // 86: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	38, // 87: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	40, // 88: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	48, // 89: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	50, // 90: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	44, // 91: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
-	24, // 92: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
-	54, // 93: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	61, // [61:94] is the sub-list for method output_type
-	28, // [28:61] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	68, // 26: cairn.node.v1.FenceResponse.effect:type_name -> cairn.meta.v1.Effect
+	69, // 27: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	70, // 28: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 29: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	71, // 30: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 31: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 32: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 33: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 34: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 35: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 36: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	72, // 37: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	73, // 38: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	15, // 39: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	13, // 40: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
+	74, // 41: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	75, // 42: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	76, // 43: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	17, // 44: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
+	51, // 45: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	21, // 46: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
+	25, // 47: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	27, // 48: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	29, // 49: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
+	31, // 50: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
+	33, // 51: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
+	41, // 52: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	45, // 53: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	35, // 54: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	37, // 55: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	39, // 56: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	47, // 57: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	49, // 58: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	43, // 59: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	23, // 60: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
+	53, // 61: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 62: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	77, // 63: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 64: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 65: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 66: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 67: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 68: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	78, // 69: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	79, // 70: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	80, // 71: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	16, // 72: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	14, // 73: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
+	81, // 74: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	82, // 75: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	83, // 76: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	18, // 77: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	52, // 78: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	22, // 79: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
+	26, // 80: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	28, // 81: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	30, // 82: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
+	32, // 83: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
+	34, // 84: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
+	42, // 85: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	46, // 86: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	36, // 87: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	38, // 88: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	40, // 89: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	48, // 90: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	50, // 91: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	44, // 92: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	24, // 93: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
+	54, // 94: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	62, // [62:95] is the sub-list for method output_type
+	29, // [29:62] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_internal_nodepb_node_proto_init() }
