@@ -12,10 +12,9 @@ import (
 
 // listen opens the listeners.
 func (n *Node) listen(ctx context.Context) (err error) {
-	var lc net.ListenConfig
 	n.listener = n.cfg.Listener
 	if n.listener == nil {
-		n.listener, err = lc.Listen(ctx, "tcp", n.cfg.Listen)
+		n.listener, err = n.hosts.Listen(ctx, n.cfg.Listen)
 		if err != nil {
 			return base.SettingErrorf("cannot listen on %s: %w: give another {listen}, or stop what uses it",
 				n.cfg.Listen, err)
@@ -26,7 +25,7 @@ func (n *Node) listen(ctx context.Context) (err error) {
 	}
 	n.keyspaceByPort = make(map[int]string)
 	for _, name := range slices.Sorted(maps.Keys(n.cfg.ListenKeyspace)) {
-		l, err := lc.Listen(ctx, "tcp", n.cfg.ListenKeyspace[name])
+		l, err := n.hosts.Listen(ctx, n.cfg.ListenKeyspace[name])
 		if err != nil {
 			return base.SettingErrorf(
 				"cannot listen on %s for the keyspace %s: %w: give another address with {listen-keyspace}",

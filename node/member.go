@@ -83,6 +83,8 @@ func (n *Node) addReplicationParts(m *member) error {
 	id, self, log := n.disk.Identity(), n.disk.Node(), n.cfg.Logger
 	// If the store turns out to be an old copy, stop it before it sends anything else.
 	outdated := func(err error) { m.store.Fatal(err) }
+	n.registry.OnChange(n.learnAddresses)
+	n.learnAddresses()
 	var err error
 	m.transport, err = transport.NewGRPC(transport.GRPCConfig{
 		ClusterID:   id.ClusterId,
@@ -92,6 +94,7 @@ func (n *Node) addReplicationParts(m *member) error {
 		Lineage:     n.disk.Lineage(),
 		Starts:      membership.NewStartChecker(n.disk, n.registry, outdated, log),
 		Resolver:    n.registry,
+		Dial:        n.hosts.Dial,
 		Credentials: n.creds.ToMembers(),
 		Logger:      log,
 		OnRefused:   func(peer base.NodeID) { m.store.OnRefused(peer) },
@@ -143,7 +146,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 		MaxBytes: plannerPassesBytes,
 		Logger:   log,
 	})
-	shardsConfig := shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}
+	shardsConfig := shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Hosts: n.hosts, Logger: log}
 	m.shards, err = shards.New(shardsConfig, m.store, m.router, n.registry)
 	if err != nil {
 		return err

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -33,6 +34,7 @@ import (
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
+	"github.com/cairndb/cairn/shard/hosts"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -42,6 +44,7 @@ import (
 type Node struct {
 	cfg               Config
 	log               *logqueue.Handler // the queue behind cfg.Logger
+	hosts             *hosts.Resolver
 	listener          net.Listener
 	adminListener     net.Listener   // nil on an insecure node
 	keyspaceListeners []net.Listener // one per entry of Config.ListenKeyspace
@@ -86,7 +89,7 @@ func New(cfg Config) (*Node, error) {
 	log := logqueue.New(cfg.Logger.Handler())
 	cfg.Logger = slog.New(log)
 	n := &Node{
-		cfg: cfg, log: log, faults: newFaults(&cfg),
+		cfg: cfg, log: log, faults: newFaults(&cfg), hosts: hosts.Open(filepath.Join(cfg.StoreDir, hostsDir)),
 		serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1),
 	}
 	n.clock = membership.NewClock(n.faults.unixMicros, n.faults.clock)

@@ -1,8 +1,10 @@
 package transport
 
 import (
+	"context"
 	"errors"
 	"log/slog"
+	"net"
 
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -26,6 +28,8 @@ type GRPCConfig struct {
 	Lineage     *metapb.Lineage // the history of the starts of this node's store
 	Starts      StartChecker    // if nil, stale copies of stores are not detected
 	Resolver    Resolver
+	// Dial opens a TCP connection to a HOST:PORT. Default: that of net.Dialer.
+	Dial func(ctx context.Context, address string) (net.Conn, error)
 	// Credentials secure the connections to other nodes. Default: none.
 	Credentials credentials.TransportCredentials
 	// OnRefused is called whenever a peer's machine refuses or resets the connection for Support frames, which suggests
@@ -36,6 +40,11 @@ type GRPCConfig struct {
 
 // EnsureDefaults sets the default values of empty fields.
 func (c *GRPCConfig) EnsureDefaults() {
+	if c.Dial == nil {
+		c.Dial = func(ctx context.Context, address string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "tcp", address)
+		}
+	}
 	if c.Credentials == nil {
 		c.Credentials = insecure.NewCredentials()
 	}

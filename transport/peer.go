@@ -263,9 +263,7 @@ func (t *GRPC) dial(address string, onError func(error)) (*grpc.ClientConn, erro
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(base.MaxFrameBytes+RequestOverheadBytes),
 			grpc.MaxCallSendMsgSize(base.MaxFrameBytes+RequestOverheadBytes)),
 		grpc.WithInitialWindowSize(1 << 20), grpc.WithInitialConnWindowSize(4 << 20),
-	}
-	if onError != nil {
-		options = append(options, withDialErrors(onError))
+		t.withDialer(onError),
 	}
 	cfg := dial.Config{Credentials: t.cfg.Credentials, OnReadError: onError}
 	return dial.Monitored("passthrough:///"+address, cfg, options...)

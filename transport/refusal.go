@@ -21,11 +21,11 @@ func (p *peer) reportRefusal(err error) {
 	}
 }
 
-// withDialErrors passes the error of each failed attempt to connect to onError.
-func withDialErrors(onError func(error)) grpc.DialOption {
+// withDialer connects through GRPCConfig.Dial. It passes the error of each failed attempt to onError, if that is set.
+func (t *GRPC) withDialer(onError func(error)) grpc.DialOption {
 	return grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-		conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
-		if err != nil {
+		conn, err := t.cfg.Dial(ctx, address)
+		if err != nil && onError != nil {
 			onError(err)
 		}
 		return conn, err

@@ -45,6 +45,7 @@ var clockAllowed = map[string]string{
 	"internal/dial/monitor.go":  "pings a peer that has been silent",
 	"shard/owner.go":            "runs the functions of a service, with a watchdog and backoff",
 	"shard/ownership.go":        "an owner waits for its lease",
+	"shard/hosts/hosts.go":      "a connection does not wait for a name server that is silent",
 	"shard/pools/pools.go":      "a storage does not wait for a disk that hangs",
 	"transport/peer.go":         "backoff before a reconnect, with jitter against synchronized nodes",
 	"node/tracing/operation.go": "ids of spans, which decide nothing",

@@ -28,6 +28,7 @@ var layers = []struct {
 	{layer: 1, packages: []string{"shard"}, sees: []string{"api"}},
 	{layer: 2, packages: []string{"meta"}, sees: []string{"kv", "raftgroup", "allocator", "internal", "api"}},
 	{layer: 2, packages: []string{"internal/agentwire"}, sees: []string{"api", "shard"}},
+	{layer: 3, packages: []string{"shard/hosts"}, sees: []string{}},
 	{layer: 3, packages: []string{"shard/pools"}, sees: []string{"shard", "internal/platform"}},
 	{layer: 3, packages: []string{"shard/agent"}, sees: []string{"api", "shard", "internal"}},
 	{layer: 3, packages: []string{"node/tracing"}},

@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/hosts"
 )
 
 // Observer learns what the storage reports about the shards of this node. Its methods must not block.
@@ -41,6 +42,7 @@ type host struct {
 	store      *store.Store
 	router     *router.Router
 	nodes      router.Nodes
+	hosts      *hosts.Resolver
 	events     *events.Log
 	logger     *slog.Logger
 	observer   Observer

@@ -3,7 +3,6 @@ package shards
 import (
 	"context"
 	"errors"
-	"net"
 	"slices"
 	"syscall"
 	"time"
@@ -179,7 +178,7 @@ func (p *prober) isCutOff(d *metapb.RangeDescriptor) bool {
 func (p *prober) listens(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, probeOwnDialTimeout)
 	defer cancel()
-	return dial(ctx, p.copy.group.Endpoint) == nil
+	return p.dial(ctx, p.copy.group.Endpoint) == nil
 }
 
 // answer is the other side of isCutOff. It returns the copies whose databases this node reaches, but stops looking once
@@ -208,7 +207,7 @@ func (p *prober) answer(ctx context.Context, req *nodepb.ProbeCopiesRequest) (re
 		}
 		mayRefuse := r.ReplicaId == suspect && !req.Listens
 		go func() {
-			err := dial(ctx, endpoint)
+			err := p.dial(ctx, endpoint)
 			results <- result{r.ReplicaId, err == nil || mayRefuse && errors.Is(err, syscall.ECONNREFUSED)}
 		}()
 	}
@@ -224,8 +223,8 @@ func (p *prober) answer(ctx context.Context, req *nodepb.ProbeCopiesRequest) (re
 }
 
 // dial opens a TCP connection, and closes it again.
-func dial(ctx context.Context, endpoint string) error {
-	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", endpoint)
+func (p *prober) dial(ctx context.Context, endpoint string) error {
+	conn, err := p.copy.host.hosts.Dial(ctx, endpoint)
 	if err == nil {
 		_ = conn.Close() // nothing was sent
 	}

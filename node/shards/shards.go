@@ -22,13 +22,15 @@ import (
 	"github.com/cairndb/cairn/node/shards/agentclient"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard/hosts"
 )
 
 // Config configures Shards.
 type Config struct {
 	Node   base.NodeID
 	Groups []Group
-	Events *events.Log // nil: events are discarded
+	Events *events.Log     // nil: events are discarded
+	Hosts  *hosts.Resolver // resolves the endpoints of databases; nil: a new one, which stores nothing
 	Logger *slog.Logger
 }
 
@@ -50,12 +52,16 @@ func New(cfg Config, st *store.Store, rt *router.Router, n router.Nodes) (*Shard
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
+	if cfg.Hosts == nil {
+		cfg.Hosts = hosts.Open("" /* dir */)
+	}
 	ctx, cancel := context.WithCancel(context.Background())
 	h := &host{
 		node:      cfg.Node,
 		store:     st,
 		router:    rt,
 		nodes:     n,
+		hosts:     cfg.Hosts,
 		events:    cfg.Events,
 		logger:    cfg.Logger,
 		handOvers: semaphore.NewWeighted(idleHandOvers * int64(max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),

@@ -167,6 +167,9 @@ func (c *Config) Resolve(path string) string {
 // LeaseFile returns the file in which a server's module finds the lease.
 func (c *Config) LeaseFile() string { return c.socket() + ".lease" }
 
+// HostsDir returns the directory with the last known addresses of host names, for hosts.Open.
+func (c *Config) HostsDir() string { return filepath.Join(c.Directory, ".hosts") }
+
 // Address returns where the server of a shard listens, given the endpoint of its node: shard n uses PORT+n.
 func Address(endpoint string, id shard.ID) (host string, port int, err error) {
 	host, digits, err := net.SplitHostPort(endpoint)

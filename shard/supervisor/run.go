@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/agent"
+	"github.com/cairndb/cairn/shard/hosts"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/routing"
 )
@@ -65,7 +66,7 @@ func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int) error
 			return fmt.Errorf("virtual_ips: %w", err)
 		}
 	}
-	public, err := net.Listen("tcp", cfg.HTTP)
+	public, err := hosts.Open(cfg.HostsDir()).Listen(ctx, cfg.HTTP)
 	if err != nil {
 		return fmt.Errorf("http: %w", err)
 	}
