@@ -133,6 +133,9 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	if c.Replacement != nil {
 		p.markReplacement(c.Replacement)
 	}
+	if f := c.Floor; f != nil && f.Epoch == p.desc.ShardLeader.GetEpoch() && p.proposedInOpenEpoch() {
+		p.desc = desc.RaiseFloor(p.desc, f.Position, f.ReachedUnixMicros)
+	}
 	next := proto.CloneOf(p.desc.Shard)
 	if c.SettleEpoch == p.desc.ShardLeader.GetEpoch() && p.proposedInOpenEpoch() {
 		next.Unsettled = false

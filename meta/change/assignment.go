@@ -65,7 +65,7 @@ func (a *Assignment) Assign(m *kvpb.Assignment, d *metapb.RangeDescriptor, now b
 		return fmt.Sprintf("stale: %s has sent a newer assignment", base.NodeID(m.Scheduler))
 	case a.active && a.scheduler != m.Scheduler && !a.done:
 		return fmt.Sprintf("the range follows an assignment of %s", base.NodeID(a.scheduler))
-	case m.ExpectedGeneration != d.Generation:
+	case m.ExpectedGeneration < desc.GenerationIgnoringFloor(d) || m.ExpectedGeneration > d.Generation:
 		return fmt.Sprintf("stale: made for generation %d, the range is at %d", m.ExpectedGeneration, d.Generation)
 	}
 	*a = Assignment{
@@ -172,6 +172,11 @@ func (a *Assignment) expireIfInvalid(d *metapb.RangeDescriptor, now base.Instant
 	case d.Generation == a.generation:
 	case a.proposed != nil && proto.Equal(a.proposed, d):
 		a.generation, a.replicas, a.done = d.Generation, d.Replicas, false
+	case desc.GenerationIgnoringFloor(d) <= a.generation && a.generation < d.Generation:
+		a.generation = d.Generation
+	case desc.GenerationIgnoringFloor(d) == a.proposed.GetGeneration() && d.Generation > a.proposed.GetGeneration() &&
+		sameMembers(a.proposed.GetReplicas(), d):
+		a.generation, a.replicas, a.done = d.Generation, d.Replicas, false // a new floor has followed the step
 	case desc.HasInSyncSet(d) && (sameMembers(a.replicas, d) || sameMembers(a.proposed.GetReplicas(), d)):
 		a.generation, a.replicas = d.Generation, d.Replicas // the leader changes the in-sync set during a move
 	case d.ShardLeader.GetClosed() && sameMembers(a.replicas, d):

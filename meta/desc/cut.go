@@ -173,6 +173,7 @@ func beginShards(stop *kvpb.ShardStop, sources []*metapb.ShardPart, results ...*
 	for i, d := range results {
 		d.Shard.Id, d.Shard.Origin, d.Shard.Unsettled = stop.NewShards[i], origin, true
 		d.Shard.EpochFloor = d.ShardLeader.Epoch
+		d.Shard.Floor = nil // each copy of the new shard has all writes of its sources
 		origin.To = append(origin.To, partOf(d))
 	}
 }

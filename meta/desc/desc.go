@@ -207,6 +207,9 @@ func Format(d *metapb.RangeDescriptor) string {
 			b.WriteString(" (closed)")
 		}
 	}
+	if p := d.Shard.GetFloor().GetPosition(); p != nil {
+		fmt.Fprintf(&b, " floor %d:%d", p.Epoch, p.Offset)
+	}
 	if Converted(d) {
 		b.WriteString(" conversion " + strings.ToLower(strings.TrimPrefix(d.Conversion.String(), "CONVERSION_")))
 	}

@@ -41,7 +41,7 @@ func Recover(d *metapb.RangeDescriptor, node base.NodeID, end []byte) (*metapb.R
 	}
 	if next.Shard != nil {
 		next.Shard.PromotedAt, next.Shard.MinCopies = nil, 0 // the surviving copy must lead, alone and with what it has
-		next.Shard.Unsettled, next.Shard.Forked = false, false
+		next.Shard.Unsettled, next.Shard.Forked, next.Shard.Floor = false, false, nil
 	}
 	if mark := next.Shard.GetReplacement(); mark != nil && mark.State != Switched {
 		mark.State = Discarded

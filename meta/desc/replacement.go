@@ -59,7 +59,7 @@ func Switch(
 ) *metapb.RangeDescriptor {
 	next := WithMark(d, &metapb.ReplacementMark{Id: l.Id, State: Switched})
 	next.Shard.Lineage, next.Shard.PromotedAt, next.Shard.AcceptLoss = l, nil, false
-	next.Shard.Forked = false
+	next.Shard.Forked, next.Shard.Floor = false, nil
 	next.ShardLeader = &metapb.ShardLeader{
 		Epoch:     l.FirstEpoch - 1,
 		ReplicaId: source.ReplicaId,

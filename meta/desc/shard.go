@@ -52,6 +52,9 @@ func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.R
 	if next.Shard.GetAcceptLoss() { // this leader may be below the position of the promotion
 		next.Shard.AcceptLoss, next.Shard.PromotedAt = false, nil
 	}
+	if next.Shard.GetFloor() != nil && (d.Shard.AcceptLoss || IsBelowFloor(d, l.Position)) {
+		next.Shard.Floor = nil
+	}
 	if BeginsLineage(d) { // no majority may have the new data yet, and a copy with only a part of it must not lead
 		next.Shard.PromotedAt = l.Position
 	}

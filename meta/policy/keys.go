@@ -146,6 +146,7 @@ func surviveKey() Key {
 func failureKeys() []Key {
 	return []Key{
 		failoverAfterKey(),
+		maxLossKey(),
 		durationKey("replace_after", "how long a node or a copy may fail before it is replaced",
 			func(p *metapb.PolicyRecord) *uint64 { return &ensureCluster(p).FailedAfterMillis },
 		).withDetails("Choose a time longer than a reboot takes, so that a reboot copies no data. This key does not " +

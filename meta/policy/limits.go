@@ -13,6 +13,10 @@ const (
 	// maxFailoverAfter is the upper limit of failover_after. A longer wait could lock an operator out: the setting
 	// cannot be lowered while Cairn's own ranges wait for a leader.
 	maxFailoverAfter = 5 * time.Minute
+	// defaultMaxLoss outlasts the lag of a burst of writes or of a reconnection, so it delays no ordinary failover.
+	// leastMaxLoss exceeds the lag up to which a storage reports that a follower has caught up.
+	defaultMaxLoss = 10 * time.Second
+	leastMaxLoss   = 3 * time.Second
 	// defaultSplitBytes lets a shard move within seconds, and is CockroachDB's limit for a range.
 	defaultSplitBytes = 512 << 20
 	// defaultMergeAfter outlasts the pauses of a load, such as the restart of an application.

@@ -15,7 +15,7 @@ import (
 
 // groupKey returns the name of the first key of a placement that is set and applies only to shard groups, or "".
 func groupKey(p *metapb.PlacementPolicy) string {
-	return firstSetKey(p, roleKeys(), backupKeys(), partitionKeys())
+	return firstSetKey(p, roleKeys(), backupKeys(), partitionKeys(), []Key{maxLossKey()})
 }
 
 func firstSetKey(p *metapb.PlacementPolicy, keys ...[]Key) string {
@@ -43,6 +43,9 @@ func CheckGroup(p *metapb.PlacementPolicy, g *metapb.ShardGroup) error {
 			"create a group with --partition key or --partition hash")
 	}
 	switch key := firstSetKey(p, roleKeys(), backupKeys()); {
+	case g != nil && mode != desc.ModeAsync && p.GetMaxLossMillis() != 0:
+		return malformed("max_loss applies only to a group with --replication async",
+			"leave it out, or reset it with max_loss=default")
 	case mode == desc.ModeSelfElecting && p != nil && p.FailoverAfterMillis != nil:
 		return malformed("failover_after does not apply to a database that elects its own leaders",
 			"configure that in the database, and reset the key with failover_after=default")

@@ -103,7 +103,8 @@ func limitKeys() []Key {
 			Takes: "off, or a size such as 8GiB",
 			low:   "4KiB",
 			high:  "65536GiB",
-		}, func(p *metapb.PolicyRecord) *uint64 { return &ensurePlacement(p).SplitBytes }, FormatSize, parseSize),
+		}, "off", func(p *metapb.PolicyRecord) *uint64 { return &ensurePlacement(p).SplitBytes },
+			FormatSize, parseSize),
 		limitKey(Key{
 			Name: "split_load",
 			About: fmt.Sprintf("the requests per second above which a range or shard splits (default: %d)",
@@ -113,7 +114,8 @@ func limitKeys() []Key {
 			Takes: "off, or a number",
 			low:   "1",
 			high:  "1000000000",
-		}, func(p *metapb.PolicyRecord) *uint64 { return &ensurePlacement(p).SplitLoad }, formatNumber, parseNumber),
+		}, "off", func(p *metapb.PolicyRecord) *uint64 { return &ensurePlacement(p).SplitLoad },
+			formatNumber, parseNumber),
 	}
 	for i := range keys {
 		keys[i].PerKeyspace, keys[i].PartitionedOnly = true, true
@@ -145,14 +147,18 @@ func partitionKeys() []Key {
 	return keys
 }
 
-// limitKey is like numeric, but also accepts the value off.
+// limitKey is like numeric, but also accepts a word that turns the limit off.
 func limitKey(
-	k Key, field func(*metapb.PolicyRecord) *uint64, format func(uint64) string, parse func(string) (uint64, error),
+	k Key, off string, field func(*metapb.PolicyRecord) *uint64,
+	format func(uint64) string, parse func(string) (uint64, error),
 ) Key {
 	k = numeric(k, field, func(n uint64) string {
-		return orOff(n != noLimit, format(n))
+		if n == noLimit {
+			return off
+		}
+		return format(n)
 	}, func(s string) (uint64, error) {
-		if s == "off" {
+		if s == off {
 			return noLimit, nil
 		}
 		return parse(s)

@@ -90,7 +90,7 @@ func (c *candidate) chooseCopy() {
 // describeCopies adds the candidates of a shard to its step, and the evidence of a loss. The survivors can never show
 // that nothing is lost, because the lost nodes may have continued without them.
 func (c *candidate) describeCopies(step *clusterpb.Step) {
-	known := []*metapb.ShardPosition{c.newest.ShardLeader.GetPosition()}
+	known := []*metapb.ShardPosition{c.newest.ShardLeader.GetPosition(), c.newest.Shard.GetFloor().GetPosition()}
 	for _, s := range c.copies {
 		step.Candidates = append(step.Candidates, s.Candidate)
 		known = append(known, s.Copy.GetPosition(), s.Copy.GetHeard())

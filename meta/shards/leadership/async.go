@@ -38,7 +38,7 @@ func (c *Copy) admitCrashed(f Facts) (_ Step, ok bool) {
 	anyCrashed := slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool {
 		return isVoter(r) && c.answers[idOf(r)].Crashed
 	})
-	if intact, _ := c.choose(f); !anyCrashed || intact != 0 && !c.acceptLoss {
+	if intact, _ := c.choose(f); !anyCrashed || intact != 0 && !c.acceptLoss && !c.floorIsOutOfReach(f) {
 		return Step{}, false
 	}
 	all := Copy{answers: c.admittedAnswers(f)}

@@ -21,7 +21,7 @@
 // In a shard with witnesses, a majority of the voters says nothing about the data. Its descriptor lists the copies that
 // are in sync instead (insync.go), and that list replaces the comparison of positions (choose_insync.go).
 //
-// An asynchronous shard relaxes steps 2 and 4 (async.go).
+// An asynchronous shard relaxes steps 2 and 4 (async.go), and limits what a failover may lose (floor.go).
 //
 // A Copy is the state machine of one local copy. It derives the next step from the descriptor and the replica's role,
 // so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps.
@@ -272,6 +272,6 @@ func (c *Copy) Serves(f Facts) bool {
 // Confirmed reports whether the members that the current descriptor lists acknowledge writes, so that the next change
 // of members is safe.
 func (c *Copy) Confirmed(f Facts) bool {
-	return (c.Serves(f) || c.isElected(f)) && c.confirmedGeneration >= f.Descriptor.Generation &&
+	return (c.Serves(f) || c.isElected(f)) && c.confirmedGeneration >= desc.GenerationIgnoringFloor(f.Descriptor) &&
 		!desc.ConvertingAcks(f.Descriptor)
 }

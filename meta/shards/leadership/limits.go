@@ -31,6 +31,11 @@ const (
 	// resumePatience is how long an election waits for a leader whose hand-over has failed. It outlasts the back-off
 	// after that failure.
 	resumePatience = 2 * base.RetryMax
+	// floorRefresh is the interval at which a leader raises the floor although all lagging voters seem to be below it.
+	// A voter whose node does not answer may have passed the floor unnoticed. It costs each active shard one commit.
+	floorRefresh = time.Minute
+	// samplesPerMaxLoss limits the positions that a LagWatch remembers. The gap between them adds to the loss.
+	samplesPerMaxLoss = 50
 	// lostLeaders is how many numbers of ShardLeader.History a recovery skips. The lost nodes may have elected leaders
 	// that no survivor has heard of, and an archive still has their logs. It is small, because PostgreSQL needs a file
 	// for each skipped timeline.

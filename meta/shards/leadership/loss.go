@@ -37,6 +37,10 @@ func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string 
 	default:
 		return ""
 	}
+	if desc.IsBelowFloor(before, l.Position) {
+		return fmt.Sprintf("%s: the new leader lags by more than max_loss, and lacks %s",
+			cause, DescribeFloorLoss(before, position))
+	}
 	if heard.Compare(position) > 0 {
 		return fmt.Sprintf("%s: the new leader is at offset %d, and its predecessor had reached at least %d",
 			cause, position.Offset, heard.Offset)

@@ -33,7 +33,8 @@ func (w *model) transfer(to base.NodeID) {
 		w.learn(w.nodes[to])
 	}
 	if w.rand.IntN(8) == 0 { // an operator's command
-		w.committed = desc.WithShardSettings(w.committed, &metapb.ShardSettings{Acks: w.committed.Shard.GetAcks()})
+		settings := &metapb.ShardSettings{Acks: w.committed.Shard.GetAcks(), Floor: w.committed.Shard.GetFloor()}
+		w.committed = desc.WithShardSettings(w.committed, settings)
 	}
 	w.campaign(w.nodes[to])
 }

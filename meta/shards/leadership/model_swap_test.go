@@ -95,6 +95,7 @@ func (w *model) awaitLeader() {
 	w.elect(0)
 	for range 500 {
 		w.passTime(time.Second)
+		w.liftHopelessFloor()
 		for _, n := range w.nodes[1:] {
 			w.learn(n)
 			w.take(n)
@@ -120,7 +121,7 @@ func (w *model) awaitLeader() {
 // checkChange checks the two conditions for a change of members directly, because breaking them only rarely loses a
 // write.
 func (w *model) checkChange(leader *modelCopy, from, to *metapb.RangeDescriptor) {
-	if leader.members.GetGeneration() != from.Generation {
+	if leader.members.GetGeneration() < desc.GenerationIgnoringFloor(from) {
 		w.fail("generation %d changes while the storage uses generation %d",
 			from.Generation, leader.members.GetGeneration())
 	}

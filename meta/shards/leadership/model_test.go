@@ -47,6 +47,7 @@ func TestModel(t *testing.T) {
 		"voters changed", "copy lost", "yield failed", "leader's storage restarted",
 		"candidate fenced", "candidate forgot its term", "opened before the term's first commit",
 		"partition during a swap", "served after most new voters lost their copies",
+		"floor raised", "waited for the floor", "floor was out of reach",
 	} {
 		if seen[what] < count/300 {
 			t.Errorf("%s: got %d in %d runs, want more", what, seen[what], count)
@@ -60,6 +61,7 @@ const nodes = 5
 // only the leader of the latest term changes the descriptor.
 type model struct {
 	rand      *rand.Rand
+	floorRand *rand.Rand // nil: the run has no floor
 	seen      map[string]int
 	term      uint64
 	leader    base.NodeID
@@ -95,6 +97,7 @@ type modelNode struct {
 	copies    map[base.ReplicaID]*modelCopy
 	hadCopy   map[base.ReplicaID]bool
 	now       base.Instant
+	policy    *metapb.PlacementPolicy
 }
 
 // modelCopy is a copy of the shard in the database of a node. Its log is synced, unless the model is volatile.
@@ -119,6 +122,9 @@ type modelRecord struct{ epoch, write uint64 }
 
 func newModel(seed uint64, seen map[string]int) *model {
 	w := &model{rand: rand.New(rand.NewPCG(seed, 0)), seen: seen, term: 1, onlySwaps: seed%2 == 0}
+	if seed%3 > 0 {
+		w.floorRand = rand.New(rand.NewPCG(seed, 2))
+	}
 	w.committed = &metapb.RangeDescriptor{
 		RangeId:       100,
 		KeyspaceId:    uint64(base.KeyspaceID(100).AsManaged()),
@@ -198,6 +204,7 @@ func (w *model) step() {
 		w.deliver()
 		w.deliver()
 	}
+	w.maybeRaiseFloor()
 	w.checkWaits()
 }
 
@@ -296,7 +303,7 @@ func (n *modelNode) facts() Facts {
 	return Facts{
 		Descriptor: n.applied, Replica: base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()),
 		Term: n.term, Leads: leads, Campaigns: campaigns, Successor: n.successor,
-		Now: n.now,
+		Now: n.now, Policy: n.policy,
 	}
 }
 
@@ -335,6 +342,9 @@ func (w *model) take(n *modelNode) {
 	}
 	w.note("n%d gen %d: %s", n.id, f.Descriptor.Generation, describe(next))
 	w.checkEarlyStep(n, f, next)
+	if n.core.FloorWait(f) != "" {
+		w.seen["waited for the floor"]++
+	}
 	n.busy = true
 	life := n.restarts
 	done := func(change func()) { // the answer reaches the node, unless it has restarted
@@ -373,6 +383,7 @@ func (w *model) take(n *modelNode) {
 			l := next.Leader
 			if w.term == f.Term && !w.lost() && l.Epoch >= last.GetEpoch() &&
 				(l.Epoch > last.GetEpoch() || !last.Closed && l.ReplicaId == last.ReplicaId) {
+				w.checkFloor(n, l)
 				w.onOpening(n.copy(f.Replica), next)
 				w.committed = desc.WithShardLeader(w.committed, l)
 				w.note("n%d commits gen %d: %v", n.id, w.committed.Generation, l)

@@ -46,6 +46,7 @@ func TestVolatileModel(t *testing.T) {
 	for _, what := range []string{
 		"served after hand-over", "voters changed", "yield failed", "crash lost an acknowledged write",
 		"elected after crashes", "elected without waiting any longer", "reported loss",
+		"floor raised", "waited for the floor", "floor was out of reach",
 	} {
 		if seen[what] < count/300 {
 			t.Errorf("%s: got %d in %d runs, want more", what, seen[what], count)

@@ -60,6 +60,7 @@ func (c *Copy) observe(f Facts) {
 	c.async = desc.ModeOf(f.Descriptor) == desc.ModeAsync
 	c.trust.observe(f)
 	c.disqualifyUncut(f.Descriptor)
+	c.markBelowFloor(f)
 }
 
 // whileStopped returns the step of a shard in which no copy may lead: a restore or an upgrade has stopped it, or a
@@ -89,7 +90,7 @@ func (c *Copy) whileTakingOver(f Facts, last *metapb.ShardLeader) Step {
 	if c.acceptLoss && desc.ModeOf(f.Descriptor) != desc.ModeDataless {
 		return c.electAfterLoss(f, last)
 	}
-	return c.elect(f, last)
+	return c.explainFloor(f, c.elect(f, last))
 }
 
 // whileHandingOver returns the step of a range's leader whose epoch has ended.
@@ -129,7 +130,7 @@ func (c *Copy) whileServing(f Facts) Step {
 		return Step{Action: Settle, Epoch: c.epoch}
 	case desc.ConvertingAcks(f.Descriptor):
 		return c.continueConversion(f)
-	case c.confirmedGeneration < f.Descriptor.Generation:
+	case c.confirmedGeneration < desc.GenerationIgnoringFloor(f.Descriptor):
 		return Step{Action: Confirm, Epoch: c.epoch}
 	case f.Successor != 0 && f.Successor != f.Replica && pinnedLeader(f.Descriptor) == 0 && f.canLead(f.Successor):
 		return Step{Action: Yield, Epoch: c.epoch, To: f.Successor}

@@ -58,6 +58,9 @@ type Held struct {
 	// admitted is set in all answers once an election counts the crashed copies, and so takes the best that is left.
 	admitted bool
 
+	// belowFloor is set if the floor keeps the copy from leading. Next derives it from the answers (floor.go).
+	belowFloor bool
+
 	// NotServed is set if the shard has been recovered, and the copy has neither served nor followed since.
 	NotServed bool
 

@@ -114,8 +114,9 @@ func (c *Copy) succeedUpstream(f Facts) Step {
 }
 
 // isComplete reports whether a copy is whole, and has all that the shard has taken over from a foreign primary, a
-// restore or an upgrade.
+// restore or an upgrade. A copy below the floor is not complete.
 func isComplete(d *metapb.RangeDescriptor, h Held) bool {
 	lossIsAccepted := d.Shard.GetAcceptLoss() || h.admitted
-	return h.Whole && (lossIsAccepted || h.Position.Compare(PositionOf(d.Shard.GetPromotedAt())) >= 0)
+	return h.Whole && !h.belowFloor &&
+		(lossIsAccepted || h.Position.Compare(PositionOf(d.Shard.GetPromotedAt())) >= 0)
 }
