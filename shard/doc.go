@@ -105,6 +105,9 @@
 //     has loaded. If the crash comes after Fence, the Lead of that epoch must fail, because Cairn has chosen other
 //     data.
 //
+// A copy that lags by more than the policy max_loss does not take over. To notice that, Cairn compares the
+// [Status.Held] of the leader with that of each follower that has not caught up. So keep both positions current.
+//
 // After a failed Yield, the repeated Lead may fail too. The same copy then gets the first chance at the next epoch.
 //
 // An election needs a majority of copies that are not rolled back. So a write that a majority has received survives the

@@ -219,8 +219,6 @@ type Follower struct {
 	BytesLeft int64
 	// BytesUnapplied is the data that the copy has synced, but has not applied yet. Optional.
 	BytesUnapplied int64
-	// Position is the last record that the copy is known to have. Only the leader of an asynchronous shard sets it.
-	Position Position
 	// Stalled reports that the copy has acknowledged nothing for StallTimeout while a write, Lead or Confirm waits for
 	// it. If Mode.All is set, Cairn then removes the copy from the voters. Call Copy.Notify when Stalled changes.
 	// Report it also for a voter that has never connected.

@@ -1703,7 +1703,6 @@ type Follower struct {
 	BytesLeft      int64                  `protobuf:"varint,3,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
 	BytesUnapplied int64                  `protobuf:"varint,4,opt,name=bytes_unapplied,json=bytesUnapplied,proto3" json:"bytes_unapplied,omitempty"`
 	Stalled        bool                   `protobuf:"varint,5,opt,name=stalled,proto3" json:"stalled,omitempty"`
-	Position       *metapb.ShardPosition  `protobuf:"bytes,6,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1771,13 +1770,6 @@ func (x *Follower) GetStalled() bool {
 		return x.Stalled
 	}
 	return false
-}
-
-func (x *Follower) GetPosition() *metapb.ShardPosition {
-	if x != nil {
-		return x.Position
-	}
-	return nil
 }
 
 type VitalsRequest struct {
@@ -4449,15 +4441,14 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
 	"NeedsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01J\x04\b\a\x10\bJ\x04\b\v\x10\fJ\x04\b\f\x10\rJ\x04\b\r\x10\x0eJ\x04\b\x15\x10\x16J\x04\b\x19\x10\x1aJ\x04\b\x1a\x10\x1b\"\xdd\x01\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01J\x04\b\a\x10\bJ\x04\b\v\x10\fJ\x04\b\f\x10\rJ\x04\b\r\x10\x0eJ\x04\b\x15\x10\x16J\x04\b\x19\x10\x1aJ\x04\b\x1a\x10\x1b\"\xa3\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
 	"\n" +
 	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft\x12'\n" +
 	"\x0fbytes_unapplied\x18\x04 \x01(\x03R\x0ebytesUnapplied\x12\x18\n" +
-	"\astalled\x18\x05 \x01(\bR\astalled\x128\n" +
-	"\bposition\x18\x06 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\"\x0f\n" +
+	"\astalled\x18\x05 \x01(\bR\astalled\"\x0f\n" +
 	"\rVitalsRequest\"F\n" +
 	"\x0eVitalsResponse\x124\n" +
 	"\x06vitals\x18\x01 \x01(\v2\x1c.cairn.meta.v1.StorageVitalsR\x06vitals\"$\n" +
@@ -4791,107 +4782,106 @@ var file_api_agentpb_agent_proto_depIdxs = []int32{
 	91,  // 20: cairn.agent.v1.CopyStatus.guarantees:type_name -> cairn.meta.v1.ShardGuarantees
 	92,  // 21: cairn.agent.v1.CopyStatus.conditions:type_name -> cairn.meta.v1.Condition
 	79,  // 22: cairn.agent.v1.CopyStatus.needs:type_name -> cairn.agent.v1.CopyStatus.NeedsEntry
-	89,  // 23: cairn.agent.v1.Follower.position:type_name -> cairn.meta.v1.ShardPosition
-	93,  // 24: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
-	92,  // 25: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
-	7,   // 26: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	94,  // 27: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	80,  // 28: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
-	95,  // 29: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
-	7,   // 30: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
-	7,   // 31: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
-	96,  // 32: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	97,  // 33: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	97,  // 34: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	81,  // 35: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
-	98,  // 36: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
-	99,  // 37: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
-	63,  // 38: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
-	65,  // 39: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
-	65,  // 40: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
-	82,  // 41: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
-	83,  // 42: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
-	84,  // 43: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
-	85,  // 44: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
-	72,  // 45: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
-	100, // 46: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
-	72,  // 47: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
-	101, // 48: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
-	102, // 49: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
-	103, // 50: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
-	0,   // 51: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	3,   // 52: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	10,  // 53: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	12,  // 54: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	14,  // 55: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	16,  // 56: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	18,  // 57: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	20,  // 58: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	22,  // 59: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	30,  // 60: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	26,  // 61: cairn.agent.v1.Agent.Vitals:input_type -> cairn.agent.v1.VitalsRequest
-	28,  // 62: cairn.agent.v1.Agent.Check:input_type -> cairn.agent.v1.CheckRequest
-	32,  // 63: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	34,  // 64: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	36,  // 65: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	38,  // 66: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
-	40,  // 67: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
-	42,  // 68: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
-	44,  // 69: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
-	46,  // 70: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
-	48,  // 71: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
-	50,  // 72: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
-	52,  // 73: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
-	54,  // 74: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
-	56,  // 75: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
-	58,  // 76: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
-	60,  // 77: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
-	62,  // 78: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
-	66,  // 79: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
-	68,  // 80: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
-	70,  // 81: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
-	73,  // 82: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
-	75,  // 83: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
-	77,  // 84: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
-	1,   // 85: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	5,   // 86: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	11,  // 87: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	13,  // 88: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	15,  // 89: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	17,  // 90: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	19,  // 91: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	21,  // 92: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	23,  // 93: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	31,  // 94: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	27,  // 95: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
-	29,  // 96: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
-	33,  // 97: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	35,  // 98: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	37,  // 99: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	39,  // 100: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
-	41,  // 101: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
-	43,  // 102: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
-	45,  // 103: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
-	47,  // 104: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
-	49,  // 105: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
-	51,  // 106: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
-	53,  // 107: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
-	55,  // 108: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
-	57,  // 109: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
-	59,  // 110: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
-	61,  // 111: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
-	64,  // 112: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
-	67,  // 113: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
-	69,  // 114: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
-	71,  // 115: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
-	74,  // 116: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
-	76,  // 117: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
-	78,  // 118: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
-	85,  // [85:119] is the sub-list for method output_type
-	51,  // [51:85] is the sub-list for method input_type
-	51,  // [51:51] is the sub-list for extension type_name
-	51,  // [51:51] is the sub-list for extension extendee
-	0,   // [0:51] is the sub-list for field type_name
+	93,  // 23: cairn.agent.v1.VitalsResponse.vitals:type_name -> cairn.meta.v1.StorageVitals
+	92,  // 24: cairn.agent.v1.CheckResponse.conditions:type_name -> cairn.meta.v1.Condition
+	7,   // 25: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
+	94,  // 26: cairn.agent.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	80,  // 27: cairn.agent.v1.ReplaceRequest.options:type_name -> cairn.agent.v1.ReplaceRequest.OptionsEntry
+	95,  // 28: cairn.agent.v1.ReplaceRequest.step:type_name -> cairn.meta.v1.ReplacementStep
+	7,   // 29: cairn.agent.v1.ReplaceRequest.source:type_name -> cairn.agent.v1.Member
+	7,   // 30: cairn.agent.v1.ReplaceRequest.members:type_name -> cairn.agent.v1.Member
+	96,  // 31: cairn.agent.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	97,  // 32: cairn.agent.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	97,  // 33: cairn.agent.v1.CutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	81,  // 34: cairn.agent.v1.AdvanceStampsResponse.stamps:type_name -> cairn.agent.v1.AdvanceStampsResponse.StampsEntry
+	98,  // 35: cairn.agent.v1.ListKeptResponse.kept:type_name -> cairn.meta.v1.KeptData
+	99,  // 36: cairn.agent.v1.SalvageRequest.to:type_name -> cairn.meta.v1.ShardPart
+	63,  // 37: cairn.agent.v1.SalvageRequest.from:type_name -> cairn.agent.v1.KeptSpan
+	65,  // 38: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	65,  // 39: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	82,  // 40: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	83,  // 41: cairn.agent.v1.VerifyResponse.computed:type_name -> cairn.agent.v1.VerifyResponse.ComputedEntry
+	84,  // 42: cairn.agent.v1.SetCredentialsRequest.secrets:type_name -> cairn.agent.v1.SetCredentialsRequest.SecretsEntry
+	85,  // 43: cairn.agent.v1.Objects.secrets:type_name -> cairn.agent.v1.Objects.SecretsEntry
+	72,  // 44: cairn.agent.v1.ReviewRequest.objects:type_name -> cairn.agent.v1.Objects
+	100, // 45: cairn.agent.v1.ReviewResponse.review:type_name -> cairn.meta.v1.Review
+	72,  // 46: cairn.agent.v1.DeclareRequest.objects:type_name -> cairn.agent.v1.Objects
+	101, // 47: cairn.agent.v1.DeclareResponse.result:type_name -> cairn.meta.v1.Declared
+	102, // 48: cairn.agent.v1.DrillRequest.call:type_name -> cairn.meta.v1.DrillCall
+	103, // 49: cairn.agent.v1.DrillResponse.answer:type_name -> cairn.meta.v1.DrillAnswer
+	0,   // 50: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	3,   // 51: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	10,  // 52: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	12,  // 53: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	14,  // 54: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	16,  // 55: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	18,  // 56: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	20,  // 57: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	22,  // 58: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	30,  // 59: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	26,  // 60: cairn.agent.v1.Agent.Vitals:input_type -> cairn.agent.v1.VitalsRequest
+	28,  // 61: cairn.agent.v1.Agent.Check:input_type -> cairn.agent.v1.CheckRequest
+	32,  // 62: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	34,  // 63: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	36,  // 64: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	38,  // 65: cairn.agent.v1.Agent.BackUp:input_type -> cairn.agent.v1.BackUpRequest
+	40,  // 66: cairn.agent.v1.Agent.ListBackups:input_type -> cairn.agent.v1.ListBackupsRequest
+	42,  // 67: cairn.agent.v1.Agent.Replace:input_type -> cairn.agent.v1.ReplaceRequest
+	44,  // 68: cairn.agent.v1.Agent.Discard:input_type -> cairn.agent.v1.DiscardRequest
+	46,  // 69: cairn.agent.v1.Agent.Switch:input_type -> cairn.agent.v1.SwitchRequest
+	48,  // 70: cairn.agent.v1.Agent.SplitKey:input_type -> cairn.agent.v1.SplitKeyRequest
+	50,  // 71: cairn.agent.v1.Agent.PrepareCut:input_type -> cairn.agent.v1.PrepareCutRequest
+	52,  // 72: cairn.agent.v1.Agent.Cut:input_type -> cairn.agent.v1.CutRequest
+	54,  // 73: cairn.agent.v1.Agent.AdvanceStamps:input_type -> cairn.agent.v1.AdvanceStampsRequest
+	56,  // 74: cairn.agent.v1.Agent.SetAside:input_type -> cairn.agent.v1.SetAsideRequest
+	58,  // 75: cairn.agent.v1.Agent.ListKept:input_type -> cairn.agent.v1.ListKeptRequest
+	60,  // 76: cairn.agent.v1.Agent.DeleteKept:input_type -> cairn.agent.v1.DeleteKeptRequest
+	62,  // 77: cairn.agent.v1.Agent.Salvage:input_type -> cairn.agent.v1.SalvageRequest
+	66,  // 78: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	68,  // 79: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	70,  // 80: cairn.agent.v1.Agent.SetCredentials:input_type -> cairn.agent.v1.SetCredentialsRequest
+	73,  // 81: cairn.agent.v1.Agent.Review:input_type -> cairn.agent.v1.ReviewRequest
+	75,  // 82: cairn.agent.v1.Agent.Declare:input_type -> cairn.agent.v1.DeclareRequest
+	77,  // 83: cairn.agent.v1.Agent.Drill:input_type -> cairn.agent.v1.DrillRequest
+	1,   // 84: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	5,   // 85: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	11,  // 86: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	13,  // 87: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	15,  // 88: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	17,  // 89: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	19,  // 90: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	21,  // 91: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	23,  // 92: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	31,  // 93: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	27,  // 94: cairn.agent.v1.Agent.Vitals:output_type -> cairn.agent.v1.VitalsResponse
+	29,  // 95: cairn.agent.v1.Agent.Check:output_type -> cairn.agent.v1.CheckResponse
+	33,  // 96: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	35,  // 97: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	37,  // 98: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	39,  // 99: cairn.agent.v1.Agent.BackUp:output_type -> cairn.agent.v1.BackUpResponse
+	41,  // 100: cairn.agent.v1.Agent.ListBackups:output_type -> cairn.agent.v1.ListBackupsResponse
+	43,  // 101: cairn.agent.v1.Agent.Replace:output_type -> cairn.agent.v1.ReplaceResponse
+	45,  // 102: cairn.agent.v1.Agent.Discard:output_type -> cairn.agent.v1.DiscardResponse
+	47,  // 103: cairn.agent.v1.Agent.Switch:output_type -> cairn.agent.v1.SwitchResponse
+	49,  // 104: cairn.agent.v1.Agent.SplitKey:output_type -> cairn.agent.v1.SplitKeyResponse
+	51,  // 105: cairn.agent.v1.Agent.PrepareCut:output_type -> cairn.agent.v1.PrepareCutResponse
+	53,  // 106: cairn.agent.v1.Agent.Cut:output_type -> cairn.agent.v1.CutResponse
+	55,  // 107: cairn.agent.v1.Agent.AdvanceStamps:output_type -> cairn.agent.v1.AdvanceStampsResponse
+	57,  // 108: cairn.agent.v1.Agent.SetAside:output_type -> cairn.agent.v1.SetAsideResponse
+	59,  // 109: cairn.agent.v1.Agent.ListKept:output_type -> cairn.agent.v1.ListKeptResponse
+	61,  // 110: cairn.agent.v1.Agent.DeleteKept:output_type -> cairn.agent.v1.DeleteKeptResponse
+	64,  // 111: cairn.agent.v1.Agent.Salvage:output_type -> cairn.agent.v1.SalvageResponse
+	67,  // 112: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	69,  // 113: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	71,  // 114: cairn.agent.v1.Agent.SetCredentials:output_type -> cairn.agent.v1.SetCredentialsResponse
+	74,  // 115: cairn.agent.v1.Agent.Review:output_type -> cairn.agent.v1.ReviewResponse
+	76,  // 116: cairn.agent.v1.Agent.Declare:output_type -> cairn.agent.v1.DeclareResponse
+	78,  // 117: cairn.agent.v1.Agent.Drill:output_type -> cairn.agent.v1.DrillResponse
+	84,  // [84:118] is the sub-list for method output_type
+	50,  // [50:84] is the sub-list for method input_type
+	50,  // [50:50] is the sub-list for extension type_name
+	50,  // [50:50] is the sub-list for extension extendee
+	0,   // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }

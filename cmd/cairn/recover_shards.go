@@ -7,6 +7,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 )
 
 // survivorView is the output for a surviving replica of a shard. Scripts rely on its JSON: fields may only be added.
@@ -48,6 +49,8 @@ func describeLoss(s *clusterpb.Step) string {
 		return "ALL DATA LOST: no complete copy has survived"
 	case held == nil:
 		return "unknown: the copy does not report its position"
+	case desc.IsBelowFloor(s.Descriptor_, held.Position):
+		return "at least " + leadership.DescribeFloorLoss(s.Descriptor_, leadership.PositionOf(held.Position))
 	case s.Reached != nil:
 		return fmt.Sprintf("at least the writes from %s to %s",
 			positionString(held.Position), positionString(s.Reached))

@@ -34,7 +34,8 @@ start every node and database that still has the data. --dry-run shows what each
 The other copies set their data aside, also if they return later, and copy the new leader. They need disk space for
 both. cairn shard kept ls shows what was kept.
 
-In a group with witnesses, use this command when all copies that were in sync are lost.
+In a group with witnesses, use this command when all copies that were in sync are lost. In an asynchronous group, use it
+when the leader is lost, and all other copies lag by more than the policy max_loss.
 
 If the Cairn nodes of most copies are lost too, use cairn recover.`,
 		Example: `  cairn shard recover orders/112 --dry-run

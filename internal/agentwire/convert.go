@@ -197,7 +197,6 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 				BytesLeft:      f.BytesLeft,
 				BytesUnapplied: f.BytesUnapplied,
 				Stalled:        f.Stalled,
-				Position:       EncodePosition(f.Position),
 			}
 		}),
 	}
@@ -232,7 +231,6 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 				Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft(),
 				BytesUnapplied: f.GetBytesUnapplied(),
 				Stalled:        f.GetStalled(),
-				Position:       DecodePosition(f.GetPosition()),
 			}
 		}),
 	}

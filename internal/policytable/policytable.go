@@ -46,6 +46,7 @@ var examples = map[string]string{
 	"full_backups":         "full_backups=@daily",
 	"incremental_backups":  "incremental_backups=@daily",
 	"failover_after":       "failover_after=10s",
+	"max_loss":             "max_loss=30s",
 	"snapshot_rate":        "snapshot_rate=32MiB",
 	"pause_latency":        "pause_latency=300%",
 }

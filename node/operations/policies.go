@@ -109,6 +109,9 @@ func (m *Manager) Policy(
 	if s.group.GetPartition() != metapb.ShardPartition_SHARD_PARTITION_UNSPECIFIED {
 		policy.FillSplitDefaults(effective.Placement)
 	}
+	if desc.GroupMode(s.group) == desc.ModeAsync {
+		policy.FillLossDefault(effective.Placement)
+	}
 	if s.shard == nil { // the default for a single shard depends on its constraints, and is not stored
 		effective.Placement.Survive = cmp.Or(effective.Placement.Survive, policy.Promised(all, s.keyspace))
 		return stored, effective, nil
@@ -187,7 +190,8 @@ func (m *Manager) SetPolicy(
 // operator changes to end an outage need no survey, which would fail while the index has no leader.
 func needsSurvey(a, b *metapb.PolicyRecord) bool {
 	differs := func(k policy.Key) bool {
-		endsOutage := slices.Contains([]string{"failover_after", "never_lead", "min_copies", "survive"}, k.Name)
+		endsOutage := slices.Contains(
+			[]string{"failover_after", "max_loss", "never_lead", "min_copies", "survive"}, k.Name)
 		return !endsOutage && !k.PartitionedOnly && k.Get(a) != k.Get(b)
 	}
 	equal := func(x, y *metapb.ShardPolicy) bool { return proto.Equal(x, y) }

@@ -34,6 +34,7 @@ type localCopy struct {
 	conditions   conditions
 	successors   successors
 	laggards     laggards
+	floor        floorKeeper
 	inSync       inSyncSet
 	prober       prober
 	fencer       fencer
@@ -72,6 +73,7 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 	c.conditions = conditions{copy: state}
 	c.successors = successors{copy: state}
 	c.laggards = laggards{copy: state, successors: &c.successors}
+	c.floor = floorKeeper{copy: state}
 	c.inSync = inSyncSet{copy: state}
 	c.prober = prober{copy: state, inSync: &c.inSync}
 	c.fencer = fencer{
@@ -131,6 +133,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 		c.inSync.onLeadershipLost()
 		c.successors.onLeadershipLost()
 		c.laggards.onLeadershipLost()
+		c.floor.onLeadershipLost()
 		c.setServing(nil)
 	}
 	if ch.Destroyed {
@@ -169,6 +172,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	mustProbe := c.prober.onStatus()
 	c.host.bytes.Add(st.Bytes - old.Bytes)
 	assert.Debug(c.host.bytes.Load() >= st.Bytes, "the total size of all copies is below that of one copy")
+	c.floor.onStatus()
 	c.backups.update()
 	c.conditions.update()
 	c.mu.Unlock()

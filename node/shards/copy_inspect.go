@@ -92,6 +92,10 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 	if failure := status.Conditions.Reason(shard.Down); failure != "" {
 		add("copy-failed", "the copy has failed: "+failure)
 	}
+	if c.floor.wait != "" {
+		add("failover-waits", c.floor.wait)
+		all[len(all)-1].Next = "start that copy, or force the failover: " + c.floor.command
+	}
 	if c.rolledBack.Load() {
 		add("copy-failed", leadership.RolledBack+", so it cannot lead until it has caught up")
 	}

@@ -101,6 +101,7 @@ func (c *localCopy) step() (done bool, err error) {
 	assert.Debug(right == nil || f.Leads && right.epoch == view.Descriptor.ShardLeader.GetEpoch(),
 		"a copy may serve at an epoch that it does not lead")
 	c.backups.onStep(f)
+	c.floor.onStep(f)
 	c.mu.Unlock()
 	if err := c.replacement.goBackIfAbandoned(ctx, f); err != nil {
 		return false, err

@@ -44,6 +44,7 @@
 //	probe.go           notices that other nodes cannot connect to the database
 //	insync.go          changes of the in-sync set
 //	laggards.go        notices followers that lag and make no progress
+//	floor.go           records that followers of an asynchronous shard are too stale to lead
 //	successors.go      asks whether the other copies could take over
 //	conditions.go      what is wrong with the copy, for the schedulers
 //	replacement.go     restores and upgrades

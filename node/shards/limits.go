@@ -88,6 +88,10 @@ const (
 	// without progress, which allows for a reconnection, and for the start of a transfer.
 	lagInterval  = 10 * time.Second
 	stuckTimeout = 30 * time.Second
+	// floorInterval is the interval at which the leader of an asynchronous shard looks at a voter that lags, and
+	// positionTimeout limits its question to that voter. Both add to the loss that max_loss allows.
+	floorInterval   = time.Second
+	positionTimeout = 500 * time.Millisecond
 	// cutOffInterval is the interval at which a former leader that is cut off looks for the end of that fault.
 	cutOffInterval = 2 * time.Second
 	// probeDialTimeout is how long a node tries to connect to a database. It allows for a round trip between

@@ -100,6 +100,9 @@ func (m *monitor) onTick(sweep bool) {
 			if c.group == m.group {
 				active = append(active, c.shard)
 			}
+			if c.group == m.group && c.floor.lags() {
+				m.markStale(c.shard)
+			}
 		}
 	}
 	m.host.store.SetInUse(inUse)

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/rig"
+	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -254,6 +255,13 @@ func (c *cairn) promises(ctx context.Context) (p promises, _ error) {
 		return p, err
 	}
 	p.async = shards[0].Descriptor_.GetShard().GetAcks() == metapb.ShardAcks_SHARD_ACKS_ASYNC
+	placement, err := c.placement(ctx)
+	if err != nil {
+		return p, err
+	}
+	if p.async {
+		p.maxLoss, _ = policy.MaxLoss(placement)
+	}
 	for _, status := range shards[0].Copies {
 		fencing := shard.Fencing(status.Guarantees.GetFencing()) // the numbers are the same
 		if fencing != 0 && (p.Fencing == 0 || fencing < p.Fencing) {
@@ -266,13 +274,19 @@ func (c *cairn) promises(ctx context.Context) (p promises, _ error) {
 
 // failoverAfter returns the time for which the group waits for a silent leader, or an upper bound of it.
 func (c *cairn) failoverAfter(ctx context.Context) (time.Duration, error) {
-	policy, err := call(c.cluster.machines[0], func(cl clusterpb.ClusterClient) (*clusterpb.GetPolicyResponse, error) {
-		return cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: Group})
-	})
-	if placement := policy.GetEffective().GetPlacement(); placement != nil && placement.FailoverAfterMillis != nil {
+	placement, err := c.placement(ctx)
+	if placement != nil && placement.FailoverAfterMillis != nil {
 		return time.Duration(*placement.FailoverAfterMillis) * time.Millisecond, nil
 	}
 	return longestDefaultFailover, err
+}
+
+// placement returns the policy that is in force for the group.
+func (c *cairn) placement(ctx context.Context) (*metapb.PlacementPolicy, error) {
+	resp, err := call(c.cluster.machines[0], func(cl clusterpb.ClusterClient) (*clusterpb.GetPolicyResponse, error) {
+		return cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: Group})
+	})
+	return resp.GetEffective().GetPlacement(), err
 }
 
 // checkLossReported returns an error unless a possible loss was recorded for the group after a time.

@@ -1,6 +1,7 @@
 package faulttest
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -229,7 +230,7 @@ func catalog(cfg Config) []fault {
 		alone := slices.DeleteFunc(faults, func(f fault) bool { return !f.mayJoinChore })
 		return append(choreFaults(cfg, alone, random), pairs(cfg, combinable, random)...)
 	}
-	return slices.Concat(faults, linkFaults(cfg), minorityFaults(cfg), last)
+	return slices.Concat(faults, linkFaults(cfg), minorityFaults(cfg), outdatedFaults(), last)
 }
 
 // fits reports whether an action can have a target in a configuration.
@@ -333,6 +334,33 @@ func minorityFaults(cfg Config) []fault {
 		needsDevice: true,
 		inject:      outvote(func(s *scene) func() { return s.snapshot(s.find(leader), databaseDisk) }),
 	}}
+}
+
+// outdatedFaults let the leader of an asynchronous group fail when all followers have been cut off for a long time.
+func outdatedFaults() []fault {
+	afterLag := func(name string, i impact, harm func(*scene, []*machine)) fault {
+		return fault{
+			name:   "outdate-followers+" + name + "/leader",
+			impact: i,
+			applies: func(s *scene) error {
+				if s.cairn != nil && !s.promises.async {
+					return inapplicable("the group is not asynchronous")
+				}
+				return nil
+			},
+			inject: func(s *scene) {
+				s.hit = s.find(leader)
+				s.cutDatabase(s.hit)
+				s.wait(cmp.Or(s.promises.maxLoss, defaultMaxLoss) + lossSlack + leaseTime)
+				s.begin = s.now()
+				harm(s, s.hit)
+			},
+		}
+	}
+	return []fault{
+		afterLag("kill-agent", impact{outdates: true, agentDown: true}, kill(agent)),
+		afterLag("kill-machine", impact{outdates: true, crashes: true}, (*scene).crash),
+	}
 }
 
 // choreFaults run each chore alone, and with two random faults.

@@ -96,6 +96,7 @@
 //	replace-node-disk, replace-machine
 //	                    it restarts without the node's store, or without any file
 //	lag-follower        a follower misses some writes before the next action
+//	outdate-followers   all followers of an asynchronous leader miss more than max_loss, so none may take over
 //	kill-site, isolate-site, cut-site-database
 //	                    the same as for a machine, for all machines of its site
 //	stale-copy          only the witness and the copies outside the in-sync set remain, which must not serve

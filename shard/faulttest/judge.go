@@ -93,6 +93,7 @@ func (l *ledger) measure(r *Result, h history, final []int64) {
 		}
 	}
 	r.Writes += len(h.writes)
+	r.LossSpan = max(r.LossSpan, lossSpan(h, survives))
 	r.StaleReads += staleReads(h, survives)
 	r.Outage = max(r.Outage, outage(h, func(w write) bool { return survives[w.number] }))
 	r.ApplicationOutage = max(r.ApplicationOutage,
@@ -108,6 +109,20 @@ func (r *Result) countLoss(e evidence) {
 	if e == confirmed {
 		r.LostConfirmed++
 	}
+}
+
+// lossSpan returns the time between the first and the last write that has not survived.
+func lossSpan(h history, survives map[int64]bool) time.Duration {
+	var times []time.Duration
+	for _, w := range h.writes {
+		if !survives[w.number] {
+			times = append(times, w.began)
+		}
+	}
+	if len(times) == 0 {
+		return 0
+	}
+	return slices.Max(times) - slices.Min(times)
 }
 
 // staleReads counts the reads that lack a surviving number which a client had known when the read began.
@@ -154,7 +169,8 @@ func byEnd(a, b write) int { return cmp.Compare(a.ended, b.ended) }
 // promises are the guarantees that are in force.
 type promises struct {
 	shard.Guarantees
-	async bool
+	async   bool
+	maxLoss time.Duration // the policy of an asynchronous group; 0: unlimited
 }
 
 // String implements fmt.Stringer.
@@ -174,6 +190,8 @@ type impact struct {
 	agentDown bool          // an agent does not run, so neither does its watchdog
 	destroys  bool          // the data of most machines is deleted or rolled back
 	refuses   bool          // no copy that remains may serve
+	outdates  bool          // all followers lag by more than max_loss when the leader fails
+	crashes   bool          // with outdates: the leader's server ends, so a volatile one loses its own writes
 }
 
 // observation is what happened besides the figures of a Result.
@@ -204,6 +222,10 @@ func judge(p promises, i impact, r Result, o observation) []string {
 	isFenced := p.Fencing != shard.FencingWatchdog || !i.agentDown
 	check(r.StaleReads > 0 && isFenced, "%d reads were stale, want none", r.StaleReads)
 	check(i.refuses && o.servedInFault, "a copy has served although it was not in sync")
+	limitsLoss := i.outdates && p.maxLoss > 0
+	check(limitsLoss && o.othersServed, "a copy has served although it lagged by more than max_loss")
+	check(limitsLoss && r.LossSpan > p.maxLoss+lossSlack && !(i.crashes && p.Volatile),
+		"the lost writes span %.1f s, although max_loss is %s", r.LossSpan.Seconds(), p.maxLoss)
 	check(i.deposes && !o.othersServed, "no other machine has served within %s", i.maxOutage)
 	check(i.keepsRole && o.leaderChanged, "the leader has changed without a fault")
 	if r.Down != "" {

@@ -135,6 +135,7 @@ func TestJudge(t *testing.T) {
 		synchronous = promises{}
 		async       = promises{async: true}
 		volatile    = promises{async: true, Guarantees: shard.Guarantees{Volatile: true}}
+		limited     = promises{async: true, maxLoss: 10 * second}
 		watchdog    = promises{Guarantees: shard.Guarantees{Fencing: shard.FencingWatchdog}}
 		module      = promises{Guarantees: shard.Guarantees{Fencing: shard.FencingModule}}
 
@@ -175,6 +176,10 @@ func TestJudge(t *testing.T) {
 		{synchronous, impact{destroys: true}, Result{Down: "?"}, observation{servedSince: true}, "not recovered"},
 		{synchronous, impact{refuses: true}, Result{}, observation{servedInFault: true}, "not in sync"},
 		{synchronous, impact{keepsRole: true}, Result{}, observation{leaderChanged: true}, "without a fault"},
+		{limited, impact{outdates: true}, Result{}, observation{othersServed: true}, "more than max_loss"},
+		{limited, impact{outdates: true}, Result{LossSpan: 19 * second}, none, "span 19.0 s"},
+		{limited, impact{outdates: true}, Result{LossSpan: 12 * second}, none, ""},
+		{async, impact{outdates: true}, Result{LossSpan: 19 * second}, observation{othersServed: true}, ""},
 		{async, impact{deposes: true}, Result{}, none, "no other machine"},
 		{async, impact{deposes: true}, Result{}, observation{othersServed: true}, ""},
 		{synchronous, single, Result{}, observation{problems: []string{"a crash"}}, "a crash"},

@@ -34,6 +34,11 @@ const (
 	leaseTime = 1500 * time.Millisecond
 	// longestDefaultFailover is assumed if the group does not set failover_after, whose default depends on its storage.
 	longestDefaultFailover = 5 * time.Second
+	// lossSlack is the time that a leader gets, beyond max_loss, to notice a lag and to record it. A node reads the
+	// status of an active copy at least every five seconds.
+	lossSlack = 8 * time.Second
+	// defaultMaxLoss is assumed for a system that has no such policy, or none that is limited.
+	defaultMaxLoss = 10 * time.Second
 	// snapshotAge is the age of a snapshot when a disk is rolled back. Cairn stamps the data once a second.
 	snapshotAge = 3 * time.Second
 	// choreLead is the time for which a chore runs before its fault.

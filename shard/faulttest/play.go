@@ -108,6 +108,8 @@ func (s *scene) hold(f fault) (othersServed bool) {
 	case s.err != nil:
 	case f.refuses:
 		s.wait(max(s.cfg.MaxOutage, s.holdTime))
+	case f.outdates:
+		othersServed = s.awaitOtherMachine(s.now() + 2*s.holdTime)
 	case f.maxOutage > 0 && f.lasts:
 		deadline := s.now() + f.maxOutage + leaseTime
 		s.wait(s.holdTime)

@@ -18,6 +18,8 @@ type Result struct {
 	LossReported  bool // writes are lost, and a possible-loss event was recorded
 	Vanished      int  // the writes that were never acknowledged, but that a read has shown, and that are missing
 	Returned      int  // the writes that an earlier fault had lost, and that are back
+	// LossSpan is the time between the first and the last of the lost writes that were sent during this fault.
+	LossSpan time.Duration
 	// StaleReads counts the reads that lack a write, although that write survives, and had been acknowledged or read
 	// before they began.
 	StaleReads int
