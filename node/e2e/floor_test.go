@@ -34,13 +34,6 @@ func (c *witnessed) resetAsync() {
 	c.awaitEqualCopies()
 }
 
-// writeFor writes ten times a second.
-func (c *witnessed) writeFor(d time.Duration) {
-	for end := time.Now().Add(d); time.Now().Before(end); <-time.After(100 * time.Millisecond) {
-		c.put(time.Second)
-	}
-}
-
 func (c *witnessed) cutFollowers() {
 	c.cutReplication(c.copies[0], c.copies[1], true)
 	c.cutReplication(c.copies[0], c.copies[2], true)
