@@ -28,6 +28,13 @@ var (
 // TestFaults produces the table in docs/reference/postgres.md.
 func TestFaults(t *testing.T) { faulttest.Run(t, faultConfig()) }
 
+// A failover would lose the commits that the frozen primary has not sent.
+func TestFaultsOfFrozenAsynchronousShard(t *testing.T) {
+	cfg := faultConfig()
+	cfg.Create, cfg.Select = append(cfg.Create, "--replication", "async"), "^freeze-"
+	faulttest.Run(t, cfg)
+}
+
 func TestEndurance(t *testing.T) {
 	if *endurance == 0 {
 		t.Skip("needs -endurance")
@@ -227,6 +234,15 @@ func (c *setClient) Read(ctx context.Context, from, to int64) (numbers []int64, 
 		return nil, fmt.Errorf("%w: there are %d rows, but the total is %d", faulttest.ErrInconsistent, rows, total)
 	}
 	return numbers, err
+}
+
+func (c *setClient) Session(ctx context.Context) (string, error) {
+	if err := c.connect(ctx); err != nil {
+		return "", err
+	}
+	_, err := c.conn.Exec(ctx, `BEGIN ISOLATION LEVEL READ COMMITTED;
+		SELECT pg_logical_emit_message(true, 'session', '') WHERE NOT pg_is_in_recovery(); COMMIT`)
+	return fmt.Sprint(c.conn.PgConn().PID(), " from ", c.conn.PgConn().Conn().LocalAddr()), err
 }
 
 func (c *setClient) Close() error {

@@ -304,6 +304,18 @@ func (c setClient) Write(ctx context.Context, number int64) (bool, error) {
 	return replicas >= 1, nil
 }
 
+func (c setClient) Session(ctx context.Context) (string, error) {
+	patient := c.WithTimeout(time.Minute) // it shares the connection
+	if err := patient.Incr(ctx, "sessions").Err(); err != nil && !redis.HasErrorPrefix(err, "READONLY") {
+		return "", err
+	}
+	info, err := patient.ClientInfo(ctx).Result()
+	if err != nil {
+		return "", err
+	}
+	return fmt.Sprint(info.ID, " from ", info.Addr), nil
+}
+
 // Read asks for the role in the same transaction, because a replica may serve stale reads.
 func (c setClient) Read(ctx context.Context, from, to int64) (numbers []int64, _ error) {
 	tx := c.TxPipeline()

@@ -29,6 +29,9 @@ type Disk struct {
 
 const mountOptions = "loop,noinit_itable"
 
+// freezeScript begins with a check, because a missing mount would freeze the machine's own file system.
+const freezeScript = `mountpoint -q "$0"; fsfreeze --freeze "$0"; echo || :; read -r _ || :; fsfreeze --unfreeze "$0"`
+
 // Check returns an error if this process cannot create a Disk.
 func Check() error {
 	if os.Geteuid() != 0 {
@@ -51,22 +54,22 @@ func (d Disk) Mount(bytes int64) error {
 
 // Hang blocks the device until resume is called, which may be repeated. A child process holds the freeze, so the device
 // also resumes if this process is killed.
-func (d Disk) Hang() (resume func() error, err error) {
-	// Without the first command, a missing mount would freeze the machine's own file system.
-	const script = `mountpoint -q "$0"; fsfreeze --freeze "$0"; echo || :; read -r _ || :; fsfreeze --unfreeze "$0"`
-	return d.freeze(script)
-}
+func (d Disk) Hang() (resume func() error, err error) { return freeze(d.outer(), freezeScript) }
+
+// Freeze is like Hang, but freezes the file system itself, as a volume manager does for a snapshot. That blocks every
+// write, even one to the page cache or to a mapped file.
+func (d Disk) Freeze() (resume func() error, err error) { return freeze(d.Dir, freezeScript) }
 
 // Slow is like Hang, but lets the waiting writes pass once in each period.
 func (d Disk) Slow(period time.Duration) (resume func() error, err error) {
-	return d.freeze(fmt.Sprintf(`mountpoint -q "$0"; fsfreeze --freeze "$0"; echo || :
+	return freeze(d.outer(), fmt.Sprintf(`mountpoint -q "$0"; fsfreeze --freeze "$0"; echo || :
 		until timeout %f cat; do fsfreeze --unfreeze "$0"; fsfreeze --freeze "$0"; done
 		fsfreeze --unfreeze "$0"`, period.Seconds()))
 }
 
-// freeze runs a script that prints a line when it has frozen the device, and ends when its input does.
-func (d Disk) freeze(script string) (resume func() error, err error) {
-	cmd := exec.Command("sh", "-ec", "trap '' PIPE; "+script, d.outer())
+// freeze runs a script that prints a line when it has frozen a file system, and ends when its input does.
+func freeze(dir, script string) (resume func() error, err error) {
+	cmd := exec.Command("sh", "-ec", "trap '' PIPE; "+script, dir)
 	cmd.SysProcAttr = platform.OwnSession()
 	input, inputErr := cmd.StdinPipe()
 	output, outputErr := cmd.StdoutPipe()
@@ -75,7 +78,7 @@ func (d Disk) freeze(script string) (resume func() error, err error) {
 	}
 	resume = sync.OnceValue(func() error { return errors.Join(input.Close(), cmd.Wait()) })
 	if _, err := output.Read(make([]byte, 1)); err != nil {
-		return nil, fmt.Errorf("freeze %s: %w", d.outer(), errors.Join(err, resume()))
+		return nil, fmt.Errorf("freeze %s: %w", dir, errors.Join(err, resume()))
 	}
 	return resume, nil
 }

@@ -61,6 +61,7 @@
 //   - No read is stale. If a watchdog does the fencing, this holds only while the agent runs.
 //   - While a majority is unharmed, writes resume within [Config.MaxOutage]. If the leader's machine is down or cut
 //     off, another machine serves them.
+//   - A frozen volume causes no failover, and ends no connection of a client.
 //   - After the fault, all copies catch up without an operator. If the data of most machines is gone, the shard may
 //     instead refuse all requests.
 //   - No node or agent panics, and none exits unless it was killed or its disk has failed. No file below Machine.Dir
@@ -88,6 +89,8 @@
 //	cut-link-to-ROLE    the link to one other machine is cut, where other is a second follower
 //	hang-disk, hang-node-disk
 //	                    the device under the database or under the node's store completes no write
+//	freeze-disk, freeze-machine
+//	                    fsfreeze holds the database's disk, or also the node's, for 25 s; needs a [SessionClient]
 //	fill-disk           the database's disk is full
 //	delete-data         the server is killed, and Config.Data is deleted under the running agent
 //	replace-disk        the machine restarts at once, without any file of the database or the agent

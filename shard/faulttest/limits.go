@@ -41,6 +41,8 @@ const (
 	defaultMaxLoss = 10 * time.Second
 	// snapshotAge is the age of a snapshot when a disk is rolled back. Cairn stamps the data once a second.
 	snapshotAge = 3 * time.Second
+	// freezeTime is the longest freeze of a volume that Cairn promises to outlast.
+	freezeTime = 25 * time.Second
 	// choreLead is the time for which a chore runs before its fault.
 	choreLead = 2 * time.Second
 	// switchovers is the number of hand-overs in that fault. Each leaves only milliseconds for a race.
