@@ -16,6 +16,12 @@ const (
 	// watchQueueBytes limits the updates that the client queues for one watch; the last response may exceed it. It
 	// allows a few thousand events, so that a briefly slow caller does not move to a dedicated stream.
 	watchQueueBytes = 1 << 20 // varies in [1, 1 << 20]
+	// minMajorityWatches is the least number of watches of a majorityWatch. It lets the watch survive the failure of a
+	// node even if the range has got its further voters since the watch began.
+	minMajorityWatches = 2
+	// votersRefreshInterval is the time between two reads by which a majorityWatch that lacks a node looks for new
+	// voters. A client behind a proxy never reaches one, so the reads must be rare.
+	votersRefreshInterval = 30 * time.Second
 	// updateOverheadBytes is the estimated memory overhead of an update or an event.
 	updateOverheadBytes = 128
 	// defaultSessionTTL is the default TTL of a session, as in etcd.

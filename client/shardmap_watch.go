@@ -19,7 +19,7 @@ import (
 // Only the goroutine of the index watch replaces the table or changes its group and revision, so it reads these without
 // the lock.
 
-// keepWatching runs a watch, and restarts it whenever it fails, until ctx ends. Restarts are rare, because KV.Watch
+// keepWatching runs a watch, and restarts it whenever it fails, until ctx ends. Restarts are rare, because a watch
 // survives failures of nodes. Meanwhile the map serves the routes that it has.
 func keepWatching(ctx context.Context, watch func(context.Context)) {
 	for wait := base.ReconnectMin; ctx.Err() == nil; wait = base.ReconnectBackoff.Next(wait) {
@@ -33,7 +33,7 @@ func (m *ShardMap) watchIndex(ctx context.Context) {
 		return
 	}
 	o := WatchOptions{Span: indexSpan(m.table.group), From: m.table.revision + 1, Progress: true}
-	for u, err := range m.client.Keyspace(base.KeyspaceMeta.String()).Watch(ctx, o) {
+	for u, err := range m.client.Keyspace(base.KeyspaceMeta.String()).watchMajority(ctx, o) {
 		if errors.Is(err, ErrCompacted) || err == nil && !m.update(u) {
 			m.mu.Lock()
 			m.table.revision = 0 // makes the next load read all routes
@@ -134,7 +134,7 @@ func (m *ShardMap) watchEndpoints(ctx context.Context) {
 		return
 	}
 	options := WatchOptions{Span: Prefix(base.NodeRecordPrefix), From: revision + 1}
-	for u := range m.client.Keyspace(base.KeyspaceSys.String()).Watch(ctx, options) {
+	for u := range m.client.Keyspace(base.KeyspaceSys.String()).watchMajority(ctx, options) {
 		for i := range u.Events {
 			if m.updateEndpoints(u.Events[i].KeyValue) != nil {
 				return

@@ -9,6 +9,6 @@
 // batch. All other calls between nodes are unary gRPC; OnLeader and Conn route them to the right node.
 //
 // A request that certainly had no effect (no leader, wrong range, never sent) is repeated until the caller's context
-// ends. A write that was sent but not answered fails with base.Ambiguous and is never repeated here. An unanswered read
-// is repeated.
+// ends. A write that was sent but not answered fails with base.Ambiguous and is never repeated here, unless it only
+// publishes descriptors. An unanswered read is repeated.
 package router

@@ -33,6 +33,11 @@ const (
 	// shorter than the shortest lease.
 	pingInterval = 250 * time.Millisecond
 	pingTimeout  = 750 * time.Millisecond
+	// publishTimeout is how long a node waits for the answer to a write to the index before it tries another node. It
+	// is many times a normal write, and well below the second within which clients should learn of a new leader. It
+	// doubles after publishAttemptsPerDoubling attempts, so that a distant or slow leader can answer too.
+	publishTimeout             = 400 * time.Millisecond
+	publishAttemptsPerDoubling = 2
 	// largeAnswerTimeout replaces pingTimeout for requests with large responses. On a slow link, the answers to pings
 	// queue behind such a response. This is the time to transfer MaxFrameBytes at 4 MB/s.
 	largeAnswerTimeout = 2 * time.Second

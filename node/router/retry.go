@@ -21,6 +21,7 @@ type request struct {
 	err            error           // error of the last attempt
 	changed        <-chan struct{} // closed when a leader or a descriptor changed since the last attempt began
 	checkedDropped bool            // the keyspace was checked for having been dropped
+	unanswered     int             // attempts that have exceeded their share of the time (see Router.forward)
 	refuseAt       base.Instant    // when to give up for lack of a leader (see refusalDelay); 0 if not set
 }
 

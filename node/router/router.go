@@ -209,7 +209,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 			}
 			resp, err = r.store.Propose(ctx, raftgroup.Proposal{Range: to.id, Data: data})
 		} else if resp, err = apply.NewResponse(cmd); err == nil {
-			err = r.stream(to.node).call(ctx, to.id, kvpb.RequestKind_REQUEST_KIND_PROPOSE, data, resp)
+			err = r.forward(ctx, q, to, cmd, data, resp)
 		}
 		if err == nil {
 			r.recordSuccess(q, to)
@@ -217,6 +217,29 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 		}
 		q.err = err // r.next decides from the error whether to retry; it never retries an ambiguous write
 	}
+}
+
+// forward sends a command to another node. A command that publishes descriptors may be applied twice, because an entry
+// of the index never goes back to an older generation. Clients wait for such a command just when nodes fail, so it
+// moves on to the next node if it is not answered soon.
+func (r *Router) forward(
+	ctx context.Context, q *request, to target, cmd *kvpb.Command, data []byte, resp proto.Message,
+) error {
+	const kind = kvpb.RequestKind_REQUEST_KIND_PROPOSE
+	if cmd.GetPublishDescriptors() == nil && cmd.GetPublishDescriptor() == nil {
+		return r.stream(to.node).call(ctx, to.id, kind, data, resp)
+	}
+	attempt, cancel := context.WithTimeout(ctx, publishTimeout<<(q.unanswered/publishAttemptsPerDoubling))
+	defer cancel()
+	err := r.stream(to.node).call(attempt, to.id, kind, data, resp)
+	_, isAmbiguous := errors.AsType[*base.Ambiguous](err)
+	if err == nil || ctx.Err() != nil || !isAmbiguous && attempt.Err() == nil {
+		return err
+	}
+	if attempt.Err() != nil {
+		q.unanswered++
+	}
+	return &base.NotLeader{Range: to.id}
 }
 
 // encode sets a command's time and deletion limit, and marshals it for the Raft log.
