@@ -1,9 +1,15 @@
 package agent
 
 import (
+	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
 	"os"
+	"path/filepath"
 	"runtime"
 	"sync/atomic"
 	"unsafe"
@@ -22,10 +28,13 @@ const leaseFileVersion = 1
 const leaseWords = 3 + maxShards + 1
 
 // leaseFile records which copies may serve (see agentwire.Rights). It is mapped into memory, so that other processes of
-// the database can read it; docs/how-to/agents.md describes the layout. A lock on the file keeps a second agent from
-// starting.
+// the database can read it; docs/how-to/agents.md describes the layout, and leasememory.go the location.
 type leaseFile struct {
-	file    *os.File
+	path string // LeasePath
+	file *os.File
+	// owner is a small file on the disk that keeps the word node across reboots. A lock on it keeps a second agent from
+	// starting.
+	owner   *os.File
 	version *atomic.Uint64
 	node    *atomic.Uint64 // ID of the node that owns the storage; 0 until the first Attach
 	rights  agentwire.Rights
@@ -33,19 +42,31 @@ type leaseFile struct {
 }
 
 // openLeaseFile opens or creates the file, and revokes any rights to serve that an earlier process has left in it. The
-// file is never replaced, because readers may have mapped it.
-func openLeaseFile(path string) (_ *leaseFile, err error) {
-	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o644)
+// file is never replaced while a reader has mapped it.
+func openLeaseFile(ctx context.Context, path string) (_ *leaseFile, err error) {
+	owner, err := os.OpenFile(path+".node", os.O_RDWR|os.O_CREATE, 0o644)
 	if err != nil {
 		return nil, err
 	}
+	var file *os.File
 	defer func() {
 		if err != nil {
-			err = errors.Join(fmt.Errorf("lease file %s: %w", path, err), file.Close())
+			_ = file.Close() // it may be nil
+			err = errors.Join(fmt.Errorf("lease file %s: %w", path, err), owner.Close())
 		}
 	}()
-	if err := platform.TryLock(file); err != nil {
+	if err := platform.TryLock(owner); err != nil {
 		return nil, fmt.Errorf("another agent is running: %w", err)
+	}
+	node, err := readOwner(path, owner)
+	if err == nil {
+		err = writeOwner(owner, node)
+	}
+	if err == nil {
+		file, err = openBestFile(ctx, path)
+	}
+	if err != nil {
+		return nil, err
 	}
 	// Writing zeros allocates the file's blocks. Otherwise a write to the mapping could raise SIGBUS on a full disk.
 	if _, err := file.WriteAt(make([]byte, 8*(leaseWords-2)), 8*2); err != nil {
@@ -55,8 +76,67 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 	if err != nil {
 		return nil, err
 	}
+	f.path, f.owner = path, owner
+	f.node.Store(node)
 	f.version.Store(leaseFileVersion)
 	return f, nil
+}
+
+// readOwner returns the node that owns the storage, or 0. An operator ends the ownership by deleting path.
+func readOwner(path string, owner *os.File) (uint64, error) {
+	info, err := os.Lstat(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return 0, nil
+	} else if err != nil {
+		return 0, err
+	}
+	source, offset := owner, int64(0)
+	if info.Mode().IsRegular() { // version 0.4 has recorded the node only there
+		if source, err = os.Open(path); err != nil {
+			return 0, err
+		}
+		defer source.Close()
+		offset = 8
+	}
+	var word [8]byte
+	if _, err := source.ReadAt(word[:], offset); err != nil && !errors.Is(err, io.EOF) {
+		return 0, err
+	}
+	return binary.NativeEndian.Uint64(word[:]), nil
+}
+
+func writeOwner(owner *os.File, node uint64) error {
+	_, err := owner.WriteAt(binary.NativeEndian.AppendUint64(nil, node), 0)
+	return err
+}
+
+// openBestFile opens the lease file in shared memory if it can, and otherwise at path itself.
+func openBestFile(ctx context.Context, path string) (*os.File, error) {
+	info, err := os.Lstat(path)
+	isRegular := err == nil && info.Mode().IsRegular()
+	isLink := err == nil && !isRegular
+	var obstacle error
+	switch {
+	case !platform.IsInMemory(platform.SharedMemoryDir), !isLink && platform.IsInMemory(filepath.Dir(path)):
+	case isRegular && !platform.IsKnownUnused(path):
+		obstacle = errors.New("a process may have mapped the present file: stop the agent and its servers once")
+	default:
+		file, err := openInMemory(ctx, path)
+		if err == nil {
+			return file, nil
+		}
+		obstacle = err
+	}
+	if obstacle != nil {
+		slog.Warn("the lease file stays on the disk, so a freeze of that volume causes a failover",
+			"file", path, "reason", obstacle)
+	}
+	if isLink { // its target is missing, or may belong to another agent
+		if err := os.Remove(path); err != nil {
+			return nil, err
+		}
+	}
+	return os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o644)
 }
 
 // mapLeaseFile maps a file that has its full size.
@@ -74,15 +154,27 @@ func mapLeaseFile(file *os.File, protection int) (*leaseFile, error) {
 	return f, nil
 }
 
+// setNode records the node that owns the storage. It waits for the disk only if that node is new.
+func (f *leaseFile) setNode(node uint64) error {
+	if f.node.Load() == node {
+		return nil
+	}
+	if err := writeOwner(f.owner, node); err != nil {
+		return err
+	}
+	f.node.Store(node)
+	return nil
+}
+
 func (f *leaseFile) holds(slot uint32, epoch uint64) bool {
 	defer runtime.KeepAlive(f)
 	return f.rights.Holds(slot, epoch, now())
 }
 
-// close ends all rights. It unlocks explicitly, because the mapping keeps the file open.
+// close ends all rights. It unlocks explicitly, because a child process may share the descriptor.
 func (f *leaseFile) close() error {
 	f.rights.Clear()
-	return errors.Join(platform.Unlock(f.file), f.file.Close())
+	return errors.Join(f.file.Close(), platform.Unlock(f.owner), f.owner.Close())
 }
 
 // now reads the clock that all processes of this machine share. It includes the time during which the machine was

@@ -15,7 +15,8 @@ import (
 // It stays valid while the agent restarts, and needs no closing. Its methods are safe for concurrent use.
 type Leases struct{ file *leaseFile }
 
-// LeasePath returns the path of the lease file that Serve creates for a socket.
+// LeasePath returns the path of the lease file that Serve creates for a socket. On Linux it is usually a symbolic
+// link into /dev/shm.
 func LeasePath(socket string) string { return socket + ".lease" }
 
 // OpenLeases maps the lease file at path for reading. It fails until Serve has created the file.

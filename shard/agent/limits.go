@@ -6,6 +6,9 @@ import "time"
 const (
 	// maxShards is the number of entries in the lease file. They take 1 MiB, and no group can have more shards.
 	maxShards = 1 << 17
+	// randomDirChars and randomFileChars are the random characters, of 5 bits each, in the path of a lease file in
+	// shared memory. The path stays below 60 bytes, so that ext4 needs no free block for the link to it.
+	randomDirChars, randomFileChars = 8, 20
 	// handOverTimeout limits how long Serve waits for its node to hand over all shards.
 	handOverTimeout = 10 * time.Second
 )

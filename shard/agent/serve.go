@@ -72,7 +72,7 @@ func Serve(ctx context.Context, socket string, s shard.Storage) error {
 // ServeShared is like Serve, for a node that runs as another Unix user. The members of the Unix group gid can connect
 // too, and so control the storage. This process must be a member. As in os.Chown, -1 stands for no group.
 func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (err error) {
-	file, err := openLeaseFile(LeasePath(socket))
+	file, err := openLeaseFile(ctx, LeasePath(socket))
 	if err != nil {
 		return err
 	}
@@ -279,7 +279,7 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 		return status.Errorf(codes.PermissionDenied,
 			"the storage belongs to node %d, not %d: use another socket, or stop the database, move its data away, "+
 				"and delete %s",
-			owner, req.NodeId, a.file.file.Name())
+			owner, req.NodeId, a.file.path)
 	case a.stopping:
 		return status.Error(codes.Unavailable, "the database is stopping")
 	case old == nil:
@@ -294,7 +294,9 @@ func (a *server) startSession(req *agentpb.AttachRequest) error {
 	assert.Debug(a.session == nil || a.session.ctx.Err() != nil && req.Session > a.session.id,
 		"a session starts before the previous one has ended, or is older than that one")
 	a.file.rights.Clear()
-	a.file.node.Store(req.NodeId)
+	if err := a.file.setNode(req.NodeId); err != nil {
+		return status.Errorf(codes.Unavailable, "cannot record the node that owns the storage: %v", err)
+	}
 	a.session = &session{id: req.Session, group: req.Group, notify: make(chan struct{}, 1)}
 	a.session.handingOver = map[uint32]uint64{}
 	a.session.ctx, a.session.end = context.WithCancel(context.Background())

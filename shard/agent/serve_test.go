@@ -292,7 +292,7 @@ func (cache) Describe() shard.Description {
 }
 
 func TestAttachReturnsDescription(t *testing.T) {
-	file, err := openLeaseFile(filepath.Join(t.TempDir(), "lease"))
+	file, err := openLeaseFile(t.Context(), filepath.Join(t.TempDir(), "lease"))
 	if err != nil {
 		t.Fatal(err)
 	}

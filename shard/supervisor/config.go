@@ -16,6 +16,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/agent"
 	"github.com/cairndb/cairn/shard/profile"
 )
 
@@ -165,7 +166,7 @@ func (c *Config) Resolve(path string) string {
 }
 
 // LeaseFile returns the file in which a server's module finds the lease.
-func (c *Config) LeaseFile() string { return c.socket() + ".lease" }
+func (c *Config) LeaseFile() string { return agent.LeasePath(c.socket()) }
 
 // HostsDir returns the directory with the last known addresses of host names, for hosts.Open.
 func (c *Config) HostsDir() string { return filepath.Join(c.Directory, ".hosts") }

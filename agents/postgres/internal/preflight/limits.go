@@ -4,8 +4,6 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// firstLoginUID is the lowest ID of a user whose shared memory systemd removes at a logout.
-	firstLoginUID = 1000
 	// firstUserOID is the lowest ID of an object that initdb has not created.
 	firstUserOID = 16384
 	// bucketTimeout limits the check of a repository. pgBackRest would retry a wrong address for minutes.

@@ -8,15 +8,13 @@ import (
 	"os"
 	"os/exec"
 	"os/user"
-	"regexp"
 	"strconv"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/profile"
 )
-
-var keepsIPC = regexp.MustCompile(`(?m)^RemoveIPC=(no|false|0|off)\b`)
 
 // Check answers a request.
 func Check(ctx context.Context, cfg *conf.Config, req profile.CheckRequest) (r profile.CheckReport) {
@@ -72,9 +70,7 @@ func checkRemoveIPC(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	// If this fails, the default applies.
-	config, _ := exec.CommandContext(ctx, "systemd-analyze", "cat-config", "systemd/logind.conf").Output()
-	if uid, _ := strconv.Atoi(account.Uid); uid >= firstLoginUID && !keepsIPC.Match(config) {
+	if uid, _ := strconv.Atoi(account.Uid); platform.LogoutRemovesSharedMemory(ctx, uid) {
 		return fmt.Errorf("systemd would remove the shared memory of the user %s at each logout: "+
 			"set RemoveIPC=no in /etc/systemd/logind.conf", name)
 	}

@@ -1,0 +1,119 @@
+package agent
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+
+	"github.com/cairndb/cairn/internal/platform"
+)
+
+// Each renewal writes to the lease file, and a frozen or hung volume would block that write. So the file lies in shared
+// memory, and its path beside the socket is a symbolic link:
+//
+//	SOCKET.lease -> /dev/shm/cairn-lease-HASH-RANDOM/RANDOM
+//
+//   - The file outlives its agent, because the servers may too. The next agent finds it through the link.
+//   - HASH is that of the link's path. So the agent in a copy of the directory does not share the original's file.
+//   - Other users cannot list the directory. So only a process that may read the link can find the file, and no other
+//     can forge it after a reboot.
+//   - Agents delete the files that no process uses whenever they create one.
+
+const memoryPrefix = platform.SharedMemoryDir + "/cairn-lease-"
+
+// openInMemory opens the file in shared memory to which path links, and creates both if necessary.
+func openInMemory(ctx context.Context, path string) (*os.File, error) {
+	if err := checkSharedMemory(ctx); err != nil {
+		return nil, err
+	}
+	dir, err := filepath.Abs(filepath.Dir(path))
+	if err == nil {
+		dir, err = filepath.EvalSymlinks(dir)
+	}
+	if err != nil {
+		return nil, err
+	}
+	prefix := fmt.Sprintf("%s%08x-", memoryPrefix, crc32.ChecksumIEEE([]byte(filepath.Join(dir, filepath.Base(path)))))
+	if target, _ := os.Readlink(path); strings.HasPrefix(target, prefix) {
+		if file, err := openOwnFile(target); err == nil {
+			return file, nil
+		}
+	}
+	removeUnusedFiles()
+	target := prefix + rand.Text()[:randomDirChars] + "/" + rand.Text()[:randomFileChars]
+	file, err := openOwnFile(target)
+	if err != nil {
+		return nil, err
+	}
+	next := path + ".new"
+	_ = os.Remove(next) // left by a process that was killed
+	if err = os.Symlink(target, next); err == nil {
+		err = os.Rename(next, path)
+	}
+	if err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+	return file, nil
+}
+
+// checkSharedMemory returns an error if a file in shared memory would not last until the next reboot.
+func checkSharedMemory(ctx context.Context) error {
+	if _, err := os.Stat("/run/systemd/users"); err == nil && platform.LogoutRemovesSharedMemory(ctx, os.Geteuid()) {
+		return errors.New("systemd removes the shared memory of this user at each logout: " +
+			"use a system user, or set RemoveIPC=no in /etc/systemd/logind.conf")
+	}
+	return nil
+}
+
+// openOwnFile opens or creates a file and its directory, and allocates the file's memory. It fails if another user has
+// created the directory.
+func openOwnFile(path string) (*os.File, error) {
+	dir := filepath.Dir(path)
+	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
+		return nil, err
+	}
+	if !isOwnDirectory(dir) {
+		return nil, fmt.Errorf("%s belongs to another user", dir)
+	}
+	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|platform.NoFollow, 0o644)
+	if err != nil {
+		return nil, err
+	}
+	err = errors.Join(os.Chmod(dir, 0o711), platform.Allocate(file, 8*leaseWords))
+	if err == nil {
+		_, err = os.Stat(path) // another agent may have found the file unused just before it was opened
+	}
+	if err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+	return file, nil
+}
+
+func isOwnDirectory(path string) bool {
+	info, err := os.Lstat(path)
+	return err == nil && info.IsDir() && int(info.Sys().(*syscall.Stat_t).Uid) == os.Geteuid()
+}
+
+// removeUnusedFiles deletes this user's lease files that neither an agent nor a server uses. If such a file's agent
+// starts again, it creates the file anew. Errors are ignored, because they only leave a file until the next reboot.
+func removeUnusedFiles() {
+	dirs, _ := filepath.Glob(memoryPrefix + "*")
+	for _, dir := range dirs {
+		if !isOwnDirectory(dir) {
+			continue
+		}
+		files, _ := filepath.Glob(dir + "/*")
+		for _, file := range files {
+			if platform.IsKnownUnused(file) && os.Remove(file) == nil {
+				_ = os.Remove(dir)
+			}
+		}
+	}
+}
