@@ -73,7 +73,7 @@ func (s *symptoms) warnings() (all []*clusterpb.Warning) {
 	if err := s.member.store.Stuck(); err != nil {
 		add("stuck", "check its disk, and read its log", "the process is not healthy: %v", err)
 	}
-	if s.member.store.SpareDiskStalled() {
+	if s.member.store.DiskStallHidden() {
 		add("disk-stalled", "check its disk, and read the kernel's log", "its disk has stalled")
 	}
 	if err := s.member.members.CheckServing(); err != nil {

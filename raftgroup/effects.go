@@ -33,8 +33,8 @@ type Events struct {
 	Applied   []Applied
 	Admin     []Admin
 	// Promised lists changes of the support that this node promises to others. Supported lists the nodes whose support
-	// for this node began, or began under a new token. SupportLost lists the nodes whose
-	// support expired.
+	// for this node began, or began under a new token. SupportLost lists the nodes whose support expired, or counts
+	// only for loans from now on (Supports.OnlyForLoans).
 	Promised               []PromiseChange
 	Supported, SupportLost []base.NodeID
 	// Unreachable lists the nodes to which the transport currently cannot connect.

@@ -170,6 +170,9 @@ func (l *Loop) leaseUntil(g *group) base.Instant {
 	if g.lease.view == nil || g.lease.stale {
 		g.lease.view, g.lease.stale, g.lease.published = g.leaseView(), false, false
 	}
+	if l.lacksSupportWithoutLoan(g.id) && !g.soleVoter() {
+		return 0
+	}
 	return g.lease.view.Until(l.cfg.Supports)
 }
 

@@ -46,6 +46,8 @@ func (s supports) Support(from base.NodeID) (support.Token, base.Instant) {
 
 func (s supports) RequestsSupport() bool { return !s.world.mute[s.node] }
 
+func (s supports) OnlyForLoans() bool { return false }
+
 func (s supports) RoundTrip(base.NodeID) time.Duration { return 0 }
 
 func (s supports) FailoverAfter(base.KeyspaceID) time.Duration { return s.world.failoverAfter }

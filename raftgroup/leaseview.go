@@ -15,8 +15,11 @@ import (
 // node's clock until which the support certainly lasts. A Loop calls it during steps; readers call it between steps.
 type Supports interface {
 	Support(base.NodeID) (support.Token, base.Instant)
-	// RequestsSupport reports whether this node requests support. A node stops requesting it while its disk is stalled.
+	// RequestsSupport reports whether this node requests support for new leaders. It does not while its disk is stalled.
 	RequestsSupport() bool
+	// OnlyForLoans reports whether this node, despite a stalled disk, still requests support for the leases that it has
+	// lent. Its other leaders must act as if the support had ended.
+	OnlyForLoans() bool
 	// RoundTrip returns the recent average round trip to a node, or 0 if it is unknown.
 	RoundTrip(base.NodeID) time.Duration
 	// FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. It may change at any time.

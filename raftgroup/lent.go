@@ -22,6 +22,13 @@ func (l *Loop) leaseIsLent(id base.RangeID) bool {
 	return l.cfg.Supports != nil && l.cfg.Supports.LentUntil(id) > l.now
 }
 
+// lacksSupportWithoutLoan reports whether a leader must treat its lease as expired, because the node's disk is stalled
+// and its support continues only for the sake of loans. Such a leader steps down after failover_after, which releases
+// its followers. The lease is still valid until then, so safety does not depend on this.
+func (l *Loop) lacksSupportWithoutLoan(id base.RangeID) bool {
+	return l.cfg.Supports.OnlyForLoans() && !l.leaseIsLent(id)
+}
+
 // leaseMayBeLent reports whether a loan may start at any moment, even during this step.
 func (g *group) leaseMayBeLent() bool { return g.lease.visible && g.isShardRange() }
 

@@ -144,7 +144,8 @@ func (l *Loop) onSupportGained(nodes []base.NodeID) {
 // (maybeStepDown). The other leaders stay quiescent.
 func (l *Loop) onSupportLost(nodes []base.NodeID) {
 	for _, id := range slices.Sorted(maps.Keys(l.hibernated)) {
-		if r := l.hibernated[id]; r.leading && r.hasReplicaOn(nodes) && !l.hasQuorumSupport(r) {
+		r := l.hibernated[id]
+		if r.leading && r.hasReplicaOn(nodes) && (!l.hasQuorumSupport(r) || l.lacksSupportWithoutLoan(id)) {
 			l.leaseRechecks = append(l.leaseRechecks, id)
 		}
 	}

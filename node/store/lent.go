@@ -146,6 +146,18 @@ func (p *supports) LentUntil(id base.RangeID) (until base.Instant) {
 	return max(until, p.lenders.oldLoansEnd)
 }
 
+// any reports whether a lease is lent to any agent.
+func (all *lenders) any() bool {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	for _, l := range all.byGroup {
+		if l.core.Lends() {
+			return true
+		}
+	}
+	return false
+}
+
 // Detached implements raftgroup.Supports.
 func (p *supports) Detached(group string) bool {
 	p.lenders.mu.Lock()

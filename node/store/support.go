@@ -29,7 +29,8 @@ type supports struct {
 	cells            sync.Map     // base.NodeID → *supportCell; readers and loops use it without a lock
 	lastDurableWrite atomic.Int64 // when the latest batch that is known to be durable was written
 	syncTook         atomic.Int64 // how long the last sync took
-	diskStalled      atomic.Bool  // the disk is stalled, so no support is requested
+	diskStalled      atomic.Bool  // the disk is stalled, so no support is requested, except for loans
+	onlyForLoans     atomic.Bool  // see raftgroup.Supports
 	roundTrip        atomic.Int64 // see Store.RoundTrip
 	distance         atomic.Int64 // see Store.Distance
 	lenders          lenders
@@ -43,6 +44,7 @@ type supports struct {
 	sharedReplicas map[base.NodeID]int // by peer, the number of local replicas whose range also has a replica there
 	roundTrips     map[base.NodeID]*histogram.Histogram
 	probing        bool
+	loopPasses     []loopPass // by worker
 }
 
 // supportCell holds the support that a peer grants to this node.
@@ -106,6 +108,9 @@ func (p *supports) RoundTrip(node base.NodeID) time.Duration { return p.supportF
 // RequestsSupport implements raftgroup.Supports.
 func (p *supports) RequestsSupport() bool { return !p.diskStalled.Load() }
 
+// OnlyForLoans implements raftgroup.Supports.
+func (p *supports) OnlyForLoans() bool { return p.onlyForLoans.Load() }
+
 // run is the goroutine that requests and withdraws support in time.
 func (p *supports) run(stop <-chan struct{}) {
 	timer := time.NewTimer(0)
@@ -156,6 +161,7 @@ func (p *supports) signal() {
 
 // pass does everything that is due, and returns when the next pass is due.
 func (p *supports) pass() (next base.Instant) {
+	lending := p.lenders.any()
 	p.mu.Lock()
 	now := p.store.Now()
 	hangs := p.store.syncHangs(now)
@@ -164,6 +170,7 @@ func (p *supports) pass() (next base.Instant) {
 		p.requester.RecordSyncDuration(now, time.Duration(p.syncTook.Load()))
 	}
 	p.requester.SetBusy(now, p.store.busy())
+	p.requester.SetLending(lending && !p.loopIsBlocked(now))
 	ended := p.supporter.Withdraw(now)
 	lost, lossAt := p.requester.TakeLost(now)
 	var asks []support.OutgoingRequest
@@ -174,6 +181,10 @@ func (p *supports) pass() (next base.Instant) {
 		asks, next = p.requester.DueRequests(now)
 	}
 	p.diskStalled.Store(len(p.sharedReplicas) > 0 && p.requester.DiskStale(now))
+	onlyForLoans := p.requester.OnlyForLoans(now)
+	if was := p.onlyForLoans.Swap(onlyForLoans); onlyForLoans && !was {
+		p.notifyLoops(nil /* promised */, nil /* supported */, p.nodes())
+	}
 	next = min(next, lossAt, p.supporter.NextEnd())
 	p.notifyLoops(endedPromises(ended), nil /* supported */, lost)
 	probe := false
@@ -204,6 +215,28 @@ func (p *supports) pass() (next base.Instant) {
 		p.store.exec.run(p.probe) // in the background, because the commit may block
 	}
 	return next
+}
+
+// loopPass records since when a loop's progress has been seen at the same value.
+type loopPass struct {
+	transitions uint64
+	since       base.Instant
+}
+
+// loopIsBlocked reports whether a loop has been in one pass for blockedLoopTimeout. The leaders of such a loop cannot
+// step down, so only the end of the support lets their followers replace them. The caller holds p.mu.
+func (p *supports) loopIsBlocked(now base.Instant) (blocked bool) {
+	if p.loopPasses == nil {
+		p.loopPasses = make([]loopPass, len(p.store.workers))
+	}
+	for i, w := range p.store.workers {
+		seen := &p.loopPasses[i]
+		if transitions := w.progress.transitions.Load(); transitions != seen.transitions {
+			*seen = loopPass{transitions, now}
+		}
+		blocked = blocked || seen.transitions%2 == 1 && now.Sub(seen.since) >= blockedLoopTimeout
+	}
+	return blocked
 }
 
 // notifyLoops sends changes of support to every loop. The caller holds p.mu.
@@ -407,7 +440,8 @@ func (p *supports) onSynced(began base.Instant, probe bool) {
 // probe makes a small synced write to check an idle disk.
 func (p *supports) probe() { p.store.syncWrite(pendingSync{probe: true}) }
 
-// DiskStalled reports whether the disk has completed no sync for so long that this node gives up its leases.
+// DiskStalled reports whether the disk has completed no sync for so long that this node gives up its leases. It keeps
+// those that it has lent for support.FrozenDiskLimit.
 func (s *Store) DiskStalled() bool { return s.supports.diskStalled.Load() }
 
 // Answers reports whether a node has answered this one within the duration of a support promise. known is false if that

@@ -68,9 +68,12 @@ func (s *Store) Stuck() error {
 	return nil
 }
 
-// SpareDiskStalled reports whether the disk of a store without replicas has stalled. A store with replicas shows that
-// by losing its leases (DiskStalled).
-func (s *Store) SpareDiskStalled() bool {
+// DiskStallHidden reports whether the disk has stalled although the peers cannot notice that. They notice it only if
+// this node stops requesting support, so not if it has no replicas, or still requests support for its loans.
+func (s *Store) DiskStallHidden() bool {
+	if s.supports.OnlyForLoans() && s.syncHangs(s.Now()) {
+		return true
+	}
 	began := s.watchdog.spareProbeBegan.Load()
 	return began != nil && s.Now().Sub(*began) >= hungSyncTimeout
 }

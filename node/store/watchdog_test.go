@@ -68,12 +68,12 @@ func TestStoreWithoutReplicasNoticesStalledDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(2*spareProbeChecks*watchdogInterval + hungSyncTimeout)
-		if !s.SpareDiskStalled() {
+		if !s.DiskStallHidden() {
 			t.Error("while the disk hangs: got no stall, want one")
 		}
 		close(repaired)
 		synctest.Wait()
-		if s.SpareDiskStalled() {
+		if s.DiskStallHidden() {
 			t.Error("after the repair: got a stall, want none")
 		}
 	})

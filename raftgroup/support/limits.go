@@ -17,6 +17,10 @@ const (
 	SupportMaxDuration = time.Second
 	// A node requests no support if its disk has completed no sync for supportDiskLimit.
 	supportDiskLimit = 400 * time.Millisecond
+	// FrozenDiskLimit replaces supportDiskLimit while the node lends leases to a storage agent. It outlasts a freeze of
+	// 25 s, as for a snapshot of the volume. The database needs no write of this node to serve, and its failover would
+	// end all its connections.
+	FrozenDiskLimit = 30 * time.Second
 	// A disk with slow syncs gets more time than supportDiskLimit (see Requester.DiskStale). maxSlowSync caps the sync
 	// duration from which the extra time is computed.
 	maxSlowSync = 2 * time.Second

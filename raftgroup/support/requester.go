@@ -15,6 +15,7 @@ type Requester struct {
 	order     []base.NodeID // keys of peers, sorted, so that requests do not depend on map order
 	seq       uint64
 	busy      bool          // the node leads an active range
+	lending   bool          // see SetLending
 	interval  time.Duration // between the last requests and the next ones, without jitter
 	slowUntil base.Instant  // until then, requests ask for longer support because messages were slow
 	// All peers are asked at the same time. If this node fails, they then withdraw their support together, and can
@@ -109,6 +110,15 @@ func (r *Requester) SetBusy(now base.Instant, busy bool) {
 	r.busy = busy
 }
 
+// SetLending sets whether the node has lent leases that should outlast a stale disk.
+func (r *Requester) SetLending(lending bool) { r.lending = lending }
+
+// OnlyForLoans reports whether the node requests support although its disk is stale. The caller must then make the
+// leaders step down whose leases are not lent, because their followers cannot replace them.
+func (r *Requester) OnlyForLoans(now base.Instant) bool {
+	return r.lending && r.DiskStale(now) && now.Sub(r.lastSync) < FrozenDiskLimit
+}
+
 // AlignWith is called with each request of a peer, and reports whether this node's own requests are now due. An idle
 // node sends its requests early, together with those of an idle peer, if at least half of its interval has passed. So
 // idle nodes synchronize, and each wakes up once per interval, instead of once for itself and once for every peer.
@@ -172,7 +182,7 @@ func (r *Requester) DueRequests(now base.Instant) (asks []OutgoingRequest, next 
 	r.interval = interval
 	jitter := r.cfg.Interval / 4
 	r.nextRequestAt = now.Add(interval - time.Duration(r.rand.Int63n(int64(jitter)+1)))
-	if r.DiskStale(now) {
+	if r.DiskStale(now) && !r.OnlyForLoans(now) {
 		r.nextRequestAt = now.Add(r.cfg.Interval / 4) // retry soon after the disk recovers
 		return nil, r.nextRequestAt
 	}

@@ -109,6 +109,9 @@ func (l *Lender) OnLease(id base.RangeID, term uint64, lease Lease) {
 	o.cohort.ranges[id] = true
 }
 
+// Lends reports whether any lease is lent.
+func (l *Lender) Lends() bool { return len(l.loans) > 0 }
+
 // Due reports whether a request should be sent before the next renewal.
 func (l *Lender) Due() bool { return len(l.dirty) > 0 }
 
@@ -133,7 +136,7 @@ func (l *Lender) Next(now base.Instant, s raftgroup.Supports) (req *agentpb.Lend
 	}
 	l.lastSeq++
 	req = &agentpb.LendRequest{Number: l.lastSeq, Until: uint64(deadline), Changes: l.changes()}
-	req.Leading = len(l.loans) > 0
+	req.Leading = l.Lends()
 	l.lastDeadline, l.maxDeadline = deadline, max(l.maxDeadline, deadline)
 	return req, now.Add(min(period, deadline.Sub(now)) / renewalsPerLoan)
 }
