@@ -6,6 +6,9 @@ set -euo pipefail
 cd "$(dirname "$0")"
 export CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} -trimpath -buildvcs=false"
 
+ordinary=kill-server,kill,pause,cut,brief-pause,pause-manager,pause-others,switchover,metadata
+needless=stale-standbys,freeze,freeze-all,long-statement
+
 # Each line has the name of a measurement, its suite, and the suite's flags.
 measurements="kv kv --peers etcd-3.7 --keys 10000 --rounds 7
 kv-last kv --peers last-release --keys 10000 --rounds 7
@@ -20,7 +23,8 @@ kubernetes kubernetes
 idle idle --ranges 0,10000 --rounds 5 --length 12s
 failover failover --systems etcd-3.7,last-release,cairn --rounds 5
 postgres-cost postgres-cost --systems cairn,last-release
-postgres postgres --systems cairn,last-release,patroni,patroni-tuned --rounds 5
+postgres postgres --systems cairn,last-release,patroni,patroni-tuned --rounds 5 --faults $ordinary
+postgres-needless postgres --systems cairn,cairn-async,patroni,patroni-tuned --rounds 1 --faults $needless
 valkey valkey"
 
 selected=

@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	// silenceLimit is both failover_after and the down-after-milliseconds of the tuned Sentinel.
+	// silenceLimit is both the default of failover_after and the down-after-milliseconds of the tuned Sentinel.
 	silenceLimit = 1500 * time.Millisecond
 	// poolSize is large, because after that many errors a client dials only once a second.
 	poolSize = 10_000
@@ -144,7 +144,7 @@ func valkeyConfig() faulttest.Config {
 func cairnConfig() faulttest.Config {
 	agent, module := filepath.Join(tools, "cairn-valkey"), filepath.Join(tools, "cairn-valkey.so")
 	cfg := valkeyConfig()
-	cfg.Create = []string{"--storage", "valkey", fmt.Sprint("failover_after=", silenceLimit)}
+	cfg.Create = []string{"--storage", "valkey"}
 	cfg.Agent = func(m faulttest.Machine) ([]string, error) {
 		const format = `group: %s
 directory: %q

@@ -61,6 +61,9 @@ func (m *cairnManager) start(ctx context.Context) (err error) {
 		return err
 	}
 	commands := [][]string{{"shard-group", "create", "pg", "--storage", "postgres"}}
+	if m.db.name == cairnAsync {
+		commands[0] = append(commands[0], "--replication", "async")
+	}
 	if m.db.losesMetadata {
 		for _, machine := range m.db.machines[servers:] {
 			if err := m.Add(machine); err != nil {
@@ -83,6 +86,9 @@ func (m *cairnManager) setUp(ctx context.Context, node *cluster.Node, installDir
 	if slices.Index(m.db.machines, node.Machine) >= servers {
 		node.Flags = []string{"--locality", "role=metadata"}
 		return nil
+	}
+	if err := m.db.mountVolume(slices.Index(m.db.machines, node.Machine)); err != nil {
+		return err
 	}
 	configFile, passwordFile := filepath.Join(node.Dir, "postgres.yaml"), filepath.Join(node.Dir, "password")
 	node.Flags = []string{"--agent", "program=cairn-postgres,file=" + configFile}

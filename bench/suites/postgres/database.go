@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/bench/cluster"
 	"github.com/cairndb/cairn/bench/load"
+	"github.com/cairndb/cairn/internal/loopdisk"
 )
 
 const (
@@ -50,6 +51,7 @@ type database struct {
 	machines []*cluster.Machine
 	manager  manager
 	writers  writers
+	mounted  []loopdisk.Disk
 }
 
 func (db *database) String() string { return filepath.Base(db.dir) }
@@ -88,7 +90,7 @@ func (db *database) stop() (err error) {
 	for _, machine := range db.machines {
 		err = errors.Join(err, machine.Signal(context.Background(), syscall.SIGKILL))
 	}
-	return err
+	return errors.Join(err, db.removeVolumes())
 }
 
 func (db *database) createTable(ctx context.Context) error {

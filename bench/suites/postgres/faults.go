@@ -23,6 +23,7 @@ const briefPause = 4 * time.Second
 func defaultFaults() []string {
 	return []string{
 		"kill-server", "kill", "pause", "cut", "brief-pause", "pause-manager", "pause-others", "switchover", "metadata",
+		"stale-standbys", "freeze", "freeze-all", "long-statement",
 	}
 }
 
@@ -51,6 +52,14 @@ func (b *benchmark) inject(ctx context.Context, db *database, fault string, vict
 		return db.switchOver(ctx)
 	case "metadata":
 		return db.loseMetadata(ctx, b.Length)
+	case "stale-standbys":
+		return db.leaveStaleStandbys(ctx, victim)
+	case "freeze":
+		return db.freeze(ctx, victim)
+	case "freeze-all":
+		return db.freeze(ctx, 0, 1, 2)
+	case "long-statement":
+		return db.repeatLongStatement(ctx)
 	case "overload":
 		return b.overload(ctx, db, victim)
 	}

@@ -112,6 +112,7 @@ func (m *patroniManager) start(ctx context.Context) error {
 		).Replace(patroniConfig)
 		err = errors.Join(
 			err,
+			m.db.mountVolume(i),
 			cluster.Run(ctx, "install", "--directory", "--owner=postgres", dir),
 			os.WriteFile(filepath.Join(dir, "patroni.yml"), []byte(config), 0o644),
 			m.boot(i),

@@ -34,10 +34,16 @@ every 10 ms. The result is the longest time between two acknowledged inserts. RE
   pause-others   the managers of both standbys pause for 4 s
   switchover     a planned change of the primary
   metadata       a majority of the metadata's voters is down for --length; runs once
+  stale-standbys the standbys cannot reach the primary's server; after 25 s, its manager is killed for 40 s
+  freeze         fsfreeze holds all files of the primary's machine for 25 s; freeze-all holds those of all three
+  long-statement a client sends a statement three times that blocks all logins for 12 s
   overload       pgbench runs beside CPU and disk hogs for --length; select it alone, as it affects all clusters
 
 The suite needs a C compiler, and Debian's packages postgresql, postgresql-server-dev-all, patroni and
 etcd-server.`
+
+// cairnAsync is Cairn with asynchronous replication, which is Patroni's default.
+const cairnAsync = "cairn-async"
 
 // system is a manager of PostgreSQL with its settings.
 type system struct {
@@ -51,6 +57,7 @@ type system struct {
 type worker struct {
 	system
 	losesMetadata bool
+	hasVolumes    bool          // each machine has a separate file system, whose syncs are slower
 	faults        <-chan string // closed, and shared with the other workers of the system
 }
 
@@ -70,7 +77,7 @@ func Suite() suite.Suite {
 	var b benchmark
 	return suite.Suite{
 		Name:            "postgres",
-		Summary:         "Time without writes after a fault of PostgreSQL, compared with Patroni (root; 12 minutes)",
+		Summary:         "Time without writes after a fault of PostgreSQL, compared with Patroni (root; 35 minutes)",
 		Method:          method,
 		Rounds:          9,
 		Length:          2 * time.Minute,
@@ -78,7 +85,7 @@ func Suite() suite.Suite {
 		SandboxPrograms: []string{suite.Cairn, "cairn-postgres"},
 		Flags: func(f *pflag.FlagSet) {
 			f.StringSliceVar(&b.systemNames, "systems", []string{suite.Cairn, "patroni", "patroni-tuned"},
-				"systems to compare; "+suite.LastRelease+" is also valid")
+				"systems to compare; "+suite.LastRelease+" and "+cairnAsync+" are also valid")
 			f.StringSliceVar(&b.faults, "faults", nil, "faults to inject (default all but overload)")
 			f.UintVar(&b.cpuHogs, "hogs", 50, "number of processes that use the CPU during the overload")
 		},
@@ -90,6 +97,7 @@ func systems() []system {
 	return []system{
 		{name: suite.Cairn, clusters: 1, period: time.Second, newManager: newCairn},
 		{name: suite.LastRelease, clusters: 1, period: time.Second, newManager: newCairn},
+		{name: cairnAsync, clusters: 1, period: time.Second, newManager: newCairn},
 		{name: "patroni", clusters: 4, period: 10 * time.Second, newManager: newDebianPatroni},
 		{name: "patroni-tuned", clusters: 3, period: time.Second, newManager: newTunedPatroni},
 	}
@@ -168,14 +176,25 @@ func (b *benchmark) runWorkers(ctx context.Context) error {
 }
 
 func (b *benchmark) plan() (workers []worker) {
-	repeatedFaults := slices.DeleteFunc(slices.Clone(b.faults), func(name string) bool { return name == "metadata" })
+	var plain, onVolumes []string
+	for _, name := range b.faults {
+		if needsVolumes(name) {
+			onVolumes = append(onVolumes, name)
+		} else if name != "metadata" {
+			plain = append(plain, name)
+		}
+	}
 	for _, s := range systems() {
 		if !slices.Contains(b.systemNames, s.name) {
 			continue
 		}
-		queue := newQueue(slices.Repeat(repeatedFaults, b.Rounds)...)
+		queue := newQueue(slices.Repeat(plain, b.Rounds)...)
 		for range min(s.clusters, len(queue)) {
 			workers = append(workers, worker{system: s, faults: queue})
+		}
+		if len(onVolumes) > 0 {
+			queue := newQueue(slices.Repeat(onVolumes, b.Rounds)...)
+			workers = append(workers, worker{system: s, faults: queue, hasVolumes: true})
 		}
 		if slices.Contains(b.faults, "metadata") {
 			workers = append(workers, worker{system: s, faults: newQueue("metadata"), losesMetadata: true})
