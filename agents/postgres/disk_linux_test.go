@@ -116,7 +116,7 @@ func TestHungDiskCausesFailover(t *testing.T) {
 	c.awaitProblem("No problems found")
 }
 
-// The lease file and the agent's log are on the disk too. The agent itself may hang at its next renewal of the lease.
+// The agent's own files and its log are on the disk too.
 func TestHungDiskUnderAgentCausesFailover(t *testing.T) {
 	d := newHangingDisk(t, "pg")
 	c := startCluster(t, d.attach)
