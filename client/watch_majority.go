@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"iter"
-	"math/rand/v2"
 	"slices"
 	"sync"
 
@@ -131,14 +130,13 @@ func (m *majorityWatch) pickConn(ctx context.Context, lastAddr string) (*conn, e
 	return n, err
 }
 
-// pickVoter returns nil if it cannot connect to a free voter within the dial timeout. It tries the voters in random
-// order, which spreads the watches of many clients.
+// pickVoter returns nil if it cannot connect to a free voter within the dial timeout.
 func (m *majorityWatch) pickVoter(ctx context.Context, lastAddr string) *conn {
 	c := m.kv.client
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.DialTimeout)
 	defer cancel()
 	addrs := c.routes.replicas(m.voters())
-	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
+	shuffle(addrs)
 	if i := slices.Index(addrs, lastAddr); i >= 0 {
 		addrs = append(slices.Delete(addrs, i, i+1), lastAddr)
 	}

@@ -15,7 +15,7 @@ import (
 // node's clock until which the support certainly lasts. A Loop calls it during steps; readers call it between steps.
 type Supports interface {
 	Support(base.NodeID) (support.Token, base.Instant)
-	// RequestsSupport reports whether this node requests support for new leaders. It does not while its disk is stalled.
+	// RequestsSupport reports whether this node requests support for new leaders. A stalled disk prevents that.
 	RequestsSupport() bool
 	// OnlyForLoans reports whether this node, despite a stalled disk, still requests support for the leases that it has
 	// lent. Its other leaders must act as if the support had ended.

@@ -306,7 +306,8 @@ func (c setClient) Write(ctx context.Context, number int64) (bool, error) {
 
 func (c setClient) Session(ctx context.Context) (string, error) {
 	patient := c.WithTimeout(time.Minute) // it shares the connection
-	if err := patient.Incr(ctx, "sessions").Err(); err != nil && !redis.HasErrorPrefix(err, "READONLY") {
+	// The script hides a replica's error READONLY, after which the client would close the connection.
+	if err := patient.Eval(ctx, "redis.pcall('INCR', KEYS[1]) return 1", []string{"sessions"}).Err(); err != nil {
 		return "", err
 	}
 	info, err := patient.ClientInfo(ctx).Result()

@@ -36,19 +36,20 @@ var clock = []string{"Now", "Since", "Until", "After", "AfterFunc", "NewTimer", 
 // clockAllowed lists the files below L4 that may read a clock, wait, or draw random numbers, with the reason. A replay
 // does not run them.
 var clockAllowed = map[string]string{
-	"kv/engine/diskfaults.go":   "injects delays of a slow disk in tests of real processes",
-	"kv/engine/reserve.go":      "pauses compactions on a full disk",
-	"client/clock.go":           "a session renews its lease, and tracks how long it is valid",
-	"client/pause.go":           "backoff between retries, with jitter against synchronized clients",
-	"internal/batch/sender.go":  "a client renews its streams, and pauses after one has broken",
-	"internal/batch/stream.go":  "a call carries the time until its deadline",
-	"internal/dial/monitor.go":  "pings a peer that has been silent",
-	"shard/owner.go":            "runs the functions of a service, with a watchdog and backoff",
-	"shard/ownership.go":        "an owner waits for its lease",
-	"shard/hosts/hosts.go":      "a connection does not wait for a name server that is silent",
-	"shard/pools/pools.go":      "a storage does not wait for a disk that hangs",
-	"transport/peer.go":         "backoff before a reconnect, with jitter against synchronized nodes",
-	"node/tracing/operation.go": "ids of spans, which decide nothing",
+	"shard/agent/leasememory.go": "other users must not guess the name of a lease file",
+	"kv/engine/diskfaults.go":    "injects delays of a slow disk in tests of real processes",
+	"kv/engine/reserve.go":       "pauses compactions on a full disk",
+	"client/clock.go":            "a session renews its lease, and tracks how long it is valid",
+	"client/pause.go":            "backoff between retries, with jitter against synchronized clients",
+	"internal/batch/sender.go":   "a client renews its streams, and pauses after one has broken",
+	"internal/batch/stream.go":   "a call carries the time until its deadline",
+	"internal/dial/monitor.go":   "pings a peer that has been silent",
+	"shard/owner.go":             "runs the functions of a service, with a watchdog and backoff",
+	"shard/ownership.go":         "an owner waits for its lease",
+	"shard/hosts/hosts.go":       "a connection does not wait for a name server that is silent",
+	"shard/pools/pools.go":       "a storage does not wait for a disk that hangs",
+	"transport/peer.go":          "backoff before a reconnect, with jitter against synchronized nodes",
+	"node/tracing/operation.go":  "ids of spans, which decide nothing",
 }
 
 // ruleCore: the core has no goroutines, locks, I/O, or random source of its own.

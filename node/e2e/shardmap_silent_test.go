@@ -31,7 +31,8 @@ var silences = []struct {
 		c.machines[p].LinkTo(world.Home()).Cut, world.Home().LinkTo(c.machines[p]).Cut = silent, silent
 	}},
 	{"paused", func(c *sites, p *proc, silent bool) {
-		mustDo(c.t, p.cmd.Process.Signal(map[bool]syscall.Signal{true: syscall.SIGSTOP, false: syscall.SIGCONT}[silent]))
+		signals := map[bool]syscall.Signal{true: syscall.SIGSTOP, false: syscall.SIGCONT}
+		mustDo(c.t, p.cmd.Process.Signal(signals[silent]))
 	}},
 	{"cut off from its peers", func(c *sites, p *proc, silent bool) { c.machines.cut(p, silent) }},
 	{"on a stalled disk", func(c *sites, p *proc, silent bool) { c.machines[p].StallDisk(silent) }},

@@ -15,8 +15,8 @@ const (
 	// hungSyncTimeout is how long a single sync may take before the disk counts as stalled, even if other syncs
 	// succeed. It is long, so that a node does not lose its leases because its disk is merely busy.
 	hungSyncTimeout = 5 * time.Second
-	// blockedLoopTimeout is how long a Raft loop may stay in one pass while the disk is stalled, before the node gives up
-	// its lent leases too. A pass takes milliseconds, unless so many writes wait that the engine accepts no more.
+	// blockedLoopTimeout is how long a Raft loop may stay in one pass while the disk is stalled, before the node gives
+	// up its lent leases too. A pass takes milliseconds, unless so many writes wait that the engine accepts no more.
 	blockedLoopTimeout = 2 * time.Second
 	// stampInterval is the least time between two stamps of a store. Each costs one sync. The interval limits the age
 	// of a copy of the store that peers do not recognize.

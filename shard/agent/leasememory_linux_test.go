@@ -51,7 +51,7 @@ func TestLeaseFileIsInMemoryAndOutlivesItsAgent(t *testing.T) {
 	defer f.close()
 	f.wait.Store(7)
 	if !platform.IsInMemory(path) || server.Patience() != 7 {
-		t.Errorf("got in memory: %t, and the patience %d; want true and 7", platform.IsInMemory(path), server.Patience())
+		t.Errorf("got in memory: %t and the patience %d, want true, 7", platform.IsInMemory(path), server.Patience())
 	}
 }
 

@@ -12,8 +12,8 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard/profile"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 )
 
 // Check answers a request.
@@ -70,7 +70,7 @@ func checkRemoveIPC(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	if uid, _ := strconv.Atoi(account.Uid); platform.LogoutRemovesSharedMemory(ctx, uid) {
+	if uid, _ := strconv.Atoi(account.Uid); process.LogoutRemovesSharedMemory(ctx, uid) {
 		return fmt.Errorf("systemd would remove the shared memory of the user %s at each logout: "+
 			"set RemoveIPC=no in /etc/systemd/logind.conf", name)
 	}
