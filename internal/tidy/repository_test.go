@@ -78,8 +78,9 @@ func TestExceptions(t *testing.T) {
 		}
 		used := false
 		for _, s := range tree.source {
-			used = used ||
-				s.path == file && len(tree.calls(s, "time", clock, ""))+len(tree.calls(s, "math/rand/v2", nil, "")) > 0
+			for pkg, names := range map[string][]string{"time": clock, "math/rand/v2": nil, "crypto/rand": nil} {
+				used = used || s.path == file && len(tree.calls(s, pkg, names, "")) > 0
+			}
 		}
 		if !used {
 			t.Errorf("clockAllowed[%q] is not needed: delete it", file)
