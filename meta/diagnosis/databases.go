@@ -77,13 +77,20 @@ func onCopy(a *clusterpb.AgentStatus, shard uint32) *clusterpb.ProblemSubjects {
 	return &clusterpb.ProblemSubjects{Nodes: []uint64{a.NodeId}, Keyspace: a.Group, Shards: []uint32{shard}}
 }
 
+// failoverWaits is the kind of a warning about a shard that does not fail over. Its texts name nodes by their IDs.
+const failoverWaits = "failover-waits"
+
 // checkCopies reports the warnings of the databases, for example that a database's own disk is full.
 func (c *checker) checkCopies() {
 	for _, g := range c.cluster.Status.ShardGroups {
 		for _, a := range g.Agents {
 			for _, w := range a.Warnings {
-				c.add(copyWarning, &clusterpb.ProblemSubjects{Nodes: []uint64{a.NodeId}, Keyspace: a.Group},
-					c.describeWarning(a.NodeId, w), w.Next)
+				cause, next := c.describeWarning(a.NodeId, w), w.Next
+				if w.Kind == failoverWaits { // the other kinds may quote a database
+					cause, next = c.names.Expand(cause), c.names.Expand(next)
+				}
+				subjects := &clusterpb.ProblemSubjects{Nodes: []uint64{a.NodeId}, Keyspace: a.Group}
+				c.add(copyWarning, subjects, cause, next)
 			}
 		}
 	}

@@ -93,6 +93,7 @@ func TestOperatorForcesFailoverToStaleCopy(t *testing.T) {
 		c.cutFollowers()
 		c.writeFor(20 * time.Second)
 		c.copies[0].kill()
+		<-time.After(time.Second) // the agent serves until its loan of the lease ends
 		c.acked = replicated
 		c.wantWrites("while only stale copies run", false)
 		c.wantOutput(`at least the writes from offset \d+ to \d+`, "shard recover orders/0 --dry-run")
