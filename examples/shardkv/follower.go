@@ -136,7 +136,14 @@ func (r *replica) appendFetched(b *kvpb.Batch) {
 			return
 		}
 	}
+	if r.isFilling && len(b.Records) > 0 {
+		if err := r.db.checkRoom(2 * proto.Size(b)); err != nil { // as records, and as items
+			r.fail(err)
+			return
+		}
+	}
 	r.append(b.Records...)
+	r.isFilling = r.isFilling && !hasReached(r.meta.Last, b.End)
 	r.endRollbackIfCaughtUp(b.End)
 	if r.meta.Lost && hasReached(r.meta.Last, r.meta.Floor) {
 		r.meta.Lost, r.meta.Floor = false, nil

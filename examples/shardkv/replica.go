@@ -42,6 +42,7 @@ type replica struct {
 
 	fetchQueue    *queue             // the queue of fetches to the leader; nil unless the copy follows
 	leaderEnd     *kvpb.Position     // the last known end of the leader's log
+	isFilling     bool               // Follow has created the copy, and its log has not reached the leader's end yet
 	stopSnapshot  context.CancelFunc // nil unless a snapshot is being received
 	snapshotBytes int64              // received of the present snapshot
 	snapshotPause time.Duration      // pause before the next snapshot; doubles after each failure

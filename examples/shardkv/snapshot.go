@@ -8,6 +8,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
@@ -100,6 +101,10 @@ func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum 
 	if sum != part.Checksum {
 		r.fail(errChecksum)
 		return errChecksum
+	}
+	if err := r.db.checkRoom(proto.Size(part)); err != nil {
+		r.fail(err)
+		return err
 	}
 	b := r.db.pebble.NewBatch()
 	r.load(b, part)

@@ -50,6 +50,7 @@ func (d *DB) follow(ctx context.Context, c shard.Copy) error {
 	r.meta.Lost = r.meta.Lost || c.Lost
 	if !r.meta.Exists {
 		r.meta.Stamp = uint64(c.Stamp)
+		r.isFilling = true
 	}
 	r.open(c)
 	r.markActive()

@@ -1051,6 +1051,7 @@ type CheckCopyResponse struct {
 	OfCopy        []*metapb.Condition    `protobuf:"bytes,2,rep,name=of_copy,json=ofCopy,proto3" json:"of_copy,omitempty"`
 	Position      *metapb.ShardPosition  `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"`
 	Bytes         int64                  `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Needs         map[string]int64       `protobuf:"bytes,15,rep,name=needs,proto3" json:"needs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // see shard.Usage.Needs
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1111,6 +1112,13 @@ func (x *CheckCopyResponse) GetBytes() int64 {
 		return x.Bytes
 	}
 	return 0
+}
+
+func (x *CheckCopyResponse) GetNeeds() map[string]int64 {
+	if x != nil {
+		return x.Needs
+	}
+	return nil
 }
 
 type ReadCopyRateRequest struct {
@@ -2908,13 +2916,18 @@ const file_internal_nodepb_node_proto_rawDesc = "" +
 	"\x10CheckCopyRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x17\n" +
-	"\ato_lead\x18\x03 \x01(\bR\x06toLead\"\xcf\x01\n" +
+	"\ato_lead\x18\x03 \x01(\bR\x06toLead\"\xcc\x02\n" +
 	"\x11CheckCopyResponse\x127\n" +
 	"\n" +
 	"of_storage\x18\x01 \x03(\v2\x18.cairn.meta.v1.ConditionR\tofStorage\x121\n" +
 	"\aof_copy\x18\x02 \x03(\v2\x18.cairn.meta.v1.ConditionR\x06ofCopy\x128\n" +
 	"\bposition\x18\x03 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
-	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\"`\n" +
+	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\x12A\n" +
+	"\x05needs\x18\x0f \x03(\v2+.cairn.node.v1.CheckCopyResponse.NeedsEntryR\x05needs\x1a8\n" +
+	"\n" +
+	"NeedsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"`\n" +
 	"\x13ReadCopyRateRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1a\n" +
@@ -3086,7 +3099,7 @@ func file_internal_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_internal_nodepb_node_proto_rawDescData
 }
 
-var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
+var file_internal_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_internal_nodepb_node_proto_goTypes = []any{
 	(*ReadClockRequest)(nil),              // 0: cairn.node.v1.ReadClockRequest
 	(*ReadClockResponse)(nil),             // 1: cairn.node.v1.ReadClockResponse
@@ -3143,137 +3156,139 @@ var file_internal_nodepb_node_proto_goTypes = []any{
 	(*FenceResponse)(nil),                 // 52: cairn.node.v1.FenceResponse
 	(*ReplaceRequest)(nil),                // 53: cairn.node.v1.ReplaceRequest
 	(*ReplaceResponse)(nil),               // 54: cairn.node.v1.ReplaceResponse
-	(*metapb.KeyspaceRecord)(nil),         // 55: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),        // 56: cairn.meta.v1.RangeDescriptor
-	(*kvpb.Assignment)(nil),               // 57: cairn.range.v1.Assignment
-	(*kvpb.Verdicts)(nil),                 // 58: cairn.range.v1.Verdicts
-	(*metapb.Explanation)(nil),            // 59: cairn.meta.v1.Explanation
-	(*metapb.Condition)(nil),              // 60: cairn.meta.v1.Condition
-	(*metapb.ShardPosition)(nil),          // 61: cairn.meta.v1.ShardPosition
-	(*clusterpb.BackUpShardRequest)(nil),  // 62: cairn.cluster.v1.BackUpShardRequest
-	(*clusterpb.BackUpShardResponse)(nil), // 63: cairn.cluster.v1.BackUpShardResponse
-	(*metapb.ShardBackup)(nil),            // 64: cairn.meta.v1.ShardBackup
-	(*clusterpb.Kept)(nil),                // 65: cairn.cluster.v1.Kept
-	(*clusterpb.Reshard)(nil),             // 66: cairn.cluster.v1.Reshard
-	(*metapb.ShardCut)(nil),               // 67: cairn.meta.v1.ShardCut
-	(metapb.Effect)(0),                    // 68: cairn.meta.v1.Effect
-	(*metapb.Replacement)(nil),            // 69: cairn.meta.v1.Replacement
-	(*metapb.ReplacementProgress)(nil),    // 70: cairn.meta.v1.ReplacementProgress
-	(*metapb.HeartbeatRequest)(nil),       // 71: cairn.meta.v1.HeartbeatRequest
-	(*kvpb.ReportRequest)(nil),            // 72: cairn.range.v1.ReportRequest
-	(*kvpb.ReserveRequest)(nil),           // 73: cairn.range.v1.ReserveRequest
-	(*kvpb.QueryLeasesRequest)(nil),       // 74: cairn.range.v1.QueryLeasesRequest
-	(*kvpb.ChecksumRequest)(nil),          // 75: cairn.range.v1.ChecksumRequest
-	(*kvpb.ExportRequest)(nil),            // 76: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),      // 77: cairn.meta.v1.HeartbeatResponse
-	(*kvpb.AssignResponse)(nil),           // 78: cairn.range.v1.AssignResponse
-	(*kvpb.ReportResponse)(nil),           // 79: cairn.range.v1.ReportResponse
-	(*kvpb.ReserveResponse)(nil),          // 80: cairn.range.v1.ReserveResponse
-	(*kvpb.QueryLeasesResponse)(nil),      // 81: cairn.range.v1.QueryLeasesResponse
-	(*kvpb.ChecksumResponse)(nil),         // 82: cairn.range.v1.ChecksumResponse
-	(*kvpb.ExportResponse)(nil),           // 83: cairn.archive.v1.ExportResponse
+	nil,                                   // 55: cairn.node.v1.CheckCopyResponse.NeedsEntry
+	(*metapb.KeyspaceRecord)(nil),         // 56: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),        // 57: cairn.meta.v1.RangeDescriptor
+	(*kvpb.Assignment)(nil),               // 58: cairn.range.v1.Assignment
+	(*kvpb.Verdicts)(nil),                 // 59: cairn.range.v1.Verdicts
+	(*metapb.Explanation)(nil),            // 60: cairn.meta.v1.Explanation
+	(*metapb.Condition)(nil),              // 61: cairn.meta.v1.Condition
+	(*metapb.ShardPosition)(nil),          // 62: cairn.meta.v1.ShardPosition
+	(*clusterpb.BackUpShardRequest)(nil),  // 63: cairn.cluster.v1.BackUpShardRequest
+	(*clusterpb.BackUpShardResponse)(nil), // 64: cairn.cluster.v1.BackUpShardResponse
+	(*metapb.ShardBackup)(nil),            // 65: cairn.meta.v1.ShardBackup
+	(*clusterpb.Kept)(nil),                // 66: cairn.cluster.v1.Kept
+	(*clusterpb.Reshard)(nil),             // 67: cairn.cluster.v1.Reshard
+	(*metapb.ShardCut)(nil),               // 68: cairn.meta.v1.ShardCut
+	(metapb.Effect)(0),                    // 69: cairn.meta.v1.Effect
+	(*metapb.Replacement)(nil),            // 70: cairn.meta.v1.Replacement
+	(*metapb.ReplacementProgress)(nil),    // 71: cairn.meta.v1.ReplacementProgress
+	(*metapb.HeartbeatRequest)(nil),       // 72: cairn.meta.v1.HeartbeatRequest
+	(*kvpb.ReportRequest)(nil),            // 73: cairn.range.v1.ReportRequest
+	(*kvpb.ReserveRequest)(nil),           // 74: cairn.range.v1.ReserveRequest
+	(*kvpb.QueryLeasesRequest)(nil),       // 75: cairn.range.v1.QueryLeasesRequest
+	(*kvpb.ChecksumRequest)(nil),          // 76: cairn.range.v1.ChecksumRequest
+	(*kvpb.ExportRequest)(nil),            // 77: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),      // 78: cairn.meta.v1.HeartbeatResponse
+	(*kvpb.AssignResponse)(nil),           // 79: cairn.range.v1.AssignResponse
+	(*kvpb.ReportResponse)(nil),           // 80: cairn.range.v1.ReportResponse
+	(*kvpb.ReserveResponse)(nil),          // 81: cairn.range.v1.ReserveResponse
+	(*kvpb.QueryLeasesResponse)(nil),      // 82: cairn.range.v1.QueryLeasesResponse
+	(*kvpb.ChecksumResponse)(nil),         // 83: cairn.range.v1.ChecksumResponse
+	(*kvpb.ExportResponse)(nil),           // 84: cairn.archive.v1.ExportResponse
 }
 var file_internal_nodepb_node_proto_depIdxs = []int32{
-	55, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	56, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	56, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	57, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	58, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
-	56, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	56, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	57, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	57, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	58, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	59, // 4: cairn.node.v1.JudgeResponse.verdicts:type_name -> cairn.range.v1.Verdicts
+	57, // 5: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	60, // 6: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	19, // 7: cairn.node.v1.ReportDivergenceRequest.divergence:type_name -> cairn.node.v1.Divergence
-	56, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
+	57, // 8: cairn.node.v1.Divergence.range:type_name -> cairn.meta.v1.RangeDescriptor
 	19, // 9: cairn.node.v1.Divergences.divergences:type_name -> cairn.node.v1.Divergence
-	60, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
-	60, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
-	61, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	62, // 13: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
-	63, // 14: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
-	64, // 15: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
-	65, // 16: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
-	65, // 17: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
-	56, // 18: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
-	66, // 19: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	66, // 20: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
-	67, // 21: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
-	56, // 22: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 23: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	61, // 24: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	61, // 25: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	68, // 26: cairn.node.v1.FenceResponse.effect:type_name -> cairn.meta.v1.Effect
-	69, // 27: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
-	70, // 28: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
-	0,  // 29: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
-	71, // 30: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	2,  // 31: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	4,  // 32: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	6,  // 33: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	8,  // 34: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	10, // 35: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	12, // 36: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	72, // 37: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	73, // 38: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	15, // 39: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	13, // 40: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
-	74, // 41: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	75, // 42: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	76, // 43: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	17, // 44: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
-	51, // 45: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	21, // 46: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
-	25, // 47: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
-	27, // 48: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
-	29, // 49: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
-	31, // 50: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
-	33, // 51: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
-	41, // 52: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
-	45, // 53: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
-	35, // 54: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
-	37, // 55: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
-	39, // 56: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
-	47, // 57: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
-	49, // 58: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
-	43, // 59: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
-	23, // 60: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
-	53, // 61: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
-	1,  // 62: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
-	77, // 63: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	3,  // 64: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	5,  // 65: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	7,  // 66: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	9,  // 67: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	11, // 68: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	78, // 69: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	79, // 70: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	80, // 71: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	16, // 72: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	14, // 73: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
-	81, // 74: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	82, // 75: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	83, // 76: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	18, // 77: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
-	52, // 78: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	22, // 79: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
-	26, // 80: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
-	28, // 81: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
-	30, // 82: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
-	32, // 83: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
-	34, // 84: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
-	42, // 85: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
-	46, // 86: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
-	36, // 87: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
-	38, // 88: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
-	40, // 89: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
-	48, // 90: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
-	50, // 91: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
-	44, // 92: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
-	24, // 93: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
-	54, // 94: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
-	62, // [62:95] is the sub-list for method output_type
-	29, // [29:62] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	61, // 10: cairn.node.v1.CheckCopyResponse.of_storage:type_name -> cairn.meta.v1.Condition
+	61, // 11: cairn.node.v1.CheckCopyResponse.of_copy:type_name -> cairn.meta.v1.Condition
+	62, // 12: cairn.node.v1.CheckCopyResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	55, // 13: cairn.node.v1.CheckCopyResponse.needs:type_name -> cairn.node.v1.CheckCopyResponse.NeedsEntry
+	63, // 14: cairn.node.v1.BackUpRequest.request:type_name -> cairn.cluster.v1.BackUpShardRequest
+	64, // 15: cairn.node.v1.BackUpResponse.response:type_name -> cairn.cluster.v1.BackUpShardResponse
+	65, // 16: cairn.node.v1.ListBackupsResponse.backups:type_name -> cairn.meta.v1.ShardBackup
+	66, // 17: cairn.node.v1.ListKeptResponse.kept:type_name -> cairn.cluster.v1.Kept
+	66, // 18: cairn.node.v1.DeleteKeptRequest.kept:type_name -> cairn.cluster.v1.Kept
+	57, // 19: cairn.node.v1.StartReshardRequest.sources:type_name -> cairn.meta.v1.RangeDescriptor
+	67, // 20: cairn.node.v1.StartReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	67, // 21: cairn.node.v1.PollReshardResponse.reshard:type_name -> cairn.cluster.v1.Reshard
+	68, // 22: cairn.node.v1.PrepareCutRequest.cut:type_name -> cairn.meta.v1.ShardCut
+	57, // 23: cairn.node.v1.OfferMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 24: cairn.node.v1.ReadPositionResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	62, // 25: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	62, // 26: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	69, // 27: cairn.node.v1.FenceResponse.effect:type_name -> cairn.meta.v1.Effect
+	70, // 28: cairn.node.v1.ReplaceRequest.replacement:type_name -> cairn.meta.v1.Replacement
+	71, // 29: cairn.node.v1.ReplaceResponse.progress:type_name -> cairn.meta.v1.ReplacementProgress
+	0,  // 30: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	72, // 31: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 32: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 33: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 34: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 35: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 36: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 37: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	73, // 38: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	74, // 39: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	15, // 40: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	13, // 41: cairn.node.v1.Scheduler.Judge:input_type -> cairn.node.v1.JudgeRequest
+	75, // 42: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	76, // 43: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	77, // 44: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	17, // 45: cairn.node.v1.Replicas.ReportDivergence:input_type -> cairn.node.v1.ReportDivergenceRequest
+	51, // 46: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	21, // 47: cairn.node.v1.Shards.CheckCopy:input_type -> cairn.node.v1.CheckCopyRequest
+	25, // 48: cairn.node.v1.Shards.BackUp:input_type -> cairn.node.v1.BackUpRequest
+	27, // 49: cairn.node.v1.Shards.ListBackups:input_type -> cairn.node.v1.ListBackupsRequest
+	29, // 50: cairn.node.v1.Shards.Rebuild:input_type -> cairn.node.v1.RebuildRequest
+	31, // 51: cairn.node.v1.Shards.ListKept:input_type -> cairn.node.v1.ListKeptRequest
+	33, // 52: cairn.node.v1.Shards.DeleteKept:input_type -> cairn.node.v1.DeleteKeptRequest
+	41, // 53: cairn.node.v1.Shards.LeaveSet:input_type -> cairn.node.v1.LeaveSetRequest
+	45, // 54: cairn.node.v1.Shards.OfferMerge:input_type -> cairn.node.v1.OfferMergeRequest
+	35, // 55: cairn.node.v1.Shards.StartReshard:input_type -> cairn.node.v1.StartReshardRequest
+	37, // 56: cairn.node.v1.Shards.PollReshard:input_type -> cairn.node.v1.PollReshardRequest
+	39, // 57: cairn.node.v1.Shards.PrepareCut:input_type -> cairn.node.v1.PrepareCutRequest
+	47, // 58: cairn.node.v1.Shards.RequireCapability:input_type -> cairn.node.v1.RequireCapabilityRequest
+	49, // 59: cairn.node.v1.Shards.ReadPosition:input_type -> cairn.node.v1.ReadPositionRequest
+	43, // 60: cairn.node.v1.Shards.ProbeCopies:input_type -> cairn.node.v1.ProbeCopiesRequest
+	23, // 61: cairn.node.v1.Shards.ReadCopyRate:input_type -> cairn.node.v1.ReadCopyRateRequest
+	53, // 62: cairn.node.v1.Shards.Replace:input_type -> cairn.node.v1.ReplaceRequest
+	1,  // 63: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	78, // 64: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 65: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 66: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 67: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 68: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 69: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	79, // 70: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	80, // 71: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	81, // 72: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	16, // 73: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	14, // 74: cairn.node.v1.Scheduler.Judge:output_type -> cairn.node.v1.JudgeResponse
+	82, // 75: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	83, // 76: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	84, // 77: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	18, // 78: cairn.node.v1.Replicas.ReportDivergence:output_type -> cairn.node.v1.ReportDivergenceResponse
+	52, // 79: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	22, // 80: cairn.node.v1.Shards.CheckCopy:output_type -> cairn.node.v1.CheckCopyResponse
+	26, // 81: cairn.node.v1.Shards.BackUp:output_type -> cairn.node.v1.BackUpResponse
+	28, // 82: cairn.node.v1.Shards.ListBackups:output_type -> cairn.node.v1.ListBackupsResponse
+	30, // 83: cairn.node.v1.Shards.Rebuild:output_type -> cairn.node.v1.RebuildResponse
+	32, // 84: cairn.node.v1.Shards.ListKept:output_type -> cairn.node.v1.ListKeptResponse
+	34, // 85: cairn.node.v1.Shards.DeleteKept:output_type -> cairn.node.v1.DeleteKeptResponse
+	42, // 86: cairn.node.v1.Shards.LeaveSet:output_type -> cairn.node.v1.LeaveSetResponse
+	46, // 87: cairn.node.v1.Shards.OfferMerge:output_type -> cairn.node.v1.OfferMergeResponse
+	36, // 88: cairn.node.v1.Shards.StartReshard:output_type -> cairn.node.v1.StartReshardResponse
+	38, // 89: cairn.node.v1.Shards.PollReshard:output_type -> cairn.node.v1.PollReshardResponse
+	40, // 90: cairn.node.v1.Shards.PrepareCut:output_type -> cairn.node.v1.PrepareCutResponse
+	48, // 91: cairn.node.v1.Shards.RequireCapability:output_type -> cairn.node.v1.RequireCapabilityResponse
+	50, // 92: cairn.node.v1.Shards.ReadPosition:output_type -> cairn.node.v1.ReadPositionResponse
+	44, // 93: cairn.node.v1.Shards.ProbeCopies:output_type -> cairn.node.v1.ProbeCopiesResponse
+	24, // 94: cairn.node.v1.Shards.ReadCopyRate:output_type -> cairn.node.v1.ReadCopyRateResponse
+	54, // 95: cairn.node.v1.Shards.Replace:output_type -> cairn.node.v1.ReplaceResponse
+	63, // [63:96] is the sub-list for method output_type
+	30, // [30:63] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_internal_nodepb_node_proto_init() }
@@ -3287,7 +3302,7 @@ func file_internal_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_nodepb_node_proto_rawDesc), len(file_internal_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   55,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -1026,7 +1026,7 @@ type ShardsClient interface {
 	// range calls it before it opens an epoch.
 	Fence(ctx context.Context, in *FenceRequest, opts ...grpc.CallOption) (*FenceResponse, error)
 	// CheckCopy returns the conditions of the node's copy of a shard. The shard's leader calls it before a hand-over, and
-	// while the copy lags. It changes nothing.
+	// while the copy lags. A scheduler calls it for the shard's present size. It changes nothing.
 	CheckCopy(ctx context.Context, in *CheckCopyRequest, opts ...grpc.CallOption) (*CheckCopyResponse, error)
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(ctx context.Context, in *BackUpRequest, opts ...grpc.CallOption) (*BackUpResponse, error)
@@ -1251,7 +1251,7 @@ type ShardsServer interface {
 	// range calls it before it opens an epoch.
 	Fence(context.Context, *FenceRequest) (*FenceResponse, error)
 	// CheckCopy returns the conditions of the node's copy of a shard. The shard's leader calls it before a hand-over, and
-	// while the copy lags. It changes nothing.
+	// while the copy lags. A scheduler calls it for the shard's present size. It changes nothing.
 	CheckCopy(context.Context, *CheckCopyRequest) (*CheckCopyResponse, error)
 	// BackUp and ListBackups pass an operator's request to the node with the copy.
 	BackUp(context.Context, *BackUpRequest) (*BackUpResponse, error)

@@ -1,6 +1,7 @@
 package scheduler
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -39,6 +40,8 @@ type entry struct {
 	bytesTotal     uint64
 	abandoned      *abandonment // nil while the decision stands
 
+	// plannedNeeds are the shard's needs for which the planner has chosen the nodes.
+	plannedNeeds []allocator.Need
 	// choseUnsteady is set if the new leader was unsteady already when the planner chose it, as a last resort.
 	choseUnsteady bool
 	// filledInPlace lists the nodes for which only the leader can tell that their data has arrived.
@@ -64,6 +67,13 @@ func (a *request) markSent(now base.Instant, renew time.Duration) {
 	a.lastSent, a.nextSend = now, now.Add(renew)
 }
 
+// isRefused reports whether a node has refused its reservation for now.
+func (e *entry) isRefused() bool {
+	return slices.ContainsFunc(slices.Collect(maps.Values(e.reservations)), func(a *request) bool {
+		return a.refused != ""
+	})
+}
+
 // addEntry starts a decision. It returns nil if the range has changed meanwhile.
 func (s *Scheduler) addEntry(dec allocator.Decision) *entry {
 	r := s.ranges[dec.Range]
@@ -80,6 +90,7 @@ func (s *Scheduler) addEntry(dec allocator.Decision) *entry {
 		progressAt:     s.now,
 		seenGeneration: r.desc.Generation,
 		reservations:   make(map[base.NodeID]*request),
+		plannedNeeds:   r.needs,
 		choseUnsteady:  s.isUnsteady(dec.Leader),
 		filledInPlace:  goalOf(&dec).FilledInPlace(r.desc),
 	}
@@ -330,6 +341,9 @@ func (s *Scheduler) whyObsolete(e *entry, r *rangeInfo) string {
 	if r.desc.Shard.GetPaused() {
 		return desc.ShardPaused
 	}
+	if e.assignment.lastSent == 0 && e.isRefused() && NeedsDiffer(e.plannedNeeds, r.needs) {
+		return "the size of the shard has changed, and " + s.missingReservation(e, r)
+	}
 	// If the intended leader cannot take over, abandon the decision only if it is a pure leadership transfer.
 	// Abandoning a decision that also moves copies would waste the data copied so far, and its new copy may yet become
 	// able to lead.
@@ -385,11 +399,13 @@ func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 			Scheduler: uint64(s.cfg.Node), Seq: e.seq, RangeId: uint64(e.id), Bytes: uint64(e.decision.BytesFor(n)),
 			TimeoutMicros: uint64(ReserveTimeout / time.Microsecond), Urgent: urgent(e.decision.Goal),
 		}
+		action := Action{Node: n, Range: e.id, Seq: e.seq, Descriptor: r.desc, Reserve: req}
 		if r.desc.Shard != nil && e.decision.KindOn(n) != allocator.Witness {
 			req.Group, req.Needs = r.desc.Shard.Group, NeedsToProto(r.needs)
 			req.Started = desc.ReplicaOn(r.desc, n) != nil
+			action.Source = cmp.Or(base.NodeID(r.desc.ShardLeader.GetNodeId()), r.leader)
 		}
-		s.send(Action{Node: n, Range: e.id, Seq: e.seq, Descriptor: r.desc, Reserve: req})
+		s.send(action)
 	}
 }
 

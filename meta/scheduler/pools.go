@@ -63,6 +63,14 @@ func NeedsOf[Use ~string](bytes map[Use]int64) (needs []allocator.Need) {
 	return needs
 }
 
+// NeedsOfShard returns the needs that a storage reports for a shard. If it reports none, a copy needs the shard's size.
+func NeedsOfShard[Use ~string](bytes int64, reported map[Use]int64) []allocator.Need {
+	if len(reported) == 0 {
+		return []allocator.Need{{Use: allocator.UseData, Bytes: bytes}}
+	}
+	return NeedsOf(reported)
+}
+
 // NeedsToProto reverses NeedsOf.
 func NeedsToProto(needs []allocator.Need) (bytes map[string]int64) {
 	if len(needs) > 0 {

@@ -62,6 +62,9 @@ type Action struct {
 	Seq   uint64       // identifies the decision
 	// Descriptor is the range as known here. It tells where an assignment can be sent.
 	Descriptor *metapb.RangeDescriptor
+	// Source is the leader of a shard for whose copy Reserve asks, or 0. The sender first asks that node for the
+	// shard's present needs, and raises those of the request accordingly.
+	Source base.NodeID
 
 	Reserve *kvpb.ReserveRequest // answered through OnReserved, unless Release is set
 	Assign  *kvpb.Assignment     // answered through OnAssigned

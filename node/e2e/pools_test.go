@@ -69,3 +69,38 @@ func TestStorageWithOnlyRequiredMethodsIsNotMeasured(t *testing.T) {
 	c.awaitOutput("exit 0", "shard-group create orders --shards 1 replicas=1 --wait")
 	c.awaitOutput("(?s)the store.*not measured +- +- +orders", "node ls --pools")
 }
+
+// The reports reach the scheduler seconds after a shard has grown. The storage does not refuse the copy itself, because
+// gigabytes of its disk are free.
+func TestShardThatHasJustGrownIsNotCopiedToNodeWithoutRoom(t *testing.T) {
+	needMachines(t)
+	c := startSites(t, 4, 1, false)
+	c.wantOutput("exit 0", "policy set balance=off")
+	var spare *proc
+	var holders []string
+	for _, p := range c.procs {
+		if strings.Contains(c.cairn("shard", "ls", "orders"), p.name) {
+			holders = append(holders, p.name)
+		} else {
+			spare = p
+		}
+	}
+	c.machines[spare].ReportFreeSpace(64<<30/10 + 4<<20) // new copies must leave a tenth of the disk free
+	c.awaitOutput(spare.name+`.* [34](\.\d+)? MiB`, "node ls --pools")
+	routes, err := c.cairnClient(client.Config{}).ShardMap(t.Context(), "orders", "")
+	mustDo(t, err)
+	defer routes.Close()
+	kv := shardkv.NewClient(routes)
+	defer kv.Close()
+	<-time.After(13 * time.Second) // the new scheduler starts to plan, and the leader has just measured the shard
+	for i := range 8 {
+		mustDo(t, kv.Put(t.Context(), fmt.Sprint(i), make([]byte, 512<<10)))
+	}
+	c.wantOutput("exit 0", fmt.Sprintf("shard move orders/0 --yes --to %s,%s,%s", holders[0], holders[1], spare.name))
+	for end := time.Now().Add(10 * time.Second); time.Now().Before(end); <-time.After(100 * time.Millisecond) {
+		if got := c.cairn("shard", "ls", "orders"); strings.Contains(got, spare.name) {
+			t.Fatalf("got a copy on %s, which has no room for it:\n%s", spare.name, got)
+		}
+	}
+	c.wantOutput("too little disk space", "shard why orders/0")
+}

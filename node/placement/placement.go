@@ -53,6 +53,8 @@ type Members interface {
 type Shards interface {
 	// Refusal returns the reason why the storage refuses the copy of a range, or "".
 	Refusal(base.RangeID) string
+	// ReadNeeds asks a node for the space that another copy of its shard takes now. It returns nil without an answer.
+	ReadNeeds(context.Context, *metapb.RangeDescriptor, base.NodeID) map[string]int64
 	// OrderRebuild makes a node set its copy of a shard aside. An error is the reason why the copy stays.
 	OrderRebuild(_ context.Context, _ *metapb.RangeDescriptor, _ base.NodeID, id uint64, reason string) (bool, error)
 }

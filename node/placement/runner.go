@@ -192,6 +192,9 @@ func (r *runner) awaitInFlight() {
 
 // carryOut sends one request and passes the response to the scheduler.
 func (r *runner) carryOut(a scheduler.Action) {
+	if a.Source != 0 {
+		r.refreshNeeds(a)
+	}
 	ctx, cancel := context.WithTimeout(r.ctx, change.SchedulerRequestTimeout)
 	defer cancel()
 	now := r.placement.store.Now
@@ -220,6 +223,18 @@ func (r *runner) carryOut(a scheduler.Action) {
 			respond(s)
 		})
 	})
+}
+
+// refreshNeeds puts the present needs of a shard into a reservation. Those of the reports are seconds old, and a quick
+// copy is complete before the first renewal. They remain if the leader does not answer, because a repair must not
+// depend on that: the renewals ask again, and the new copy has no source meanwhile.
+func (r *runner) refreshNeeds(a scheduler.Action) {
+	for use, bytes := range r.placement.shards.ReadNeeds(r.ctx, a.Descriptor, a.Source) {
+		if a.Reserve.Needs == nil {
+			a.Reserve.Needs = map[string]int64{}
+		}
+		a.Reserve.Needs[use] = max(a.Reserve.Needs[use], bytes) // a storage that is starting may report too little
+	}
 }
 
 // rebuild sends the order to rebuild a copy, and returns the function that passes the answer to the scheduler.

@@ -1,19 +1,15 @@
 package ranges
 
 import (
-	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/shard"
 )
 
-// SetNeeds records the space that another copy of a shard takes. If the storage reports no needs, that is the size of
-// the shard, because SetSize is too coarse to tell whether a copy fits.
+// SetNeeds records the space that another copy of a shard takes. SetSize is too coarse to tell whether a copy
+// fits.
 func (r *Reports) SetNeeds(id base.RangeID, bytes int64, reported map[shard.Use]int64) {
-	needs := scheduler.NeedsOf(reported)
-	if len(needs) == 0 {
-		needs = []allocator.Need{{Use: allocator.UseData, Bytes: bytes}}
-	}
+	needs := scheduler.NeedsOfShard(bytes, reported)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if l, ok := r.led[id]; ok && scheduler.NeedsDiffer(l.needs, needs) {

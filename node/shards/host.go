@@ -15,6 +15,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/nodepb"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
@@ -112,6 +114,15 @@ func (h *host) endpoint(group string, node uint64) string {
 		}
 	}
 	return ""
+}
+
+// readCopy returns the present state of a node's copy of a shard, or nil if the node does not answer or has no copy.
+func (h *host) readCopy(ctx context.Context, d *metapb.RangeDescriptor, node base.NodeID) *nodepb.CheckCopyResponse {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	req := &nodepb.CheckCopyRequest{RangeId: d.RangeId, Shard: desc.ShardNumber(d)}
+	resp, _ := nodepb.NewShardsClient(h.router.Conn(node)).CheckCopy(ctx, req) // resp is nil after an error
+	return resp
 }
 
 func (h *host) awaitSettings(ctx context.Context, g *localGroup) error {

@@ -112,6 +112,12 @@ func (s *Shards) Refusal(id base.RangeID) string {
 // Bytes returns the size of a local copy, as of its latest status.
 func (s *Shards) Bytes(id base.RangeID) int64 { return s.registry.latestStatus(id).Bytes }
 
+// ReadNeeds asks a node for the space that another copy of its shard takes now, by use. It returns nil if the node does
+// not answer, or has no copy.
+func (s *Shards) ReadNeeds(ctx context.Context, d *metapb.RangeDescriptor, node base.NodeID) map[string]int64 {
+	return s.host.readCopy(ctx, d, node).GetNeeds()
+}
+
 // TransferProgress returns how many bytes of a shard's data this node has sent to the shard's learners.
 func (s *Shards) TransferProgress(d *metapb.RangeDescriptor) (sent, total uint64) {
 	st := s.registry.latestStatus(base.RangeID(d.RangeId))

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/nodepb"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
@@ -254,5 +255,6 @@ func (c *localCopy) answerCheck(ctx context.Context, toLead bool) *nodepb.CheckC
 	status := c.latestStatus()
 	resp.OfCopy = slices.Concat(c.conditions.latest(), decisive(found))
 	resp.Position, resp.Bytes = positionOf(status.Held.Position).Proto(), status.Bytes
+	resp.Needs = scheduler.NeedsToProto(scheduler.NeedsOfShard(status.Bytes, status.Usage.Needs))
 	return resp
 }

@@ -219,9 +219,6 @@ func (o *oracle) createGroup(ctx context.Context) error {
 			return err
 		}
 	}
-	if slices.ContainsFunc(o.machines, func(m machine) bool { return m.data != nil }) {
-		cluster.Sleep(ctx, statusDelay) // Cairn needs some time to learn the new sizes too
-	}
 	o.lastFault = time.Now()
 	return o.commandSmallMachines(ctx, "uncordon")
 }
