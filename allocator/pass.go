@@ -84,13 +84,13 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	for b := range s.pending {
 		// Balancing starts from nodes, so it has no bucket. Replicas are balanced just before the first bucket of
 		// GoalLeader, leaders after the last bucket.
-		if b == int(bucketOf(GoalLeader, true /* urgent */)) && !s.nodesDirty() {
+		if b == int(bucketOf(GoalLeader, true /* urgent */)) && s.mayBalance() {
 			p.balanceSpans()
 			p.balance()
 		}
 		p.serve(b)
 	}
-	if !s.nodesDirty() {
+	if s.mayBalance() {
 		p.balanceLeaders()
 		p.balanceObservers()
 		p.narrowScatter()
@@ -106,6 +106,17 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []BlockedGoal) {
 	slices.SortStableFunc(p.decisions, func(a, b Decision) int { return int(a.Goal) - int(b.Goal) })
 	return p.decisions, p.blockedGoals()
 }
+
+// SetIncomplete records whether the snapshot lacks ranges or leaders of which the caller will learn in a moment.
+// Balancing waits meanwhile, because the sums of the nodes are wrong. Repairs do not wait.
+func (s *Snapshot) SetIncomplete(incomplete bool) {
+	if s.incomplete != incomplete {
+		s.incomplete = incomplete
+		s.quietAt = 0
+	}
+}
+
+func (s *Snapshot) mayBalance() bool { return !s.incomplete && !s.nodesDirty() }
 
 func newPass(s *Snapshot, seed uint64, limit int) *pass {
 	s.refreshTopology()

@@ -52,6 +52,7 @@ type Snapshot struct {
 	levels            [levels]levelState
 	balanceRound      uint16  // the current round of pass.balance, counted from 1
 	lagging           int     // ranges with a replica that is down or behind
+	incomplete        bool    // see SetIncomplete
 	replicaArrived    bool    // a replica arrived somewhere in this balance round
 	hotLoad           int64   // a range above this load is hot
 	hotNodeLoad       float64 // a node is overloaded above this load, times its LeadWeight

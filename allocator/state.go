@@ -67,6 +67,7 @@ type memory struct {
 	Allowances               []allowance             `json:",omitzero"`
 	Postponed                map[base.RangeID]string `json:",omitempty"`
 	RetryParked              bool                    `json:",omitzero"`
+	Incomplete               bool                    `json:",omitzero"`
 }
 
 // Pass is a call of Decide, with its input and its result.
@@ -112,6 +113,7 @@ func (s *Snapshot) State() *State {
 		Allowances:       s.allowances,
 		Postponed:        maps.Clone(s.postponed),
 		RetryParked:      s.retryParked,
+		Incomplete:       s.incomplete,
 	}}
 	for _, c := range s.classes {
 		st.Memory.Classes = append(st.Memory.Classes, Node{Locality: c.locality, Attributes: c.attributes})
@@ -191,6 +193,7 @@ func (st *State) restore() *Snapshot {
 	s.balanceMoves, s.balanceRound, s.replicaArrived = m.BalanceMoves, m.BalanceRound, m.ReplicaArrived
 	s.levels = cloneLevels(m.Levels)
 	s.allowances, s.postponed, s.retryParked = m.Allowances, m.Postponed, m.RetryParked
+	s.incomplete = m.Incomplete
 	return s
 }
 

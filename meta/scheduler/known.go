@@ -103,6 +103,7 @@ func (s *Scheduler) Update(m *metapb.RangeDescriptor) {
 	case r == nil:
 		r = &rangeInfo{service: serviceState{hasWorked: s.started && isCutFromAnother(m)}}
 		s.ranges[id] = r
+		s.onShardListed(m)
 		// Ask for full reports: the leader may have reported the range before the index listed it.
 		for _, rep := range m.Replicas {
 			if n := s.nodes[base.NodeID(rep.NodeId)]; n != nil {

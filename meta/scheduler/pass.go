@@ -21,6 +21,7 @@ func (s *Scheduler) decide() ([]allocator.Decision, []allocator.BlockedGoal) {
 		s.SetPolicies(s.policyRecords)
 	}
 	s.applyDebts()
+	s.awaitNewGroups()
 	s.trials.Update(s.now)
 	p := allocator.Pass{Seed: s.rand.Uint64(), Limit: s.policy.Moves}
 	if ranges := s.snap.Len(); s.cfg.KeepPasses && !s.snap.Quiet() &&

@@ -20,6 +20,7 @@
 //	weight.go        node weights from disks and cores
 //	pools.go         the nodes' volumes and memory, and the needs of shards
 //	shardload.go     holds back the loads of shards until they are steady
+//	newgroups.go     holds back balancing until all shards of a new group are known
 //	explain.go       why a range is where it is
 //	verdicts.go      whether the ranges keep their promises
 //	ledger.go        decisions in flight: reserve, assign, finish
@@ -135,6 +136,7 @@ type Scheduler struct {
 	pendingLoads []pendingLoad // ordered by time
 	settling     []settling    // likewise
 	repairs      map[base.KeyspaceID]repair
+	newGroups    map[base.KeyspaceID]*newGroup
 
 	trials         *allocator.Trials
 	faultyRanges   map[base.RangeID]struct{} // includes all ranges in which a copy has a fault or a debt
@@ -182,6 +184,7 @@ func New(cfg Config) *Scheduler {
 		relocations: make(map[base.RangeID]*metapb.Operation),
 		stopping:    make(map[base.NodeID]uint64),
 		repairs:     make(map[base.KeyspaceID]repair),
+		newGroups:   make(map[base.KeyspaceID]*newGroup),
 		blocked:     make(map[allocator.Goal]blockedGoal),
 	}
 	s.trials, s.faultyRanges = allocator.NewTrials(s.snap), make(map[base.RangeID]struct{})
