@@ -80,9 +80,13 @@
 //	Fence, Status, SetPaused  2 seconds
 //	Yield                     5 seconds
 //	Follow, Confirm           10 seconds
-//	PrepareYield              1 minute
-//	Drop                      5 minutes
+//	PrepareYield, PrepareCut  1 minute without progress
+//	ListBackups               2 minutes without progress
+//	Drop, SetAside            5 minutes without progress
 //	Lead                      5 minutes in which no follower has made progress
+//
+// A call makes progress while [Condition.Done] of its copy, or of the whole storage, keeps reaching new highs. Its
+// context then has no deadline. Moves, drains, drills and rollouts wait for such work too, however long it takes.
 //
 // Cairn repeats Fence, Follow, Confirm and Drop. So slow work, such as loading a file or copying the data, must outlive
 // the call that has started it: do it in the background, and let the repeated call find it done. Answer Status from

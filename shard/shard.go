@@ -296,7 +296,7 @@ type Throttler interface {
 // Supervisor is an optional interface of a Storage that starts and stops a database server for each copy.
 type Supervisor interface {
 	// PrepareYield does the slow part of a hand-over, such as a checkpoint, while the copy still serves. It may take a
-	// minute. If it fails, Yield is not called.
+	// minute, and longer while a Condition shows its progress. If it fails, Yield is not called.
 	PrepareYield(ctx context.Context, id ID, e Epoch, to Member) error
 	// SetPaused tells the storage whether an operator has paused the shard. If so, the storage must not start or repair
 	// the copy's server. Fencing still applies.

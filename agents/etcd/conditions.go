@@ -3,7 +3,9 @@ package etcd
 import (
 	"context"
 	"errors"
+	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/cairndb/cairn/shard"
@@ -78,6 +80,24 @@ func (s *server) onSilence(etcd *process.Process) (err error) {
 		}
 	})
 	return err
+}
+
+// incomingSnapshot describes the snapshot that etcd receives into a directory, if there is one. A member that has
+// fallen behind keeps answering meanwhile, but neither its position nor its size changes until the snapshot is
+// complete.
+func incomingSnapshot(dir string) shard.Conditions {
+	files, _ := os.ReadDir(dir) // a new member has no such directory
+	var received int64
+	for _, f := range files {
+		if info, err := f.Info(); err == nil && strings.HasPrefix(f.Name(), "tmp") &&
+			time.Since(info.ModTime()) < snapshotIdleTime {
+			received += info.Size()
+		}
+	}
+	if received == 0 {
+		return nil
+	}
+	return shard.Conditions{{Kind: "snapshot", Effect: shard.Unfit, Text: "etcd receives a snapshot", Done: received}}
 }
 
 func (o *outage) onStart(now time.Time) {

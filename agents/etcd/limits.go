@@ -20,6 +20,9 @@ const (
 	// progressBytes is the least that a silent server must read or write between two polls to count as loading. Raft's
 	// own messages are much smaller.
 	progressBytes = 64 << 10
+	// snapshotIdleTime is the age at which an incomplete snapshot counts as the remains of a failed transfer. etcd ends
+	// a transfer that is silent for five seconds.
+	snapshotIdleTime = 15 * time.Second
 	// A copy stays down after maxExits servers in a row have each exited within stableAfter.
 	maxExits    = 2
 	stableAfter = 10 * time.Second

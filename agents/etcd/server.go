@@ -276,6 +276,7 @@ func (s *server) poll(ctx context.Context, etcd *process.Process) error {
 		members, _ = membersOf(ctx, p.Self) // after an error, no leader is reported
 	}
 	leads := own.Leader == own.Header.MemberId
+	snapshot := incomingSnapshot(s.path("data/member/snap"))
 	s.update(func(st *shard.Status) {
 		term := shard.Epoch(own.RaftTerm)
 		st.Election, st.Bytes = shard.Election{Term: term}, own.DbSize
@@ -283,7 +284,7 @@ func (s *server) poll(ctx context.Context, etcd *process.Process) error {
 		s.silentPolls = 0
 		s.outage.onAnswer(time.Now())
 		s.state, s.answeredAt = stateOf(own, p.Self), time.Now()
-		s.found = nil
+		s.found = snapshot
 		for _, text := range own.Errors { // such as the alarm NOSPACE, during which all members refuse writes
 			s.found = s.found.With("alarm", shard.Notice, text)
 		}

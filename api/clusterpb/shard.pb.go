@@ -661,8 +661,9 @@ type CopyStatus struct {
 	Database         string                  `protobuf:"bytes,22,opt,name=database,proto3" json:"database,omitempty"`     // see shard.Description.Name
 	Connection       string                  `protobuf:"bytes,30,opt,name=connection,proto3" json:"connection,omitempty"` // on the leader only; see shard.Status
 	BackupProblems   []*BackupProblem        `protobuf:"bytes,23,rep,name=backup_problems,json=backupProblems,proto3" json:"backup_problems,omitempty"`
-	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"` // unset: the storage reports none
-	Damage           string                  `protobuf:"bytes,25,opt,name=damage,proto3" json:"damage,omitempty"`         // see shard.Status
+	Guarantees       *metapb.ShardGuarantees `protobuf:"bytes,24,opt,name=guarantees,proto3" json:"guarantees,omitempty"`    // unset: the storage reports none
+	Damage           string                  `protobuf:"bytes,25,opt,name=damage,proto3" json:"damage,omitempty"`            // see shard.Status
+	Progressing      bool                    `protobuf:"varint,50,opt,name=progressing,proto3" json:"progressing,omitempty"` // work on the copy, such as a checkpoint or a rewind, has advanced within the last seconds
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -842,6 +843,13 @@ func (x *CopyStatus) GetDamage() string {
 		return x.Damage
 	}
 	return ""
+}
+
+func (x *CopyStatus) GetProgressing() bool {
+	if x != nil {
+		return x.Progressing
+	}
+	return false
 }
 
 type FollowerStatus struct {
@@ -2990,7 +2998,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xb8\x06\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xda\x06\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -3018,7 +3026,8 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"guarantees\x18\x18 \x01(\v2\x1e.cairn.meta.v1.ShardGuaranteesR\n" +
 	"guarantees\x12\x16\n" +
-	"\x06damage\x18\x19 \x01(\tR\x06damage\"\xae\x01\n" +
+	"\x06damage\x18\x19 \x01(\tR\x06damage\x12 \n" +
+	"\vprogressing\x182 \x01(\bR\vprogressing\"\xae\x01\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x1b\n" +

@@ -1129,6 +1129,7 @@ type NodeReport struct {
 	CanRestart     bool                   `protobuf:"varint,7,opt,name=can_restart,json=canRestart,proto3" json:"can_restart,omitempty"`
 	Binaries       []string               `protobuf:"bytes,8,rep,name=binaries,proto3" json:"binaries,omitempty"`                                   // versions that the node can start
 	RestartFailure *RestartFailure        `protobuf:"bytes,9,opt,name=restart_failure,json=restartFailure,proto3" json:"restart_failure,omitempty"` // of the last restart
+	Recovering     bool                   `protobuf:"varint,10,opt,name=recovering,proto3" json:"recovering,omitempty"`                             // a copy that does not work yet makes progress, for example with a crash recovery
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1217,6 +1218,13 @@ func (x *NodeReport) GetRestartFailure() *RestartFailure {
 		return x.RestartFailure
 	}
 	return nil
+}
+
+func (x *NodeReport) GetRecovering() bool {
+	if x != nil {
+		return x.Recovering
+	}
+	return false
 }
 
 type DocumentStatus struct {
@@ -1547,7 +1555,7 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x18\n" +
-	"\awaiting\x18\x03 \x01(\tR\awaiting\"\xde\x02\n" +
+	"\awaiting\x18\x03 \x01(\tR\awaiting\"\xfe\x02\n" +
 	"\n" +
 	"NodeReport\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12;\n" +
@@ -1560,7 +1568,11 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\vcan_restart\x18\a \x01(\bR\n" +
 	"canRestart\x12\x1a\n" +
 	"\bbinaries\x18\b \x03(\tR\bbinaries\x12F\n" +
-	"\x0frestart_failure\x18\t \x01(\v2\x1d.cairn.meta.v1.RestartFailureR\x0erestartFailureJ\x04\b\x04\x10\x05\"\x87\x02\n" +
+	"\x0frestart_failure\x18\t \x01(\v2\x1d.cairn.meta.v1.RestartFailureR\x0erestartFailure\x12\x1e\n" +
+	"\n" +
+	"recovering\x18\n" +
+	" \x01(\bR\n" +
+	"recoveringJ\x04\b\x04\x10\x05\"\x87\x02\n" +
 	"\x0eDocumentStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1e\n" +

@@ -53,6 +53,7 @@ var layers = []struct {
 	},
 	{layer: 7, packages: []string{"agents/valkey"}, sees: []string{"shard", "internal/assert"}},
 	{layer: 4, packages: []string{"internal/periodic"}, sees: []string{"internal/base"}},
+	{layer: 4, packages: []string{"internal/stall"}, sees: []string{}},
 	{layer: 4, packages: []string{"internal/testnet"}, sees: []string{"internal/base", "internal/platform"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/sysrecords"}},

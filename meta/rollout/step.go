@@ -238,6 +238,9 @@ func (s *step) awaitApplied() *Change {
 			s.volatile.maxAtTarget, s.volatile.lastProgress = inForce, s.now
 		}
 		why, refused := s.whyNotAtTarget(b)
+		if why != "" && !s.silent(b.NodeId) && s.currentReport(s.volatile, b.NodeId).Recovering {
+			s.volatile.lastProgress = s.now
+		}
 		switch overdue := s.now.Sub(s.volatile.lastProgress) > millis(s.rollout.Policy.DeadlineMillis); {
 		case why == "":
 			inForce++

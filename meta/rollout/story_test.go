@@ -150,6 +150,8 @@ func (n *node) act(verb, argument string, duration time.Duration) error {
 		n.pausedUntil = until
 	case "lag":
 		n.caughtUpAt = until
+	case "recover":
+		n.caughtUpAt, n.recoversUntil = until, until
 	case "mute", "unmute":
 		n.muted = verb == "mute"
 	case "remove":

@@ -364,6 +364,8 @@ type node struct {
 	startAt, stopAt, caughtUpAt, pausedUntil base.Instant
 
 	history
+
+	recoversUntil base.Instant // until then its database reports progress
 }
 
 func (n *node) String() string { return base.NodeID(n.id).String() }
@@ -454,6 +456,7 @@ func (n *node) heartbeat() *metapb.HeartbeatRequest {
 	n.seq++
 	r := &metapb.NodeReport{Revision: n.report.Revision, Documents: n.report.Documents, Checks: n.report.Checks,
 		CanRestart: true, Binaries: n.world.binaries, Restarting: n.core.Restarting(), RestartFailure: n.failure}
+	r.Recovering = n.world.now < n.recoversUntil
 	if n.hasFlaw("sick") {
 		r.Problem = "out of memory"
 	}

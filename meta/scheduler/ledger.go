@@ -219,7 +219,7 @@ func (s *Scheduler) advance(e *entry) {
 	if r.desc.Generation != e.seenGeneration {
 		e.seenGeneration, e.progressAt = r.desc.Generation, s.now
 	}
-	if slices.ContainsFunc(e.decision.Adds, func(n base.NodeID) bool { return s.faultOf(r, n).Progressing }) {
+	if s.isProgressing(e, r) {
 		e.progressAt = s.now
 	}
 	if e.decision.InPlace {
@@ -270,6 +270,15 @@ func (s *Scheduler) advance(e *entry) {
 			NeedsFit:           e.decision.NeedsFit,
 		}})
 	}
+}
+
+// isProgressing reports whether a storage advances with work for which the decision waits: a new copy, or the leader's
+// preparation of a hand-over. That is the last step, so the leader's other work does not excuse a copy that stalls.
+func (s *Scheduler) isProgressing(e *entry, r *rangeInfo) bool {
+	advances := func(n base.NodeID) bool { return s.faultOf(r, n).Progressing }
+	isCopying := slices.ContainsFunc(e.decision.Adds, func(n base.NodeID) bool { return slices.Contains(r.behind, n) })
+	handsOver := cmp.Or(e.decision.Leader, r.leader) != r.leader || slices.Contains(e.decision.Removes, r.leader)
+	return slices.ContainsFunc(e.decision.Adds, advances) || handsOver && !isCopying && advances(r.leader)
 }
 
 // send queues an action for the next return of Step.

@@ -60,6 +60,8 @@ type Host interface {
 	OwnRecord() *metapb.NodeRecord
 	// Problem returns why the node's copies of shards are not healthy, or "".
 	Problem() string
+	// IsRecovering reports whether a copy that does not work yet makes progress, for example with a crash recovery.
+	IsRecovering() bool
 	// SetClusterVersion stores the finalized version.
 	SetClusterVersion(base.Version) error
 }

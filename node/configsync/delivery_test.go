@@ -96,6 +96,7 @@ func startNode(t *testing.T, dir string, versions ...string) *node {
 }
 
 func (*node) OwnRecord() *metapb.NodeRecord        { return &metapb.NodeRecord{Name: "db1"} }
+func (*node) IsRecovering() bool                   { return false }
 func (*node) Problem() string                      { return "" }
 func (*node) SetClusterVersion(base.Version) error { return nil }
 

@@ -37,6 +37,7 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 	}
 	if len(t.Rollouts) > 0 {
 		report.Problem = d.cfg.Host.Problem()
+		report.Recovering = d.cfg.Host.IsRecovering()
 	}
 	if d.cfg.Process != nil {
 		report.Binaries = clipAll(d.cfg.Process.Binaries(), 4*maxItems)

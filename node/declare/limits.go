@@ -6,8 +6,6 @@ import "time"
 const (
 	// reviewFanout limits the concurrent calls of ReviewLocally.
 	reviewFanout = 32
-	// declareTimeout limits a call of shard.Declarer.Declare, which may copy a large template of a database.
-	declareTimeout = 10 * time.Minute
 	// lockTTL is how long a killed apply delays the next one. It is longer than an election of `sys`.
 	lockTTL = 15 * time.Second
 	// maxLockBytes limits the text in the lock's record.

@@ -61,11 +61,10 @@ func (s *Service) DeclareLocally(
 	if storage == nil {
 		return &clusterpb.DeclareLocallyResponse{}, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, declareTimeout)
-	defer cancel()
 	o := s.objects(req.Group, req.Objects)
 	o.DryRun, o.DeleteAllOf = req.DryRun, req.DeleteAllOf
 	secrets := rollout.Secrets(slices.Collect(maps.Values(o.Secrets)))
+	// Only the caller limits the time, because the storage may copy a large template of a database.
 	result, err := storage.Declare(ctx, shard.ID(req.Shard), o)
 	if err != nil {
 		return nil, errors.New(secrets.Hide(err.Error()))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -12,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/stall"
 	"github.com/cairndb/cairn/meta/shards/drill"
 	"github.com/cairndb/cairn/shard"
 )
@@ -68,10 +70,24 @@ func (c copies) callLeader(
 	return answer, err
 }
 
-// retry calls f until it succeeds, for at most limit. It prefers an error that the limit has not caused.
-func retry(ctx context.Context, limit time.Duration, f func(context.Context) error) (last error) {
+// withStallTimeout returns a context that ends when no copy has made progress for limit, for example with a checkpoint
+// or a rewind.
+func (c copies) withStallTimeout(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	return stall.WithTimeout(ctx, limit, func(ctx context.Context) bool {
+		st, _ := c.status(ctx) // an error shows no progress
+		return slices.ContainsFunc(st.GetCopies(), (*clusterpb.CopyStatus).GetProgressing)
+	})
+}
+
+// retry is repeat, for at most limit.
+func retry(ctx context.Context, limit time.Duration, f func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+	return repeat(ctx, f)
+}
+
+// repeat calls f until it succeeds, or ctx ends. It prefers an error that the end of ctx has not caused.
+func repeat(ctx context.Context, f func(context.Context) error) (last error) {
 	for {
 		err := f(ctx)
 		if err == nil || last == nil || ctx.Err() == nil {

@@ -13,10 +13,11 @@ const (
 	// outageTimeout is how long a leader may take to acknowledge those rows. Clients may be waiting too, and a
 	// promotion after a hand-over takes about a second.
 	outageTimeout = 30 * time.Second
-	// catchUpTimeout is how long a former leader may take to restart as a follower, and to catch up.
+	// catchUpTimeout is how long a former leader may take to restart as a follower, and to catch up. It runs from the
+	// last progress.
 	catchUpTimeout = 3 * time.Minute
-	// stepTimeout limits any other step, with its repetitions. It covers a failover, the minute in which a database
-	// may prepare a hand-over, and the checkpoint with which PostgreSQL drops a database.
+	// stepTimeout limits any other step, with its repetitions. It covers a failover, and the checkpoint with which
+	// PostgreSQL drops a database. For a hand-over it runs from the last progress, and outlasts that of PrepareYield.
 	stepTimeout = 2 * time.Minute
 	// cleanUpTimeout limits each call after an interruption, because a node that stops waits for it. The next drill, or
 	// the storage itself, removes what is left.

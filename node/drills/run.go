@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/stall"
 	"github.com/cairndb/cairn/meta/shards/drill"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/shard"
@@ -210,13 +211,13 @@ func (r *run) switchOverAndBack(ctx context.Context, w *writer, part *metapb.Dri
 		// The follower may lead without serving. The drill has caused that outage, and must try to end it.
 		return errors.Join(err, r.handOver(ctx, w, r.plan.Leader))
 	}
-	if err := retry(ctx, catchUpTimeout, r.checkCaughtUp); err != nil {
+	if err := r.awaitCaughtUp(ctx); err != nil {
 		return err
 	}
 	if err := r.handOver(ctx, w, r.plan.Leader); err != nil {
 		return errors.Join(err, r.handOver(ctx, w, follower))
 	}
-	if err := retry(ctx, catchUpTimeout, r.checkCaughtUp); err != nil {
+	if err := r.awaitCaughtUp(ctx); err != nil {
 		return err
 	}
 	found, err := r.readRows(ctx, w)
@@ -242,13 +243,19 @@ func (r *run) handOver(ctx context.Context, w *writer, to base.NodeID) error {
 	if err := cmp.Or(retry(ctx, stepTimeout, transfer), ctx.Err()); err != nil {
 		return err
 	}
-	limited, cancel := context.WithTimeout(ctx, stepTimeout)
+	limited, cancel := r.copies.withStallTimeout(ctx, stepTimeout)
 	defer cancel()
 	req.DryRun = false
 	if err := transfer(limited); err != nil {
-		return err
+		return stall.Explain(limited, err)
 	}
 	return w.awaitRows(ctx, to)
+}
+
+func (r *run) awaitCaughtUp(ctx context.Context) error {
+	ctx, cancel := r.copies.withStallTimeout(ctx, catchUpTimeout)
+	defer cancel()
+	return repeat(ctx, r.checkCaughtUp)
 }
 
 func (r *run) checkCaughtUp(ctx context.Context) error {

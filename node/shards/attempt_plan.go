@@ -124,9 +124,9 @@ func (a *attempt) pendingMove() string {
 func (a *attempt) gather(ctx context.Context) error {
 	assert.Debug(len(a.request.Sources) == 2, "only the two sources of a merge are gathered")
 	sources, home := a.request.Sources, a.homeIndex()
-	started := time.Now()
+	move := newGathering(a.host.readCopy)
 	pauses := base.Backoff{Min: reshardPoll, Max: base.RetryMax}
-	for changedAt, pause := started, pauses.Min; ; pause = pauses.Next(pause) {
+	for pause := pauses.Min; ; pause = pauses.Next(pause) {
 		previous := sources[1-home]
 		if d, err := a.host.shardAt(ctx, previous.KeyspaceId, previous.Start); err == nil {
 			if desc.ShardNumber(d) != desc.ShardNumber(previous) {
@@ -153,13 +153,10 @@ func (a *attempt) gather(ctx context.Context) error {
 			waiting += ": " + reasonOf(err)
 		}
 		a.setWaiting(waiting)
-		if slices.ContainsFunc(other.Replicas, isLearner) {
-			changedAt = time.Now()
-		}
 		switch {
 		case other.Shard.Paused:
 			return a.request.Check()
-		case time.Since(changedAt) > gatherStallTimeout || time.Since(started) > gatherTimeout:
+		case move.hasStalled(ctx, other):
 			return errors.New("the shards have not come together in time: " + waiting)
 		}
 		if !sleep(ctx, pause) {
@@ -206,12 +203,12 @@ func (a *attempt) prepareAll(ctx context.Context) (prepared reshard.Prepared, _ 
 	return prepared, nil
 }
 
+// prepareOn waits for PrepareCut on a node, which ends a call that makes no progress.
 func (a *attempt) prepareOn(ctx context.Context, n base.NodeID, req *nodepb.PrepareCutRequest) reshard.Preparation {
-	for deadline := time.Now().Add(prepareTimeout); time.Now().Before(deadline); {
+	for {
 		resp, err := nodepb.NewShardsClient(a.host.router.Conn(n)).PrepareCut(ctx, req)
 		if err != nil || resp.Done {
 			return reshard.Preparation{Node: n, Unreachable: err != nil, Refusal: resp.GetRefusal()}
 		}
 	}
-	return reshard.Preparation{Node: n, Refusal: noAnswer(prepareTimeout).Error()}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/nodepb"
+	"github.com/cairndb/cairn/internal/stall"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/backup"
 	"github.com/cairndb/cairn/meta/shards/leadership"
@@ -224,10 +225,10 @@ func (bk *backups) list(ctx context.Context) ([]*metapb.ShardBackup, error) {
 		return nil, err
 	}
 	defer slots.Release(1)
-	ctx, cancel := context.WithTimeout(ctx, listBackupsTimeout)
+	ctx, cancel := c.group.withStallTimeout(ctx, listBackupsTimeout, c.shard)
 	defer cancel()
 	backups, err := c.group.Storage.(shard.Archiver).ListBackups(ctx, c.shard)
-	return agentwire.ConvertAll(backups, agentwire.EncodeBackup), err
+	return agentwire.ConvertAll(backups, agentwire.EncodeBackup), stall.Explain(ctx, err)
 }
 
 // readRepository asks the storage for the name of a copy's repository. If it succeeds, the storage is a shard.Archiver.

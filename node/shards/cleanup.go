@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/stall"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/reshard"
@@ -45,7 +46,7 @@ const replicaRemoved = "the shard has moved, or its group was dropped"
 // the next start with a storage deletes the data. drop records an event unless reason is empty.
 func (cu *cleanup) drop(ctx context.Context, reason string) error {
 	c := cu.copy
-	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
+	ctx, cancel := c.group.withStallTimeout(ctx, longCallTimeout, c.shard)
 	defer cancel()
 	if err := cu.claim.lock(ctx); err != nil {
 		return err
@@ -61,7 +62,7 @@ func (cu *cleanup) drop(ctx context.Context, reason string) error {
 	if cu.claim.stored() != nil && c.group != nil {
 		c.flushLoans(ctx)
 		if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
-			return err
+			return stall.Explain(ctx, err)
 		}
 		if err := cu.claim.release(cu.claim.isDurable()); err != nil {
 			return err
@@ -163,7 +164,7 @@ func (cu *cleanup) readLossEpoch(ctx context.Context) (shard.Epoch, error) {
 // The claim is locked.
 func (cu *cleanup) setAside(ctx context.Context, reason string) error {
 	c := cu.copy
-	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
+	ctx, cancel := c.group.withStallTimeout(ctx, longCallTimeout, c.shard)
 	defer cancel()
 	all, err := c.group.Storage.Status(ctx, c.shard)
 	if err != nil || len(all) == 0 || all[0].Held.Missing {

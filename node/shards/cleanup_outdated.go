@@ -273,7 +273,8 @@ func (cu *cleanup) callCut(ctx context.Context, origin *metapb.ShardCut) error {
 // dropResults deletes what a failed Cut may have left. The results have had no other call, because their source
 // overlaps them. Their claims remain, in case a cancelled Cut still completes.
 func (cu *cleanup) dropResults(ctx context.Context, results []*metapb.ShardCopy) error {
-	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
+	ids := agentwire.ConvertAll(results, func(r *metapb.ShardCopy) shard.ID { return shard.ID(r.Shard) })
+	ctx, cancel := cu.copy.group.withStallTimeout(ctx, longCallTimeout, ids...)
 	defer cancel()
 	for _, r := range results {
 		result := cu.registry.owner(shardName{cu.copy.groupName, shard.ID(r.Shard)})

@@ -63,6 +63,7 @@ func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.Cop
 		out.UpstreamRunning, out.UpstreamShutDown = status.Upstream.Running, status.Upstream.ShutDown
 	}
 	c.backups.inspect(out, latest.Archive, readAt)
+	out.Progressing = isProgressing(c.conditions.latest())
 	out.Bytes = uint64(max(latest.Bytes, 0))
 	work := describeFirst(latest.Conditions, shard.Condition.IsWork)
 	out.Waiting = cmp.Or(problem, latest.Conditions.Reason(shard.Down), waiting, work)

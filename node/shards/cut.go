@@ -3,6 +3,7 @@ package shards
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
+	"github.com/cairndb/cairn/internal/stall"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/shards/reshard"
@@ -32,6 +34,7 @@ type cutter struct {
 type preparation struct {
 	attempt uint64
 	expiry  *time.Timer // cancels the call
+	once    sync.Once
 	done    chan struct{}
 	err     error
 }
@@ -71,14 +74,24 @@ func (ct *cutter) prepare(req *nodepb.PrepareCutRequest) *preparation {
 	ct.preparation = p
 	c.mu.Unlock()
 	c.host.spawn(func() {
-		defer close(p.done)
+		call, stop := c.group.withStallTimeout(ctx, prepareTimeout, idsOfParts(req.Cut.From)...)
+		defer stop()
+		context.AfterFunc(call, func() { p.end(context.Cause(call)) }) // the storage may ignore its context
 		splitter, err := c.splitter()
-		p.err = err
 		if err == nil {
-			p.err = splitter.PrepareCut(ctx, agentwire.DecodeCut(req.Cut))
+			err = splitter.PrepareCut(call, agentwire.DecodeCut(req.Cut))
 		}
+		p.end(stall.Explain(call, err))
 	})
 	return p
+}
+
+// end sets the result, unless the preparation has one.
+func (p *preparation) end(err error) {
+	p.once.Do(func() {
+		p.err = err
+		close(p.done)
+	})
 }
 
 // orderStop asks the copy to stop in its next step.

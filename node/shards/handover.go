@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/stall"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/raftgroup"
@@ -30,11 +31,13 @@ type handOver struct {
 	forced  bool      // the hand-over proceeds even if the successor has an obstacle
 	release func()    // releases the slot in host.handOvers; idempotent
 	refusal string    // the error of the last PrepareYield; used only by the copy's steps
+
+	preparing bool // PrepareYield is running, so the request does not expire; guarded by copy.mu
 }
 
 // successor returns the replica that should lead, or 0. copy.mu is held.
 func (h *handOver) successor() base.ReplicaID {
-	if h.target == 0 || time.Now().After(h.until) {
+	if h.target == 0 || !h.preparing && time.Now().After(h.until) {
 		return 0
 	}
 	return h.target
@@ -168,7 +171,7 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 }
 
 // cancelIfUnfit ends the request for a hand-over if the successor could not take over, and reports whether it did. An
-// obstacle may also appear during the preparation, which can take a minute, so yield calls it twice.
+// obstacle may also appear during the preparation, which can take long, so yield calls it twice.
 func (h *handOver) cancelIfUnfit(ctx context.Context, f leadership.Facts, to base.ReplicaID) bool {
 	c := h.copy
 	began := time.Now()
@@ -195,10 +198,12 @@ func (h *handOver) prepareYield(ctx context.Context, f leadership.Facts, to shar
 	if !ok {
 		return true
 	}
-	call, cancel := context.WithTimeout(ctx, prepareTimeout)
+	call, cancel := c.group.withStallTimeout(ctx, prepareTimeout, c.shard)
 	defer cancel()
-	c.updateUnlessRestarted(func() { h.until = time.Now().Add(prepareTimeout) })
+	h.setPreparing(true)
+	defer h.setPreparing(false)
 	err := supervisor.PrepareYield(call, c.shard, shard.Epoch(f.Descriptor.ShardLeader.Epoch), to)
+	err = stall.Explain(call, err)
 	if err != nil && h.failOverIfForced(ctx, f, err) {
 		return false
 	}
@@ -224,6 +229,12 @@ func (h *handOver) prepareYield(ctx context.Context, f leadership.Facts, to shar
 		h.target = 0
 	}
 	return err == nil
+}
+
+func (h *handOver) setPreparing(preparing bool) {
+	h.copy.mu.Lock()
+	defer h.copy.mu.Unlock()
+	h.preparing = preparing
 }
 
 // failOverIfForced is called when the leader's storage has failed a call that precedes Yield. If the hand-over is

@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/kvpb"
+	"github.com/cairndb/cairn/internal/stall"
 	"github.com/cairndb/cairn/meta/shards/reshard"
 	"github.com/cairndb/cairn/shard"
 )
@@ -31,7 +32,7 @@ func (c *copyState) setAside(ctx context.Context, id shard.ID, note *kvpb.KeptCo
 	}
 	c.flushLoans(ctx)
 	if err := keeper.SetAside(ctx, id, raw); err != nil {
-		return fmt.Errorf("the storage cannot set the copy aside: %s", reasonOf(err))
+		return fmt.Errorf("the storage cannot set the copy aside: %s", reasonOf(stall.Explain(ctx, err)))
 	}
 	event := &clusterpb.Event{Kind: clusterpb.Kind_KIND_COPY_SET_ASIDE, Message: reason}
 	c.host.recordEvent(shardName{c.groupName, id}, event)

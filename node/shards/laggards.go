@@ -94,8 +94,7 @@ func (l *laggards) onAnswer(r *metapb.Replica, resp *nodepb.CheckCopyResponse) {
 
 // advance records the figures that have improved, and reports whether the follower makes progress.
 func (g *lag) advance(resp *nodepb.CheckCopyResponse, bytesLeft int64) bool {
-	conditions := slices.Concat(resp.GetOfCopy(), resp.GetOfStorage())
-	advanced := slices.ContainsFunc(conditions, (*metapb.Condition).GetProgressing)
+	advanced := isProgressing(resp.GetOfCopy()) || isProgressing(resp.GetOfStorage())
 	if position := leadership.PositionOf(resp.GetPosition()); position.Compare(g.position) > 0 {
 		g.position, advanced = position, true
 	}

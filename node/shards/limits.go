@@ -26,8 +26,8 @@ const (
 	// indexTimeout limits that read, during which the copy does not notice what its local replicas learn.
 	indexPage    int64 = 16 // varies in [4, 16]
 	indexTimeout       = 2 * time.Second
-	// callTimeout limits Follow, Confirm and Cut. longCallTimeout limits Drop, and the time for which Lead may make no
-	// progress. Those two calls may have to delete or recover much data.
+	// callTimeout limits Follow, Confirm and Cut. longCallTimeout is how long Drop, SetAside and Lead may make no
+	// progress. Those calls may have to delete or recover much data.
 	callTimeout     = 10 * time.Second
 	longCallTimeout = 5 * time.Minute
 	// A storage refuses a copy after refusalFailures failures over at least refusalTime. The refusal holds for
@@ -115,7 +115,8 @@ const (
 	// policyRetry is the pause after a failed conversion, or a failed hand-over for never_lead or an impairment. It is
 	// many times as long as the attempt can delay clients.
 	policyRetry = 30 * time.Second
-	// prepareTimeout limits PrepareYield and PrepareCut, which may write a large buffer pool to disk.
+	// prepareTimeout is how long PrepareYield and PrepareCut may make no progress. They may write a large buffer pool
+	// to disk.
 	prepareTimeout = time.Minute
 	// planTimeout limits SplitKey and the allocation of IDs, so that an operator's request gets the reason in time.
 	planTimeout = 4 * time.Second
@@ -129,8 +130,8 @@ const (
 	catchUpTimeout = 5 * time.Second
 	// stopStartTimeout is how long a split or merge waits for a leader to finish its previous step, such as a Confirm.
 	stopStartTimeout = time.Second
-	// gatherTimeout limits the move of a shard to its neighbor's nodes. The merge is cancelled earlier if no copy has
-	// been built for gatherStallTimeout, which allows for several failed hand-overs.
+	// gatherTimeout is how long the move of a shard to its neighbor's nodes may make no progress. The merge is
+	// cancelled earlier if no copy has been built for gatherStallTimeout, which allows for several failed hand-overs.
 	gatherTimeout      = time.Hour
 	gatherStallTimeout = 30 * time.Second
 	// attemptTTL is how long cairn shard why shows the reason for which a split or merge was cancelled.
@@ -164,7 +165,7 @@ const (
 	// concurrentBackups limits the backups of one storage. One backup can use up the bandwidth of a disk.
 	concurrentBackups = 1
 	// concurrentListings limits the calls of ListBackups to one storage, each of which may start a process.
-	// listBackupsTimeout limits one call, and allows for a tool's own retries.
+	// listBackupsTimeout is how long one call may make no progress, and allows for a tool's own retries.
 	concurrentListings int64 = 4 // varies in [1, 4]
 	listBackupsTimeout       = 2 * time.Minute
 	// backupEpochGrace is how long a leader waits for the end of its epoch before it counts a backup as failed. When a

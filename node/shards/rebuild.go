@@ -69,7 +69,7 @@ func (rb *rebuilder) carryOut(ctx context.Context) (stopped bool) {
 		return false
 	}
 	defer close(o.done)
-	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
+	ctx, cancel := c.group.withStallTimeout(ctx, longCallTimeout, c.shard)
 	defer cancel()
 	o.err = rb.claim.withLock(ctx, func() error {
 		if view := c.view(); view == nil || !rb.stillFollows(view.Descriptor, o.epoch) {

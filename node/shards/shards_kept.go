@@ -145,7 +145,8 @@ func (s *Shards) RequestDeletion(ctx context.Context, req *clusterpb.DeleteKeptR
 	return listed.Kept[i], nil
 }
 
-// DeleteKept implements nodepb.ShardsServer. The deletion continues if the caller stops waiting.
+// DeleteKept implements nodepb.ShardsServer. The deletion continues if the caller stops waiting. It has no time limit,
+// because it delays nothing else, and Cairn does not repeat it.
 func (s *Shards) DeleteKept(_ context.Context, req *nodepb.DeleteKeptRequest) (*nodepb.DeleteKeptResponse, error) {
 	i := slices.IndexFunc(s.host.groups, func(g *localGroup) bool { return g.Name == req.Kept.GetGroup() })
 	if i < 0 {
@@ -155,10 +156,8 @@ func (s *Shards) DeleteKept(_ context.Context, req *nodepb.DeleteKeptRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(s.host.ctx, longCallTimeout)
-	defer cancel()
 	data := req.Kept.Data
-	if err := keeper.DeleteKept(ctx, data.GetName()); err != nil {
+	if err := keeper.DeleteKept(s.host.ctx, data.GetName()); err != nil {
 		return nil, errors.New(reasonOf(err))
 	}
 	s.host.recordEvent(shardName{req.Kept.Group, shard.ID(data.GetShard())}, &clusterpb.Event{

@@ -200,6 +200,16 @@ func (s *Shards) Problem() (problem string) {
 	return problem
 }
 
+// IsRecovering reports whether a copy that does not work yet makes progress, for example with a crash recovery.
+func (s *Shards) IsRecovering() bool {
+	isRecovery := func(c *metapb.Condition) bool { return c.Progressing && c.Effect >= metapb.Effect_EFFECT_UNFIT }
+	return slices.ContainsFunc(s.host.groups, func(g *localGroup) bool {
+		return slices.ContainsFunc(g.vitals.decisive(), isRecovery)
+	}) || slices.ContainsFunc(s.registry.all(), func(c *localCopy) bool {
+		return slices.ContainsFunc(c.conditions.latest(), isRecovery)
+	})
+}
+
 // SurveyCopies adds the positions of this node's copies to a survey, and the copies that a recovery could salvage. It
 // leaves out those of a storage that does not answer.
 func (s *Shards) SurveyCopies(ctx context.Context, survey *clusterpb.Survey) {

@@ -1,0 +1,179 @@
+package e2e
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/examples/shardkv"
+	"github.com/cairndb/cairn/shard"
+)
+
+// These tests slow a call of the storage to three times the limit that it has if it reports no progress.
+
+// slowCluster is a cluster with the shard orders/0, whose databases run in the test's process.
+type slowCluster struct {
+	*cluster
+	method   string
+	duration time.Duration
+	results  chan error // of the slow calls
+
+	mu     sync.Mutex
+	isSlow bool
+}
+
+// slowDB is the sample database with one slow method, which reports its progress. A cancelled call loses its work.
+type slowDB struct {
+	*shardkv.DB
+	cluster *slowCluster
+
+	// cluster.mu guards these fields.
+	notify func()
+	done   int64
+}
+
+func (db *slowDB) work(ctx context.Context, method string) error {
+	c := db.cluster
+	var isSlow bool
+	var notify func()
+	c.locked(func() { isSlow, notify = c.isSlow && c.method == method, db.notify })
+	if !isSlow {
+		return nil
+	}
+	for end := time.Now().Add(c.duration); time.Now().Before(end) && ctx.Err() == nil; <-time.After(time.Second) {
+		c.locked(func() { db.done++ })
+		notify()
+	}
+	c.locked(func() { db.done, c.isSlow = 0, false })
+	notify()
+	c.results <- ctx.Err()
+	return ctx.Err()
+}
+
+func (db *slowDB) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	all, err := db.DB.Status(ctx, ids...)
+	db.cluster.locked(func() {
+		for i := range all {
+			if db.done > 0 {
+				all[i].Conditions = append(all[i].Conditions, shard.Condition{Kind: "slow", Done: db.done})
+			}
+		}
+	})
+	return all, err
+}
+
+func (db *slowDB) Lead(ctx context.Context, c shard.Copy) error {
+	db.cluster.locked(func() { db.notify = c.Notify })
+	return db.DB.Lead(ctx, c)
+}
+
+func (db *slowDB) Follow(ctx context.Context, c shard.Copy) error {
+	db.cluster.locked(func() { db.notify = c.Notify })
+	return db.DB.Follow(ctx, c)
+}
+
+func (db *slowDB) PrepareYield(ctx context.Context, _ shard.ID, _ shard.Epoch, _ shard.Member) error {
+	return db.work(ctx, "PrepareYield")
+}
+
+func (db *slowDB) SetPaused(context.Context, shard.ID, bool) error { return nil }
+
+func (db *slowDB) PrepareCut(ctx context.Context, c shard.Cut) error {
+	return cmp.Or(db.work(ctx, "PrepareCut"), db.DB.PrepareCut(ctx, c))
+}
+
+func (db *slowDB) SetAside(ctx context.Context, id shard.ID, note []byte) error {
+	return cmp.Or(db.work(ctx, "SetAside"), db.DB.SetAside(ctx, id, note))
+}
+
+func (db *slowDB) Drop(ctx context.Context, id shard.ID) error {
+	if err := db.work(ctx, "Drop"); err != nil {
+		return err
+	}
+	return db.DB.Drop(ctx, id)
+}
+
+// startSlow starts three nodes, and lets db1 lead. The method is slow until its first call ends.
+func startSlow(t *testing.T, method string, duration time.Duration, flags string) *slowCluster {
+	needMachines(t)
+	const nodes = 3
+	c := &slowCluster{cluster: &cluster{t: t}, method: method, duration: duration, results: make(chan error, nodes)}
+	addrs, sockets := freeAddrs(t, 2*nodes), shortDir(t)
+	for i, addr := range addrs[:nodes] {
+		name, endpoint := fmt.Sprint("db", i+1), addrs[nodes+i]
+		socket := filepath.Join(sockets, name)
+		serveAgent(t, socket, endpoint, func(s shard.Storage) shard.Storage {
+			return &slowDB{DB: s.(*shardkv.DB), cluster: c}
+		})
+		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:nodes], ","),
+			"--bootstrap-expect", fmt.Sprint(nodes), "--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
+		p.start()
+		c.procs = append(c.procs, p)
+	}
+	c.waitReplicated(nodes)
+	c.awaitOutput(`(?s)(active.*){3}`, "node ls")
+	c.wantOutput("exit 0", "policy set balance=off")
+	c.wantOutput("exit 0", "shard-group create orders --shards 1 --wait "+flags)
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")
+	c.awaitOutput(`(?s)(caught up.*){2}`, "shard show orders/0")
+	c.locked(func() { c.isSlow = true })
+	return c
+}
+
+func (c *slowCluster) locked(f func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	f()
+}
+
+// wantCompletion runs a command, and checks that Cairn lets the slow call complete. It returns the command's output.
+func (c *slowCluster) wantCompletion(command string) string {
+	c.t.Helper()
+	out, commandErr := run(c.duration+time.Minute, append(strings.Fields(command), "--host", c.procs[1].addr)...)
+	select {
+	case err := <-c.results:
+		if err != nil {
+			c.t.Fatalf("%s was cancelled while it made progress: %v\n%s%v", c.method, err, out, commandErr)
+		}
+	case <-time.After(c.duration + time.Minute):
+		c.t.Fatalf("%s was not called\n%s%v", c.method, out, commandErr)
+	}
+	return fmt.Sprint(out, commandErr)
+}
+
+// The scheduler waits two minutes for a decision without progress.
+func TestSlowPreparationOfDrainCompletes(t *testing.T) {
+	c := startSlow(t, "PrepareYield", 6*time.Minute, "")
+	c.wantCompletion("node drain db1 --wait")
+	c.wantOutput(`led +db[23]`, "shard show orders/0")
+	if events := c.cairn("events", "--group", "orders"); strings.Contains(events, "no progress") {
+		t.Errorf("got a decision that was abandoned:\n%s", events)
+	}
+}
+
+func TestSlowPreparationOfDrillCompletes(t *testing.T) {
+	c := startSlow(t, "PrepareYield", 6*time.Minute, "")
+	wantMatch(t, c.wantCompletion("drill --yes --only switchover"), "switchover +passed")
+}
+
+func TestSlowPreparationOfSplitCompletes(t *testing.T) {
+	c := startSlow(t, "PrepareCut", 3*time.Minute, "--partition key")
+	c.wantCompletion("shard split orders/0 --key m")
+	c.awaitOutput("orders/2", "shard ls orders")
+}
+
+func TestSlowSettingAsideCompletes(t *testing.T) {
+	c := startSlow(t, "SetAside", 15*time.Minute, "")
+	c.wantCompletion("shard rebuild orders/0 --node db3")
+	c.awaitOutput("db3 .*an operator has asked", "events --kind copy-set-aside")
+}
+
+func TestSlowDropCompletes(t *testing.T) {
+	c := startSlow(t, "Drop", 15*time.Minute, "")
+	c.wantCompletion("shard-group drop orders --yes-delete-all-of orders --force")
+}
