@@ -27,6 +27,7 @@ themselves: it lasts from Yield, or from the kill, until a copy has returned fro
 
   idle          CPU, log syncs, and the TCP segments of the whole machine, with and without shards, for --length
   drain, kill   the node with the most leaders is drained, or killed
+  status        the duration of cairn status, also with a killed and with a hanging node (Cairn only)
   join          some shards become large and others hot, and then a node joins (Cairn only)
   decommission  a node is removed (Cairn only)`
 
@@ -87,7 +88,7 @@ func Suite() suite.Suite {
 	}
 }
 
-func partNames() []string { return []string{"idle", "drain", "kill", "join", "decommission"} }
+func partNames() []string { return []string{"idle", "drain", "kill", "status", "join", "decommission"} }
 
 func (o *options) compare(ctx context.Context, env *suite.Env) error {
 	partsErr := suite.CheckChoices("parts", o.parts, partNames()...)
@@ -124,6 +125,7 @@ func (db *database) run(ctx context.Context) (err error) {
 	if db.subject == "cairn" {
 		m := &cairnManager{db: db}
 		db.manager, parts["join"], parts["decommission"] = m, m.join, m.decommission
+		parts["status"] = m.status
 	}
 	db.topology, err = newTopology(db.nodes, db.shards)
 	if err != nil {
