@@ -67,13 +67,6 @@ func (a *request) markSent(now base.Instant, renew time.Duration) {
 	a.lastSent, a.nextSend = now, now.Add(renew)
 }
 
-// isRefused reports whether a node has refused its reservation for now.
-func (e *entry) isRefused() bool {
-	return slices.ContainsFunc(slices.Collect(maps.Values(e.reservations)), func(a *request) bool {
-		return a.refused != ""
-	})
-}
-
 // addEntry starts a decision. It returns nil if the range has changed meanwhile.
 func (s *Scheduler) addEntry(dec allocator.Decision) *entry {
 	r := s.ranges[dec.Range]
@@ -350,8 +343,8 @@ func (s *Scheduler) whyObsolete(e *entry, r *rangeInfo) string {
 	if r.desc.Shard.GetPaused() {
 		return desc.ShardPaused
 	}
-	if e.assignment.lastSent == 0 && e.isRefused() && NeedsDiffer(e.plannedNeeds, r.needs) {
-		return "the size of the shard has changed, and " + s.missingReservation(e, r)
+	if why := s.whyOutgrown(e, r); why != "" {
+		return why
 	}
 	// If the intended leader cannot take over, abandon the decision only if it is a pure leadership transfer.
 	// Abandoning a decision that also moves copies would waste the data copied so far, and its new copy may yet become

@@ -2,6 +2,7 @@ package scheduler
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"slices"
 
@@ -125,6 +126,27 @@ func poolsAlike(a, b []allocator.Pool) bool {
 		near := func(m, n int64) bool { return max(m-n, n-m) <= x.Capacity/100 }
 		return x.ID == y.ID && slices.Equal(x.Uses, y.Uses) && near(x.Capacity, y.Capacity) && near(x.Used, y.Used)
 	})
+}
+
+// whyOutgrown explains why a node has refused the copy of a shard that has grown since the decision, or returns "".
+// Waiting does not help then, and the planner can choose another node.
+func (s *Scheduler) whyOutgrown(e *entry, r *rangeInfo) string {
+	if r.desc.Shard == nil || e.assignment.lastSent != 0 || !NeedsDiffer(e.plannedNeeds, r.needs) {
+		return ""
+	}
+	demand := allocator.Demand{Group: r.desc.Shard.Group, Bytes: r.bytes, Needs: r.needs}
+	for _, id := range e.decision.Adds {
+		request, n := e.reservations[id], s.nodes[id]
+		if request == nil || request.refused == "" || n == nil || e.decision.KindOn(id) == allocator.Witness {
+			continue
+		}
+		for i := range n.pools {
+			if lack := n.pools[i].Lack(demand, 0 /* reserved */); lack != "" {
+				return fmt.Sprintf("%s %s", id, lack)
+			}
+		}
+	}
+	return ""
 }
 
 // awaitReports notes that the nodes of a decision that has ended will soon report its effect on their pools.
