@@ -92,10 +92,17 @@ func TestShardThatHasJustGrownIsNotCopiedToNodeWithoutRoom(t *testing.T) {
 	defer routes.Close()
 	kv := shardkv.NewClient(routes)
 	defer kv.Close()
-	<-time.After(13 * time.Second) // the new scheduler starts to plan, and the leader has just measured the shard
-	for i := range 8 {
-		mustDo(t, kv.Put(t.Context(), fmt.Sprint(i), make([]byte, 512<<10)))
+	resize := func(bytes int) {
+		for i := range 8 {
+			mustDo(t, kv.Put(t.Context(), fmt.Sprint(i), make([]byte, bytes/8)))
+		}
 	}
+	// Wait for a report, so that the next one is seconds away.
+	resize(4 << 20)
+	c.awaitOutput("too little disk space", "shard why orders/0")
+	resize(0)
+	c.awaitOutput(`has enough room +-`, "shard why orders/0")
+	resize(4 << 20)
 	c.wantOutput("exit 0", fmt.Sprintf("shard move orders/0 --yes --to %s,%s,%s", holders[0], holders[1], spare.name))
 	for end := time.Now().Add(10 * time.Second); time.Now().Before(end); <-time.After(100 * time.Millisecond) {
 		if got := c.cairn("shard", "ls", "orders"); strings.Contains(got, spare.name) {
