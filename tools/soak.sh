@@ -80,6 +80,7 @@ faults-sample test-servers SUITE=faults PACKAGES=./examples/...
 faults-etcd test-servers SUITE=faults PACKAGES=./agents/etcd
 faults-postgres $postgres_faults RUN=^TestFaults$
 faults-postgres-load $postgres_faults RUN=^TestFaultsUnderLoad
+faults-postgres-frozen $postgres_faults RUN=^TestFaultsOfFrozen
 faults-postgres-pairs $postgres_faults RUN=^TestFaultsInPairs
 faults-postgres-admin $postgres_faults RUN=^TestFaultsWithBusyAdministrator
 faults-postgres-witness $postgres_faults RUN=^TestFaults.*Witness

@@ -53,6 +53,14 @@ func TestFaults(t *testing.T) {
 	}
 }
 
+// With an append-only file, a frozen volume blocks the server itself.
+func TestFaultsOfFrozenAppendOnlyFile(t *testing.T) {
+	logging.Disable()
+	cfg := cairnConfig(`appendonly: "yes"`)
+	cfg.Select = "^freeze-"
+	faulttest.Run(t, cfg)
+}
+
 func TestEndurance(t *testing.T) {
 	if *endurance == 0 {
 		t.Skip("needs -endurance")
@@ -141,7 +149,7 @@ func valkeyConfig() faulttest.Config {
 	}
 }
 
-func cairnConfig() faulttest.Config {
+func cairnConfig(parameters ...string) faulttest.Config {
 	agent, module := filepath.Join(tools, "cairn-valkey"), filepath.Join(tools, "cairn-valkey.so")
 	cfg := valkeyConfig()
 	cfg.Create = []string{"--storage", "valkey"}
@@ -154,9 +162,10 @@ bin_dir: %q
 module: %q
 user: daemon
 password_file: password
+parameters: {%s}
 `
 		file := filepath.Join(m.Etc, "valkey.yaml")
-		text := fmt.Appendf(nil, format, faulttest.Group, m.Dir, m.IP, binDir, module)
+		text := fmt.Appendf(nil, format, faulttest.Group, m.Dir, m.IP, binDir, module, strings.Join(parameters, ", "))
 		return []string{agent, "run", file},
 			errors.Join(os.WriteFile(file, text, 0o644), os.WriteFile(m.Etc+"/password", []byte(password), 0o644))
 	}
