@@ -85,6 +85,39 @@ func testMapsFollowFailover(t *testing.T, nodes int) {
 	}
 }
 
+// Such a client is like one behind a proxy.
+func TestShardMapFollowsWithoutReachingVoterOfIndex(t *testing.T) {
+	needMachines(t)
+	c := startSites(t, 7, 1, false /* agents */)
+	c.awaitOutput("exit 0", "status --wait")
+	c.wantOutput("exit 0", "policy set balance=off")
+	st, err := c.status(c.procs[0])
+	mustDo(t, err)
+	for _, r := range st.Ranges {
+		for _, replica := range r.Replicas {
+			isVoter := func(n statusNode) bool { return r.ID == uint64(base.RangeMeta) && n.ID == replica.Node }
+			st.Nodes = slices.DeleteFunc(st.Nodes, isVoter)
+		}
+	}
+	endpoint := st.Nodes[0].Address
+	for p, m := range c.machines {
+		world.Home().LinkTo(m).Cut = p.addr != endpoint
+	}
+	cl, err := client.New(client.Config{Endpoints: []string{endpoint}})
+	mustDo(t, err)
+	defer cl.Close()
+	m := c.shardMap(cl, "orders", "")
+	<-time.After(time.Minute) // the client gives up on the voters
+	before := m.Route(0)
+	next := slices.IndexFunc(before.Copies, func(c shard.Member) bool { return c.Node != before.Leader.Node })
+	to := before.Copies[next].Node
+	c.awaitOutput("exit 0", fmt.Sprintf("shard transfer orders/0 --to %d --host %s", to, endpoint))
+	ctx, cancel := context.WithTimeout(t.Context(), promisedMapDelay)
+	defer cancel()
+	_, err = m.Await(ctx, 0, before.Epoch)
+	mustDo(t, err)
+}
+
 // leadIndexAndShard returns a node that it has made the leader of the index and of a shard.
 func (c *sites) leadIndexAndShard() (leader *proc) {
 	c.eventually(time.Minute, func() (err error) {
