@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"math/rand/v2"
+	"net/netip"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -27,6 +28,7 @@ type Link struct {
 // PortRule disturbs only the connections with a certain port at either end, like a rule of a firewall.
 type PortRule struct {
 	Number  uint16
+	Server  netip.Addr // if valid, the port must be on this machine, so that its outgoing connections still work
 	Cut     bool
 	Refuses bool          // with Cut: a request for a connection fails at once, as if no process were listening
 	Delay   time.Duration // added to the delay of the link
@@ -34,7 +36,10 @@ type PortRule struct {
 
 // ruleFor returns the rule that applies to a connection on the link.
 func (l *Link) ruleFor(s *socket) PortRule {
-	if s.local.Port() == l.Port.Number || s.remote.Port() == l.Port.Number {
+	matches := func(end netip.AddrPort) bool {
+		return end.Port() == l.Port.Number && (!l.Port.Server.IsValid() || end.Addr() == l.Port.Server)
+	}
+	if matches(s.local) || matches(s.remote) {
 		return l.Port
 	}
 	return PortRule{}

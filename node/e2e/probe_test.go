@@ -53,12 +53,7 @@ func TestLeaderWhosePortIsCutHandsOverToStandby(t *testing.T) {
 }
 
 func TestLeaderOfMajorityWhosePortIsCutIsReplaced(t *testing.T) {
-	needMachines(t)
-	c := &witnessed{sites: &sites{cluster: &cluster{t: t}, machines: machines{}}}
-	c.copies = []*proc{c.addNode("db1", "a"), c.addNode("db2", "b"), c.addNode("db3", "c")}
-	c.createGroup("")
-	c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")
-	c.wantWrites("before the cut", true)
+	c := startThreeCopies(t, "")
 	c.cutPortOf(c.copies[0], false /* refuses */)
 	c.wantWrites("the leader's port is cut", true)
 	c.wantNoLoss()

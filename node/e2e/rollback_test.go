@@ -125,40 +125,6 @@ func TestLossOfPowerIsNoRollback(t *testing.T) {
 	}
 }
 
-func TestHungDiskOfDatabaseCausesFailover(t *testing.T) {
-	c := startWitnessedAgents(t, 2, "")
-	leader := c.machines[c.copies[0]]
-	before := c.descriptor().ShardLeader.Epoch
-	leader.StallDiskOf("shardkv")
-	c.put(4 * time.Second)
-	leader.StallDiskOf("")
-	c.wantWrites("after a short stall", true)
-	if after := c.descriptor().ShardLeader.Epoch; after != before {
-		t.Errorf("a short stall has changed the epoch from %d to %d", before, after)
-	}
-
-	leader.StallDiskOf("shardkv")
-	c.wantWrites("the leader's disk hangs", true)
-	c.awaitOutput("has not completed a write for over 5s", "status")
-	leader.StallDiskOf("")
-	c.awaitOutput("No problems found", "status")
-	c.wantNoLoss()
-}
-
-// A hand-over waits for the leader's disk, and the balancer repeats it. Meanwhile the leader does not serve.
-func TestHungDiskOfDatabaseCausesFailoverDuringHandOvers(t *testing.T) {
-	c := startWitnessedAgents(t, 2, "")
-	c.machines[c.copies[0]].StallDiskOf("shardkv")
-	c.put(time.Second)
-	began := time.Now()
-	c.awaitOutput("exit 0", "shard transfer orders/0 --to db2")
-	if took := time.Since(began); took > 12*time.Second { // the command also waits for the status of db1
-		t.Errorf("the leader was replaced after %s, want at most 12s", took)
-	}
-	c.machines[c.copies[0]].StallDiskOf("")
-	c.wantNoLoss()
-}
-
 // writeFor writes for a while, and returns the duration of the last write.
 func (c *witnessed) writeFor(d time.Duration) (last time.Duration) {
 	for end := time.Now().Add(d); time.Now().Before(end); <-time.After(100 * time.Millisecond) {

@@ -141,6 +141,25 @@ func (cs *conditions) latest() []*metapb.Condition {
 	return cs.current
 }
 
+// effect returns the worst effect of the conditions of the copy and its storage, right after a successful Fence. That
+// call has ended the effect Down, and may have ended other conditions, so effect reads the status again if there is
+// any.
+func (cs *conditions) effect(ctx context.Context) (worst metapb.Effect) {
+	c := cs.copy
+	hasFault := func(c *metapb.Condition) bool {
+		return c.Effect != metapb.Effect_EFFECT_UNSPECIFIED && c.Effect != metapb.Effect_EFFECT_DOWN
+	}
+	if slices.ContainsFunc(cs.latest(), hasFault) {
+		_, _ = c.group.monitor.read(ctx, c.shard) // without an answer, the known conditions count
+	}
+	for _, condition := range slices.Concat(cs.latest(), c.group.vitals.decisive()) {
+		if hasFault(condition) {
+			worst = max(worst, condition.Effect)
+		}
+	}
+	return worst
+}
+
 // decisive encodes those conditions that can affect a decision, because they have an effect or describe work.
 func decisive(all shard.Conditions) []*metapb.Condition {
 	return slices.DeleteFunc(agentwire.EncodeConditions(all), isMereNotice)

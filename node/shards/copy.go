@@ -35,6 +35,7 @@ type localCopy struct {
 	successors   successors
 	laggards     laggards
 	floor        floorKeeper
+	blockage     blockage
 	inSync       inSyncSet
 	prober       prober
 	fencer       fencer
@@ -74,6 +75,7 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 	c.successors = successors{copy: state}
 	c.laggards = laggards{copy: state, successors: &c.successors}
 	c.floor = floorKeeper{copy: state}
+	c.blockage = blockage{copy: state, successors: &c.successors}
 	c.inSync = inSyncSet{copy: state}
 	c.prober = prober{copy: state, inSync: &c.inSync}
 	c.fencer = fencer{
@@ -82,10 +84,11 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 		rollback:    &c.rollback,
 		cleanup:     &c.cleanup,
 		replacement: &c.replacement,
+		conditions:  &c.conditions,
 		successors:  &c.successors,
 		prober:      &c.prober,
 	}
-	c.handOver = handOver{copy: state, successors: &c.successors, fencer: &c.fencer}
+	c.handOver = handOver{copy: state, successors: &c.successors, blockage: &c.blockage, fencer: &c.fencer}
 	c.cutter = cutter{copy: state, inSync: &c.inSync}
 	c.policy = policySteps{copy: state, inSync: &c.inSync, handOver: &c.handOver}
 	c.backups = backups{copy: state}
@@ -97,16 +100,19 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r role) leadership.Facts {
 	elected := c.status.Election
 	f := leadership.Facts{
-		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads, Successor: c.handOver.successor(),
+		Descriptor: d, Replica: replica, Term: r.term, Leads: r.leads,
 		Elected: leadership.Elected{Replica: base.ReplicaID(elected.Leader), Term: uint64(elected.Term)},
 
+		Successor:  cmp.Or(c.blockage.successor, c.handOver.successor()),
 		StopForCut: c.cutter.hasOrder(),
 		Impairment: impairmentOf(&c.status),
+		Obstacle:   obstacleOf(c.status.Conditions),
 		Policy:     c.host.policyOf(d),
 		NeverLeads: c.host.neverLeads(d),
 		Now:        c.host.store.Now(),
+		UnixMicros: time.Now().UnixMicro(),
 	}
-	if r.leads && (desc.HasInSyncSet(d) || desc.ModeOf(d) == desc.ModeAsync) {
+	if r.leads {
 		f.FailoverAfter = c.host.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId))
 	}
 	if desc.HasInSyncSet(d) {
@@ -134,6 +140,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 		c.successors.onLeadershipLost()
 		c.laggards.onLeadershipLost()
 		c.floor.onLeadershipLost()
+		c.blockage.onLeadershipLost()
 		c.setServing(nil)
 	}
 	if ch.Destroyed {
@@ -165,7 +172,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	failed := c.started && failure != ""
 	// A text that disappears and returns is no new event.
 	st.Divergence.SetAside = cmp.Or(st.Divergence.SetAside, old.Divergence.SetAside)
-	st.Conditions = st.Conditions.With("cut-off", shard.Unfit, c.prober.obstacle())
+	st.Conditions = c.prober.addCondition(st.Conditions)
 	c.status, c.statusAt = st, requestedAt
 	c.started = c.started && !failed
 	mustLeave := c.inSync.onStatus()
@@ -197,6 +204,7 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 	if !leads {
 		return
 	}
+	c.blockage.update()
 	c.inSync.review()
 	if l, ok := c.host.store.Lease(c.id); ok && !first && st.Usage.Requests > old.Usage.Requests {
 		l.CountRequests(c.id, st.Usage.Requests-old.Usage.Requests)
@@ -209,25 +217,33 @@ func (c *localCopy) onStatus(st shard.Status, requestedAt time.Time) {
 
 // onFailed handles a copy that could not lead, or has stopped in the background. A leader gives up its epoch, and a
 // follower starts again.
-func (c *localCopy) onFailed(reason string) {
+func (c *localCopy) onFailed(reason string) { c.giveUp(reason, c.restAfterFailure()) }
+
+// restAfterFailure returns how long a leader that is about to fail stays out of elections, because of the brake.
+func (c *localCopy) restAfterFailure() time.Duration {
+	c.mu.Lock()
+	leads, failures := c.role.leads, c.failures.recent()+1
+	c.mu.Unlock()
+	if !leads {
+		return 0
+	}
+	f := leadership.Facts{Descriptor: c.descriptor(), UnixMicros: time.Now().UnixMicro()}
+	return leadership.RestAfterFailure(f, failures, c.serving.Load() != nil)
+}
+
+// giveUp records a failure, and ends what the copy does. The copy neither follows nor answers Fence for at least the
+// given time.
+func (c *localCopy) giveUp(reason string, rest time.Duration) {
 	c.mu.Lock()
 	repeated := reasonOf(c.failures.cause) == reason && time.Since(c.failures.last) <= failureTTL
 	c.failures.add(errors.New(reason))
-	c.failures.retryAt = time.Now().Add(base.RetryBackoff.After(c.failures.count + 1))
+	c.failures.retryAt = time.Now().Add(max(rest, base.RetryBackoff.After(c.failures.count+1)))
 	c.mu.Unlock()
 	if !repeated {
 		c.host.recordEvent(c.shardName, &clusterpb.Event{Kind: clusterpb.Kind_KIND_REFUSED, Message: reason})
 	}
 	c.onStorageEnded()
 	c.wake()
-}
-
-// holdsEpoch reports whether the copy serves, or keeps the other copies from leading while it starts or stops to serve.
-func (c *localCopy) holdsEpoch() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	inTransition := c.action == leadership.Lead || c.action == leadership.Yield || c.action == leadership.Stop
-	return c.serving.Load() != nil || c.running && inTransition
 }
 
 // onStorageEnded forgets what the storage was told, because the copy or its process has stopped.
@@ -241,6 +257,7 @@ func (c *localCopy) onStorageEnded() {
 	c.status.Conditions = without(c.status.Conditions, shard.Degraded)
 	c.claim.endCreation()
 	c.inSync.onStorageEnded()
+	c.blockage.end()
 	c.core.OnRestarted()
 	c.setServing(nil)
 	if c.cancel != nil {

@@ -40,7 +40,7 @@ type GroupCounts struct {
 // inspect describes a copy. status is nil if the storage was not asked about the copy, or has not reported it.
 func (c *localCopy) inspect(status *shard.Status, problem string) *clusterpb.CopyStatus {
 	c.mu.Lock()
-	latest, readAt, waiting := c.status, c.statusAt, cmp.Or(c.prober.obstacle(), c.waitReason)
+	latest, readAt, waiting := c.status, c.statusAt, cmp.Or(c.blockage.explain(), c.prober.obstacle(), c.waitReason)
 	c.mu.Unlock()
 	out := &clusterpb.CopyStatus{NodeId: uint64(c.host.node), Rate: c.host.store.Rate(c.id)}
 	if status != nil && !status.Held.Missing {
@@ -89,6 +89,9 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 	add := func(kind, cause string) {
 		name := c.shardName.String()
 		all = append(all, &clusterpb.Warning{Kind: kind, Subject: name, Cause: cause, Next: "cairn shard show " + name})
+	}
+	if w := c.blockage.warning(); w != nil {
+		all = append(all, w)
 	}
 	if failure := status.Conditions.Reason(shard.Down); failure != "" {
 		add("copy-failed", "the copy has failed: "+failure)

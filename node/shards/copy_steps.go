@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -157,13 +156,7 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 	assert.Debug(goal.Leader.Replica == goal.Replica, "Lead names another copy as the leader")
 	assert.Debug(!f.Descriptor.ShardLeader.GetClosed(), "Lead names an epoch that has ended")
 	chosenDespiteRollback := c.rolledBack.Load()
-	call, cancel := context.WithCancel(ctx)
-	defer cancel()
-	c.host.wg.Go(func() {
-		defer cancel()
-		awaitStall(call, func() []shard.Follower { return c.readFollowers(call) })
-	})
-	if err := c.group.Storage.Lead(call, goal); err != nil {
+	if err := c.blockage.whileStarting(func() error { return c.group.Storage.Lead(ctx, goal) }); err != nil {
 		if ctx.Err() == nil {
 			c.onFailed("cannot lead: " + reasonOf(err))
 		}
@@ -182,6 +175,9 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 			return err
 		}
 	}
+	if leadership.ConfirmsBeforeServing(f) {
+		c.awaitMajority(ctx, goal)
+	}
 	c.onLeading(c, f.Descriptor)
 	c.updateUnlessRestarted(func() {
 		c.started = true
@@ -194,29 +190,17 @@ func (c *localCopy) lead(ctx context.Context, f leadership.Facts) error {
 	if len(c.conditions.latest()) > 0 { // Lead may have ended them
 		c.group.monitor.notify(c.shard)
 	}
+	c.blockage.update()
 	c.host.observer.OnShardChanged(c.id)
 	return nil
 }
 
-// awaitStall returns when ctx ends, or when the followers have made no progress for longCallTimeout. Lead has no fixed
-// timeout, because a new leader may have to wait for hours until a follower has received all data. A timeout would
-// begin a new epoch, and that transfer would start over.
-func awaitStall(ctx context.Context, read func() []shard.Follower) {
-	for previous := []shard.Follower(nil); ; {
-		select {
-		case <-time.After(longCallTimeout):
-		case <-ctx.Done():
-			return
-		}
-		current := read()
-		madeProgress := func(f shard.Follower) bool {
-			return !f.CaughtUp && f.BytesLeft > 0 && !slices.Contains(previous, f)
-		}
-		if !slices.ContainsFunc(current, madeProgress) {
-			return
-		}
-		previous = current
-	}
+// awaitMajority waits briefly until a majority follows a new leader. The leader serves whatever the outcome, because a
+// follower may first have to copy all data. A later step repeats Confirm.
+func (c *localCopy) awaitMajority(ctx context.Context, goal shard.Copy) {
+	ctx, cancel := context.WithTimeout(ctx, majorityTimeout)
+	defer cancel()
+	_ = c.group.Storage.Confirm(ctx, goal)
 }
 
 // confirm tells the storage of the leading copy the shard's current members, and waits until the storage uses them.

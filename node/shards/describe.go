@@ -82,7 +82,7 @@ func obstacleOf(all shard.Conditions) string { return without(all, shard.Down).R
 
 // impairmentOf returns why a leader should hand over as soon as it can, or "".
 func impairmentOf(st *shard.Status) string {
-	return without(without(st.Conditions, shard.Down), shard.Unfit).Reason(shard.Degraded)
+	return describeFirst(st.Conditions, func(c shard.Condition) bool { return c.Effect == shard.Degraded })
 }
 
 // without returns a new list that lacks the conditions with an effect.
@@ -100,5 +100,5 @@ func describeFirst(all shard.Conditions, matches func(shard.Condition) bool) str
 
 // isRisk reports whether the next failover would expose a condition as a fault.
 func isRisk(c shard.Condition) bool {
-	return c.Risk || !c.IsWork() && (c.Effect == shard.Degraded || c.Effect == shard.Unfit)
+	return c.Risk || !c.IsWork() && shard.Degraded <= c.Effect && c.Effect < shard.Down
 }

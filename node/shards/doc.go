@@ -43,6 +43,7 @@
 //	fence.go           both sides of Fence
 //	probe.go           notices that other nodes cannot connect to the database
 //	insync.go          changes of the in-sync set
+//	blockage.go        waits for a leader that is alive but serves no requests, and may depose it
 //	laggards.go        notices followers that lag and make no progress
 //	floor.go           records that followers of an asynchronous shard are too stale to lead
 //	successors.go      asks whether the other copies could take over

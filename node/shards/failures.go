@@ -25,6 +25,14 @@ func (f *failures) add(cause error) {
 	f.count, f.last, f.cause = f.count+1, now, cause
 }
 
+// recent returns the number of failures that have not been forgotten.
+func (f *failures) recent() int {
+	if time.Since(f.last) > failureTTL {
+		return 0
+	}
+	return f.count
+}
+
 // persist reports whether the failures have been too many, over too long a time, to be a passing fault.
 func (f *failures) persist() bool {
 	return f.count >= refusalFailures && f.last.Sub(f.first) >= refusalTime
@@ -39,7 +47,7 @@ func (f *failures) refusal(started bool) string {
 	if errors.Is(f.cause, agentclient.ErrDetached) && (started || failing < agentRestartTime) {
 		return ""
 	}
-	if !f.persist() || time.Since(f.last) > refusalTime {
+	if !f.persist() || time.Since(f.last) > refusalTime && time.Now().After(f.retryAt) {
 		return ""
 	}
 	return reasonOf(f.cause)

@@ -25,6 +25,7 @@ type fencer struct {
 	rollback    *rollback
 	cleanup     *cleanup
 	replacement *replacer
+	conditions  *conditions
 	successors  *successors
 	prober      *prober
 }
@@ -62,8 +63,7 @@ func (fe *fencer) fenceAll(ctx context.Context, f leadership.Facts, step leaders
 		c.host.wg.Go(func() { answers <- fe.fenceInsisting(ctx, f, desc.Replica(f.Descriptor, id)) })
 	}
 	next, pending := step, slices.Clone(step.Replicas)
-	isUp := func(id base.ReplicaID) bool { return !slices.Contains(f.Down, id) }
-	slow := false
+	awaitsOwn := false
 	var problems []string
 	var grace <-chan time.Time
 	if step.Until != 0 {
@@ -88,23 +88,26 @@ func (fe *fencer) fenceAll(ctx context.Context, f leadership.Facts, step leaders
 				}
 				current := f
 				current.Now = c.host.store.Now() // a wait that begins with this answer must get its full time
-				next, slow = c.core.Next(current), c.core.ChoiceIsSlow(f)
+				next = c.core.Next(current)
 			})
+			if a.err != nil {
+				fe.lookForProgress(step.Epoch, a.replica)
+			}
 		case <-grace:
 			return nil
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 		switch {
+		case next.Action == leadership.Fence && next.Until != 0 && !f.Descriptor.Shard.AcceptLoss:
+			grace = time.After(next.Until.Sub(c.host.store.Now()))
 		case next.Action == leadership.Fence || f.Descriptor.Shard.AcceptLoss: // more answers are needed
-		case slow && slices.ContainsFunc(pending, isUp):
-			grace = time.After(slowChoiceGrace)
 		case !slices.Contains(pending, f.Replica):
 			return nil
-		case grace == nil:
+		case !awaitsOwn:
 			// Another copy could lead now. Wait briefly for the local copy: it usually holds as much data, and choosing
 			// it saves a transfer of leadership.
-			grace = time.After(ownFenceGrace)
+			grace, awaitsOwn = time.After(ownFenceGrace), true
 		}
 	}
 	if next.Action != leadership.Fence || len(problems) == 0 {
@@ -112,6 +115,31 @@ func (fe *fencer) fenceAll(ctx context.Context, f leadership.Facts, step leaders
 	}
 	slices.Sort(problems)
 	return fmt.Errorf("%s (%s)", next.Reason, strings.Join(problems, "; "))
+}
+
+// lookForProgress finds out in the background whether a copy that has not answered Fence is loading its data, if the
+// election would wait for that.
+func (fe *fencer) lookForProgress(epoch uint64, r *metapb.Replica) {
+	c := fe.copy
+	node := base.NodeID(r.NodeId)
+	c.mu.Lock()
+	matters := c.core.AwaitsCrashedCopies()
+	c.mu.Unlock()
+	if !matters || c.group == nil || node != c.host.node && !c.host.store.SupportedBy(node) {
+		return
+	}
+	c.host.spawn(func() {
+		var all []*metapb.Condition
+		if node == c.host.node {
+			_, _ = c.group.monitor.read(c.host.ctx, c.shard) // a storage that does not answer shows no progress
+			all = fe.conditions.latest()
+		} else {
+			all = fe.successors.ask(c.host.ctx, r, false /* toLead */).GetOfCopy()
+		}
+		if slices.ContainsFunc(all, (*metapb.Condition).GetProgressing) {
+			c.updateUnlessRestarted(func() { c.core.OnLoading(epoch, c.host.store.Now()) })
+		}
+	})
 }
 
 // fenceInsisting is fenceReplica, and repeats a call that fails at once if the shard is asynchronous. A replica refuses
@@ -143,7 +171,11 @@ func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswe
 	var resp *nodepb.FenceResponse
 	var err error
 	if to := base.NodeID(r.NodeId); to == c.host.node {
+		probed := fe.prober.probeCandidate(f)
 		resp, err = fe.answer(ctx, req)
+		if err == nil && <-probed {
+			resp.Effect = max(resp.Effect, leadership.Unfit)
+		}
 	} else {
 		err = fe.successors.fenceUnlessRefused(ctx, f.Descriptor, r, func() (err error) {
 			resp, err = nodepb.NewShardsClient(c.host.router.Conn(to)).Fence(ctx, req)
@@ -159,6 +191,7 @@ func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswe
 		History:  resp.History,
 		Heard:    leadership.PositionOf(resp.Heard),
 		Failure:  resp.Failure,
+		Effect:   resp.Effect,
 
 		RolledBack: resp.RolledBack,
 		Crashed:    resp.Crashed,
@@ -168,8 +201,17 @@ func (fe *fencer) fenceReplica(f leadership.Facts, r *metapb.Replica) fenceAnswe
 	return fenceAnswer{r, held, held.Check(f.Descriptor)}
 }
 
-// answer fences the local copy for a new leader, and returns what the copy holds.
+// answer fences the local copy for a new leader, and returns what the copy holds, and how fit it is.
 func (fe *fencer) answer(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.FenceResponse, error) {
+	resp, err := fe.fenceLocally(ctx, req)
+	if resp.GetWhole() {
+		resp.Effect = max(fe.conditions.effect(ctx), fe.prober.finding())
+	}
+	return resp, err
+}
+
+// fenceLocally is answer without the effect.
+func (fe *fencer) fenceLocally(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.FenceResponse, error) {
 	c := fe.copy
 	replica := base.ReplicaID(req.ReplicaId)
 	overlap := fe.cleanup.awaitCut(ctx)
@@ -243,7 +285,7 @@ func (fe *fencer) describe(d *metapb.RangeDescriptor, held shard.Held) (*nodepb.
 		Whole:           held.Whole,
 		History:         held.Origin.History,
 		Heard:           positionOf(held.Async.Heard).Proto(),
-		LeadDelayMicros: (held.Candidacy.LeadDelay + fe.prober.leadDelay()).Microseconds(),
+		LeadDelayMicros: held.Candidacy.LeadDelay.Microseconds(),
 		RolledBack:      rolledBack,
 		Crashed:         crashed,
 		NotServed:       fe.claim.isDurable() && fe.claim.stored().GetRecovery() < d.Recovery,

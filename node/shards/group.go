@@ -41,6 +41,7 @@ type localGroup struct {
 	vitals  *vitalsReader
 
 	peers peerStorages
+	port  ownPort
 
 	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
 }

@@ -22,6 +22,7 @@ import (
 type handOver struct {
 	copy       *copyState
 	successors *successors
+	blockage   *blockage
 	fencer     *fencer
 
 	// These fields describe the request. copy.mu guards them, except for refusal.
@@ -48,6 +49,9 @@ func (h *handOver) request(to base.ReplicaID, forced bool) bool {
 	c := h.copy
 	if leadership.FollowsUpstream(c.descriptor()) {
 		return false
+	}
+	if h.blockage.holdsUpHandOver(to, forced) {
+		return true
 	}
 	c.mu.Lock()
 	st, _ := c.host.store.State(c.id)
@@ -94,7 +98,7 @@ func (h *handOver) start(
 	pending := h.successor() != 0
 	c.mu.Unlock()
 	view := c.host.store.View(c.id)
-	if view == nil || view.Descriptor.Shard.Paused {
+	if view == nil || view.Descriptor.Shard.Paused || h.blockage.holdsUpHandOver(0 /* to */, false /* forced */) {
 		return false
 	}
 	if pending {
@@ -170,15 +174,15 @@ func (h *handOver) yield(ctx context.Context, f leadership.Facts, step leadershi
 	return nil
 }
 
-// cancelIfUnfit ends the request for a hand-over if the successor could not take over, and reports whether it did. An
-// obstacle may also appear during the preparation, which can take long, so yield calls it twice.
+// cancelIfUnfit ends the request for a hand-over if the successor could not take over, or if the leader is blocked. It
+// reports whether it did. A fault may also appear during the preparation, so yield calls it twice.
 func (h *handOver) cancelIfUnfit(ctx context.Context, f leadership.Facts, to base.ReplicaID) bool {
 	c := h.copy
 	began := time.Now()
 	obstacle := h.successors.check(ctx, f.Descriptor, to, recently())
 	c.mu.Lock()
 	h.until = h.until.Add(time.Since(began))
-	cancelled := obstacle != "" && !h.forced
+	cancelled := obstacle != "" && !h.forced || h.blockage.explain() != ""
 	if cancelled {
 		h.target = 0
 	}

@@ -14,9 +14,6 @@ const (
 	// ownFenceGrace is how long a new leader waits for its own storage once the other answers suffice to choose another
 	// copy. The local copy usually holds as much data, and choosing it saves a transfer of leadership.
 	ownFenceGrace = 250 * time.Millisecond
-	// slowChoiceGrace is how long a new leader waits for a further answer if the chosen copy would take long to start
-	// leading. That answer may show that a quicker copy is safe too.
-	slowChoiceGrace = time.Second
 	// cutWait is how long Fence and Follow of a new shard wait for the local Cut. It allows for several syncs. After
 	// that, a copy on another node gets the chance to lead.
 	cutWait = 500 * time.Millisecond
@@ -55,12 +52,14 @@ const (
 	// stampInterval is the interval at which active copies get a new stamp. It costs each storage one sync, and limits
 	// the age of a snapshot that is not recognized when it replaces a copy.
 	stampInterval = time.Second
-	// hungDiskTimeout, plus failover_after, is how long a storage may take to store its stamps before its leaders are
-	// replaced. As for the node's own store, it is so long that a disk that is merely busy causes no failover.
+	// hungDiskTimeout is how long a storage may take to store its stamps before it counts as blocked. It is so long that
+	// a disk that is merely busy raises no alarm.
 	hungDiskTimeout = 5 * time.Second
-	// lossyHungDiskTimeout replaces hungDiskTimeout if the failover is known to lose acknowledged writes. It outlasts
-	// the usual stalls of network storage, and still ends the outage without an operator.
-	lossyHungDiskTimeout = time.Minute
+	// blockageInterval is the interval at which a node reads the status of a blocked leader, to see its progress.
+	blockageInterval = 2 * time.Second
+	// majorityTimeout limits how long a new leader of an asynchronous shard keeps clients waiting for its followers, after
+	// several failovers. It allows for one repeated attempt of a follower to connect.
+	majorityTimeout = 2 * time.Second
 	// resizerMemory is how long a node remembers the triggers of a shard that it no longer leads. It covers the time
 	// until the shard's successors lead, or until the next epoch after a failed attempt.
 	resizerMemory = time.Minute // varies in [10 * time.Second, time.Minute]
@@ -104,6 +103,9 @@ const (
 	probeOwnDialTimeout = 50 * time.Millisecond
 	// probeInterval is the least interval between the probes of a leader that is cut off. It adds to the failover.
 	probeInterval = 250 * time.Millisecond
+	// reachedTTL is how long a node relies on another node having reached its database. So the elections that follow the
+	// failure of one node share one probe.
+	reachedTTL = time.Second
 	// probeRest is the pause after a probe that has found no fault. The leader removes stalled followers meanwhile.
 	probeRest = time.Second
 	// convertTimeout limits the Confirm of a conversion, and so the time for which one failed copy can hold up writes.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"syscall"
 	"time"
 
@@ -15,11 +16,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// cutOffReason is the obstacle of a copy that leadership.Probe has found to be cut off.
-const cutOffReason = "most nodes of the shard cannot connect to the port of this database; check the firewall"
+// cutOffReason is the condition of a copy that leadership.Probe has found to be cut off.
+const cutOffReason = "other nodes of the shard cannot connect to the port of this database; check the firewall"
 
-// prober finds out whether the local database is cut off although its node is not. It sends no message while the
-// followers acknowledge writes.
+// prober finds out whether the local database is cut off although its node is not. It probes when a leader
+// lacks followers, and when the copy may win a failover. It sends no message while the followers acknowledge writes.
 type prober struct {
 	copy   *copyState
 	inSync *inSyncSet
@@ -29,7 +30,25 @@ type prober struct {
 	hasSet    bool      // the shard has an in-sync set
 	running   bool      // a goroutine is executing run
 	restUntil time.Time // see probeRest
-	cutOff    bool      // the database has been cut off for failover_after, and still is
+	// effect is Blocked for a leader that is cut off from a quorum, and Unfit for any other copy that is cut off.
+	// Invariant: effect != Notice implies running.
+	effect shard.Effect
+}
+
+// reach is the result of a probe.
+type reach uint8
+
+const (
+	reached   reach = iota // or unknown
+	unreached              // see leadership.Probe.Unreached
+	cutOff                 // see leadership.Probe.Result
+)
+
+// ownPort remembers when another node has last reached the local database of a group. It is safe for concurrent use.
+type ownPort struct {
+	mu        sync.Mutex // held during a probe, so that concurrent elections share it
+	result    reach
+	checkedAt time.Time
 }
 
 // cache records what the prober needs to know about the descriptor. copy.mu is held.
@@ -38,24 +57,26 @@ func (p *prober) cache(d *metapb.RangeDescriptor) {
 }
 
 // isRunning reports whether the copy may be the one at fault, and so should not blame others. copy.mu is held.
-func (p *prober) isRunning() bool { return p.running }
+func (p *prober) isRunning() bool { return p.running && p.effect != shard.Unfit }
 
 // obstacle returns why the copy should not take over, or "". copy.mu is held.
 func (p *prober) obstacle() string {
-	if p.cutOff {
+	if p.effect != shard.Notice {
 		return cutOffReason
 	}
 	return ""
 }
 
-// leadDelay returns what the copy adds to its LeadDelay, so that an election prefers the other copies.
-func (p *prober) leadDelay() time.Duration {
+// addCondition returns the conditions of the copy's storage together with the prober's. copy.mu is held.
+func (p *prober) addCondition(all shard.Conditions) shard.Conditions {
+	return all.With("cut-off", p.effect, p.obstacle())
+}
+
+// finding returns the effect of what the prober has found.
+func (p *prober) finding() metapb.Effect {
 	p.copy.mu.Lock()
 	defer p.copy.mu.Unlock()
-	if p.cutOff {
-		return longCallTimeout
-	}
-	return 0
+	return metapb.Effect(p.effect)
 }
 
 // lacksFollowers reports whether the copy leads, but may be unable to acknowledge writes. copy.mu is held.
@@ -69,7 +90,7 @@ func (p *prober) lacksFollowers() bool {
 	case p.hasSet:
 		return slices.ContainsFunc(c.status.Followers, func(f shard.Follower) bool { return f.Stalled })
 	case c.serving.Load() == nil: // any new leader lacks followers at first
-		return p.cutOff && c.action == leadership.Lead
+		return p.effect != shard.Notice && c.action == leadership.Lead
 	}
 	return len(caughtUp(&c.status)) == 0
 }
@@ -81,34 +102,72 @@ func (p *prober) onStatus() (start bool) {
 	return start
 }
 
-// run probes for as long as the database is cut off. It ends each epoch that has lacked followers for failover_after.
+// probeCandidate finds out in the background whether the other nodes can connect to a copy that may win a failover. The
+// channel reports that none can. A later probe would be too late: once the copy has written the first record of its
+// epoch, it may be the only safe one.
+func (p *prober) probeCandidate(f leadership.Facts) <-chan bool {
+	c := p.copy
+	isUnreached := make(chan bool, 1)
+	last := f.Descriptor.ShardLeader
+	isFailover := f.Leads && last != nil && !last.Closed && desc.ModeOf(f.Descriptor) != desc.ModeDataless
+	probe := func() {
+		port := &c.group.port
+		port.mu.Lock()
+		if time.Since(port.checkedAt) >= reachedTTL {
+			port.result = p.probe(f.Descriptor)
+			port.checkedAt = time.Now()
+		}
+		result := port.result
+		port.mu.Unlock()
+		if result != reached {
+			p.onUnreached()
+		}
+		isUnreached <- result != reached
+	}
+	if !isFailover || c.group == nil || !c.host.spawn(probe) {
+		isUnreached <- false
+	}
+	return isUnreached
+}
+
+// onUnreached makes the copy unfit until another node reaches it.
+func (p *prober) onUnreached() {
+	c := p.copy
+	c.mu.Lock()
+	start := !p.running
+	p.running, p.effect = true, max(p.effect, shard.Unfit)
+	c.mu.Unlock()
+	c.group.monitor.notify(c.shard)
+	if start {
+		c.host.spawn(p.run)
+	}
+}
+
+// run probes for as long as the database is cut off, and reports that as a condition.
 func (p *prober) run() {
 	c := p.copy
 	defer p.finish()
-	for since := time.Now(); ; {
-		began, d := time.Now(), c.descriptor()
-		if !p.isCutOff(d) {
+	for {
+		began := time.Now()
+		result := p.probe(c.descriptor())
+		effect, interval := shard.Notice, cutOffInterval
+		c.mu.Lock()
+		switch {
+		case result == cutOff && p.lacksFollowers():
+			effect, interval = shard.Blocked, probeInterval
+		case result != reached && p.effect != shard.Notice:
+			effect = shard.Unfit
+		}
+		changed := effect != shard.Notice && effect != p.effect
+		if changed {
+			p.effect = effect
+		}
+		c.mu.Unlock()
+		if effect == shard.Notice {
 			return
 		}
-		failoverAfter := c.host.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId))
-		c.mu.Lock()
-		lacksFollowers := p.lacksFollowers()
-		due := lacksFollowers && time.Since(since) >= failoverAfter
-		p.cutOff = p.cutOff || due
-		cutOff := p.cutOff
-		c.mu.Unlock()
-		interval := probeInterval
-		switch {
-		case due:
-			c.driver.onFailed(cutOffReason)
+		if changed {
 			c.group.monitor.notify(c.shard)
-			since = time.Now()
-		case lacksFollowers:
-		case cutOff: // only the end of the obstacle is of interest
-			interval = cutOffInterval
-			since = began.Add(interval)
-		default:
-			return
 		}
 		select {
 		case <-time.After(interval - time.Since(began)):
@@ -122,8 +181,8 @@ func (p *prober) run() {
 func (p *prober) finish() {
 	c := p.copy
 	c.mu.Lock()
-	wasCutOff := p.cutOff
-	p.running, p.cutOff = false, false
+	wasCutOff := p.effect != shard.Notice
+	p.running, p.effect = false, shard.Notice
 	p.restUntil = time.Now().Add(probeRest)
 	c.mu.Unlock()
 	if wasCutOff {
@@ -132,12 +191,12 @@ func (p *prober) finish() {
 	p.inSync.review()
 }
 
-// isCutOff carries out one leadership.Probe. d is nil if the replica is gone.
-func (p *prober) isCutOff(d *metapb.RangeDescriptor) bool {
+// probe carries out one leadership.Probe. d is nil if the replica is gone.
+func (p *prober) probe(d *metapb.RangeDescriptor) reach {
 	c := p.copy
 	own := desc.ReplicaOn(d, c.host.node)
 	if own == nil {
-		return false
+		return reached
 	}
 	ctx, cancel := context.WithTimeout(c.host.ctx, probeTimeout)
 	defer cancel()
@@ -147,16 +206,21 @@ func (p *prober) isCutOff(d *metapb.RangeDescriptor) bool {
 	}
 	probe := leadership.NewProbe(d, base.ReplicaID(own.ReplicaId))
 	answers := make(chan answer, len(d.Replicas))
+	awaitsQuorum := c.serving.Load() != nil // a candidate must not wait for the node that has failed
 	req := &nodepb.ProbeCopiesRequest{RangeId: uint64(c.id), ReplicaId: own.ReplicaId, Listens: p.listens(ctx)}
 	c.mu.Lock()
 	mayBeOverloaded := c.status.FollowersOutdated && !req.Listens
 	c.mu.Unlock()
 	if mayBeOverloaded { // no node reaches a database whose queue of connections is full, so its agent must judge it
-		return false
+		return reached
 	}
 	for _, node := range probe.Nodes() {
+		if !awaitsQuorum && !c.host.store.SupportedBy(node) {
+			answers <- answer{node: node}
+			continue
+		}
 		c.host.wg.Go(func() {
-			// A node that is down, or runs a release without this call, has reached no copy.
+			// A node that does not answer has reached no copy.
 			resp, _ := nodepb.NewShardsClient(c.host.router.Conn(node)).ProbeCopies(ctx, req)
 			a := answer{node: node}
 			for _, id := range resp.GetReached() {
@@ -166,8 +230,15 @@ func (p *prober) isCutOff(d *metapb.RangeDescriptor) bool {
 		})
 	}
 	for {
-		if cutOff, final := probe.Result(); final {
+		isCutOff, cutOffIsFinal := probe.Result()
+		isUnreached, unreachedIsFinal := probe.Unreached()
+		switch {
+		case isCutOff:
 			return cutOff
+		case isUnreached && unreachedIsFinal:
+			return unreached
+		case unreachedIsFinal && (cutOffIsFinal || !awaitsQuorum):
+			return reached
 		}
 		a := <-answers
 		probe.OnAnswer(a.node, a.reached)
@@ -181,7 +252,7 @@ func (p *prober) listens(ctx context.Context) bool {
 	return p.dial(ctx, p.copy.group.Endpoint) == nil
 }
 
-// answer is the other side of isCutOff. It returns the copies whose databases this node reaches, but stops looking once
+// answer is the other side of probe. It returns the copies whose databases this node reaches, but stops looking once
 // it has reached that of the suspect.
 //
 // A refused connection counts as reaching the suspect, unless its database is known to listen. A database need not

@@ -231,7 +231,7 @@ func (s *Shards) addGroup(cfg Group) (err error) {
 	s.monitors[g] = newMonitor(s.host, s.registry, g, newResizer(s.host, s.registry, s.resharder))
 	g.monitor = s.monitors[g]
 	s.stampers[g] = newStamper(s.host, s.registry, g)
-	g.vitals = &vitalsReader{host: s.host, group: g, stamper: s.stampers[g]}
+	g.vitals = &vitalsReader{host: s.host, registry: s.registry, group: g, stamper: s.stampers[g]}
 	s.host.groups = append(s.host.groups, g)
 	return nil
 }

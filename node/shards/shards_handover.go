@@ -19,7 +19,8 @@ func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 	return c != nil && c.handOver.request(to, false /* forced */)
 }
 
-// ForceHandOver is like HandOver, but ignores obstacles. The storage can still refuse, but see failOverIfForced.
+// ForceHandOver is like HandOver, but ignores obstacles, and ends the epoch of a blocked leader at once. The storage of
+// any other leader can still refuse, but see failOverIfForced.
 func (s *Shards) ForceHandOver(id base.RangeID, to base.ReplicaID) {
 	if c := s.registry.find(id); c != nil {
 		c.handOver.request(to, true /* forced */)
@@ -95,6 +96,12 @@ func (s *Shards) Obstacle(ctx context.Context, id base.RangeID, to base.NodeID) 
 	c, view := s.registry.find(id), s.host.store.View(id)
 	if c == nil || view == nil || to == s.host.node {
 		return ""
+	}
+	c.mu.Lock()
+	blocked := c.blockage.explain()
+	c.mu.Unlock()
+	if blocked != "" {
+		return blocked
 	}
 	replica := base.ReplicaID(desc.ReplicaOn(view.Descriptor, to).GetReplicaId())
 	return c.successors.check(ctx, view.Descriptor, replica, recently())

@@ -60,9 +60,10 @@ func (s *Shards) Inspect(
 		a.Blocked, a.SharedZone = counts.Blocked, counts.SharedZone
 		a.HotShards = s.monitors[g].resizer.summary().Hot
 		a.BackupProblems = counts.Backups.Problems
-		if a.Problem == "" { // otherwise the warnings are out of date
-			a.Warnings = limitWarnings(g.Name, warnings)
+		if a.Problem != "" { // what the storage has reported is out of date
+			warnings = slices.DeleteFunc(warnings, func(w *clusterpb.Warning) bool { return w.Kind != warningWaits })
 		}
+		a.Warnings = limitWarnings(g.Name, warnings)
 		if !g.isDetached() { // otherwise Problem says so
 			a.Warnings = append(a.Warnings, storageWarnings(g)...)
 		}

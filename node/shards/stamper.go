@@ -4,16 +4,12 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"slices"
 	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/periodic"
-	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/shard"
 )
@@ -72,7 +68,7 @@ func (s *stamper) advance() map[shard.ID]shard.Stamp {
 		stamps, _ := s.storage.AdvanceStamps(s.host.ctx) // a storage reports its failures in Status
 		result <- stamps
 	})
-	defer s.hung.Store(false)
+	defer s.setHung(false)
 	for waited := stampInterval; ; waited += stampInterval {
 		select {
 		case stamps := <-result:
@@ -81,10 +77,15 @@ func (s *stamper) advance() map[shard.ID]shard.Stamp {
 		case <-s.host.ctx.Done():
 			return nil
 		}
-		if waited >= hungDiskTimeout+s.host.failoverAfter(s.group) {
-			s.hung.Store(true)
-			s.replaceLeaders(waited - s.host.failoverAfter(s.group))
+		if waited >= hungDiskTimeout {
+			s.setHung(true)
 		}
+	}
+}
+
+func (s *stamper) setHung(hung bool) {
+	if s.hung.Swap(hung) != hung {
+		s.group.vitals.updateLeaders()
 	}
 }
 
@@ -127,33 +128,4 @@ func (s *stamper) problem() string {
 		return ""
 	}
 	return fmt.Sprintf("the database has not completed a write for over %s: check its disk", hungDiskTimeout)
-}
-
-// replaceLeaders ends the epochs of the local leaders. It keeps a leader that has no successor, or whose shard is
-// paused, because that leader may still serve reads. hung is the duration of the call, less failover_after.
-func (s *stamper) replaceLeaders(hung time.Duration) {
-	for _, c := range s.registry.ofGroup(s.group) {
-		if !c.holdsEpoch() {
-			continue
-		}
-		d := c.descriptor()
-		if desc.ModeOf(d) == desc.ModeAsync && keepsAsyncLeader(d, c.latestStatus(), hung) {
-			continue
-		}
-		maySucceed := func(r *metapb.Replica) bool {
-			node := base.NodeID(r.NodeId)
-			return node != s.host.node && desc.CanLead(d, r) && s.host.store.SupportedBy(node)
-		}
-		if !d.GetShard().GetPaused() && slices.ContainsFunc(d.GetReplicas(), maySucceed) {
-			c.onFailed(s.problem())
-		}
-	}
-}
-
-// keepsAsyncLeader reports whether the failover of an asynchronous shard would do more harm than the disk that hangs. A
-// volatile leader still acknowledges writes. Any other leader has acknowledged none since the disk hangs, so a voter
-// that has caught up lacks none. Without such a voter, the disk gets more time.
-func keepsAsyncLeader(d *metapb.RangeDescriptor, st shard.Status, hung time.Duration) bool {
-	hasAllWrites := func(r *metapb.Replica) bool { return desc.CanLead(d, r) && follower(&st, r).CaughtUp }
-	return st.Guarantees.Volatile || hung < lossyHungDiskTimeout && !slices.ContainsFunc(d.Replicas, hasAllWrites)
 }

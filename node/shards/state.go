@@ -69,6 +69,7 @@ type driver interface {
 	run()
 	facts(*metapb.RangeDescriptor, base.ReplicaID, role) leadership.Facts
 	onFailed(reason string)
+	giveUp(reason string, rest time.Duration)
 	onServingEnded()
 }
 

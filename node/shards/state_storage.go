@@ -110,12 +110,6 @@ func (c *copyState) hasStatusSince(t time.Time) bool {
 	return !c.statusAt.Before(t)
 }
 
-// readFollowers returns what the storage reports about the followers of a copy now.
-func (c *copyState) readFollowers(ctx context.Context) []shard.Follower {
-	_, _ = c.group.monitor.read(ctx, c.shard) // a storage that does not answer shows no progress
-	return c.latestStatus().Followers
-}
-
 // isCopying reports whether a copy sends or receives existing data.
 func (c *copyState) isCopying(st *shard.Status) bool {
 	replica, _ := c.host.store.State(c.id)

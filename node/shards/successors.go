@@ -109,6 +109,45 @@ func (su *successors) refresh(
 	calls.Wait()
 }
 
+// checkFitness lets all other copies run their Check, and returns the answers. It omits the copies that do not answer.
+func (su *successors) checkFitness(
+	ctx context.Context, d *metapb.RangeDescriptor,
+) map[base.ReplicaID]leadership.Fitness {
+	c := su.copy
+	var calls sync.WaitGroup
+	answers := make([]*leadership.Fitness, len(d.Replicas))
+	for i, r := range d.Replicas {
+		node := base.NodeID(r.NodeId)
+		if !isCopy(r) || node == c.host.node || !c.host.store.SupportedBy(node) {
+			continue
+		}
+		calls.Go(func() { answers[i] = fitnessOf(su.ask(ctx, r, true /* toLead */)) })
+	}
+	calls.Wait()
+	all := map[base.ReplicaID]leadership.Fitness{}
+	for i, fitness := range answers {
+		if fitness != nil {
+			all[base.ReplicaID(d.Replicas[i].ReplicaId)] = *fitness
+		}
+	}
+	return all
+}
+
+// fitnessOf summarizes the answer of another copy. It returns nil for nil.
+func fitnessOf(resp *nodepb.CheckCopyResponse) *leadership.Fitness {
+	if resp == nil {
+		return nil
+	}
+	all := slices.Concat(resp.OfStorage, resp.OfCopy)
+	worst := agentwire.DecodeConditions(all).Worst()
+	return &leadership.Fitness{
+		Effect:      metapb.Effect(worst.Effect),
+		Reason:      cmp.Or(worst.String(), worst.Kind),
+		Progressing: slices.ContainsFunc(all, (*metapb.Condition).GetProgressing),
+		Position:    leadership.PositionOf(resp.Position),
+	}
+}
+
 func isCopy(r *metapb.Replica) bool { return r.Kind == desc.Copy }
 
 // ask asks another copy for its conditions, and records the answer. It returns nil if the copy does not answer, which

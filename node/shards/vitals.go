@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/periodic"
+	"github.com/cairndb/cairn/meta/shards/leadership"
 	"github.com/cairndb/cairn/meta/traffic"
 	"github.com/cairndb/cairn/shard"
 )
@@ -19,9 +20,10 @@ import (
 // vitalsReader reads the vitals of one storage once a second, and adds what the node has found out about that storage.
 // The result rides on the node's heartbeat, so a dead database is one entry, however many copies it has.
 type vitalsReader struct {
-	host    *host
-	group   *localGroup
-	stamper *stamper // nil for a storage without stamps
+	host     *host
+	registry *registry
+	group    *localGroup
+	stamper  *stamper // nil for a storage without stamps
 
 	mu       sync.Mutex
 	reported *metapb.StorageVitals // the storage's latest answer; nil if there is none, or if it is outdated
@@ -37,7 +39,11 @@ type vitalsReader struct {
 func (r *vitalsReader) run() {
 	storage, ok := r.group.Storage.(shard.Monitored)
 	for ok {
+		wasBlocked := r.reportsBlocked()
 		r.read(storage)
+		if r.reportsBlocked() != wasBlocked {
+			r.updateLeaders()
+		}
 		select {
 		case <-periodic.After(r.host.node, vitalsInterval):
 		case <-r.host.ctx.Done():
@@ -64,6 +70,22 @@ func (r *vitalsReader) read(storage shard.Monitored) {
 		if r.failures >= vitalsFailures {
 			r.reported = nil
 		}
+	}
+}
+
+// reportsBlocked reports whether the storage's latest answer has a condition that blocks all its copies.
+func (r *vitalsReader) reportsBlocked() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.ContainsFunc(r.reported.GetConditions(), func(c *metapb.Condition) bool {
+		return c.Effect == leadership.Blocked
+	})
+}
+
+// updateLeaders tells the storage's leaders that a condition that blocks them has begun or ended.
+func (r *vitalsReader) updateLeaders() {
+	for _, c := range r.registry.ofGroup(r.group) {
+		c.blockage.update()
 	}
 }
 
@@ -109,7 +131,9 @@ func (r *vitalsReader) findings() (all shard.Conditions) {
 	if v, ok := r.group.Storage.(*service); ok {
 		all = all.With("service-unavailable", shard.Unfit, reasonOf(v.unavailable()))
 	}
-	all = all.With("disk-hung", shard.Down, r.stamper.problem())
+	if problem := r.stamper.problem(); problem != "" {
+		all = append(all, shard.Condition{Kind: "disk-hung", Text: problem, Effect: shard.Blocked, Busy: true})
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {

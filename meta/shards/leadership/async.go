@@ -15,8 +15,9 @@ import (
 //
 //   - A copy that has crashed may lack such a write (Held.Crashed), so choose does not count it. Each majority of the
 //     other copies still includes one with the write.
-//   - After a power failure there is no such majority. The election then waits for all voters, but only for a limited
-//     time, and takes the most advanced copy. It reports that even replicated writes may be lost (Step.AfterCrashes).
+//   - After a power failure there is no such majority. The election then waits for all voters, as long as one of them
+//     makes progress, and takes the most advanced copy. It reports that even replicated writes may be lost
+//     (Step.AfterCrashes).
 //   - Lead need not wait for a majority. So the members change only after a Confirm (see OnLeading).
 //
 // TestVolatileModel checks these rules.
@@ -24,7 +25,22 @@ import (
 // crashes is the state of an election in which some copies have crashed.
 type crashes struct {
 	waitsSince base.Instant // since when only the crashed copies complete a majority; 0: not yet
+	progressAt base.Instant // when a voter that has not answered was last seen to load its data; 0: never
 	admitted   bool         // the election has stopped waiting, and counts them
+}
+
+const crashWait = "too many copies have crashed, so the election waits for the others while they load their data, " +
+	"because they may have later writes; to do without those writes, run cairn shard recover"
+
+// AwaitsCrashedCopies reports whether the election waits for all voters. The caller must then report to OnLoading each
+// voter that makes progress.
+func (c *Copy) AwaitsCrashedCopies() bool { return c.crashes.waitsSince != 0 && !c.crashes.admitted }
+
+// OnLoading records that a voter has not answered Fence, but makes progress.
+func (c *Copy) OnLoading(epoch uint64, now base.Instant) {
+	if epoch == c.epoch {
+		c.crashes.progressAt = now
+	}
 }
 
 // admitCrashed lets the answers of crashed copies count, if the election cannot do without them. While it waits for the
@@ -50,12 +66,13 @@ func (c *Copy) admitCrashed(f Facts) (_ Step, ok bool) {
 		c.crashes.waitsSince = f.Now
 	}
 	missing, waited := c.unanswered(f), f.Now.Sub(c.crashes.waitsSince)
+	stalled := f.Now.Sub(max(c.crashes.waitsSince, c.crashes.progressAt))
 	patience := absentVoterPatience
 	if slices.ContainsFunc(missing, f.reaches) {
-		patience = loadingVoterPatience
+		patience = busyPatience
 	}
 	switch {
-	case len(missing) == 0 || c.acceptLoss || waited >= patience+f.FailoverAfter:
+	case len(missing) == 0 || c.acceptLoss || stalled >= patience+f.FailoverAfter:
 		c.answers, c.crashes.admitted = all.answers, true
 	case best != f.Replica && f.reaches(best) && waited >= crashedTransferDelay && pinnedLeader(f.Descriptor) == 0:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}, true

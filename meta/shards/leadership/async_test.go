@@ -28,7 +28,7 @@ func TestElectionAfterCrashes(t *testing.T) {
 		"only the source was complete": {[3]*Held{crashed(5), copying, copying}, nil, 0, Propose, true},
 		"absent voter is awaited":      {[3]*Held{crashed(5), crashed(4)}, []base.ReplicaID{3}, early, Fence, false},
 		"absent voter is given up":     {[3]*Held{crashed(5), crashed(4)}, []base.ReplicaID{3}, late, Propose, true},
-		"loading voter is given up":    {[3]*Held{crashed(5), crashed(4)}, nil, loadingVoterPatience, Propose, true},
+		"silent voter is given up":     {[3]*Held{crashed(5), crashed(4)}, nil, busyPatience, Propose, true},
 		"the best copy does the wait":  {[3]*Held{crashed(3), crashed(4)}, nil, crashedTransferDelay, Transfer, false},
 		"an intact copy wins a tie":    {[3]*Held{crashed(5), crashed(4), intact(5)}, nil, 0, Transfer, false},
 		"a minority never leads":       {answers: [3]*Held{crashed(5)}, waited: time.Hour, want: Fence},
@@ -52,6 +52,28 @@ func TestElectionAfterCrashes(t *testing.T) {
 		if got := core.Next(f); got.Action != c.want || got.AfterCrashes != c.afterCrashes {
 			t.Errorf("%s: got %+v, want the action %d, and AfterCrashes %t", name, got, c.want, c.afterCrashes)
 		}
+	}
+}
+
+func TestElectionAfterCrashesWaitsWhileVoterLoads(t *testing.T) {
+	d := newModel(1, nil).committed
+	d.Shard = &metapb.ShardSettings{Acks: metapb.ShardAcks_SHARD_ACKS_ASYNC}
+	d.ShardLeader = &metapb.ShardLeader{Epoch: 1, ReplicaId: 3, NodeId: 3}
+	f := Facts{Descriptor: d, Replica: 1, Term: 2, Leads: true, Now: 1}
+	var core Copy
+	epoch := core.Next(f).Epoch
+	core.OnHeld(epoch, 1, Held{Position: Position{1, 5}, Whole: true, Crashed: true})
+	core.OnHeld(epoch, 2, Held{Position: Position{1, 4}, Whole: true, Crashed: true})
+	for range 1000 {
+		if got := core.Next(f); got.Action != Fence || !core.AwaitsCrashedCopies() {
+			t.Fatalf("after %s: got %+v, want the election to wait", f.Now.Sub(1), got)
+		}
+		core.OnLoading(epoch, f.Now)
+		f.Now = f.Now.Add(busyPatience - time.Second)
+	}
+	f.Now = f.Now.Add(time.Second)
+	if got := core.Next(f); got.Action != Propose {
+		t.Errorf("got %+v, want a leader once the voter has stalled", got)
 	}
 }
 

@@ -21,7 +21,8 @@ import (
 const (
 	banObstacle = "the policy never_lead excludes its node"
 	banWait     = "the policy never_lead excludes all copies that are up: start another one, or reset that policy"
-	banLeads    = "the policy never_lead excludes this leader, but no other copy can take over yet"
+	banLeads    = "the policy never_lead excludes this leader" + noSuccessor
+	noSuccessor = ", but no other copy can take over yet"
 )
 
 // banned reports whether a replica should not lead. Bans that cover all voting copies do not count.
@@ -48,7 +49,8 @@ func (f *Facts) reachesAllowedCopy() bool {
 }
 
 // followPolicy returns the step of a serving leader towards the policy of its group, or an Idle step. An impaired
-// leader resigns like a banned one. It records the bans first, because they limit its successors.
+// leader resigns like a banned one, and so does an unfit one that leads only because no other copy was safe. The leader
+// records the bans first, because they limit its successors.
 func (c *Copy) followPolicy(f Facts) Step {
 	if step := c.recordBans(f); step.Action == Change {
 		return step
@@ -56,7 +58,9 @@ func (c *Copy) followPolicy(f Facts) Step {
 	switch {
 	case pinnedLeader(f.Descriptor) != 0:
 	case f.Impairment != "":
-		return Step{Action: Resign, Epoch: c.epoch, Reason: f.Impairment + ", but no other copy can take over yet"}
+		return Step{Action: Resign, Epoch: c.epoch, Reason: f.Impairment + noSuccessor}
+	case f.Obstacle != "" && c.electedUnfit:
+		return Step{Action: Resign, Epoch: c.epoch, Reason: f.Obstacle + noSuccessor}
 	case f.banned(f.Replica):
 		return Step{Action: Resign, Epoch: c.epoch, Reason: banLeads}
 	}
@@ -77,34 +81,12 @@ func (c *Copy) recordBans(f Facts) Step {
 	return next.step(c.epoch)
 }
 
-// avoidBanned returns the step to take instead of letting the replica best lead, and reports whether there is one.
-func (c *Copy) avoidBanned(f Facts, best base.ReplicaID) (_ Step, ok bool) {
-	if !f.banned(best) || pinnedLeader(f.Descriptor) != 0 {
-		return Step{}, false
+// awaitsAllowedCopy reports whether the local copy must not lead although it has won the election, because it is banned
+// and no copy without a ban is up. A copy that returns then gets the full time to answer.
+func (c *Copy) awaitsAllowedCopy(f Facts) bool {
+	waits := f.banned(f.Replica) && pinnedLeader(f.Descriptor) == 0 && !f.reachesAllowedCopy()
+	if waits {
+		c.rankingSince = 0
 	}
-	if c.avoidBannedUntil == 0 {
-		c.avoidBannedUntil = f.Now.Add(banPatience)
-	}
-	var missing []base.ReplicaID
-	for _, r := range f.Descriptor.Replicas {
-		switch h, answered := c.answers[idOf(r)]; {
-		case !f.canLead(idOf(r)) || idOf(r) != f.Replica && !f.reaches(idOf(r)):
-		case !answered:
-			missing = append(missing, idOf(r))
-		case r.Sync == desc.InSync && h.Whole && f.isAllowed(r):
-			return Step{Action: Transfer, Epoch: c.epoch, To: idOf(r), Reason: "never_lead allows it"}, true
-		}
-	}
-	switch {
-	case len(missing) > 0 && f.Now < c.avoidBannedUntil:
-		const reason = "looking for a copy that never_lead allows"
-		return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: reason}, true
-	case best != f.Replica || f.reachesAllowedCopy():
-		return Step{}, false
-	}
-	c.avoidBannedUntil = 0 // a copy that returns gets the full time to answer
-	if desc.HasInSyncSet(f.Descriptor) {
-		return c.passOn(f, Step{Reason: banWait}), true
-	}
-	return Step{Reason: banWait}, true
+	return waits
 }

@@ -14,14 +14,14 @@ import (
 //
 // elect selects the rule for the shard's mode:
 //
-//	majority, async  takeOver: choose finds a copy that is safe, and prefer may replace it by an equally safe one
+//	majority, async  takeOver: choose finds a copy that is safe, and fittest may replace it by an equally safe one
 //	in-sync          takeOverSet (choose_insync.go): any copy that is in sync is safe
 //	dataless         takeOverDataless (dataless.go): any copy that is willing may lead
 //
 // Among equal copies, choose and outranks keep the range's leader, which saves a transfer. So does succeedUpstream.
-// To change which of the safe copies wins, change prefer.go, and for an in-sync set takeOverSet. Replicas that have the
-// same answers must choose alike, even if they run different releases. Otherwise they pass the leadership back and
-// forth. TestModel checks that takeOver loses no acknowledged write.
+// To change which of the safe copies wins, change rank.go. Replicas that have the same answers must choose alike, even
+// if they run different releases. Otherwise they pass the leadership back and forth.
+// TestModel checks that takeOver loses no acknowledged write.
 
 // elect returns the next step of a range's leader whose epoch has not been opened yet.
 func (c *Copy) elect(f Facts, last *metapb.ShardLeader) Step {
@@ -69,7 +69,7 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 		return step
 	}
 	mostAdvanced, wait := c.choose(f)
-	best := c.prefer(f, mostAdvanced)
+	best := c.fittest(f, mostAdvanced)
 	if best == 0 {
 		mostAdvanced = c.interruptedLeader(f, last)
 		best = mostAdvanced
@@ -77,24 +77,25 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	if reason := c.adoptionBlocker(f); reason != "" {
 		best, wait = 0, reason
 	}
-	if step, ok := c.avoidBanned(f, best); ok {
+	if step, ok := c.awaitFitter(f, c.rankOf(f, best)); ok {
 		return step
 	}
 	switch {
+	case best == f.Replica && c.awaitsAllowedCopy(f):
+		return Step{Reason: banWait}
 	case best == f.Replica:
 		return c.openEpoch(f, own)
 	case best != 0 && pinnedLeader(f.Descriptor) != 0:
 		wait = desc.ShardPaused
-	case best != 0 && best != mostAdvanced && f.banned(mostAdvanced):
-		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "never_lead allows it"}
 	case best != 0 && best != mostAdvanced:
-		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy can serve sooner"}
+		reason := c.rankOf(f, best).explainChoice(c.rankOf(f, mostAdvanced))
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: reason}
 	case best != 0:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}
 	}
 	missing := c.unanswered(f)
-	if c.crashes.waitsSince != 0 && !c.crashes.admitted {
-		wait = "too many copies have crashed, so the election waits a limited time for all others"
+	if c.AwaitsCrashedCopies() {
+		wait = crashWait
 	}
 	if len(missing) == 0 {
 		return Step{Reason: wait}
@@ -204,7 +205,9 @@ func (c *Copy) openEpoch(f Facts, own Held) Step {
 	}
 	l.History++
 	c.chosen = true // a storage that restarts from now on may no longer hold what it answered
+	c.electedUnfit = own.Effect >= Unfit && !yielded(f.Descriptor.GetShardLeader())
 	l.Heard = heard.Proto()
+	recordFailover(l, f)
 	step := c.propose(f, l)
 	step.AfterCrashes = c.crashes.admitted
 	if desc.HasInSyncSet(f.Descriptor) {

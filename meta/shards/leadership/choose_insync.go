@@ -42,7 +42,7 @@ func (c *Copy) takeOverSet(f Facts) Step {
 	case !f.canLead(f.Replica):
 		return c.passOnOrPromote(f, Step{Reason: waitForSet(d)})
 	case own.Whole:
-		if step, ok := c.avoidBanned(f, f.Replica); ok {
+		if step, ok := c.seekFitterInSync(f); ok {
 			return step
 		}
 		return c.compareBeforeOpening(f, own)

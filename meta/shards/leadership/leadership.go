@@ -9,7 +9,7 @@
 //     promises to refuse all lower epochs.
 //  2. Choose: once a majority has answered, the most advanced copy has every acknowledged write. If that copy is on
 //     another node, the range's leadership is transferred there, and the new leader starts again at step 1. A copy
-//     that is equally safe and can serve sooner is preferred.
+//     that is equally safe and fitter is preferred (rank.go).
 //  3. Open: the leader writes its epoch to the range's descriptor. The other replicas see it there, and their copies
 //     follow.
 //  4. Lead: the database writes a first record, and serves clients once a majority has it.
@@ -22,6 +22,8 @@
 // are in sync instead (insync.go), and that list replaces the comparison of positions (choose_insync.go).
 //
 // An asynchronous shard relaxes steps 2 and 4 (async.go), and limits what a failover may lose (floor.go).
+//
+// A leader that is alive but blocked is replaced only by a better copy, and only after a wait (patience.go).
 //
 // A Copy is the state machine of one local copy. It derives the next step from the descriptor and the replica's role,
 // so a lost step is derived again, on whatever node. It does no I/O: node/shards carries out the steps.
@@ -66,14 +68,16 @@ type Facts struct {
 
 	StopForCut bool   // a split or merge waits for the leader to stop
 	Impairment string // why the local copy fails requests that another leader could serve, or ""
+	Obstacle   string // why the local copy should not have become the leader, or ""
 
 	Policy *metapb.PlacementPolicy // of the shard's group; nil while it is unknown
 	// NeverLeads tells for each replica whether Policy.NeverLead excludes its node. It omits the replicas for which
 	// that is unknown, and may be nil if neither the policy nor the descriptor bans any.
 	NeverLeads map[base.ReplicaID]bool
 	Now        base.Instant
+	UnixMicros int64 // the wall clock, which only the brake uses
 
-	FailoverAfter time.Duration // only needed if Leads is set, for a shard that is asynchronous or has an in-sync set
+	FailoverAfter time.Duration // only needed if Leads is set
 
 	// The remaining fields are only needed for a shard with an in-sync set.
 	LeaveReason string // why writes should not wait for the local copy, or ""
@@ -125,36 +129,76 @@ type Step struct {
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
 type Copy struct {
 	// epoch is the epoch in which the replica leads the range or campaigns, or else 0. The fields from answers to
-	// chosen are reset when it changes.
-	epoch               uint64
-	answers             map[base.ReplicaID]Held // the answers to Fence
-	acceptLoss          bool                    // the shard's AcceptLoss setting when those answers were given
-	ownFenceFailed      bool                    // the local copy could not answer Fence
-	leading             bool                    // the copy has completed Lead
-	confirmedGeneration uint64                  // the latest generation whose members acknowledge writes
-	failedGeneration    uint64                  // the latest generation whose Confirm has failed
-	avoidBannedUntil    base.Instant            // see banPatience
-	compareUntil        base.Instant            // see comparePatience
-	retryFailedUntil    base.Instant            // see lossPatience
-	resumeUntil         base.Instant            // see resumePatience
-	crashes             crashes
-	yieldedAt           *Position // where the copy stopped for a hand-over, or nil
-	transfers           int       // transfer attempts since the epoch ended
-	peers               map[base.ReplicaID]*peerHistory
-	reviewAt            base.Instant // see ReviewAt
-	chosen              bool         // the copy was chosen to lead at epoch
-	followedEpoch       uint64       // epoch that the copy follows
-	memberGeneration    uint64       // generation that the copy knows, if the database elects its leaders
-	// endedEpoch is the latest epoch in which the copy was chosen to lead before its storage restarted,
-	// or that it has given up (see blocksRepair).
-	endedEpoch uint64
-	followedAs duty // what the latest Follow step has told the copy
-	relay      relay
-	trust      trust
+	// reviewAt describe that epoch, and are reset when it changes.
+	//
+	// Invariant: after Next, epoch == 0 or epoch == Epoch(Facts.Descriptor, Facts.Term).
+	epoch uint64
 
-	returnedAfter uint64 // see shouldReturn
-	failedYield   uint64 // the epoch whose Yield has failed, until the copy leads again; see resumes
-	async         bool   // the shard is asynchronous
+	// answers has the answers to Fence. Each of those copies refuses all epochs below epoch, so no former leader can
+	// change what the copy holds.
+	answers map[base.ReplicaID]Held
+	// acceptLoss is the shard's setting AcceptLoss. It changes what a lost copy answers.
+	//
+	// Invariant: all answers were given under this setting.
+	acceptLoss bool
+	// ownFenceFailed reports that the local copy has failed a Fence. A later call may have added its answer.
+	ownFenceFailed bool
+	// Each of these times belongs to one wait of the election. It is 0 until that wait begins.
+	rankingSince     base.Instant // see rankPatience
+	compareUntil     base.Instant // see comparePatience
+	retryFailedUntil base.Instant // see lossPatience
+	resumeUntil      base.Instant // see resumePatience
+	crashes          crashes
+
+	// chosen reports that the copy has proposed itself as the leader, or was asked to lead. A restart of the storage
+	// then ends the epoch, because the copy may no longer hold what it has answered or sent.
+	chosen bool
+	// electedUnfit reports that the copy was chosen in a failover although it was Unfit.
+	//
+	// Invariant: electedUnfit implies chosen.
+	electedUnfit bool
+	// leading reports that the copy has completed Lead, and that no Yield has failed since.
+	//
+	// Invariant: leading implies chosen, and leading implies epoch > endedEpoch.
+	leading bool
+	// confirmedGeneration is the latest generation whose members acknowledge writes, and have all earlier ones. The
+	// members may change only while it equals the generation of the descriptor.
+	//
+	// Invariant: confirmedGeneration <= Facts.Descriptor.Generation. It does not decrease while the copy leads.
+	confirmedGeneration uint64
+	// failedGeneration is the latest generation whose Confirm has failed.
+	failedGeneration uint64
+	// yieldedAt is the position at which the copy has stopped for a hand-over, or nil.
+	//
+	// Invariant: the copy does not serve while yieldedAt != nil.
+	yieldedAt *Position
+	// transfers counts the attempts to transfer the leadership. It selects the voter for the next attempt.
+	transfers int
+	peers     map[base.ReplicaID]*peerHistory // only for a shard with an in-sync set
+	reviewAt  base.Instant                    // see ReviewAt
+
+	// The following fields outlast an epoch. A restart of the storage keeps only endedEpoch, failedYield and relay.
+
+	// followedEpoch is the epoch whose leader the copy follows. It is reset to 0 when followedAs changes, so that Follow
+	// is repeated.
+	followedEpoch uint64
+	followedAs    duty
+	// memberGeneration is the generation that the copy knows, if the database elects its leaders.
+	memberGeneration uint64
+	// endedEpoch is the latest epoch in which the copy was chosen to lead before its storage restarted, or that it has
+	// given up (see blocksRepair).
+	//
+	// Invariant: Next returns Lead only at epochs above endedEpoch. So no two records have the same position.
+	endedEpoch uint64
+	// failedYield is the epoch whose Yield has failed, until the copy leads again (see resumes).
+	failedYield uint64
+	// returnedAfter is the latest epoch to whose leader the replica has returned the leadership (see shouldReturn).
+	returnedAfter uint64
+	// gaveWayAt is the latest epoch at which the copy has given way to a fitter one (see seekFitterInSync).
+	gaveWayAt uint64
+	relay     relay
+	trust     trust
+	async     bool // the shard is asynchronous
 }
 
 // duty is the part of a follower's own membership whose change repeats Follow within an epoch.

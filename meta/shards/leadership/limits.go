@@ -12,9 +12,34 @@ const (
 	// in-sync set. After a pause of the leader itself, all other copies look faulty until their next messages arrive.
 	// Together with shard.StallTimeout, it leaves a third of a second to resume writes within one second.
 	faultGrace = 150 * time.Millisecond
-	// banPatience is how long an election waits for further answers before it chooses a copy that never_lead excludes.
-	// It allows for several attempts, because a node may answer only when it has learned of the new term.
-	banPatience = 2 * time.Second
+	// rankPatience is how long an election waits for further answers before it chooses a copy that has a fault. It
+	// allows for several attempts, because a node may answer only when it has learned of the new term.
+	rankPatience = 2 * time.Second
+	// delayMargin is the difference below which two copies count as equally quick to lead. Preferring another copy
+	// costs a transfer and a second round of fencing, and the estimates are rough.
+	delayMargin = 250 * time.Millisecond
+	// busyPatience is how long a leader may be blocked by something that usually ends. It equals shard.BusyPatience,
+	// and outlasts the snapshot of a volume, and the usual stalls of network storage.
+	busyPatience = 30 * time.Second
+	// progressPatience is how long Cairn waits after the last progress. Databases report their progress in steps, such
+	// as one segment of a log.
+	progressPatience = 10 * time.Second
+	// sharedFaultPatience is how long a blocked leader may outlast a fault that the other copies have shared. Machines
+	// do not thaw at the same moment. successorRecheck is the interval at which the leader asks those copies.
+	sharedFaultPatience = 5 * time.Second
+	successorRecheck    = 2 * time.Second
+	// startPatience is how long a leader that has not served yet may make no progress, if no other copy is better. A new
+	// epoch costs nothing then, and may cure a fault that the other copies have only because of this leader.
+	startPatience = 5 * time.Minute
+	// An epoch that fails within brakeWindow doubles the patience with the next leader, up to brakeWindow.
+	brakeWindow = 10 * time.Minute
+	// An epoch that ends within briefEpoch has hardly served. After several of them, a copy rests for up to maxRest,
+	// which is also how long it may take to notice that an operator has corrected the cause.
+	briefEpoch = 2 * time.Second
+	maxRest    = 15 * time.Second
+	// deposedRest is how long the deposed leader of an asynchronous shard stays out of the election. It allows for
+	// several rounds of the other copies.
+	deposedRest = 10 * time.Second
 	// comparePatience is how long a restarted copy waits for the positions of the other copies that are in sync. It
 	// allows for several attempts, and prolongs the outage if the database of such a copy is down while its node is up.
 	comparePatience = time.Second
@@ -22,11 +47,10 @@ const (
 	// continues without that copy. It outlasts the restart of a storage agent.
 	lossPatience = 10 * time.Second
 	// If only crashed copies complete a majority, an election waits for the other voters for failover_after plus
-	// absentVoterPatience, which allows for machines that start at different speeds. A server whose node is up may
-	// still be loading its data, and gets loadingVoterPatience. crashedTransferDelay lets the usual answers arrive
-	// before the leadership moves.
+	// absentVoterPatience, which allows for machines that start at different speeds. A voter whose node is up gets
+	// busyPatience after its last progress. crashedTransferDelay lets the usual answers arrive before the leadership
+	// moves.
 	absentVoterPatience  = 10 * time.Second
-	loadingVoterPatience = 30 * time.Second
 	crashedTransferDelay = time.Second
 	// resumePatience is how long an election waits for a leader whose hand-over has failed. It outlasts the back-off
 	// after that failure.

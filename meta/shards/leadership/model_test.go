@@ -21,8 +21,9 @@ var (
 )
 
 // TestModel runs the copies of one shard with a simple database, in random order: elections, crashes, lost answers,
-// partitions, moves, and hand-overs. It checks that each leader has every write that was acknowledged before it served,
-// and that the shard gets a leader when the faults end. Leases are left to virtual clusters.
+// partitions, moves, hand-overs, and conditions that have nothing to do with the copies' state. It checks that each
+// leader has every write that was acknowledged before it served, and that the shard gets a leader when the faults end,
+// although the conditions remain. Leases are left to virtual clusters.
 func TestModel(t *testing.T) {
 	count := *runs
 	if testing.Short() {
@@ -46,6 +47,7 @@ func TestModel(t *testing.T) {
 		"served after take-over", "served after hand-over", "leadership moved to a copy that holds more",
 		"voters changed", "copy lost", "yield failed", "leader's storage restarted",
 		"candidate fenced", "candidate forgot its term", "opened before the term's first commit",
+		"leadership moved to a fitter copy", "waited for a fitter copy", "unfit copy served", "leader deposed",
 		"partition during a swap", "served after most new voters lost their copies",
 		"floor raised", "waited for the floor", "floor was out of reach",
 	} {
@@ -98,6 +100,8 @@ type modelNode struct {
 	hadCopy   map[base.ReplicaID]bool
 	now       base.Instant
 	policy    *metapb.PlacementPolicy
+	effect    metapb.Effect // of the conditions of its copies
+	patience  Patience
 }
 
 // modelCopy is a copy of the shard in the database of a node. Its log is synced, unless the model is volatile.
@@ -134,6 +138,7 @@ func newModel(seed uint64, seen map[string]int) *model {
 	for i := range nodes {
 		w.nodes[i+1] = &modelNode{
 			id:      base.NodeID(i + 1),
+			now:     1,
 			copies:  map[base.ReplicaID]*modelCopy{},
 			hadCopy: map[base.ReplicaID]bool{},
 		}
@@ -190,6 +195,8 @@ func (w *model) step() {
 		w.campaign(n)
 	case at < 16:
 		w.side = [nodes + 1]bool{}
+	case at < 22:
+		w.changeConditions(n)
 	case at < 100:
 		w.learn(n)
 	case at < 200:
@@ -345,6 +352,7 @@ func (w *model) take(n *modelNode) {
 	if n.core.FloorWait(f) != "" {
 		w.seen["waited for the floor"]++
 	}
+	w.countRanking(n, f, next)
 	n.busy = true
 	life := n.restarts
 	done := func(change func()) { // the answer reaches the node, unless it has restarted
@@ -553,7 +561,7 @@ func (n *modelNode) fence(id base.ReplicaID, term, epoch uint64) (Held, bool) {
 		return Held{Position: *c.floor}, true
 	}
 	delay := time.Duration(uint64(id)*uint64(len(c.log)+1)%3) * time.Second // arbitrary, but the same for each caller
-	return Held{Position: c.position(), Whole: true, LeadDelay: delay, Crashed: c.crashed}, true
+	return Held{Position: c.position(), Whole: true, LeadDelay: delay, Effect: n.effect, Crashed: c.crashed}, true
 }
 
 // committed returns how much of the leader's log enough members have.

@@ -23,9 +23,6 @@ func TestVolatileModel(t *testing.T) {
 		w := newModel(seed, seen)
 		w.volatile, w.singleFaults = true, seed%4 < 2
 		w.committed.Shard = &metapb.ShardSettings{Acks: metapb.ShardAcks_SHARD_ACKS_ASYNC}
-		for _, n := range w.nodes[1:] {
-			n.now = 1
-		}
 		for steps := 0; steps < 2000 && w.failure == "" && !w.endsFaults; steps++ {
 			if w.rand.IntN(100) == 0 {
 				w.passTime(time.Duration(w.rand.IntN(40)) * time.Second)
@@ -45,6 +42,7 @@ func TestVolatileModel(t *testing.T) {
 	t.Logf("seen: %v", seen)
 	for _, what := range []string{
 		"served after hand-over", "voters changed", "yield failed", "crash lost an acknowledged write",
+		"leadership moved to a fitter copy", "leader deposed",
 		"elected after crashes", "elected without waiting any longer", "reported loss",
 		"floor raised", "waited for the floor", "floor was out of reach",
 	} {
@@ -76,6 +74,8 @@ func (w *model) passTime(d time.Duration) {
 	for _, n := range w.nodes[1:] {
 		if !w.singleFaults {
 			n.now = n.now.Add(d)
+		} else if n.core.rankingSince != 0 { // of all waits, only this one may run out
+			n.core.rankingSince = n.now.Add(-rankPatience)
 		}
 	}
 }

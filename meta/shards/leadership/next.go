@@ -49,6 +49,7 @@ func (c *Copy) observe(f Facts) {
 			relay:            c.relay,
 			trust:            c.trust,
 			returnedAfter:    c.returnedAfter,
+			gaveWayAt:        c.gaveWayAt,
 			failedYield:      c.failedYield,
 			answers:          map[base.ReplicaID]Held{},
 		}

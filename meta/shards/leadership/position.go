@@ -36,6 +36,13 @@ func (p Position) Proto() *metapb.ShardPosition {
 	return &metapb.ShardPosition{Epoch: p.Epoch, Offset: p.Offset}
 }
 
+// The effects of conditions, as in package shard.
+const (
+	Degraded = metapb.Effect_EFFECT_DEGRADED
+	Unfit    = metapb.Effect_EFFECT_UNFIT
+	Blocked  = metapb.Effect_EFFECT_BLOCKED
+)
+
 // Held describes the data that a copy holds. The copy reports it after it has promised to refuse all lower epochs.
 type Held struct {
 	// Position is the end of the copy's log. During its initial data transfer, a copy reports the position that its
@@ -47,7 +54,9 @@ type Held struct {
 	History uint64
 	Heard   Position // latest position of its leader that the copy knows
 
+	// These two fields only rank the copies that are safe (rank.go).
 	LeadDelay time.Duration // estimate of the time that the copy needs before it can serve
+	Effect    metapb.Effect // the worst effect of the copy's conditions
 
 	// RolledBack is set if the copy's data was replaced by an older version, so that it may lack writes that it has
 	// acknowledged. See CheckRolledBack.

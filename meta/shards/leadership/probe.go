@@ -57,6 +57,19 @@ func (p *Probe) Result() (cutOff, final bool) {
 	return cutOff, cutOff == p.hasBetterCopy(true /* ifMissing */)
 }
 
+// Unreached reports whether no node has reached the suspect, although one has reached another copy. Unlike Result, it
+// needs no quorum, so it only ranks the suspect in an election. final is set if the missing answers cannot change the
+// result.
+func (p *Probe) Unreached() (unreached, final bool) {
+	for _, reached := range p.reached {
+		if slices.Contains(reached, p.suspect) {
+			return false, true
+		}
+		unreached = unreached || len(reached) > 0
+	}
+	return unreached, len(p.reached) == len(p.Nodes())
+}
+
 // hasBetterCopy reports whether a quorum prefers one copy to the suspect. ifMissing stands for each missing answer.
 func (p *Probe) hasBetterCopy(ifMissing bool) bool {
 	d := p.descriptor
