@@ -95,6 +95,12 @@ func run(ctx context.Context, dir string) error {
 	}
 
 	route := routes.Find("greeting")
+	for route.Leader.Endpoint == "" { // the shard is being handed over, for example to balance the nodes
+		route, err = routes.AwaitKey(ctx, "greeting", route.Epoch)
+		if err != nil {
+			return err
+		}
+	}
 	for _, s := range servers {
 		if s.endpoint == route.Leader.Endpoint {
 			fmt.Println("stopping the leader of the key's shard")
