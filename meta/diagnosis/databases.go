@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/shards/backup"
 )
 
@@ -77,16 +78,13 @@ func onCopy(a *clusterpb.AgentStatus, shard uint32) *clusterpb.ProblemSubjects {
 	return &clusterpb.ProblemSubjects{Nodes: []uint64{a.NodeId}, Keyspace: a.Group, Shards: []uint32{shard}}
 }
 
-// failoverWaits is the kind of a warning about a shard that does not fail over. Its texts name nodes by their IDs.
-const failoverWaits = "failover-waits"
-
 // checkCopies reports the warnings of the databases, for example that a database's own disk is full.
 func (c *checker) checkCopies() {
 	for _, g := range c.cluster.Status.ShardGroups {
 		for _, a := range g.Agents {
 			for _, w := range a.Warnings {
 				cause, next := c.describeWarning(a.NodeId, w), w.Next
-				if w.Kind == failoverWaits { // the other kinds may quote a database
+				if w.Kind == base.WarningFailoverWaits { // the other kinds may quote a database
 					cause, next = c.names.Expand(cause), c.names.Expand(next)
 				}
 				subjects := &clusterpb.ProblemSubjects{Nodes: []uint64{a.NodeId}, Keyspace: a.Group}

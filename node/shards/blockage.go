@@ -28,9 +28,6 @@ type blockage struct {
 	successor base.ReplicaID // the copy for which the leader was deposed, or 0
 }
 
-// warningWaits is the kind of the warning about a blocked leader.
-const warningWaits = "failover-waits"
-
 // watch is one uninterrupted blockage. copy.mu guards its fields.
 type watch struct {
 	patience leadership.Patience
@@ -211,7 +208,7 @@ func (b *blockage) warning() *clusterpb.Warning {
 		return nil
 	}
 	f := b.watch.facts
-	w := &clusterpb.Warning{Kind: warningWaits, Subject: c.shardName.String(), Cause: explanation}
+	w := &clusterpb.Warning{Kind: base.WarningFailoverWaits, Subject: c.shardName.String(), Cause: explanation}
 	w.Next = "cairn shard show " + w.Subject
 	if to := likelySuccessor(f, &c.status); to != nil {
 		w.Cause += "; " + describeLoss(f.Descriptor, follower(&c.status, to))

@@ -97,7 +97,7 @@ func (c *localCopy) warnings(fresh *shard.Status) (all []*clusterpb.Warning) {
 		add("copy-failed", "the copy has failed: "+failure)
 	}
 	if c.floor.wait != "" {
-		add("failover-waits", c.floor.wait)
+		add(base.WarningFailoverWaits, c.floor.wait)
 		all[len(all)-1].Next = "start that copy, or force the failover: " + c.floor.command
 	}
 	if c.rolledBack.Load() {

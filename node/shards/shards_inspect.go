@@ -61,7 +61,8 @@ func (s *Shards) Inspect(
 		a.HotShards = s.monitors[g].resizer.summary().Hot
 		a.BackupProblems = counts.Backups.Problems
 		if a.Problem != "" { // what the storage has reported is out of date
-			warnings = slices.DeleteFunc(warnings, func(w *clusterpb.Warning) bool { return w.Kind != warningWaits })
+			isOfStorage := func(w *clusterpb.Warning) bool { return w.Kind != base.WarningFailoverWaits }
+			warnings = slices.DeleteFunc(warnings, isOfStorage)
 		}
 		a.Warnings = limitWarnings(g.Name, warnings)
 		if !g.isDetached() { // otherwise Problem says so
