@@ -71,7 +71,8 @@
 //   - Never report a position that the copy does not hold, except without [Held.Whole]. If the data has disappeared,
 //     report [Held.Missing], and then obey [Copy.Lost].
 //   - Leads becomes false before Yield arrives. That is no failure (see [ServerInfo.HandingOver]). Leads may also
-//     return after a short pause, so add [Copy.FailoverAfter] to each time-out after which you report a failure.
+//     return after a short pause, so wait for [Copy.FailoverAfter] before you report that as a failure.
+//   - Do not give up a leader that is merely busy or stuck. Report it as [Blocked], and Cairn decides.
 //
 // # Time limits
 //
@@ -83,10 +84,11 @@
 //	PrepareYield, PrepareCut  1 minute without progress
 //	ListBackups               2 minutes without progress
 //	Drop, SetAside            5 minutes without progress
-//	Lead                      5 minutes in which no follower has made progress
+//	Lead                      10 seconds without progress, or 5 minutes if no other copy could lead
 //
-// A call makes progress while [Condition.Done] of its copy, or of the whole storage, keeps reaching new highs. Its
-// context then has no deadline. Moves, drains, drills and rollouts wait for such work too, however long it takes.
+// A call makes progress while [Condition.Done] of its copy, or of the whole storage, keeps reaching new highs. Lead
+// also makes progress while [Follower.BytesLeft] falls. The context of such a call has no deadline. Moves, drains,
+// drills and rollouts wait for such work too, however long it takes.
 //
 // Cairn repeats Fence, Follow, Confirm and Drop. So slow work, such as loading a file or copying the data, must outlive
 // the call that has started it: do it in the background, and let the repeated call find it done. Answer Status from
@@ -104,7 +106,8 @@
 //     lost like any other that was not replicated. A read needs only the check before it, if that check comes after the
 //     arrival of the request, and no later leader's write can reach the copy between the check and the read.
 //  3. Lead need not wait for a majority. Cairn calls Confirm before it changes the members or hands over. Confirm must
-//     wait until Committed has reached both the epoch's first record and all acknowledged writes.
+//     wait until Committed has reached both the epoch's first record and all acknowledged writes. After repeated
+//     failovers, Cairn also calls it before the leader gets its lease.
 //  4. A volatile copy whose server has crashed reports [AsyncHeld.RolledBack], with the position of the data that it
 //     has loaded. If the crash comes after Fence, the Lead of that epoch must fail, because Cairn has chosen other
 //     data.
@@ -116,8 +119,8 @@
 //
 // An election needs a majority of copies that are not rolled back. So a write that a majority has received survives the
 // crash of any minority. If there is no such majority, Cairn waits for all voters: for Copy.FailoverAfter plus 30
-// seconds, or plus 10 seconds if their nodes are down. It then chooses the most advanced whole copy, and reports that
-// even replicated writes may be lost.
+// seconds after their last progress, or plus 10 seconds if their nodes are down. It then chooses the most advanced whole
+// copy, and reports that even replicated writes may be lost.
 //
 // A volatile [Splitter] must have synced its log when Yield returns, because a Cut needs exactly that position.
 //
@@ -179,7 +182,7 @@
 //   - A [Driller] lets an operator test a hand-over and a restore.
 //   - A [Configurable] storage receives its settings from Cairn's rollouts.
 //   - A [Monitored] storage reports its space, its traffic and the faults that all its copies share.
-//   - A [Checker] tests a copy before a hand-over to it.
+//   - A [Checker] tests a copy before it replaces a living leader.
 //   - A [Throttler] lets Cairn limit copying to the policy snapshot_rate, and slow it down while clients suffer.
 //   - A [Supervisor] runs a separate database server for each copy.
 //   - A [Replacer] restores a shard from a backup, or upgrades its data to a new format.

@@ -70,7 +70,7 @@ type Origin struct {
 // Candidacy is the part of Held that tells how fit a copy is to lead. Cairn reads it only from the answer to Fence.
 type Candidacy struct {
 	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Among the
-	// copies that have every acknowledged write, the quickest leads.
+	// equally fit copies that have every acknowledged write, the quickest leads.
 	LeadDelay time.Duration
 	// Stamp is the stamp in the copy's data. Only a Stamper sets it.
 	Stamp Stamp

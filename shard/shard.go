@@ -82,8 +82,8 @@ type Copy struct {
 	// checks.
 	HasLease func() bool
 	// FailoverAfter returns how long the other nodes wait for a silent leader. So if Leads becomes false, it may become
-	// true again within about that time: delay clients instead of failing them, and add this duration to every time-out
-	// after which the storage reports it as Down. An operator can change it at any time.
+	// true again within about that time: delay clients instead of failing them, and add this duration to the time after
+	// which the storage reports a missing lease as Down. An operator can change it at any time.
 	FailoverAfter func() time.Duration
 	// Notify makes Cairn read the copy's Status soon. Call it when Conditions, Divergence.SetAside or Election
 	// changes, and when a follower catches up, falls behind or stalls. It does not block.
@@ -185,7 +185,13 @@ type Status struct {
 	// Lead ends that effect. So does Follow, unless the server is known not to work yet. A leader that is Degraded
 	// hands over as soon as another copy can take over, and continues until then. Afterwards, report the cause as Unfit
 	// for as long as it lasts, so that the copy does not get the role back. Cairn hands over only if the new leader and
-	// a majority of the copies are fit. A failover ignores conditions.
+	// a majority of the copies are fit.
+	//
+	// Report a leader as Blocked as soon as its clients suffer, and keep leading. Cairn waits for Copy.FailoverAfter,
+	// or longer if the condition is Busy or makes progress. It then ends the epoch only if another copy passes Check.
+	//
+	// A failover prefers the copy with the mildest effect among those that are safe, and waits briefly for a better one.
+	// So a follower must not report a fault merely because its leader is blocked or gone.
 	Conditions Conditions
 	// Guarantees are those that the copy keeps now, or would keep as the leader. cairn shard show prints them.
 	Guarantees Guarantees

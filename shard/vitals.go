@@ -19,7 +19,7 @@ type Monitored interface {
 	Vitals(ctx context.Context) (Vitals, error)
 }
 
-// Checker is an optional interface of a Storage. Cairn calls it before a planned hand-over to a copy.
+// Checker is an optional interface of a Storage. Cairn calls it before a copy replaces a living leader.
 type Checker interface {
 	// Check tests whether a copy could lead now, and returns what it has found. It does what clients and followers
 	// would do, and syncs a write. It fences nothing, and does not interrupt replication. An error counts as Unfit.
