@@ -119,8 +119,8 @@
 //
 // An election needs a majority of copies that are not rolled back. So a write that a majority has received survives the
 // crash of any minority. If there is no such majority, Cairn waits for all voters: for Copy.FailoverAfter plus 30
-// seconds after their last progress, or plus 10 seconds if their nodes are down. It then chooses the most advanced whole
-// copy, and reports that even replicated writes may be lost.
+// seconds after their last progress, or plus 10 seconds if their nodes are down. It then chooses the most advanced
+// whole copy, and reports that even replicated writes may be lost.
 //
 // A volatile [Splitter] must have synced its log when Yield returns, because a Cut needs exactly that position.
 //

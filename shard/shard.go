@@ -190,8 +190,8 @@ type Status struct {
 	// Report a leader as Blocked as soon as its clients suffer, and keep leading. Cairn waits for Copy.FailoverAfter,
 	// or longer if the condition is Busy or makes progress. It then ends the epoch only if another copy passes Check.
 	//
-	// A failover prefers the copy with the mildest effect among those that are safe, and waits briefly for a better one.
-	// So a follower must not report a fault merely because its leader is blocked or gone.
+	// A failover prefers the copy with the mildest effect among those that are safe, and waits briefly for a better
+	// one. So a follower must not report a fault merely because its leader is blocked or gone.
 	Conditions Conditions
 	// Guarantees are those that the copy keeps now, or would keep as the leader. cairn shard show prints them.
 	Guarantees Guarantees

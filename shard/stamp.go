@@ -35,9 +35,9 @@ type Stamper interface {
 	// durable. A copy is active if its log has changed since its last stamp, or if Follow was called for it. The
 	// result omits the other copies, and those that cannot be stamped now.
 	//
-	// Cairn calls it about once a second, and never concurrently. If a call lasts five seconds, Cairn takes the disk for
-	// hung, and all copies of the storage count as Blocked and Busy, except for volatile leaders. A storage that watches
-	// its disks itself should return an error before that. If ten calls in a row take over 200 ms, and ten times as long
-	// as on a leader's node, the copy leaves that leader's in-sync set.
+	// Cairn calls it about once a second, and never concurrently. If a call lasts five seconds, Cairn takes the disk
+	// for hung, and all copies of the storage count as Blocked and Busy, except for volatile leaders. A storage that
+	// watches its disks itself should return an error before that. If ten calls in a row take over 200 ms, and ten
+	// times as long as on a leader's node, the copy leaves that leader's in-sync set.
 	AdvanceStamps(ctx context.Context) (map[ID]Stamp, error)
 }

@@ -212,7 +212,8 @@ func (b *blockage) warning() *clusterpb.Warning {
 	w.Next = "cairn shard show " + w.Subject
 	if to := likelySuccessor(f, &c.status); to != nil {
 		w.Cause += "; " + describeLoss(f.Descriptor, follower(&c.status, to))
-		w.Next = fmt.Sprintf("to fail over now: cairn shard transfer %s --to %s --force", w.Subject, base.NodeID(to.NodeId))
+		w.Next = fmt.Sprintf("to fail over now: cairn shard transfer %s --to %s --force",
+			w.Subject, base.NodeID(to.NodeId))
 	}
 	return w
 }

@@ -52,13 +52,13 @@ const (
 	// stampInterval is the interval at which active copies get a new stamp. It costs each storage one sync, and limits
 	// the age of a snapshot that is not recognized when it replaces a copy.
 	stampInterval = time.Second
-	// hungDiskTimeout is how long a storage may take to store its stamps before it counts as blocked. It is so long that
-	// a disk that is merely busy raises no alarm.
+	// hungDiskTimeout is how long a storage may take to store its stamps before it counts as blocked. It is so long
+	// that a disk that is merely busy raises no alarm.
 	hungDiskTimeout = 5 * time.Second
 	// blockageInterval is the interval at which a node reads the status of a blocked leader, to see its progress.
 	blockageInterval = 2 * time.Second
-	// majorityTimeout limits how long a new leader of an asynchronous shard keeps clients waiting for its followers, after
-	// several failovers. It allows for one repeated attempt of a follower to connect.
+	// majorityTimeout limits how long a new leader of an asynchronous shard keeps clients waiting for its followers,
+	// after several failovers. It allows for one repeated attempt of a follower to connect.
 	majorityTimeout = 2 * time.Second
 	// resizerMemory is how long a node remembers the triggers of a shard that it no longer leads. It covers the time
 	// until the shard's successors lead, or until the next epoch after a failed attempt.
@@ -103,8 +103,8 @@ const (
 	probeOwnDialTimeout = 50 * time.Millisecond
 	// probeInterval is the least interval between the probes of a leader that is cut off. It adds to the failover.
 	probeInterval = 250 * time.Millisecond
-	// reachedTTL is how long a node relies on another node having reached its database. So the elections that follow the
-	// failure of one node share one probe.
+	// reachedTTL is how long a node relies on another node having reached its database. So the elections that follow
+	// the failure of one node share one probe.
 	reachedTTL = time.Second
 	// probeRest is the pause after a probe that has found no fault. The leader removes stalled followers meanwhile.
 	probeRest = time.Second

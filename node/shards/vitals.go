@@ -82,7 +82,7 @@ func (r *vitalsReader) reportsBlocked() bool {
 	})
 }
 
-// updateLeaders tells the storage's leaders that a condition that blocks them has begun or ended.
+// updateLeaders tells the storage's leaders that a condition that blocks them has started or ended.
 func (r *vitalsReader) updateLeaders() {
 	for _, c := range r.registry.ofGroup(r.group) {
 		c.blockage.update()

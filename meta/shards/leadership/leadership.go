@@ -179,8 +179,8 @@ type Copy struct {
 
 	// The following fields outlast an epoch. A restart of the storage keeps only endedEpoch, failedYield and relay.
 
-	// followedEpoch is the epoch whose leader the copy follows. It is reset to 0 when followedAs changes, so that Follow
-	// is repeated.
+	// followedEpoch is the epoch whose leader the copy follows. It is reset to 0 when followedAs changes, so that
+	// Follow is repeated.
 	followedEpoch uint64
 	followedAs    duty
 	// memberGeneration is the generation that the copy knows, if the database elects its leaders.

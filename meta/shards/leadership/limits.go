@@ -28,8 +28,8 @@ const (
 	// do not thaw at the same moment. successorRecheck is the interval at which the leader asks those copies.
 	sharedFaultPatience = 5 * time.Second
 	successorRecheck    = 2 * time.Second
-	// startPatience is how long a leader that has not served yet may make no progress, if no other copy is better. A new
-	// epoch costs nothing then, and may cure a fault that the other copies have only because of this leader.
+	// startPatience is how long a leader that has not served yet may make no progress, if no other copy is better. A
+	// new epoch costs nothing then, and may cure a fault that the other copies have only because of this leader.
 	startPatience = 5 * time.Minute
 	// An epoch that fails within brakeWindow doubles the patience with the next leader, up to brakeWindow.
 	brakeWindow = 10 * time.Minute

@@ -131,8 +131,13 @@ func TestBrakeCountsEpochsThatFailSoon(t *testing.T) {
 		planned bool
 		want    uint32
 	}{
-		{want: 0}, {lasted: time.Second, want: 1}, {lasted: 9 * time.Minute, want: 2}, {lasted: 10 * time.Minute, want: 0},
-		{want: 1}, {planned: true, want: 0}, {want: 0},
+		{want: 0},
+		{lasted: time.Second, want: 1},
+		{lasted: 9 * time.Minute, want: 2},
+		{lasted: 10 * time.Minute, want: 0},
+		{want: 1},
+		{planned: true, want: 0},
+		{want: 0},
 	} {
 		f.Term++
 		f.UnixMicros += c.lasted.Microseconds()
@@ -142,7 +147,8 @@ func TestBrakeCountsEpochsThatFailSoon(t *testing.T) {
 		core.OnHeld(epoch, 1, leadership.Held{Whole: true})
 		core.OnHeld(epoch, 2, leadership.Held{Whole: true})
 		f.Descriptor = desc.WithShardLeader(f.Descriptor, wantAction(t, core, f, leadership.Propose).Leader)
-		if got := f.Descriptor.ShardLeader.FailedEpochs; got != c.want || leadership.ConfirmsBeforeServing(f) != (got > 0) {
+		got := f.Descriptor.ShardLeader.FailedEpochs
+		if got != c.want || leadership.ConfirmsBeforeServing(f) != (got > 0) {
 			t.Errorf("epoch %d: got %d failed epochs, want %d, and a Confirm if there are any", i, got, c.want)
 		}
 	}

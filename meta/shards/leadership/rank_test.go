@@ -54,7 +54,8 @@ func TestFittestSafeCopyIsChosen(t *testing.T) {
 		wantWait time.Duration // for the third answer
 	}{
 		{name: "equal positions", answers: answers{at(5, slow), at(5, 0)}, want: 2},
-		{name: "only the slow copy is safe", answers: answers{at(9, slow), at(5, 0)}, want: 1, wantWait: 2 * time.Second},
+		{name: "only the slow copy is safe", answers: answers{at(9, slow), at(5, 0)},
+			want: 1, wantWait: 2 * time.Second},
 		{name: "it is a little slow", answers: answers{at(9, time.Second), at(5, 0)}, want: 1, wantWait: time.Second},
 		{name: "a third answer makes another safe", answers: answers{at(9, slow), at(5, 0), at(4, 0)}, want: 2},
 		{name: "the quickest is unsafe", answers: answers{at(9, slow), at(5, slow/2), at(4, 0)}, want: 2},
