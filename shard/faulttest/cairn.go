@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"os/exec"
 	"slices"
@@ -16,7 +17,6 @@ import (
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/dial"
 	"github.com/cairndb/cairn/internal/rig"
-	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -259,8 +259,8 @@ func (c *cairn) promises(ctx context.Context) (p promises, _ error) {
 	if err != nil {
 		return p, err
 	}
-	if p.async {
-		p.maxLoss, _ = policy.MaxLoss(placement)
+	if millis := placement.GetMaxLossMillis(); millis != math.MaxUint64 { // it is 0 unless the group is asynchronous
+		p.maxLoss = time.Duration(millis) * time.Millisecond
 	}
 	for _, status := range shards[0].Copies {
 		fencing := shard.Fencing(status.Guarantees.GetFencing()) // the numbers are the same
