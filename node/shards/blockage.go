@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -24,9 +26,14 @@ type blockage struct {
 
 	// copy.mu guards these fields.
 	starting  bool           // a call of Lead is running
+	queued    int64          // the number of that call among those of the storage
 	watch     *watch         // nil unless the copy is blocked or starting
 	successor base.ReplicaID // the copy for which the leader was deposed, or 0
 }
+
+// leadCalls counts the calls of Lead to one storage. After the failure of a node, thousands of them may be queued, and
+// each one that returns is progress for those behind it.
+type leadCalls struct{ started, returned atomic.Int64 }
 
 // watch is one uninterrupted blockage. copy.mu guards its fields.
 type watch struct {
@@ -37,14 +44,17 @@ type watch struct {
 
 // whileStarting runs a call of Lead. The copy counts as blocked meanwhile, so the call needs no time limit.
 func (b *blockage) whileStarting(lead func() error) error {
-	b.setStarting(true)
-	defer b.setStarting(false)
-	return lead()
+	calls := &b.copy.group.leadCalls
+	b.setStarting(true, calls.started.Add(1))
+	err := lead()
+	calls.returned.Add(1)
+	b.setStarting(false, 0)
+	return err
 }
 
-func (b *blockage) setStarting(starting bool) {
+func (b *blockage) setStarting(starting bool, queued int64) {
 	b.copy.mu.Lock()
-	b.starting = starting
+	b.starting, b.queued = starting, queued
 	b.end() // the patience with a start does not count for a later fault
 	b.copy.mu.Unlock()
 	b.update()
@@ -107,6 +117,9 @@ func (b *blockage) present() (state leadership.Blockage, blocked bool) {
 			state.Progress[condition.Kind] = condition.Done
 		}
 	}
+	if b.starting { // the limit keeps later calls from excusing one that is stuck
+		state.Progress["earlier calls"] = min(c.group.leadCalls.returned.Load(), b.queued)
+	}
 	for _, f := range c.status.Followers {
 		if b.starting && !f.CaughtUp && f.BytesLeft > 0 { // Lead may wait for this follower
 			state.Progress[fmt.Sprint("follower ", f.Replica)] = math.MaxInt64 - f.BytesLeft
@@ -151,7 +164,7 @@ func (b *blockage) review(w *watch) {
 	}
 	c.mu.Unlock()
 	if verdict.Depose {
-		b.depose(w, verdict.Successor, verdict.Reason)
+		b.depose(w, verdict)
 	}
 }
 
@@ -161,17 +174,17 @@ func (b *blockage) refresh() {
 }
 
 // depose ends the epoch, unless the watch has ended.
-func (b *blockage) depose(w *watch, successor base.ReplicaID, reason string) {
+func (b *blockage) depose(w *watch, verdict leadership.Verdict) {
 	c := b.copy
 	c.mu.Lock()
-	current, rest := b.watch == w, leadership.RestAfterDeposal(w.facts)
+	current := b.watch == w
 	if current {
 		b.end()
-		b.successor = successor
+		b.successor = verdict.Successor
 	}
 	c.mu.Unlock()
 	if current {
-		c.driver.giveUp(reason, rest)
+		c.driver.giveUp(verdict.Reason, verdict.Rest)
 	}
 }
 
@@ -181,10 +194,18 @@ func (b *blockage) holdsUpHandOver(to base.ReplicaID, forced bool) bool {
 	c := b.copy
 	c.mu.Lock()
 	w, explanation := b.watch, b.explain()
-	mayDepose := explanation != "" && !w.facts.Descriptor.Shard.GetPaused()
+	var verdict leadership.Verdict
+	if forced && explanation != "" && !w.facts.Descriptor.Shard.GetPaused() {
+		verdict = leadership.Verdict{
+			Depose:    true,
+			Successor: to,
+			Rest:      leadership.RestAfterDeposal(w.facts),
+			Reason:    "a forced transfer has ended the epoch of a leader that served no requests",
+		}
+	}
 	c.mu.Unlock()
-	if forced && mayDepose {
-		b.depose(w, to, "a forced transfer has ended the epoch of a leader that served no requests")
+	if verdict.Depose {
+		b.depose(w, verdict)
 	}
 	return explanation != ""
 }
@@ -209,12 +230,21 @@ func (b *blockage) warning() *clusterpb.Warning {
 	}
 	f := b.watch.facts
 	w := &clusterpb.Warning{Kind: base.WarningFailoverWaits, Subject: c.shardName.String(), Cause: explanation}
-	w.Next = "cairn shard show " + w.Subject
-	if to := likelySuccessor(f, &c.status); to != nil {
-		w.Cause += "; " + describeLoss(f.Descriptor, follower(&c.status, to))
-		w.Next = fmt.Sprintf("to fail over now: cairn shard transfer %s --to %s --force",
-			w.Subject, base.NodeID(to.NodeId))
+	to := likelySuccessor(f, &c.status)
+	if to == nil {
+		w.Next = "correct the fault, or restart the database. cairn shard show " + w.Subject + " describes the copies"
+		return w
 	}
+	successor := follower(&c.status, to)
+	commands := []string{fmt.Sprintf("cairn shard transfer %s --to %s --force", w.Subject, base.NodeID(to.NodeId))}
+	if f.Descriptor.Shard.GetPaused() {
+		commands = slices.Insert(commands, 0, "cairn shard resume "+w.Subject)
+	}
+	if f.Descriptor.Shard.GetFloor() != nil && !successor.CaughtUp {
+		commands = append(commands, "if that copy lags by more than max_loss, "+leadership.RecoverCommand(f.Descriptor))
+	}
+	w.Cause += "; " + describeLoss(f.Descriptor, successor)
+	w.Next = "to fail over now: " + strings.Join(commands, "; then ")
 	return w
 }
 
@@ -222,7 +252,7 @@ func (b *blockage) warning() *clusterpb.Warning {
 func likelySuccessor(f leadership.Facts, st *shard.Status) (best *metapb.Replica) {
 	for _, r := range f.Descriptor.Replicas {
 		id := base.ReplicaID(r.ReplicaId)
-		if id == f.Replica || !desc.CanLead(f.Descriptor, r) || slices.Contains(f.Down, id) {
+		if id == f.Replica || !desc.CanLead(f.Descriptor, r) || r.NeverLeads || slices.Contains(f.Down, id) {
 			continue
 		}
 		if best == nil || follower(st, r).BytesLeft < follower(st, best).BytesLeft {

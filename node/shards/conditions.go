@@ -150,6 +150,8 @@ func (cs *conditions) effect(ctx context.Context) (worst metapb.Effect) {
 		return c.Effect != metapb.Effect_EFFECT_UNSPECIFIED && c.Effect != metapb.Effect_EFFECT_DOWN
 	}
 	if slices.ContainsFunc(cs.latest(), hasFault) {
+		ctx, cancel := context.WithTimeout(ctx, effectTimeout)
+		defer cancel()
 		_, _ = c.group.monitor.read(ctx, c.shard) // without an answer, the known conditions count
 	}
 	for _, condition := range slices.Concat(cs.latest(), c.group.vitals.decisive()) {

@@ -106,11 +106,14 @@ func (c *localCopy) facts(d *metapb.RangeDescriptor, replica base.ReplicaID, r r
 		Successor:  cmp.Or(c.blockage.successor, c.handOver.successor()),
 		StopForCut: c.cutter.hasOrder(),
 		Impairment: impairmentOf(&c.status),
-		Obstacle:   obstacleOf(c.status.Conditions),
 		Policy:     c.host.policyOf(d),
 		NeverLeads: c.host.neverLeads(d),
 		Now:        c.host.store.Now(),
 		UnixMicros: time.Now().UnixMicro(),
+	}
+	if c.core.ElectedUnfit() {
+		all := slices.Concat(c.conditions.current, c.group.vitals.decisive())
+		f.Obstacle = obstacleOf(agentwire.DecodeConditions(all))
 	}
 	if r.leads {
 		f.FailoverAfter = c.host.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId))

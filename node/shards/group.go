@@ -40,8 +40,9 @@ type localGroup struct {
 	monitor statusReader
 	vitals  *vitalsReader
 
-	peers peerStorages
-	port  ownPort
+	peers     peerStorages
+	port      ownPort
+	leadCalls leadCalls
 
 	backupSlots, listingSlots *semaphore.Weighted // limit the concurrent calls of shard.Archiver
 }

@@ -9,6 +9,9 @@ const (
 	observerContactWait = 5 * time.Second
 	// fenceTimeout limits one call of Fence on another node. A copy answers after one sync.
 	fenceTimeout = 2 * time.Second
+	// effectTimeout limits the call of Status with which a copy refreshes its conditions for an answer to Fence. That
+	// answer must not be lost because of it.
+	effectTimeout = 200 * time.Millisecond
 	// fenceInsistence is how long one round of an election repeats a call of Fence that fails. It allows for a sync.
 	fenceInsistence = 250 * time.Millisecond
 	// ownFenceGrace is how long a new leader waits for its own storage once the other answers suffice to choose another

@@ -28,9 +28,9 @@ const (
 	// do not thaw at the same moment. successorRecheck is the interval at which the leader asks those copies.
 	sharedFaultPatience = 5 * time.Second
 	successorRecheck    = 2 * time.Second
-	// startPatience is how long a leader that has not served yet may make no progress, if no other copy is better. A
-	// new epoch costs nothing then, and may cure a fault that the other copies have only because of this leader.
-	startPatience = 5 * time.Minute
+	// restartPatience is how long a leader may make no progress if a new epoch can help only by a restart. That applies
+	// to a leader that has never served, and to a busy leader without which the other copies cannot serve.
+	restartPatience = 5 * time.Minute
 	// An epoch that fails within brakeWindow doubles the patience with the next leader, up to brakeWindow.
 	brakeWindow = 10 * time.Minute
 	// An epoch that ends within briefEpoch has hardly served. After several of them, a copy rests for up to maxRest,

@@ -46,6 +46,7 @@ type Fitness struct {
 type Verdict struct {
 	Depose    bool
 	Successor base.ReplicaID // the copy that should start the election; 0: any
+	Rest      time.Duration  // see RestAfterDeposal
 	Reason    string
 }
 
@@ -95,10 +96,14 @@ func (p *Patience) Decide(f Facts, others map[base.ReplicaID]Fitness) Verdict {
 		return Verdict{Reason: p.refusal}
 	}
 	successor, refusal := p.findSuccessor(f, others)
-	isHopeless := p.blockage.Starting && f.Now.Sub(p.progressAt) >= startPatience && !awaitsFollowers(f, others)
+	isHopeless := p.blockage.Starting && f.Now.Sub(p.progressAt) >= restartPatience && !awaitsFollowers(f, others)
 	switch {
 	case isHopeless && pinnedLeader(f.Descriptor) == 0, successor != 0 && p.refusal == "":
-		return Verdict{Depose: true, Successor: successor, Reason: p.describe(f)}
+		verdict := Verdict{Depose: true, Successor: successor, Reason: p.describe(f)}
+		if othersSuffice(f, others) {
+			verdict.Rest = RestAfterDeposal(f)
+		}
+		return verdict
 	case successor != 0:
 		p.deadline = f.Now.Add(sharedFaultPatience)
 	default:
@@ -127,6 +132,8 @@ func (p *Patience) findSuccessor(f Facts, others map[base.ReplicaID]Fitness) (be
 		}
 	}
 	switch {
+	case best != 0 && p.blockage.Busy && !othersSuffice(f, others) && f.Now.Sub(p.progressAt) < restartPatience:
+		return 0, "the other copies are too few to serve without it"
 	case best != 0:
 		return best, ""
 	case len(obstacles) == 0:
@@ -149,6 +156,20 @@ func obstacleToFailover(f Facts, r *metapb.Replica, others map[base.ReplicaID]Fi
 	default:
 		return FloorObstacle(f, fitness.Position)
 	}
+}
+
+// othersSuffice reports whether the other copies could elect a leader and acknowledge writes without the local copy. If
+// not, a failover can help only because it restarts the local server.
+func othersSuffice(f Facts, others map[base.ReplicaID]Fitness) bool {
+	follows := func(n base.NodeID) bool {
+		fitness, answered := others[idOf(desc.ReplicaOn(f.Descriptor, n))]
+		return answered && fitness.Effect < Blocked
+	}
+	if !desc.HasInSyncSet(f.Descriptor) {
+		return desc.HasQuorum(f.Descriptor, follows)
+	}
+	able := slices.DeleteFunc(f.otherCopies(), func(r *metapb.Replica) bool { return !follows(base.NodeID(r.NodeId)) })
+	return len(able) >= int(f.Descriptor.Shard.MinCopies)
 }
 
 // awaitsFollowers reports whether a new leader lacks a majority for a good reason: too few other copies are ready, and

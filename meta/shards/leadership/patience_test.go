@@ -72,13 +72,15 @@ func TestBlockedLeaderIsDeposedOnlyForBetterCopy(t *testing.T) {
 			others: fit, want: "16s", successor: 3},
 		{name: "only a degraded copy", blockage: silent, others: answer(fitnesses{2: {Effect: leadership.Degraded}}),
 			want: "1.5s", successor: 2},
+		{name: "busy, and one copy is no majority", blockage: busy, others: answer(fitnesses{2: {}, 3: frozen}),
+			want: "5m5s", successor: 2},
 		{name: "a shared fault", blockage: busy, others: answer(fitnesses{2: frozen, 3: frozen}), want: "1h0m0s"},
 		{name: "no answers", blockage: silent, others: answer(nil), want: "1h0m0s"},
 		{name: "the others thaw first", blockage: busy, others: func(d time.Duration) fitnesses {
 			if d < time.Minute {
 				return fitnesses{2: frozen, 3: frozen}
 			}
-			return fitnesses{2: {}}
+			return fitnesses{2: {}, 3: {}}
 		}, want: "1m5s", successor: 2},
 		{name: "paused", change: func(d *metapb.RangeDescriptor) { d.Shard.Paused, d.ShardLeader.ReplicaId = true, 1 },
 			blockage: starting, others: fit, want: "1h0m0s"},

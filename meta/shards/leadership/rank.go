@@ -103,6 +103,9 @@ func (c *Copy) fittest(f Facts, mostAdvanced base.ReplicaID) base.ReplicaID {
 	return mostAdvanced
 }
 
+// ElectedUnfit reports whether the copy has won a failover although it was unfit. Only then does Facts.Obstacle matter.
+func (c *Copy) ElectedUnfit() bool { return c.electedUnfit }
+
 // losesNothing reports whether best, which choose has returned for fewer complete copies, may replace mostAdvanced.
 func (c *Copy) losesNothing(f Facts, best, mostAdvanced base.ReplicaID) bool {
 	return best != 0 &&
