@@ -17,7 +17,7 @@ txns txns --peers last-release --cases ^(1|2|16).range.*(random|conflicting) --l
 ranges ranges --ranges 10,1000 --length 4s
 shards shards --parts drain,kill --rounds 5 --settle 6s
 shards-light shards --parts drain --rounds 5 --settle 6s --every 4s
-shards-idle shards --parts idle --managers cairn --nodes 3 --shards 10000
+shards-idle shards --parts idle --managers cairn --nodes 3 --shards 10000 --settle 75s
 status shards --parts status --managers cairn --nodes 9 --shards 2400
 kv-large kv --peers etcd-3.7 --keys 1000000 --clients 512 --length 12s
 calls calls
