@@ -142,9 +142,12 @@ func (cs Conditions) With(kind string, e Effect, text string) Conditions {
 	return append(slices.Clip(cs), Condition{Kind: kind, Effect: e, Text: text})
 }
 
-// SameKinds reports whether two lists have the same kinds and effects. If not, a storage must call Copy.Notify.
+// SameKinds reports whether two lists have the same kinds and effects, and agree on Busy. If not, a storage must call
+// Copy.Notify.
 func (cs Conditions) SameKinds(other Conditions) bool {
-	return slices.EqualFunc(cs, other, func(a, b Condition) bool { return a.Kind == b.Kind && a.Effect == b.Effect })
+	return slices.EqualFunc(cs, other, func(a, b Condition) bool {
+		return a.Kind == b.Kind && a.Effect == b.Effect && a.Busy == b.Busy
+	})
 }
 
 // Warnings describes the conditions that need an operator's attention: all but work in progress. It omits repetitions.

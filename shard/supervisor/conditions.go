@@ -6,40 +6,8 @@ import (
 	"slices"
 
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
-
-// Check implements shard.Checker. It asks a follower's server for its position as a leader would, and syncs a write.
-func (s *Storage) Check(ctx context.Context, id shard.ID) (shard.Conditions, error) {
-	m, err := s.copyOf(id)
-	if err != nil {
-		return nil, err
-	}
-	v := m.view.Load()
-	if !v.ledger.Exists {
-		return nil, fmt.Errorf("this node has no copy of %s", m.name)
-	}
-	found := slices.Concat(m.conditions(v), s.machine.Conditions())
-	if !v.running() {
-		return found.With("stopped", shard.Unfit, "the server does not run: see "+m.logFile), nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, s.cfg.UnresponsiveAfter)
-	defer cancel()
-	c := v.assignment
-	self := slices.IndexFunc(c.Members, func(x shard.Member) bool { return x.Replica == c.Replica })
-	if self >= 0 && v.role == following && c.Mode.Upstream == "" && c.Members[self].Endpoint != "" {
-		if _, err := v.driver.PositionOf(ctx, c.Members[self]); err != nil {
-			found = found.With("unreachable", shard.Unfit, "the server does not answer at its address: "+err.Error())
-		}
-	}
-	err = m.disks.AbandonAfter(ctx, 0 /* limit */, func(context.Context) error {
-		return disk.CheckWrite(m.server.DataDir)
-	})
-	if err != nil {
-		found = found.With("write", shard.Unfit, "a test write has failed: "+err.Error())
-	}
-	return found, nil
-}
 
 // conditions returns shard.Status.Conditions. It reads only memory.
 func (m *managedCopy) conditions(v view) shard.Conditions {
@@ -51,26 +19,71 @@ func (m *managedCopy) conditions(v view) shard.Conditions {
 	case !v.running() && v.ledger.Paused && v.role == following:
 		all = all.With("stopped", shard.Unfit, errPaused.Error())
 	case !v.running():
+	case v.leads() && v.silence.isBlocked:
+		all = append(all, m.describeBlocked(v))
+	case v.work.IsWork():
+		all = append(all, v.work)
 	case v.outage.loading.Done > 0:
 		all = append(all, v.outage.loading.describe("loading", LoadingError{}.Error()))
+	case v.silence.pages > 0:
+		all = append(all, Progress{Done: v.silence.pages}.describe("starting", LoadingError{}.Error()))
 	case v.seen.Cloning:
 		all = append(all, v.seen.Progress.describe("cloning", "the server receives all data"))
 	case m.isUnresponsive(v):
 		all = all.With("unresponsive", shard.Unfit, m.describeSilence(v))
 	}
-	if v.seen.Fault != "" && v.seen.Progress != (Progress{}) && !v.seen.Cloning {
+	switch {
+	case v.leads():
+		all = all.With("refuses-writes", shard.Blocked, v.seen.Fault)
+	case v.seen.Fault != "" && v.seen.Progress != (Progress{}) && !v.seen.Cloning:
 		all = append(all, v.seen.Progress.describe("preparing", v.seen.Fault))
-	} else {
+	default:
 		all = all.With("refuses-writes", shard.Unfit, v.seen.Fault)
 	}
-	all = all.With("disk-hung", shard.Unfit, m.disks.Warning())
+	all = append(all, m.describeDisk(v)...)
 	for _, c := range m.warnings.Conditions() {
 		if c.Kind == string(topicFollow) && v.outage.isStuck {
 			c.Effect = shard.Unfit
 		}
 		all = append(all, c)
 	}
-	return append(all, v.seen.Conditions...)
+	return slices.Concat(all, v.seen.Conditions, v.findings)
+}
+
+// describeDisk returns the condition of a disk that hangs, if there is one. A durable leader acknowledges no write
+// meanwhile. A volatile one serves from memory, so it hands over only if the stall outlasts a freeze for a snapshot.
+// If its server waits for the disk too, that is reported as silence.
+func (m *managedCopy) describeDisk(v view) shard.Conditions {
+	c := shard.Condition{Kind: "disk-hung", Effect: shard.Unfit, Text: m.disks.Warning()}
+	switch {
+	case c.Text == "":
+		return nil
+	case !v.leads():
+	case !m.opts.Guarantees.Volatile:
+		c.Effect, c.Busy = shard.Blocked, true
+	case m.disks.Stall().Waited < shard.BusyPatience:
+		c.Effect, c.Risk = shard.Notice, true
+	}
+	return shard.Conditions{c}
+}
+
+// reportWork is Server.Report.
+func (m *managedCopy) reportWork(kind, text string, p Progress) {
+	m.view.Update(func(v *view) { v.work = p.describe(kind, text) })
+	m.notifyOfChanges()
+}
+
+func (m *managedCopy) endWork() {
+	m.view.Update(func(v *view) { v.work = shard.Condition{} })
+	m.notifyOfChanges()
+}
+
+// watchConditions notices the conditions that change without an event, such as that of a long stall. It never waits for
+// the disk.
+func (m *managedCopy) watchConditions(ctx context.Context) {
+	for tasks.Wait(ctx, tasks.UpkeepInterval) == nil {
+		m.notifyOfChanges()
+	}
 }
 
 // notifyOfChanges calls shard.Copy.Notify if the kinds or effects of the conditions have changed.

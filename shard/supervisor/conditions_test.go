@@ -2,11 +2,13 @@ package supervisor
 
 import (
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 )
 
@@ -91,9 +93,9 @@ func TestSlowLoadReportsProgressAndIsNotInterrupted(t *testing.T) {
 	}
 }
 
-func TestFollowerThatNeverReplicatesBecomesUnfit(t *testing.T) {
+func TestFollowerThatDoesNotReplicateFromLeaderThatAnswersBecomesUnfit(t *testing.T) {
 	withGroup(t, []kind{volatileModule}, func(g *group) {
-		g.b.set(func() { g.b.isCut = true })
+		g.b.set(func() { g.b.cannotStream = true })
 		elapse(3 * defaultUnresponsiveAfter)
 		g.want(g.b.status().Conditions.Worst().Effect == shard.Notice, "got %+v", g.b.status().Conditions)
 		elapse(hungFactor * defaultUnresponsiveAfter)
@@ -103,13 +105,114 @@ func TestFollowerThatNeverReplicatesBecomesUnfit(t *testing.T) {
 	})
 }
 
+// Otherwise no copy would ever be better than the blocked leader.
+func TestFollowerStaysFitWhileItsLeaderIsSilent(t *testing.T) {
+	withGroup(t, moduleKinds, func(g *group) {
+		g.a.set(func() { g.a.server.suspended, g.b.starts = true, 0 })
+		elapse(3 * hungFactor * defaultUnresponsiveAfter)
+		g.want(g.check(g.b).Worst().Effect == shard.Notice, "got %+v", g.check(g.b))
+		g.b.set(func() { g.want(g.b.starts == 0, "the follower was restarted") })
+	})
+}
+
+func TestUnfitFollowerIsRestartedOnceForEachFault(t *testing.T) {
+	for name, set := range map[string]func(m *machine, isBroken bool){
+		"does not replicate": func(m *machine, isBroken bool) { m.cannotStream = isBroken },
+		"fails its inspection": func(m *machine, isBroken bool) {
+			m.findings = nil
+			if isBroken {
+				m.findings = m.findings.With("login", shard.Unfit, "refused")
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withGroup(t, []kind{volatileModule}, func(g *group) {
+				g.b.set(func() { g.b.starts = 0 })
+				for want := 1; want <= 2; want++ {
+					g.b.set(func() { set(g.b, true) })
+					elapse(2 * time.Minute)
+					g.want(g.b.worst().Effect == shard.Unfit, "got %+v", g.b.worst())
+					g.b.set(func() {
+						g.want(g.b.starts == want && g.b.toldOrderly, "got %d starts, want %d", g.b.starts, want)
+						set(g.b, false)
+					})
+					elapse(time.Minute)
+				}
+			})
+		})
+	}
+}
+
+func TestFindingsAreKnownWithoutCheckAndOutlastFence(t *testing.T) {
+	withGroup(t, []kind{volatileModule}, func(g *group) {
+		notified := g.b.notified.Load()
+		g.b.set(func() { g.b.findings = g.b.findings.With("modules", shard.Degraded, "one is missing") })
+		g.await("the finding", 2*inspectInterval, func() bool { return g.b.worst().Effect == shard.Degraded })
+		g.want(g.b.notified.Load() > notified, "Cairn was not notified")
+		g.fence(g.b, g.epoch+1)
+		g.want(g.b.worst().Effect == shard.Degraded, "after Fence: got %+v", g.b.worst())
+		g.b.set(func() { g.b.findings = nil })
+		g.want(len(g.check(g.b)) == 0, "after the repair: got %+v", g.check(g.b))
+	})
+}
+
+func TestHungDiskBlocksOnlyDurableLeader(t *testing.T) {
+	withGroup(t, allKinds, func(g *group) {
+		defer g.hangDisk(g.a)()
+		defer g.hangDisk(g.b)()
+		elapse(shard.BusyPatience - 5*time.Second)
+		leader := g.a.worst()
+		if g.world.Volatile {
+			g.want(leader.Effect == shard.Notice && leader.Risk, "got %+v", leader)
+			notified := g.a.notified.Load()
+			elapse(10 * time.Second)
+			g.want(g.a.worst().Effect == shard.Unfit && g.a.notified.Load() > notified, "later: got %+v", g.a.worst())
+		} else {
+			g.want(leader.Effect == shard.Blocked && leader.Busy, "got %+v", leader)
+		}
+		g.want(g.check(g.b).Worst().Effect == shard.Unfit && g.isPrimary(g.a), "the follower has %+v", g.check(g.b))
+	})
+}
+
+func TestLoadShowsProgressWhileFenceWaits(t *testing.T) {
+	for _, reportsLoading := range []bool{true, false} {
+		withGroup(t, []kind{volatileModule}, func(g *group) {
+			g.restart(g.b)
+			g.b.set(func() { g.b.loadTime, g.b.reportsLoading, g.b.loadGrowsMemory = time.Hour, reportsLoading, true })
+			var done int64
+			for range 50 {
+				_, err := g.b.fence(g.Context(), g.epoch+1)
+				g.wantError("Fence", err, "")
+				g.want(g.b.worst().Done > done, "got %+v after %d", g.b.worst(), done)
+				done = g.b.worst().Done
+			}
+		})
+	}
+}
+
+func TestAgentWaitsForExitWhileFilesGrow(t *testing.T) {
+	withGroup(t, []kind{volatileModule}, func(g *group) {
+		g.a.killAgent() // the others would only slow the test down
+		g.c.killAgent()
+		g.b.set(func() { g.b.savesSlowly = true })
+		closed := make(chan error, 1)
+		go func() { closed <- g.b.stopAgent(24 * time.Hour) }()
+		var done int64
+		for size := 1; size <= 6; size++ {
+			elapse(shutdownTimeout / 2)
+			g.must(os.WriteFile(filepath.Join(g.b.dataDir(), "temp"), make([]byte, size), 0o600))
+			elapse(2 * time.Second)
+			g.want(g.b.worst().Done > done && len(closed) == 0, "got %+v, or the agent has given up", g.b.worst())
+			done = g.b.worst().Done
+		}
+		elapse(shutdownTimeout + time.Minute)
+		g.wantError("Close", <-closed, "have not grown")
+	})
+}
+
 func TestCheckFindsWhatStatusHasNotSeenYet(t *testing.T) {
 	withGroup(t, []kind{durableModule}, func(g *group) {
-		check := func(m *machine) string {
-			found, err := m.agent.Load().Check(g.Context(), testShard)
-			g.must(err)
-			return found.Reason(shard.Degraded)
-		}
+		check := func(m *machine) string { return g.check(m).Reason(shard.Degraded) }
 		g.want(check(g.a)+check(g.b) == "", "got %q and %q for healthy copies", check(g.a), check(g.b))
 		g.b.set(func() { g.b.server.suspended = true })
 		g.want(strings.Contains(check(g.b), "does not answer at its address"), "got %q", check(g.b))
@@ -118,3 +221,26 @@ func TestCheckFindsWhatStatusHasNotSeenYet(t *testing.T) {
 		g.must(os.Rename(g.c.dataDir()+".away", g.c.dataDir()))
 	})
 }
+
+func (g *group) check(m *machine) shard.Conditions {
+	g.Helper()
+	start := time.Now()
+	found, err := m.agent.Load().Check(g.Context(), testShard)
+	g.must(err)
+	g.want(time.Since(start) < 3*time.Second, "Check has taken %s", time.Since(start))
+	return found
+}
+
+// hangDisk blocks the test write of a machine. Its other writes continue.
+func (g *group) hangDisk(m *machine) (resume func()) {
+	c, err := m.agent.Load().copyOf(testShard)
+	g.must(err)
+	c.disks.Stop()
+	elapse(disk.ProbeInterval)
+	cfg := disk.WatchConfig{OverdueAfter: defaultUnresponsiveAfter, Notify: c.notify, Log: c.log}
+	resumed := make(chan struct{})
+	go c.disks.TimeWrite(cfg, m.dir, func() { <-resumed })
+	return func() { close(resumed) }
+}
+
+func (m *machine) worst() shard.Condition { return m.status().Conditions.Worst() }

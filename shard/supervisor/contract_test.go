@@ -18,7 +18,7 @@ type contractNode struct {
 func (n contractNode) Close() error { return n.stopAgent(time.Minute) }
 
 // The checks run in real time, and mostly wait. They require a module, because a watchdog lets clients in for a moment
-// after the end of a lease, and ends the epoch of a leader whose lease is late.
+// after the end of a lease, and refuses them for a moment after its return.
 func TestStorageKeepsContract(t *testing.T) {
 	t.Parallel()
 	var all sync.WaitGroup

@@ -44,12 +44,16 @@ type managedCopy struct {
 	router   *routing.Router
 	// runningLeads counts the calls of Storage.Lead that have not returned. The first lease arrives only after them.
 	runningLeads atomic.Int32
+	// watching lasts until the copy is closed. It bounds the goroutine that watches a silent server.
+	watching     context.Context
+	stopWatching context.CancelFunc
 
 	// These fields belong to the task, or to the running call if there is no task.
 	launcher   launcher
 	detachedAt shard.Epoch // the present server was detached when this was the accepted epoch
 	answered   shard.Epoch // of the latest answer to Fence
 	answer     shard.Held  // the first at that epoch, because Cairn may have elected the copy for that
+	restart    restartRemedy
 }
 
 // view is the state of a copy in memory. Reading it never waits for the server or the disk.
@@ -62,14 +66,18 @@ type view struct {
 	seenAt      time.Time // when the request for seen was sent; zero if process has never answered
 	silentSince time.Time // when the first request was sent that process has not answered
 
-	outage outage
+	silence  silence
+	outage   outage
+	findings shard.Conditions // of the latest inspection of process
+	work     shard.Condition  // what the running call of the driver, or the exit of the server, waits for
 
 	role       role
 	assignment shard.Copy // of the latest Lead, Confirm or Follow
 	failure    string     // why the copy has stopped leading or following
-	resigned   bool       // the copy has resigned because of seen.Fault, which still lasts
+	resigned   bool       // a promotion has failed because of seen.Fault, which still lasts
 
 	followers    []shard.Follower // of a leader
+	hadFollower  bool             // a follower had caught up when process was last observed as the leader
 	sentBytes    int64            // by the child of a leader that sends all data; see sender.go
 	generation   uint64           // of the members that a leader counted before it was last observed
 	leaderAt     shard.Position   // of a follower's leader
@@ -119,6 +127,7 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		logFile: filepath.Join(dir, "server.log"),
 	}
 	m.launcher = s.newLauncher(&process.Launcher{LogFile: m.logFile, PIDFile: filepath.Join(dir, "server.pid")})
+	m.watching, m.stopWatching = context.WithCancel(context.Background())
 	m.log = s.log.With("shard", m.name)
 	m.warnings = health.NewWarnings(m.log, m.notify)
 	m.server = Server{
@@ -130,6 +139,7 @@ func (s *Storage) openCopy(id shard.ID) (*managedCopy, error) {
 		DataDir:  filepath.Join(dir, "data"),
 		Log:      m.log,
 		SetAside: m.setRecordsAside,
+		Report:   m.reportWork,
 	}
 	m.data = dataDirOf(cfg, m.server)
 	m.view.Update(func(v *view) { v.ledger = *store.Load() })
@@ -209,6 +219,7 @@ func (m *managedCopy) fence(ctx context.Context, e shard.Epoch) (shard.Held, err
 
 // close stops the copy because the agent exits.
 func (m *managedCopy) close(ctx context.Context) error {
+	defer m.stopWatching()
 	defer m.disks.Stop()
 	defer m.router.Close()
 	return m.calls.RunExclusive(ctx, func() error {
@@ -236,12 +247,14 @@ func (m *managedCopy) startRole(r role, c shard.Copy, run func(context.Context) 
 		v.failure = ""
 		if r == leading {
 			v.outage = outage{}
+			v.findings = nil
 		}
 	})
 	m.calls.StartTask(c.Epoch, func(ctx context.Context) error {
+		go m.watchConditions(ctx)
+		go m.inspectRegularly(ctx)
 		go func() {
 			for tasks.Wait(ctx, tasks.UpkeepInterval) == nil {
-				m.notifyOfChanges() // silence becomes a condition without an event
 				m.warnings.Set(topicSpace, disk.CheckSpace(m.server.Dir))
 				if err := m.save(); err != nil {
 					m.warnings.Setf(topicState, "cannot store the state of the copy: %v", err)
@@ -265,6 +278,7 @@ func (m *managedCopy) endRole() {
 		v.role = fenced
 		v.followers = nil
 		v.outage.isStuck = false
+		v.outage.cannotSave = false
 		v.generation = 0
 		v.leaderAt = shard.Position{}
 		v.leaderSeenAt = time.Time{}
@@ -391,6 +405,9 @@ func (m *managedCopy) attach(p serverProcess, driver Driver) {
 		v.seen = Observation{}
 		v.seenAt = time.Time{}
 		v.silentSince = time.Time{}
+		v.silence = silence{}
+		v.findings = nil
+		v.hadFollower = false
 		v.outage.onStart(time.Now())
 	})
 }
@@ -434,20 +451,33 @@ func (m *managedCopy) observe(ctx context.Context) (o Observation, err error) {
 
 // ask runs a request, and keeps track of how long the server has been silent.
 func (m *managedCopy) ask(request func() error) error {
+	var watch *time.Timer
 	m.view.Update(func(v *view) {
 		if v.silentSince.IsZero() {
-			v.silentSince = time.Now()
+			p, now := v.process, time.Now()
+			v.silentSince = now
+			watch = time.AfterFunc(silencePoll, func() { m.watchSilence(m.watching, p, now) })
 		}
 	})
 	err := request()
 	if err == nil {
+		if watch != nil {
+			watch.Stop()
+		}
 		m.view.Update(func(v *view) {
 			v.silentSince = time.Time{}
+			v.silence = silence{}
 			v.outage.onAnswer(time.Now())
 		})
 	} else if loading, ok := errors.AsType[LoadingError](err); ok {
 		m.view.Update(func(v *view) { v.outage.onLoading(loading.Progress) })
 		m.notifyOfChanges()
+	} else if busy, ok := errors.AsType[BusyError](err); ok {
+		advanced := false
+		m.view.Update(func(v *view) { advanced = v.silence.onBusy(busy) })
+		if advanced {
+			m.notify()
+		}
 	}
 	return err
 }
@@ -468,44 +498,6 @@ func (m *managedCopy) stopServing(ctx context.Context) {
 		m.log.Warn("killing a former primary that cannot be detached", "error", err)
 		v.process.Kill()
 	}
-}
-
-// stop asks the server to exit, and waits for that. It stores the final position, so that the next server can show
-// that it has all the data. If ctx ends first, the server is left running.
-func (m *managedCopy) stop(ctx context.Context) error {
-	v := m.view.Load()
-	if !v.running() {
-		return nil
-	}
-	asking, cancel := context.WithTimeout(ctx, m.cfg.UnresponsiveAfter)
-	defer cancel()
-	m.detachedAt = 0
-	unknown := m.ensureDetached(asking)
-	if unknown == nil {
-		_, unknown = m.observe(asking)
-	}
-	m.log.Info("stopping the server", "pid", v.process.PID())
-	defer m.warnings.Clear(topicStop)
-	for v.running() { // a server that cannot save its data ignores the request, so it is repeated
-		waiting, cancel := context.WithTimeout(ctx, m.cfg.UnresponsiveAfter)
-		err := v.process.Stop(waiting, neverKill)
-		cancel()
-		if ctx.Err() != nil {
-			return ctx.Err()
-		} else if err != nil {
-			m.warnings.Setf(topicStop, "the server was asked to exit, and has not saved its data yet: see %s",
-				m.logFile)
-		}
-	}
-	return m.record(func(l *ledger) { l.Orderly = unknown == nil && v.process.Succeeded() })
-}
-
-func (m *managedCopy) kill(ctx context.Context) error {
-	p := m.view.Load().process
-	if p == nil {
-		return nil
-	}
-	return p.Stop(ctx, 0 /* limit */)
 }
 
 // exitError returns why the server has exited, or nil if it runs.

@@ -137,7 +137,8 @@ func (m *managedCopy) stopIfCovered(ctx context.Context) error {
 func (m *managedCopy) drop(ctx context.Context) error {
 	v := m.view.Load()
 	m.endRole()
-	if v.leads() { // a copy that still leads is dropped only with its whole group
+	// A copy that still leads is dropped only with its whole group. A silent server cannot show that it still leads.
+	if v.leads() && !v.silence.isBlocked {
 		m.label(datadir.Redundant)
 	} else if v.ledger.Unverified {
 		if err := m.setAside(ctx, "it may have writes that no other copy has"); err != nil {
@@ -178,6 +179,7 @@ func (m *managedCopy) setAside(ctx context.Context, reason string) error {
 // setRecordsAside is Server.SetAside.
 func (m *managedCopy) setRecordsAside(what string, save func(dir string) error) error {
 	dir, err := m.data.KeepRecords(save)
+	m.view.Update(func(v *view) { v.outage.cannotSave = err != nil })
 	if err != nil {
 		return err
 	}

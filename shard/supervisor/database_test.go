@@ -1,6 +1,7 @@
 package supervisor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -39,7 +40,9 @@ type server struct {
 	exited  chan struct{}
 	status  error // nil after an orderly exit
 
-	suspended, busy bool // it does not answer
+	suspended, busy bool  // it does not answer
+	hasWritten      bool  // the command that keeps it busy cannot be interrupted
+	finished        int64 // if it is not 0, a busy server answers with a BusyError
 	work            uint64
 	positionLost    bool
 	needsRestart    bool
@@ -62,7 +65,7 @@ type stream struct {
 	committed uint64
 }
 
-// driver implements Driver, and Synchronous.
+// driver implements Driver, and its optional interfaces.
 type driver struct {
 	agent  *agentRun
 	server Server
@@ -90,7 +93,7 @@ func (d *driver) Observe(ctx context.Context) (o Observation, _ error) {
 		o = Observation{
 			Position:     s.position(),
 			Primary:      s.primary,
-			Streaming:    s.isConnected() && !s.cloning,
+			Streaming:    s.isConnected() && !s.cloning && !s.machine.cannotStream,
 			Cloning:      s.cloning,
 			Bytes:        int64(len(s.log)),
 			PositionLost: s.positionLost,
@@ -160,6 +163,11 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 		m.require(s.positionLost || at == s.position(), "Lead was told the position %v", at)
 		m.require(stored.Epoch == c.Epoch && !stored.New && (stored.Unverified || !c.Mode.Async),
 			"Lead precedes its record: got %+v", stored)
+		if w.Fencing == shard.FencingWatchdog && s.stream != nil && s.stream.copy.Epoch == c.Epoch {
+			m.require(c.HasLease(), "a second promotion without a lease")
+			s.primary = true
+			return nil
+		}
 		m.require(!w.promoted[term], "a second promotion at epoch %d", c.Epoch)
 		w.promoted[term] = true
 		s.primary, s.positionLost = true, false
@@ -169,6 +177,7 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 			s.stream.first = uint64(len(s.log))
 		}
 		if m.promotionFails {
+			m.fault = cmp.Or(m.fault, m.hiddenFault)
 			return errors.New("the answer was lost")
 		}
 		return nil
@@ -196,6 +205,24 @@ func (d *driver) PositionOf(ctx context.Context, member shard.Member) (shard.Pos
 	return s.position(), nil
 }
 
+func (d *driver) Interrupt(context.Context) error {
+	m := d.agent.machine
+	defer m.world.lock()()
+	switch s := m.server; {
+	case d.agent.isDead() || !s.runs() || !s.busy || s.finished == 0:
+		return errors.New("no command can be interrupted")
+	case s.hasWritten:
+		return ErrUninterruptible
+	}
+	m.server.busy = false
+	return nil
+}
+
+func (d *driver) Inspect(context.Context) (shard.Conditions, error) {
+	defer d.agent.machine.world.lock()()
+	return d.agent.machine.findings, nil
+}
+
 func (d *driver) Close() {
 	m := d.agent.machine
 	defer m.world.lock()()
@@ -220,6 +247,8 @@ func (d *driver) call(ctx context.Context, request func(*server) error) error {
 		switch s := m.server; {
 		case d.agent.isDead() || !s.runs():
 			return false, errDown
+		case s.busy && s.finished != 0:
+			return false, BusyError{Finished: s.finished}
 		case s.suspended || s.busy:
 			return false, nil
 		case time.Now().Before(s.readyAt) && m.reportsLoading:
@@ -374,7 +403,7 @@ func (s *server) saveTo(dir string) error {
 // terminate is the reaction to SIGTERM. A server that cannot save its data ignores the signal.
 func (s *server) terminate() {
 	s.suspended = false
-	if s.runs() && !s.busy && s.saveTo(s.machine.dataDir()) == nil {
+	if s.runs() && !s.busy && !s.machine.savesSlowly && s.saveTo(s.machine.dataDir()) == nil {
 		s.exit(nil)
 	}
 }

@@ -16,7 +16,8 @@
 //		}, log)
 //	}
 //
-// A database that acknowledges a write only when a majority has it should also implement [Synchronous].
+// A database that acknowledges a write only when a majority has it should also implement [Synchronous]. An
+// [Interrupter] ends a command that runs for too long, and an [Inspector] tests whether a server could take over.
 //
 // The storage guarantees the following, whatever the driver does:
 //
@@ -24,7 +25,9 @@
 //   - A server is promoted at most once in an epoch, and only with the data with which it was elected.
 //   - A copy is reported as rolled back if its files were deleted or replaced, or if it is volatile and has crashed.
 //   - The failure of a primary is reported before it is cleaned up, so a disk that hangs cannot delay a failover.
-//   - A server that may have the only copy of some writes is neither killed nor deleted, unless it cannot fence itself.
+//   - A server that may have the only copy of some writes is neither killed nor deleted, unless it cannot fence itself,
+//     or is a former primary that is stuck in a command for good.
+//   - A primary that is silent, refuses writes or waits for its disk keeps its role. Cairn decides when to replace it.
 //   - A follower whose server does not start, keeps crashing or hangs is restarted, and is down until a server works.
 //     So that a slow server is not taken for a dead one, report [Observation.Progress] and [LoadingError].
 //   - Status never waits for the server or its disk.

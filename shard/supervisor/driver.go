@@ -2,6 +2,7 @@ package supervisor
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"os/exec"
 
@@ -9,18 +10,18 @@ import (
 )
 
 // Driver speaks to one server process of a database with a primary and replicas. OpenStorage turns it into a
-// shard.Storage: the kit stores the epochs, orders the calls, runs the process, and decides when a server has failed.
+// shard.Storage: the kit stores the epochs, orders the calls, runs the process, and reports its faults to Cairn.
 //
 // The kit creates a driver for each process that it starts or finds, and closes it after that process has exited. It
-// calls one method at a time, except that PositionOf may run beside the others. A method must return soon after its
-// context has ended. The kit repeats each method after an error, except Lead.
+// calls one method at a time, except that PositionOf, Interrupt and Inspect may run beside the others. A method must
+// return soon after its context has ended. The kit repeats each method after an error, except Lead.
 type Driver interface {
 	// Command writes the server's files, and returns the command that runs it in the foreground. The server must accept
 	// no writes, and must replicate from no other server, until Lead or Follow is called. orderly reports that the
 	// previous server has exited with the status 0 after SIGTERM, or that there was none.
 	Command(orderly bool) (*exec.Cmd, error)
 	// Observe asks the server for its state. It must fail while the server starts, or loads its data. If it can
-	// tell how far the server is, it returns a LoadingError, and so does Detach.
+	// tell how far the server is, it returns a LoadingError, and so does Detach. It may also return a BusyError.
 	Observe(context.Context) (Observation, error)
 	// Detach ends writes and replication, so that the position of the server no longer changes. A former primary must
 	// continue to send its log to the replicas that are connected.
@@ -38,6 +39,9 @@ type Driver interface {
 	//
 	// Unless c.Mode.Async is set, Lead also writes a first record, and the server acknowledges a write only when a
 	// majority of c.Members has it. The kit waits until a majority has that record.
+	//
+	// With shard.FencingWatchdog, the kit detaches a primary while its lease is late. If the lease returns, the kit
+	// calls Lead again at the same epoch. The server is then the same process, and has followed no other.
 	Lead(ctx context.Context, c shard.Copy, at shard.Position) error
 	// PositionOf asks the server of another member for its position. The kit calls it on the leader, for a hand-over.
 	PositionOf(context.Context, shard.Member) (shard.Position, error)
@@ -51,6 +55,26 @@ type Synchronous interface {
 	// SetMembers makes the primary count the acknowledgements of c.Members (see shard.Copy.Committed), also for the
 	// writes that are waiting. It returns when that is in force.
 	SetMembers(ctx context.Context, c shard.Copy) error
+}
+
+// Interrupter is an optional interface of a Driver whose server can end a command that keeps it from answering.
+type Interrupter interface {
+	// Interrupt ends the running command if that loses no write. It fails if there is no such command. The kit calls it
+	// shortly before Cairn would replace a busy primary, and sooner if an election waits for the server.
+	//
+	// After ErrUninterruptible, the kit kills the server once Cairn has started a later epoch.
+	Interrupt(context.Context) error
+}
+
+// ErrUninterruptible reports that only the end of the server can end its command.
+var ErrUninterruptible = errors.New("the command cannot be interrupted")
+
+// Inspector is an optional interface of a Driver. It adds the tests of a database to Storage.Check.
+type Inspector interface {
+	// Inspect tests whether the server could serve the user's data as the primary: whether users can log in, for
+	// example. It must be cheap, because the kit calls it every few seconds, and it must not wait for the leader. It
+	// returns an error if it cannot tell. The kit restarts a follower once if a finding of shard.Unfit lasts.
+	Inspect(context.Context) (shard.Conditions, error)
 }
 
 // Observation is the state of a server.
@@ -83,8 +107,8 @@ type Observation struct {
 	// NeedsRestart reports that only a restart can put the server's settings in force. The kit restarts a follower when
 	// it has caught up. It never restarts a leader.
 	NeedsRestart bool
-	// Fault is the reason why the server cannot accept writes, such as a full disk. A leader with a fault resigns if
-	// the other copies can do without it. A copy whose promotion has failed is not elected while its fault lasts.
+	// Fault is the reason why the server cannot accept writes, such as a full disk. A leader with a fault is
+	// shard.Blocked. A copy whose promotion has failed is not elected while its fault lasts.
 	Fault string
 	// Conditions, Requests and Upstream are as in shard.Status and shard.Usage.
 	Conditions shard.Conditions
@@ -107,6 +131,16 @@ type LoadingError struct{ Progress }
 // Error implements error.
 func (LoadingError) Error() string { return "the server loads its data" }
 
+// BusyError reports that the server refuses requests, because it runs a long command.
+type BusyError struct {
+	// Finished changes whenever the server has finished a command, and is 0 if that is unknown. So a series of long
+	// commands is not taken for an endless one.
+	Finished int64
+}
+
+// Error implements error.
+func (BusyError) Error() string { return "the server runs a long command" }
+
 // Server tells a driver where its server runs.
 type Server struct {
 	Shard shard.ID
@@ -126,6 +160,9 @@ type Server struct {
 	// DataDir. When save has synced its files there, SetAside reports them to Cairn, with what as their description.
 	// Only an operator deletes them.
 	SetAside func(what string, save func(dir string) error) error
+	// Report publishes the progress of long work for which Lead or Follow waits, until that call returns. kind and text
+	// are as in shard.Condition. Without it, Cairn takes the wait for a stall.
+	Report func(kind, text string, p Progress)
 }
 
 // Options describes the storage that OpenStorage returns.
@@ -133,7 +170,8 @@ type Options struct {
 	// Acks lists the ways in which the database can acknowledge a write (see shard.Description).
 	Acks []shard.Acks
 	// Guarantees must have a level of fencing. With shard.FencingWatchdog, the kit detaches a primary as soon as its
-	// lease is late, and kills it if that fails. At the higher levels, the server reads the lease file.
+	// lease is late, and kills it if that fails. Clients get errors until the lease returns. At the higher levels, the
+	// server reads the lease file.
 	Guarantees shard.Guarantees
 	// InMemory means that the servers keep their data in memory. Cairn then places a copy only where its memory fits.
 	// The kit reports the disks in any case.

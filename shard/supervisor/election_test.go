@@ -63,8 +63,9 @@ type node struct {
 	stop    func()
 
 	// These fields belong to the node's goroutine.
-	core    leadership.Copy
-	started bool
+	core       leadership.Copy
+	started    bool
+	blockedFor time.Duration
 }
 
 // fault begins a fault on a node, and returns the function that ends it.
@@ -388,7 +389,11 @@ func (n *node) step(ctx context.Context) {
 			f.Down = append(f.Down, base.ReplicaID(other.Replica))
 		}
 	}
-	if n.started && n.failure() != "" {
+	n.blockedFor += stepInterval
+	if n.status().Conditions.Worst().Effect != shard.Blocked {
+		n.blockedFor = 0
+	}
+	if n.started && (n.failure() != "" || f.Leads && n.blockedFor > failoverAfter) {
 		n.onFailed(f)
 	}
 	switch step := n.core.Next(f); step.Action {

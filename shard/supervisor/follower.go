@@ -3,6 +3,7 @@ package supervisor
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/shard"
@@ -30,8 +31,8 @@ func (m *managedCopy) follow(ctx context.Context, c shard.Copy) error {
 	return nil
 }
 
-// follower is the task of a copy that follows. It restarts a server that has exited. It asks one that hangs to exit,
-// but never kills it, because no client waits for it, and it may have the last copy of some writes.
+// follower is the task of a copy that follows. It restarts a server that has exited. It asks one that hangs or is unfit
+// to exit, but never kills it, because no client waits for it, and it may have the last copy of some writes.
 type follower struct {
 	copy *managedCopy
 	// goal is the first position that the leader has reported since the server's data has last changed unexpectedly.
@@ -43,7 +44,7 @@ type follower struct {
 
 func (f *follower) run(ctx context.Context) error {
 	m := f.copy
-	busyAt := time.Now() // when the server last streamed, received a clone, or loaded its data
+	var stuckSince time.Time
 	for healthyAt := time.Now(); ; {
 		streaming, err := f.step(ctx)
 		if tasks.IsRefusal(err) {
@@ -53,10 +54,12 @@ func (f *follower) run(ctx context.Context) error {
 			m.view.Update(func(v *view) { v.leaderSeenAt = time.Time{} })
 		}
 		m.view.Update(func(v *view) {
-			if streaming || v.seen.Cloning || v.outage.loading.Done > 0 || v.assignment.Mode.Upstream != "" {
-				busyAt = time.Now()
+			if !v.seemsStuck(streaming, err) {
+				stuckSince = time.Time{}
+			} else if stuckSince.IsZero() {
+				stuckSince = time.Now()
 			}
-			v.outage.isStuck = time.Since(busyAt) > hungFactor*m.cfg.UnresponsiveAfter
+			v.outage.isStuck = !stuckSince.IsZero() && time.Since(stuckSince) > hungFactor*m.cfg.UnresponsiveAfter
 		})
 		pause := followInterval
 		switch {
@@ -76,6 +79,14 @@ func (f *follower) run(ctx context.Context) error {
 			return err
 		}
 	}
+}
+
+// seemsStuck reports whether a follower fails to replicate through its own fault, given the result of a step. After
+// most errors the leader may be at fault, and a failover must then find the follower fit. If the leader serves, Cairn
+// notices that the follower lags.
+func (v view) seemsStuck(streaming bool, err error) bool {
+	isWaiting := v.seen.Cloning || slices.ContainsFunc(v.seen.Conditions, shard.Condition.IsWork)
+	return !streaming && !isWaiting && v.assignment.Mode.Upstream == "" && (err == nil || v.outage.cannotSave)
 }
 
 // step makes the server follow the leader, and reports whether it streams.
@@ -103,6 +114,7 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 		}
 	}
 	leaderAt, err := before.driver.Follow(ctx, before.assignment, o.Position)
+	m.endWork()
 	if err != nil {
 		return false, err
 	}
@@ -115,6 +127,7 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 			v.ledger.catchUp()
 		}
 		v.ledger.hearLeader(leaderAt)
+		v.outage.cannotSave = false
 		v.leaderAt = leaderAt
 		v.leaderSeenAt = time.Now()
 	})
@@ -127,6 +140,10 @@ func (f *follower) step(ctx context.Context) (streaming bool, _ error) {
 	}
 	if caughtUp && o.NeedsRestart && !before.ledger.Paused {
 		m.log.Info("restarting the server, to put its settings in force")
+		return false, m.stop(ctx)
+	}
+	if m.disks.Check() == nil && m.restart.isDue(time.Now(), m.view.Load(), hungFactor*m.cfg.UnresponsiveAfter) {
+		m.log.Warn("restarting the server", "reason", m.conditions(m.view.Load()).Reason(shard.Unfit))
 		return false, m.stop(ctx)
 	}
 	return o.Streaming, nil

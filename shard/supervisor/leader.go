@@ -11,7 +11,6 @@ import (
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/datadir"
-	"github.com/cairndb/cairn/shard/supervisor/process"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
@@ -50,14 +49,22 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 	}
 	m.label(datadir.WorthOfLeader(c))
 	m.detachedAt = 0
-	if err := v.driver.Lead(ctx, c, held.Position); err != nil {
+	if err := m.promote(ctx, c, held.Position); err != nil {
 		m.stopServing(ctx)
+		asking, cancel := context.WithTimeout(ctx, detachTimeout)
+		defer cancel()
+		_, _ = m.observe(asking) // the promotion may have revealed a fault; without an answer, the last one counts
 		m.view.Update(func(v *view) { v.resigned = v.seen.Fault != "" && ctx.Err() == nil })
 		return fmt.Errorf("promote the server: %w", err)
 	}
 	m.log.Info("promoted the server", "epoch", c.Epoch, "offset", held.Position.Offset)
 	m.startRole(leading, c, func(ctx context.Context) error { return m.runLeader(ctx, c) })
 	return nil
+}
+
+func (m *managedCopy) promote(ctx context.Context, c shard.Copy, at shard.Position) error {
+	defer m.endWork()
+	return m.view.Load().driver.Lead(ctx, c, at)
 }
 
 // hasLostSinceElection reports whether the copy may hold less than Cairn has assumed when it began an epoch.
@@ -158,7 +165,9 @@ func (m *managedCopy) yield(ctx context.Context, e shard.Epoch, to shard.Member)
 			addressOf(to, m.id), o.Position.Offset, errors.Join(err, last))
 	}
 	m.view.Update(func(v *view) { v.ledger.yield() })
-	m.label(datadir.Redundant)
+	if m.disks.Check() == nil { // clients wait for the hand-over, and the follower writes the label too
+		m.label(datadir.Redundant)
+	}
 	return o.Position, nil
 }
 
@@ -216,27 +225,20 @@ func (m *managedCopy) runLeader(ctx context.Context, c shard.Copy) error {
 	return nil
 }
 
-// watchLeader returns the reason why the copy can no longer lead. The server counts the members in counted.
+// watchLeader returns when the server has exited, or is no longer the primary. It outlasts every other fault, which
+// conditions.go reports to Cairn. The server counts the members in counted.
 func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error {
 	interval := tasks.Tick
 	if m.needsWatchdog() {
 		interval = watchdogInterval
 	}
 	var progress progress
-	lease := leaseWatch{copy: m, dueSince: time.Now()}
+	lease := watchdog{copy: m, dueSince: time.Now()}
 	for {
 		next := m.view.Load().assignment
 		var o Observation
 		var last error
-		var silence silence
-		check := func() error {
-			v := m.view.Load()
-			if lease.hasEnded(v.assignment) {
-				return errLeaseEnded
-			}
-			return silence.extend(interval, v.process.State(), v.assignment.FailoverAfter(), m.cfg.UnresponsiveAfter)
-		}
-		err := tasks.RunWatched(ctx, interval, check, func(ctx context.Context) error {
+		err := tasks.RunWatched(ctx, interval, lease.checkLease, func(ctx context.Context) error {
 			return tasks.Poll(ctx, func() (bool, error) {
 				last = m.changeMembers(ctx, counted, next)
 				if errors.Is(last, errVotersChanged) {
@@ -252,21 +254,21 @@ func (m *managedCopy) watchLeader(ctx context.Context, counted shard.Copy) error
 		switch {
 		case m.exitError() != nil:
 			return m.exitError()
-		case errors.Is(err, errSilent):
-			return fmt.Errorf("%w: %w", errSilent, last)
+		case err == nil && !o.Primary:
+			return errLeaseEnded
+		case errors.Is(err, errLeaseEnded), err == nil && lease.checkLease() != nil:
+			if err := lease.bridgeLateLease(ctx, c); err != nil {
+				return err
+			}
+			counted = c
+			continue
 		case err != nil:
 			return err
-		case !o.Primary, lease.hasEnded(c):
-			return errLeaseEnded
 		}
 		followers := progress.update(time.Now(), c, o)
 		m.deductSent(c, o, followers)
 		m.publishFollowers(followers)
 		m.view.Update(func(v *view) { v.generation = counted.Generation })
-		if o.Fault != "" && canDoWithoutLeader(c, followers) {
-			m.view.Update(func(v *view) { v.resigned = true })
-			return errors.New(o.Fault)
-		}
 		if err := m.pause(ctx, interval); err != nil {
 			return err
 		}
@@ -291,63 +293,15 @@ func votersOf(c shard.Copy) []shard.Member {
 	return slices.DeleteFunc(slices.Clone(c.Members), func(member shard.Member) bool { return !member.Voter })
 }
 
-func (m *managedCopy) needsWatchdog() bool { return m.opts.Guarantees.Fencing == shard.FencingWatchdog }
-
 func (m *managedCopy) publishFollowers(followers []shard.Follower) {
 	before := m.view.Load().followers
-	m.view.Update(func(v *view) { v.followers = followers })
+	m.view.Update(func(v *view) {
+		v.followers = followers
+		v.hadFollower = slices.ContainsFunc(followers, func(f shard.Follower) bool { return f.CaughtUp })
+	})
 	if !slices.EqualFunc(before, followers, func(x, y shard.Follower) bool { return x.CaughtUp == y.CaughtUp }) {
 		m.notify()
 	}
-}
-
-// leaseWatch is the watchdog's view of the lease, which arrives only after Lead has returned. Lead may first wait for
-// hours, until a follower has received all data.
-type leaseWatch struct {
-	copy     *managedCopy
-	dueSince time.Time // when Lead was last seen running
-	arrived  bool
-}
-
-// hasEnded reports whether the watchdog must fence the server.
-func (w *leaseWatch) hasEnded(c shard.Copy) bool {
-	switch {
-	case !w.copy.needsWatchdog():
-		return false
-	case c.HasLease():
-		w.arrived = true
-		return false
-	case w.copy.runningLeads.Load() > 0:
-		w.dueSince = time.Now()
-	}
-	return w.arrived || time.Since(w.dueSince) > firstLeaseTimeout
-}
-
-// silence measures for how long a primary has not answered. It counts the checks instead of reading the clock, so that
-// a pause of the whole machine is ignored.
-type silence struct {
-	total   time.Duration
-	stalled time.Duration // since the process has last done any work
-	work    uint64
-}
-
-var errSilent = errors.New("the server does not answer")
-
-// extend adds an interval without an answer, and returns errSilent if the primary must be replaced. A process that does
-// no work gets as much time as a silent node. One that is busy, as with a slow command, gets unresponsiveAfter more.
-func (s *silence) extend(
-	interval time.Duration, p process.State, failoverAfter, unresponsiveAfter time.Duration,
-) error {
-	s.stalled += interval
-	if s.total > 0 && (p.Work != s.work || p.State == "R") {
-		s.stalled = 0
-	}
-	s.total += interval
-	s.work = p.Work
-	if s.stalled >= max(failoverAfter, minSilence) || s.total >= failoverAfter+unresponsiveAfter {
-		return errSilent
-	}
-	return nil
 }
 
 // progress has the offsets that the leader has had within caughtUpWithin, oldest first.
@@ -375,17 +329,6 @@ func (p *progress) update(now time.Time, c shard.Copy, o Observation) (followers
 		followers = append(followers, f)
 	}
 	return followers
-}
-
-// canDoWithoutLeader reports whether the followers that have caught up are a majority of the voters.
-func canDoWithoutLeader(c shard.Copy, followers []shard.Follower) bool {
-	return c.Committed(func(member shard.Member) uint64 {
-		i := slices.IndexFunc(followers, func(f shard.Follower) bool { return f.Replica == member.Replica })
-		if i >= 0 && followers[i].CaughtUp {
-			return 1
-		}
-		return 0
-	}) > 0
 }
 
 // addressOf returns the HOST:PORT of a member's server, or "" if the member's endpoint is not known yet.

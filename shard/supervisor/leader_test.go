@@ -19,28 +19,24 @@ var (
 func TestFailureOfPrimaryIsReportedInTime(t *testing.T) {
 	for name, c := range map[string]struct {
 		event func(*server)
-		after time.Duration
 		text  string
 	}{
-		"crash":     {func(s *server) { s.exit(errDiskFull) }, 0, "has exited"},
-		"demoted":   {func(s *server) { s.primary = false }, 0, "has become a replica"},
-		"suspended": {func(s *server) { s.suspended = true }, failoverAfter, "does not answer"},
-		"busy":      {func(s *server) { s.busy = true }, failoverAfter + defaultUnresponsiveAfter, "does not answer"},
+		"crash":   {func(s *server) { s.exit(errDiskFull) }, "has exited"},
+		"demoted": {func(s *server) { s.primary = false }, "has become a replica"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withGroup(t, allKinds, func(g *group) {
 				defer g.a.failLedger()() // the report must not need the disk
 				notified := g.a.notified.Load()
 				g.a.set(func() { c.event(g.a.server) })
-				took := g.await("the failure", c.after+2*tasks.Tick, func() bool { return g.a.failure() != "" })
-				g.want(took >= c.after && (name != "crash" || took < tasks.Tick/10), "got a failure after %s", took)
+				took := g.await("the failure", 2*tasks.Tick, func() bool { return g.a.failure() != "" })
+				g.want(name != "crash" || took < tasks.Tick/10, "got a failure after %s", took)
 				g.want(strings.Contains(g.a.failure(), c.text), "got %q", g.a.failure())
 				g.want(g.a.notified.Load() > notified && g.kills(g.a) == 0, "want a notification before the clean-up")
 				g.wantError("Confirm", g.confirm(), c.text)
 
 				elapse(time.Minute)
-				mustKill := c.after > 0 && g.world.Fencing == shard.FencingWatchdog
-				g.want(g.kills(g.a) == 1 == mustKill, "the server was killed %d times", g.kills(g.a))
+				g.want(g.kills(g.a) == 0, "the server was killed %d times", g.kills(g.a))
 				g.want(name != "crash" || !g.runs(g.a), "the server was restarted without a call")
 			})
 		})
@@ -110,6 +106,39 @@ func TestWatchdogFencesPrimaryWithoutLease(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestWatchdogResumesIfLeaseReturnsWithinFailoverAfter(t *testing.T) {
+	withGroup(t, watchdogKinds, func(g *group) {
+		for range 3 {
+			g.lease.Store(0)
+			elapse(2 * watchdogInterval)
+			g.wantError("a write without a lease", g.tryPut("unleased"), "does not serve")
+			elapse(failoverAfter - tasks.Tick)
+			g.lease.Store(uint64(g.epoch))
+			elapse(2 * watchdogInterval)
+			g.put("later")
+			g.must(g.confirm())
+		}
+		g.lease.Store(0)
+		g.await("the failure", failoverAfter+tasks.Tick, func() bool { return g.a.failure() != "" })
+		g.lease.Store(uint64(g.epoch))
+		elapse(time.Second)
+		g.want(!g.isPrimary(g.a), "the server was promoted after its failure")
+	})
+}
+
+func TestWatchdogSparesBusyPrimaryWhoseLeaseReturns(t *testing.T) {
+	withGroup(t, watchdogKinds, func(g *group) {
+		g.a.set(func() { g.a.server.busy = true })
+		g.lease.Store(0)
+		elapse(detachTimeout / 2)
+		g.lease.Store(uint64(g.epoch))
+		elapse(10 * time.Second)
+		g.a.set(func() { g.a.server.busy = false })
+		elapse(time.Second)
+		g.put("later")
+	})
 }
 
 func TestWatchdogAwaitsFirstLeaseFromEndOfLead(t *testing.T) {
@@ -231,26 +260,20 @@ func TestHandOverToServerThatDoesNotReplicateDoesNotStopLeader(t *testing.T) {
 	})
 }
 
-func TestLeaderWithFaultResignsOnlyIfOthersCanDoWithoutIt(t *testing.T) {
+func TestLeaderWithFaultIsBlockedAndKeepsItsRole(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
-		g.c.set(func() { g.c.isCut = true })
 		g.a.set(func() { g.a.fault = "disk full" })
 		elapse(10 * time.Second)
-		g.want(g.a.failure() == "" && g.a.status().Conditions.Reason(shard.Unfit) == "disk full",
-			"got %+v", g.a.status())
-		g.c.set(func() { g.c.isCut = false })
-		g.await("the resignation", time.Second, func() bool { return g.a.failure() == "disk full" })
-		g.await("the end of writes", tasks.Tick, func() bool { return !g.isPrimary(g.a) })
-		_, err := g.a.fence(g.Context(), g.epoch+1)
-		g.wantError("Fence", err, "disk full")
-		g.a.set(func() { g.a.fault = "" })
+		worst := g.a.worst()
+		g.want(worst.Effect == shard.Blocked && worst.Text == "disk full" && g.isPrimary(g.a), "got %+v", worst)
 		g.fence(g.a, g.epoch+1)
+		g.want(g.a.worst().Effect == shard.Unfit, "after Fence: got %+v", g.a.worst())
 	})
 }
 
 func TestCopyWithFaultStandsBackAfterFailedPromotion(t *testing.T) {
 	withGroup(t, allKinds, func(g *group) {
-		g.b.set(func() { g.b.fault, g.b.promotionFails = "disk full", true })
+		g.b.set(func() { g.b.hiddenFault, g.b.promotionFails = "disk full", true })
 		g.beginEpoch(g.b, g.a, g.c)
 		g.wantError("Lead", g.lead(), "promote the server")
 		_, err := g.b.fence(g.Context(), g.epoch+1)

@@ -1,7 +1,6 @@
 package supervisor
 
 import (
-	"errors"
 	"testing"
 	"time"
 
@@ -102,28 +101,22 @@ func TestLedgerKnowsWhenOnlyThisCopyMayHaveWrites(t *testing.T) {
 	}
 }
 
-func TestBusyPrimaryGetsMoreTimeThanOneThatHangs(t *testing.T) {
-	const failoverAfter, unresponsiveAfter = 2 * time.Second, 5 * time.Second
-	busy := func(check uint64) process.State { return process.State{State: "S", Work: check} }
-	for name, c := range map[string]struct {
-		state func(check uint64) process.State
-		want  time.Duration
-	}{
-		"suspended":       {func(uint64) process.State { return process.State{State: "T", Work: 7} }, failoverAfter},
-		"waits for disk":  {func(uint64) process.State { return process.State{State: "D", Work: 7} }, failoverAfter},
-		"waits for a CPU": {func(uint64) process.State { return process.State{State: "R", Work: 7} }, 7 * time.Second},
-		"busy":            {busy, 7 * time.Second},
-	} {
-		var s silence
-		var err error
-		for n := uint64(0); !errors.Is(err, errSilent); n++ {
-			err = s.extend(tasks.Tick, c.state(n), failoverAfter, unresponsiveAfter)
-		}
-		if s.total != c.want {
-			t.Errorf("%s: got a failure after %s, want it after %s", name, s.total, c.want)
+func TestOnlyProcessThatWorksOrWaitsForResourceIsBusy(t *testing.T) {
+	for state, want := range map[string]bool{"T": false, "S": false, "D": true, "R": true} {
+		w := silenceWatch{copy: &managedCopy{}}
+		w.look(view{process: fixedProcess{state: process.State{State: state}}}, tasks.Tick)
+		if w.isBusy() != want {
+			t.Errorf("state %s: got busy %t, want %t", state, w.isBusy(), want)
 		}
 	}
 }
+
+type fixedProcess struct {
+	serverProcess
+	state process.State
+}
+
+func (p fixedProcess) State() process.State { return p.state }
 
 func TestFollowerCatchesUpUnderLoad(t *testing.T) {
 	c := shard.Copy{Replica: 1, Members: []shard.Member{
@@ -148,9 +141,6 @@ func TestFollowerCatchesUpUnderLoad(t *testing.T) {
 		if got[i] != want[i] {
 			t.Errorf("got %+v, want %+v", got[i], want[i])
 		}
-	}
-	if canDoWithoutLeader(c, got) {
-		t.Error("one of three voters counts as a majority")
 	}
 }
 

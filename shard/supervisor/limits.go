@@ -1,6 +1,10 @@
 package supervisor
 
-import "time"
+import (
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
 
 // Limits of the configuration and of the agent's process.
 const (
@@ -38,8 +42,23 @@ const (
 	// yieldWait is how long a leader whose lease has ended for a hand-over waits for Yield, before it reports a
 	// failure.
 	yieldWait = 2 * time.Second
-	// minSilence keeps a very short failover_after from replacing a primary that only waits for a fork or a sync.
-	minSilence = time.Second
+	// silencePoll is how soon the kit looks at the process of a server that has not answered. It adds to the failover
+	// of a suspended primary. A longer gap than maxSilenceStep between two looks is a pause of the whole machine.
+	silencePoll    = 50 * time.Millisecond
+	maxSilenceStep = 2 * time.Second
+	// blockedAfter is the silence after which a primary that is not suspended is reported. It is longer than most
+	// forks and syncs.
+	blockedAfter = 500 * time.Millisecond
+	// idleAfter is how long a silent server counts as busy after it has last used the CPU or the disk.
+	idleAfter = time.Second
+	// interruptAfter is how long one command may keep a server from answering. It leaves time for several attempts, one
+	// per interruptInterval, before Cairn considers a failover.
+	interruptAfter    = shard.BusyPatience - 5*time.Second
+	interruptInterval = time.Second
+	// checkTimeout limits the tests of Check, so that it answers within the 3 s for which Cairn waits.
+	checkTimeout = 2500 * time.Millisecond
+	// inspectInterval is how often an Inspector tests its server. It limits the age of the findings in an election.
+	inspectInterval = 5 * time.Second
 	// senderPoll is how often the kit looks for a child that sends all data, while a follower has not caught up. The
 	// child runs without a limit until then, and later pauses make up for that.
 	senderPoll = 20 * time.Millisecond
@@ -55,7 +74,8 @@ const (
 	// busyFactor takes the place of hungFactor while the silent server uses the CPU or the disk. With the default, it
 	// allows five minutes for one command, and still ends an endless loop.
 	busyFactor = 60
-	// shutdownTimeout is how long an agent that exits waits for its servers, which may have to save all their data.
+	// shutdownTimeout is how long an agent that exits waits for a server whose files do not grow. It covers the sync of
+	// a large snapshot.
 	shutdownTimeout = 10 * time.Minute
 	// neverKill is the limit of process.Process.Stop for a server that must not be killed.
 	neverKill = time.Duration(1<<63 - 1)

@@ -70,6 +70,7 @@ type machine struct {
 	starts, kills int     // by an agent
 	toldOrderly   bool    // the argument of the latest Command
 	ledgerFails   bool    // set it with failLedger
+	findings      shard.Conditions
 	conditions
 }
 
@@ -85,7 +86,11 @@ type conditions struct {
 	promotionFails      bool // after it has taken effect
 	losesPosition       bool // the next server reports Observation.PositionLost
 	refuses             bool // to follow
+	cannotStream        bool // although the leader answers
+	savesSlowly         bool // the server does not exit yet
+	loadGrowsMemory     bool
 	fault               string
+	hiddenFault         string // it shows only after a failed promotion
 }
 
 // agentRun is one run of the agent's program. It implements launcher.
@@ -223,6 +228,7 @@ func (m *machine) killAgent() {
 	c, err := a.copyOf(testShard)
 	m.must(err)
 	c.disks.Stop()
+	c.stopWatching()
 	m.must(c.calls.RunExclusive(context.Background(), func() error {
 		c.calls.StopTask()
 		return nil
@@ -418,6 +424,8 @@ func (h handle) State() process.State {
 		return process.State{State: "T", Work: s.work}
 	} else if s.busy {
 		s.work++
+	} else if s.machine.loadGrowsMemory {
+		return process.State{State: "S", Work: s.work, Pages: int64(s.work)}
 	}
 	return process.State{State: "S", Work: s.work}
 }

@@ -6,7 +6,9 @@ import "time"
 // failure, an outage outlasts Follow, so that the copy does not seem to recover each time that Cairn calls it.
 type outage struct {
 	reason  string // why the copy is Down, or ""
-	isStuck bool   // the follower has not replicated for a long time, and receives no clone
+	isStuck bool   // the follower has not replicated for a long time, through its own fault
+	// cannotSave reports that the follower has failed to set its diverged records aside.
+	cannotSave bool
 
 	startedAt time.Time // of the present server
 	crashes   int       // the servers in a row that have answered, and have then exited within stableAfter

@@ -128,7 +128,7 @@ func (r routedCopy) HasLease() bool { return r.copy.view.Load().serves() }
 func (r routedCopy) ObserveRole(last routing.Role) routing.Role {
 	v := r.copy.view.Load()
 	switch state := r.copy.state(v); {
-	case state == health.StatePrimary:
+	case v.serves(): // even if the server is silent, because its clients may rather wait than reconnect
 		return routing.RolePrimary
 	case state == health.StateStandby:
 		return routing.RoleStandby

@@ -70,13 +70,11 @@ func openStorage(
 // Close stops the servers, except the followers of paused shards. It does not kill a server that refuses to exit,
 // because that server may have the only copy of its data.
 func (s *Storage) Close(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, shutdownTimeout)
-	defer cancel()
 	all := s.allCopies()
 	errs := make([]error, len(all))
 	var wg sync.WaitGroup
 	for i, m := range all {
-		wg.Go(func() { errs[i] = m.close(ctx) })
+		wg.Go(func() { errs[i] = m.closeUnlessStalled(ctx) })
 	}
 	wg.Wait()
 	return errors.Join(errs...)

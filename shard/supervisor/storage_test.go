@@ -288,9 +288,9 @@ func TestDropKeepsWritesThatOnlyThisCopyHas(t *testing.T) {
 			g.elect(g.b, g.a, g.c)
 			elapse(time.Minute)
 		},
-		"failed as the leader": func(g *group) {
+		"blocked as the leader": func(g *group) {
 			g.a.set(func() { g.a.server.suspended = true })
-			g.await("the failure", time.Minute, func() bool { return g.a.failure() != "" })
+			g.await("the report", time.Minute, func() bool { return g.a.worst().Effect == shard.Blocked })
 			g.a.set(func() { g.a.server.suspended = false })
 		},
 	} {

@@ -36,7 +36,7 @@ RestartSec=1s
 # Servers may outlive an agent that has crashed, and the agent outlives a server that runs out of memory.
 KillMode=process
 OOMPolicy=continue
-# An agent that stops waits up to ten minutes for its servers, which may have to save their data.
+# An agent that stops waits for its servers, which may have to save their data. They outlast it after this time.
 TimeoutStopSec=11min
 
 # Only virtual IP addresses need a capability. The agent does not pass it on to servers or hooks.

@@ -136,6 +136,11 @@ func (d *Dir) findKept() (all []keptEntry, _ error) {
 	return all, nil
 }
 
+// Size returns the bytes in the files of the data directory. The result is too low if ctx ends.
+func (d *Dir) Size(ctx context.Context) int64 {
+	return sizeOf(ctx, d.cfg.Path+string(filepath.Separator)) // the separator makes it follow a link
+}
+
 // sizeOf returns the bytes in the readable files of a directory.
 func sizeOf(ctx context.Context, dir string) (bytes int64) {
 	_ = filepath.WalkDir(dir, func(_ string, e fs.DirEntry, err error) error { // the caller checks ctx

@@ -22,6 +22,7 @@ type State struct {
 	Title string // the command line, which some servers replace by a description of their work
 	State string // the letter that ps shows, or "" if there is no such process
 	Work  uint64 // page faults and CPU time; only its changes have a meaning
+	Pages int64  // of memory that the process holds
 }
 
 // The indexes of fields in /proc/PID/stat, counted from the state; see proc_pid_stat(5).
@@ -32,6 +33,7 @@ const (
 	statSystemTime  = 12
 	statThreads     = 17
 	statStartTime   = 19
+	statResident    = 21
 )
 
 // ReadState reads the state of any process from /proc.
@@ -40,6 +42,7 @@ func ReadState(pid int) State {
 	p := State{PID: pid, Title: strings.TrimRight(string(title), "\x00 ")}
 	if fields, _ := readStat(pid); fields != nil {
 		p.State = fields[0]
+		p.Pages, _ = strconv.ParseInt(fields[statResident], 10, 64) // the kernel writes numbers
 		for _, i := range []int{statMinorFaults, statMajorFaults, statUserTime, statSystemTime} {
 			n, _ := strconv.ParseUint(fields[i], 10, 64) // the kernel writes numbers
 			p.Work += n
@@ -61,6 +64,9 @@ func (p State) IsSuspended() bool { return p.State == "T" || p.State == "t" }
 
 // IsActive reports whether the process runs, or waits for a CPU or for the disk.
 func (p State) IsActive() bool { return p.State == "R" || p.State == "D" }
+
+// WaitsForDisk reports whether the process waits for the disk. No signal ends that wait.
+func (p State) WaitsForDisk() bool { return p.State == "D" }
 
 // AwaitExit returns when a process has exited, or when ctx ends. The process need not be a child of the agent. isAlive
 // must report whether the pid still belongs to that process. On Linux, AwaitExit needs no polling.
@@ -124,7 +130,7 @@ func readStat(pid int) ([]string, error) {
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.ESRCH) {
 		return nil, nil // the processes of other users may be hidden
 	}
-	if fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:])); len(fields) > statStartTime {
+	if fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:])); len(fields) > statResident {
 		return fields, nil
 	}
 	return nil, err
