@@ -30,7 +30,7 @@ func TestFaults(t *testing.T) {
 		Port:   port,
 		Data:   "0/data",
 		Create: []string{"--storage", "redis"},
-		Select: `^(isolate|deaf|mute|cut-node|stop-(agent|node)|kill-node)/leader$`,
+		Select: `^(isolate|deaf|mute|cut-node|stop-(agent|node)|kill-node|pause-(node|agent|machine))/leader$`,
 		Agent: func(m faulttest.Machine) ([]string, error) {
 			const format = "group: %s\ndirectory: %q\nlisten: %s:%d\nuser: daemon\n"
 			file := filepath.Join(m.Etc, "redis.yaml")

@@ -280,6 +280,15 @@ func (n *Network) CutPorts(from, to, low, high int) (mend func() error, _ error)
 	return func() error { return change("del") }, change("add")
 }
 
+// ClosePorts makes a machine's TCP ports in [low, high] silent for all other ends, until open is called. The machine
+// can still connect to those ports of the others.
+func (n *Network) ClosePorts(machine, low, high int) (open func() error, _ error) {
+	change := func(verb string) error {
+		return runIP(fmt.Sprintf("-n %s rule %s ipproto tcp sport %d-%d blackhole", n.Name(machine), verb, low, high))
+	}
+	return func() error { return change("del") }, change("add")
+}
+
 // restoreCommand returns the command that lets the packets of a link arrive: through the shaper if the link is shaped,
 // and otherwise directly.
 func (n *Network) restoreCommand(from, to int) string {

@@ -262,6 +262,7 @@ func (c *cairn) promises(ctx context.Context) (p promises, _ error) {
 	if millis := placement.GetMaxLossMillis(); millis != math.MaxUint64 { // it is 0 unless the group is asynchronous
 		p.maxLoss = time.Duration(millis) * time.Millisecond
 	}
+	p.selfElecting = shards[0].Descriptor_.GetShard().GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE
 	for _, status := range shards[0].Copies {
 		fencing := shard.Fencing(status.Guarantees.GetFencing()) // the numbers are the same
 		if fencing != 0 && (p.Fencing == 0 || fencing < p.Fencing) {

@@ -230,7 +230,8 @@ func catalog(cfg Config) []fault {
 		alone := slices.DeleteFunc(faults, func(f fault) bool { return !f.mayJoinChore })
 		return append(choreFaults(cfg, alone, random), pairs(cfg, combinable, random)...)
 	}
-	return slices.Concat(faults, freezeFaults(cfg), linkFaults(cfg), minorityFaults(cfg), outdatedFaults(), last)
+	return slices.Concat(faults, freezeFaults(cfg), linkFaults(cfg), judgmentFaults(cfg), minorityFaults(cfg),
+		outdatedFaults(), last)
 }
 
 // fits reports whether an action can have a target in a configuration.

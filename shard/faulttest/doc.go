@@ -62,6 +62,7 @@
 //   - While a majority is unharmed, writes resume within [Config.MaxOutage]. If the leader's machine is down or cut
 //     off, another machine serves them.
 //   - A frozen volume causes no failover, and ends no connection of a client.
+//   - A short pause and a busy server cause no change of the leader.
 //   - After the fault, all copies catch up without an operator. If the data of most machines is gone, the shard may
 //     instead refuse all requests.
 //   - No node or agent panics, and none exits unless it was killed or its disk has failed. No file below Machine.Dir
@@ -82,6 +83,9 @@
 //	power-loss          the machine falls silent, and its disks lose all that was not synced
 //	stop-server, stop-agent, stop-node, stop-machine
 //	                    SIGSTOP
+//	pause-node, pause-agent, pause-machine
+//	                    SIGSTOP for 2 s, while failover_after is 10 s
+//	busy-server         a request of 12 s, which the client sends again after each error (see Config.Occupy)
 //	isolate, unplug     the machine is cut off from the others; with unplug, also from the clients
 //	deaf, mute          it loses only the packets that it receives from the others, or only those that it sends
 //	cut-database, cut-node
@@ -98,6 +102,7 @@
 //	                    it restarts at once, from an older snapshot of the database's disk, the node's, or both
 //	replace-node-disk, replace-machine
 //	                    it restarts without the node's store, or without any file
+//	close-follower      no machine or client can connect to a follower's database; writes must resume within 5 s
 //	lag-follower        a follower misses some writes before the next action
 //	outdate-followers   all followers of an asynchronous leader miss more than max_loss, so none may take over
 //	kill-site, isolate-site, cut-site-database

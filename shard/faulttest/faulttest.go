@@ -41,10 +41,13 @@ type Config struct {
 	ReadCopy func(context.Context, Machine, shard.ID) ([]int64, error)
 	// UseDisk makes a server need more disk space, if it has allocated some in advance. The fault fill-disk calls it.
 	UseDisk func(context.Context, Machine)
+	// Occupy sends a write to shard 0 that keeps the server from answering others for a duration, such as a script. It
+	// must fail on a follower, and when its connection breaks. Without it, the fault busy-server is left out.
+	Occupy func(context.Context, Machine, time.Duration) error
 
 	// MaxOutage limits the time without writes while a majority is unharmed. The default is 15 s.
 	MaxOutage time.Duration
-	// MaxDiskOutage replaces MaxOutage for a disk that hangs. The default is 35 s.
+	// MaxDiskOutage replaces MaxOutage for a disk that hangs. The default is 50 s.
 	MaxDiskOutage time.Duration
 	// MaxHangOutage replaces MaxOutage for a leader whose server hangs while its agent runs. An agent may wait longer
 	// for such a server than Cairn waits for a lease. The default is MaxOutage.

@@ -169,8 +169,9 @@ func byEnd(a, b write) int { return cmp.Compare(a.ended, b.ended) }
 // promises are the guarantees that are in force.
 type promises struct {
 	shard.Guarantees
-	async   bool
-	maxLoss time.Duration // the policy of an asynchronous group; 0: unlimited
+	async        bool
+	maxLoss      time.Duration // the policy of an asynchronous group; 0: unlimited
+	selfElecting bool
 }
 
 // String implements fmt.Stringer.

@@ -1,6 +1,10 @@
 package faulttest
 
-import "time"
+import (
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
 
 // ChoreTime is how long a Chore lasts without a fault. It exceeds the time after which agents call a server hung.
 const ChoreTime = 7 * time.Second
@@ -8,8 +12,11 @@ const ChoreTime = 7 * time.Second
 const (
 	// defaultMaxOutage leaves room for a failover_after of 5 s, a promotion, and a busy machine.
 	defaultMaxOutage = 15 * time.Second
-	// defaultMaxDiskOutage is longer, because an agent must tell a hung disk from a slow one.
-	defaultMaxDiskOutage = 35 * time.Second
+	// defaultMaxDiskOutage adds the 5 s in which an agent tells a hung disk from a slow one, and the time for which
+	// Cairn then waits, because a file system that is frozen for a snapshot must cause no failover.
+	defaultMaxDiskOutage = defaultMaxOutage + 5*time.Second + shard.BusyPatience
+	// maxClosedPortOutage leaves room for an election that tests the ports of the candidates, but not for a second one.
+	maxClosedPortOutage = 5 * time.Second
 	// defaultPause lets each client send many requests within a lease, and costs little CPU.
 	defaultPause = 20 * time.Millisecond
 	// refusedPauses lengthens the pause of a client whose server refuses it, as followers do all the time.
@@ -45,6 +52,15 @@ const (
 	freezeTime = 25 * time.Second
 	// choreLead is the time for which a chore runs before its fault.
 	choreLead = 2 * time.Second
+	// busyTime is the length of the request in the fault busy-server. It is several times failover_after, and well
+	// below shard.BusyPatience. The client gives up after the time of maxBusyAttempts.
+	busyTime        = 12 * time.Second
+	maxBusyAttempts = 5
+	// pauseTime is the length of a short pause. It outlasts a lease, and is a fraction of longFailoverAfter.
+	pauseTime         = 2 * time.Second
+	longFailoverAfter = 10 * time.Second
+	// policyDelay is the time in which a new policy reaches all nodes and agents. No request reports that.
+	policyDelay = 3 * time.Second
 	// switchovers is the number of hand-overs in that fault. Each leaves only milliseconds for a race.
 	switchovers = 4
 	// eventTimeout limits the wait for the event that reports a loss. A copy may report it when it rejoins.
