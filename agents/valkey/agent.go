@@ -2,11 +2,12 @@
 // own asynchronous replication. The binary is cmd/cairn-valkey. docs/reference/valkey.md states the promises, and
 // docs/rfc/0050-agent-kit.md has the argument for them.
 //
-// Package supervisor stores the epochs, runs the servers and decides when one has failed. This package adds:
+// Package supervisor stores the epochs, runs the servers and reports their faults. This package adds:
 //
 //   - The driver, which speaks to one server (driver.go; start here). history.go turns its offsets into positions.
 //   - The choice of the file that a server loads, and of the time from which its writes are durable (journal.go).
 //   - The module, which keeps clients out of a primary without a lease (module/cairn.c).
+//   - The remedy for a script that does not end (script.go), and the tests whether a server could lead (inspect.go).
 //   - The settings, users and certificates of the servers (settings.go).
 //   - Answers to the discovery commands of Sentinel, so that applications need no change (sentinel.go).
 package valkey
@@ -17,7 +18,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"strings"
 
 	"github.com/cairndb/cairn/shard"
@@ -42,7 +42,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	if err != nil {
 		return nil, err
 	}
-	listener, err := net.Listen("tcp", cfg.Sentinel)
+	listener, err := m.hosts.Listen(ctx, cfg.Sentinel)
 	if err != nil {
 		return nil, fmt.Errorf("sentinel: %w", err)
 	}

@@ -10,6 +10,8 @@ import (
 
 	"github.com/gomodule/redigo/redis"
 	"golang.org/x/sync/semaphore"
+
+	"github.com/cairndb/cairn/shard/hosts"
 )
 
 // login is a way to log in to a server.
@@ -25,6 +27,7 @@ type connection struct {
 	// throughModule sends each command as an argument of CAIRN.DO, which the server answers even while it holds
 	// clients.
 	throughModule bool
+	hosts         *hosts.Resolver // may be nil
 
 	busy *semaphore.Weighted // guards the fields below
 	conn redis.Conn          // nil before the first command, and after an error
@@ -75,9 +78,16 @@ func (c *connection) do(ctx context.Context, command string, args ...any) (any, 
 // dial opens a new connection, and logs in.
 func (c *connection) dial(ctx context.Context) (redis.Conn, login, error) {
 	logins, err := c.logins()
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		if c.hosts != nil {
+			return c.hosts.Dial(ctx, address)
+		}
+		return new(net.Dialer).DialContext(ctx, network, address)
+	}
 	for _, l := range logins {
 		var conn redis.Conn
 		conn, err = redis.DialContext(ctx, c.network, c.address,
+			redis.DialContextFunc(dial),
 			redis.DialUsername(l.user),
 			redis.DialPassword(l.password),
 			redis.DialUseTLS(l.tls != nil),
@@ -120,6 +130,12 @@ func isReply(err error) bool {
 	return ok
 }
 
+// hasCode reports whether an error is an answer of the server that starts with a code, such as BUSY.
+func hasCode(err error, code string) bool {
+	reply, ok := errors.AsType[redis.Error](err)
+	return ok && strings.HasPrefix(string(reply), code+" ")
+}
+
 // info has the fields of the command INFO.
 type info map[string]string
 
@@ -128,10 +144,17 @@ func (c *connection) info(ctx context.Context, sections ...any) (info, error) {
 	return parseInfo(text), err
 }
 
+// modulePrefix precedes the name of a module in the keys of an info.
+const modulePrefix = "module:"
+
 func parseInfo(text string) info {
 	fields := info{}
 	for line := range strings.Lines(text) {
-		if key, value, ok := strings.Cut(strings.TrimSpace(line), ":"); ok {
+		key, value, ok := strings.Cut(strings.TrimSpace(line), ":")
+		if key == "module" { // there is one such line for each module
+			key = modulePrefix + parsePairs(value)["name"]
+		}
+		if ok {
 			fields[key] = value
 		}
 	}

@@ -51,6 +51,8 @@ type driver struct {
 	follower follower
 
 	needsRestart atomic.Bool
+	guard        tasks.Guarded[writeGuard]
+	members      tasks.Guarded[[]shard.Member] // as of the latest Lead or Follow
 
 	updating        *semaphore.Weighted // guards the fields below
 	settings        *settings           // that are in force; nil before the first update
@@ -121,7 +123,7 @@ func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 	if _, ok := s.parameters["bind"]; !ok && len(cfg.VirtualIPs[d.server.Shard]) > 0 {
 		directives = append(directives, directive{"bind", "*", "-::*"}) // the address does not exist yet
 	} else if !ok {
-		directives = append(directives, directive{"bind", d.server.Host})
+		directives = append(directives, directive{"bind", d.machine.hostForServer(context.Background(), d.server.Host)})
 	}
 	path := filepath.Join(d.server.Dir, configFile)
 	if _, err := disk.WriteFile(path, s.render(d.password, directives)); err != nil {
@@ -134,10 +136,13 @@ func (d *driver) Command(orderly bool) (*exec.Cmd, error) {
 func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 	i, err := d.local.info(ctx, "replication", "persistence", "memory", "stats", "commandstats", "keyspace")
 	if err != nil {
-		return supervisor.Observation{}, err
+		return supervisor.Observation{}, d.explainBusy(ctx, err)
 	}
 	if i["loading"] != "0" {
 		return supervisor.Observation{}, i.loadingError()
+	}
+	if err := d.lowerGuardIfDue(ctx, i); err != nil {
+		return supervisor.Observation{}, err
 	}
 	position, known := d.record.Load().History.positionOf(i)
 	unplaced := !known && i.hasKeys()
@@ -172,6 +177,8 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 	}
 	refusesWithoutSnapshot := d.machine.settings.Load().normal.parameters["stop-writes-on-bgsave-error"] == "yes"
 	switch snapshotFailed := i["rdb_last_bgsave_status"] != "ok"; {
+	case !o.Primary && d.checkCredentials() != nil:
+		o.Fault = d.checkCredentials().Error()
 	case i.hasJournal() && i["aof_last_write_status"] != "ok":
 		o.Fault = "the server refuses writes, because it cannot write its append-only file" + checkDisk
 	case snapshotFailed && refusesWithoutSnapshot:
@@ -192,8 +199,11 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 // Detach implements supervisor.Driver. A replica of port 0 refuses clients and new replicas, and keeps its offset.
 func (d *driver) Detach(ctx context.Context) error {
 	d.follower.source = source{}
+	d.follower.wait.isWaiting = false
 	_, err := d.local.do(ctx, "REPLICAOF", "127.0.0.1", 0)
-	if isReply(err) {
+	if hasCode(err, "BUSY") {
+		return d.explainBusy(ctx, err)
+	} else if isReply(err) {
 		if i, _ := d.local.info(ctx, "persistence"); i["loading"] == "1" { // without an answer, err stays
 			return i.loadingError()
 		}
@@ -204,11 +214,11 @@ func (d *driver) Detach(ctx context.Context) error {
 // Lead implements supervisor.Driver. The module holds all clients, including new replicas, until the lease arrives.
 func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) error {
 	d.follower.close()
-	if d.machine.settings.Load().password == "" && len(c.Members) > 1 {
-		return errNoPassword
-	}
-	if d.machine.awaitsFirstDocument.Load() {
-		return errNoCertificate
+	d.follower.loginRefused = false
+	d.follower.leaderSeen.Update(func(seen *info) { *seen = nil })
+	d.setMembers(c.Members)
+	if err := d.checkCredentials(); err != nil {
+		return err
 	}
 	if err := errors.Join(d.awaitDurable(ctx), d.setReplicationUser(ctx, replicationUser(c))); err != nil {
 		return err
@@ -230,6 +240,7 @@ func (d *driver) Lead(ctx context.Context, c shard.Copy, at shard.Position) erro
 	if err != nil {
 		return err
 	}
+	d.guard.Update(func(g *writeGuard) { g.epoch = c.Epoch })
 	_, err = d.local.do(ctx, "CAIRN.SETHISTORY", text)
 	return err
 }
@@ -240,7 +251,7 @@ func (d *driver) PositionOf(ctx context.Context, member shard.Member) (shard.Pos
 	if err != nil {
 		return shard.Position{}, err
 	}
-	peer := connect(address, d.machine.peerLogins)
+	peer := d.machine.connect(address, d.machine.peerLogins)
 	defer peer.close()
 	i, err := peer.info(ctx, "replication")
 	if err != nil {
@@ -257,6 +268,18 @@ func (d *driver) PositionOf(ctx context.Context, member shard.Member) (shard.Pos
 func (d *driver) Close() {
 	d.local.close()
 	d.follower.close()
+}
+
+// checkCredentials returns an error if the agent lacks the password or the certificate that a primary needs. Observe
+// reports that as a fault, because every election would otherwise choose the server again, and fail at once.
+func (d *driver) checkCredentials() error {
+	switch {
+	case d.machine.settings.Load().password == "" && len(d.members.Load()) > 1:
+		return errNoPassword
+	case d.machine.awaitsFirstDocument.Load():
+		return errNoCertificate
+	}
+	return nil
 }
 
 // restoreBacklog gives a server that has loaded a snapshot with a position its backlog, and returns its state.

@@ -140,6 +140,13 @@ func valkeyConfig() faulttest.Config {
 			}
 			return setClient{redis.NewFailoverClient(options)}, nil
 		},
+		Occupy: func(ctx context.Context, m faulttest.Machine, d time.Duration) error {
+			options := directOptions(m.IP, "6379", password)
+			options.ReadTimeout = 2 * d
+			c := redis.NewClient(options)
+			defer c.Close()
+			return c.Eval(ctx, longWrite, nil /* keys */, d.Seconds()).Err()
+		},
 		ReadCopy: func(ctx context.Context, m faulttest.Machine, _ shard.ID) (numbers []int64, _ error) {
 			c := dialServer(m)
 			defer c.Close()

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strconv"
 	"sync/atomic"
 
 	"github.com/gomodule/redigo/redis"
@@ -24,8 +25,13 @@ type follower struct {
 	unplaced bool        // the server has data whose replication ID is unknown
 	leader   *connection // to the leader or the foreign primary; nil before the first Follow
 	source   source      // from which the server replicates; zero if it is detached
+	target   string      // the address that the server was given for source
 	seen     info        // the server's latest state
 	saving   tasks.Pacer
+	wait     syncWait
+
+	leaderSeen   tasks.Guarded[info] // the latest answer of a leader; never changed in place
+	loginRefused bool                // by the latest leader that has answered
 
 	upstream       upstreamState
 	lockedOut      bool        // see replicateOnce
@@ -51,6 +57,7 @@ const (
 
 // Follow implements supervisor.Driver.
 func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (shard.Position, error) {
+	d.setMembers(c.Members)
 	if c.Mode.Upstream != "" {
 		return d.followUpstream(ctx, c, at)
 	}
@@ -65,13 +72,17 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 	if err := d.update(asking); err != nil {
 		return shard.Position{}, err
 	}
-	leader, err := f.connectTo(address, d.machine.peerLogins).info(asking, "replication")
+	leader, err := d.connectTo(address, d.machine.peerLogins).info(asking,
+		"replication", "persistence", "memory", "modules")
+	f.wait.update(leader, net.JoinHostPort(d.server.Host, strconv.Itoa(d.server.Port)))
+	f.loginRefused = hasCode(err, "WRONGPASS") || err != nil && f.loginRefused
 	if err != nil {
 		return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
 	}
 	if !leader.isPrimary() {
 		return shard.Position{}, fmt.Errorf("%s is not a primary", address)
 	}
+	f.leaderSeen.Update(func(seen *info) { *seen = leader })
 	want := source{address: address, user: replicationUser(c), password: d.machine.settings.Load().password}
 	want.tls, err = f.expectsTLS(asking, d.machine.settings.Load().TLS)
 	if err != nil {
@@ -92,6 +103,11 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 			return shard.Position{}, err
 		}
 		if err := d.replicate(ctx, want, at, theirs...); err != nil {
+			return shard.Position{}, err
+		}
+	}
+	if !f.seen.isStreaming() && !f.wait.isWaiting && f.seen["master_sync_in_progress"] != "1" {
+		if err := d.redirect(asking); err != nil {
 			return shard.Position{}, err
 		}
 	}
@@ -125,7 +141,7 @@ func (d *driver) followUpstream(ctx context.Context, c shard.Copy, at shard.Posi
 		return shard.Position{}, err
 	}
 	logins := func() ([]login, error) { return []login{l}, nil }
-	primary, err := f.connectTo(c.Mode.Upstream, logins).info(asking, "replication")
+	primary, err := d.connectTo(c.Mode.Upstream, logins).info(asking, "replication")
 	_, unreachable := errors.AsType[*net.OpError](err)
 	switch {
 	case unreachable || errors.Is(err, context.DeadlineExceeded):
@@ -211,11 +227,7 @@ func (d *driver) replicate(ctx context.Context, from source, at shard.Position, 
 	if err != nil {
 		return err
 	}
-	host, port, err := net.SplitHostPort(from.address)
-	if err != nil {
-		return err
-	}
-	if _, err := d.local.do(ctx, "REPLICAOF", host, port); err != nil {
+	if err := d.pointTo(ctx, from.address, "" /* unlessTarget */); err != nil {
 		return err
 	}
 	d.server.Log.Info("replicating", "primary", from.address, "offset", at.Offset)
@@ -257,13 +269,16 @@ func (d *driver) setAside(ctx context.Context, at shard.Position) error {
 // saveSnapshot saves the data in the background, so that the server continues to answer, and waits for the result.
 func (d *driver) saveSnapshot(ctx context.Context) error {
 	var i info
+	kind := "awaiting-fork" // the progress of each kind counts separately
 	isIdle := func() (_ bool, err error) {
 		i, err = d.local.info(ctx, "persistence")
+		d.server.Report(kind, "the server saves the writes that its leader lacks", i.childProgress())
 		return i["rdb_bgsave_in_progress"] == "0" && i["aof_rewrite_in_progress"] == "0", err
 	}
 	if err := tasks.Poll(ctx, isIdle); err != nil {
 		return err
 	}
+	kind = "saving"
 	if _, err := d.local.do(ctx, "BGSAVE"); err != nil {
 		return err
 	}
@@ -276,23 +291,33 @@ func (d *driver) saveSnapshot(ctx context.Context) error {
 	return nil
 }
 
-// observe records the server's state, and adds that of a foreign primary to o.
+// observe records the server's state, and adds what is known about its primary to o.
 func (f *follower) observe(i info, unplaced bool, o *supervisor.Observation) {
 	f.seen = i
 	f.unplaced = unplaced
-	if i.primary() != f.source.address { // it was changed by hand
+	if i.primary() != f.target { // it was changed by hand
 		f.source = source{}
+	}
+	f.wait.describe(o)
+	if f.loginRefused && !o.Primary {
+		o.Conditions = append(o.Conditions, shard.Condition{
+			Kind:   "password",
+			Text:   "the primary refuses the password of this agent",
+			Remedy: "give all agents the same password_file, or set agent_password in the group's document",
+			Effect: shard.Unfit,
+		})
 	}
 	o.Upstream.Running = f.upstream == upstreamRunning
 	o.Upstream.ShutDown = f.upstream == upstreamRetired
 }
 
-func (f *follower) connectTo(address string, logins func() ([]login, error)) *connection {
+func (d *driver) connectTo(address string, logins func() ([]login, error)) *connection {
+	f := &d.follower
 	if f.leader != nil && f.leader.address != address {
 		f.close()
 	}
 	if f.leader == nil {
-		f.leader = connect(address, logins)
+		f.leader = d.machine.connect(address, logins)
 	}
 	return f.leader
 }

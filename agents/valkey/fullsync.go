@@ -32,6 +32,13 @@ func (i info) sending(s *settings) supervisor.Sending {
 	return sending
 }
 
+// hasInFullSync reports whether the replica at an address waits for the data of this primary, or receives it.
+func (i info) hasInFullSync(address string) bool {
+	return slices.ContainsFunc(i.replicas(), func(replica info) bool {
+		return replica["state"] != "online" && net.JoinHostPort(replica["ip"], replica["port"]) == address
+	})
+}
+
 // replicaBufferBytes returns the lower of the hard and the soft limit for replicas. limits is the parameter
 // client-output-buffer-limit, as a server spells it.
 func replicaBufferBytes(limits string) uint64 {

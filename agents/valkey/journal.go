@@ -130,6 +130,7 @@ func (d *driver) awaitDurable(ctx context.Context) error {
 		case !i.hasJournal(), i.rewriteFailed() && i["aof_rewrite_in_progress"] == "0":
 			return false, errJournalFailed
 		}
+		d.server.Report("preparing", errJournalIncomplete.Error(), i.childProgress())
 		return false, nil
 	})
 }

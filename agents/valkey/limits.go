@@ -19,6 +19,12 @@ const (
 	handshakeTimeout = 2 * time.Second
 	// peerTimeout limits a request to the leader. Each attempt to follow a leader that is cut off takes this long.
 	peerTimeout = 2 * time.Second
+	// firstLeaseWait tells a call of Confirm that has overtaken the first lease from one for which that lease waits.
+	firstLeaseWait = 100 * time.Millisecond
+	// A primary that guards the only current copy refuses writes for guardWithoutReplica, or for guardDuringSync while
+	// a replica receives all data. After that, the certain outage weighs more than the risk.
+	guardWithoutReplica = 2 * time.Second
+	guardDuringSync     = 30 * time.Second
 	// maxAckAge is the number of seconds after which a replica counts as silent. It acknowledges once a second.
 	maxAckAge = 2
 	// unlimitedBufferBytes stands in for the output buffer of a replica if that has no limit. It is Valkey's default
@@ -27,6 +33,9 @@ const (
 	// maxBranches limits the leaders that a copy remembers. A copy that has missed more of them saves a snapshot before
 	// it follows, because it cannot tell whether it has diverged.
 	maxBranches = 64
+	// maxAwaitedChildren limits the children of a primary whose work adds up to the progress of one replica, besides
+	// the latest. Otherwise a full sync that fails again and again would seem to advance.
+	maxAwaitedChildren = 2
 	// A fork gets 1/forkDivisor of the server's memory. It could copy every page, but few workloads change a quarter of
 	// them during one snapshot, and a higher share would refuse machines on which the server runs well.
 	forkDivisor = 4

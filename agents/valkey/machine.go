@@ -16,6 +16,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/cairndb/cairn/shard/hosts"
 	"github.com/cairndb/cairn/shard/supervisor/datadir"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/process"
@@ -27,6 +28,7 @@ type machine struct {
 	cfg          Config
 	filePassword string // from cfg.PasswordFile
 	upstream     login  // to a foreign primary
+	hosts        *hosts.Resolver
 
 	changing    sync.Mutex // held while settings or certificate are replaced; guards cfg.Parameters
 	settings    atomic.Pointer[settings]
@@ -44,7 +46,7 @@ type certificate struct {
 // inspectMachine reads the files that cfg names, and the stored document and certificate. It lets Valkey check the
 // settings and the module.
 func inspectMachine(ctx context.Context, cfg Config) (_ *machine, err error) {
-	m := &machine{cfg: cfg, upstream: login{user: cfg.UpstreamUser}}
+	m := &machine{cfg: cfg, upstream: login{user: cfg.UpstreamUser}, hosts: hosts.Open(cfg.HostsDir())}
 	if _, err := exec.LookPath(cfg.program("valkey-server")); err != nil {
 		return nil, fmt.Errorf("%w: install Valkey %d or later, or set bin_dir", err, minMajorVersion)
 	}

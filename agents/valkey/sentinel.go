@@ -191,7 +191,7 @@ func (s *sentinel) probeReplicas(ctx context.Context, r supervisor.Route) probe 
 	for n, address := range r.Voters {
 		if address != r.Primary {
 			wg.Go(func() {
-				peer := connect(address, s.machine.peerLogins)
+				peer := s.machine.connect(address, s.machine.peerLogins)
 				defer peer.close()
 				states[n], _ = peer.info(ctx, "replication") // a replica without an answer is down
 			})

@@ -295,6 +295,12 @@ func readSettings(ctx context.Context, c *connection, s *settings) (readBack, er
 		_, isSet := s.parameters[name]
 		return !isSet && (agentParameter.MatchString(name) || secondName.MatchString(name) || name == "bind")
 	})
+	users, err := readUsers(ctx, c)
+	return readBack{parameters: parameters, users: users}, err
+}
+
+// readUsers returns readBack.users.
+func readUsers(ctx context.Context, c *connection) (map[string]string, error) {
 	lines, err := redis.Strings(c.do(ctx, "ACL", "LIST"))
 	users := map[string]string{}
 	for _, line := range lines {
@@ -303,7 +309,7 @@ func readSettings(ctx context.Context, c *connection, s *settings) (readBack, er
 			users[name] = rules
 		}
 	}
-	return readBack{parameters: parameters, users: users}, err
+	return users, err
 }
 
 // errorOf returns the problems of a document as one error.

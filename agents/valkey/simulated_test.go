@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/hosts"
 	"github.com/cairndb/cairn/shard/supervisor"
 )
 
@@ -35,6 +36,7 @@ type simulated struct {
 	users        map[string]string
 	announcement string
 	commands     []string
+	reported     []string          // the kind and the progress of each call of Server.Report
 	refused      string            // commands with this prefix fail
 	hooks        map[string]func() // run, with mu held, before the commands with a prefix
 }
@@ -50,8 +52,11 @@ func newSimulated(t *testing.T, parameters map[string]string) *simulated {
 		"aof_last_write_status:ok\nrdb_bgsave_in_progress:0\nrdb_last_bgsave_status:ok\nrdb_changes_since_last_save:0")
 	s.listen("unix", filepath.Join(dir, socketFile))
 	s.address = s.listen("tcp", "127.0.0.1:0")
-	s.driver = &driver{machine: &machine{}}
+	s.driver = &driver{machine: &machine{hosts: hosts.Open("" /* dir */)}}
 	s.server = supervisor.Server{Dir: dir, DataDir: t.TempDir(), Log: slog.New(slog.DiscardHandler), SetAside: s.keep}
+	s.server.Report = func(kind, _ string, p supervisor.Progress) {
+		s.do(func() { s.reported = append(s.reported, fmt.Sprint(kind, " ", p.Done)) })
+	}
 	s.configure(parameters, Document{})
 	s.replaceDriver()
 	return s

@@ -60,6 +60,7 @@ enum { EVENT_LOOP = 15, BEFORE_SLEEP = 0 };
 	X(int, ReplyWithCallReply, (Context *, Reply *)) \
 	X(int, ReplyWithSimpleString, (Context *, const char *)) \
 	X(int, ReplyWithCString, (Context *, const char *)) \
+	X(int, ReplyWithLongLong, (Context *, long long)) \
 	X(int, ReplyWithError, (Context *, const char *)) \
 	X(int, WrongArity, (Context *)) \
 	X(void, Log, (Context *, const char *, const char *, ...))
@@ -88,6 +89,7 @@ static char *history;         /* see CAIRN.SETHISTORY */
 
 static bool holding;      /* clients are paused */
 static bool served;       /* a command was admitted in this turn of the event loop */
+static long long turns;   /* of the event loop, which does not turn during a script */
 static uint64_t agent;    /* the client that has last run CAIRN.DO */
 static uint64_t promoter; /* the client that has run CAIRN.LEAD in this turn of the event loop */
 
@@ -190,6 +192,7 @@ static void on_event_loop(Context *ctx, Event event, uint64_t subevent, void *da
 {
 	if (subevent != BEFORE_SLEEP)
 		return;
+	turns++;
 	promoter = 0;
 	if (!holding && (!is_primary || has_lease())) {
 		served = false;
@@ -275,6 +278,12 @@ static int history_command(Context *ctx, String **argv, int argc)
 	return ReplyWithCString(ctx, history == NULL ? "" : history);
 }
 
+/* CAIRN.TURNS returns a number that changes between two scripts. The server answers it even during a slow script. */
+static int turns_command(Context *ctx, String **argv, int argc)
+{
+	return ReplyWithLongLong(ctx, turns);
+}
+
 int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 {
 	int (*resolve)(const char *, void *) = *(void **) ctx; /* the first field of the context */
@@ -298,6 +307,7 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 	    CreateCommand(ctx, "cairn.lead", lead_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.sethistory", set_history_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.history", history_command, flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.turns", turns_command, "admin deny-script allow-stale allow-busy", 0, 0, 0) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_ROLE_CHANGED, 1}, on_role_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_LOOP, 1}, on_event_loop) != OK ||
 	    RegisterCommandFilter(ctx, filter, FILTER_NOT_OWN_COMMANDS) == NULL)

@@ -1,0 +1,140 @@
+package valkey
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// This file tests whether a server could serve the user's data as the primary. Observe reports the files that the
+// server cannot write.
+
+var errSettingsChange = errors.New("the settings of the server are about to change")
+
+// Inspect implements supervisor.Inspector.
+func (d *driver) Inspect(ctx context.Context) (shard.Conditions, error) {
+	names := d.refreshNames()
+	want, certificate := d.machine.settings.Load(), d.machine.certificate.Load()
+	if !d.isInForce(ctx, want, certificate) {
+		return nil, errSettingsChange
+	}
+	own, err := d.local.info(ctx, "replication", "memory", "modules")
+	if err != nil {
+		return nil, err
+	}
+	users, err := readUsers(ctx, d.local)
+	if err != nil {
+		return nil, err
+	}
+	found := slices.Concat(names, compareUsers(users, want.normal.users, own.isPrimary()), d.checkLogin(ctx, own))
+	if leader := d.follower.leaderSeen.Load(); leader != nil && !own.isPrimary() {
+		found = slices.Concat(found, compareModules(own, leader), compareMemory(own, leader))
+	}
+	if want != d.machine.settings.Load() || certificate != d.machine.certificate.Load() {
+		return nil, errSettingsChange
+	}
+	return found, nil
+}
+
+func (d *driver) isInForce(ctx context.Context, s *settings, c *certificate) bool {
+	if d.updating.Acquire(ctx, 1) != nil {
+		return false
+	}
+	defer d.updating.Release(1)
+	return d.settings == s && d.certificate == c
+}
+
+// checkLogin logs in at the server's public address. Only a refusal counts, because a machine may be unable to reach
+// its own address. The node tests whether other machines can connect.
+func (d *driver) checkLogin(ctx context.Context, own info) (found shard.Conditions) {
+	address := net.JoinHostPort(d.server.Host, strconv.Itoa(d.server.Port))
+	conn, _, err := d.machine.connect(address, d.machine.peerLogins).dial(ctx)
+	if err == nil {
+		_ = conn.Close() // no reply is outstanding
+		return nil
+	}
+	text := fmt.Sprintf("cannot log in at %s: %v", address, err)
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
+	switch isFull := hasCode(err, "ERR max number of clients"); {
+	case isFull && own.isPrimary(): // its clients would fill a successor too
+		return found.With("login", shard.Notice, text)
+	case isFull:
+		return found.With("login", shard.Degraded, text)
+	case isReply(err), isUntrusted, errors.Is(err, syscall.ECONNREFUSED):
+		return found.With("login", shard.Unfit, text)
+	}
+	return nil
+}
+
+// compareUsers finds the users that were changed by hand. Valkey does not replicate users.
+func compareUsers(got, want map[string]string, isPrimary bool) (found shard.Conditions) {
+	var changed, added []string
+	for _, name := range differences(got, want) {
+		if _, isDeclared := want[name]; isDeclared {
+			changed = append(changed, name)
+		} else {
+			added = append(added, name)
+		}
+	}
+	if len(changed) > 0 {
+		found = append(found, shard.Condition{
+			Kind:   "users",
+			Text:   "these users lack their declared passwords or rules: " + strings.Join(changed, ", "),
+			Remedy: "run cairn-valkey reload on this machine",
+			Effect: shard.Degraded,
+		})
+	}
+	if len(added) > 0 && isPrimary {
+		found = append(found, shard.Condition{
+			Kind:   "undeclared-users",
+			Text:   "a failover may lock out these users, which were created by hand: " + strings.Join(added, ", "),
+			Remedy: "declare them in the group's document",
+			Risk:   true,
+		})
+	}
+	return found
+}
+
+func compareModules(own, leader info) shard.Conditions {
+	var missing []string
+	for _, key := range slices.Sorted(maps.Keys(leader)) {
+		if name, isModule := strings.CutPrefix(key, modulePrefix); isModule && own[key] == "" {
+			missing = append(missing, name)
+		}
+	}
+	if len(missing) == 0 {
+		return nil
+	}
+	return shard.Conditions{{
+		Kind:   "modules",
+		Text:   "the server lacks these modules of its primary: " + strings.Join(missing, ", "),
+		Remedy: "add them to the key modules in the agent's file, and restart the agent",
+		Effect: shard.Degraded,
+	}}
+}
+
+// compareMemory finds a maxmemory that the data exceeds. A replica ignores that limit, but as the primary it would
+// evict keys or refuse writes. That counts only if the present primary has more room.
+func compareMemory(own, leader info) shard.Conditions {
+	limit, leaderLimit := own.number("maxmemory"), leader.number("maxmemory")
+	used := own.number("used_memory") - min(own.number("used_memory"), own.number("mem_not_counted_for_evict"))
+	if limit == 0 || used <= limit || leaderLimit != 0 && leaderLimit <= limit {
+		return nil
+	}
+	const format = "as the primary, the server would evict keys or refuse writes: it uses %s, and maxmemory is %s"
+	return shard.Conditions{{
+		Kind:   "maxmemory",
+		Text:   fmt.Sprintf(format, own["used_memory_human"], own["maxmemory_human"]),
+		Remedy: "give it the maxmemory of its primary",
+		Effect: shard.Degraded,
+	}}
+}
