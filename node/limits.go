@@ -22,6 +22,9 @@ const (
 	// quotaMin is the minimum quota of a store. Even after all keys are deleted, a store keeps some 50 MB: up to four
 	// WAL files of 8 MiB, and LogKeepBytes of Raft log. With a lower quota, deletions might never clear the alarm.
 	quotaMin = 64 << 20
+	// lookupInterval is the time between two look-ups of each member's host name. It is long, because every node looks
+	// up every name, and each new connection does so too.
+	lookupInterval = time.Minute
 	// checkFilesInterval is the time between two checks that the store's files exist. A check costs one system call per
 	// SSTable.
 	checkFilesInterval = 5 * time.Second // varies in [time.Second, 5 * time.Second]

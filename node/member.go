@@ -3,6 +3,8 @@ package node
 import (
 	"path/filepath"
 
+	"google.golang.org/grpc"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/assert"
@@ -162,7 +164,7 @@ func (n *Node) addServingParts(m *member) (err error) {
 		Database:   m.shards,
 		Events:     m.events,
 		Dial:       n.dialMembers(),
-		DialJoiner: membership.DialerWith(n.creds.ToJoiners()),
+		DialJoiner: membership.DialerWith(n.creds.ToJoiners(), grpc.WithContextDialer(n.hosts.Dial)),
 		Logger:     log,
 	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)
 	if err != nil {

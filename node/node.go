@@ -122,6 +122,7 @@ func (n *Node) Start(ctx context.Context) error {
 	n.running.Go(func() { n.creds.Run(n.ctx) })
 	n.running.Go(n.awaitReady)
 	n.running.Go(n.checkFiles)
+	n.running.Go(n.refreshAddresses)
 	for _, l := range n.listeners() {
 		n.running.Go(func() {
 			if err := n.server.Serve(l); err != nil && n.ctx.Err() == nil {

@@ -107,7 +107,9 @@ func (n *Node) openCredentials() (err error) {
 	return err
 }
 
-func (n *Node) dialMembers() membership.Dialer { return membership.DialerWith(n.creds.ToMembers()) }
+func (n *Node) dialMembers() membership.Dialer {
+	return membership.DialerWith(n.creds.ToMembers(), grpc.WithContextDialer(n.hosts.Dial))
+}
 
 // connectionAge returns server.Config.ConnectionAge. Connections without certificates need no limit.
 func (n *Node) connectionAge() time.Duration {

@@ -84,6 +84,9 @@ func (s *symptoms) warnings() (all []*clusterpb.Warning) {
 		add(base.WarningSymptom, "check the network between the nodes: cairn node matrix",
 			"it cannot connect to the node at %s: %s", address, status.Convert(reason).Message())
 	}
+	if warning := s.node.lookupWarning(); warning != "" {
+		add(base.WarningSymptom, "check DNS and /etc/hosts on that machine", "it %s", warning)
+	}
 	if ranges := s.leaderlessRanges(); len(ranges) > 0 {
 		add(base.WarningSymptom, "cairn status --ranges shows their replicas",
 			"it finds no leader for %d of its ranges, such as %s", len(ranges), slices.Min(ranges))

@@ -21,11 +21,13 @@ type Dialer func(address string) (*grpc.ClientConn, error)
 // Dial is the Dialer of a cluster without TLS.
 func Dial(address string) (*grpc.ClientConn, error) { return DialWith(address) }
 
-// DialerWith returns the Dialer that uses the given credentials.
-func DialerWith(creds credentials.TransportCredentials) Dialer {
+// DialerWith returns the Dialer that uses the given credentials. It leaves host names to the dialer of gRPC, which the
+// options may replace.
+func DialerWith(creds credentials.TransportCredentials, opts ...grpc.DialOption) Dialer {
 	return func(address string) (*grpc.ClientConn, error) {
 		observer := &handshakeObserver{TransportCredentials: creds}
-		return DialWith(address, grpc.WithTransportCredentials(observer), grpc.WithUnaryInterceptor(observer.addCause))
+		own := []grpc.DialOption{grpc.WithTransportCredentials(observer), grpc.WithUnaryInterceptor(observer.addCause)}
+		return DialWith("passthrough:///"+address, append(own, opts...)...)
 	}
 }
 

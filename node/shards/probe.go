@@ -3,6 +3,7 @@ package shards
 import (
 	"context"
 	"errors"
+	"net"
 	"slices"
 	"sync"
 	"syscall"
@@ -262,8 +263,8 @@ func (p *prober) answer(ctx context.Context, req *nodepb.ProbeCopiesRequest) (re
 	ctx, cancel := context.WithTimeout(ctx, probeDialTimeout)
 	defer cancel()
 	type result struct {
-		replica uint64
-		reached bool
+		replica            uint64
+		reached, isUnknown bool
 	}
 	d := c.descriptor()
 	if desc.Replica(d, base.ReplicaID(suspect)) == nil {
@@ -279,12 +280,15 @@ func (p *prober) answer(ctx context.Context, req *nodepb.ProbeCopiesRequest) (re
 		mayRefuse := r.ReplicaId == suspect && !req.Listens
 		go func() {
 			err := p.dial(ctx, endpoint)
-			results <- result{r.ReplicaId, err == nil || mayRefuse && errors.Is(err, syscall.ECONNREFUSED)}
+			isReached := err == nil || mayRefuse && errors.Is(err, syscall.ECONNREFUSED)
+			results <- result{r.ReplicaId, isReached, errors.Is(err, errNameDenied)}
 		}()
 	}
 	for range copies {
 		if r := <-results; r.reached {
 			reached = append(reached, r.replica)
+		} else if r.isUnknown && r.replica == suspect {
+			return nil
 		}
 		if slices.Contains(reached, suspect) {
 			break
@@ -293,11 +297,17 @@ func (p *prober) answer(ctx context.Context, req *nodepb.ProbeCopiesRequest) (re
 	return reached
 }
 
+// errNameDenied means that a probe proves nothing: a stranger may have taken the last known address of the endpoint.
+var errNameDenied = errors.New("the host name of the endpoint does not exist")
+
 // dial opens a TCP connection, and closes it again.
 func (p *prober) dial(ctx context.Context, endpoint string) error {
 	conn, err := p.copy.host.hosts.Dial(ctx, endpoint)
 	if err == nil {
 		_ = conn.Close() // nothing was sent
+	}
+	if host, _, _ := net.SplitHostPort(endpoint); p.copy.host.hosts.IsDenied(host) {
+		return errNameDenied
 	}
 	return err
 }

@@ -110,6 +110,18 @@ func (r *Resolver) Warning(host string) string {
 	return text + ", so its last known address " + strings.Join(n.addresses, ", ") + " is used"
 }
 
+// IsDenied reports whether the name server has answered the latest look-up of a host, and does not know the name.
+// Another machine may then have the last known address.
+func (r *Resolver) IsDenied(host string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.names[host] == nil {
+		return false
+	}
+	failure, ok := errors.AsType[*net.DNSError](r.names[host].err)
+	return ok && failure.IsNotFound
+}
+
 // Dial connects to a HOST:PORT over TCP. It tries the addresses that Lookup returns in turn.
 func (r *Resolver) Dial(ctx context.Context, address string) (net.Conn, error) {
 	host, port, err := net.SplitHostPort(address)

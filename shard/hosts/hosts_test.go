@@ -49,8 +49,12 @@ func TestLastKnownAddressServes(t *testing.T) {
 		}
 		r.lookup = deny
 		wantLookup(t, r, 0, "192.0.2.3")
+		wasDenied := r.IsDenied("db1")
 		r.lookup = staySilent
 		wantLookup(t, r, answerWait, "192.0.2.3")
+		if !wasDenied || r.IsDenied("db1") {
+			t.Errorf("got denied=%t and %t, want it only after an answer", wasDenied, r.IsDenied("db1"))
+		}
 		wantLookup(t, r, 0, "192.0.2.3")
 		if got := r.Warning("db1"); !strings.Contains(got, "db1 (i/o timeout), so its last known address 192.0.2.3") {
 			t.Errorf("got the warning %q, want the cause and the address", got)
