@@ -41,6 +41,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/pools"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
@@ -144,7 +145,7 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 	}
 	a.machine.Account.UsualMajor = versions[0].Major
 	host, _, _ := net.SplitHostPort(a.cfg.Listen)
-	l, err := net.Listen("tcp", net.JoinHostPort(host, "0"))
+	l, err := a.machine.Account.Hosts.Listen(ctx, net.JoinHostPort(host, "0"))
 	if err != nil {
 		return fmt.Errorf("listen: %s is not an address of this machine: %w", host, err)
 	}
@@ -250,7 +251,7 @@ func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to
 		return err
 	}
 	// Give up sooner than other calls, because a forced transfer waits for this error.
-	err = m.local.Disks().AbandonAfter(ctx, m.local.UnresponsiveAfter(), func(ctx context.Context) error {
+	err = m.local.Disks().AbandonAfter(ctx, a.cfg.UnresponsiveAfter, func(ctx context.Context) error {
 		return a.callPrimary(ctx, id, e, func(ctx context.Context, p *primary.Task) error {
 			return p.PrepareYield(ctx, to)
 		})
@@ -315,16 +316,18 @@ func (a *Agent) Check(ctx context.Context, id shard.ID) (shard.Conditions, error
 	}
 	var found shard.Conditions
 	err = m.local.Disks().AbandonAfter(ctx, 0 /* limit */, func(ctx context.Context) (err error) {
-		found, err = m.watcher.Check(ctx)
+		found, err = m.watcher.Check(ctx, m.follower.CheckSlots)
 		return err
 	})
-	if err != nil {
+	if hung, ok := errors.AsType[disk.HungError](err); ok { // so a primary whose disk hangs too keeps its role
+		return shard.Conditions{{Kind: local.KindDiskHung, Text: hung.Error(), Effect: shard.Blocked, Busy: true}}, nil
+	} else if err != nil {
 		return nil, err
 	}
 	return append(found, a.faults.Conditions()...), nil
 }
 
-// AdvanceStamps implements shard.Stamper. The agent decides itself what to do about a disk that hangs (see
+// AdvanceStamps implements shard.Stamper. The agent reports a disk that hangs as a condition (see
 // primary/judge.go), so this call does not wait for such a disk.
 func (a *Agent) AdvanceStamps(context.Context) (map[shard.ID]shard.Stamp, error) {
 	type result struct {

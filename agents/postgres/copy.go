@@ -11,7 +11,6 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/primary"
 	"github.com/cairndb/cairn/agents/postgres/internal/replace"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
-	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/standby"
 	"github.com/cairndb/cairn/shard/supervisor/routing"
 )
@@ -58,9 +57,9 @@ func (m *managedCopy) close(ctx context.Context) error {
 	if st := m.local.State(); !st.HasData() || st.Released || st.Paused && !st.IsPrimary() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, server.StopTimeout+session.QueryTimeout)
-	defer cancel()
-	return errors.Join(m.local.Server().Stop(ctx), m.local.KillPrimary(ctx))
+	return m.local.Disks().AbandonAfter(ctx, server.StopTimeout, func(ctx context.Context) error {
+		return errors.Join(m.local.Server().Stop(ctx), m.local.KillPrimary(ctx))
+	})
 }
 
 func (m *managedCopy) drop(ctx context.Context) error {

@@ -164,7 +164,7 @@ func TestRecoveryAndRewindReportProgress(t *testing.T) {
 	primary.exec("checkpoint")
 	primary.diverge("update t set v = 'changed' where v < '4'")
 	primary.killPostmaster()
-	tools := func() []int { return slices.Collect(maps.Keys(serverOf(primary).ToolIO())) }
+	tools := func() []int { return slices.Collect(maps.Keys(serverOf(primary).ToolEfforts())) }
 	awaitWork("the copy is being rewound", tools)
 	c.healthy()
 }

@@ -19,7 +19,7 @@ const (
 	hungDiskWarning = "has not completed a write"
 	// The reference promises these times for the default settings.
 	promisedWarning  = 10 * time.Second
-	promisedFailover = 35 * time.Second
+	promisedFailover = 45 * time.Second
 )
 
 // hangingDisk is a block device under one directory of the machine db3.

@@ -153,9 +153,10 @@ func TestRefusedLoginsCauseFailoverOnlyIfStandbysAcceptThem(t *testing.T) {
 	c := startCluster(t, impatient)
 	old := c.primary()
 	postmaster, session := old.postmaster(), old.session()
-	undo := c.others(old)[0].refuseLogins()
+	undo, undoOther := c.others(old)[0].refuseLogins(), c.others(old)[1].refuseLogins()
 	old.refuseLogins()
-	old.awaitLog("keeping a primary that refuses logins")
+	old.awaitLog("the primary is blocked")
+	c.awaitWaitingFailover()
 	_, err := query(session, "insert into t values ('a')")
 	c.Must(err)
 	if old.postmaster() != postmaster {
@@ -164,5 +165,6 @@ func TestRefusedLoginsCauseFailoverOnlyIfStandbysAcceptThem(t *testing.T) {
 	old.MayFailOver()
 	c.others(old)[1].loseStream()
 	undo()
+	undoOther()
 	c.successor(old).awaitValue("select v from t", "a")
 }

@@ -239,7 +239,7 @@ func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
 		}
 		return err
 	})
-	c.AwaitOutput("events", "it could not write its WAL")
+	c.AwaitOutput("events", "cannot write its WAL")
 	<-done
 	c.primary().exec("insert into t values ('new')")
 }

@@ -54,7 +54,8 @@ func (r routedCopy) HasLease() bool {
 // Patience keeps the addresses for as long as the module lets sessions wait for the lease. It also covers a shutdown,
 // so that clients receive the server's last answers.
 func (r routedCopy) Patience() time.Duration {
-	failed := r.local.Observed().Failure != "" // the state stays Primary for as long as the disk hangs
+	// The state stays Primary for as long as the disk hangs.
+	failed := r.local.Observed().Failure != "" || r.local.Leadership() == nil && r.local.Disks().Check() != nil
 	if c := r.local.LatestCopy(); c != nil && r.local.State().IsPrimary() && !failed {
 		return max(c.FailoverAfter(), minLeaseWait)
 	}

@@ -169,7 +169,8 @@ func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 		case o.Starts >= maxStarts && !m.local.Server().Running():
 			v.Differences[m.local.Name()], v.Problem = "stopped", m.local.Name()+" does not start"
 			v.Refusal = fmt.Sprintf("%s: %v", v.Problem, m.local.Server().ExitError(server.StartFailure))
-		case time.Since(o.HealthyAt) > unhealthyAfter && !st.Paused && m.local.Server().FinalCheckpointer().PID == 0:
+		case time.Since(o.HealthyAt) > unhealthyAfter && !st.Paused && !o.Outage.Work.IsWork() &&
+			m.local.Server().FinalCheckpointer().PID == 0:
 			v.Differences[m.local.Name()], v.Problem = m.report().State, m.local.Name()+" neither leads nor streams"
 		default:
 			inconclusive = fmt.Errorf("%s is %s", m.local.Name(), m.report().State)

@@ -67,7 +67,8 @@ func (c *cluster) orphanSlot() (old, next *machine) {
 	c.wantFailure("drill --only switchover --dry-run", "logical slot idle")
 	c.MayReportLoss()
 	next = c.others(old)[0]
-	c.transfer(next)
+	c.Cairn("shard", "transfer", "pg/0", "--to", next.Name, "--force")
+	c.healthy()
 	c.AwaitOutput("events --kind possible-loss", "logical slot idle")
 	c.awaitProblem("the primary lacks logical slot idle", "cairn shard transfer")
 	return old, next

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -220,8 +219,7 @@ func (a *archiveTask) predecessorMayRun(ctx context.Context, p *local.Leadership
 		if follows || m.Replica == c.Replica || m.Observer || err != nil {
 			return false
 		}
-		dialer := net.Dialer{Timeout: tasks.Tick}
-		probe, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(host, fmt.Sprint(port)))
+		probe, err := a.local.DialPort(ctx, host, port, tasks.Tick)
 		if err == nil {
 			_ = probe.Close()
 		}

@@ -8,7 +8,6 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -68,6 +67,11 @@ func (p loginProbe) test(ctx context.Context) local.LoginResult {
 	if !p.local.IsHealthy() { // the server may be starting or stopping, and its task reports why it has no role
 		return local.LoginResult{}
 	}
+	return p.logIn(ctx)
+}
+
+// logIn tests the logins of a server that should accept them.
+func (p loginProbe) logIn(ctx context.Context) local.LoginResult {
 	ctx, cancel := context.WithTimeout(ctx, session.QueryTimeout)
 	defer cancel()
 	warning := p.inspectAsAgent(ctx)
@@ -151,41 +155,4 @@ func loginReason(err error) string {
 		return e.Message
 	}
 	return err.Error()
-}
-
-// TestStandbys returns an error unless enough standbys of the leader c accept logins. They need not stream, because a
-// primary that refuses logins also refuses a standby that connects again.
-func (w *Watcher) TestStandbys(ctx context.Context, c shard.Copy) error {
-	var working []uint64
-	problems := errors.New("too few standbys can take over")
-	for _, m := range conf.OtherVoters(c) {
-		if err := w.testStandby(ctx, m, c.Epoch); err != nil {
-			problems = errors.Join(problems, err)
-		} else {
-			working = append(working, m.Replica)
-		}
-	}
-	if conf.CanReplaceLeader(c, working) {
-		return nil
-	}
-	return problems
-}
-
-// testStandby returns an error unless a standby is whole, and accepts logins.
-func (w *Watcher) testStandby(ctx context.Context, m shard.Member, e shard.Epoch) error {
-	ctx, cancel := context.WithTimeout(ctx, server.InspectTimeout)
-	defer cancel()
-	conn, err := w.local.Dialer().ConnectPeer(ctx, m.Endpoint)
-	if err != nil {
-		return err
-	}
-	var isWhole bool
-	err = conn.QueryRow(ctx, "select strpos(current_setting('primary_conninfo'), $1) > 0",
-		"application_name="+conf.VoterName(m.Replica, e)).Scan(&isWhole)
-	if err := session.CloseIfOpen(conn, err); err != nil {
-		return err
-	} else if !isWhole {
-		return fmt.Errorf("the standby at %s is not complete", m.Endpoint)
-	}
-	return w.local.Dialer().LoginAsClient(ctx, w.local.Dialer().PeerConninfo(m.Endpoint, w.local.Dialer().Password()))
 }

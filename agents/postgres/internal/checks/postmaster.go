@@ -37,31 +37,33 @@ func (w *Watcher) testPort(ctx context.Context) {
 		for !w.local.AcceptsConnection(ctx) && tasks.Wait(ctx, tasks.Tick) == nil {
 		}
 	}()
-	if pid, hung := w.awaitPostmaster(answered); hung {
-		w.local.MarkHung(pid)
+	if hang := w.awaitPostmaster(answered); hang.PID != 0 {
+		w.local.SetHang(hang)
 		<-answered
 	}
-	w.local.MarkResponsive()
+	w.local.SetHang(local.Hang{})
 }
 
 // awaitPostmaster waits for the answer to a probe, and reports whether the postmaster hangs. It counts ticks instead of
 // reading the clock, so that a pause of the whole machine is ignored. A postmaster that is busy, as in a storm of
 // connections, gets local.BusyFactor times as long. That does not apply during a shutdown, when its only work is to
 // refuse clients.
-func (w *Watcher) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
+func (w *Watcher) awaitPostmaster(answered <-chan struct{}) (hang local.Hang) {
 	before := server.ReadProcess(w.local.Server().ReadPIDFile().PID)
-	for waited := time.Duration(0); waited < w.local.UnresponsiveAfter(); {
+	for waited := time.Duration(0); waited < w.local.Config().UnresponsiveAfter; {
 		select {
 		case <-answered:
-			return 0, false
+			return local.Hang{}
 		case <-time.After(tasks.Tick):
 		}
 		now := server.ReadProcess(before.PID)
-		if (now.State == "R" || now.Work != before.Work) && !w.local.Server().IsStopping() {
+		hang.PID = before.PID
+		hang.Busy = (now.State == "R" || now.Work != before.Work) && !w.local.Server().IsStopping()
+		if hang.Busy {
 			waited += tasks.Tick / local.BusyFactor
 		} else {
 			waited += tasks.Tick
 		}
 	}
-	return before.PID, true
+	return hang
 }

@@ -162,7 +162,7 @@ func (w *Watcher) InspectSettings(
 	if err != nil {
 		return false, err
 	}
-	requests, err := w.load.countRequests(ctx, conn)
+	requests, err := w.load.countRequests(ctx, conn, w.databases.hasJustLoggedIn())
 	if err != nil {
 		return false, err
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -43,8 +44,6 @@ type inspector struct {
 	storedMatch, usedMatch passwordMatch // for the password in the file, and the one in use
 
 	replayChecked bool // checkReplay has succeeded at least once
-	probedAt      time.Time
-	unreachable   bool // the last probe of the standbys has failed
 }
 
 // inspectRegularly runs until ctx ends.
@@ -53,8 +52,8 @@ func (w *Watcher) inspectRegularly(ctx context.Context, c shard.Copy) {
 	i.session.Open = w.local.Dialer().ConnectWithLockTimeout
 	defer i.session.Close()
 	if c.Leader.Replica == c.Replica {
-		w.local.Warnings().Clear(local.TopicDifferences)
 		go w.serveTablespaceChecks(ctx)
+		go w.watchPeers(ctx, c.Epoch)
 	}
 	checkedAt := time.Now()
 	for tasks.Wait(ctx, tasks.Aligned(tasks.UpkeepInterval)) == nil {
@@ -88,9 +87,6 @@ func (i *inspector) inspect(task context.Context) error {
 		return task.Err()
 	}
 	i.setObstacle(obstacle)
-	if obstacle == "" {
-		i.probeStandbys(ctx)
-	}
 	return errors.Join(i.repeatReload(ctx, conn), i.archive.ObserveArchiver(ctx, conn), i.checkSubscriptions(ctx, conn),
 		i.local.Dirs().RecordLinkedTablespaces())
 }
@@ -146,14 +142,15 @@ func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, e
 // WAL of a new timeline, or for new rows.
 func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
 	const writeOK = 2 // W_OK of access(2)
-	for _, dir := range []string{i.local.Dir(), i.local.Server().Data, i.local.Server().Path("pg_wal")} {
+	s := i.local.Server()
+	for _, dir := range append([]string{i.local.Dir(), s.Data, s.Path("pg_wal")}, s.TablespaceDirs()...) {
 		if err := syscall.Access(dir, writeOK); errors.Is(err, syscall.EACCES) || errors.Is(err, syscall.EROFS) {
 			return fmt.Sprintf("the user %s cannot write to %s: %v", i.local.Machine().Account.Superuser, dir, err), nil
 		}
 	}
-	for _, l := range i.local.Server().TablespaceLinks() {
-		if !disk.Exists(l.Location) {
-			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", l.Location), nil
+	for _, dir := range s.TablespaceDirs() { // the location itself may be an empty mount point
+		if !disk.Exists(dir) {
+			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", filepath.Dir(dir)), nil
 		}
 	}
 	for _, dir := range []string{i.local.Server().Path("pg_wal"), i.local.Server().Data} {
@@ -196,37 +193,6 @@ func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
 		i.local.Server().Signal(syscall.SIGHUP)
 	}
 	return err
-}
-
-// probeStandbys lets a primary log in to its standbys, as it would have to after a failover. Only the second failure in
-// a row is reported, because a standby may be restarting.
-func (i *inspector) probeStandbys(ctx context.Context) {
-	p := i.local.Leadership()
-	if p == nil {
-		i.local.Warnings().Clear(local.TopicPeers)
-		return
-	} else if time.Since(i.probedAt) < peerProbeInterval {
-		return
-	}
-	i.probedAt = time.Now()
-	followers, problem := i.local.Status().Followers, ""
-	for _, m := range p.Members.Load().Members {
-		streams := func(f shard.Follower) bool { return f.Replica == m.Replica && f.CaughtUp }
-		if m.Endpoint == "" || !slices.ContainsFunc(followers, streams) {
-			continue
-		}
-		if m.Observer {
-			i.watcher.probeObserver(ctx, m)
-		} else if conn, err := i.local.Dialer().ConnectPeer(ctx, m.Endpoint); err != nil {
-			problem = fmt.Sprintf("would be unable to follow the standby at %s after a failover: %v", m.Endpoint, err)
-		} else {
-			_ = conn.Close(ctx) // only the login was being tested
-		}
-	}
-	if ctx.Err() == nil && (problem == "" || i.unreachable) {
-		i.local.Warnings().Set(local.TopicPeers, problem)
-	}
-	i.unreachable = problem != ""
 }
 
 // listensOnAll reports whether listen_addresses has a wildcard for an address. Naming the address is not enough,

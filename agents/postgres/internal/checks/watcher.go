@@ -21,6 +21,7 @@ type Watcher struct {
 
 	loopback        loopbackCheck
 	load            loadMeter
+	databases       *databaseChecker
 	observerReplays sync.Map    // by node: the LSN that probeObserver has last read
 	replayPaused    atomic.Bool // an administrator had paused the replay at the last check
 	follows         atomic.Bool // a task follows one of Cairn's leaders
@@ -28,13 +29,21 @@ type Watcher struct {
 
 // NewWatcher returns the watcher of a copy. No check runs before StartTask.
 func NewWatcher(in *local.Instance, k *archive.Keeper) *Watcher {
-	return &Watcher{local: in, archive: k}
+	databases := &databaseChecker{local: in, databases: map[string]databaseResult{}}
+	return &Watcher{local: in, archive: k, databases: databases}
 }
 
 // StartTask runs f in the background, and the checks beside it. If f returns before it is cancelled, its error is
 // reported to Cairn as the copy's failure.
 func (w *Watcher) StartTask(c shard.Copy, f func(context.Context) error) {
 	w.local.Observe(func(o *local.Observation) { o.Failure = "" })
+	w.local.Warnings().Clear(local.TopicPeers)
+	if c.Leader.Replica == c.Replica { // these compare a standby with its primary
+		w.local.Observe(func(o *local.Observation) { o.PeerFinding = shard.Condition{} })
+		w.local.Warnings().Clear(local.TopicDifferences)
+		w.local.Warnings().Clear(local.TopicShortfalls)
+		w.local.Warnings().Clear(local.TopicMissingSlots)
+	}
 	run := func(ctx context.Context) error {
 		w.follows.Store(c.Leader.Replica != c.Replica && c.Mode.Upstream == "")
 		failure := w.runWithChecks(ctx, c, f)
@@ -45,6 +54,7 @@ func (w *Watcher) StartTask(c shard.Copy, f func(context.Context) error) {
 			o.Followers = nil
 			o.Stalled = nil
 			o.Impairment = ""
+			o.Blockage = shard.Condition{}
 			o.Logins = local.LoginResult{}
 			if failure != nil {
 				o.Failure = failure.Error()
@@ -75,6 +85,8 @@ func (w *Watcher) runWithChecks(ctx context.Context, c shard.Copy, f func(contex
 	go w.archive.Run(ctx, c)
 	go w.archive.ServeBackups(ctx, c)
 	go w.measure(ctx)
+	go w.databases.run(ctx)
+	go w.watchNames(ctx)
 	loginsDue := make(chan struct{}, 1)
 	go w.watchPostmaster(ctx, loginsDue)
 	go loginProbe{w.local}.run(ctx, c, loginsDue)

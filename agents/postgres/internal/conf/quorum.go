@@ -53,7 +53,7 @@ const NonVoterSuffix = "_copy"
 // majority of the new voters. With an in-sync set, the rule asks for all voters, and is never empty.
 func QuorumRule(c shard.Copy) string {
 	var names []string
-	for _, m := range OtherVoters(c) {
+	for _, m := range otherVoters(c) {
 		names = append(names, GroupVoterName(m.Replica, c.Epoch, c.GroupID))
 	}
 	if c.Mode.All && len(names) == 0 {
@@ -88,21 +88,9 @@ func anyOf(n int, names []string) string {
 	return fmt.Sprintf("ANY %d (%s)", n, strings.Join(names, ", "))
 }
 
-// OtherVoters returns the voters except for the local copy.
-func OtherVoters(c shard.Copy) []shard.Member {
+// otherVoters returns the voters except for the local copy.
+func otherVoters(c shard.Copy) []shard.Member {
 	return slices.DeleteFunc(slices.Clone(c.Members), func(m shard.Member) bool {
 		return !m.Voter || m.Replica == c.Replica
 	})
-}
-
-// CanReplaceLeader reports whether some of the OtherVoters of the leader c suffice for a failover: they must be all of
-// them, or a majority of the voters. An in-sync set needs all, because Cairn may promote any member of the set.
-func CanReplaceLeader(c shard.Copy, working []uint64) bool {
-	isMajority := c.Committed(func(m shard.Member) uint64 {
-		if slices.Contains(working, m.Replica) {
-			return 1
-		}
-		return 0
-	}) == 1
-	return isMajority || len(working) > 0 && len(working) == len(OtherVoters(c))
 }

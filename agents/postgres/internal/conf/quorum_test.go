@@ -53,31 +53,6 @@ func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
 	})
 }
 
-func TestFailoverNeedsMajorityOrAllStandbys(t *testing.T) {
-	for _, tc := range []struct {
-		voters          uint64
-		working         []uint64
-		inSyncSet, want bool
-	}{
-		{voters: 1},
-		{voters: 3, working: []uint64{1}},
-		{voters: 3, working: []uint64{1, 2}, want: true},
-		{voters: 5, working: []uint64{1, 2}},
-		{voters: 5, working: []uint64{1, 2, 3}, want: true},
-		{voters: 1, inSyncSet: true},
-		{voters: 2, inSyncSet: true, working: []uint64{1}, want: true},
-		{voters: 3, inSyncSet: true, working: []uint64{1}},
-	} {
-		c := shard.Copy{Replica: tc.voters, Mode: shard.Mode{All: tc.inSyncSet}}
-		for i := range tc.voters {
-			c.Members = append(c.Members, shard.Member{Replica: i + 1, Voter: true})
-		}
-		if got := CanReplaceLeader(c, tc.working); got != tc.want {
-			t.Errorf("%+v: got %t", tc, got)
-		}
-	}
-}
-
 func TestQuorumRule(t *testing.T) {
 	kinds := map[rune]shard.Member{
 		'v': {Voter: true}, 'j': {Voter: true, Joining: true}, 'l': {Voter: true, Leaving: true}, 'o': {Observer: true},

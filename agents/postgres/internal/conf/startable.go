@@ -12,10 +12,10 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/shard"
-	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
 // FileSettings are the parameters with which a server would start now. They may differ from the running ones.
@@ -61,23 +61,56 @@ func (f FileSettings) list(name string) (items []string) {
 	return items
 }
 
-// CheckLibraries reports a preloaded library that is not installed, or returns "". It skips libraries that the server
-// would look up in a custom dynamic_library_path.
+// CheckLibraries reports a preloaded library that is not installed, or returns "".
 func (f FileSettings) CheckLibraries(s server.Server, libDir string) string {
 	for _, parameter := range []string{"shared_preload_libraries", "session_preload_libraries"} {
 		for _, name := range f.list(parameter) {
-			path := strings.Replace(name, "$libdir", libDir, 1)
-			if !strings.Contains(name, "/") {
-				if f.Get("dynamic_library_path") != "$libdir" {
-					continue
-				}
-				path = filepath.Join(libDir, name)
-			}
-			path = s.Resolve(path)
-			if !disk.Exists(path) && !disk.Exists(path+".so") {
+			if f.FindLibrary(s, libDir, name) == "" {
 				return fmt.Sprintf("the library %q of %s is not installed", name, parameter)
 			}
 		}
+	}
+	return ""
+}
+
+// FindLibrary returns the file that the server would load for the name of a library, or "" if there is none.
+func (f FileSettings) FindLibrary(s server.Server, libDir, name string) string {
+	var paths []string
+	if strings.Contains(name, "/") {
+		paths = append(paths, name)
+	}
+	if bare := strings.TrimPrefix(name, "$libdir/"); !strings.Contains(bare, "/") { // PostgreSQL 18 ignores that prefix
+		for _, dir := range filepath.SplitList(f.Get("dynamic_library_path")) {
+			paths = append(paths, filepath.Join(dir, bare))
+		}
+	}
+	for _, path := range paths {
+		path = s.Resolve(strings.Replace(path, "$libdir", libDir, 1))
+		for _, file := range []string{path, path + ".so"} {
+			if info, err := os.Stat(file); err == nil && !info.IsDir() {
+				return file
+			}
+		}
+	}
+	return ""
+}
+
+// CheckExpiry reports a certificate that clients would reject at a time, or returns "".
+func (f FileSettings) CheckExpiry(s server.Server, now time.Time) string {
+	if !f.isOn("ssl") {
+		return ""
+	}
+	path := s.Resolve(f.Get("ssl_cert_file"))
+	text, _ := os.ReadFile(path) // CheckTLS reports a file that is unusable
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		c, err := x509.ParseCertificate(block.Bytes)
+		if err != nil { // the file may start with the key
+			continue
+		}
+		if now.After(c.NotAfter) {
+			return fmt.Sprintf("the certificate in %s has expired on %s", path, c.NotAfter.UTC().Format(time.DateOnly))
+		}
+		break
 	}
 	return ""
 }

@@ -40,14 +40,25 @@ const (
 	TopicResumed        health.Topic = "resumed"
 	TopicRules          health.Topic = "rules"
 	TopicStopped        health.Topic = "process-stopped"
+	TopicMissingSlots   health.Topic = "missing-slots"
+	TopicShortfalls     health.Topic = "shortfalls" // what else the shard would lose if this standby took over
+	TopicDatabases      health.Topic = "databases"
+	TopicWrite          health.Topic = "write"
+	TopicNames          health.Topic = "dns"
 	TopicStamp          health.Topic = "stamp"
+)
+
+// The kinds of the conditions that both Status and Check report, besides the topics.
+const (
+	KindDiskHung = "disk-hung"
+	KindLogins   = "logins"
 )
 
 // riskTopics are the warnings that set shard.Condition.Risk.
 var riskTopics = []health.Topic{
 	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
 	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
-	TopicCertificate, TopicWALDirectory, TopicDamage,
+	TopicCertificate, TopicWALDirectory, TopicDamage, TopicNames,
 }
 
 // Notify makes Cairn read the copy's status soon.
@@ -68,13 +79,27 @@ func (in *Instance) conditions(s durable.State, o Observation) shard.Conditions 
 	if isStandby && (o.Failure == "" || outage.Worst().Effect == shard.Down) {
 		all = outage
 	}
-	all = all.With("disk-hung", shard.Unfit, in.disks.Warning())
+	if !isStandby && o.Promotion.IsRunning && o.Outage.Work.IsWork() {
+		all = append(all, o.Outage.Work)
+	}
+	if o.Preparation.IsWork() {
+		all = append(all, o.Preparation)
+	}
+	if o.Blockage.Effect == shard.Blocked && in.Leadership() != nil {
+		all = append(all, o.Blockage)
+	}
+	if warning := in.disks.Warning(); warning != o.Blockage.Text {
+		all = all.With(KindDiskHung, shard.Unfit, warning)
+	}
 	all = all.With("disk-full", shard.Degraded, o.Impairment)
 	mayLead := !in.IsObserver() // no failover involves an observer
 	if o.Logins.RefusesAll {
-		all = all.With("logins", shard.Unfit, o.Logins.Warning)
+		all = all.With(KindLogins, shard.Unfit, o.Logins.Warning)
 	} else if o.Logins.Warning != "" {
-		all = append(all, shard.Condition{Kind: "logins", Text: o.Logins.Warning, Risk: mayLead})
+		all = append(all, shard.Condition{Kind: KindLogins, Text: o.Logins.Warning, Risk: mayLead})
+	}
+	if isStandby && mayLead && o.PeerFinding.Effect > shard.Notice {
+		all = append(all, o.PeerFinding)
 	}
 	var notices shard.Conditions
 	for _, c := range in.warnings.Conditions() {
@@ -82,10 +107,15 @@ func (in *Instance) conditions(s durable.State, o Observation) shard.Conditions 
 		case TopicDamage:
 			c.Effect = shard.Unfit
 			c.Corrupt = true
-		case TopicObstacle:
+		case TopicObstacle, TopicWrite:
 			c.Effect = shard.Unfit
+		case TopicMissingSlots, TopicShortfalls, TopicDatabases:
+			if mayLead && s.Phase == durable.Whole && !s.Released {
+				c.Effect = shard.Degraded
+			}
 		case TopicProblem: // it comes before the other notices
-			if isStandby && o.Outage.IsStuck && !o.Streaming {
+			// A standby that lacks only its leader is the very copy that should take over.
+			if isStandby && o.Outage.IsStuck && !o.Streaming && !o.LacksLeader {
 				c.Effect = shard.Unfit
 			}
 		default:

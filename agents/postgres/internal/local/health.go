@@ -22,22 +22,25 @@ import (
 
 var recoveringTitle = regexp.MustCompile(` recovering ([0-9A-F]{24})$`)
 
-// UnresponsiveAfter returns how long the server may fail to answer. For a primary, the group's failover_after is added.
-func (in *Instance) UnresponsiveAfter() time.Duration {
-	return in.machine.Cfg.UnresponsiveAfter + in.Leadership().FailoverAfter()
+// Hang describes a postmaster that has accepted no connection for too long. The zero value means that there is none.
+type Hang struct {
+	PID  int
+	Busy bool // the postmaster has worked meanwhile
 }
 
-// MarkHung records that a postmaster has accepted no connection for too long.
-func (in *Instance) MarkHung(pid int) { in.hungPID.Store(int64(pid)) }
+// SetHang records the result of a test of the postmaster.
+func (in *Instance) SetHang(h Hang) { in.hang.Update(func(present *Hang) { *present = h }) }
 
-// MarkResponsive records that the postmaster has accepted a connection.
-func (in *Instance) MarkResponsive() { in.hungPID.Store(0) }
+// Hang returns the result of the latest test, if that concerns the present postmaster.
+func (in *Instance) Hang() Hang {
+	if h := in.hang.Load(); h.PID != 0 && h.PID == in.server.ReadPIDFile().PID && in.server.Running() {
+		return h
+	}
+	return Hang{}
+}
 
 // IsHung reports whether the present postmaster has accepted no connection for too long.
-func (in *Instance) IsHung() bool {
-	pid := in.hungPID.Load()
-	return pid != 0 && pid == int64(in.server.ReadPIDFile().PID) && in.server.Running()
-}
+func (in *Instance) IsHung() bool { return in.Hang().PID != 0 }
 
 // AcceptsConnection connects to the clients' port, sends nothing, and waits until the server closes the connection.
 // That needs the postmaster and a new process, but no login, which a lock could block. If the port is unreachable from
@@ -51,7 +54,7 @@ func (in *Instance) AcceptsConnection(ctx context.Context) bool {
 		return false
 	}
 	dialer := net.Dialer{Timeout: ProbeInterval}
-	conn, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
+	conn, err := in.DialPort(ctx, in.host, in.port, ProbeInterval)
 	if err != nil {
 		conn, err = dialer.DialContext(ctx, "unix", filepath.Join(file.SocketDir, fmt.Sprint(".s.PGSQL.", file.Port)))
 	}
@@ -66,6 +69,16 @@ func (in *Instance) AcceptsConnection(ctx context.Context) bool {
 	return true
 }
 
+// DialPort opens a TCP connection, also while DNS fails.
+func (in *Instance) DialPort(ctx context.Context, host string, port int, timeout time.Duration) (net.Conn, error) {
+	if known := in.machine.Account.Hosts.Known(host); len(known) == 1 { // a look-up could use up the time
+		host = known[0]
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return in.machine.Account.Hosts.Dial(ctx, net.JoinHostPort(host, fmt.Sprint(port)))
+}
+
 // CheckListening returns an error if the server refuses connections at the address of its node. As a primary, it would
 // wait for its standbys in vain.
 func (in *Instance) CheckListening(ctx context.Context, conn *pgx.Conn) error {
@@ -74,8 +87,7 @@ func (in *Instance) CheckListening(ctx context.Context, conn *pgx.Conn) error {
 		addresses == in.host || addresses == "*" {
 		return err
 	}
-	dialer := net.Dialer{Timeout: tasks.Tick}
-	probe, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
+	probe, err := in.DialPort(ctx, in.host, in.port, tasks.Tick)
 	if errors.Is(err, syscall.ECONNREFUSED) {
 		return fmt.Errorf("the server does not listen on %s, but on %q: correct listen_addresses", in.host, addresses)
 	} else if err == nil {
@@ -127,7 +139,8 @@ func (in *Instance) WatchDisks() {
 	})
 }
 
-// DiskPatience returns how long a disk may hang before the copy gives up its role. term may be nil.
+// DiskPatience returns how long a disk may hang before calls fail, and a primary fails its health check.
+// term may be nil.
 func DiskPatience(cfg *conf.Config, term *Leadership) time.Duration {
 	return diskFactor*cfg.UnresponsiveAfter + term.FailoverAfter()
 }

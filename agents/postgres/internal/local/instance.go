@@ -51,7 +51,7 @@ type Instance struct {
 	latestCopy atomic.Pointer[shard.Copy]
 	leadership atomic.Pointer[Leadership]
 	verified   atomic.Int64 // see VerifiedBytes
-	hungPID    atomic.Int64 // pid of a postmaster that accepts no connections, or 0
+	hang       tasks.Guarded[Hang]
 	archiving  tasks.Guarded[ArchiveSettings]
 	observed   tasks.Guarded[Observation]
 

@@ -13,8 +13,8 @@ const (
 	// ProbeInterval is the pause between two connections that test a postmaster. Each costs it a new process.
 	ProbeInterval = time.Second
 	// BusyFactor multiplies unresponsive_after for a server that is overloaded, or refuses logins. A failover is
-	// worthwhile only if such a state persists. diskFactor does the same for a disk that hangs. It is lower by one, so
-	// that the failover has ended within BusyFactor periods.
+	// worthwhile only if such a state persists. diskFactor does the same for a disk that hangs: until then, a
+	// load balancer keeps the sessions, so that they outlast a snapshot of the volume.
 	BusyFactor = 6
 	diskFactor = BusyFactor - 1
 	// replayRate is the WAL that a standby is assumed to replay per second. It only serves to compare standbys.

@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/hosts"
 	"github.com/cairndb/cairn/shard/supervisor/health"
 	"github.com/cairndb/cairn/shard/supervisor/process"
 )
@@ -27,14 +28,14 @@ type Machine struct {
 	wantedTablespaces sync.Map // the local directory, by the location on the leader
 }
 
-// NewMachine does no I/O. The caller completes the settings, the account and DiskBytes.
+// NewMachine changes no file. The caller completes the settings, the account and DiskBytes.
 func NewMachine(cfg conf.Config) *Machine {
 	programs := server.ProgramsConfig{BinDir: cfg.BinDir, Module: cfg.Module, Directory: cfg.Directory}
 	return &Machine{
 		Cfg:       &cfg,
 		Settings:  &conf.LiveSettings{},
 		Installed: server.NewInstallations(programs),
-		Account:   &session.Account{},
+		Account:   &session.Account{Hosts: hosts.Open(cfg.HostsDir())},
 	}
 }
 

@@ -22,6 +22,7 @@ type Outage struct {
 	IsStuck       bool          // the copy follows, but has neither streamed nor made progress for a long time
 
 	Work       shard.Condition // what the copy waits for, or zero
+	Source     string          // the endpoint that pg_basebackup copies now, or ""
 	CloneBytes int64           // the size of the source of the latest clone
 }
 

@@ -37,6 +37,7 @@ type Role struct {
 	keepsWAL bool // a former primary shuts down, and its checkpoint must not remove the WAL that a rewind needs
 
 	Primary    string // endpoint that a standby streams from; empty: it is fenced
+	Addresses  string // session.Dialer.AddressOptions for Primary
 	Name, Slot string // the application_name and the replication slot with which the standby streams
 }
 
@@ -135,6 +136,9 @@ func (in *Instance) Parameters(r Role, st durable.State) map[string]string {
 	p["primary_conninfo"], p["primary_slot_name"] = "", r.Slot
 	if r.Primary != "" {
 		p["primary_conninfo"] = in.dialer.ReceiverConninfo(r.Primary, r.Name)
+	}
+	if !st.Released { // only an agent keeps the addresses up to date
+		p["primary_conninfo"] += r.Addresses
 	}
 	p[conf.GroupParameter], p["cairn.epoch"] = "", ""
 	if r.Epoch != 0 {

@@ -83,8 +83,10 @@ func (in *Instance) PrepareStart(ctx context.Context) (control map[string]string
 
 // CheckPort returns a refusal unless the server's port is free.
 func (in *Instance) CheckPort() error {
-	l, err := net.Listen("tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
-	if err != nil {
+	l, err := in.machine.Account.Hosts.Listen(context.Background(), net.JoinHostPort(in.host, fmt.Sprint(in.port)))
+	if _, unresolved := errors.AsType[*net.DNSError](err); unresolved {
+		return tasks.Refuse("cannot resolve the host of listen: %w", err)
+	} else if err != nil {
 		return tasks.Refuse("%w: stop the process that uses the port, or change listen", err)
 	}
 	return l.Close()
@@ -121,6 +123,11 @@ func (in *Instance) ConfigOption() []string {
 // Start starts the server. The caller has called PrepareStart.
 func (in *Instance) Start(ctx context.Context, options ...string) error {
 	assert.Debug(in.State().HasData(), "a server starts on files that the state calls unusable")
+	if in.Parameters(Role{}, in.State())["listen_addresses"] == in.host {
+		if addresses := in.machine.Account.Hosts.Substitute(ctx, in.host); addresses != nil {
+			options = append(options, "--listen_addresses="+strings.Join(addresses, ","))
+		}
+	}
 	in.log.Info("starting the server", "options", options)
 	in.lastStart = time.Now()
 	in.killed = false

@@ -12,16 +12,21 @@ import (
 // Observation is what the agent has last seen of a copy.
 type Observation struct {
 	shard.Status
-	Activity  string   // what the agent does, such as "cloning"
-	Streaming bool     // it is a standby that receives the WAL of the leader
-	Lag       int64    // bytes that such a standby has not replayed
-	StuckAt   uint64   // the LSN at which replay is stuck (see ReplayProgress), or 0
-	Stalled   []uint64 // the replicas that hold up the commits of a primary
+	Activity    string   // what the agent does, such as "cloning"
+	Streaming   bool     // it is a standby that receives the WAL of the leader
+	LacksLeader bool     // the leader of a standby has not answered it, or was not ready
+	Lag         int64    // bytes that such a standby has not replayed
+	StuckAt     uint64   // the LSN at which replay is stuck (see ReplayProgress), or 0
+	Stalled     []uint64 // the replicas that hold up the commits of a primary
 
-	Failure    string // why the task has ended; the next successful Fence, Follow or Lead clears it
-	Impairment string // why a primary asks for a hand-over
+	Failure    string          // why the task has ended; the next successful Fence, Follow or Lead clears it
+	Impairment string          // why a primary asks for a hand-over
+	Blockage   shard.Condition // why a primary serves no client, or zero
 
-	Outage Outage
+	Outage      Outage
+	Promotion   Promotion
+	Preparation shard.Condition // the progress of PrepareYield, or zero
+	PeerFinding shard.Condition // why the primary could not follow this standby, or zero
 
 	Logins      LoginResult
 	SetAsideDir string // the directory that Divergence.SetAside names
@@ -32,6 +37,12 @@ type Observation struct {
 
 	HealthyAt time.Time // when the copy last led, streamed, or advanced in the replay of its local WAL
 	Starts    int       // the server's starts since HealthyAt; a planned stop or new settings reset the count
+}
+
+// Promotion describes a call of Lead that waits for the server to leave recovery.
+type Promotion struct {
+	IsRunning bool
+	LSN       uint64 // up to which the server has replayed; 0 if it grants no session
 }
 
 // LoginResult is the result of one test. The zero value means that logins work.

@@ -8,7 +8,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
@@ -19,25 +18,20 @@ import (
 // baseFacts returns the facts that all watchers need. It reads only memory.
 func (p *Task) baseFacts() facts {
 	return facts{
-		paused:            p.local.State().Paused,
 		async:             p.term.Members.Load().Mode.Async,
-		awaitsDisk:        p.awaitsDisk.Load(),
+		diskStalls:        p.diskStalls.Load(),
 		failoverAfter:     p.term.FailoverAfter(),
-		unresponsiveAfter: p.local.UnresponsiveAfter(),
-		spacePatience:     p.local.Config().UnresponsiveAfter,
-		diskPatience:      local.DiskPatience(p.local.Config(), p.term),
+		unresponsiveAfter: p.local.Config().UnresponsiveAfter,
 	}
 }
 
-// watchConnections fails when the primary's postmaster hangs.
+// watchConnections reports a postmaster that hangs.
 func (p *Task) watchConnections(ctx context.Context) error {
 	for tasks.Wait(ctx, tasks.Aligned(tasks.Tick)) == nil {
-		hung := p.local.IsHung()
+		hang := p.local.Hang()
 		f := p.baseFacts()
-		f.postmasterHung = hung
-		if v := judge(f); v.action == resign {
-			return v.reason
-		}
+		f.postmaster = hang
+		p.reportBlockage(fromPostmaster, judge(f))
 	}
 	return ctx.Err()
 }
@@ -70,7 +64,7 @@ func (p *Task) observeWAL(ctx context.Context, conn *pgx.Conn, flushed bool) err
 		}
 	}
 	p.walStall += tasks.Tick
-	if !waits || p.baseFacts().mayHang() {
+	if !waits {
 		p.walStall = 0
 	}
 	return nil
@@ -93,9 +87,8 @@ func (p *Task) endStoppedSenders(senders []session.Sender) {
 	p.stoppedSenders = stopped
 }
 
-// watchDisk fails when an essential disk hangs, and the primary has flushed no WAL meanwhile. The second condition
-// protects a primary whose disk is so busy that only the test write starves. A primary without other voters waits for
-// its disk instead, because no copy could take over.
+// watchDisk reports that an essential disk hangs, if the primary has flushed no WAL meanwhile. That protects a primary
+// whose disk is so busy that only the test write starves.
 func (p *Task) watchDisk(ctx context.Context) error {
 	var flushed uint64
 	var excused time.Duration // the part of the present stall that precedes the latest flush
@@ -109,39 +102,26 @@ func (p *Task) watchDisk(ctx context.Context) error {
 		if stall.Waited >= disk.ProbeInterval {
 			grace = p.local.Config().UnresponsiveAfter
 		}
-		p.awaitsDisk.Store(grace > 0 && len(conf.OtherVoters(*p.term.Members.Load())) == 0)
+		p.diskStalls.Store(grace > 0)
 		f := p.baseFacts()
 		f.disk = diskFacts{dir: stall.Dir, waited: stall.Waited, excused: excused}
-		p.term.DiskHung.Store(f.isDiskHung())
-		if v := judge(f); v.action == resign {
-			return v.reason
-		}
+		p.term.DiskHung.Store(f.disk.hungFor() >= local.DiskPatience(p.local.Config(), p.term))
+		p.reportBlockage(fromDisk, judge(f))
 	}
 	return ctx.Err()
 }
 
-// watchLogins fails when the primary has refused every login for a long time, and its standbys would do better.
+// watchLogins reports a primary that has refused every login for a long time.
 func (p *Task) watchLogins(ctx context.Context) error {
-	refused, logged := time.Duration(0), false
+	var refused time.Duration
 	for tasks.Wait(ctx, tasks.Aligned(local.ProbeInterval)) == nil {
 		logins, f := p.local.Observed().Logins, p.baseFacts()
-		if !logins.RefusesAll || !f.mayResignForLogins() {
-			refused, logged = 0, false
-			continue
-		}
 		refused += local.ProbeInterval
+		if !logins.RefusesAll {
+			refused = 0
+		}
 		f.logins = loginFacts{warning: logins.Warning, refusedFor: refused}
-		if judge(f).action == testStandbys {
-			f.logins.standbysErr = p.watcher.TestStandbys(ctx, *p.term.Members.Load())
-			f.logins.standbysTested = true
-		}
-		if v := judge(f); v.action == resign {
-			return v.reason
-		} else if v.action == warn && !logged {
-			logged = true
-			p.local.Log().Warn("keeping a primary that refuses logins, because a failover may not help", "reason",
-				v.reason)
-		}
+		p.reportBlockage(fromLogins, judge(f))
 	}
 	return ctx.Err()
 }

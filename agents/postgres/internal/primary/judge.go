@@ -1,7 +1,6 @@
 package primary
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -9,17 +8,19 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
-// When a primary resigns
+// When a primary is blocked
 //
-// A failover ends all sessions, so a primary is replaced only on evidence that its clients are not served:
+// A primary resigns only if it has lost its server or its lease. Otherwise it keeps its role, and Cairn decides whether
+// a failover would help. The agent reports the primary as blocked on evidence that its clients are not served:
 //
 //   - its postmaster accepts no connections (watchConnections), or
 //   - the agent's queries time out, no lock explains that, and the server makes no progress (timeoutSnapshot), or
 //   - its commits wait for a write of the WAL that does not end (observeWAL), or
 //   - its disk hangs (watchDisk), or
-//   - it refuses every login, and its standbys do not (watchLogins).
+//   - it refuses every login for long (watchLogins).
 //
 // Any other error from the server counts as an answer. It shows that the server is alive, and that the agent merely
 // lacks something, such as a connection slot.
@@ -29,19 +30,18 @@ import (
 
 // facts are the input of judge. An observation with its zero value is no evidence against the primary.
 type facts struct {
-	paused     bool
 	async      bool // commits do not wait for standbys
-	awaitsDisk bool // the disk stalls, and no copy could take over
+	diskStalls bool // a test write is slow, or has just been
 
-	failoverAfter, unresponsiveAfter, diskPatience, spacePatience time.Duration
+	failoverAfter, unresponsiveAfter time.Duration
 
-	withoutLease   time.Duration
-	postmasterHung bool
-	walStall       time.Duration // how long processes have waited for a WAL write without any flush
-	fullFor        time.Duration // how long the disk of the data has been full
-	disk           diskFacts
-	query          queryFacts
-	logins         loginFacts
+	withoutLease time.Duration
+	postmaster   local.Hang
+	walStall     time.Duration // how long processes have waited for a WAL write without any flush
+	fullFor      time.Duration // how long the disk of the data has been full
+	disk         diskFacts
+	query        queryFacts
+	logins       loginFacts
 }
 
 // diskFacts describe the test write that is in progress.
@@ -63,10 +63,8 @@ type queryFacts struct {
 
 // loginFacts describe a server that refuses every login.
 type loginFacts struct {
-	warning        string
-	refusedFor     time.Duration
-	standbysTested bool
-	standbysErr    error // why too few standbys accept logins, or nil
+	warning    string
+	refusedFor time.Duration
 }
 
 // timeoutSnapshot is the state of a server at the time when an attempt to query it has timed out.
@@ -80,35 +78,33 @@ type timeoutSnapshot struct {
 type action string
 
 const (
-	keep         action = "keep"
-	warn         action = "warn"
-	testStandbys action = "test standbys" // and ask again
-	resign       action = "resign"
+	keep   action = "keep"
+	warn   action = "warn"
+	block  action = "block" // report the primary as shard.Blocked
+	resign action = "resign"
 )
 
 // verdict is the result of judge.
 type verdict struct {
 	action action
-	reason error // for warn and resign
+	reason error // unless the action is keep
+	busy   bool  // for block: see shard.Condition.Busy
 }
 
 var errNoLease = errors.New("the primary was stopped because it had no lease")
 
 // judge decides whether a primary keeps its role.
 func judge(f facts) verdict {
-	if reason := cmp.Or(f.checkEnded(), f.checkHung()); reason != nil {
-		return verdict{resign, reason}
+	if reason := f.checkEnded(); reason != nil {
+		return verdict{action: resign, reason: reason}
 	}
-	refusesLogins := f.mayResignForLogins() && f.logins.refusedFor >= local.BusyFactor*f.unresponsiveAfter
-	switch {
-	case refusesLogins && !f.logins.standbysTested:
-		return verdict{action: testStandbys}
-	case refusesLogins && f.logins.standbysErr == nil:
-		return verdict{resign, errors.New("the primary was stopped because " + f.logins.warning)}
-	case refusesLogins:
-		return verdict{warn, f.logins.standbysErr}
-	case f.query.unanswered > local.StuckAfter && !f.mayHang():
-		return verdict{warn, fmt.Errorf("the primary keeps running, but the agent cannot query it: %w", f.query.err)}
+	if reason, busy := f.findBlockage(); reason != "" {
+		// Any process may be waiting for a disk that stalls.
+		return verdict{action: block, reason: errors.New(reason), busy: busy || f.diskStalls}
+	}
+	if f.query.unanswered > local.StuckAfter {
+		reason := fmt.Errorf("the primary keeps running, but the agent cannot query it: %w", f.query.err)
+		return verdict{action: warn, reason: reason}
 	}
 	return verdict{action: keep}
 }
@@ -126,36 +122,30 @@ func (f facts) checkEnded() error {
 	return nil
 }
 
-// checkHung returns an error if the primary runs, but has to be stopped because it serves no client.
-func (f facts) checkHung() error {
-	const stopped = "the primary was stopped because "
+// findBlockage returns why a primary that runs serves no client, or "".
+func (f facts) findBlockage() (reason string, busy bool) {
 	switch {
-	case f.mayHang(): // for example, an operator may be stopping it
-	case f.isDiskHung():
-		return fmt.Errorf(stopped+"the disk of %s did not answer for %s", f.disk.dir, f.diskPatience)
-	case f.walStall >= f.diskPatience: // it still answers queries, but cannot commit
-		return fmt.Errorf(stopped+"it could not write its WAL for %s: check its disk", f.diskPatience)
-	case f.postmasterHung:
-		return fmt.Errorf(stopped+"it did not answer for %s: it accepts no connections", f.unresponsiveAfter)
+	case f.disk.hungFor() >= f.unresponsiveAfter:
+		return disk.HungError{Dir: f.disk.dir}.Error(), true
+	case f.walStall >= f.unresponsiveAfter: // it still answers queries, but cannot commit
+		return "the primary cannot write its WAL: check its disk", true
+	case f.postmaster.PID != 0:
+		return "the primary does not answer: it accepts no connections", f.postmaster.Busy
 	case f.query.snapshot != nil && f.query.snapshot.noProgressSince(f.query.previous):
-		return fmt.Errorf(stopped+"it did not answer for %s, and made no progress", f.unresponsiveAfter)
+		return "the primary does not answer, and makes no progress", false
+	case f.logins.refusedFor >= local.BusyFactor*f.unresponsiveAfter && !f.async:
+		// Open sessions may still commit. So this takes longer, and does not apply if a failover could lose commits.
+		return f.logins.warning, false
 	}
-	return nil
+	return "", false
 }
 
-// mayHang reports whether the primary keeps its role even if it does not answer.
-func (f facts) mayHang() bool { return f.paused || f.awaitsDisk }
-
-// isDiskHung reports whether a test write has lasted too long, and the primary has flushed no WAL meanwhile.
-func (f facts) isDiskHung() bool { return f.disk.waited-f.disk.excused >= f.diskPatience }
-
-// mayResignForLogins reports whether refused logins count against the primary. Open sessions may still commit, so an
-// asynchronous primary is kept: a failover could lose their commits.
-func (f facts) mayResignForLogins() bool { return !f.async && !f.paused }
+// hungFor returns for how long the test write has lasted since the primary has last flushed WAL.
+func (d diskFacts) hungFor() time.Duration { return d.waited - d.excused }
 
 // isImpaired reports whether the primary should ask for a hand-over. An asynchronous one does not: some statements
 // still commit, and if the shutdown finds no room for its checkpoint, the failover could lose those.
-func (f facts) isImpaired() bool { return f.fullFor > f.spacePatience && !f.async }
+func (f facts) isImpaired() bool { return f.fullFor > f.unresponsiveAfter && !f.async }
 
 // noProgressSince reports whether the server has made no progress between two attempts in a row. The second attempt
 // uses a new session, so a single stuck process does not count.

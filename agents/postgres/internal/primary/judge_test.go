@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 )
 
-const testPatience = 25 * time.Second
+const testPatience = 5 * time.Second
 
 var errTest = errors.New("test")
 
@@ -28,29 +28,26 @@ func timeOut(f *facts) {
 
 // observations are the ways in which a primary can differ from a healthy one.
 var observations = map[string]func(*facts){
-	"paused":          func(f *facts) { f.paused = true },
-	"async":           func(f *facts) { f.async = true },
-	"only voter":      func(f *facts) { f.awaitsDisk = true },
-	"late lease":      func(f *facts) { f.withoutLease = leaseGrace + f.failoverAfter },
-	"no lease":        func(f *facts) { f.withoutLease = leaseGrace + f.failoverAfter + 1 },
-	"exited":          func(f *facts) { f.query.exit = errTest },
-	"restarted":       func(f *facts) { f.query.restarted = true },
-	"no connections":  func(f *facts) { f.postmasterHung = true },
-	"slow WAL":        func(f *facts) { f.walStall = testPatience - 1 },
-	"stalled WAL":     func(f *facts) { f.walStall = testPatience },
-	"hung disk":       func(f *facts) { f.disk.waited = testPatience },
-	"flushes":         func(f *facts) { f.disk.excused = time.Second },
-	"query fails":     func(f *facts) { f.query.err = errTest },
-	"queries fail":    func(f *facts) { f.query.err, f.query.unanswered = errTest, time.Hour },
-	"timeouts":        timeOut,
-	"just refuses":    func(f *facts) { f.logins.refusedFor = f.unresponsiveAfter },
-	"refuses":         func(f *facts) { f.logins.refusedFor = local.BusyFactor * f.unresponsiveAfter },
-	"standbys accept": func(f *facts) { f.logins.standbysTested = true },
-	"standbys refuse": func(f *facts) { f.logins.standbysTested, f.logins.standbysErr = true, errTest },
+	"async":          func(f *facts) { f.async = true },
+	"slow disk":      func(f *facts) { f.diskStalls = true },
+	"late lease":     func(f *facts) { f.withoutLease = leaseGrace + f.failoverAfter },
+	"no lease":       func(f *facts) { f.withoutLease = leaseGrace + f.failoverAfter + 1 },
+	"exited":         func(f *facts) { f.query.exit = errTest },
+	"restarted":      func(f *facts) { f.query.restarted = true },
+	"no connections": func(f *facts) { f.postmaster.PID = 1 },
+	"slow WAL":       func(f *facts) { f.walStall = testPatience - 1 },
+	"stalled WAL":    func(f *facts) { f.walStall = testPatience },
+	"hung disk":      func(f *facts) { f.disk.waited = testPatience },
+	"flushes":        func(f *facts) { f.disk.excused = time.Second },
+	"query fails":    func(f *facts) { f.query.err = errTest },
+	"queries fail":   func(f *facts) { f.query.err, f.query.unanswered = errTest, time.Hour },
+	"timeouts":       timeOut,
+	"just refuses":   func(f *facts) { f.logins.refusedFor = f.unresponsiveAfter },
+	"refuses":        func(f *facts) { f.logins.refusedFor = local.BusyFactor * f.unresponsiveAfter },
 }
 
 func factsWith(names ...string) facts {
-	f := facts{failoverAfter: time.Second, unresponsiveAfter: 5 * time.Second, diskPatience: testPatience}
+	f := facts{failoverAfter: time.Second, unresponsiveAfter: testPatience, logins: loginFacts{warning: "test"}}
 	for _, name := range names {
 		observations[name](&f)
 	}
@@ -64,29 +61,22 @@ func drawFacts(t *rapid.T) facts {
 
 func TestJudge(t *testing.T) {
 	for names, want := range map[string]action{
-		"late lease":               keep,
-		"no lease, paused":         resign,
-		"exited, paused":           resign,
-		"restarted, paused":        resign,
-		"no connections":           resign,
-		"no connections, paused":   keep,
-		"slow WAL":                 keep,
-		"stalled WAL":              resign,
-		"stalled WAL, paused":      keep,
-		"stalled WAL, only voter":  keep,
-		"hung disk":                resign,
-		"hung disk, flushes":       keep,
-		"hung disk, only voter":    keep,
-		"query fails":              keep,
-		"queries fail":             warn,
-		"timeouts":                 resign,
-		"timeouts, paused":         keep,
-		"just refuses":             keep,
-		"refuses":                  testStandbys,
-		"refuses, standbys accept": resign,
-		"refuses, standbys refuse": warn,
-		"refuses, async":           keep,
-		"refuses, paused":          keep,
+		"late lease":         keep,
+		"no lease":           resign,
+		"exited":             resign,
+		"restarted":          resign,
+		"no connections":     block,
+		"slow WAL":           keep,
+		"stalled WAL":        block,
+		"slow disk":          keep,
+		"hung disk":          block,
+		"hung disk, flushes": keep,
+		"query fails":        keep,
+		"queries fail":       warn,
+		"timeouts":           block,
+		"just refuses":       keep,
+		"refuses":            block,
+		"refuses, async":     keep,
 	} {
 		if got := judge(factsWith(strings.Split(names, ", ")...)); got.action != want {
 			t.Errorf("%s: got %v, want %s", names, got, want)
@@ -96,9 +86,9 @@ func TestJudge(t *testing.T) {
 
 func TestOnlySynchronousPrimaryHandsOverForFullDisk(t *testing.T) {
 	for f, want := range map[facts]bool{
-		{spacePatience: time.Second, fullFor: time.Second}:              false,
-		{spacePatience: time.Second, fullFor: time.Minute}:              true,
-		{spacePatience: time.Second, fullFor: time.Minute, async: true}: false,
+		{unresponsiveAfter: time.Second, fullFor: time.Second}:              false,
+		{unresponsiveAfter: time.Second, fullFor: time.Minute}:              true,
+		{unresponsiveAfter: time.Second, fullFor: time.Minute, async: true}: false,
 	} {
 		if got := f.isImpaired(); got != want {
 			t.Errorf("%+v: got %t, want %t", f, got, want)
@@ -126,8 +116,8 @@ func TestWorkOfCheckpointerExcusesNoTimeout(t *testing.T) {
 	for i, s := range []*timeoutSnapshot{f.query.previous, f.query.snapshot} {
 		s.processes = append(s.processes, server.Process{PID: 2, Title: "postgres: checkpointer", Work: uint64(i)})
 	}
-	if got := judge(f); got.action != resign {
-		t.Errorf("got %v, want a resignation", got)
+	if got := judge(f); got.action != block {
+		t.Errorf("got %v, want a blockage", got)
 	}
 }
 
@@ -137,18 +127,39 @@ func TestLockAloneNeverCausesFailover(t *testing.T) {
 		before := judge(f)
 		timeOut(&f)
 		rapid.SampledFrom([]*timeoutSnapshot{f.query.previous, f.query.snapshot}).Draw(t, "locked").inconclusive = true
-		if got := judge(f); got.action == resign && before.action != resign {
+		if got := judge(f); got.action == block && (before.action == keep || before.action == warn) {
 			t.Fatalf("got %v with the lock, and %v without", got, before)
 		}
 	})
 }
 
-func TestOnlyPauseOrLackOfSuccessorExcusesStalledWAL(t *testing.T) {
+func TestLivingPrimaryWithLeaseNeverResigns(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		f := drawFacts(t)
-		f.walStall = testPatience + time.Duration(rapid.Uint32().Draw(t, "overdue"))
-		if got := judge(f); got.action != resign && !f.paused && !f.awaitsDisk {
-			t.Fatalf("got %v, want a resignation", got)
+		f.withoutLease, f.query.exit, f.query.restarted = 0, nil, false
+		if got := judge(f); got.action == resign {
+			t.Fatalf("got %v, want the primary to keep its role", got)
 		}
 	})
+}
+
+func TestBlockageStaysBusyUntilItEnds(t *testing.T) {
+	var b blockage
+	for i, step := range []struct {
+		from          source
+		observations  []string
+		blocked, busy bool
+	}{
+		{fromQueries, []string{"timeouts", "slow disk"}, true, true},
+		{fromDisk, []string{"hung disk"}, true, true},
+		{fromDisk, nil, true, true},
+		{fromQueries, []string{"timeouts"}, true, true},
+		{fromQueries, nil, false, false},
+		{fromPostmaster, []string{"no connections"}, true, false},
+	} {
+		b.update(step.from, judge(factsWith(step.observations...)))
+		if got := b.present; (got.Text != "") != step.blocked || got.Busy != step.busy {
+			t.Errorf("step %d: got %+v, want %+v", i, got, step)
+		}
+	}
 }

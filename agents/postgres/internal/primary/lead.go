@@ -1,5 +1,5 @@
 // Package primary promotes a copy (Promoter). It then watches the primary and its lease, changes its members, and hands
-// it over (Task). judge.go decides when a primary resigns.
+// it over (Task). judge.go decides when a primary is blocked, and when it resigns.
 package primary
 
 import (
@@ -199,7 +199,7 @@ func commitBarrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 	return nil
 }
 
-// watchPrimary starts the primary's task. The task stops the server if the server hangs or stays without a lease.
+// watchPrimary starts the primary's task. The task stops the server if it stays without a lease.
 func (p *Promoter) watchPrimary(c shard.Copy) *Task {
 	t := &Task{
 		local:       p.local,

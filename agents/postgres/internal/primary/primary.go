@@ -44,8 +44,10 @@ type Task struct {
 	successorPID int             // pid of the WAL sender for the hand-over that was prepared last; 0: unknown
 	reserved     session.Session // see reserveSession
 
+	blockage blockage
+
 	callWaits  atomic.Bool                     // Lead or Confirm is waiting for the standbys
-	awaitsDisk atomic.Bool                     // its disk stalls, and no copy could take over
+	diskStalls atomic.Bool                     // a test write is slow, or has just been
 	senders    tasks.Guarded[[]session.Sender] // as the monitor has last seen them
 	lacksSlots atomic.Bool                     // the replication slot of some member could not be created
 }
@@ -68,7 +70,8 @@ func (p *Task) run(task context.Context) error {
 // resign waits for the watchers, and stops the server unless the task was cancelled. Both take as long as a disk hangs,
 // so resign reports the cause to Cairn without waiting for them. Cairn then revokes the lease, and elects a successor.
 func (p *Task) resign(task context.Context, cause error, watchers *errgroup.Group) error {
-	if task.Err() == nil && p.local.Disks().Check() != nil && p.postmaster != nil { // KillPrimary reads files first
+	isDeposed := task.Err() == nil || !p.term.HasLease()
+	if isDeposed && p.local.Disks().Check() != nil && p.postmaster != nil { // KillPrimary reads files first
 		p.local.KillPostmaster(p.postmaster)
 	}
 	stopped := make(chan error, 1)
@@ -152,7 +155,7 @@ func (p *Task) awaitEstablished(ctx context.Context) error {
 	return nil
 }
 
-// monitor returns when the server has exited or hangs.
+// monitor returns when the server has exited. It reports a server that does not answer, or cannot commit.
 func (p *Task) monitor(ctx context.Context) error {
 	own := session.Session{Open: p.local.Dialer().ConnectWithLockTimeout}
 	defer own.Close()
@@ -160,7 +163,7 @@ func (p *Task) monitor(ctx context.Context) error {
 	var snapshot *timeoutSnapshot // set if the previous attempt timed out
 	postmaster := p.local.Server().ReadPIDFile().PID
 	for answered := time.Now(); ctx.Err() == nil; {
-		attempt, cancel := context.WithTimeout(ctx, p.local.UnresponsiveAfter()/2)
+		attempt, cancel := context.WithTimeout(ctx, max(p.local.Config().UnresponsiveAfter/2, session.QueryTimeout))
 		conn, err := own.Get(attempt)
 		if err == nil {
 			err = p.sample(attempt, conn)
@@ -174,9 +177,7 @@ func (p *Task) monitor(ctx context.Context) error {
 		if err == nil {
 			f := p.baseFacts()
 			f.walStall = p.walStall
-			if v := judge(f); v.action == resign {
-				return v.reason
-			}
+			p.reportBlockage(fromQueries, judge(f))
 		}
 		if time.Since(lastUpkeep) >= tasks.UpkeepInterval-tasks.Tick/2 && ctx.Err() == nil {
 			lastUpkeep = time.Now()
@@ -198,17 +199,16 @@ func (p *Task) monitor(ctx context.Context) error {
 		}
 		f := p.baseFacts()
 		f.query = query
-		interval := tasks.PollInterval(answered)
-		switch v := judge(f); {
-		case v.action == resign:
+		v := judge(f)
+		switch v.action {
+		case resign:
 			return v.reason
-		case v.action == warn:
+		case warn:
 			p.local.Warnings().Set(local.TopicProblem, v.reason.Error())
 			p.term.Members.Load().Notify() // see shard.Status.FollowersOutdated
-		case f.mayHang():
-			interval = tasks.Tick
 		}
-		_ = tasks.Wait(ctx, interval)
+		p.reportBlockage(fromQueries, v)
+		_ = tasks.Wait(ctx, tasks.PollInterval(answered))
 	}
 	return ctx.Err()
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"os"
 	"os/exec"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -30,15 +31,13 @@ func TestLateConfirmKeepsTheMembers(t *testing.T) {
 
 func TestHandOverRepeatsSlowCheckpoints(t *testing.T) {
 	for name, seconds := range map[string][]time.Duration{
-		"quick": {1}, "converging": {20, 4, 1}, "always slow": {3, 3, 3, 3}, "no time for another": {40},
+		"quick": {1}, "converging": {20, 4, 1}, "always slow": {3, 3, 3, 3},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-			defer cancel()
 			calls := 0
-			err := repeatUntilQuick(ctx, func() error {
+			err := repeatUntilQuick(func() error {
 				calls++
-				return tasks.Wait(ctx, seconds[min(calls, len(seconds))-1]*time.Second)
+				return tasks.Wait(t.Context(), seconds[min(calls, len(seconds))-1]*time.Second)
 			})
 			if err != nil || calls != len(seconds) {
 				t.Errorf("%s: got %d checkpoints and error %v, want %d", name, calls, err, len(seconds))
@@ -47,30 +46,28 @@ func TestHandOverRepeatsSlowCheckpoints(t *testing.T) {
 	}
 }
 
-func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
+func TestStalledDiskBlocksOnlyPrimaryWithoutProgress(t *testing.T) {
 	for name, tc := range map[string]struct {
-		writeTakes                   time.Duration
-		flushes, paused, alone, ends bool
+		writeTakes      time.Duration
+		flushes, blocks bool
 	}{
-		"hung":           {writeTakes: time.Minute, ends: true},
-		"slow":           {writeTakes: 29 * time.Second},
-		"WAL advances":   {writeTakes: time.Minute, flushes: true},
-		"paused":         {writeTakes: time.Minute, paused: true},
-		"no other voter": {writeTakes: time.Minute, alone: true},
+		"hung":         {writeTakes: time.Minute, blocks: true},
+		"slow":         {writeTakes: 4 * time.Second},
+		"WAL advances": {writeTakes: time.Minute, flushes: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			in := localtest.New(t, durable.State{Paused: tc.paused})
+			in := localtest.New(t, durable.State{})
 			p := &Task{local: in, term: &local.Leadership{}}
+			var wasBusy atomic.Bool
 			p.term.Members.Store(&shard.Copy{
-				Members:       []shard.Member{{Voter: true}, {Replica: 1, Voter: !tc.alone}},
 				FailoverAfter: func() time.Duration { return 5 * time.Second },
+				Notify:        func() { wasBusy.CompareAndSwap(false, in.Observed().Blockage.Busy) },
 			})
-			ended := make(chan error, 1)
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
-			go func() { ended <- p.watchDisk(ctx) }()
+			go func() { _ = p.watchDisk(ctx) }()
 			go func() {
-				for tc.flushes && tasks.Wait(ctx, 20*time.Second) == nil {
+				for tc.flushes && tasks.Wait(ctx, 3*time.Second) == nil {
 					in.Observe(func(o *local.Observation) { o.Held.Position.Offset++ })
 				}
 			}()
@@ -82,8 +79,9 @@ func TestStalledDiskEndsOnlyPrimaryWithoutProgress(t *testing.T) {
 			for range 3 {
 				in.Disks().TimeWrite(disks, "data", func() { _ = tasks.Wait(ctx, tc.writeTakes) })
 			}
-			if got := len(ended) > 0; got != tc.ends {
-				t.Errorf("%s: got ended=%t, want %t", name, got, tc.ends)
+			_ = tasks.Wait(ctx, time.Second)
+			if got, now := wasBusy.Load(), in.Observed().Blockage; got != tc.blocks || now.Text != "" {
+				t.Errorf("%s: got blocked=%t, and %+v afterwards, want %t, and nothing", name, got, now, tc.blocks)
 			}
 		})
 	}

@@ -23,6 +23,8 @@ import (
 // promote ends the recovery of a whole copy, and returns a session on the new primary. It works even if the server
 // accepts no logins before the promotion.
 func (p *Promoter) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err error) {
+	p.local.Observe(func(o *local.Observation) { o.Promotion.IsRunning = true })
+	defer p.local.Observe(func(o *local.Observation) { o.Promotion = local.Promotion{} })
 	if err := errors.Join(p.local.Configure(local.Role{}), p.local.EnsureRunning(ctx)); err != nil {
 		return nil, err
 	}
@@ -158,7 +160,10 @@ func (p *Promoter) awaitPromotion(ctx context.Context, c shard.Copy, own *sessio
 			return false, nil
 		}
 		standby := true
-		if err = conn.QueryRow(attempt, "select pg_is_in_recovery()").Scan(&standby); err == nil && standby {
+		var replayed uint64
+		const sql = "select pg_is_in_recovery(), coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8"
+		if err = conn.QueryRow(attempt, sql).Scan(&standby, &replayed); err == nil && standby {
+			p.local.Observe(func(o *local.Observation) { o.Promotion.LSN = replayed })
 			err = session.UnblockReplay(attempt, conn)
 		} else if err == nil {
 			err = conn.QueryRow(attempt, "select "+session.SQLTimeline).Scan(&timeline)
@@ -185,6 +190,7 @@ func (p *Promoter) awaitPromotion(ctx context.Context, c shard.Copy, own *sessio
 // It signals the server directly, because pg_ctl and pg_promote look at the result only ten times a second.
 func (p *Promoter) drivePromotion(ctx context.Context) error {
 	var before server.Process
+	var effortBefore server.Effort
 	var idle time.Duration
 	lastCheck := time.Now()
 	return tasks.Poll(ctx, func() (bool, error) {
@@ -202,10 +208,12 @@ func (p *Promoter) drivePromotion(ctx context.Context) error {
 		now := p.local.Server().StartupProcess()
 		works := func(p server.Process) bool { return p.IsActive() && (!p.IsSession() || now.PID == 0) }
 		idle += tasks.Tick
-		if now.Work != before.Work || slices.ContainsFunc(p.local.Server().ReadProcesses(), works) {
+		effort := server.ReadEffort(now.PID)
+		if now.Work != before.Work || effort.WaitsSince(effortBefore) > 0 ||
+			slices.ContainsFunc(p.local.Server().ReadProcesses(), works) {
 			idle = 0
 		}
-		before, lastCheck = now, time.Now()
+		before, effortBefore, lastCheck = now, effort, time.Now()
 		if idle == maxPromotionIdle && now.PID != 0 {
 			p.local.Log().Warn("ending the sessions of clients", "reason", "the promotion may wait for one of them")
 			p.local.Server().EndClientSessions()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/checks"
 	"github.com/cairndb/cairn/agents/postgres/internal/conf"
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
+	"github.com/cairndb/cairn/agents/postgres/internal/local"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/agents/postgres/internal/session"
 	"github.com/cairndb/cairn/agents/postgres/internal/wal"
@@ -58,7 +60,34 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 	_ = tasks.Poll(archived, func() (bool, error) {
 		return !p.local.WAL().Archiving() || p.archive.ArchiverFailure() != "", nil
 	})
-	return repeatUntilQuick(ctx, func() error { return p.replicateCheckpoint(ctx, conn, to) })
+	defer p.local.Observe(func(o *local.Observation) { o.Preparation = shard.Condition{} })
+	progress := &preparation{task: p}
+	return tasks.RunWatched(ctx, tasks.UpkeepInterval, progress.report, func(ctx context.Context) error {
+		return repeatUntilQuick(func() error { return p.replicateCheckpoint(ctx, conn, to, &progress.replayed) })
+	})
+}
+
+// preparation measures the checkpoints before a hand-over, and their replay, so that Cairn waits while they advance.
+type preparation struct {
+	task     *Task
+	replayed atomic.Uint64 // by the successor, while the primary waits for it
+
+	checkpointer   server.Effort // at the previous report
+	replayedBefore uint64
+	ticks          int64 // in which either has advanced
+}
+
+// report never fails.
+func (r *preparation) report() error {
+	effort, replayed := r.task.local.Server().CheckpointerEffort(), r.replayed.Load()
+	if effort.StepsSince(r.checkpointer) > 0 || replayed > r.replayedBefore {
+		r.ticks++
+	}
+	r.checkpointer, r.replayedBefore = effort, replayed
+	const text = "the primary writes a checkpoint for a hand-over"
+	work := shard.Condition{Kind: "handing-over", Text: text, Done: r.ticks}
+	r.task.local.Observe(func(o *local.Observation) { o.Preparation = work })
+	return nil
 }
 
 // prepareWithoutSession lets a hand-over proceed although the primary grants no session, which may be the very reason
@@ -78,8 +107,11 @@ func (p *Task) prepareWithoutSession(ctx context.Context, to shard.Member, login
 	return nil
 }
 
-// replicateCheckpoint writes a checkpoint, and waits until the successor has replayed it.
-func (p *Task) replicateCheckpoint(ctx context.Context, conn *pgx.Conn, to shard.Member) error {
+// replicateCheckpoint writes a checkpoint, and waits until the successor has replayed it. It stores the
+// progress of that wait in replayed.
+func (p *Task) replicateCheckpoint(
+	ctx context.Context, conn *pgx.Conn, to shard.Member, replayed *atomic.Uint64,
+) error {
 	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
 		return err
 	}
@@ -91,6 +123,7 @@ func (p *Task) replicateCheckpoint(ctx context.Context, conn *pgx.Conn, to shard
 		senders, err := session.QuerySenders(ctx, conn)
 		s := session.FindVoter(senders, *p.term.Members.Load(), to.Replica)
 		p.successorPID = s.PID
+		replayed.Store(s.Replayed)
 		if err == nil && !s.Streaming {
 			err = fmt.Errorf("the standby at %s does not stream", to.Endpoint)
 		}
@@ -188,17 +221,12 @@ func (p *Task) shutDown(ctx context.Context, to shard.Member) (at shard.Position
 	return at, err
 }
 
-// repeatUntilQuick repeats a slow checkpoint, because the clients have dirtied many buffers again meanwhile. It stops
-// early if the next checkpoint might not end before the deadline of ctx.
-func repeatUntilQuick(ctx context.Context, checkpoint func() error) error {
+// repeatUntilQuick repeats a slow checkpoint, because the clients have dirtied many buffers again meanwhile.
+func repeatUntilQuick(checkpoint func() error) error {
 	for range maxCheckpoints {
 		start := time.Now()
-		if err := checkpoint(); err != nil {
+		if err := checkpoint(); err != nil || time.Since(start) <= quickCheckpoint {
 			return err
-		}
-		took := time.Since(start)
-		if deadline, ok := ctx.Deadline(); took <= quickCheckpoint || ok && time.Until(deadline) < took {
-			break
 		}
 	}
 	return nil

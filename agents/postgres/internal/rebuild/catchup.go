@@ -32,7 +32,8 @@ import (
 // fetchProgress is the state of FetchAhead.
 type fetchProgress struct {
 	from, to uint64    // the server's LSN, and the end of the fetched segments
-	at       time.Time // when either last changed
+	replayed int64     // the progress of the local replay, which also shows before the server is consistent
+	at       time.Time // when any of these last changed
 }
 
 // FetchAhead fetches the segments that the leader lacks, up to fetchAheadBytes beyond an LSN.
@@ -41,8 +42,8 @@ func (r *Rebuilder) FetchAhead(ctx context.Context, lsn uint64) error {
 	if err != nil {
 		return err
 	}
-	if r.fetched.from != lsn {
-		r.fetched.from = lsn
+	if done := r.local.Observed().Outage.Work.Done; r.fetched.from != lsn || done > 0 && done != r.fetched.replayed {
+		r.fetched.from, r.fetched.replayed = lsn, done
 		r.fetched.at = time.Now()
 	} else if time.Since(r.fetched.at) > fetchedReplayTimeout {
 		return errors.New("the server does not replay its segments")

@@ -3,6 +3,7 @@ package rebuild
 import (
 	"context"
 	"errors"
+	"fmt"
 	"path/filepath"
 	"strconv"
 	"syscall"
@@ -151,8 +152,12 @@ func (r *Rebuilder) baseBackup(
 	if err != nil {
 		return err
 	}
-	args = append(args, "--pgdata", to.Data, "--dbname", r.leader.toolConninfo(from), "--no-password",
-		"--checkpoint=fast", "--no-manifest", "--wal-method=stream")
+	r.local.Observe(func(o *local.Observation) { o.Outage.Source = from })
+	defer r.local.Observe(func(o *local.Observation) { o.Outage.Source = "" })
+	// The tool cannot answer its WAL sender while it syncs a segment, and the clone keeps the disk busy.
+	patience := fmt.Sprintf(" options='-c wal_sender_timeout=%d'", cloneStallTimeout.Milliseconds())
+	args = append(args, "--pgdata", to.Data, "--dbname", r.leader.toolConninfo(from)+patience,
+		"--no-password", "--checkpoint=fast", "--no-manifest", "--wal-method=stream")
 	return r.paceBaseBackup(ctx, to, func(paced server.Server) error {
 		return r.leader.RunTool(ctx, paced, "pg_basebackup", append(args, options...)...)
 	})

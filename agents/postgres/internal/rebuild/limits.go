@@ -14,8 +14,8 @@ const (
 	donorTimeout = 20 * time.Second
 	// fetchAheadBytes limits the WAL from the archive that waits in a standby's pg_wal: some seconds of replay.
 	fetchAheadBytes = 256 << 20
-	// fetchedReplayTimeout is how long a standby may show no progress on WAL from the archive before it is cloned. A
-	// server that is not consistent yet shows its progress only at each restartpoint, by default every five minutes.
+	// fetchedReplayTimeout is how long a standby may show no progress on WAL from the archive before it is cloned.
+	// It is generous, because the clone costs far more than the wait.
 	fetchedReplayTimeout = 10 * time.Minute
 	// A copy is cloned from a backup if the WAL since then is at most max(size of the backup, minReplayBytes).
 	minReplayBytes = 1 << 30

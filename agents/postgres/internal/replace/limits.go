@@ -10,8 +10,9 @@ import (
 const (
 	// planTimeout limits the choice of a backup and a timeline, which reads dozens of small files from the repository.
 	planTimeout = 2 * time.Minute
-	// flushArchiveTimeout is how long a restore waits for the primary's archiver. A broken archiver must not prevent a
-	// restore to an earlier target. After a failover, the inherited WAL may wait for server.StopTimeout.
+	// flushArchiveTimeout is how long a restore waits for the primary's archiver to complete another segment. A broken
+	// archiver must not prevent a restore to an earlier target. After a failover, the inherited WAL may wait for
+	// server.StopTimeout.
 	flushArchiveTimeout = server.StopTimeout + 15*time.Second
 	// drillPatience is how long a test restore continues after Cairn has last asked for it. shard.DrillRestore sets it.
 	drillPatience = time.Minute

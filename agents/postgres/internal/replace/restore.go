@@ -1,6 +1,7 @@
 package replace
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -231,8 +232,10 @@ func (r *restore) connectPrimary(ctx context.Context) (*pgx.Conn, error) {
 // end of that WAL.
 func (r *restore) flushArchive(ctx context.Context) (uint64, error) {
 	r.step.report("waiting for the primary's archiver", 0, 0)
-	ctx, cancel := context.WithTimeout(ctx, flushArchiveTimeout)
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	stalled := time.AfterFunc(flushArchiveTimeout, func() { cancel(errors.New("its archiver makes no progress")) })
+	defer stalled.Stop()
 	conn, err := r.connectPrimary(ctx)
 	if err != nil {
 		return 0, err
@@ -246,13 +249,18 @@ func (r *restore) flushArchive(ctx context.Context) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
+	var archived uint64
 	err = tasks.Poll(ctx, func() (bool, error) {
 		p, err := archive.QueryProgress(ctx, conn)
+		if p != nil && p.Next > archived {
+			archived = p.Next
+			stalled.Reset(flushArchiveTimeout)
+		}
 		return p != nil && p.Timeline == timeline && p.Next >= lsn, err
 	})
 	if err != nil {
 		return 0, fmt.Errorf("the primary has not archived its WAL up to %s (%w): see cairn status",
-			wal.FormatLSN(lsn), err)
+			wal.FormatLSN(lsn), cmp.Or(context.Cause(ctx), err))
 	}
 	return lsn, nil
 }

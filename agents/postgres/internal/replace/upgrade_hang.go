@@ -61,16 +61,16 @@ func (u *upgrade) awaitHang(ctx context.Context, target server.Server) error {
 	return fmt.Errorf("pg_upgrade has done no work for %s: check the disk, or raise unresponsive_after", limit)
 }
 
-// readWork returns server.Process.Work by pid, for pg_upgrade and for the processes that it may wait for. The other
-// processes of its two servers wake up regularly even if they have nothing to do.
+// readWork returns, by pid, a number that changes with the use of the CPU or the disk. It covers pg_upgrade and the
+// processes that it may wait for. The other processes of its two servers wake up even if they have nothing to do.
 func (u *upgrade) readWork(target server.Server) map[int]uint64 {
 	work := map[int]uint64{}
 	for _, p := range server.ProcessesIn(u.workDir()) {
-		work[p.PID] = p.Work
+		work[p.PID] = p.Work + uint64(server.ReadEffort(p.PID).WaitsSince(server.Effort{}))
 	}
 	for _, p := range slices.Concat(u.local.Server().ReadProcesses(), target.ReadProcesses()) {
 		if p.IsSession() || p.IsCheckpointer() {
-			work[p.PID] = p.Work
+			work[p.PID] = p.Work + uint64(server.ReadEffort(p.PID).WaitsSince(server.Effort{}))
 		}
 	}
 	return work

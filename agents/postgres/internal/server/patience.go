@@ -14,15 +14,20 @@ import (
 
 var finalCheckpointTitle = regexp.MustCompile(`^postgres: (.*: )?checkpointer performing shutdown `)
 
-// awaitShutdown returns when the postmaster has exited, or its last checkpoint has not advanced during the given time.
+// awaitShutdown returns when the postmaster has exited, or its checkpointer has not advanced during the given time. The
+// checkpointer may have to complete a regular checkpoint before it starts the last one.
 func (s Server) awaitShutdown(ctx context.Context, patience time.Duration) {
-	for before := (Process{}); ctx.Err() == nil; {
+	var work uint64
+	var effort Effort
+	for ctx.Err() == nil {
 		s.AwaitExit(ctx, patience)
-		now := s.FinalCheckpointer()
-		if now.PID == 0 || now.Work == before.Work {
+		p := s.findProcess(checkpointerTitle)
+		now := ReadEffort(p.PID)
+		isWriting := finalCheckpointTitle.MatchString(p.Title) || p.IsActive()
+		if !isWriting || p.Work == work && now.StepsSince(effort) == 0 {
 			return
 		}
-		before = now
+		work, effort = p.Work, now
 	}
 }
 

@@ -93,10 +93,9 @@ func ProcessesIn(dir string) (all []Process) {
 	return all
 }
 
-// ToolIO returns, by pid, the bytes that each of PostgreSQL's client programs on the data directory has read and
-// written.
-func (s Server) ToolIO() map[int]int64 {
-	moved := map[int]int64{}
+// ToolEfforts returns, by pid, the effort of each of PostgreSQL's programs whose arguments name the data directory.
+func (s Server) ToolEfforts() map[int]Effort {
+	efforts := map[int]Effort{}
 	entries, _ := os.ReadDir("/proc") // always readable on Linux
 	for _, e := range entries {
 		pid, err := strconv.Atoi(e.Name())
@@ -104,12 +103,13 @@ func (s Server) ToolIO() map[int]int64 {
 			continue
 		}
 		if p := ReadProcess(pid); strings.Contains(p.Title+"\x00", "\x00"+s.Data+"\x00") {
-			if program, _, _ := strings.Cut(p.Title, "\x00"); strings.HasPrefix(filepath.Base(program), "pg_") {
-				moved[pid] = process.ReadIO(pid)
+			program, _, _ := strings.Cut(p.Title, "\x00")
+			if strings.HasPrefix(filepath.Base(program), "pg_") || strings.Contains(p.Title, "\x00--single\x00") {
+				efforts[pid] = ReadEffort(pid)
 			}
 		}
 	}
-	return moved
+	return efforts
 }
 
 // StartupProcess returns the process that replays WAL, or the zero process.

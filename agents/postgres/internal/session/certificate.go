@@ -128,6 +128,7 @@ func (d *Dialer) ServedCertificate(ctx context.Context) (served *x509.Certificat
 	if err != nil {
 		return nil, err
 	}
+	cfg.LookupFunc = d.Account.Hosts.Lookup
 	cfg.TLSConfig.VerifyConnection = func(state tls.ConnectionState) error {
 		served = state.PeerCertificates[0]
 		return nil

@@ -183,14 +183,36 @@ func (d *Dialer) PeerConninfo(endpoint, password string) string {
 		" password=" + QuoteOption(password) + " dbname=postgres " + d.SessionOptions()
 }
 
+// LoginAsFollower opens and closes the two connections that a standby needs to follow the server at an endpoint.
+func (d *Dialer) LoginAsFollower(ctx context.Context, endpoint string) error {
+	if err := CloseIfOpen(d.ConnectPeer(ctx, endpoint)); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, QueryTimeout)
+	defer cancel()
+	return CloseIfOpen(d.Account.Login(ctx, d.PeerConninfo(endpoint, d.Password())+" replication=true"))
+}
+
 // ReceiverConninfo returns the primary_conninfo of the local server. It works only after AdmitReceiver.
 func (d *Dialer) ReceiverConninfo(primary, name string) string {
 	return d.conninfo(primary, name, d.Passfile(), d.receiverFile(primary))
 }
 
+// AddressOptions returns the end of a connection string with which libpq connects to the last known addresses of an
+// endpoint, and needs no DNS. It still uses the name for TLS and for the password file. The result may be empty.
+func (d *Dialer) AddressOptions(endpoint string) string {
+	host, _, _ := net.SplitHostPort(endpoint)
+	addresses := d.Account.Hosts.Known(host)
+	if len(addresses) == 0 {
+		return ""
+	}
+	names := slices.Repeat([]string{host}, len(addresses))
+	return " host=" + QuoteOption(strings.Join(names, ",")) + " hostaddr=" + strings.Join(addresses, ",")
+}
+
 // ToolConninfo returns the connection string for programs such as pg_basebackup.
 func (d *Dialer) ToolConninfo(endpoint, name string) string {
-	return d.conninfo(endpoint, name, d.ToolPassfile(), d.Cfg.CertificateFile())
+	return d.conninfo(endpoint, name, d.ToolPassfile(), d.Cfg.CertificateFile()) + d.AddressOptions(endpoint)
 }
 
 // conninfo returns the connection string for this shard's server on another node.
@@ -343,14 +365,24 @@ func (d *Dialer) ConnectEvictingClients(ctx context.Context) (*pgx.Conn, error) 
 
 // Answers reports whether a server accepts or refuses a login. An open port is not enough, since it may be a proxy's.
 func (d *Dialer) Answers(ctx context.Context, endpoint string) bool {
-	conn, err := pgconn.Connect(ctx, d.PeerConninfo(endpoint, d.Password()))
+	conn, err := d.connectOnce(ctx, d.PeerConninfo(endpoint, d.Password()))
 	if _, refused := errors.AsType[*pgconn.PgError](err); err != nil && !refused && !pgconn.Timeout(err) {
 		// TLS may have failed, and a server that cannot be verified still takes writes. It must not get the password.
-		conn, err = pgconn.Connect(ctx, d.PeerConninfo(endpoint, "" /* password */)+" sslmode=disable sslrootcert=''")
+		conn, err = d.connectOnce(ctx, d.PeerConninfo(endpoint, "" /* password */)+" sslmode=disable sslrootcert=''")
 	}
 	if err == nil {
 		_ = conn.Close(ctx) // only the login was being tested
 	}
 	_, refused := errors.AsType[*pgconn.PgError](err)
 	return err == nil || refused
+}
+
+// connectOnce opens a connection without the retries and the limits of Account.Login.
+func (d *Dialer) connectOnce(ctx context.Context, conninfo string) (*pgconn.PgConn, error) {
+	cfg, err := pgconn.ParseConfig(conninfo)
+	if err != nil {
+		return nil, err
+	}
+	cfg.LookupFunc = d.Account.Hosts.Lookup
+	return pgconn.ConnectConfig(ctx, cfg)
 }

@@ -3,6 +3,9 @@ package session
 import (
 	"context"
 	"errors"
+	"fmt"
+	"net"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -10,6 +13,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"golang.org/x/sync/semaphore"
+
+	"github.com/cairndb/cairn/shard/hosts"
 )
 
 // Codes of SQLSTATE.
@@ -33,9 +38,16 @@ type Account struct {
 	Superuser  string
 	Password   string // as read when the agent started; Dialer.Password returns the current password
 	UsualMajor int    // the major version of the first copy when the agent started, or else that in bin_dir
+	Hosts      *hosts.Resolver
 
 	certificate atomic.Pointer[Certificate]
-	logins      sync.Map // by connection string: a semaphore for the logins that are in progress
+	logins      sync.Map // *pendingLogins, by connection string
+}
+
+// pendingLogins are the logins with one connection string that are in progress.
+type pendingLogins struct {
+	slots   *semaphore.Weighted
+	dialing atomic.Int32 // how many of them have no connection yet
 }
 
 // Login opens a session on a server of any supported version.
@@ -81,10 +93,18 @@ func (a *Account) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, er
 		return nil, err
 	}
 	cfg.ConnectTimeout = 0 // the timeout still applies to dialing, through cfg.DialFunc
-	entry, _ := a.logins.LoadOrStore(conninfo, semaphore.NewWeighted(maxPendingLogins))
-	pending := entry.(*semaphore.Weighted)
-	if err := pending.Acquire(ctx, 1); err != nil {
-		return nil, loginTimeout{err}
+	if err := a.resolve(ctx, &cfg.Config); err != nil {
+		return nil, err
+	}
+	entry, _ := a.logins.LoadOrStore(conninfo, &pendingLogins{slots: semaphore.NewWeighted(maxPendingLogins)})
+	pending, dial := entry.(*pendingLogins), cfg.DialFunc
+	cfg.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		pending.dialing.Add(1)
+		defer pending.dialing.Add(-1)
+		return dial(ctx, network, address)
+	}
+	if err := pending.slots.Acquire(ctx, 1); err != nil {
+		return nil, pending.explain(cfg.Host, err)
 	}
 	type result struct {
 		conn *pgx.Conn
@@ -92,7 +112,7 @@ func (a *Account) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, er
 	}
 	done := make(chan result)
 	go func() {
-		defer pending.Release(1)
+		defer pending.slots.Release(1)
 		conn, err := pgx.ConnectConfig(context.WithoutCancel(ctx), cfg)
 		select {
 		case done <- result{conn, err}:
@@ -104,8 +124,36 @@ func (a *Account) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, er
 	case r := <-done:
 		return r.conn, r.err
 	case <-ctx.Done():
-		return nil, loginTimeout{ctx.Err()}
+		return nil, pending.explain(cfg.Host, ctx.Err())
 	}
+}
+
+// resolve looks up the host of a connection, so that the last known addresses serve while DNS fails. TLS still verifies
+// the name.
+func (a *Account) resolve(ctx context.Context, cfg *pgconn.Config) error {
+	if filepath.IsAbs(cfg.Host) { // the directory of a Unix socket
+		return nil
+	}
+	addresses, err := a.Hosts.Lookup(ctx, cfg.Host)
+	cfg.LookupFunc = func(context.Context, string) ([]string, error) { return addresses, nil }
+	if err != nil {
+		return fmt.Errorf("cannot resolve host name %s: %w", cfg.Host, err)
+	}
+	return nil
+}
+
+// explain returns the error of a login whose context has ended.
+func (p *pendingLogins) explain(host string, cause error) error {
+	if p.dialing.Load() > 0 && !filepath.IsAbs(host) {
+		return &net.OpError{Op: "dial", Net: "tcp", Err: fmt.Errorf("%s does not answer (%w)", host, cause)}
+	}
+	return loginTimeout{cause}
+}
+
+// IsUnanswered reports whether a login has reached a server that has neither accepted nor refused it in time.
+func IsUnanswered(err error) bool {
+	_, ok := errors.AsType[loginTimeout](err)
+	return ok
 }
 
 // loginTimeout is the error of a login that the server has neither accepted nor refused.

@@ -26,12 +26,13 @@ type Follower struct {
 
 	// Used by the task, and by calls that have stopped it.
 	clones   rebuild.CloneAttempts
+	clients  recentClients
 	restarts tasks.Pacer // spaces out the restarts that settings, logical slots and updates require
 }
 
 // NewFollower returns the follower of a copy.
 func NewFollower(in *local.Instance, k *archive.Keeper, w *checks.Watcher) *Follower {
-	return &Follower{local: in, archive: k, watcher: w}
+	return &Follower{local: in, archive: k, watcher: w, clients: recentClients{}}
 }
 
 // ForgetClones lets the next clone start at once. No task may be running.
@@ -64,6 +65,7 @@ func (f *Follower) Follow(ctx context.Context, c shard.Copy) error {
 		started:       time.Now(),
 		restarts:      &f.restarts,
 		afterFailover: fenced,
+		clients:       f.clients,
 	}
 	s.session.Open = func(ctx context.Context) (*pgx.Conn, error) { return f.local.Dialer().Connect(ctx) }
 	f.local.Observe(func(o *local.Observation) { o.Upstream.Running = c.Mode.Upstream != "" })

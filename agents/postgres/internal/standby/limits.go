@@ -16,9 +16,13 @@ const (
 	// request. Together they stay within session.QueryTimeout even at 2 Mbit/s.
 	backfillPerUpkeep  = time.Second
 	backfillChunkBytes = 256 << 10
-	// trimTimeout limits the checkpoint and the restartpoint with which a standby removes WAL. It is the default of
-	// checkpoint_timeout.
-	trimTimeout = 5 * time.Minute
+	// restartForLoginsAfter is how long a standby may refuse every login before it is restarted. It keeps acknowledging
+	// commits meanwhile, and an operator may be in the middle of an installation.
+	restartForLoginsAfter = 30 * time.Second
+	// clientMemory is how long a standby remembers a client of the primary, of which it keeps at most maxClients. A
+	// pool of connections opens its next session within that time.
+	clientMemory = 10 * time.Minute
+	maxClients   = 4096
 	// resumeReplayAfter is how long commits may wait for a standby whose replay is paused, before the agent resumes the
 	// replay. It gives another standby time to restart. After a failover, local.StuckAfter applies instead.
 	resumeReplayAfter = 15 * time.Second

@@ -1,12 +1,14 @@
 package standby
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -91,10 +93,16 @@ func (s *task) upkeep(task context.Context) error {
 		shardPaused:  st.Paused,
 		replayPaused: paused,
 	}
-	if _, err := s.watcher.InspectSettings(ctx, own, facts.when()); err != nil || st.Paused {
+	if _, err := s.watcher.InspectSettings(ctx, own, facts.when()); err != nil {
 		return err
 	}
 	leader, err := s.leader.Session.Get(ctx)
+	if err == nil {
+		err = s.watcher.ReadPeerFinding(ctx, leader, s.copy)
+	}
+	if st.Paused {
+		return err
+	}
 	if err != nil {
 		return errors.Join(err, s.local.Reconfigure())
 	}
@@ -108,21 +116,39 @@ func (s *task) upkeep(task context.Context) error {
 	if err := s.compareWithPrimary(ctx, own, leader); err != nil {
 		s.local.Log().Debug("cannot compare the standby with the primary", "error", err)
 	}
-	needed := facts.useful || len(slots) > 0
-	if !needed {
+	// After an adoption, settings wait for the first hand-over. Slots cannot, because that hand-over waits for them.
+	needed := facts.useful && !facts.justAdopted || len(slots) > 0 || s.mayCureLogins(ctx)
+	if !needed && s.refusesSince.IsZero() {
 		*s.restarts = tasks.Pacer{}
 	}
-	if ok, err := s.lockRestart(ctx, leader, needed && !facts.justAdopted && !paused && s.checkRestart(ctx)); !ok {
+	if ok, err := s.lockRestart(ctx, leader, needed && !paused && s.checkRestart(ctx)); !ok {
 		return err
 	}
 	s.restarts.Extend()                    // in case the restart does not help
 	_, unlock := s.local.Settings().Lock() // the apply that has caused the restart may still be checking the server
 	s.local.MarkNotStreaming()
 	unlock()
-	if err := s.local.Stop(task, "settings, logical slots or an update need a restart"); err != nil {
+	reason := "settings, logical slots or an update need a restart"
+	if !s.refusesSince.IsZero() {
+		reason = "it refuses every login"
+	}
+	if err := s.local.Stop(task, reason); err != nil {
 		return err
 	}
 	return s.installSlots(task, leader, slots)
+}
+
+// mayCureLogins reports whether the standby should try a restart because it refuses every login. That helps if the
+// cause is in the postmaster, such as a limit or an outdated library. If the primary has the same fault, the standby
+// would not get its stream back.
+func (s *task) mayCureLogins(ctx context.Context) bool {
+	if !s.local.Observed().Logins.RefusesAll {
+		s.refusesSince = time.Time{}
+		return false
+	}
+	s.refusesSince = cmp.Or(s.refusesSince, time.Now())
+	return time.Since(s.refusesSince) > restartForLoginsAfter && !s.restarts.IsWaiting() &&
+		s.local.Dialer().LoginAsFollower(ctx, s.copy.Leader.Endpoint) == nil
 }
 
 // checkRestart reports whether a restart is worth the loss of a standby: the server must be able to start again.
@@ -163,7 +189,7 @@ func (s *task) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool) (
 	return ok, err
 }
 
-// compareWithPrimary warns about the primary's settings and physical slots that a failover to this standby would lose.
+// compareWithPrimary reports the settings, physical slots and clients that a failover to this standby would lose.
 func (s *task) compareWithPrimary(ctx context.Context, own, leader *pgx.Conn) error {
 	if s.local.IsObserver() {
 		return nil
@@ -188,16 +214,29 @@ func (s *task) compareWithPrimary(ctx context.Context, own, leader *pgx.Conn) er
 		_, rolledOut := document.Parameters[name] // a rollout reaches the primary last
 		return rolledOut || name == "archive_command" && s.local.Machine().FencesArchive()
 	})
-	var risks []string
+	var risks, losses []string
 	for _, name := range differences {
-		risks = append(risks, fmt.Sprintf("a failover to this standby would change %s from %q to %q: "+
-			"configure all nodes alike",
-			name, theirs.Get(name), ours.Get(name)))
+		text := fmt.Sprintf("a failover to this standby would change %s from %q to %q: configure all nodes alike",
+			name, theirs.Get(name), ours.Get(name))
+		if name == "max_connections" { // the clients may need fewer
+			risks = append(risks, text)
+		} else {
+			losses = append(losses, text)
+		}
 	}
 	for _, name := range missing {
-		risks = append(risks, fmt.Sprintf("the physical slot %s would not survive a failover to this standby: "+
+		losses = append(losses, fmt.Sprintf("the physical slot %s would not survive a failover to this standby: "+
 			"run select pg_create_physical_replication_slot('%[1]s', true) here too, or drop the slot", name))
 	}
+	// The slots and settings of a foreign or newly adopted primary may be those of its former replication.
+	if s.copy.Mode.Upstream != "" || s.local.State().Adopted == s.copy.Epoch {
+		risks, losses = append(risks, losses...), nil
+	} else if refused, err := s.clients.findRefused(ctx, own, leader); err != nil {
+		return err
+	} else if refused != "" {
+		losses = append(losses, "pg_hba.conf of this standby refuses "+refused+": configure all nodes alike")
+	}
 	s.local.Warnings().Set(local.TopicDifferences, strings.Join(risks, "; "))
+	s.local.Warnings().Set(local.TopicShortfalls, strings.Join(losses, "; "))
 	return nil
 }

@@ -79,23 +79,43 @@ func (s *task) syncSlots(ctx context.Context, own, leader *pgx.Conn) ([]readySlo
 
 // reportSlots tells the operator about the slots that are not on both servers.
 func (s *task) reportSlots(plan slots.Plan) {
-	missing, orphaned := "", ""
-	if len(plan.Missing) > 0 {
-		missing = fmt.Sprintf("logical slot %s is not on this standby yet, and would not survive a failover to it",
-			strings.Join(slots.Names(plan.Missing), ", "))
-	}
+	orphaned := ""
 	if len(plan.Orphaned) > 0 {
 		orphaned = fmt.Sprintf("the primary lacks logical slot %s, or has created it anew, and this standby still "+
 			"has it: run cairn shard transfer %s to this node, or drop the slot here, because it holds back vacuum",
 			strings.Join(plan.Orphaned, ", "), s.local.Name())
 	}
-	s.local.Warnings().Set(local.TopicSlots, missing)
+	s.local.Warnings().Clear(local.TopicSlots)
+	reportMissing(s.local, slots.Names(plan.Missing))
 	s.local.Warnings().Set(local.TopicOrphanedSlots, orphaned)
 	if len(plan.Lost) > 0 {
 		s.local.ReportLoss(fmt.Sprintf("logical slot %s was lost: it is unusable both on the primary and on this "+
 			"standby, so resynchronize its consumer", strings.Join(plan.Lost, ", ")))
 	} else if orphaned != "" {
 		s.local.ReportLoss(fmt.Sprintf("on timeline %d, %s", s.leader.Source.Timeline, orphaned))
+	}
+}
+
+// reportMissing keeps the logical slots that a standby lacks from being lost in a planned hand-over.
+func reportMissing(in *local.Instance, names []string) {
+	if len(names) == 0 {
+		in.Warnings().Clear(local.TopicMissingSlots)
+		return
+	}
+	in.Warnings().Setf(local.TopicMissingSlots,
+		"logical slot %s is not on this standby yet, and would not survive a failover to it: the standby restarts to "+
+			"get it when all others stream; to hand over without it, drop it or run cairn shard transfer --force",
+		strings.Join(names, ", "))
+}
+
+// CheckSlots compares the logical slots now, because one may have been created since the last upkeep. If the primary
+// does not answer, the previous result stays. It is safe for concurrent use.
+func (f *Follower) CheckSlots(ctx context.Context) {
+	if !f.local.Observed().Streaming {
+		return
+	}
+	if names, err := f.SlotsAtRisk(ctx); err == nil && f.local.Observed().Streaming {
+		reportMissing(f.local, names)
 	}
 }
 

@@ -36,6 +36,9 @@ type task struct {
 	restarting bool         // this standby holds the restart lock; see lockRestart
 	restarts   *tasks.Pacer // outlasts the task
 
+	clients      recentClients
+	refusesSince time.Time // when the server began to refuse every login
+
 	endObserved   bool // the status of a delayed copy has the end of its WAL
 	checker       checks.FileChecker
 	afterFailover bool      // the copy was fenced for this epoch, which a hand-over does not do
@@ -103,7 +106,11 @@ func (s *task) step(ctx context.Context) error {
 		}
 		s.local.ObserveLocalReplay()
 	}
-	if err := s.leader.Inspect(ctx); err != nil {
+	err := s.leader.Inspect(ctx)
+	if ctx.Err() == nil {
+		s.local.Observe(func(o *local.Observation) { o.LacksLeader = err != nil })
+	}
+	if err != nil {
 		s.stuckSince = time.Time{}
 		if time.Since(s.started) > local.StuckAfter { // before that, a new leader may be waiting for this copy
 			s.local.ObservePosition(ctx)
@@ -121,6 +128,7 @@ func (s *task) runServer(ctx context.Context, st durable.State) error {
 	var r local.Role
 	if st.Attached == s.copy.Epoch {
 		r = local.Role{Primary: s.copy.Leader.Endpoint, Name: conf.NonVoterName(s.copy.Replica), Slot: s.leader.Slot()}
+		r.Addresses = s.local.Dialer().AddressOptions(r.Primary)
 		if st.Phase == durable.Whole {
 			r.Name = conf.WholeName(s.copy, s.copy.Replica)
 		}

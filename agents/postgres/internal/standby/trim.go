@@ -71,7 +71,8 @@ func (t *walTrimmer) step(ctx context.Context) error {
 	}
 	t.checkpoints.Extend()
 	t.local.Log().Info("removing replayed WAL, because the disk is almost full", "keep_bytes", budget.Bytes)
-	if err := t.forceRestartpoint(ctx); err != nil {
+	// Both checkpoints take as long as the disks need, but they are pointless without the stream.
+	if err := tasks.RunWatched(ctx, tasks.UpkeepInterval, t.checkStream, t.forceRestartpoint); err != nil {
 		return err
 	}
 	_, oldestNow, err := t.local.WAL().Measure(replayed)
@@ -140,10 +141,15 @@ func (t *walTrimmer) removeSegments(before uint64) error {
 	return nil
 }
 
+func (t *walTrimmer) checkStream() error {
+	if !t.local.Observed().Streaming {
+		return errors.New("the standby has stopped streaming")
+	}
+	return nil
+}
+
 // forceRestartpoint makes the server remove WAL. It does that only once for each checkpoint of its primary.
 func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, trimTimeout)
-	defer cancel()
 	if err := t.local.Reconfigure(); err != nil {
 		return err
 	}
@@ -157,9 +163,6 @@ func (t *walTrimmer) forceRestartpoint(ctx context.Context) error {
 	}
 	defer own.Close(ctx)
 	err = tasks.Poll(ctx, func() (bool, error) {
-		if !t.local.Observed().Streaming {
-			return false, errors.New("the standby has stopped streaming")
-		}
 		replayed, err := session.QueryReplayed(ctx, own)
 		return replayed > checkpoint, err
 	})
