@@ -68,6 +68,9 @@ func openLeaseFile(ctx context.Context, path string) (_ *leaseFile, err error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := platform.TryLock(file); err != nil { // version 0.4 locks only this file
+		return nil, fmt.Errorf("another agent is running: %w", err)
+	}
 	// Writing zeros allocates the file's blocks. Otherwise a write to the mapping could raise SIGBUS on a full disk.
 	if _, err := file.WriteAt(make([]byte, 8*(leaseWords-2)), 8*2); err != nil {
 		return nil, err
@@ -115,13 +118,16 @@ func openBestFile(ctx context.Context, path string) (*os.File, error) {
 	info, err := os.Lstat(path)
 	isRegular := err == nil && info.Mode().IsRegular()
 	isLink := err == nil && !isRegular
+	if target := linkedFile(path); target != "" { // servers may have mapped it, so no error permits another file
+		return openOwnFile(target)
+	}
 	var obstacle error
 	switch {
 	case !platform.IsInMemory(platform.SharedMemoryDir), !isLink && platform.IsInMemory(filepath.Dir(path)):
 	case isRegular && !platform.IsKnownUnused(path):
 		obstacle = errors.New("a process may have mapped the present file: stop the agent and its servers once")
 	default:
-		file, err := openInMemory(ctx, path)
+		file, err := createInMemory(ctx, path)
 		if err == nil {
 			return file, nil
 		}
@@ -171,10 +177,10 @@ func (f *leaseFile) holds(slot uint32, epoch uint64) bool {
 	return f.rights.Holds(slot, epoch, now())
 }
 
-// close ends all rights. It unlocks explicitly, because a child process may share the descriptor.
+// close ends all rights. It unlocks explicitly, because the mapping keeps the file open.
 func (f *leaseFile) close() error {
 	f.rights.Clear()
-	return errors.Join(f.file.Close(), platform.Unlock(f.owner), f.owner.Close())
+	return errors.Join(platform.Unlock(f.file), f.file.Close(), platform.Unlock(f.owner), f.owner.Close())
 }
 
 // now reads the clock that all processes of this machine share. It includes the time during which the machine was

@@ -28,19 +28,36 @@ import (
 
 const memoryPrefix = platform.SharedMemoryDir + "/cairn-lease-"
 
-// openInMemory opens the file in shared memory to which path links, and creates both if necessary.
-func openInMemory(ctx context.Context, path string) (*os.File, error) {
-	if err := checkSharedMemory(ctx); err != nil {
-		return nil, err
+// linkedFile returns the file in shared memory that an earlier agent has created for path, or "" if none exists.
+func linkedFile(path string) string {
+	target, _ := os.Readlink(path)
+	prefix, err := prefixFor(path)
+	if err != nil || !strings.HasPrefix(target, prefix) || !isOwnDirectory(filepath.Dir(target)) {
+		return ""
 	}
+	if _, err := os.Lstat(target); errors.Is(err, fs.ErrNotExist) {
+		return ""
+	}
+	return target
+}
+
+// prefixFor returns the start of the names of the files to which path may link.
+func prefixFor(path string) (string, error) {
 	dir, err := filepath.Abs(filepath.Dir(path))
 	if err == nil {
 		dir, err = filepath.EvalSymlinks(dir)
 	}
-	if err != nil {
+	hash := crc32.ChecksumIEEE([]byte(filepath.Join(dir, filepath.Base(path))))
+	return fmt.Sprintf("%s%08x-", memoryPrefix, hash), err
+}
+
+// createInMemory creates a file in shared memory, and links path to it. After a reboot it reuses the link, because the
+// disk may be full.
+func createInMemory(ctx context.Context, path string) (*os.File, error) {
+	prefix, err := prefixFor(path)
+	if err := errors.Join(err, checkSharedMemory(ctx)); err != nil {
 		return nil, err
 	}
-	prefix := fmt.Sprintf("%s%08x-", memoryPrefix, crc32.ChecksumIEEE([]byte(filepath.Join(dir, filepath.Base(path)))))
 	if target, _ := os.Readlink(path); strings.HasPrefix(target, prefix) {
 		if file, err := openOwnFile(target); err == nil {
 			return file, nil

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"testing"
@@ -104,9 +105,21 @@ func TestFileOfVersion04MovesOnceNoServerUsesIt(t *testing.T) {
 	}
 }
 
+func TestRunningAgentOfVersion04IsNotDisturbed(t *testing.T) {
+	path := leasePathOnDisk(t)
+	must(t, os.WriteFile(path, make([]byte, 8*leaseWords), 0o644))
+	old, err := os.Open(path)
+	must(t, err)
+	defer old.Close()
+	must(t, platform.TryLock(old))
+	if _, err := openLeaseFile(t.Context(), path); !errors.Is(err, platform.ErrLocked) {
+		t.Errorf("got %v, want a refusal", err)
+	}
+}
+
 func TestUnusedLeaseFileIsRemoved(t *testing.T) {
 	path := leasePathOnDisk(t)
-	file, err := openInMemory(t.Context(), path)
+	file, err := createInMemory(t.Context(), path)
 	must(t, err)
 	must(t, file.Close())
 	runAgent(t, leasePathOnDisk(t), 1)
