@@ -99,6 +99,8 @@ func TestShardMapFollowsWithoutReachingVoterOfIndex(t *testing.T) {
 			st.Nodes = slices.DeleteFunc(st.Nodes, isVoter)
 		}
 	}
+	leader := c.shardMap(c.cairnClient(client.Config{}), "orders", "").Route(0).Leader
+	st.Nodes = slices.DeleteFunc(st.Nodes, func(n statusNode) bool { return n.ID == leader.Node })
 	endpoint := st.Nodes[0].Address
 	for p, m := range c.machines {
 		world.Home().LinkTo(m).Cut = p.addr != endpoint
@@ -109,9 +111,11 @@ func TestShardMapFollowsWithoutReachingVoterOfIndex(t *testing.T) {
 	m := c.shardMap(cl, "orders", "")
 	<-time.After(time.Minute) // the client gives up on the voters
 	before := m.Route(0)
-	next := slices.IndexFunc(before.Copies, func(c shard.Member) bool { return c.Node != before.Leader.Node })
-	to := before.Copies[next].Node
-	c.awaitOutput("exit 0", fmt.Sprintf("shard transfer orders/0 --to %d --host %s", to, endpoint))
+	for p, machine := range c.machines {
+		if leader.Endpoint == machine.IP.String()+":7500" {
+			p.term() // hands the shard over
+		}
+	}
 	ctx, cancel := context.WithTimeout(t.Context(), promisedMapDelay)
 	defer cancel()
 	_, err = m.Await(ctx, 0, before.Epoch)
