@@ -780,7 +780,8 @@ type SupportRequest struct {
 	Incarnation   uint64                 `protobuf:"varint,1,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // of the sender
 	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
 	DurationNanos uint64                 `protobuf:"varint,3,opt,name=duration_nanos,json=durationNanos,proto3" json:"duration_nanos,omitempty"`
-	Stamp         uint64                 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"` // of the sender's store, durably (see cairn.meta.v1.Lineage)
+	Stamp         uint64                 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"`                                // of the sender's store, durably (see cairn.meta.v1.Lineage)
+	DiskStalled   bool                   `protobuf:"varint,5,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"` // the sender asks only for the sake of the leases that it has lent
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -841,6 +842,13 @@ func (x *SupportRequest) GetStamp() uint64 {
 		return x.Stamp
 	}
 	return 0
+}
+
+func (x *SupportRequest) GetDiskStalled() bool {
+	if x != nil {
+		return x.DiskStalled
+	}
+	return false
 }
 
 // SupportAnswer grants support.
@@ -4157,12 +4165,13 @@ const file_internal_kvpb_range_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\v2\x1d.cairn.range.v1.GossipVersionR\aversion\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x16\n" +
 	"\x06binary\x18\x03 \x01(\tR\x06binary\x121\n" +
-	"\x06record\x18\x04 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\"\x81\x01\n" +
+	"\x06record\x18\x04 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\"\xa4\x01\n" +
 	"\x0eSupportRequest\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\x04R\vincarnation\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12%\n" +
 	"\x0eduration_nanos\x18\x03 \x01(\x04R\rdurationNanos\x12\x14\n" +
-	"\x05stamp\x18\x04 \x01(\x04R\x05stamp\"\x91\x01\n" +
+	"\x05stamp\x18\x04 \x01(\x04R\x05stamp\x12!\n" +
+	"\fdisk_stalled\x18\x05 \x01(\bR\vdiskStalled\"\x91\x01\n" +
 	"\rSupportAnswer\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\x04R\vincarnation\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12+\n" +

@@ -33,7 +33,8 @@ func TestFrozenStoreKeepsOnlyLentLeases(t *testing.T) {
 			_, err := c.client(others[0].addr).Put(ctx, "key", "value")
 			cancel()
 			mustDo(t, err)
-			c.awaitOutput("its disk has stalled", "status --host "+others[0].addr)
+			c.awaitOutput("its disk has stalled", "status")
+			c.wantNoTransferTo(leader, others[0])
 		}
 		<-thaw
 		freezeStores("", frozen...)
@@ -51,5 +52,14 @@ func TestFrozenStoreKeepsOnlyLentLeases(t *testing.T) {
 	next, err := routes.Await(ctx, 0, before.Epoch)
 	if err != nil || !slices.Contains(before.Copies, next.Leader) || next.Leader == before.Leader {
 		t.Errorf("a store that stays frozen: got the leader %v and the error %v, want a failover", next.Leader, err)
+	}
+}
+
+// wantNoTransferTo checks that a request to let a node lead the default keyspace causes no election.
+func (c *sites) wantNoTransferTo(target, at *proc) {
+	_, before := c.leaders(target)
+	_, err := run(5*time.Second, "range", "transfer", "--range", "r4", "--to", target.name, "--host", at.addr)
+	if _, after := c.leaders(target); err == nil || after != before {
+		c.t.Errorf("got %d elections and the error %v, want no election and an error", after-before, err)
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -155,6 +156,7 @@ func (c *Controller) visitAsLeader(ctx context.Context, id base.RangeID, s *stat
 	if len(s.quarantined) > 0 {
 		seen.Obstacles = c.recheckQuarantined(ctx, s, st.Descriptor)
 	}
+	c.addStalledReplicas(&seen, st.Descriptor)
 	// Take the step before publishing, because the step does not depend on any other range being available.
 	stepsDone, busy, err := c.step(ctx, s, &st, seen)
 	behind := c.reportReplicas(&st, seen, busy)
@@ -214,6 +216,19 @@ func (c *Controller) observe(ctx context.Context, st *raftgroup.Status) change.O
 		seen.Obstacles = c.shards.Obstacles(st.Descriptor)
 	}
 	return seen
+}
+
+// addStalledReplicas adds an obstacle for each replica whose node could not record its own election.
+func (c *Controller) addStalledReplicas(seen *change.Observed, d *metapb.RangeDescriptor) {
+	for _, r := range d.Replicas {
+		if !c.store.PeerDiskStalled(base.NodeID(r.NodeId)) {
+			continue
+		}
+		if seen.Obstacles == nil {
+			seen.Obstacles = make(map[base.ReplicaID]string)
+		}
+		seen.Obstacles[base.ReplicaID(r.ReplicaId)] = store.StalledDiskObstacle
+	}
 }
 
 // publish publishes the descriptor to the index of its keyspace, unless the index already has it.

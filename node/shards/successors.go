@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/meta/shards/leadership"
+	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -229,6 +230,8 @@ func (su *successors) evaluate(d *metapb.RangeDescriptor, since time.Time, ifUna
 		reason := su.reported(r, since)
 		if r == own {
 			reason = su.ownObstacle()
+		} else if r.Kind != desc.Witness && c.host.store.PeerDiskStalled(base.NodeID(r.NodeId)) {
+			reason = store.StalledDiskObstacle
 		}
 		if reason != "" {
 			reasons[base.ReplicaID(r.ReplicaId)] = reason

@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/kv/segments"
 	"github.com/cairndb/cairn/kv/versioncache"
 	"github.com/cairndb/cairn/meta/apply"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
 	"github.com/cairndb/cairn/transport"
@@ -457,8 +458,12 @@ func (s *Store) Passes() (n uint64) {
 	return n
 }
 
-// Transfer transfers leadership of a range to another replica, if the leader is local. See raftgroup.Admin.Transfer.
+// Transfer transfers leadership of a range to another replica, if the leader is local. See raftgroup.Admin.Transfer. It
+// does nothing if the target's disk is known to be stalled.
 func (s *Store) Transfer(id base.RangeID, to base.ReplicaID) {
+	if st, _ := s.State(id); s.PeerDiskStalled(base.NodeID(desc.Replica(st.Descriptor, to).GetNodeId())) {
+		return
+	}
 	if o := s.observers.Transfers; o != nil {
 		o.BeforeTransfer(id)
 	}

@@ -27,6 +27,7 @@ type supports struct {
 	store            *Store
 	started          base.Instant
 	cells            sync.Map     // base.NodeID → *supportCell; readers and loops use it without a lock
+	stalledPeers     sync.Map     // has the base.NodeID of each peer whose latest request has reported a stalled disk
 	lastDurableWrite atomic.Int64 // when the latest batch that is known to be durable was written
 	syncTook         atomic.Int64 // how long the last sync took
 	diskStalled      atomic.Bool  // the disk is stalled, so no support is requested, except for loans
@@ -209,6 +210,7 @@ func (p *supports) pass() (next base.Instant) {
 			Seq:           a.Request.Seq,
 			DurationNanos: uint64(a.Request.Duration),
 			Stamp:         p.store.stamps.own.Load(),
+			DiskStalled:   onlyForLoans,
 		}})
 	}
 	if probe {
@@ -294,6 +296,11 @@ func (s *Store) HandleSupport(from base.NodeID, frame []byte) error {
 		return s.observers.Gossip.OnGossip(from, g)
 	}
 	if q := f.GetRequest(); q != nil {
+		if q.DiskStalled {
+			s.supports.stalledPeers.Store(from, true)
+		} else {
+			s.supports.stalledPeers.Delete(from)
+		}
 		s.stamps.onReceived(from, base.Incarnation(q.Incarnation), q.Stamp)
 		return s.supports.onRequest(from, support.Request{
 			Incarnation: base.Incarnation(q.Incarnation), Seq: q.Seq, Duration: time.Duration(q.DurationNanos),
@@ -443,6 +450,16 @@ func (p *supports) probe() { p.store.syncWrite(pendingSync{probe: true}) }
 // DiskStalled reports whether the disk has completed no sync for so long that this node gives up its leases. It keeps
 // those that it has lent for support.FrozenDiskLimit.
 func (s *Store) DiskStalled() bool { return s.supports.diskStalled.Load() }
+
+// PeerDiskStalled reports whether a peer keeps its lent leases although its disk is stalled. Such a node looks healthy,
+// but it cannot win an election, so no leadership must be transferred to it.
+func (s *Store) PeerDiskStalled(node base.NodeID) bool {
+	_, stalled := s.supports.stalledPeers.Load(node)
+	return stalled
+}
+
+// StalledDiskObstacle is the reason why a replica on a node with PeerDiskStalled must not take over.
+const StalledDiskObstacle = "the disk of its node has stalled"
 
 // Answers reports whether a node has answered this one within the duration of a support promise. known is false if that
 // is unknown: the nodes share no range or have only just started to, or this node requests no support, as when its disk
