@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -14,12 +13,7 @@ const waitsForFloor = `a failover to db\d would lose the writes from offset \d+ 
 
 // startAsync starts an asynchronous shard of three copies, which run in agents. db1 leads.
 func startAsync(t *testing.T) *witnessed {
-	needMachines(t)
-	c := &witnessed{sites: &sites{cluster: &cluster{t: t}, machines: machines{}}, sockets: shortDir(t)}
-	for i := range 3 {
-		c.copies = append(c.copies, c.addNode(fmt.Sprint("db", i+1), []string{"a", "b", "c"}[i]))
-	}
-	c.createGroup("--replication async")
+	c := startThreeCopies(t, "--replication async")
 	c.resetAsync()
 	return c
 }
@@ -122,4 +116,17 @@ func TestFloorDelaysNoFailoverToCurrentCopy(t *testing.T) {
 	c.resetAsync()
 	c.cutFollowers()
 	wantWithin(t, "failover to copies that lag by less than max_loss", c.longestPause(c.copies[0].kill), afterCrash)
+}
+
+func TestBlockedLeaderIsNotDeposedForStaleCopy(t *testing.T) {
+	c := startAsync(t)
+	epoch := c.descriptor().ShardLeader.Epoch
+	c.cutFollowers()
+	c.writeFor(20 * time.Second)
+	defer c.stallDatabase(c.copies[0])()
+	<-time.After(2 * time.Minute)
+	c.wantEpoch("while the other copies are stale", epoch)
+	c.wantOutput(`(?s)lags by more than max_loss.*cairn policy set --keyspace orders max_loss=unlimited`, "status")
+	c.awaitOutput("exit 0", "policy set --keyspace orders max_loss=unlimited")
+	c.wantWrites("after the limit was lifted", true)
 }

@@ -23,6 +23,7 @@ import (
 type blockage struct {
 	copy       *copyState
 	successors *successors
+	floor      *floorKeeper
 
 	// copy.mu guards these fields.
 	starting  bool           // a call of Lead is running
@@ -235,15 +236,17 @@ func (b *blockage) warning() *clusterpb.Warning {
 		w.Next = "correct the fault, or restart the database. cairn shard show " + w.Subject + " describes the copies"
 		return w
 	}
-	successor := follower(&c.status, to)
 	commands := []string{fmt.Sprintf("cairn shard transfer %s --to %s --force", w.Subject, base.NodeID(to.NodeId))}
 	if f.Descriptor.Shard.GetPaused() {
 		commands = slices.Insert(commands, 0, "cairn shard resume "+w.Subject)
 	}
-	if f.Descriptor.Shard.GetFloor() != nil && !successor.CaughtUp {
-		commands = append(commands, "if that copy lags by more than max_loss, "+leadership.RecoverCommand(f.Descriptor))
+	loss := describeLoss(f.Descriptor, follower(&c.status, to))
+	if position, isStale := b.floor.isStale(f, to); isStale {
+		// The election would wait for this leader. So would cairn shard recover, while the leader's node runs.
+		loss = "a failover would lose " + leadership.DescribeFloorLoss(f.Descriptor, position)
+		commands = slices.Insert(commands, 0, "cairn policy set --keyspace "+c.groupName+" max_loss=unlimited")
 	}
-	w.Cause += "; " + describeLoss(f.Descriptor, successor)
+	w.Cause += "; " + loss
 	w.Next = "to fail over now: " + strings.Join(commands, "; then ")
 	return w
 }

@@ -75,7 +75,7 @@ func newLocalCopy(h *host, reg *registry, r *metapb.ShardCopy) *localCopy {
 	c.successors = successors{copy: state}
 	c.laggards = laggards{copy: state, successors: &c.successors}
 	c.floor = floorKeeper{copy: state}
-	c.blockage = blockage{copy: state, successors: &c.successors}
+	c.blockage = blockage{copy: state, successors: &c.successors, floor: &c.floor}
 	c.inSync = inSyncSet{copy: state}
 	c.prober = prober{copy: state, inSync: &c.inSync}
 	c.fencer = fencer{

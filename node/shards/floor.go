@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/internal/nodepb"
@@ -84,6 +85,16 @@ func (k *floorKeeper) lags() bool {
 	k.copy.mu.Lock()
 	defer k.copy.mu.Unlock()
 	return k.led != nil && k.led.watch.Lags()
+}
+
+// isStale reports whether the floor would keep another copy from taking over, as far as the leader knows. copy.mu is
+// held.
+func (k *floorKeeper) isStale(f leadership.Facts, r *metapb.Replica) (known leadership.Position, _ bool) {
+	if k.led == nil || follower(&k.copy.status, r).CaughtUp {
+		return known, false
+	}
+	known = k.led.watch.Known(base.ReplicaID(r.ReplicaId))
+	return known, leadership.FloorObstacle(f, known) != ""
 }
 
 // schedulePoll starts the timer if it is needed. copy.mu is held.

@@ -134,6 +134,14 @@ func (w *LagWatch) Due(now base.Instant, maxLoss time.Duration) (_ Sample, ok bo
 	return w.samples[i], staleMayLead || w.raisedAt == 0 || now.Sub(w.raisedAt) >= floorRefresh
 }
 
+// Known returns the position that a voter is known to have reached.
+func (w *LagWatch) Known(id base.ReplicaID) Position {
+	if v := w.voter(id); v != nil {
+		return v.known
+	}
+	return Position{}
+}
+
 // OnRaised records that the floor has been committed.
 func (w *LagWatch) OnRaised(floor Position, now base.Instant) {
 	w.floor, w.raisedAt = floor, now
