@@ -21,8 +21,9 @@ const (
 	// longWrite writes, so that it cannot be interrupted, and then runs for ARGV[1] seconds.
 	longWrite = `#!lua
 redis.call('INCR', 'scripts')
-local start = tonumber(redis.call('TIME')[1])
-while tonumber(redis.call('TIME')[1]) - start < tonumber(ARGV[1]) do end
+local function now() local t = redis.call('TIME') return t[1] + t[2] / 1e6 end
+local finish = now() + ARGV[1]
+while now() < finish do end
 return 1`
 	endlessRead = "while true do end"
 )

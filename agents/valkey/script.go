@@ -17,12 +17,21 @@ import (
 
 // Interrupt implements supervisor.Interrupter.
 func (d *driver) Interrupt(ctx context.Context) error {
-	_, err := d.doWhileBusy(ctx, "SCRIPT", "KILL")
+	err := d.kill(ctx, "SCRIPT")
 	if hasCode(err, "BUSY") {
-		_, err = d.doWhileBusy(ctx, "FUNCTION", "KILL")
+		err = d.kill(ctx, "FUNCTION")
 	}
 	if hasCode(err, "UNKILLABLE") {
 		return fmt.Errorf("%w: %w", supervisor.ErrUninterruptible, err)
+	}
+	return err
+}
+
+// kill sends the subcommand KILL. A replica whose link is down accepts that only through the module.
+func (d *driver) kill(ctx context.Context, command string) error {
+	_, err := d.doWhileBusy(ctx, command, "KILL")
+	if hasCode(err, "MASTERDOWN") {
+		_, err = d.doWhileBusy(ctx, "CAIRN.KILL", command)
 	}
 	return err
 }

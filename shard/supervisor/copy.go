@@ -78,6 +78,7 @@ type view struct {
 
 	followers    []shard.Follower // of a leader
 	hadFollower  bool             // a follower had caught up when process was last observed as the leader
+	promotedAt   uint64           // the offset of the latest promotion
 	sentBytes    int64            // by the child of a leader that sends all data; see sender.go
 	generation   uint64           // of the members that a leader counted before it was last observed
 	leaderAt     shard.Position   // of a follower's leader

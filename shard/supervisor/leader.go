@@ -49,6 +49,7 @@ func (m *managedCopy) lead(ctx context.Context, c shard.Copy) error {
 	}
 	m.label(datadir.WorthOfLeader(c))
 	m.detachedAt = 0
+	m.view.Update(func(v *view) { v.promotedAt = held.Position.Offset })
 	if err := m.promote(ctx, c, held.Position); err != nil {
 		m.stopServing(ctx)
 		asking, cancel := context.WithTimeout(ctx, detachTimeout)

@@ -113,11 +113,12 @@ func (w *silenceWatch) treat(ctx context.Context, v view) {
 	w.interruptedAt = w.length
 	isEndless := errors.Is(m.interrupt(ctx, v.driver), ErrUninterruptible)
 	isOverdue := w.sinceAdvance >= busyFactor*m.cfg.UnresponsiveAfter
-	mustEnd := isEndless && isOverdue
-	if v.seen.Primary && v.hadFollower { // otherwise the server may have the only copy of some writes
-		isLooping := w.isBusy() && !w.state.WaitsForDisk() && m.disks.Check() == nil
-		mustEnd = isEndless && w.sinceAdvance >= interruptAfter || isLooping && isOverdue
-	}
+	// Unless one of these holds, the server may have the only copy of some writes.
+	isReplicated := v.seen.Primary && v.hadFollower
+	isReplacedUnused := v.role == following && v.ledger.Reached.Offset == v.promotedAt
+	isLooping := w.isBusy() && !w.state.WaitsForDisk() && m.disks.Check() == nil
+	mustEnd := isEndless && (isReplicated || isReplacedUnused) && w.sinceAdvance >= interruptAfter ||
+		isOverdue && (isEndless || isLooping && isReplicated)
 	if hasLaterEpoch && mustEnd && m.view.Load().silentSince.Equal(v.silentSince) {
 		m.log.Warn("killing a former primary whose command does not end", "pid", w.state.PID, "after", w.length)
 		v.process.Kill()

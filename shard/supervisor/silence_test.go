@@ -104,6 +104,10 @@ func TestDeposedPrimaryGetsTimeToFinishItsCommand(t *testing.T) {
 		spared time.Duration
 	}{
 		"deposed early": {func(g *group) { g.a.runCommand(true /* writes */) }, interruptAfter},
+		"stuck right after its promotion": {func(g *group) {
+			g.elect(g.a)
+			g.a.runCommand(true /* writes */)
+		}, interruptAfter},
 		"has the only copy of a write": {func(g *group) {
 			g.a.set(func() { g.a.isCut = true })
 			g.put("alone")

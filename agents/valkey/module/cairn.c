@@ -221,6 +221,15 @@ static void on_role_change(Context *ctx, Event event, uint64_t subevent, void *d
 		CreateTimer(ctx, DISCONNECT_DELAY_MS, disconnect_clients, NULL);
 }
 
+static int forward(Context *ctx, Reply *reply)
+{
+	if (reply == NULL)
+		return ReplyWithError(ctx, "ERR the command has no reply");
+	ReplyWithCallReply(ctx, reply);
+	FreeCallReply(reply);
+	return OK;
+}
+
 /* CAIRN.DO COMMAND [ARGUMENT...] runs a command for the agent, even during a hold. The command must not write. */
 static int do_command(Context *ctx, String **argv, int argc)
 {
@@ -233,12 +242,7 @@ static int do_command(Context *ctx, String **argv, int argc)
 	/* Call skips this check of the server, which crashes if REPLICAOF runs while it loads a full copy. */
 	if ((GetContextFlags(NULL) & FLAG_LOADING) && strcasecmp(name, "info") != 0)
 		return ReplyWithError(ctx, "LOADING the server loads its data");
-	Reply *reply = Call(ctx, name, "Ev", argv + 2, (size_t) argc - 2);
-	if (reply == NULL)
-		return ReplyWithError(ctx, "ERR the command has no reply");
-	ReplyWithCallReply(ctx, reply);
-	FreeCallReply(reply);
-	return OK;
+	return forward(ctx, Call(ctx, name, "Ev", argv + 2, (size_t) argc - 2));
 }
 
 /* CAIRN.LEAD EPOCH promotes the server, at most once in an epoch. Clients are held until that epoch's lease arrives. */
@@ -284,11 +288,21 @@ static int turns_command(Context *ctx, String **argv, int argc)
 	return ReplyWithLongLong(ctx, turns);
 }
 
+/* CAIRN.KILL SCRIPT|FUNCTION runs the subcommand KILL, which a replica refuses to clients while its link is down. */
+static int kill_command(Context *ctx, String **argv, int argc)
+{
+	if (argc != 2)
+		return WrongArity(ctx);
+	bool is_script = strcasecmp(StringPtrLen(argv[1], NULL), "script") == 0;
+	return forward(ctx, Call(ctx, is_script ? "SCRIPT" : "FUNCTION", "Ec", "KILL"));
+}
+
 int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 {
 	int (*resolve)(const char *, void *) = *(void **) ctx; /* the first field of the context */
 	/* The arguments of CAIRN.DO include passwords, and every user may read the slow log. */
 	const char *flags = "admin deny-script allow-stale allow-loading no-slowlog no-monitor";
+	const char *busy_flags = "admin deny-script allow-stale allow-busy";
 
 #define RESOLVE(result, name, parameters) \
 	if (resolve("ValkeyModule_" #name, &name) != OK) \
@@ -307,7 +321,8 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 	    CreateCommand(ctx, "cairn.lead", lead_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.sethistory", set_history_command, flags, 0, 0, 0) != OK ||
 	    CreateCommand(ctx, "cairn.history", history_command, flags, 0, 0, 0) != OK ||
-	    CreateCommand(ctx, "cairn.turns", turns_command, "admin deny-script allow-stale allow-busy", 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.turns", turns_command, busy_flags, 0, 0, 0) != OK ||
+	    CreateCommand(ctx, "cairn.kill", kill_command, busy_flags, 0, 0, 0) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_ROLE_CHANGED, 1}, on_role_change) != OK ||
 	    SubscribeToServerEvent(ctx, (Event) {EVENT_LOOP, 1}, on_event_loop) != OK ||
 	    RegisterCommandFilter(ctx, filter, FILTER_NOT_OWN_COMMANDS) == NULL)
