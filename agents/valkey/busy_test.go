@@ -18,7 +18,8 @@ import (
 )
 
 const (
-	// longWrite writes, so that it cannot be interrupted, and then runs for ARGV[1] seconds.
+	// longWrite writes, so that it cannot be interrupted, and then runs for ARGV[1] seconds. Its clock advances only
+	// after busy-reply-threshold.
 	longWrite = `#!lua
 redis.call('INCR', 'scripts')
 local function now() local t = redis.call('TIME') return t[1] + t[2] / 1e6 end
@@ -86,11 +87,26 @@ func TestRepeatedLongScriptCausesNoFailover(t *testing.T) {
 	})
 }
 
-// The server does not even answer BUSY, as during a huge KEYS or DEL. Unlike those, a script takes a known time.
+// The server works, but does not even answer BUSY, as during a huge KEYS or DEL. Unlike those, this transaction takes
+// about 12 s on any machine.
 func TestLongSilentCommandCausesNoFailover(t *testing.T) {
 	c, primary := startBusyCluster(t)
-	primary.agent("cli", "--", "config", "set", "busy-reply-threshold", "3600000")
-	c.wantUndisturbed(primary, func() { c.Must(primary.doSlowly("EVAL", longWrite, 0, 12)) })
+	conn, err := redis.Dial("unix", primary.Path("valkey/0/valkey.sock"),
+		redis.DialUsername("cairn"), redis.DialPassword(primary.Read("valkey/0/password")))
+	c.Must(err)
+	defer conn.Close()
+	c.wantUndisturbed(primary, func() {
+		c.Must(conn.Send("MULTI"))
+		for range 120 {
+			c.Must(errors.Join(conn.Send("DEBUG", "SLEEP", 0.1), conn.Send("EVAL", "for i = 1, 2e6 do end", 0)))
+		}
+		began := time.Now()
+		_, err := redis.DoWithTimeout(conn, patience, "EXEC")
+		c.Must(err)
+		if took := time.Since(began); took < 12*time.Second {
+			t.Errorf("the transaction has taken only %s", took)
+		}
+	})
 }
 
 func TestEndlessScriptIsKilledWithoutFailover(t *testing.T) {
