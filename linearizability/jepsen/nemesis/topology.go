@@ -37,20 +37,23 @@ func SingleFaults() []Nemesis {
 		row("cut-site-link", cutPairClass, "cuts the link between two sites", cut(eachSiteLink), cluster.Namespaces),
 		row("cut-database-port", cutPairClass, "cuts only the database's connections between the sites",
 			disturbDatabasePort(virtual.PortRule{Cut: true}, betweenSites), cluster.Virtual),
-		row("isolate-database", cutPairClass, "cuts only the database of a machine off from the others",
+		row(isolateDatabase, cutPairClass, "cuts only the database of a machine off from the others",
 			disturbDatabasePort(virtual.PortRule{Cut: true}, isolated(eachMachine("port"))), cluster.Virtual),
-		row("database-disk-stall", diskClass, "the syncs of a database block, but not those of its node",
+		row(databaseDiskStall, diskClass, "the syncs of a database block, but not those of its node",
 			onMachines("stalled the database's disk of", eachMachine("disk"), stallDatabaseDisk),
 			cluster.Virtual, cluster.Agents),
 	}
 }
 
 const (
-	crashStandby, silenceStandby = "crash-standby", "silence-standby"
+	crashStandby, silenceStandby       = "crash-standby", "silence-standby"
+	isolateDatabase, databaseDiskStall = "isolate-database", "database-disk-stall"
 	// resumeLimit is the promised time until writes resume after the crash of a standby.
 	resumeLimit = time.Second
 	// resumeRoundTrips are added to that time: to notice the fault, to commit the removal, and for the write itself.
 	resumeRoundTrips = 4
+	// maxDoublings of any patience exceed the ten minutes at which Cairn stops doubling.
+	maxDoublings = 10
 	// observationTime is the shortest time for which writes are measured. A former leader has lost its lease by then.
 	observationTime = 1500 * time.Millisecond
 	// writePause is the pause between those writes.
@@ -79,7 +82,8 @@ func survived(name string, begin BeginFunc) BeginFunc {
 		outages, errs := make([]time.Duration, len(c.Group.Shards)), make([]error, len(c.Group.Shards))
 		var writers sync.WaitGroup
 		for _, id := range c.Group.Shards {
-			writers.Go(func() { outages[id], errs[id] = measureOutage(ctx, c, id, failoverTimeout) })
+			timeout := failoverTimeout + patienceWith(name, c, id)
+			writers.Go(func() { outages[id], errs[id] = measureOutage(ctx, c, id, timeout) })
 		}
 		writers.Wait()
 		switch err := errors.Join(errs...); {
@@ -93,6 +97,19 @@ func survived(name string, begin BeginFunc) BeginFunc {
 		}
 		return what, heal, nil
 	}
+}
+
+// patienceWith returns for how long Cairn deliberately keeps a leader that a nemesis blocks, but leaves alive. Each
+// epoch that has recently failed doubles that time.
+func patienceWith(nemesis string, c *cluster.Cluster, id shard.ID) time.Duration {
+	doublings := min(c.Audit.Descriptor(id).GetShardLeader().GetFailedEpochs(), maxDoublings)
+	switch nemesis {
+	case isolateDatabase:
+		return c.FailoverAfter()<<doublings - c.FailoverAfter() // failoverTimeout includes the latter
+	case databaseDiskStall:
+		return shard.BusyPatience << doublings
+	}
+	return 0
 }
 
 // measureOutage writes to a shard for at least observationTime. It returns the longest wait for a successful write, or
