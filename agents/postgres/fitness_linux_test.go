@@ -145,6 +145,16 @@ func TestStandbyThatWouldRefuseOthersIsReported(t *testing.T) {
 	c.wantSuccessor(p, c.others(p)[1])
 }
 
+func TestRolloutMayTakeFromStandbysWhatPrimaryStillHas(t *testing.T) {
+	c := startCluster(t, nil)
+	for _, document := range []string{"parameters: {shared_preload_libraries: pg_stat_statements}", "{}"} {
+		_, err := rig.Output(c.Command(document, "config", "set", "pg", "-f", "-"))
+		c.Must(err)
+		c.Cairn(append([]string{"config", "rollout", "pg", "--wait"}, fastGates...)...)
+	}
+	c.healthy().awaitValue("select current_setting('shared_preload_libraries') ~ 'pg_stat'", "f")
+}
+
 func TestExpiredCertificateOfStandbyIsReported(t *testing.T) {
 	c := startCluster(t, nil)
 	standby := c.others(c.primary())[0]

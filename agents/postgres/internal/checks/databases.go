@@ -29,7 +29,7 @@ import (
 //
 // Replication copies the catalogs, but not what they refer to on the machine: libraries, locales and dictionaries. A
 // standby works without these, until a client needs one. So the agent logs in to each database, and tries them. The
-// primary does the same, so that a fault of all machines makes no copy look better than another.
+// primary does the same. A fault that it shares is only a warning, because a hand-over would lose nothing.
 
 // databaseChecker keeps the latest results. It is safe for concurrent use.
 type databaseChecker struct {
@@ -40,6 +40,8 @@ type databaseChecker struct {
 	settings  conf.FileSettings
 	libDir    string
 	linkage   map[string]string // by the path of a library: why it could not be loaded, or ""
+	faults    []string          // the subjects of the present problems, in order
+	ofPrimary []string          // those of the primary, as far as a standby knows
 	loginAt   time.Time         // of the latest session in a user's database
 }
 
@@ -274,30 +276,57 @@ func (d *databaseChecker) findLibraries() map[library]string {
 	return paths
 }
 
-// report updates the warning, and reports whether there is one.
+// report updates the warnings, and reports whether there is one.
 func (d *databaseChecker) report() bool {
-	var problems []string
+	problems := map[string]string{} // by subject, which is the same on all machines
 	paths := d.findLibraries()
 	d.mu.Lock()
 	for l, path := range paths {
 		if path == "" {
-			problems = append(problems, fmt.Sprintf("the library %q of %s is not installed", l.Name, l.NeededBy))
+			problems["library "+l.Name] = fmt.Sprintf("the library %q of %s is not installed", l.Name, l.NeededBy)
 		} else if cause := d.linkage[path]; cause != "" {
-			problems = append(problems, fmt.Sprintf("the library %s of %s %s", path, l.NeededBy, cause))
+			problems["library "+l.Name] = fmt.Sprintf("the library %s of %s %s", path, l.NeededBy, cause)
 		}
 	}
-	for _, result := range d.databases {
+	for name, result := range d.databases {
 		if result.problem != "" {
-			problems = append(problems, result.problem)
+			problems["database "+name] = result.problem
+		}
+	}
+	d.faults = slices.Sorted(maps.Keys(problems))
+	var own, shared []string
+	for _, subject := range d.faults {
+		if d.local.State().IsPrimary() || slices.Contains(d.ofPrimary, subject) {
+			shared = append(shared, problems[subject])
+		} else {
+			own = append(own, problems[subject])
 		}
 	}
 	d.mu.Unlock()
-	slices.Sort(problems)
+	d.local.Warnings().Set(local.TopicDatabases, summarize(own))
+	d.local.Warnings().Set(local.TopicPrimaryDatabases, summarize(shared))
+	return len(problems) > 0
+}
+
+func summarize(problems []string) string {
 	if more := len(problems) - maxNamedProblems; more > 0 {
 		problems = append(problems[:maxNamedProblems], fmt.Sprintf("and %d more", more))
 	}
-	d.local.Warnings().Set(local.TopicDatabases, strings.Join(problems, "; "))
-	return len(problems) > 0
+	return strings.Join(problems, "; ")
+}
+
+// presentFaults returns the subjects of the problems. The caller must not change them.
+func (d *databaseChecker) presentFaults() []string {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.faults
+}
+
+// setPrimaryFaults records the primary's presentFaults.
+func (d *databaseChecker) setPrimaryFaults(subjects []string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.ofPrimary = subjects
 }
 
 // hasJustLoggedIn reports whether the server's statistics may have new sessions of these checks.

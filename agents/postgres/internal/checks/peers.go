@@ -32,7 +32,9 @@ const peersFile = "pg_replslot/cairn-peers.json"
 
 // peerFindings is the content of peersFile.
 type peerFindings struct {
-	Epoch shard.Epoch
+	Epoch    shard.Epoch
+	Document uint32   // the primary's conf.Settings.Checksum
+	Faults   []string // the primary's databaseChecker.presentFaults
 	// ByReplica has the zero condition for a standby that has passed, and no entry for one that was not tested.
 	ByReplica map[uint64]shard.Condition
 }
@@ -63,6 +65,12 @@ func (w *Watcher) watchPeers(ctx context.Context, e shard.Epoch) {
 		}
 		if ctx.Err() != nil {
 			return
+		}
+		if document, ok := w.local.Settings().TryDocument(); ok && document.Checksum() != findings.Document {
+			findings.Document, isWritten = document.Checksum(), false
+		}
+		if faults := w.databases.presentFaults(); !slices.Equal(faults, findings.Faults) {
+			findings.Faults, isWritten = faults, false
 		}
 		if !isWritten || !maps.Equal(before, findings.ByReplica) {
 			text, _ := json.Marshal(findings) // it has only numbers and strings
@@ -151,6 +159,8 @@ func (w *Watcher) ReadPeerFinding(ctx context.Context, primary *pgx.Conn, c shar
 	if err != nil || json.Unmarshal(text, &findings) != nil || findings.Epoch != c.Epoch {
 		return err
 	}
+	w.local.Observe(func(o *local.Observation) { o.PrimaryDocument = findings.Document })
+	w.databases.setPrimaryFaults(findings.Faults)
 	finding, tested := findings.ByReplica[c.Replica]
 	if !tested || finding == w.local.Observed().PeerFinding {
 		return nil

@@ -1,6 +1,8 @@
 package conf
 
 import (
+	"encoding/json"
+	"hash/crc32"
 	"sync"
 	"sync/atomic"
 )
@@ -45,4 +47,10 @@ func (s *LiveSettings) TryDocument() (_ Settings, ok bool) {
 	}
 	defer s.applying.Unlock()
 	return s.layers.Document, true
+}
+
+// Checksum lets two agents find out whether they have the same document.
+func (s *Settings) Checksum() uint32 {
+	text, _ := json.Marshal(s) // the agent stores its document in this form
+	return crc32.ChecksumIEEE(text)
 }

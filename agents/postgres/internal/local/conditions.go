@@ -10,42 +10,43 @@ import (
 
 // The topics of warnings.
 const (
-	TopicProblem        health.Topic = "not-replicating" // why the copy neither leads nor streams
-	TopicDamage         health.Topic = "damage"
-	TopicLoopback       health.Topic = "loopback"
-	TopicObstacle       health.Topic = "takeover"
-	TopicVirtualIP      health.Topic = "virtual-ip"
-	TopicVirtualIPSetup health.Topic = "virtual-ip-setup"
-	TopicHook           health.Topic = "hook"
-	TopicDisk           health.Topic = "disk-space"
-	TopicModule         health.Topic = "module"
-	TopicRestart        health.Topic = "restart-pending"
-	TopicSettings       health.Topic = "settings"
-	TopicDrift          health.Topic = "drift"
-	TopicSlots          health.Topic = "slots"
-	TopicOrphanedSlots  health.Topic = "orphaned-slots"
-	TopicUnreadable     health.Topic = "unreadable"
-	TopicPassword       health.Topic = "password"
-	TopicCertificate    health.Topic = "certificate"
-	TopicWALDirectory   health.Topic = "wal-directory"
-	TopicArchive        health.Topic = "archive"
-	TopicBackupOptions  health.Topic = "backup-options"
-	TopicRetention      health.Topic = "retention"
-	TopicSecrets        health.Topic = "secrets"
-	TopicSubscriptions  health.Topic = "subscriptions"
-	TopicUnchecked      health.Topic = "unchecked"
-	TopicPeers          health.Topic = "peers"
-	TopicDifferences    health.Topic = "differences"
-	TopicDelay          health.Topic = "delay"
-	TopicResumed        health.Topic = "resumed"
-	TopicRules          health.Topic = "rules"
-	TopicStopped        health.Topic = "process-stopped"
-	TopicMissingSlots   health.Topic = "missing-slots"
-	TopicShortfalls     health.Topic = "shortfalls" // what else the shard would lose if this standby took over
-	TopicDatabases      health.Topic = "databases"
-	TopicWrite          health.Topic = "write"
-	TopicNames          health.Topic = "dns"
-	TopicStamp          health.Topic = "stamp"
+	TopicProblem          health.Topic = "not-replicating" // why the copy neither leads nor streams
+	TopicDamage           health.Topic = "damage"
+	TopicLoopback         health.Topic = "loopback"
+	TopicObstacle         health.Topic = "takeover"
+	TopicVirtualIP        health.Topic = "virtual-ip"
+	TopicVirtualIPSetup   health.Topic = "virtual-ip-setup"
+	TopicHook             health.Topic = "hook"
+	TopicDisk             health.Topic = "disk-space"
+	TopicModule           health.Topic = "module"
+	TopicRestart          health.Topic = "restart-pending"
+	TopicSettings         health.Topic = "settings"
+	TopicDrift            health.Topic = "drift"
+	TopicSlots            health.Topic = "slots"
+	TopicOrphanedSlots    health.Topic = "orphaned-slots"
+	TopicUnreadable       health.Topic = "unreadable"
+	TopicPassword         health.Topic = "password"
+	TopicCertificate      health.Topic = "certificate"
+	TopicWALDirectory     health.Topic = "wal-directory"
+	TopicArchive          health.Topic = "archive"
+	TopicBackupOptions    health.Topic = "backup-options"
+	TopicRetention        health.Topic = "retention"
+	TopicSecrets          health.Topic = "secrets"
+	TopicSubscriptions    health.Topic = "subscriptions"
+	TopicUnchecked        health.Topic = "unchecked"
+	TopicPeers            health.Topic = "peers"
+	TopicDifferences      health.Topic = "differences"
+	TopicDelay            health.Topic = "delay"
+	TopicResumed          health.Topic = "resumed"
+	TopicRules            health.Topic = "rules"
+	TopicStopped          health.Topic = "process-stopped"
+	TopicMissingSlots     health.Topic = "missing-slots"
+	TopicShortfalls       health.Topic = "shortfalls"        // what else the shard would lose if this standby took over
+	TopicDatabases        health.Topic = "databases"         // what a standby could not serve, unlike its primary
+	TopicPrimaryDatabases health.Topic = "primary-databases" // what the primary cannot serve either
+	TopicWrite            health.Topic = "write"
+	TopicNames            health.Topic = "dns"
+	TopicStamp            health.Topic = "stamp"
 )
 
 // The kinds of the conditions that both Status and Check report, besides the topics.
@@ -58,7 +59,7 @@ const (
 var riskTopics = []health.Topic{
 	TopicDisk, TopicSettings, TopicUnreadable, TopicPassword, TopicArchive, TopicPeers, TopicDifferences, TopicStopped,
 	TopicVirtualIP, TopicVirtualIPSetup, TopicHook, TopicRetention, TopicSubscriptions, TopicUnchecked, TopicLoopback,
-	TopicCertificate, TopicWALDirectory, TopicDamage, TopicNames,
+	TopicCertificate, TopicWALDirectory, TopicDamage, TopicNames, TopicPrimaryDatabases,
 }
 
 // Notify makes Cairn read the copy's status soon.

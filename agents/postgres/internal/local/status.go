@@ -23,10 +23,11 @@ type Observation struct {
 	Impairment string          // why a primary asks for a hand-over
 	Blockage   shard.Condition // why a primary serves no client, or zero
 
-	Outage      Outage
-	Promotion   Promotion
-	Preparation shard.Condition // the progress of PrepareYield, or zero
-	PeerFinding shard.Condition // why the primary could not follow this standby, or zero
+	Outage          Outage
+	Promotion       Promotion
+	Preparation     shard.Condition // the progress of PrepareYield, or zero
+	PrimaryDocument uint32          // the conf.Settings.Checksum of the document that the primary of this standby uses
+	PeerFinding     shard.Condition // why the primary could not follow this standby, or zero
 
 	Logins      LoginResult
 	SetAsideDir string // the directory that Divergence.SetAside names

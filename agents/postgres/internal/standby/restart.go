@@ -214,11 +214,13 @@ func (s *task) compareWithPrimary(ctx context.Context, own, leader *pgx.Conn) er
 		_, rolledOut := document.Parameters[name] // a rollout reaches the primary last
 		return rolledOut || name == "archive_command" && s.local.Machine().FencesArchive()
 	})
+	// A rollout changes the standbys first, and could not reach the primary if they were unable to take over.
+	isRollout := document.Checksum() != s.local.Observed().PrimaryDocument
 	var risks, losses []string
 	for _, name := range differences {
 		text := fmt.Sprintf("a failover to this standby would change %s from %q to %q: configure all nodes alike",
 			name, theirs.Get(name), ours.Get(name))
-		if name == "max_connections" { // the clients may need fewer
+		if isRollout || name == "max_connections" { // the clients may need fewer connections
 			risks = append(risks, text)
 		} else {
 			losses = append(losses, text)
@@ -233,7 +235,7 @@ func (s *task) compareWithPrimary(ctx context.Context, own, leader *pgx.Conn) er
 		risks, losses = append(risks, losses...), nil
 	} else if refused, err := s.clients.findRefused(ctx, own, leader); err != nil {
 		return err
-	} else if refused != "" {
+	} else if refused != "" && !isRollout {
 		losses = append(losses, "pg_hba.conf of this standby refuses "+refused+": configure all nodes alike")
 	}
 	s.local.Warnings().Set(local.TopicDifferences, strings.Join(risks, "; "))
