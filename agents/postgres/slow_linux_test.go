@@ -225,6 +225,7 @@ func TestSlowRestoreIsAwaited(t *testing.T) {
 	m.writeSegments(int(backlog / segmentTime))
 	target := m.exec("truncate t", "insert into t values ('a')", "select pg_current_wal_lsn()")
 	m.exec("insert into t values ('b')")
+	c.MayReportLoss() // the restore keeps the former data
 	done := make(chan error, 1)
 	go func() {
 		_, err := rig.Output(exec.CommandContext(t.Context(), m.Program,
