@@ -175,6 +175,10 @@ func (d *driver) Observe(ctx context.Context) (supervisor.Observation, error) {
 			o.Conditions = o.Conditions.With("settings", shard.Notice, "cannot put the settings in force: "+err.Error())
 		}
 	}
+	if !d.guard.Load().since.IsZero() {
+		const text = "after repeated failovers, the primary refuses writes until a replica is online, or for up to "
+		o.Conditions = o.Conditions.With("awaits-replica", shard.Notice, text+guardDuringSync.String())
+	}
 	refusesWithoutSnapshot := d.machine.settings.Load().normal.parameters["stop-writes-on-bgsave-error"] == "yes"
 	switch snapshotFailed := i["rdb_last_bgsave_status"] != "ok"; {
 	case !o.Primary && d.checkCredentials() != nil:

@@ -30,8 +30,9 @@ type follower struct {
 	saving   tasks.Pacer
 	wait     syncWait
 
-	leaderSeen   tasks.Guarded[info] // the latest answer of a leader; never changed in place
-	loginRefused bool                // by the latest leader that has answered
+	leaderSeen    tasks.Guarded[info] // the latest answer of a leader; never changed in place
+	loginRefused  bool                // by the latest leader that has answered
+	triedPassword string              // of the latest login at a leader
 
 	upstream       upstreamState
 	lockedOut      bool        // see replicateOnce
@@ -75,7 +76,9 @@ func (d *driver) Follow(ctx context.Context, c shard.Copy, at shard.Position) (s
 	leader, err := d.connectTo(address, d.machine.peerLogins).info(asking,
 		"replication", "persistence", "memory", "modules")
 	f.wait.update(leader, net.JoinHostPort(d.server.Host, strconv.Itoa(d.server.Port)))
-	f.loginRefused = hasCode(err, "WRONGPASS") || err != nil && f.loginRefused
+	password := d.machine.settings.Load().password
+	f.loginRefused = hasCode(err, "WRONGPASS") || err != nil && f.loginRefused && password == f.triedPassword
+	f.triedPassword = password
 	if err != nil {
 		return shard.Position{}, fmt.Errorf("ask %s: %w", address, err)
 	}

@@ -69,7 +69,9 @@ func (d *driver) checkLogin(ctx context.Context, own info) (found shard.Conditio
 		return found.With("login", shard.Notice, text)
 	case isFull:
 		return found.With("login", shard.Degraded, text)
-	case isReply(err), isUntrusted, errors.Is(err, syscall.ECONNREFUSED):
+	case isUntrusted:
+		return shard.Conditions{{Kind: "login", Text: text, Remedy: "renew its certificate", Effect: shard.Unfit}}
+	case isReply(err), errors.Is(err, syscall.ECONNREFUSED):
 		return found.With("login", shard.Unfit, text)
 	}
 	return nil
@@ -85,7 +87,15 @@ func compareUsers(got, want map[string]string, isPrimary bool) (found shard.Cond
 			added = append(added, name)
 		}
 	}
-	if len(changed) > 0 {
+	switch {
+	case len(changed) > 0 && isPrimary: // an administrator may have locked out a user, and a hand-over would undo that
+		found = append(found, shard.Condition{
+			Kind:   "users",
+			Text:   "a failover would undo the changes by hand to these users: " + strings.Join(changed, ", "),
+			Remedy: "change them in the group's document",
+			Risk:   true,
+		})
+	case len(changed) > 0:
 		found = append(found, shard.Condition{
 			Kind:   "users",
 			Text:   "these users lack their declared passwords or rules: " + strings.Join(changed, ", "),

@@ -34,6 +34,13 @@ func TestUserThatOnlyPrimaryHasIsRisk(t *testing.T) {
 	}
 }
 
+func TestUserThatWasLockedOutOnPrimaryCausesNoHandOver(t *testing.T) {
+	got, want := map[string]string{"shop": "off"}, map[string]string{"shop": "on"}
+	if worst := compareUsers(got, want, true /* isPrimary */).Worst(); worst.Effect != shard.Notice || !worst.Risk {
+		t.Errorf("got %+v, want a risk", worst)
+	}
+}
+
 func TestMissingPasswordIsFaultOnceServerHasPeers(t *testing.T) {
 	s := newReplicaAt(t, 100)
 	s.machine.settings.Load().password = ""

@@ -2,9 +2,12 @@ package supervisor
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"sync"
+	"syscall"
 
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
@@ -44,10 +47,15 @@ func checkAddress(ctx context.Context, v view) (found shard.Conditions) {
 	if self < 0 || v.role != following || c.Mode.Upstream != "" || c.Members[self].Endpoint == "" {
 		return nil
 	}
-	if _, err := v.driver.PositionOf(ctx, c.Members[self]); err != nil {
-		return found.With("unreachable", shard.Unfit, "the server does not answer at its address: "+err.Error())
+	_, err := v.driver.PositionOf(ctx, c.Members[self])
+	if err == nil {
+		return nil
 	}
-	return nil
+	effect := shard.Unfit
+	if e, ok := errors.AsType[*net.OpError](err); ok && e.Op == "dial" && !errors.Is(err, syscall.ECONNREFUSED) {
+		effect = shard.Degraded // a machine behind NAT may be unable to reach its own address
+	}
+	return found.With("unreachable", effect, "the server does not answer at its address: "+err.Error())
 }
 
 func (m *managedCopy) checkWrite(ctx context.Context) (found shard.Conditions) {

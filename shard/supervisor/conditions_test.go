@@ -143,6 +143,18 @@ func TestUnfitFollowerIsRestartedOnceForEachFault(t *testing.T) {
 	}
 }
 
+// With an expired certificate, a restart would end the replication that still works.
+func TestFollowerIsNotRestartedForFaultThatNeedsOperator(t *testing.T) {
+	withGroup(t, []kind{volatileModule}, func(g *group) {
+		g.b.set(func() {
+			g.b.starts = 0
+			g.b.findings = shard.Conditions{{Kind: "login", Text: "expired", Remedy: "renew it", Effect: shard.Unfit}}
+		})
+		elapse(2 * time.Minute)
+		g.b.set(func() { g.want(g.b.starts == 0, "got %d restarts, want none", g.b.starts) })
+	})
+}
+
 func TestFindingsAreKnownWithoutCheckAndOutlastFence(t *testing.T) {
 	withGroup(t, []kind{volatileModule}, func(g *group) {
 		notified := g.b.notified.Load()

@@ -73,7 +73,8 @@ var ErrUninterruptible = errors.New("the command cannot be interrupted")
 type Inspector interface {
 	// Inspect tests whether the server could serve the user's data as the primary: whether users can log in, for
 	// example. It must be cheap, because the kit calls it every few seconds, and it must not wait for the leader. It
-	// returns an error if it cannot tell. The kit restarts a follower once if a finding of shard.Unfit lasts.
+	// returns an error if it cannot tell. The kit restarts a follower once if a finding of shard.Unfit lasts,
+	// unless that finding names a remedy.
 	Inspect(context.Context) (shard.Conditions, error)
 }
 

@@ -1,6 +1,7 @@
 package supervisor
 
 import (
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/shard"
@@ -17,7 +18,9 @@ type restartRemedy struct {
 // isDue is called whenever the follower's server and its leader have both answered. So no restart begins while the
 // shard may need the copy for a failover. A state counts only after it has lasted for the given time.
 func (r *restartRemedy) isDue(now time.Time, v view, lasting time.Duration) bool {
-	isUnfit := v.outage.isStuck || v.findings.Worst().Effect >= shard.Unfit
+	isUnfit := v.outage.isStuck || slices.ContainsFunc(v.findings, func(c shard.Condition) bool {
+		return c.Effect >= shard.Unfit && c.Remedy == "" // otherwise only an operator can help
+	})
 	if isUnfit != r.isUnfit || r.since.IsZero() {
 		r.isUnfit, r.since = isUnfit, now
 	}

@@ -115,9 +115,11 @@ func (w *silenceWatch) treat(ctx context.Context, v view) {
 	isOverdue := w.sinceAdvance >= busyFactor*m.cfg.UnresponsiveAfter
 	// Unless one of these holds, the server may have the only copy of some writes.
 	isReplicated := v.seen.Primary && v.hadFollower
-	isReplacedUnused := v.role == following && v.ledger.Reached.Offset == v.promotedAt
+	isUnused := v.ledger.Reached.Offset == v.promotedAt
+	// Its followers may have died since the command started. An elected successor shows that one has survived.
+	isReplaced := v.role == following && (isReplicated || isUnused)
 	isLooping := w.isBusy() && !w.state.WaitsForDisk() && m.disks.Check() == nil
-	mustEnd := isEndless && (isReplicated || isReplacedUnused) && w.sinceAdvance >= interruptAfter ||
+	mustEnd := isEndless && isReplaced && w.sinceAdvance >= interruptAfter ||
 		isOverdue && (isEndless || isLooping && isReplicated)
 	if hasLaterEpoch && mustEnd && m.view.Load().silentSince.Equal(v.silentSince) {
 		m.log.Warn("killing a former primary whose command does not end", "pid", w.state.PID, "after", w.length)

@@ -1,6 +1,7 @@
 package supervisor
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -94,6 +95,17 @@ func TestPrimaryInEndlessWriteIsKilledOnlyAfterItWasDeposed(t *testing.T) {
 		elapse(5 * time.Second)
 		g.put("later")
 		g.await("the write to arrive", time.Second, func() bool { return g.has(g.a, "later") })
+	})
+}
+
+func TestPrimaryInLongWriteIsNotKilledBeforeItHasSuccessor(t *testing.T) {
+	withGroup(t, []kind{volatileModule}, func(g *group) {
+		g.a.runCommand(true /* writes */)
+		ctx, cancel := context.WithTimeout(g.Context(), 2*time.Second)
+		defer cancel()
+		_, _ = g.a.agent.Load().Fence(ctx, testShard, g.epoch+1) // the server cannot answer
+		elapse(2 * interruptAfter)
+		g.want(g.kills(g.a) == 0, "the server was killed, although no other copy leads")
 	})
 }
 

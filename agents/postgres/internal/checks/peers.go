@@ -45,6 +45,7 @@ type peerProbe struct {
 	failures int // in a row
 	finding  shard.Condition
 	isOwn    bool // the fault is the primary's
+	isClosed bool // no connection could be opened
 }
 
 // watchPeers tests the standbys of a primary until ctx ends.
@@ -60,7 +61,7 @@ func (w *Watcher) watchPeers(ctx context.Context, e shard.Epoch) {
 			case p.isOwn:
 				warning = p.finding.Text
 			default:
-				findings.ByReplica[replica] = p.finding
+				findings.ByReplica[replica] = findingOf(p, probes)
 			}
 		}
 		if ctx.Err() != nil {
@@ -84,6 +85,16 @@ func (w *Watcher) watchPeers(ctx context.Context, e shard.Epoch) {
 		}
 		w.local.Warnings().Set(local.TopicPeers, warning)
 	}
+}
+
+// findingOf returns what a probe means for its standby. If the primary can connect to no standby, the fault may be its
+// own. The standbys must then remain able to replace it, because it may hang before it can withdraw the finding.
+func findingOf(p *peerProbe, all map[uint64]*peerProbe) shard.Condition {
+	finding := p.finding
+	if !slices.ContainsFunc(slices.Collect(maps.Values(all)), func(other *peerProbe) bool { return !other.isClosed }) {
+		finding.Effect = min(finding.Effect, shard.Degraded)
+	}
+	return finding
 }
 
 // probePeers tests the standbys that are due. It forgets those that do not stream, because they may be restarting.
@@ -129,7 +140,7 @@ func (w *Watcher) probeStandby(ctx context.Context, m shard.Member, p *peerProbe
 		return
 	}
 	p.failures++
-	p.isOwn = false
+	p.isOwn, p.isClosed = false, false
 	const text = "the primary would be unable to follow the standby at %s: %s"
 	p.finding = shard.Condition{
 		Kind:   string(local.TopicPeers),
@@ -138,6 +149,7 @@ func (w *Watcher) probeStandby(ctx context.Context, m shard.Member, p *peerProbe
 	}
 	switch e, _ := errors.AsType[*net.OpError](err); {
 	case e != nil && e.Op == "dial":
+		p.isClosed = true
 		p.finding.Remedy = "check the firewall, and listen_addresses"
 	case session.HasCode(err, session.TooManyConnections), session.IsUnanswered(err):
 		p.finding.Effect = shard.Degraded // a promotion ends the sessions and the locks that are in its way

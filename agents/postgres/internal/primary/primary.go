@@ -199,6 +199,7 @@ func (p *Task) monitor(ctx context.Context) error {
 		}
 		f := p.baseFacts()
 		f.query = query
+		f.walStall = p.walStall // a failed sample does not end it
 		v := judge(f)
 		switch v.action {
 		case resign:

@@ -70,7 +70,7 @@ func (p *Task) PrepareYield(ctx context.Context, to shard.Member) error {
 // preparation measures the checkpoints before a hand-over, and their replay, so that Cairn waits while they advance.
 type preparation struct {
 	task     *Task
-	replayed atomic.Uint64 // by the successor, while the primary waits for it
+	replayed atomic.Uint64 // by the successor, while the primary waits for it; 0 during a checkpoint
 
 	checkpointer   server.Effort // at the previous report
 	replayedBefore uint64
@@ -80,7 +80,8 @@ type preparation struct {
 // report never fails.
 func (r *preparation) report() error {
 	effort, replayed := r.task.local.Server().CheckpointerEffort(), r.replayed.Load()
-	if effort.StepsSince(r.checkpointer) > 0 || replayed > r.replayedBefore {
+	// Afterwards the checkpointer continues with its regular work, which must not excuse a successor that is stuck.
+	if replayed == 0 && effort.StepsSince(r.checkpointer) > 0 || replayed > r.replayedBefore {
 		r.ticks++
 	}
 	r.checkpointer, r.replayedBefore = effort, replayed
@@ -112,6 +113,7 @@ func (p *Task) prepareWithoutSession(ctx context.Context, to shard.Member, login
 func (p *Task) replicateCheckpoint(
 	ctx context.Context, conn *pgx.Conn, to shard.Member, replayed *atomic.Uint64,
 ) error {
+	replayed.Store(0)
 	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
 		return err
 	}
