@@ -131,6 +131,10 @@ func TestRewindDoesNotCopyDamage(t *testing.T) {
 	old.start()
 	old.awaitLogged("rewinding")
 	c.Await("a standby", func() error { return old.check("/replica") })
+	c.Await("the first read", func() error { // the server admits clients once it has reloaded its settings
+		_, err := old.query("select 1")
+		return err
+	})
 	if sum, err := old.query("select sum(n) from victim"); err != nil || sum != "500500" {
 		t.Errorf("reading the table on the former primary: got %q, %v", sum, err)
 	}

@@ -58,10 +58,12 @@ func TestStatusShowsRepairUntilPromiseIsKept(t *testing.T) {
 	c.awaitPromiseMetric(`cairn_promise_copies_missing{keyspace="orders"} 24`)
 	t.Log(c.cairn("status"))
 
+	// There is an estimate only while a copy is in progress, and these copies take a moment each.
+	c.eventually(2*time.Minute, func() error { return c.output(`orders: .*\n.*\n.*about \d+s left`, "status") })
 	out, code := cairnAt(c.procs[0], "status", "--wait")
 	t.Log(out)
-	if code != 0 || !strings.Contains(out, "waiting for the promise") || !strings.Contains(out, "s left") {
-		t.Errorf("status --wait: got exit code %d, want 0 after some progress with the time left", code)
+	if code != 0 || !strings.Contains(out, "waiting for the promise") {
+		t.Errorf("status --wait: got exit code %d, want 0 after some progress", code)
 	}
 	// The dead node holds nothing now. It is a problem, but breaks no promise.
 	c.wantOutput(`(?s)^orders: 48 shards, 3 working copies each.*PROBLEM: cannot reach db6.*exit 0`, "status --check")
