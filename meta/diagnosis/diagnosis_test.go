@@ -243,6 +243,10 @@ var faults = []struct {
 		ssd := &metapb.Constraint{Kind: metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED, Value: "ssd", Replicas: 1}
 		c.Records.Policies[0].Placement.Constraints = []*metapb.Constraint{ssd}
 	}},
+	{"a creation was interrupted", func(c *Cluster) {
+		c.Records.Keyspaces[0].ShardGroup.Shards = 2
+		c.Records.Keyspaces[0].State = metapb.KeyspaceState_KEYSPACE_STATE_CREATING
+	}},
 	{"a shard is missing in the index", func(c *Cluster) { c.Records.Keyspaces[0].ShardGroup.Shards = 2 }},
 	{"no scheduler has a verdict", func(c *Cluster) { c.Verdicts = &kvpb.Verdicts{} }},
 	{"a shard is hot", func(c *Cluster) { c.agent(1).HotShards = []uint32{0} }},

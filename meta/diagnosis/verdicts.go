@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/kvpb"
 	"github.com/cairndb/cairn/meta/scheduler"
@@ -233,7 +234,22 @@ func (c *checker) checkAccounted(s scope) {
 	if len(c.cluster.Gaps) > 0 || c.cluster.Members.GetToldBy() == 0 || c.cluster.inferred {
 		return
 	}
-	x := s.where(func(v allocator.Verdict) bool { return v.Unknown })
+	isUnknown := func(v allocator.Verdict) bool { return v.Unknown }
+	created, noun := scope{group: s.group}, "keyspace"
+	if s.group != "" {
+		noun = "shard-group"
+	}
+	for _, k := range s.keyspaces {
+		if k.record.State != metapb.KeyspaceState_KEYSPACE_STATE_CREATING {
+			created.keyspaces = append(created.keyspaces, k)
+			continue
+		}
+		name := k.record.Name
+		c.addFor(scope{s.group, []*keyspaceVerdicts{k}}.where(isUnknown), unchecked,
+			"the creation of "+name+" has not finished",
+			fmt.Sprintf("if its command has ended, repeat that command, or run cairn %s drop %s", noun, name))
+	}
+	x := created.where(isUnknown)
 	c.addFor(x, unchecked, "no node has reported on "+x.text,
 		"if they are new, ask again; otherwise run cairn debug check")
 }

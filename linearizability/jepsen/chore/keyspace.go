@@ -65,6 +65,8 @@ func withMirror(ctx context.Context, c *cluster.Cluster, r *base.Rand, single bo
 	err := m.create(ctx)
 	if err == nil {
 		err = use(m)
+	} else {
+		c.FailedCreations.Store(m.kv.Name(), true)
 	}
 	return errors.Join(err, m.drop(ctx), m.client.Close())
 }

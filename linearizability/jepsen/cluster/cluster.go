@@ -82,6 +82,10 @@ type Cluster struct {
 	LastName       atomic.Int64  // counter from which NewName makes unique names
 	AppKeyspace    atomic.Uint64 // keyspace of application clients; 0 if not created yet
 
+	// FailedCreations has the names of the keyspaces whose creation has an unknown outcome. It may take effect even
+	// after the drop that follows it.
+	FailedCreations sync.Map
+
 	ChoresStarted, ChoresEnded atomic.Int64
 	recoveredAt                atomic.Pointer[time.Time] // nil while a fault is active: see HadNoFaultSince
 

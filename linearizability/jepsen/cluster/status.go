@@ -50,6 +50,7 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 			}
 			return c.clockFaults.Load() && strings.Contains(cause, "the clock of")
 		})
+		c.dropFailedCreations(ctx, n, causes)
 		if len(causes) > 0 {
 			Sleep(ctx, time.Second) // poll less often, because each poll starts a process
 			return fmt.Errorf("%s reports: %s", n.Name, strings.Join(causes, "; "))
@@ -134,4 +135,14 @@ func (c *Cluster) StopAll() (err error) {
 		err = errors.Join(err, n.Stop())
 	}
 	return err
+}
+
+// dropFailedCreations follows the advice of the status about the keyspaces in FailedCreations.
+func (c *Cluster) dropFailedCreations(ctx context.Context, n *Node, causes []string) {
+	for _, cause := range causes {
+		name := strings.TrimSuffix(strings.TrimPrefix(cause, "the creation of "), " has not finished")
+		if _, failed := c.FailedCreations.Load(name); failed {
+			_, _ = c.RunCLIAt(ctx, n, "keyspace drop %[1]s --yes-delete-all-of %[1]s", name) // the next poll repeats it
+		}
+	}
 }
