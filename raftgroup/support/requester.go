@@ -15,6 +15,7 @@ type Requester struct {
 	order     []base.NodeID // keys of peers, sorted, so that requests do not depend on map order
 	seq       uint64
 	busy      bool          // the node leads an active range
+	busySince base.Instant  // when busy was last set
 	lending   bool          // see SetLending
 	interval  time.Duration // between the last requests and the next ones, without jitter
 	slowUntil base.Instant  // until then, requests ask for longer support because messages were slow
@@ -106,6 +107,7 @@ func (r *Requester) SetPeers(now base.Instant, nodes []base.NodeID) {
 func (r *Requester) SetBusy(now base.Instant, busy bool) {
 	if busy && !r.busy {
 		r.nextRequestAt = min(r.nextRequestAt, now)
+		r.busySince = now
 	}
 	r.busy = busy
 }
@@ -113,10 +115,19 @@ func (r *Requester) SetBusy(now base.Instant, busy bool) {
 // SetLending sets whether the node has lent leases that should outlast a stale disk.
 func (r *Requester) SetLending(lending bool) { r.lending = lending }
 
-// OnlyForLoans reports whether the node requests support although its disk is stale. The caller must then make the
-// leaders step down whose leases are not lent, because their followers cannot replace them.
+// OnlyForLoans reports whether the node's support would have expired because its disk is stale, had it not lent leases.
+// The caller must then make the leaders step down whose leases are not lent, because their followers cannot replace
+// them.
+//
+// A healthy disk is also stale for a moment whenever the node becomes busy, because the limit shrinks then.
 func (r *Requester) OnlyForLoans(now base.Instant) bool {
-	return r.lending && r.DiskStale(now) && now.Sub(r.lastSync) < FrozenDiskLimit
+	earlier := now.Add(-r.cfg.Duration)
+	return r.keepsLoans(now) && r.DiskStale(earlier) && earlier >= r.busySince
+}
+
+// keepsLoans reports whether the node requests support even if its disk is stale.
+func (r *Requester) keepsLoans(now base.Instant) bool {
+	return r.lending && now.Sub(r.lastSync) < FrozenDiskLimit
 }
 
 // AlignWith is called with each request of a peer, and reports whether this node's own requests are now due. An idle
@@ -182,7 +193,7 @@ func (r *Requester) DueRequests(now base.Instant) (asks []OutgoingRequest, next 
 	r.interval = interval
 	jitter := r.cfg.Interval / 4
 	r.nextRequestAt = now.Add(interval - time.Duration(r.rand.Int63n(int64(jitter)+1)))
-	if r.DiskStale(now) && !r.OnlyForLoans(now) {
+	if r.DiskStale(now) && !r.keepsLoans(now) {
 		r.nextRequestAt = now.Add(r.cfg.Interval / 4) // retry soon after the disk recovers
 		return nil, r.nextRequestAt
 	}
