@@ -420,7 +420,13 @@ func (p *Pebble) Close() error {
 		return err
 	}
 	p.rowCache.rows.Close()
-	err = p.db.Close()
+	closed := make(chan error, 1)
+	go func() { closed <- p.db.Close() }()
+	select {
+	case err = <-closed:
+	case <-p.lifecycle.failed: // the goroutine that has met the error is blocked, and may hold a lock of Pebble
+		return p.lifecycle.cause()
+	}
 	p.cache.Unref()
 	return errors.Join(wrap("store", err), p.unlock())
 }
