@@ -100,6 +100,9 @@ func (c *Cluster) Command(ctx context.Context, args ...string) (string, error) {
 	switch status := cmd.ProcessState.Sys().(syscall.WaitStatus); {
 	case !hangs.Stop(), status.Signaled() && status.Signal() == syscall.SIGKILL:
 		c.RecordViolation("commands end", "%v", failure)
+	// Meddling operators may have cordoned the only node that a constraint allows.
+	case failure.code == ExitUsage && c.OperationsMeddled.Load() &&
+		strings.Contains(failure.output, "0 available nodes match"):
 	// An unknown node is no mistake in the arguments, because the node may have left the cluster.
 	case failure.code == ExitUsage && !strings.Contains(failure.output, "unknown node"):
 		c.RecordViolation("commands accept valid arguments", "%v", failure)
