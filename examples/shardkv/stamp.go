@@ -40,6 +40,10 @@ func (d *DB) advanceStamps() map[shard.ID]shard.Stamp {
 	if !isDue {
 		return nil
 	}
+	if len(ids) == 0 { // the sync only tests the disk; eachLocked would visit all copies
+		d.sync()
+		return nil
+	}
 	stamps := map[shard.ID]shard.Stamp{}
 	for r := range d.eachLocked(ids...) {
 		r.active = false
