@@ -42,7 +42,11 @@ func TestShardsFollowGrowthAndHotSpots(t *testing.T) {
 	c := startDatabase(t, slices.Repeat([]string{"orders"}, cfg.Nodes)...)
 	phases, err := elastic.Run(t.Context(), cfg, c.createWithTriggers("--partition key", cfg.Policy()...))
 	mustDo(t, err)
+	// A split at the end of the first phase may count as -1 merges there, and as one merge in the second. So add them
+	// up.
+	mergesSoFar := 0
 	for _, p := range phases {
+		mergesSoFar += p.Merges
 		switch {
 		case len(p.Errors) > 0:
 			t.Errorf("%s: %d requests failed, want none; the first: %v", p.Name, len(p.Errors), p.Errors[0])
@@ -54,7 +58,7 @@ func TestShardsFollowGrowthAndHotSpots(t *testing.T) {
 			t.Errorf("got %+v, want a hot node that is relieved within a minute", p)
 		case strings.HasPrefix(p.Name, "hot spot") && p.Copies > p.Splits+p.Merges:
 			t.Errorf("got %+v, want at most one new copy for each split or merge", p)
-		case p.Name == "settle" && p.Merges > 0, p.Name == "merge" && p.Splits > 0:
+		case p.Name == "settle" && mergesSoFar > 0, p.Name == "merge" && p.Splits > 0:
 			t.Errorf("got %+v, want no change in the opposite direction", p)
 		}
 	}
