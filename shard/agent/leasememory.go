@@ -119,7 +119,7 @@ func isOwnDirectory(path string) bool {
 }
 
 // removeUnusedFiles deletes this user's lease files that neither an agent nor a server uses. If such a file's agent
-// starts again, it creates the file anew. Errors are ignored, because they only leave a file until the next reboot.
+// starts again, it creates a new file. Errors are ignored, because they only leave a file until the next reboot.
 func removeUnusedFiles() {
 	dirs, _ := filepath.Glob(memoryPrefix + "*")
 	for _, dir := range dirs {
