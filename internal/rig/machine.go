@@ -292,3 +292,18 @@ func (m *Machine) hasLostFiles() bool {
 	}
 	return false
 }
+
+// DeleteLeaseFile deletes the lease file of the agent with the given directory from shared memory, and waits until the
+// agent has created it again. It skips the test if the file is elsewhere.
+func (m *Machine) DeleteLeaseFile(directory string) {
+	m.cluster.Helper()
+	target, err := os.Readlink(m.Path(directory + "/agent.sock.lease"))
+	if err != nil {
+		m.cluster.Skipf("SKIPPED: the lease file is not in shared memory: %v", err)
+	}
+	m.cluster.Must(os.RemoveAll(filepath.Dir(target)))
+	m.cluster.Await("a new lease file", func() error {
+		_, err := os.Stat(target)
+		return err
+	})
+}

@@ -32,6 +32,7 @@ const leaseWords = 3 + maxShards + 1
 type leaseFile struct {
 	path string // LeasePath
 	file *os.File
+	mem  []byte // the mapping of file
 	// owner is a small file on the disk that keeps the word node across reboots. A lock on it keeps a second agent from
 	// starting.
 	owner   *os.File
@@ -153,11 +154,20 @@ func mapLeaseFile(file *os.File, protection int) (*leaseFile, error) {
 	}
 	all := unsafe.Slice((*atomic.Uint64)(unsafe.Pointer(&mem[0])), leaseWords)
 	const last = leaseWords - 1
-	f := &leaseFile{file: file, version: &all[0], node: &all[1], rights: all[2:last], wait: &all[last]}
+	f := &leaseFile{file: file, mem: mem, version: &all[0], node: &all[1], rights: all[2:last], wait: &all[last]}
 	assert.Debug(len(f.rights) == 1+maxShards, "the lease file lacks a slot")
 	// Unmap only when f is unreachable, because the database may call Copy.Leads after Serve has returned.
 	runtime.AddCleanup(f, func(mem []byte) { _ = unix.Munmap(mem) }, mem)
 	return f, nil
+}
+
+// remap replaces the mapped file by another one of full size, at the same address. So concurrent readers of the words
+// need no lock.
+func (f *leaseFile) remap(file *os.File, protection int) error {
+	defer runtime.KeepAlive(f)
+	address := unsafe.Pointer(&f.mem[0])
+	_, err := unix.MmapPtr(int(file.Fd()), 0, address, uintptr(len(f.mem)), protection, unix.MAP_SHARED|unix.MAP_FIXED)
+	return err
 }
 
 // setNode records the node that owns the storage. It waits for the disk only if that node is new.

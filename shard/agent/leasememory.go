@@ -7,10 +7,14 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io/fs"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/cairndb/cairn/internal/platform"
 )
@@ -25,6 +29,7 @@ import (
 //   - Other users cannot list the directory. So only a process that may read the link can find the file, and no other
 //     can forge it after a reboot.
 //   - Agents delete the files that no process uses whenever they create one.
+//   - If the file is deleted, its agent creates it again. A reader that lacks a lease looks for such a new file.
 
 const memoryPrefix = platform.SharedMemoryDir + "/cairn-lease-"
 
@@ -78,6 +83,59 @@ func createInMemory(ctx context.Context, path string) (*os.File, error) {
 		return nil, errors.Join(err, file.Close())
 	}
 	return file, nil
+}
+
+// watchLeaseFile restores the lease file whenever it has been deleted from shared memory, until ctx ends.
+func (a *server) watchLeaseFile(ctx context.Context) {
+	if !strings.HasPrefix(a.file.file.Name(), memoryPrefix) {
+		return
+	}
+	for failure := ""; ; {
+		next := time.Now().Add(leaseFileCheck).Truncate(leaseFileCheck) // the agent's other timers wake up then too
+		select {
+		case <-time.After(time.Until(next)):
+		case <-ctx.Done():
+			return
+		}
+		a.mu.Lock()
+		err := a.file.restoreIfDeleted()
+		a.mu.Unlock()
+		if err != nil && err.Error() != failure {
+			failure = err.Error()
+			slog.Error("cannot restore the deleted lease file, so new processes get no lease", "error", err)
+		}
+	}
+}
+
+// restoreIfDeleted moves the content of a deleted file to a new file with the same name. The caller must keep the
+// content from changing.
+func (f *leaseFile) restoreIfDeleted() error {
+	old := f.file
+	if info, err := old.Stat(); err != nil || info.Sys().(*syscall.Stat_t).Nlink > 0 {
+		return err
+	}
+	file, err := openOwnFile(old.Name())
+	if err != nil {
+		return err
+	}
+	if err = platform.TryLock(file); err == nil {
+		_, err = file.WriteAt(f.mem, 0)
+	}
+	if err == nil {
+		err = f.remap(file, unix.PROT_READ|unix.PROT_WRITE)
+	}
+	if err != nil { // the agent would never revoke the rights in the new file
+		return errors.Join(err, clearDeadline(file), file.Close())
+	}
+	f.file = file
+	slog.Warn("restored the lease file, which had been deleted", "file", file.Name())
+	return errors.Join(clearDeadline(old), old.Close())
+}
+
+// clearDeadline ends all rights in a file that the agent has not mapped.
+func clearDeadline(file *os.File) error {
+	_, err := file.WriteAt(make([]byte, 8), 8*2)
+	return err
 }
 
 // checkSharedMemory returns an error if a file in shared memory would not last until the next reboot.

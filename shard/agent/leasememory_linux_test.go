@@ -5,7 +5,9 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
+	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/platform"
 )
 
@@ -125,5 +127,51 @@ func TestUnusedLeaseFileIsRemoved(t *testing.T) {
 	runAgent(t, leasePathOnDisk(t), 1)
 	if _, err := os.Stat(file.Name()); err == nil && platform.IsKnownUnused(file.Name()) {
 		t.Errorf("%s still exists", file.Name())
+	}
+}
+
+func TestDeletedLeaseFileIsRestored(t *testing.T) {
+	leasePathOnDisk(t)
+	n, _ := leading(t)
+	server, err := OpenLeases(LeasePath(n.socket))
+	must(t, err)
+	target, err := os.Readlink(LeasePath(n.socket))
+	must(t, err)
+	for range 2 {
+		must(t, os.RemoveAll(filepath.Dir(target)))
+		for end := time.Now().Add(10 * time.Second); ; <-time.After(10 * time.Millisecond) {
+			if later, err := OpenLeases(LeasePath(n.socket)); err == nil && later.Holds(3, 5) {
+				break
+			} else if time.Now().After(end) {
+				t.Fatalf("a process that starts after the deletion gets no lease: %v", err)
+			}
+		}
+		for _, epoch := range []uint64{0, 5} {
+			n.lend(future, epoch)
+			n.leads(epoch == 5)
+			if got := server.Holds(3, 5); got != (epoch == 5) {
+				t.Errorf("with the right for epoch %d, a running server got %t for epoch 5", epoch, got)
+			}
+		}
+	}
+}
+
+func TestServerFindsFileOfNextAgentAfterDeletion(t *testing.T) {
+	leasePathOnDisk(t)
+	first, _ := leading(t)
+	server, err := OpenLeases(LeasePath(first.socket))
+	must(t, err)
+	first.lend(0)
+	_, err = first.Lend(first.session, &agentpb.LendRequest{Number: first.number + 1, HandedOver: true})
+	must(t, err)
+	first.stop()
+	target, err := os.Readlink(LeasePath(first.socket))
+	must(t, err)
+	must(t, os.Remove(target))
+	next := serve(t, first.socket)
+	next.attach(101)
+	next.lend(future, 6)
+	if !server.Holds(3, 6) {
+		t.Error("the running server does not see the lease")
 	}
 }

@@ -1,9 +1,12 @@
 package agent
 
 import (
+	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"runtime"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -13,7 +16,13 @@ import (
 
 // Leases reads the lease file of an agent, so that another process of the database can check whether a copy may serve.
 // It stays valid while the agent restarts, and needs no closing. Its methods are safe for concurrent use.
-type Leases struct{ file *leaseFile }
+type Leases struct {
+	path string
+	file *leaseFile
+
+	mu     sync.Mutex
+	mapped fs.FileInfo // identifies the mapped file
+}
 
 // LeasePath returns the path of the lease file that Serve creates for a socket. On Linux it is usually a symbolic
 // link into /dev/shm.
@@ -21,18 +30,11 @@ func LeasePath(socket string) string { return socket + ".lease" }
 
 // OpenLeases maps the lease file at path for reading. It fails until Serve has created the file.
 func OpenLeases(path string) (*Leases, error) {
-	file, err := os.Open(path)
+	file, info, err := openFullFile(path)
 	if err != nil {
 		return nil, err
 	}
 	defer file.Close() // the mapping outlives the descriptor
-	info, err := file.Stat()
-	if err != nil {
-		return nil, err
-	}
-	if info.Size() < 8*leaseWords {
-		return nil, fmt.Errorf("lease file %s: it has %d bytes, want %d", path, info.Size(), 8*leaseWords)
-	}
 	mapped, err := mapLeaseFile(file, unix.PROT_READ)
 	if err != nil {
 		return nil, fmt.Errorf("lease file %s: %w", path, err)
@@ -41,17 +43,59 @@ func OpenLeases(path string) (*Leases, error) {
 	if version := mapped.version.Load(); version != leaseFileVersion {
 		return nil, fmt.Errorf("lease file %s: it has version %d, want %d", path, version, leaseFileVersion)
 	}
-	return &Leases{mapped}, nil
+	return &Leases{path: path, file: mapped, mapped: info}, nil
 }
 
 // Holds reports whether the copy with a slot (see shard.ServerInfo.Slot) may serve at an epoch now. It is the same
-// check as shard.Copy.HasLease.
+// check as shard.Copy.HasLease. It makes a system call only if the copy lacks the lease.
 func (l *Leases) Holds(slot uint32, e shard.Epoch) bool {
-	return slot < maxShards && l.file.holds(slot, uint64(e))
+	if slot >= maxShards {
+		return false
+	}
+	if l.file.holds(slot, uint64(e)) {
+		return true
+	}
+	l.followReplacement()
+	return l.file.holds(slot, uint64(e))
 }
 
 // Patience returns how long a request should wait for a lease that is missing, because the lease may return.
 func (l *Leases) Patience() time.Duration {
 	defer runtime.KeepAlive(l)
 	return time.Duration(l.file.wait.Load())
+}
+
+// followReplacement maps the new file if the agent has replaced a deleted one. After an error the old file stays, which
+// holds no lease.
+func (l *Leases) followReplacement() {
+	present, err := os.Stat(l.path)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if err != nil || os.SameFile(present, l.mapped) {
+		return
+	}
+	file, info, err := openFullFile(l.path)
+	if err != nil {
+		return
+	}
+	defer file.Close()
+	if l.file.remap(file, unix.PROT_READ) == nil {
+		l.mapped = info
+	}
+}
+
+// openFullFile opens a lease file for reading. It fails if the file is too short to be mapped.
+func openFullFile(path string) (*os.File, fs.FileInfo, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, nil, err
+	}
+	info, err := file.Stat()
+	if err == nil && info.Size() < 8*leaseWords {
+		err = fmt.Errorf("lease file %s: it has %d bytes, want %d", path, info.Size(), 8*leaseWords)
+	}
+	if err != nil {
+		return nil, nil, errors.Join(err, file.Close())
+	}
+	return file, info, nil
 }

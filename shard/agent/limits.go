@@ -9,6 +9,9 @@ const (
 	// randomDirChars and randomFileChars are the random characters, of 5 bits each, in the path of a lease file in
 	// shared memory. The path stays below 60 bytes, so that ext4 needs no free block for the link to it.
 	randomDirChars, randomFileChars = 8, 20
+	// leaseFileCheck is the interval at which an agent looks whether its lease file was deleted. Processes of the
+	// database that start meanwhile get no lease.
+	leaseFileCheck = time.Second
 	// handOverTimeout limits how long Serve waits for its node to hand over all shards.
 	handOverTimeout = 10 * time.Second
 )

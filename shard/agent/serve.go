@@ -88,6 +88,11 @@ func ServeShared(ctx context.Context, socket string, gid int, s shard.Storage) (
 		return errors.Join(err, l.Close())
 	}
 	a := &server{storage: s, file: file, requests: map[*atomic.Uint64]shard.ID{}, notified: map[uint32]bool{}}
+	watching, stopWatching := context.WithCancel(context.WithoutCancel(ctx))
+	var watcher sync.WaitGroup
+	watcher.Go(func() { a.watchLeaseFile(watching) })
+	defer watcher.Wait()
+	defer stopWatching()
 	rpc := grpc.NewServer(
 		grpc.UnaryInterceptor(a.inSession),
 		grpc.WaitForHandlers(true),

@@ -6,7 +6,8 @@
  *
  *	static cairn_lease lease;
  *
- *	if (!cairn_lease_open(&lease, path) || !cairn_lease_holds(&lease, slot, epoch))
+ *	if (!cairn_lease_holds(&lease, slot, epoch) &&
+ *		!(cairn_lease_open(&lease, path) && cairn_lease_holds(&lease, slot, epoch)))
  *		delay or refuse the request;
  *
  * slot is shard.Copy.Server.Slot, and epoch is shard.Copy.Epoch. Only cairn_lease_open must not run concurrently with
@@ -20,6 +21,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -36,30 +38,43 @@
 typedef struct
 {
 	const _Atomic uint64_t *words;
+	dev_t device; /* of the mapped file */
+	ino_t inode;
 } cairn_lease;
 
 /*
- * cairn_lease_open maps the file, unless the lease is open already. It returns false if the agent has not created the
- * file yet; call it again later. The mapping stays valid when the agent restarts, and in a forked process.
+ * cairn_lease_open maps the file, unless the lease has mapped it already. It returns false if the agent has not created
+ * the file yet; call it again later. The mapping stays valid when the agent restarts, and in a forked process.
+ *
+ * If the file is deleted, the agent creates another one, and the old one holds no lease any more. So call this
+ * function again whenever the lease is missing. That costs one system call.
  */
 static inline bool
 cairn_lease_open(cairn_lease *lease, const char *path)
 {
+	const size_t size = (CAIRN_LEASE_PATIENCE + 1) * sizeof(uint64_t);
+	void *former = (void *) lease->words;
 	void *mem = MAP_FAILED;
+	struct stat file;
 	int fd;
 
-	if (lease->words != NULL)
-		return true;
+	if (stat(path, &file) != 0 || (file.st_dev == lease->device && file.st_ino == lease->inode))
+		return lease->words != NULL;
 	fd = open(path, O_RDONLY | O_CLOEXEC);
 	if (fd < 0)
-		return false;
+		return lease->words != NULL;
 	/* Reading beyond the last page would raise SIGBUS. */
-	if (lseek(fd, 0, SEEK_END) >= (off_t) ((CAIRN_LEASE_PATIENCE + 1) * sizeof(uint64_t)))
-		mem = mmap(NULL, (CAIRN_LEASE_PATIENCE + 1) * sizeof(uint64_t), PROT_READ, MAP_SHARED, fd, 0);
+	if (fstat(fd, &file) == 0 && file.st_size >= (off_t) size)
+		mem = mmap(NULL, size, PROT_READ, MAP_SHARED, fd, 0);
 	close(fd);
-	if (mem != MAP_FAILED)
-		lease->words = mem;
-	return lease->words != NULL;
+	if (mem == MAP_FAILED)
+		return lease->words != NULL;
+	lease->words = mem;
+	lease->device = file.st_dev;
+	lease->inode = file.st_ino;
+	if (former != NULL)
+		munmap(former, size);
+	return true;
 }
 
 /* cairn_lease_now returns the nanoseconds since the boot. Unlike CLOCK_MONOTONIC, it counts a suspension too. */

@@ -138,6 +138,8 @@ commits_need_standbys(void)
 static bool
 has_lease(void)
 {
+	if (cairn_lease_holds(&lease, shard, CAIRN_ANY_EPOCH))
+		return true;
 	return cairn_lease_open(&lease, lease_file) && cairn_lease_holds(&lease, shard, CAIRN_ANY_EPOCH);
 }
 

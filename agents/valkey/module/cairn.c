@@ -17,7 +17,9 @@
  * The server must have "replica-serve-stale-data no". Clients must be denied the commands in deniedCommands (conf.go).
  * Without arguments, the module never sees a lease.
  */
+#include <limits.h>
 #include <stddef.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <strings.h>
@@ -79,6 +81,7 @@ API(DECLARE)
 
 static Context *self;
 static cairn_lease lease;
+static char lease_path[PATH_MAX];
 static unsigned long long slot;
 
 static bool is_primary;
@@ -142,6 +145,8 @@ static void settle(void)
 {
 	bool hold = is_primary && !has_lease();
 
+	if (hold && cairn_lease_open(&lease, lease_path)) /* the agent may have replaced a deleted file */
+		hold = !has_lease();
 	if (hold && (epoch == 0 || is_overdue())) {
 		Log(self, "warning", "becoming a detached replica, because this server has no lease");
 		RUN("REPLICAOF", "cc", "127.0.0.1", "0");
@@ -310,8 +315,9 @@ int ValkeyModule_OnLoad(Context *ctx, String **argv, int argc)
 	API(RESOLVE)
 
 	SetModuleAttribs(ctx, "cairn", 1, API_VERSION);
-	if (argc != 0 && (argc != 2 || StringToULongLong(argv[1], &slot) != OK ||
-	                  !cairn_lease_open(&lease, StringPtrLen(argv[0], NULL)))) {
+	if (argc != 0)
+		snprintf(lease_path, sizeof(lease_path), "%s", StringPtrLen(argv[0], NULL));
+	if (argc != 0 && (argc != 2 || StringToULongLong(argv[1], &slot) != OK || !cairn_lease_open(&lease, lease_path))) {
 		Log(ctx, "warning", "want the path of a lease file that exists, and the number of a slot");
 		return FAILED;
 	}
