@@ -66,12 +66,16 @@ func (m *managedCopy) checkWrite(ctx context.Context) (found shard.Conditions) {
 	go func() { result <- disk.CheckWrite(m.server.DataDir) }()
 	select {
 	case err := <-result:
-		if err != nil {
+		if err != nil { // even a volatile copy has to store a new epoch before it can lead
 			return found.With("write", shard.Unfit, "a test write has failed: "+err.Error())
 		}
 		return nil
 	case <-ctx.Done():
-		return found.With("write", shard.Unfit, "a test write to "+m.server.DataDir+" has not ended in time")
+		effect := shard.Unfit
+		if m.opts.Guarantees.Volatile { // only the promotion would wait for the disk
+			effect = shard.Degraded
+		}
+		return found.With("write", effect, "a test write to "+m.server.DataDir+" has not ended in time")
 	}
 }
 

@@ -1,6 +1,7 @@
 package supervisor
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"strings"
@@ -231,6 +232,22 @@ func TestCheckFindsWhatStatusHasNotSeenYet(t *testing.T) {
 		g.must(os.Rename(g.c.dataDir(), g.c.dataDir()+".away"))
 		g.want(strings.Contains(check(g.c), "test write"), "got %q", check(g.c))
 		g.must(os.Rename(g.c.dataDir()+".away", g.c.dataDir()))
+	})
+}
+
+// A server that keeps its data in memory serves well from a slow disk, so it is better than a primary that hangs.
+func TestSlowDiskMakesOnlyDurableFollowerUnfit(t *testing.T) {
+	withGroup(t, moduleKinds, func(g *group) {
+		c, err := g.b.agent.Load().copyOf(testShard)
+		g.must(err)
+		expired, cancel := context.WithCancel(g.Context())
+		cancel()
+		var found shard.Conditions
+		for len(found) == 0 { // the write may win the race against the context
+			found = c.checkWrite(expired)
+		}
+		want := map[bool]shard.Effect{true: shard.Degraded, false: shard.Unfit}[g.world.Volatile]
+		g.want(found.Worst().Effect == want, "got %+v, want the effect %v", found, want)
 	})
 }
 
