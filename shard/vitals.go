@@ -105,6 +105,9 @@ type Condition struct {
 	// Busy reports that a Blocked server, or its disk, is occupied with something that usually ends, such as a long
 	// command or a frozen file system. Cairn then waits BusyPatience before it considers a failover.
 	Busy bool
+	// Hung reports that a Blocked server does not answer at all. Unless it is also Busy, Cairn ends its epoch after
+	// BusyPatience even if no other copy could take over, so that the storage can restart the server in Fence.
+	Hung bool
 	// Corrupt reports that data of the copy is known to be damaged. Cairn refuses to rebuild an intact copy from such a
 	// leader.
 	Corrupt bool
@@ -146,7 +149,7 @@ func (cs Conditions) With(kind string, e Effect, text string) Conditions {
 // Copy.Notify.
 func (cs Conditions) SameKinds(other Conditions) bool {
 	return slices.EqualFunc(cs, other, func(a, b Condition) bool {
-		return a.Kind == b.Kind && a.Effect == b.Effect && a.Busy == b.Busy
+		return a.Kind == b.Kind && a.Effect == b.Effect && a.Busy == b.Busy && a.Hung == b.Hung
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/rig"
+	"github.com/cairndb/cairn/shard"
 )
 
 // awaitWaitingFailover waits until the status says that Cairn keeps a blocked primary, and how to end that.
@@ -50,4 +51,31 @@ func TestStandbysStayFitWhilePrimaryHangsForLong(t *testing.T) {
 		return rig.Contains(c.Cairn("events", "--kind", "leader-changed"), "failover")
 	})
 	c.successor(old).exec("insert into t values ('a')")
+}
+
+func TestHungPrimaryWithoutStandbyIsRestarted(t *testing.T) {
+	c, m := startAlone(t, impatient)
+	m.exec("insert into t values ('a')")
+	m.signalPostmaster(syscall.SIGSTOP)
+	m.SignalMatching("postgres: ", syscall.SIGSTOP)
+	c.AwaitWithin(shard.BusyPatience+patience, "a restart", func() error {
+		return rig.Contains(c.Cairn("events", "--kind", "leader-changed"), "failover")
+	})
+	c.primary().awaitValue("select v from t", "a")
+}
+
+//test:ci
+func TestDeletedLeaseFileIsRestored(t *testing.T) {
+	c, m := startAlone(t, func(*machine) {})
+	postmaster, session := m.postmaster(), m.session()
+	_, err := query(session, "insert into t values ('a')")
+	c.Must(err)
+	m.DeleteLeaseFile("pg")
+	c.Await("a new session", func() error { return m.check("/primary") })
+	m.awaitValue("select count(*) from t", "1")
+	_, err = query(session, "insert into t values ('b')")
+	c.Must(err)
+	if m.postmaster() != postmaster {
+		t.Error("the server was restarted")
+	}
 }

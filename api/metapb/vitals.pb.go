@@ -307,6 +307,7 @@ type Condition struct {
 	Corrupt       bool                   `protobuf:"varint,8,opt,name=corrupt,proto3" json:"corrupt,omitempty"`         // data of the copy is known to be damaged
 	Risk          bool                   `protobuf:"varint,9,opt,name=risk,proto3" json:"risk,omitempty"`               // a notice about harm that the next failover would do
 	Busy          bool                   `protobuf:"varint,10,opt,name=busy,proto3" json:"busy,omitempty"`              // the server or its disk is occupied with something that usually ends
+	Hung          bool                   `protobuf:"varint,11,opt,name=hung,proto3" json:"hung,omitempty"`              // the server does not answer at all, so a restart may help
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -411,6 +412,13 @@ func (x *Condition) GetBusy() bool {
 	return false
 }
 
+func (x *Condition) GetHung() bool {
+	if x != nil {
+		return x.Hung
+	}
+	return false
+}
+
 var File_api_metapb_vitals_proto protoreflect.FileDescriptor
 
 const file_api_metapb_vitals_proto_rawDesc = "" +
@@ -437,7 +445,7 @@ const file_api_metapb_vitals_proto_rawDesc = "" +
 	"\brequests\x18\x02 \x01(\x04R\brequests\x12\x16\n" +
 	"\x06errors\x18\x03 \x01(\x04R\x06errors\x12\x16\n" +
 	"\x06micros\x18\x04 \x01(\x04R\x06micros\x12\x1b\n" +
-	"\tin_flight\x18\x05 \x01(\x04R\binFlight\"\x88\x02\n" +
+	"\tin_flight\x18\x05 \x01(\x04R\binFlight\"\x9c\x02\n" +
 	"\tCondition\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x16\n" +
@@ -449,7 +457,8 @@ const file_api_metapb_vitals_proto_rawDesc = "" +
 	"\acorrupt\x18\b \x01(\bR\acorrupt\x12\x12\n" +
 	"\x04risk\x18\t \x01(\bR\x04risk\x12\x12\n" +
 	"\x04busy\x18\n" +
-	" \x01(\bR\x04busy*l\n" +
+	" \x01(\bR\x04busy\x12\x12\n" +
+	"\x04hung\x18\v \x01(\bR\x04hung*l\n" +
 	"\x06Effect\x12\x16\n" +
 	"\x12EFFECT_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fEFFECT_DEGRADED\x10\x01\x12\x10\n" +

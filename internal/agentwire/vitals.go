@@ -63,6 +63,7 @@ func EncodeConditions(all shard.Conditions) []*metapb.Condition {
 			Corrupt: c.Corrupt,
 			Risk:    c.Risk,
 			Busy:    c.Busy,
+			Hung:    c.Hung,
 		}
 	})
 }
@@ -80,6 +81,7 @@ func DecodeConditions(all []*metapb.Condition) shard.Conditions {
 			Corrupt: c.GetCorrupt(),
 			Risk:    c.GetRisk(),
 			Busy:    c.GetBusy(),
+			Hung:    c.GetHung(),
 		}
 	})
 }

@@ -115,6 +115,8 @@ func (b *blockage) present() (state leadership.Blockage, blocked bool) {
 	for _, condition := range all {
 		if condition.Effect == shard.Blocked || b.starting {
 			state.Busy = state.Busy || condition.Busy
+			state.Hung = state.Hung || condition.Hung
+			state.CutOff = state.CutOff || condition.Kind == cutOffKind
 			state.Progress[condition.Kind] = condition.Done
 		}
 	}

@@ -36,6 +36,7 @@ type ledEpoch struct {
 	epoch, term uint64
 	maxLoss     time.Duration
 	watch       leadership.LagWatch
+	isObserved  bool          // the watch has got a status
 	reported    []base.NodeID // the stale voters that an event has named since all voters last had caught up
 }
 
@@ -66,6 +67,11 @@ func (k *floorKeeper) onStatus() {
 		return
 	}
 	now := leadership.Sample{Position: positionOf(st.Held.Position), At: c.host.store.Now()}
+	isCutOff := func(c shard.Condition) bool { return c.Kind == cutOffKind }
+	if !k.led.isObserved && slices.ContainsFunc(st.Conditions, isCutOff) {
+		k.led.watch.OnOpening(now.Position)
+	}
+	k.led.isObserved = true
 	k.led.watch.OnStatus(now, k.led.maxLoss, func(id base.ReplicaID) leadership.Progress {
 		i := slices.IndexFunc(st.Followers, func(f shard.Follower) bool { return f.Replica == uint64(id) })
 		if i < 0 || !st.Followers[i].CaughtUp || st.FollowersOutdated {

@@ -17,8 +17,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// cutOffReason is the condition of a copy that leadership.Probe has found to be cut off.
-const cutOffReason = "other nodes of the shard cannot connect to the port of this database; check the firewall"
+// These constants describe the condition of a copy that leadership.Probe has found to be cut off.
+const (
+	cutOffKind   = "cut-off"
+	cutOffReason = "other nodes of the shard cannot connect to the port of this database; check the firewall"
+)
 
 // prober finds out whether the local database is cut off although its node is not. It probes when a leader
 // lacks followers, and when the copy may win a failover. It sends no message while the followers acknowledge writes.
@@ -27,7 +30,10 @@ type prober struct {
 	inSync *inSyncSet
 
 	// copy.mu guards these fields.
-	mayProbe  bool      // see leadership.MayProbe; cached, because the descriptor of a hibernated replica is on disk
+	// mayProbe and mayProbeAgain cache leadership.MayProbe without and with neverReached, because the descriptor of a
+	// hibernated replica is on disk.
+	mayProbe, mayProbeAgain bool
+
 	hasSet    bool      // the shard has an in-sync set
 	running   bool      // a goroutine is executing run
 	restUntil time.Time // see probeRest
@@ -54,7 +60,9 @@ type ownPort struct {
 
 // cache records what the prober needs to know about the descriptor. copy.mu is held.
 func (p *prober) cache(d *metapb.RangeDescriptor) {
-	p.mayProbe, p.hasSet = leadership.MayProbe(d), desc.HasInSyncSet(d)
+	p.mayProbe = leadership.MayProbe(d, false /* neverReached */)
+	p.mayProbeAgain = leadership.MayProbe(d, true /* neverReached */)
+	p.hasSet = desc.HasInSyncSet(d)
 }
 
 // isRunning reports whether the copy may be the one at fault, and so should not blame others. copy.mu is held.
@@ -70,7 +78,7 @@ func (p *prober) obstacle() string {
 
 // addCondition returns the conditions of the copy's storage together with the prober's. copy.mu is held.
 func (p *prober) addCondition(all shard.Conditions) shard.Conditions {
-	return all.With("cut-off", p.effect, p.obstacle())
+	return all.With(cutOffKind, p.effect, p.obstacle())
 }
 
 // finding returns the effect of what the prober has found.
@@ -84,7 +92,7 @@ func (p *prober) finding() metapb.Effect {
 func (p *prober) lacksFollowers() bool {
 	c := p.copy
 	switch {
-	case !p.mayProbe || !c.role.leads:
+	case !c.role.leads, !p.mayProbe && !(p.mayProbeAgain && p.effect != shard.Notice):
 		return false
 	case c.status.FollowersOutdated && c.serving.Load() != nil:
 		return true
@@ -205,7 +213,8 @@ func (p *prober) probe(d *metapb.RangeDescriptor) reach {
 		node    base.NodeID
 		reached []base.ReplicaID
 	}
-	probe := leadership.NewProbe(d, base.ReplicaID(own.ReplicaId))
+	// Only the probe of a candidate can give an asynchronous copy a finding, and that ends once a node reaches it.
+	probe := leadership.NewProbe(d, base.ReplicaID(own.ReplicaId), p.finding() >= leadership.Unfit)
 	answers := make(chan answer, len(d.Replicas))
 	awaitsQuorum := c.serving.Load() != nil // a candidate must not wait for the node that has failed
 	req := &nodepb.ProbeCopiesRequest{RangeId: uint64(c.id), ReplicaId: own.ReplicaId, Listens: p.listens(ctx)}

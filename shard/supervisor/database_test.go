@@ -41,6 +41,7 @@ type server struct {
 	status  error // nil after an orderly exit
 
 	suspended, busy bool  // it does not answer
+	deadlocked      bool  // it neither answers nor works
 	hasWritten      bool  // the command that keeps it busy cannot be interrupted
 	finished        int64 // if it is not 0, a busy server answers with a BusyError
 	work            uint64
@@ -249,7 +250,7 @@ func (d *driver) call(ctx context.Context, request func(*server) error) error {
 			return false, errDown
 		case s.busy && s.finished != 0:
 			return false, BusyError{Finished: s.finished}
-		case s.suspended || s.busy:
+		case s.suspended || s.busy || s.deadlocked:
 			return false, nil
 		case time.Now().Before(s.readyAt) && m.reportsLoading:
 			done := m.loadTime - time.Until(s.readyAt)
@@ -353,7 +354,7 @@ func (s *server) runs() bool {
 }
 
 func (s *server) answers() bool {
-	return s.runs() && !s.suspended && !s.busy && !time.Now().Before(s.readyAt)
+	return s.runs() && !s.suspended && !s.busy && !s.deadlocked && !time.Now().Before(s.readyAt)
 }
 
 func (s *server) serves() bool {

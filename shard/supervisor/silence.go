@@ -3,6 +3,7 @@ package supervisor
 import (
 	"context"
 	"errors"
+	"syscall"
 	"time"
 
 	"github.com/cairndb/cairn/shard"
@@ -39,6 +40,7 @@ type silenceWatch struct {
 	sinceAdvance  time.Duration
 	workedAt      time.Duration // the length when the process last did any work, or 0
 	interruptedAt time.Duration // the length at the latest call of Interrupt
+	continuedAt   time.Duration // the length when the process was sent SIGCONT, or 0
 }
 
 // onBusy records that the server has refused a request because it runs a command. It reports whether the server
@@ -78,6 +80,7 @@ func (m *managedCopy) watchSilence(ctx context.Context, p serverProcess, since t
 		m.notifyOfChanges()
 		if !v.ledger.Paused && v.outage.loading.Done == 0 {
 			w.treat(ctx, v)
+			w.revive(v)
 		}
 		_ = tasks.Wait(ctx, max(silencePoll, tasks.PollInterval(since)))
 	}
@@ -127,6 +130,23 @@ func (w *silenceWatch) treat(ctx context.Context, v view) {
 	}
 }
 
+// revive treats a former primary that does no work, and holds up an election. It first continues the process, which may
+// be suspended. It kills the server only if all acknowledged writes are on its disk.
+func (w *silenceWatch) revive(v view) {
+	m, idle := w.copy, w.length-w.workedAt
+	holdsUpElection := v.role == fenced && v.ledger.Epoch > v.ledger.Led && v.seen.Primary
+	switch period := m.cfg.UnresponsiveAfter; {
+	case !holdsUpElection || idle < hungFactor*period:
+	case w.continuedAt == 0:
+		w.continuedAt = w.length
+		v.process.Signal(syscall.SIGCONT)
+	case w.length-w.continuedAt < period || m.opts.Guarantees.Volatile:
+	case m.view.Load().silentSince.Equal(v.silentSince):
+		m.log.Warn("killing a former primary that does not answer", "pid", w.state.PID, "after", w.length)
+		v.process.Kill()
+	}
+}
+
 func (m *managedCopy) interrupt(ctx context.Context, driver Driver) error {
 	interrupter, ok := driver.(Interrupter)
 	if !ok {
@@ -143,7 +163,7 @@ func (m *managedCopy) interrupt(ctx context.Context, driver Driver) error {
 
 // describeBlocked returns the condition of a leader whose server is silent.
 func (m *managedCopy) describeBlocked(v view) shard.Condition {
-	c := shard.Condition{Kind: "unresponsive", Effect: shard.Blocked, Text: m.describeSilence(v)}
+	c := shard.Condition{Kind: "unresponsive", Effect: shard.Blocked, Hung: true, Text: m.describeSilence(v)}
 	if v.silence.isBusy {
 		c.Busy = true
 		c.Done = v.silence.advances

@@ -153,3 +153,35 @@ func (m *machine) answers() bool {
 	defer m.world.lock()()
 	return m.server.answers()
 }
+
+// Cairn ends the epoch of a hung primary even if no other copy could take over. That helps only if the server answers
+// Fence at last.
+func TestHungPrimaryIsRevivedForElection(t *testing.T) {
+	for name, hang := range map[string]func(*server){
+		"suspended":  func(s *server) { s.suspended = true },
+		"deadlocked": func(s *server) { s.deadlocked = true },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withGroup(t, moduleKinds, func(g *group) {
+				g.put("before")
+				g.a.set(func() { hang(g.a.server) })
+				elapse(shard.BusyPatience)
+				var err error
+				for range 10 {
+					ctx, cancel := context.WithTimeout(g.Context(), 2*time.Second)
+					_, err = g.a.agent.Load().Fence(ctx, testShard, g.epoch+1)
+					cancel()
+					if err == nil {
+						break
+					}
+				}
+				if name == "deadlocked" && g.world.Volatile {
+					g.want(g.kills(g.a) == 0, "a server that may have the only copy of the data was killed")
+					return
+				}
+				g.must(err)
+				g.want(g.has(g.a, "before"), "the server has lost a write")
+			})
+		})
+	}
+}

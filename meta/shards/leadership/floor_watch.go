@@ -24,6 +24,8 @@ import (
 type LagWatch struct {
 	voters []watchedVoter // without the leader
 	floor  Position       // as in the descriptor
+	// opening is the position of a leader that has taken no client's write in its epoch yet. See OnOpening.
+	opening Position
 	// samples ascend in both time and position. Invariant: each is above the floor, and above the known position of
 	// some voter that has not caught up. So a healthy shard has none.
 	samples  []Sample
@@ -66,6 +68,10 @@ func (w *LagWatch) OnDescriptor(d *metapb.RangeDescriptor, leader base.ReplicaID
 	w.voters = voters
 	w.prune()
 }
+
+// OnOpening records the position at which a leader has started to serve although no follower can reach it. The first
+// record of an epoch is no client's write. A floor at that record would keep the shard from replacing such a leader.
+func (w *LagWatch) OnOpening(p Position) { w.opening = p }
 
 // OnStatus records the leader's position, and the state of its followers.
 func (w *LagWatch) OnStatus(now Sample, maxLoss time.Duration, progressOf func(base.ReplicaID) Progress) {
@@ -173,7 +179,7 @@ func (w *LagWatch) prune() {
 }
 
 func (w *LagWatch) matters(s Sample) bool {
-	return s.Position.Compare(w.floor) > 0 &&
+	return s.Position.Compare(w.floor) > 0 && s.Position != w.opening &&
 		slices.ContainsFunc(w.voters, func(v watchedVoter) bool { return v.lacks(s) })
 }
 

@@ -20,7 +20,8 @@ import (
 //
 //  1. Its patience has run out. That patience runs from the last progress, so it does not depend on the size of the
 //     data, and it grows while failovers do not help (brake.go).
-//  2. Another copy, which may lead, passes a check. So a fault that all copies share moves nothing.
+//  2. Another copy, which may lead, passes a check. So a fault that all copies share moves nothing. The exception is
+//     a leader that only a restart can help, because its storage restarts it in the election (see needsRestart).
 //
 // Deposing only ends an epoch, as a crash may do at any time. So a false report loses no write that the rules of the
 // election protect.
@@ -29,6 +30,8 @@ import (
 type Blockage struct {
 	Reason   string
 	Busy     bool // as in shard.Condition
+	Hung     bool // as in shard.Condition
+	CutOff   bool // a Probe has found that the other nodes cannot reach it
 	Starting bool // the copy has not served yet, because Lead has not returned
 	// Progress has a counter for each piece of work that may end the blockage. Only new highs count.
 	Progress map[string]int64
@@ -96,11 +99,10 @@ func (p *Patience) Decide(f Facts, others map[base.ReplicaID]Fitness) Verdict {
 		return Verdict{Reason: p.refusal}
 	}
 	successor, refusal := p.findSuccessor(f, others)
-	isHopeless := p.blockage.Starting && f.Now.Sub(p.progressAt) >= restartPatience && !awaitsFollowers(f, others)
 	switch {
-	case isHopeless && pinnedLeader(f.Descriptor) == 0, successor != 0 && p.refusal == "":
+	case p.needsRestart(f, others), successor != 0 && p.refusal == "":
 		verdict := Verdict{Depose: true, Successor: successor, Reason: p.describe(f)}
-		if othersSuffice(f, others) {
+		if othersSuffice(f, others) && (successor != 0 || p.blockage.Starting) {
 			verdict.Rest = RestAfterDeposal(f)
 		}
 		return verdict
@@ -111,6 +113,29 @@ func (p *Patience) Decide(f Facts, others map[base.ReplicaID]Fitness) Verdict {
 	}
 	p.refusal = refusal
 	return Verdict{Reason: refusal}
+}
+
+// needsRestart reports whether the epoch should end although the same copy may lead again.
+func (p *Patience) needsRestart(f Facts, others map[base.ReplicaID]Fitness) bool {
+	switch stalled := f.Now.Sub(p.progressAt); {
+	case pinnedLeader(f.Descriptor) != 0:
+		return false
+	case p.blockage.Starting:
+		return stalled >= restartPatience && !awaitsFollowers(f, others)
+	case p.blockage.Hung && !p.blockage.Busy:
+		return stalled >= brake(busyPatience, p.failedEpochs) && couldBeElectedAgain(f, others)
+	}
+	return false
+}
+
+// couldBeElectedAgain reports whether enough other copies answer for an election of the local copy. If not, the end of
+// its epoch would only keep it from serving when its server recovers.
+func couldBeElectedAgain(f Facts, others map[base.ReplicaID]Fitness) bool {
+	return desc.HasInSyncSet(f.Descriptor) || desc.HasQuorum(f.Descriptor, func(n base.NodeID) bool {
+		id := idOf(desc.ReplicaOn(f.Descriptor, n))
+		fitness, answered := others[id]
+		return id == f.Replica || answered && fitness.Effect < Blocked
+	})
 }
 
 // findSuccessor returns the fittest copy that could serve instead of the leader, or else the reason why there is none.
@@ -131,8 +156,11 @@ func (p *Patience) findSuccessor(f Facts, others map[base.ReplicaID]Fitness) (be
 			best = id
 		}
 	}
+	// An asynchronous leader that is cut off may still have clients, and it would win the election again.
+	isRestartUseless := p.blockage.CutOff && desc.ModeOf(f.Descriptor) == desc.ModeAsync ||
+		p.blockage.Busy && f.Now.Sub(p.progressAt) < restartPatience
 	switch {
-	case best != 0 && p.blockage.Busy && !othersSuffice(f, others) && f.Now.Sub(p.progressAt) < restartPatience:
+	case best != 0 && isRestartUseless && !othersSuffice(f, others):
 		return 0, "the other copies are too few to serve without it"
 	case best != 0:
 		return best, ""
@@ -187,8 +215,11 @@ func awaitsFollowers(f Facts, others map[base.ReplicaID]Fitness) bool {
 
 // describe returns what has blocked the leader, and for how long.
 func (p *Patience) describe(f Facts) string {
-	return fmt.Sprintf("the leader has served no requests for %s: %s",
-		f.Now.Sub(p.since).Round(time.Second), p.blockage.Reason)
+	state := "has served no requests"
+	if p.blockage.CutOff {
+		state = "has been cut off"
+	}
+	return fmt.Sprintf("the leader %s for %s: %s", state, f.Now.Sub(p.since).Round(time.Second), p.blockage.Reason)
 }
 
 // Explain tells an operator what has blocked the leader, and why Cairn has not replaced it. It returns "" while the

@@ -40,6 +40,7 @@ func TestBlockedLeaderIsDeposedOnlyForBetterCopy(t *testing.T) {
 		return func(time.Duration) leadership.Blockage { return b }
 	}
 	silent, busy := always(leadership.Blockage{}), always(leadership.Blockage{Busy: true})
+	hung, cutOff := always(leadership.Blockage{Hung: true}), always(leadership.Blockage{CutOff: true})
 	starting := always(leadership.Blockage{Starting: true})
 	loading := func(done func(time.Duration) time.Duration) func(time.Duration) leadership.Blockage {
 		return func(d time.Duration) leadership.Blockage {
@@ -76,6 +77,16 @@ func TestBlockedLeaderIsDeposedOnlyForBetterCopy(t *testing.T) {
 			want: "5m5s", successor: 2},
 		{name: "a shared fault", blockage: busy, others: answer(fitnesses{2: frozen, 3: frozen}), want: "1h0m0s"},
 		{name: "no answers", blockage: silent, others: answer(nil), want: "1h0m0s"},
+		{name: "hung", blockage: hung, others: fit, want: "1.5s", successor: 3},
+		{name: "hung, and no copy is fit", blockage: hung, others: answer(fitnesses{2: cloning}), want: "31.5s"},
+		{name: "hung, and the only copy", change: func(d *metapb.RangeDescriptor) { d.Replicas = d.Replicas[:1] },
+			blockage: hung, others: answer(nil), want: "31.5s"},
+		{name: "hung, and no election is possible", blockage: hung, others: answer(fitnesses{2: frozen}),
+			want: "1h0m0s"},
+		{name: "refuses writes, and no copy is fit", blockage: silent, others: answer(fitnesses{2: cloning}),
+			want: "1h0m0s"},
+		{name: "cut off, and would win again", change: func(d *metapb.RangeDescriptor) { d.Shard.Acks = ackAsync },
+			blockage: cutOff, others: answer(fitnesses{2: {}}), want: "1h0m0s"},
 		{name: "the others thaw first", blockage: busy, others: func(d time.Duration) fitnesses {
 			if d < time.Minute {
 				return fitnesses{2: frozen, 3: frozen}

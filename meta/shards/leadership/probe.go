@@ -15,22 +15,32 @@ import (
 // Probe is one round in which the other voters of a shard try to reach the database of one copy, the suspect. It is not
 // safe for concurrent use.
 type Probe struct {
-	descriptor *metapb.RangeDescriptor
-	suspect    base.ReplicaID
-	reached    map[base.NodeID][]base.ReplicaID // the answers so far
+	descriptor   *metapb.RangeDescriptor
+	suspect      base.ReplicaID
+	neverReached bool
+	reached      map[base.NodeID][]base.ReplicaID // the answers so far
 }
 
-// MayProbe reports whether a shard would replace a leader that is cut off. It does not if that could lose writes, if
-// Cairn does not choose the leader, or if the other voters are too few to form a quorum.
-func MayProbe(d *metapb.RangeDescriptor) bool {
+// MayProbe reports whether a shard would replace a leader that is cut off. It does not if Cairn does not choose the
+// leader, or if the other voters are too few to form a quorum.
+//
+// An asynchronous leader may have clients that still reach it, and a failover would lose their writes. So such a leader
+// is replaced only if neverReached is set: no node has reached it since before its election. The floor limits the loss.
+func MayProbe(d *metapb.RangeDescriptor, neverReached bool) bool {
 	mode := desc.ModeOf(d)
 	isOther := func(n base.NodeID) bool { return uint64(n) != d.ShardLeader.GetNodeId() }
-	return (mode == desc.ModeMajority || mode == desc.ModeInSync) && !d.Shard.Paused && desc.HasQuorum(d, isOther)
+	isReplaceable := mode == desc.ModeMajority || mode == desc.ModeInSync || mode == desc.ModeAsync && neverReached
+	return isReplaceable && !d.Shard.Paused && desc.HasQuorum(d, isOther)
 }
 
-// NewProbe begins a round.
-func NewProbe(d *metapb.RangeDescriptor, suspect base.ReplicaID) *Probe {
-	return &Probe{descriptor: d, suspect: suspect, reached: map[base.NodeID][]base.ReplicaID{}}
+// NewProbe begins a round. neverReached is as in MayProbe.
+func NewProbe(d *metapb.RangeDescriptor, suspect base.ReplicaID, neverReached bool) *Probe {
+	return &Probe{
+		descriptor:   d,
+		suspect:      suspect,
+		neverReached: neverReached,
+		reached:      map[base.NodeID][]base.ReplicaID{},
+	}
 }
 
 // Nodes returns the nodes to ask.
@@ -50,7 +60,7 @@ func (p *Probe) OnAnswer(node base.NodeID, reached []base.ReplicaID) { p.reached
 // copy that may lead. So a node that reaches no database, such as a witness behind a firewall, does not count. final
 // is set if the missing answers cannot change the result.
 func (p *Probe) Result() (cutOff, final bool) {
-	if !MayProbe(p.descriptor) {
+	if !MayProbe(p.descriptor, p.neverReached) {
 		return false, true
 	}
 	cutOff = p.hasBetterCopy(false /* ifMissing */)

@@ -19,6 +19,7 @@ func TestProbeBlamesLeaderOnlyIfQuorumReachesSuccessor(t *testing.T) {
 		name          string
 		answers       answers
 		change        func(*descriptor)
+		neverReached  bool
 		cutOff, final bool
 	}{
 		{name: "no answer yet"},
@@ -35,6 +36,14 @@ func TestProbeBlamesLeaderOnlyIfQuorumReachesSuccessor(t *testing.T) {
 			change:  func(d *descriptor) { d.Shard.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC },
 			final:   true,
 		},
+		{
+			name:         "asynchronous, and never reached",
+			answers:      unanimous,
+			change:       func(d *descriptor) { d.Shard.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC },
+			neverReached: true,
+			cutOff:       true,
+			final:        true,
+		},
 	} {
 		d := &descriptor{
 			Shard:       &metapb.ShardSettings{Acks: metapb.ShardAcks_SHARD_ACKS_IN_SYNC},
@@ -48,7 +57,7 @@ func TestProbeBlamesLeaderOnlyIfQuorumReachesSuccessor(t *testing.T) {
 		if tc.change != nil {
 			tc.change(d)
 		}
-		probe := leadership.NewProbe(d, 1)
+		probe := leadership.NewProbe(d, 1, tc.neverReached)
 		for node, reached := range tc.answers {
 			probe.OnAnswer(node, reached)
 		}

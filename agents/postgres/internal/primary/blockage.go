@@ -40,6 +40,7 @@ func (b *blockage) update(from source, v verdict) {
 		Text:   b.verdicts[first].reason.Error(),
 		Effect: shard.Blocked,
 		Busy:   b.present.Busy || v.action == block && v.busy,
+		Hung:   b.verdicts[first].hung,
 	}
 }
 

@@ -89,6 +89,7 @@ type verdict struct {
 	action action
 	reason error // unless the action is keep
 	busy   bool  // for block: see shard.Condition.Busy
+	hung   bool  // for block: see shard.Condition.Hung
 }
 
 var errNoLease = errors.New("the primary was stopped because it had no lease")
@@ -100,7 +101,7 @@ func judge(f facts) verdict {
 	}
 	if reason, busy := f.findBlockage(); reason != "" {
 		// Any process may be waiting for a disk that stalls.
-		return verdict{action: block, reason: errors.New(reason), busy: busy || f.diskStalls}
+		return verdict{action: block, reason: errors.New(reason), busy: busy || f.diskStalls, hung: f.isSilent()}
 	}
 	if f.query.unanswered > local.StuckAfter {
 		reason := fmt.Errorf("the primary keeps running, but the agent cannot query it: %w", f.query.err)
@@ -138,6 +139,11 @@ func (f facts) findBlockage() (reason string, busy bool) {
 		return f.logins.warning, false
 	}
 	return "", false
+}
+
+// isSilent reports whether the server does not answer at all. A restart would not help one that refuses logins.
+func (f facts) isSilent() bool {
+	return f.postmaster.PID != 0 || f.query.snapshot != nil && f.query.snapshot.noProgressSince(f.query.previous)
 }
 
 // hungFor returns for how long the test write has lasted since the primary has last flushed WAL.
