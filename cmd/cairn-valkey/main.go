@@ -41,17 +41,17 @@ after its next switchover, which you can start with "cairn shard transfer".`,
 
 func newCLI() *cobra.Command {
 	return supervisor.WithClient(&cobra.Command{
-		Use:   "cli [FILE] [-- ARGUMENT...]",
+		Use:   "cli [FILE] [ARGUMENT...]",
 		Short: "Run valkey-cli on this machine's server, with all privileges",
 		Long: `Run valkey-cli on this machine's server, as the agent's own user. Run it as root.
-FILE is /etc/cairn/valkey.yaml by default, and valkey-cli gets the arguments
-after --.
+FILE is /etc/cairn/valkey.yaml by default, and valkey-cli gets all other
+arguments, and also --help if it follows --.
 
 Use it for the commands that applications are denied, such as CONFIG GET. A
 setting that you change here lasts until the next rollout or restart.`,
 		Example: `  cairn-valkey cli
-  cairn-valkey cli -- config get maxmemory
-  cairn-valkey cli /srv/cache/agent.yaml --shard 2 -- info replication`,
+  cairn-valkey cli config get maxmemory
+  cairn-valkey cli /srv/cache/agent.yaml --shard 2 info replication`,
 	}, "/etc/cairn/valkey.yaml", valkey.CLI)
 }
 

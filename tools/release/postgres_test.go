@@ -81,7 +81,7 @@ func (m *machine) checkModule(want string) {
 
 // checkLocalSession checks that root gets a superuser's session, to which it gives none of its own secrets.
 func (m *machine) checkLocalSession() {
-	got := m.run(`CAIRN_TOKEN=secret cairn-postgres psql -- -At -c 'show is_superuser' \
+	got := m.run(`CAIRN_TOKEN=secret cairn-postgres psql -At -c 'show is_superuser' \
 		-c '\! echo $CAIRN_TOKEN$(whoami)'`)
 	if want := "on\npostgres"; got != want {
 		m.t.Errorf("cairn-postgres psql: got %q, want %q", got, want)

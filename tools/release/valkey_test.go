@@ -74,7 +74,7 @@ END
 		{reports + "get orders:1", "paid"},
 		{"! " + reports + "del orders:1 2>&1", "NOPERM"},
 		{"! " + valkeyDir + "/valkey-cli -e --user shop --pass shop-password ping 2>&1", "rror"}, // without TLS
-		{"cairn-valkey cli -- config get maxmemory", "67108864"},
+		{"cairn-valkey cli -r 1 config get maxmemory", "67108864"},
 		{"cairn-valkey cli -- module list", "/usr/lib/cairn/" + version + "/cairn-valkey.so"},
 		{"cairn apply -f /tmp/cluster.yaml", "no change"},
 		{"cairn export", "password: ${secret:reports}"},
