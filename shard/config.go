@@ -27,7 +27,8 @@ type Verification struct {
 	Computed map[string]string
 	// HandOver lists the shards that this node leads, and whose server must restart to apply the settings. While a
 	// rollout changes this node, Cairn moves the leadership of each such shard away as soon as all other voters have
-	// caught up, unless the shard is paused. Outside a rollout, the operator must transfer the leadership.
+	// caught up, unless the shard is paused. Outside a rollout, the operator must transfer the leadership. If the
+	// shard has no other copy that could lead, Cairn ends the epoch instead, and Fence should restart the server.
 	HandOver []ID
 	// Refusal says why settings that Configure has accepted will never be in force, for example because a server does
 	// not start with them. It fails the rollout without waiting for its deadline.

@@ -49,7 +49,7 @@ func (s *Shards) HandOverAll(ctx context.Context) {
 
 // HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a
 // shard unless all other voters have caught up, because the local copy may fail to start again. A successor on a
-// preferred node is chosen if there is one.
+// preferred node is chosen if there is one. A copy that is the only voter ends its epoch instead.
 func (s *Shards) HandOverForRestart(
 	ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool,
 ) {
@@ -58,13 +58,30 @@ func (s *Shards) HandOverForRestart(
 		if owner == nil {
 			continue
 		}
-		if c := s.registry.find(owner.id); c != nil { // differs from owner if the shard has just split or merged
-			since := c.handOver.checkAll(ctx)
-			c.handOver.start(ctx, since, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
-				return restartSuccessors(candidates, others, preferred)
-			})
+		c := s.registry.find(owner.id) // differs from owner if the shard has just split or merged
+		if c == nil {
+			continue
+		}
+		if mayRestartAlone(c.descriptor()) && c.serving.Load() != nil {
+			c.giveUp("the only copy restarts, to put its settings in force", 0 /* rest */)
+			continue
+		}
+		since := c.handOver.checkAll(ctx)
+		c.handOver.start(ctx, since, func(candidates []*metapb.Replica, others int) []*metapb.Replica {
+			return restartSuccessors(candidates, others, preferred)
+		})
+	}
+}
+
+// mayRestartAlone reports whether a shard is not paused, and has no second copy that could ever take over.
+func mayRestartAlone(d *metapb.RangeDescriptor) bool {
+	copies := 0
+	for _, r := range d.GetReplicas() {
+		if isCopy(r) {
+			copies++
 		}
 	}
+	return copies == 1 && !d.GetShard().GetPaused()
 }
 
 func restartSuccessors(

@@ -199,6 +199,9 @@ func (m *managedCopy) fence(ctx context.Context, e shard.Epoch) (shard.Held, err
 	if err := m.record(func(l *ledger) { l.accept(e) }); err != nil {
 		return shard.Held{}, err
 	}
+	if err := m.restartIfAlone(ctx); err != nil {
+		return shard.Held{}, err
+	}
 	if m.view.Load().ledger.Exists {
 		if err := m.awaitDetached(ctx); err != nil {
 			return shard.Held{}, err

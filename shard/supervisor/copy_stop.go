@@ -3,8 +3,10 @@ package supervisor
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
+	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
@@ -55,6 +57,19 @@ func (m *managedCopy) stop(ctx context.Context) error {
 		}
 	}
 	return m.record(func(l *ledger) { l.Orderly = unknown == nil && v.process.Succeeded() })
+}
+
+// restartIfAlone stops a server that needs a restart, if it is the only voter. It will never be a follower, which is
+// when other servers restart.
+func (m *managedCopy) restartIfAlone(ctx context.Context) error {
+	v := m.view.Load()
+	isOtherVoter := func(member shard.Member) bool { return member.Voter && member.Replica != v.assignment.Replica }
+	members := v.assignment.Members
+	if !v.seen.NeedsRestart || v.ledger.Paused || len(members) == 0 || slices.ContainsFunc(members, isOtherVoter) {
+		return nil
+	}
+	m.log.Info("restarting the server, to put its settings in force")
+	return m.stop(ctx)
 }
 
 // reportSaving reports the growth of the data directory as progress, until end is called. Only new highs count, because
