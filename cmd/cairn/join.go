@@ -38,7 +38,10 @@ HOST:PORT. cairn setup prints the whole command, and so does cairn setup --print
 that is written: the machine takes no settings from the cluster. It is safe to repeat the command.
 
 With NAME, the machine runs the agent cairn-NAME, which must be installed on it. Otherwise it runs no database, and can
-be a witness.`,
+be a witness.
+
+If the database has only one copy, it grows, and the command waits for the new copies. The second machine gets an
+observer, which follows but never takes over. With the third machine, the database has three copies, and fails over.`,
 		Example: `  CAIRN_TOKEN=… cairn join 10.0.0.1:7400
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 postgres --backup s3://bucket/shop --virtual-ip 10.0.0.100
   CAIRN_TOKEN=… cairn join 10.0.0.1:7400 valkey --set bin_dir=/opt/valkey/bin`,
@@ -95,6 +98,11 @@ func (in *installer) join(ctx context.Context) error {
 		if _, err := in.machine.Ask(ctx, profile.StepJoined, nil /* secrets */); err != nil {
 			return fmt.Errorf("this machine has joined, but cannot use %s: %w: remove the cause, and repeat the "+
 				"command", repository, err)
+		}
+	}
+	if in.machine.Agent != nil {
+		if err := in.grow(ctx); err != nil {
+			return fmt.Errorf("this machine has joined, but has no copy of the database yet: %w", err)
 		}
 	}
 	view := map[string]any{"changed": in.changed, "address": in.machine.Endpoint()}

@@ -22,6 +22,9 @@ will do: "cairn-NAME profile" prints what the command learns from it. When the m
 /etc/cairn/cluster.yaml, takes the first backup, and prints how to connect. Later changes go into that file, and then
 through cairn apply. A flag that the database does not support is refused.
 
+With --replicas 1, the database starts on this machine alone. It gets a second copy when a second machine joins, and
+survives the loss of any machine when a third has joined.
+
 The keys of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from a prompt. The command generates the
 application's password and the passphrase of the backups, and writes both to /etc/cairn/recovery.txt.
 
@@ -37,6 +40,7 @@ func newSetup(e cli.Env) *cobra.Command {
   cairn setup --print-join
   cairn setup postgres --database shop --backup s3://bucket/shop --virtual-ip 10.0.0.100
   cairn setup postgres --backup 's3://bucket/shop?endpoint=minio.example.com:9000&style=path'
+  cairn setup postgres --replicas 1
   cairn setup postgres --replicas 2 --witnesses 1 --backup /mnt/backups --set wal_directory=/mnt/wal
   cairn setup postgres --recover recovery.txt --to-time 2026-03-01T14:05:00Z
   cairn setup postgres --recover recovery.txt --take-over
@@ -118,7 +122,7 @@ func (in *installer) setUpCluster(ctx context.Context, noWait bool) error {
 		return err
 	}
 	defer func() { _ = in.conn.Close() }()
-	if done, err := in.invite(ctx, machines, noWait); done || err != nil {
+	if done, err := in.invite(ctx, machines, clusterServesAlready, noWait); done || err != nil {
 		return err
 	}
 	if err := provision.New(provisionConfig(ctx, in.env, in.conn)).AwaitReplicated(ctx); err != nil {
@@ -146,9 +150,9 @@ func (in *installer) found(ctx context.Context) error {
 	return waitServing(ctx, in.conn)
 }
 
-// invite prints the command for the machines that are missing. With noWait, that is the result of the command, and it
-// reports that the command is done.
-func (in *installer) invite(ctx context.Context, machines int, noWait bool) (done bool, _ error) {
+// invite prints the command for the machines that are missing, and then the choices of a user who does not have them.
+// With noWait, that is the result of the command, and it reports that the command is done.
+func (in *installer) invite(ctx context.Context, machines int, choices string, noWait bool) (done bool, _ error) {
 	members, err := fetchMembers(ctx, clusterpb.NewClusterClient(in.conn))
 	missing := machines - len(members)
 	if err != nil || missing <= 0 {
@@ -160,6 +164,9 @@ func (in *installer) invite(ctx context.Context, machines int, noWait bool) (don
 	}
 	text := fmt.Sprintf("On %s, run this within an hour:\n\n  %s=%s %s\n",
 		cli.Plural(missing, "more machine", "more machines"), cli.TokenEnv, token, in.machine.JoinCommand())
+	if choices != "" {
+		text += "\n" + choices
+	}
 	if noWait {
 		view := map[string]any{"changed": in.changed, "join": in.machine.JoinCommand(), "token": token}
 		return true, in.out.Value(view, "%s", text)
@@ -171,6 +178,10 @@ func (in *installer) invite(ctx context.Context, machines int, noWait bool) (don
 		if len(members) >= machines {
 			return "", nil
 		}
-		return fmt.Sprintf("%d of %d machines have joined", len(members), machines), err
+		reason := fmt.Sprintf("%d of %d machines have joined", len(members), machines)
+		if choices != "" {
+			reason += "; if you have no more, see the choices above"
+		}
+		return reason, err
 	})
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"maps"
 	"os"
 	"slices"
@@ -13,15 +12,13 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
 	"github.com/cairndb/cairn/internal/provision"
 	"github.com/cairndb/cairn/internal/provision/declaration"
 	"github.com/cairndb/cairn/shard/profile"
 )
-
-const declarationHeader = `# yaml-language-server: $schema=/usr/share/cairn/declaration.schema.json
-# After a change, run: cairn apply -f ` + setup.DeclarationFile + "\n"
 
 // databaseSetup is one run of cairn setup NAME. Each step can be repeated.
 type databaseSetup struct {
@@ -30,15 +27,17 @@ type databaseSetup struct {
 	values  profile.Values     // without the password
 	restore *provision.Restore // nil if the database starts empty
 
-	keys     map[string]string // of the bucket; set by readKeys
-	recovery *setup.Recovery   // nil if the database has no such secrets, or if their file was moved away
+	layoutIsChosen bool // by a flag; otherwise an existing declaration decides
+
+	keys      map[string]string       // of the bucket; set by readKeys
+	placement *metapb.PlacementPolicy // that the group has now; set by report
+	recovery  *setup.Recovery         // nil if the database has no such secrets, or if their file was moved away
 }
 
 func (s *databaseSetup) run(ctx context.Context, noWait bool) error {
 	if err := s.check(ctx, s.checkRepository); err != nil || s.checkOnly {
 		return err
 	}
-	s.warnOfLosses()
 	if err := s.found(ctx); err != nil {
 		return err
 	}
@@ -49,15 +48,30 @@ func (s *databaseSetup) run(ctx context.Context, noWait bool) error {
 	if err := s.storeSecrets(ctx); err != nil {
 		return err
 	}
-	file, err := s.readOrWriteDeclaration()
+	_, err := findShardGroup(ctx, clusterpb.NewClusterClient(s.conn), s.machine.Agent.Group)
+	isNew := status.Code(err) == codes.NotFound
+	if err != nil && !isNew {
+		return err
+	}
+	file, err := s.settleDeclaration(isNew)
 	if err != nil {
 		return err
 	}
-	if done, err := s.invite(ctx, s.layout.Replicas+s.layout.Witnesses, noWait); done || err != nil {
+	s.warnOfLosses()
+	var choices string
+	if isNew {
+		choices = describeSmallLayouts(s.machine.Agent.Profile)
+	}
+	if done, err := s.invite(ctx, s.layout.Replicas+s.layout.Witnesses, choices, noWait); done || err != nil {
 		return err
 	}
-	if err := s.createDatabase(cli.WithoutNotices(ctx), file); err != nil {
+	if err := s.createDatabase(cli.WithoutNotices(ctx), file, isNew); err != nil {
 		return withExitCode(err)
+	}
+	if s.layout.Grows { // other machines may have joined before the database existed
+		if err := s.grow(ctx); err != nil {
+			return err
+		}
 	}
 	return s.report(ctx)
 }
@@ -89,10 +103,7 @@ func (s *databaseSetup) checkRepository(ctx context.Context) error {
 }
 
 func (s *databaseSetup) warnOfLosses() {
-	switch l := s.layout; {
-	case l.Replicas == 1:
-		s.sayf("warning: with one copy, the loss of its disk loses all data that is not in a backup")
-	case l.Witnesses > 0:
+	if l := s.layout; l.Witnesses > 0 {
 		s.sayf("warning: while a copy is down, new commits may be on one disk only")
 		s.sayf("%s must join without the database's name and flags, because a witness runs no database",
 			cli.Plural(l.Witnesses, "machine", "machines"))
@@ -105,35 +116,14 @@ func (s *databaseSetup) warnOfLosses() {
 	}
 }
 
-// readOrWriteDeclaration returns the declaration. Once the file exists, it belongs to the operator.
-func (s *databaseSetup) readOrWriteDeclaration() (*declaration.File, error) {
-	text, err := os.ReadFile(setup.DeclarationFile)
-	if err == nil {
-		return declaration.Parse(setup.DeclarationFile, string(text))
-	} else if !errors.Is(err, fs.ErrNotExist) {
-		return nil, err
-	}
-	first, err := declaration.First(s.machine.Agent.Profile, s.values, s.layout)
-	if err != nil {
-		return nil, err
-	}
-	s.changed = true
-	if _, err := setup.WriteFile(setup.DeclarationFile, declarationHeader+first, 0o644); err != nil {
-		return nil, err
-	}
-	return declaration.Parse(setup.DeclarationFile, declarationHeader+first)
-}
-
 // createDatabase applies the declaration, unless an earlier run has finished. The operator may have changed the cluster
 // since then, and the file would undo that.
-func (s *databaseSetup) createDatabase(ctx context.Context, file *declaration.File) error {
+func (s *databaseSetup) createDatabase(ctx context.Context, file *declaration.File, isNew bool) error {
 	p, group := provision.New(provisionConfig(ctx, s.env, s.conn)), s.machine.Agent.Group
-	_, err := findShardGroup(ctx, clusterpb.NewClusterClient(s.conn), group)
-	if status.Code(err) == codes.NotFound {
-		err = os.RemoveAll(setup.SummaryFile) // it may be that of an earlier group
-	}
-	if err != nil {
-		return err
+	if isNew {
+		if err := os.RemoveAll(setup.SummaryFile); err != nil { // it may be that of an earlier group
+			return err
+		}
 	}
 	checkRestored := func(stage provision.Stage) error {
 		if s.restore == nil || stage != provision.Created {
@@ -163,6 +153,12 @@ func (s *databaseSetup) createDatabase(ctx context.Context, file *declaration.Fi
 func (s *databaseSetup) report(ctx context.Context) error {
 	agent := s.machine.Agent
 	err := provision.New(provisionConfig(ctx, s.env, s.conn)).Await(ctx, func(ctx context.Context) (string, error) {
+		policy, err := clusterpb.NewClusterClient(s.conn).GetPolicy(ctx,
+			&clusterpb.GetPolicyRequest{Keyspace: agent.Group})
+		if err != nil {
+			return "", err
+		}
+		s.placement = policy.Effective.GetPlacement()
 		located, err := agent.Locate(ctx, s.conn, s.values)
 		s.values = located
 		if err == nil && located.Leader == "" {
@@ -207,11 +203,14 @@ func (s *databaseSetup) summarize(v profile.Values) (text string, view map[strin
 		return text
 	}
 	agent := s.machine.Agent
-	text = cli.Plural(s.layout.Replicas, "copy is", "copies are") + " in sync"
+	text = fmt.Sprint(s.placement.GetReplicas(), " copies are in sync")
+	if s.placement.GetReplicas() == 1 {
+		text = "The database serves"
+	}
 	if s.layout.Backups {
 		text += ", and the repository has a backup"
 	}
-	text += ".\n"
+	text += ".\n" + describeSingleCopy(s.placement)
 	if s.recovery != nil {
 		text += "Copy " + setup.RecoveryFile + ", which has the password, to a safe place.\n"
 	}

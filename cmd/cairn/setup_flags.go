@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/cmd/cairn/internal/setup"
@@ -22,13 +24,16 @@ type databaseFlags struct {
 	layout               declaration.Layout
 	recoveryFile, toTime string
 	takeOver             bool
+	set                  *pflag.FlagSet // nil if no flag was given
 }
 
 func addDatabaseFlags(c *cobra.Command) *databaseFlags {
-	f, set := &databaseFlags{}, c.Flags()
+	set := c.Flags()
+	f := &databaseFlags{set: set}
 	set.StringVar(&f.app, "database", "app", "create a database and its owner with this `NAME`")
 	set.StringVar(&f.app, "user", "app", "create a user with this `NAME`, on a server that has no databases")
-	set.IntVar(&f.layout.Replicas, "replicas", 3, "keep `N` copies of the database")
+	set.IntVar(&f.layout.Replicas, "replicas", 3,
+		"keep `N` copies of the database; with 1, start on this machine, and add copies as machines join")
 	set.IntVar(&f.layout.Witnesses, "witnesses", 0, "add `N` machines that vote, but have no data")
 	set.StringVar(&f.clients, "clients", "", "admit clients from this `NETWORK` (default: that of this machine)")
 	set.StringVar(&f.recoveryFile, "recover", "",
@@ -45,6 +50,8 @@ func addDatabaseFlags(c *cobra.Command) *databaseFlags {
 func (f *databaseFlags) parse(in *installer) (*databaseSetup, error) {
 	m := in.machine
 	s := &databaseSetup{installer: in, layout: f.layout}
+	s.layout.Grows = f.layout.Replicas == 1
+	s.layoutIsChosen = f.set != nil && (f.set.Changed("replicas") || f.set.Changed("witnesses"))
 	s.values = profile.Values{Primary: m.VirtualAddress(), RootsFile: m.RootsFile()}
 	if m.VirtualIP.IsValid() {
 		s.values.Names = []string{m.VirtualIP.String()}
@@ -64,8 +71,9 @@ func (f *databaseFlags) parse(in *installer) (*databaseSetup, error) {
 	}
 	l := f.layout
 	if l.Replicas < 1 || l.Witnesses < 0 || l.Witnesses >= l.Replicas || (l.Replicas+l.Witnesses)%2 == 0 {
-		problems = append(problems,
-			errors.New("--replicas and --witnesses: want an odd sum, and more copies than witnesses"))
+		problems = append(problems, fmt.Errorf("--replicas and --witnesses: want an odd sum, and more copies than "+
+			"witnesses, because a failover needs a majority: with fewer than three machines for the database, use %s",
+			strings.Join(smallLayoutFlags(m.Agent.Profile), ", or ")))
 	}
 	if m.Agent.AdmitsClients() {
 		network, err := parseClients(m, f.clients)

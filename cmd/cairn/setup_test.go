@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"net/netip"
 	"os"
@@ -43,6 +44,44 @@ func TestRecoveryTakesOverOnlyIfAsked(t *testing.T) {
 		}
 		if !strings.Contains(got, c.want) {
 			t.Errorf("%s, %+v: got %q, want %q", c.file, c.flags, got, c.want)
+		}
+	}
+}
+
+func TestRepeatedSetupSettlesTheLayout(t *testing.T) {
+	three := declaration.Layout{Replicas: 3}
+	one := declaration.Layout{Replicas: 1, Grows: true}
+	witness := declaration.Layout{Replicas: 2, Witnesses: 1}
+	for _, c := range []struct {
+		name           string
+		written, flags declaration.Layout // without flags, they are zero
+		edit           string
+		exists         bool
+		want           string // the layout of the run and that of the file, or an error
+	}{
+		{"fewer machines", three, one, "", false, "1+0, file 1+0"},
+		{"a witness", three, witness, "", false, "2+1, file 2+1"},
+		{"more machines", one, three, "", false, "3+0, file 3+0"},
+		{"no flags", one, declaration.Layout{}, "", false, "1+0, file 1+0"},
+		{"edited, and the same flags", one, one, "# mine\n", false, "1+0, file 1+0"},
+		{"edited, and other flags", three, one, "# mine\n", false, "change its policy, or remove the file"},
+		{"the group exists", one, three, "", true, "3+0, file 1+0"},
+	} {
+		agent := &installed.Agent{Profile: profile.Profile{Name: "kv", Group: "kv"}}
+		s := &databaseSetup{installer: &installer{machine: &setup.Machine{Agent: agent}}}
+		s.layout, s.layoutIsChosen = cmp.Or(c.flags, three), c.flags.Replicas > 0
+		present, err := s.firstDeclaration(c.written)
+		if err != nil {
+			t.Fatal(err)
+		}
+		text, err := s.chooseDeclaration(present+c.edit, !c.exists)
+		got := fmt.Sprint(err)
+		if _, group, parseErr := s.parseDeclaration(text); err == nil && parseErr == nil {
+			file := declaration.LayoutOf(text, group)
+			got = fmt.Sprintf("%d+%d, file %d+%d", s.layout.Replicas, s.layout.Witnesses, file.Replicas, file.Witnesses)
+		}
+		if !strings.HasSuffix(got, c.want) {
+			t.Errorf("%s: got %q, want %q", c.name, got, c.want)
 		}
 	}
 }

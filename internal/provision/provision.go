@@ -10,6 +10,7 @@
 //	group.go      converts between a group's declaration and its records
 //	export.go     describes a cluster as a declaration
 //	database.go   creates a database, empty or from backups
+//	grow.go       adds copies to a database that has started on one machine
 package provision
 
 import (

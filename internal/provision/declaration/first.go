@@ -1,7 +1,9 @@
 package declaration
 
 import (
+	"cmp"
 	"fmt"
+	"strconv"
 	"strings"
 
 	"github.com/cairndb/cairn/shard/profile"
@@ -11,6 +13,24 @@ import (
 type Layout struct {
 	Replicas, Witnesses int
 	Backups             bool // the agents have a repository, so the group gets a weekly and a daily backup
+	// Grows is set if the single copy is only a start. The declaration then has no number of copies, because applying
+	// it later would delete the new ones.
+	Grows bool
+}
+
+const growsComment = "# The policy has no replicas, because cairn join raises them from 1 to 3."
+
+// LayoutOf returns the copies and witnesses that the text of a declaration gives to a new group.
+func LayoutOf(text string, g *Group) Layout {
+	if g.Policy["replicas"] == "" && strings.Contains(text, growsComment) {
+		return Layout{Replicas: 1, Grows: true}
+	}
+	replicas, _ := strconv.Atoi(g.Policy["replicas"]) // the value may be missing, or "default"
+	witnesses, _ := strconv.Atoi(g.Policy["witnesses"])
+	if witnesses > 0 {
+		return Layout{Replicas: cmp.Or(replicas, witnesses+1), Witnesses: witnesses}
+	}
+	return Layout{Replicas: cmp.Or(replicas, 3)}
 }
 
 // First returns the text of the first declaration of a database, from the profile of its agent.
@@ -21,7 +41,14 @@ func First(p profile.Profile, v profile.Values, l Layout) (string, error) {
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "version: %d\ngroups:\n  %s:\n    storage: %s\n", Version, p.Group, p.Name)
-	fmt.Fprintf(&b, "    policy:\n      replicas: %d\n", l.Replicas)
+	switch {
+	case l.Grows && l.Backups:
+		fmt.Fprintf(&b, "    %s\n    policy:\n", growsComment)
+	case l.Grows:
+		fmt.Fprintf(&b, "    %s\n", growsComment)
+	default:
+		fmt.Fprintf(&b, "    policy:\n      replicas: %d\n", l.Replicas)
+	}
 	if l.Witnesses > 0 {
 		fmt.Fprintf(&b, "      witnesses: %d\n", l.Witnesses)
 	}
