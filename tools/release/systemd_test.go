@@ -22,6 +22,7 @@ func (m *machine) boot() {
 		network = "--capability=CAP_NET_ADMIN --network-namespace-path=" + m.network
 	}
 	t.Cleanup(func() {
+		m.cgroup = group // the machine may have booted again
 		m.powerOff()
 		await(t, func() error { return checkOutput(exec.Command("find", group, "-type", "d", "-delete"), "") })
 	})
@@ -41,7 +42,7 @@ func (m *machine) boot() {
 	})
 	t.Cleanup(func() {
 		if t.Failed() && m.enter != nil {
-			t.Log(m.run("cat /root/err || true; journalctl --unit 'cairn*' || true; " +
+			t.Log(m.run("cat /root/err || true; journalctl --unit 'cairn*' --unit database || true; " +
 				"cat /var/lib/cairn-postgres/agent.log || true"))
 		}
 	})
