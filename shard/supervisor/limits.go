@@ -18,6 +18,8 @@ const (
 	maxSocketName = 15
 	// headerTimeout keeps idle connections from piling up on the HTTP port.
 	headerTimeout = 5 * time.Second
+	// modesInterval is how soon the agent notices that its directory was opened to the group.
+	modesInterval = time.Second
 )
 
 // Limits of a Storage.

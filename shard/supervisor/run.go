@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"path/filepath"
 	"syscall"
 
 	"github.com/spf13/cobra"
@@ -17,7 +18,9 @@ import (
 	"github.com/cairndb/cairn/shard/agent"
 	"github.com/cairndb/cairn/shard/hosts"
 	"github.com/cairndb/cairn/shard/supervisor/disk"
+	"github.com/cairndb/cairn/shard/supervisor/process"
 	"github.com/cairndb/cairn/shard/supervisor/routing"
+	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
 func (p program[C, P, A]) newRun() *cobra.Command {
@@ -35,16 +38,18 @@ run a program is also an admin of the Cairn cluster.`),
 	}
 	group := c.Flags().String("socket-group", "",
 		"let the members of the Unix `GROUP` (a name or number) control the agent")
+	printLogs := c.Flags().Bool("print-server-logs", false,
+		"also print the logs of the servers to the standard output, for a container")
 	return WithConfig[C, P](c, func(ctx context.Context, own C) error {
 		gid, err := lookupGroup(*group)
 		if err != nil {
 			return err
 		}
-		return p.run(ctx, own, gid)
+		return p.run(ctx, own, gid, *printLogs)
 	})
 }
 
-func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int) error {
+func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int, printLogs bool) error {
 	cfg := P(&own).shared()
 	if err := cfg.becomeUser(); err != nil {
 		return err
@@ -56,6 +61,10 @@ func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int) error
 	defer lock.Close()
 	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
 	defer stopLog()
+	if printLogs {
+		defer process.RelayLogs(filepath.Join(cfg.Directory, "*", "server.log"), os.Stdout)()
+	}
+	cfg.keepPrivate(ctx, log)
 	// Open comes before all that can fail for other reasons, because it may have to stop the servers of a former agent.
 	a, err := p.Open(ctx, own, log)
 	if err != nil {
@@ -86,6 +95,25 @@ func (p program[C, P, A]) run(ctx context.Context, own C, socketGroup int) error
 	}
 	log.Info("stopping the servers")
 	return a.Close(context.WithoutCancel(ctx))
+}
+
+// keepPrivate takes the agent's files away from their group, now and until ctx ends. The kubelet can apply a pod's
+// fsGroup again under a running container, for example after its own restart.
+func (c *Config) keepPrivate(ctx context.Context, log *slog.Logger) {
+	var logged string
+	revoke := func() {
+		err := disk.RevokeGroupAccess(c.Directory, c.pidFile())
+		if err != nil && err.Error() != logged {
+			logged = err.Error()
+			log.Warn("cannot make the agent's files private", "error", err)
+		}
+	}
+	revoke()
+	go func() {
+		for tasks.Wait(ctx, modesInterval) == nil {
+			revoke()
+		}
+	}()
 }
 
 // lockDirectory excludes a second agent, until the file is closed. The file contains the process id.

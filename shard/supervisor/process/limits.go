@@ -21,6 +21,16 @@ const (
 	exitBytes = 600
 )
 
+// Limits of RelayLogs.
+const (
+	// relayInterval is how long a line may wait in a log. No server fills a log again so soon after its rotation.
+	relayInterval = 250 * time.Millisecond
+	// relayLineBytes is the length up to which a line is copied in one piece, so that the logs of servers do not mix.
+	relayLineBytes = 64 << 10
+	// relayStopTimeout is how long a blocked reader or disk delays the exit of the agent.
+	relayStopTimeout = time.Second
+)
+
 // Limits of a Throttle.
 const (
 	// maxPause keeps a pause below 2 s, even if the agent wakes up late. That is far below the time-outs of

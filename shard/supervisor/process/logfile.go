@@ -9,6 +9,8 @@ import (
 	"github.com/cairndb/cairn/shard/supervisor/disk"
 )
 
+const rotatedSuffix = ".1"
+
 // ReadLogTail returns the last 16 KiB of a server's log.
 func ReadLogTail(path string) ([]byte, error) {
 	f, err := os.Open(path)
@@ -26,7 +28,7 @@ func RotateLog(path string) error {
 	if info, err := os.Stat(path); err != nil || info.Size() < maxLogBytes {
 		return nil
 	}
-	return errors.Join(disk.CopyFile(path, path+".1"), os.Truncate(path, 0))
+	return errors.Join(disk.CopyFile(path, path+rotatedSuffix), os.Truncate(path, 0))
 }
 
 // lastLines returns the end of a log as one short line of valid UTF-8, which fits into a status.

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/agents/postgres/internal/durable"
 	"github.com/cairndb/cairn/agents/postgres/internal/server"
 	"github.com/cairndb/cairn/internal/assert"
+	"github.com/cairndb/cairn/shard/supervisor/disk"
 	"github.com/cairndb/cairn/shard/supervisor/tasks"
 )
 
@@ -70,7 +71,10 @@ func (in *Instance) PrepareStart(ctx context.Context) (control map[string]string
 	if err := in.checkVolumes(); err != nil {
 		return nil, err
 	}
-	// The server can run without either of these steps.
+	// The server can run without these steps, or else reports the reason itself.
+	if err := disk.RevokeGroupAccess(in.server.Data); err != nil { // it may lie outside the agent's directory
+		in.log.Warn("cannot make the data directory private", "error", err)
+	}
 	in.warnings.Clear(TopicWALDirectory)
 	if err := in.placeWAL(); err != nil {
 		in.warnings.Setf(TopicWALDirectory, "the WAL stays in the data directory until the next start: %v", err)
