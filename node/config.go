@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/memory"
@@ -64,6 +65,8 @@ type Config struct {
 	// Process restarts the node for rolling restarts and upgrades. If it is nil, these operations fail before they
 	// change anything.
 	Process configsync.Process
+	// Warnings returns problems from outside the node, for its status. It may be nil, and must not block.
+	Warnings func() []*clusterpb.Warning
 	// Tracing selects the collector of traces. The zero value turns tracing off.
 	Tracing tracing.Options
 	// Version is the semantic version of the binary.

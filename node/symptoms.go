@@ -91,6 +91,9 @@ func (s *symptoms) warnings() (all []*clusterpb.Warning) {
 		add(base.WarningSymptom, "cairn status --ranges shows their replicas",
 			"it finds no leader for %d of its ranges, such as %s", len(ranges), slices.Min(ranges))
 	}
+	if outside := s.node.cfg.Warnings; outside != nil {
+		all = append(all, outside()...)
+	}
 	return all
 }
 

@@ -59,6 +59,7 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/sysrecords"}},
 	{layer: 4, packages: []string{"node/events"}},
 	{layer: 4, packages: []string{"internal/logqueue"}, sees: []string{}},
+	{layer: 4, packages: []string{"internal/warnfile"}, sees: []string{"api", "internal/platform"}},
 	{layer: 5, packages: []string{"internal/daemon"}, sees: []string{"internal/logqueue"}},
 	{layer: 4, packages: []string{"linearizability/virtual"}, sees: []string{"linearizability", "internal/assert"}},
 	{layer: 4, packages: []string{"node/security/pki"}},

@@ -35,6 +35,7 @@ type startFlags struct {
 	watchProgress            time.Duration
 	logLevel, logFormat      string
 	pprof, otlpEndpoint      string
+	warningsFile             string
 	security                 authn.Options
 	configFiles              []string
 	binaries, restartCommand string
@@ -151,6 +152,9 @@ func (f *startFlags) diagnosticFlags(fs *pflag.FlagSet) {
 	fs.StringVar(&f.logFormat, "log-format", "text", "write the log in `FORMAT`: text or json")
 	fs.StringVar(&f.otlpEndpoint, "otlp-endpoint", "",
 		"send traces to the OpenTelemetry collector at `URL` (default: $OTEL_EXPORTER_OTLP_ENDPOINT)")
+	fs.StringVar(&f.warningsFile, "warnings-file", "",
+		"show the problems of a sidecar in cairn status; it must rewrite `FILE` at least once a minute, with a JSON "+
+			"array of objects that have the keys cause and next")
 	fs.StringVar(&f.pprof, "pprof", "", "serve Go profiles on `HOST:PORT`, without authentication")
 	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false,
 		"allow anyone who can reach this node to inject disk and clock faults; use it only in tests")

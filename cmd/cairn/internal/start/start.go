@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/cmd/cairn/internal/cli"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/daemon"
+	"github.com/cairndb/cairn/internal/warnfile"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
@@ -118,6 +119,9 @@ func (f *startFlags) run(ctx context.Context, e cli.Env) error {
 	}
 	for _, agent := range agents {
 		cfg.Shards = append(cfg.Shards, agent.group)
+	}
+	if f.warningsFile != "" {
+		cfg.Warnings = warnfile.Watch(running, f.warningsFile).Warnings
 	}
 	cfg.Memory = limitMemory(e, len(agents) > 0)
 	p := &process{
